@@ -109,6 +109,7 @@ fn identify_peer(
             code: ErrorCode::Unavailable,
             ..fault
         })?;
+
     let params = params.get()?;
     let node = params.get_node()?.to_string()?;
     let id = NodeId::parse(&node).map_err(|error| {
@@ -121,6 +122,7 @@ fn identify_peer(
         )
         .hint("a node names itself when it asks for the interface between nodes")
     })?;
+
     let certified = match &caller.who {
         Principal::Node(id) => Some(id.clone()),
         _ => None,
@@ -132,12 +134,12 @@ fn identify_peer(
     };
     sender.check_claimed_id(id.as_str())?;
 
-    let named = cluster(params.get_cluster());
-    if let Some(fault) = wrong_cluster_error(ctx, named) {
+    let named_cluster = cluster(params.get_cluster());
+    if let Some(fault) = wrong_cluster_error(ctx, named_cluster) {
         return Err(fault);
     }
     refuse_removed(ctx, &id)?;
-    Ok((sender, named))
+    Ok((sender, named_cluster))
 }
 
 fn refuse_removed(ctx: &NodeContext, id: &NodeId) -> Result<(), WireFault> {
@@ -198,11 +200,12 @@ impl ControlCalls {
         let params = params.get()?;
         let body = params.get_body()?;
         check_size_limit("bytes of a Raft message", body.len(), RAFT_BODY_MAX_BYTES)?;
+        // A node with a certificate may not send Raft messages in another node's name.
         if self.sender.certified.is_some()
-            && let Some(named) = narad_raft::RaftMessageKind::from_number(params.get_kind())
+            && let Some(claimed_id) = narad_raft::RaftMessageKind::from_number(params.get_kind())
                 .and_then(|kind| kind.sender(body))
         {
-            self.sender.check_claimed_id(&named)?;
+            self.sender.check_claimed_id(&claimed_id)?;
         }
 
         let request = |answer| ControlPlaneRequest::Raft {
@@ -232,8 +235,8 @@ impl ControlCalls {
             )
         })?;
 
-        if let Some(named) = command.required_sender_node() {
-            self.sender.check_claimed_id(named.as_str())?;
+        if let Some(claimed_id) = command.required_sender_node() {
+            self.sender.check_claimed_id(claimed_id.as_str())?;
         } else if let Some(id) = &self.sender.certified {
             // The sender may have been removed from the cluster since it connected.
             refuse_removed(&self.ctx, id)?;
@@ -242,7 +245,8 @@ impl ControlCalls {
         let request = |answer| ControlPlaneRequest::ProposeHere { command, answer };
         let (index, reply) = self.ctx.control.send_and_await_reply(request).await??;
 
-        let reply = serde_json::to_vec(&reply).map_err(|e| faults::internal("propose", e))?;
+        let reply =
+            serde_json::to_vec(&reply).map_err(|error| faults::internal("propose", error))?;
         results.get().set_index(index.0);
         results.get().set_reply(&reply);
         Ok(())
@@ -347,7 +351,7 @@ macro_rules! control_methods {
 }
 
 fn read_beat(params: &peer::HeartbeatParams) -> Result<NodeHeartbeat, WireFault> {
-    let beat = params.get().and_then(|p| p.get_beat())?;
+    let beat = params.get().and_then(|params| params.get_beat())?;
 
     let partitions = beat.get_partition_bytes()?;
     check_size_limit(
@@ -365,14 +369,14 @@ fn read_beat(params: &peer::HeartbeatParams) -> Result<NodeHeartbeat, WireFault>
         });
     }
 
-    let waiting = beat.get_waiting_for()?;
+    let backlogs = beat.get_waiting_for()?;
     check_size_limit(
         "nodes in a heartbeat",
-        waiting.len() as usize,
+        backlogs.len() as usize,
         narad_core::defaults::MEMBERS_MAX,
     )?;
-    let mut waiting_for = Vec::with_capacity(waiting.len() as usize);
-    for backlog in waiting.iter() {
+    let mut waiting_for = Vec::with_capacity(backlogs.len() as usize);
+    for backlog in backlogs.iter() {
         waiting_for.push((
             parse_node_id(backlog.get_node()?.to_str()?)?,
             backlog.get_records(),
@@ -403,7 +407,7 @@ fn cluster(id: u64) -> Option<ClusterId> {
 }
 
 fn read_join(params: &peer::JoinParams) -> Result<JoinRequest, WireFault> {
-    let request = params.get().and_then(|p| p.get_request())?;
+    let request = params.get().and_then(|params| params.get_request())?;
     Ok(JoinRequest {
         node: parse_node_id(request.get_node()?.to_str()?)?,
         addr: request.get_addr()?.to_string()?,
@@ -475,10 +479,10 @@ pub(crate) fn serve_control_connection(ctx: Arc<NodeContext>, socket: OwnedFd) {
         let stream = unsafe { glommio::net::TcpStream::from_raw_fd(socket.into_raw_fd()) };
         let memory_slot = narad_base::memory::ConnectionMemorySlot::default();
 
-        let served = async {
-            let negotiated =
+        let serving = async {
+            let negotiation =
                 accept::negotiate_tls(&ctx, "control", stream, memory_slot.credit.clone());
-            let Some((stream, caller)) = negotiated.await else {
+            let Some((stream, caller)) = negotiation.await else {
                 return;
             };
 
@@ -495,6 +499,6 @@ pub(crate) fn serve_control_connection(ctx: Arc<NodeContext>, socket: OwnedFd) {
                 serve_over_library(stream, bootstrap, memory_slot.connection.clone());
             accept::run_rpc_task(&ctx, "control", message_loop).await;
         };
-        accept::with_login_deadline(ctx.security.tls.is_some(), &memory_slot, served).await;
+        accept::with_login_deadline(ctx.security.tls.is_some(), &memory_slot, serving).await;
     });
 }

@@ -42,7 +42,7 @@ pub(super) fn spawn_clock_jump_monitor(core: Rc<ControlCore>) {
 
 /// Reads the clock state saved by the previous run, and whether it is from the same boot. In a
 /// restored backup, the state may come from another machine.
-fn noted_before(core: &ControlCore, boot_id: &str) -> Option<(SavedClockState, bool)> {
+fn load_saved_state(core: &ControlCore, boot_id: &str) -> Option<(SavedClockState, bool)> {
     let path = core.ctx.config.data_dir.join(FILE);
     let saved: Saved = serde_json::from_slice(&std::fs::read(&path).ok()?).ok()?;
     let same_boot = saved.boot_id == boot_id;
@@ -58,52 +58,60 @@ fn noted_before(core: &ControlCore, boot_id: &str) -> Option<(SavedClockState, b
 /// most members.
 async fn first_verdict(core: &ControlCore, boot_id: &str) {
     let clock = &core.ctx.clock;
-    let noted = noted_before(core, boot_id);
-    let mut told = false;
+    let saved = load_saved_state(core, boot_id);
+    let mut has_logged = false;
 
     // An operator may confirm the clock meanwhile.
     while clock.trusted_boot_time() == BootTime::UNKNOWN {
         let state = core.state();
-        let now = boot_time();
+        let current_boot_time = boot_time();
+        // Without members that can tell their time, only the previous run's state can be checked.
         if state.members.len() == 1 || !state.all_members_support(Feature::StoredTimes) {
-            let trusted =
-                noted.map(|(noted, same_boot)| trusted_boot_time_at_start(noted, same_boot, now));
-            return clock.set_trusted_boot_time(trusted.unwrap_or(now));
+            let trusted = saved.map(|(saved, is_same_boot)| {
+                trusted_boot_time_at_start(saved, is_same_boot, current_boot_time)
+            });
+            return clock.set_trusted_boot_time(trusted.unwrap_or(current_boot_time));
         }
 
-        match ask_others(core, now).await {
-            ClockVerdict::Trusted => return clock.set_trusted_boot_time(now),
+        match ask_others(core, current_boot_time).await {
+            ClockVerdict::Trusted => return clock.set_trusted_boot_time(current_boot_time),
             ClockVerdict::Doubted => return,
-            ClockVerdict::Unconfirmed if std::mem::replace(&mut told, true) => {}
-            ClockVerdict::Unconfirmed => tracing::info!(
-                "retention by age waits until most members are restored, or for narad cluster confirm-clock {}",
-                core.id()
-            ),
+            ClockVerdict::Unconfirmed if has_logged => {}
+            ClockVerdict::Unconfirmed => {
+                has_logged = true;
+                tracing::info!(
+                    "retention by age waits until most members are restored, or for narad cluster confirm-clock {}",
+                    core.id()
+                );
+            }
         }
 
         glommio::timer::sleep(Duration::from_millis(core.ctx.config.timings.heartbeat_ms)).await;
     }
 }
 
+/// Checks the wall clock at every heartbeat, and saves the verdict for the next start.
 async fn watch(core: &ControlCore) {
     let clock = &core.ctx.clock;
     let dir = &core.ctx.config.data_dir;
     let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     first_verdict(core, &boot_id).await;
 
-    let mut noted = None::<SavedClockState>;
-    let mut warned = None::<Instant>;
+    let mut last_saved = None::<SavedClockState>;
+    let mut warned_at = None::<Instant>;
     loop {
-        let now = boot_time();
-        let doubted = !clock.trusted_boot_time().is_close_to(now)
-            && ask_others(core, now).await != ClockVerdict::Trusted;
-        if !doubted {
-            clock.set_trusted_boot_time(now);
-            if warned.take().is_some() {
+        // A leap of the wall clock shifts the boot time that is derived from it. The leap is
+        // believed only if the other members confirm it.
+        let current_boot_time = boot_time();
+        let is_doubted = !clock.trusted_boot_time().is_close_to(current_boot_time)
+            && ask_others(core, current_boot_time).await != ClockVerdict::Trusted;
+        if !is_doubted {
+            clock.set_trusted_boot_time(current_boot_time);
+            if warned_at.take().is_some() {
                 tracing::info!("the clock is believed again; retention goes on");
             }
-        } else if warned.is_none_or(|at| at.elapsed() >= WARN_EVERY) {
-            warned = Some(Instant::now());
+        } else if warned_at.is_none_or(|time| time.elapsed() >= WARN_EVERY) {
+            warned_at = Some(Instant::now());
             tracing::warn!(
                 "the clock has leapt by more than a minute, or most members do not confirm it: nothing is deleted for its \
                  age, and no delayed record is released. Set it right, or if it is right, run narad cluster confirm-clock {}",
@@ -111,23 +119,26 @@ async fn watch(core: &ControlCore) {
             );
         }
 
-        core.ctx.metrics.clock_doubted.set(doubted.into());
-        let is = SavedClockState {
+        core.ctx.metrics.clock_doubted.set(is_doubted.into());
+        let clock_state = SavedClockState {
             trusted: clock.trusted_boot_time(),
-            doubted,
+            doubted: is_doubted,
         };
-        if noted.is_none_or(|was| was.doubted != doubted || !was.trusted.is_close_to(is.trusted)) {
+        let has_changed = last_saved.is_none_or(|previous| {
+            previous.doubted != is_doubted || !previous.trusted.is_close_to(clock_state.trusted)
+        });
+        if has_changed {
             let dir = dir.clone();
             let saved = Saved {
                 boot_id: boot_id.clone(),
-                clock: is,
+                clock: clock_state,
             };
             let write = move || narad_base::data_dir::replace_json_file(&dir, FILE, |_| Ok(saved));
             // A failed write, as on a full disk, is retried in the next iteration.
-            noted = narad_wire::runtime::wakers::blocking(write)
+            last_saved = narad_wire::runtime::wakers::blocking(write)
                 .await
                 .ok()
-                .map(|()| is);
+                .map(|()| clock_state);
         }
 
         glommio::timer::sleep(Duration::from_millis(core.ctx.config.timings.heartbeat_ms)).await;

@@ -24,28 +24,35 @@ use std::time::{Duration, Instant};
 /// Runs the controller's reconcile loop for as long as this node is the Raft leader. The first pass
 /// starts at once.
 pub(super) async fn run_reconcile_loop(core: &Rc<ControlCore>, term: u64) {
-    let _quotas = cold::spawn(watch_quotas(core.clone()));
+    let _quota_watcher = cold::spawn(watch_quotas(core.clone()));
     let tick = Duration::from_millis(core.ctx.config.timings.planner_tick_ms);
     let mut meta = core.ctx.meta.clone();
-    let leads = || core.leads() && core.raft.term() == term;
+    let is_leader = || core.leads() && core.raft.term() == term;
 
-    while leads() {
+    while is_leader() {
         meta.mark_unchanged();
         // Retry without waiting for a metadata change: none signals that a failed barrier would now
         // succeed.
-        let Some((plan, mut queue)) = pass(core).await else {
+        let Some((plan, mut pending_moves)) = pass(core).await else {
             continue;
         };
 
-        let mut slept = pin!(glommio::timer::sleep(tick));
+        // Until the next pass is due, start the plan's queued moves as others finish.
+        let mut tick_timer = pin!(glommio::timer::sleep(tick));
         loop {
-            let changed = pin!(async {
+            let metadata_changed = pin!(async {
                 if meta.changed().await.is_err() {
                     std::future::pending::<()>().await;
                 }
             });
-            match select(select(pin!(core.replan.notified()), &mut slept), changed).await {
-                Either::Right(_) if leads() => {}
+            match select(
+                select(pin!(core.replan.notified()), &mut tick_timer),
+                metadata_changed,
+            )
+            .await
+            {
+                // A change of the metadata may have freed a slot for a queued move.
+                Either::Right(_) if is_leader() => {}
                 // Count the passes that only the timer has triggered.
                 Either::Left((Either::Right(_), _)) => {
                     core.ctx.metrics.controller_ticks.inc();
@@ -55,7 +62,7 @@ pub(super) async fn run_reconcile_loop(core: &Rc<ControlCore>, term: u64) {
             }
 
             let state = core.state();
-            let Some(steps) = queue
+            let Some(steps) = pending_moves
                 .as_mut()
                 .and_then(|queue| queue.take_startable_moves(state.clone()))
             else {
@@ -81,23 +88,24 @@ async fn watch_quotas(core: Rc<ControlCore>) {
     loop {
         glommio::timer::sleep(Duration::from_millis(core.ctx.config.timings.heartbeat_ms)).await;
         let state = meta.borrow_and_update().clone();
+        // While no topic has a quota, sleep until the metadata changes.
         if !has_quota(&state) && meta.changed().await.is_err() {
             return;
         }
 
-        let changes =
+        let commands =
             state.byte_quota_update_commands(|key| core.beats.borrow().bytes_for_quota(key));
-        for command in changes {
-            let told = tell(&core, command.clone()).await;
+        for command in commands {
+            let result = try_propose(&core, command.clone()).await;
             if let Command::SetAtQuota {
                 topic,
                 quota_bytes,
-                full,
+                full: is_full,
             } = command
             {
                 let topic = state.topics.get(&topic).map(|topic| topic.name.as_str());
-                let outcome = outcome(&told);
-                match full {
+                let outcome = outcome(&result);
+                match is_full {
                     true => tracing::warn!(
                         topic,
                         quota_bytes,
@@ -131,10 +139,9 @@ async fn pass(core: &Rc<ControlCore>) -> Option<(Rc<RebalancePlan>, Option<Pendi
         identify(core).await;
     }
 
-    let group = core.reconcile_raft_membership(&state);
-    group.await;
+    core.reconcile_raft_membership(&state).await;
 
-    let began = Instant::now();
+    let started_at = Instant::now();
     let plan = Rc::new(core.plan_aside(state.clone()).await);
     core.beats
         .borrow_mut()
@@ -143,25 +150,23 @@ async fn pass(core: &Rc<ControlCore>) -> Option<(Rc<RebalancePlan>, Option<Pendi
     if plan.is_balanced() {
         // While many topics are created and opened, back-to-back passes with empty plans would use
         // a whole CPU.
-        glommio::timer::sleep(
-            (began.elapsed() * limits::PLANNER_PAUSE_TO_WORK_RATIO).min(limits::PLANNER_PAUSE_MAX),
-        )
-        .await;
+        let pause = started_at.elapsed() * limits::PLANNER_PAUSE_TO_WORK_RATIO;
+        glommio::timer::sleep(pause.min(limits::PLANNER_PAUSE_MAX)).await;
     }
 
-    let queue = if carry_out(core, &plan).await {
+    let pending_moves = if carry_out(core, &plan).await {
         PendingMoveQueue::new(state, &plan)
     } else {
         None
     };
-    Some((plan, queue))
+    Some((plan, pending_moves))
 }
 
 /// Assigns the cluster id: at bootstrap, or after an upgrade from a release without cluster ids.
 async fn identify(core: &Rc<ControlCore>) {
     let noted = core.ctx.cluster.get();
     let cluster = noted.unwrap_or_else(|| ClusterId(rand::random::<u64>().max(1)));
-    let done = tell(core, Command::IdentifyCluster { cluster }).await;
+    let done = try_propose(core, Command::IdentifyCluster { cluster }).await;
     tracing::info!(
         cluster = format!("{:016x}", cluster.0),
         outcome = outcome(&done),
@@ -176,7 +181,7 @@ async fn carry_out(core: &Rc<ControlCore>, plan: &RebalancePlan) -> bool {
         .iter()
         .take(limits::CONTROLLER_PROPOSALS_PER_PASS)
     {
-        let done = tell(core, cancel.to_raft_command()).await;
+        let done = try_propose(core, cancel.to_raft_command()).await;
         tracing::info!(partition = %cancel.key, what = ?cancel.what, reason = %cancel.reason, outcome = outcome(&done), "taken back");
     }
     set_targets(core, &plan.steps).await
@@ -189,7 +194,7 @@ async fn set_targets(core: &Rc<ControlCore>, steps: &[PlannedMove]) -> bool {
         .iter()
         .take(limits::CONTROLLER_PROPOSALS_PER_PASS)
         .map(async |step| {
-            let done = tell(core, step.to_raft_command()).await;
+            let done = try_propose(core, step.to_raft_command()).await;
             if done.is_ok() {
                 core.ctx.metrics.planned_moves.inc();
             }
@@ -207,7 +212,7 @@ async fn set_targets(core: &Rc<ControlCore>, steps: &[PlannedMove]) -> bool {
 }
 
 /// Proposes a metadata command to Raft. The returned error is only for logging.
-async fn tell(core: &Rc<ControlCore>, command: Command) -> Result<(), String> {
+async fn try_propose(core: &Rc<ControlCore>, command: Command) -> Result<(), String> {
     match core.propose_as_leader(&command).await {
         Ok((_, Reply::Done { .. })) => Ok(()),
         Ok((_, Reply::Refused { refusal })) => Err(format!("refused: {refusal}")),

@@ -85,7 +85,7 @@ impl ControlCore {
                 self.give_leadership_away(self.id()).await;
                 return;
             }
-            if let Err(error) = self.make(&change).await {
+            if let Err(error) = self.change_membership(&change).await {
                 tracing::info!(?change, %error, "the change of Raft's membership is not made yet");
             }
             return;
@@ -97,6 +97,7 @@ impl ControlCore {
         }
     }
 
+    /// The next change that Raft's membership needs to match the metadata, if any.
     fn wanted_change(&self, state: &MetaState) -> Option<Change> {
         let membership = self.raft.membership();
         if membership.joint {
@@ -116,12 +117,12 @@ impl ControlCore {
             }
         }
 
-        let known = membership.learners.keys().chain(membership.voters.keys());
-        if let Some(gone) = known
+        let raft_ids = membership.learners.keys().chain(membership.voters.keys());
+        if let Some(removed_id) = raft_ids
             .map(|id| NodeId(id.clone()))
             .find(|id| state.removed.contains_key(id) && id != self.id())
         {
-            return Some(Change::Expel(gone));
+            return Some(Change::Expel(removed_id));
         }
 
         self.wanted_voter_change(state, &membership)
@@ -149,7 +150,7 @@ impl ControlCore {
                 .is_some()
     }
 
-    async fn make(&self, change: &Change) -> Result<(), MembershipError> {
+    async fn change_membership(&self, change: &Change) -> Result<(), MembershipError> {
         let peer = |addr: &String| RaftPeer { addr: addr.clone() };
         match change {
             Change::Admit { id, addr } => self.raft.add_learner(id.as_str(), peer(addr)).await,
@@ -213,36 +214,40 @@ impl ControlCore {
 
     /// Removes a drained node when nothing blocks that. True when something was changed.
     async fn leave(self: &Rc<Self>, state: &MetaState, id: &NodeId) -> bool {
-        let holds = self.node_removal_blockers(state, id, None);
-        let solvable = |hold: &NodeRemovalObstacle| {
+        let obstacles = self.node_removal_blockers(state, id, None);
+        let is_solvable_here = |obstacle: &NodeRemovalObstacle| {
             matches!(
-                hold,
+                obstacle,
                 NodeRemovalObstacle::Leader | NodeRemovalObstacle::LearnerFirst(_)
             )
         };
-        if !holds.iter().all(solvable) {
+        if !obstacles.iter().all(is_solvable_here) {
             return false;
         }
+
         // Promote the replacement voter first: after transferring leadership, this node could not
         // do so.
-        let learner = holds.iter().find_map(|hold| match hold {
+        let learner = obstacles.iter().find_map(|obstacle| match obstacle {
             NodeRemovalObstacle::LearnerFirst(learner) => Some(learner),
             _ => None,
         });
         if let Some(learner) = learner {
             return self.is_ready_to_vote(state, learner) && self.promote_for(learner, id).await;
         }
-        if !holds.is_empty() {
+        // The only obstacle left is that the drained node leads.
+        if !obstacles.is_empty() {
             return self.give_leadership_away(id).await;
         }
 
-        // The obstacles count a voter as alive until it is marked dead.
+        // The obstacles count a silent voter as alive until it is marked dead, so the quorum needs
+        // a check of its own.
         if !self
             .voter_group(state, &self.raft.membership())
             .keeps_quorum_without(id)
         {
             return false;
         }
+
         failpoint::crash_or_pause_before_removal(NodeRemovalStep::Expel);
         if self.raft.membership().contains(id.as_str())
             && let Err(error) = self.remove_from_raft(id).await
@@ -250,6 +255,7 @@ impl ControlCore {
             tracing::warn!(%id, %error, "the drained node is not out of Raft's membership yet");
             return false;
         }
+
         // The change of the membership took its time: the drain may have been cancelled meanwhile.
         let state = self.state();
         let Some(member) = state.members.get(id) else {
@@ -258,6 +264,7 @@ impl ControlCore {
         if !self.node_removal_blockers(&state, id, None).is_empty() {
             return true;
         }
+
         let remove = Command::RemoveMember {
             id: id.clone(),
             drain: member.draining_changed,

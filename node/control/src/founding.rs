@@ -65,7 +65,7 @@ impl ControlCore {
         founders: &[(NodeId, String)],
     ) -> Result<BootstrapOutcome, FatalControlError> {
         let mut answers = BTreeMap::new();
-        let mut told = 0_u32;
+        let mut round = 0_u32;
         loop {
             self.ask_founders(founders, &mut answers).await;
             match self.judge_founders(founders, &answers) {
@@ -81,7 +81,7 @@ impl ControlCore {
                     return Err(FatalControlError::LogLost(at.to_string()));
                 }
                 BootstrapDecision::Voted { at } => {
-                    if told.is_multiple_of(limits::BOOTSTRAP_LOG_EVERY_ROUNDS) {
+                    if round.is_multiple_of(limits::BOOTSTRAP_LOG_EVERY_ROUNDS) {
                         tracing::warn!(
                             "{at} has voted in some cluster and has no metadata log any more, so nothing is founded. \
                              Bring its raft directory back from where it went; if there never was a cluster, stop all \
@@ -89,11 +89,12 @@ impl ControlCore {
                         );
                     }
                 }
-                BootstrapDecision::Ask(waits) => {
-                    if told.is_multiple_of(limits::BOOTSTRAP_LOG_EVERY_ROUNDS) {
-                        let waits: Vec<&str> = waits.iter().map(NodeId::as_str).collect();
+                BootstrapDecision::Ask(missing_founders) => {
+                    if round.is_multiple_of(limits::BOOTSTRAP_LOG_EVERY_ROUNDS) {
+                        let missing_founders: Vec<&str> =
+                            missing_founders.iter().map(NodeId::as_str).collect();
                         tracing::info!(
-                            waiting_for = waits.join(","),
+                            waiting_for = missing_founders.join(","),
                             "the founders have not all been seen yet; start them"
                         );
                     }
@@ -101,7 +102,7 @@ impl ControlCore {
             }
 
             // The counter limits the log lines above to one every few seconds.
-            told += 1;
+            round += 1;
             glommio::timer::sleep(Duration::from_millis(limits::RETRY_BACKOFF_MAX_MS)).await;
         }
 
@@ -159,13 +160,14 @@ impl ControlCore {
         &self,
         founders: &[(NodeId, String)],
     ) -> Option<FatalControlError> {
-        let mut lost = None;
+        let mut error = None;
         for _ in 0..limits::BOOTSTRAP_NO_QUORUM_ROUNDS {
             let mut answers = BTreeMap::new();
             self.ask_founders(founders, &mut answers).await;
+            // A founder that has announced its exit counts as empty until it answers otherwise.
             self.ended_founders.borrow_mut().retain(|id| {
-                *answers.entry(id.clone()).or_insert(FounderRaftState::Empty)
-                    == FounderRaftState::Empty
+                let answer = answers.entry(id.clone()).or_insert(FounderRaftState::Empty);
+                *answer == FounderRaftState::Empty
             });
 
             let BootstrapDecision::Lost { at, empty, voters } =
@@ -175,7 +177,7 @@ impl ControlCore {
             };
 
             let empty: Vec<&str> = empty.iter().map(NodeId::as_str).collect();
-            lost = Some(FatalControlError::QuorumLost {
+            error = Some(FatalControlError::QuorumLost {
                 at: at.to_string(),
                 empty: empty.join(", "),
                 lost: empty.len(),
@@ -191,9 +193,10 @@ impl ControlCore {
                 .send_bootstrap_query(id, addr, self.id().0.as_bytes())
                 .await;
         }
-        lost
+        error
     }
 
+    /// What a founder has on its disk; `None` if it does not tell, or another node answers.
     async fn ask_founder(&self, id: &NodeId, addr: &str) -> Option<FounderRaftState> {
         let answered = match crate::peers::fetch_id_and_clock(&self.peers, addr).await {
             Ok((answered, _)) => answered,

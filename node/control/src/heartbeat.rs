@@ -44,14 +44,18 @@ pub(super) fn spawn_heartbeat_sender(core: Rc<ControlCore>) {
     }
 
     cold::spawn(async move {
-        let every = Duration::from_millis(core.ctx.config.timings.heartbeat_ms);
+        let interval = Duration::from_millis(core.ctx.config.timings.heartbeat_ms);
         let in_flight = Arc::new(Semaphore::new(limits::HEARTBEATS_IN_FLIGHT_MAX));
         // Heartbeats are useless until this process has registered.
         let mut registered = core.registered.subscribe();
         let mut is_due = true;
 
         loop {
-            if registered.wait_for(|is| *is).await.is_err() {
+            if registered
+                .wait_for(|is_registered| *is_registered)
+                .await
+                .is_err()
+            {
                 return;
             }
 
@@ -65,12 +69,14 @@ pub(super) fn spawn_heartbeat_sender(core: Rc<ControlCore>) {
                 })
                 .detach();
             } else if is_due {
+                // Only a regular heartbeat that is skipped counts as failed, not an urgent extra
+                // one.
                 core.ctx.metrics.heartbeats_failed.inc();
             }
 
-            let due = pin!(glommio::timer::sleep(every));
-            let asked = pin!(urgent.notified());
-            is_due = matches!(select(due, asked).await, Either::Left(_));
+            let timer = pin!(glommio::timer::sleep(interval));
+            let urgent_request = pin!(urgent.notified());
+            is_due = matches!(select(timer, urgent_request).await, Either::Left(_));
         }
     })
     .detach();
@@ -101,15 +107,17 @@ fn apply_to(core: &ControlCore, lease: &Lease) {
 /// Keeps the latest summary of one shard; a shard that does not answer keeps its last one.
 fn follow_shard(core: Rc<ControlCore>, shard: usize, summaries: Summaries, urgent: Rc<Notify>) {
     cold::spawn(async move {
-        let every = Duration::from_millis(core.ctx.config.timings.heartbeat_ms);
+        let interval = Duration::from_millis(core.ctx.config.timings.heartbeat_ms);
         let mut is_urgent = false;
         loop {
-            let seen = (core.state().applied, core.leader());
-            let asked = core.ctx.shards[shard]
+            let applied = core.state().applied;
+            let leader = core.leader();
+            let request = core.ctx.shards[shard]
                 .send_and_await_reply(|answer| ShardAdminRequest::Summary { answer });
-            let Ok(summary) = asked.await else { return };
+            let Ok(summary) = request.await else { return };
 
-            let beats = summary
+            // Summing up blocks a shard's clients, so one with many partitions is asked less often.
+            let heartbeats_per_summary = summary
                 .partition_bytes
                 .len()
                 .div_ceil(limits::PARTITIONS_SUMMED_PER_HEARTBEAT)
@@ -122,12 +130,13 @@ fn follow_shard(core: Rc<ControlCore>, shard: usize, summaries: Summaries, urgen
                 && summaries
                     .borrow()
                     .iter()
-                    .all(|summary| summary.applied >= seen.0)
+                    .all(|summary| summary.applied >= applied)
             {
                 urgent.notify_one();
             }
 
-            is_urgent = pause(&core, every * beats as u32, seen).await;
+            let wait = interval * heartbeats_per_summary as u32;
+            is_urgent = pause(&core, wait, (applied, leader)).await;
         }
     })
     .detach();
@@ -159,14 +168,14 @@ async fn pause(
 fn publish(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) {
     let metrics = &core.ctx.metrics;
     let gauge = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
-    metrics
-        .undispatched_records
-        .set(gauge(summaries.iter().map(|s| s.undispatched).sum()));
+    metrics.undispatched_records.set(gauge(
+        summaries.iter().map(|summary| summary.undispatched).sum(),
+    ));
     metrics.failed_partitions.set(failed(summaries).into());
     metrics.children.update_lag_gauges(
         &core.state(),
         core.ctx.config.metrics_topics > 0,
-        summaries.iter().flat_map(|s| &s.lags),
+        summaries.iter().flat_map(|summary| &summary.lags),
     );
     metrics
         .held_copies
@@ -174,10 +183,14 @@ fn publish(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) {
 }
 
 fn failed(summaries: &[ShardHeartbeatSummary]) -> u32 {
-    let count: usize = summaries.iter().map(|s| s.health.failures.len()).sum();
+    let count: usize = summaries
+        .iter()
+        .map(|summary| summary.health.failures.len())
+        .sum();
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
+/// Builds this node's heartbeat from the latest summaries of its shards.
 fn collect(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) -> NodeHeartbeat {
     // A disk that does not tell its space is reported with no bytes at all.
     let space = core.ctx.disk_watch.space().unwrap_or_default();
@@ -188,10 +201,10 @@ fn collect(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) -> NodeHeart
         .collect();
     if partition_bytes.len() > limits::HEARTBEAT_PARTITIONS_MAX {
         // Partitions that do not fit are reported in later heartbeats.
-        let first = core.next_reported_partition.get() % partition_bytes.len();
+        let first_index = core.next_reported_partition.get() % partition_bytes.len();
         core.next_reported_partition
-            .set(first + limits::HEARTBEAT_PARTITIONS_MAX);
-        partition_bytes.rotate_left(first);
+            .set(first_index + limits::HEARTBEAT_PARTITIONS_MAX);
+        partition_bytes.rotate_left(first_index);
         partition_bytes.truncate(limits::HEARTBEAT_PARTITIONS_MAX);
     }
 
@@ -211,8 +224,8 @@ fn collect(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) -> NodeHeart
         node: core.id().clone(),
         incarnation: core.ctx.incarnation,
         applied,
-        undispatched: summaries.iter().map(|s| s.undispatched).sum(),
-        held_copies: summaries.iter().map(|s| s.held_copies).sum(),
+        undispatched: summaries.iter().map(|summary| summary.undispatched).sum(),
+        held_copies: summaries.iter().map(|summary| summary.held_copies).sum(),
         disk_free_bytes: space.free_bytes,
         disk_used_bytes: space.used_bytes,
         is_disk_hung: core.ctx.disk_watch.is_hung(),

@@ -183,7 +183,7 @@ impl HeartbeatReports {
             held_copies: u64::from(beat.held_copies),
         };
         let disk_condition = DiskCondition::from_report(beat.disk_free_bytes, beat.is_disk_hung);
-        let before = self.reports.insert(
+        let previous = self.reports.insert(
             beat.node.clone(),
             NodeReport {
                 incarnation: beat.incarnation,
@@ -198,17 +198,17 @@ impl HeartbeatReports {
         );
 
         let mut news = News {
-            for_planner: before
+            for_planner: previous
                 .as_ref()
-                .is_none_or(|before| before.disk_condition != disk_condition),
-            for_removal: before.is_none_or(|before| {
-                before.incarnation != beat.incarnation
-                    || before.drain != drain
-                    || before.applied != beat.applied
+                .is_none_or(|previous| previous.disk_condition != disk_condition),
+            for_removal: previous.is_none_or(|previous| {
+                previous.incarnation != beat.incarnation
+                    || previous.drain != drain
+                    || previous.applied != beat.applied
             }),
         };
 
-        let told = beat
+        let sizes = beat
             .partition_bytes
             .iter()
             .take(limits::HEARTBEAT_PARTITIONS_MAX);
@@ -216,11 +216,15 @@ impl HeartbeatReports {
             key,
             bytes,
             spared_bytes,
-        } in told
+        } in sizes
         {
             // Only its owner knows how large a partition is.
-            if state.assignment(key).is_some_and(|a| a.owner == beat.node) {
-                news.for_planner |= Arc::make_mut(&mut self.sizes).insert(key, bytes).is_none();
+            if state
+                .assignment(key)
+                .is_some_and(|assignment| assignment.owner == beat.node)
+            {
+                let is_first_size = Arc::make_mut(&mut self.sizes).insert(key, bytes).is_none();
+                news.for_planner |= is_first_size;
                 match spared_bytes {
                     0 => self.spared.remove(&key),
                     _ => self.spared.insert(key, spared_bytes),
@@ -229,6 +233,7 @@ impl HeartbeatReports {
         }
 
         if news.for_planner {
+            // The cached plan was made without this news.
             self.found = None;
         }
         news
@@ -335,7 +340,7 @@ impl ControlCore {
         self: &Rc<Self>,
         beat: NodeHeartbeat,
     ) -> Result<HeartbeatResponse, ProposeError> {
-        let (answer, answered) = oneshot::channel();
+        let (answer, receiver) = oneshot::channel();
         let id = {
             let mut clock = self.clock.borrow_mut();
             let id = HeartbeatId(clock.next_beat);
@@ -349,7 +354,7 @@ impl ControlCore {
             node: &beat.node,
             incarnation: beat.incarnation,
         });
-        let answer = answered.await.unwrap_or_else(|_| {
+        let answer = receiver.await.unwrap_or_else(|_| {
             Err(ProposeError::Unavailable {
                 reason: "the node is shutting down".into(),
             })
@@ -464,8 +469,8 @@ impl ControlCore {
                 tracing::info!(?command, %error, "a member's life");
                 match error {
                     ProposeError::Unknown { .. } => {
-                        // Voters whose disks hang still confirm the leader, so nothing else shows
-                        // this.
+                        // Voters whose disks hang still confirm the leader, so this warning is the
+                        // only sign that nothing can be committed.
                         tracing::warn!(
                             %node,
                             "this member's status is not committed; a majority of the voters must run on working disks"

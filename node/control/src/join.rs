@@ -80,7 +80,7 @@ impl ControlCore {
             return Err(WireFault::new(ErrorCode::Unavailable, why));
         }
 
-        self.refuse_stranger(&request)?;
+        self.refuse_foreign_log(&request)?;
         self.refuse_strange_founder(&request)?;
         self.refuse_replaced_original(&request).await?;
         self.part_with_old_disk(&request).await?;
@@ -108,16 +108,20 @@ impl ControlCore {
 
     /// Refuses a node whose Raft log belongs to another cluster, or has diverged from this one's.
     /// Raft would wrongly assume that the committed entries of both logs are identical.
-    fn refuse_stranger(&self, request: &JoinRequest) -> Result<(), WireFault> {
-        let founded = self.raft.membership().contains(request.node.as_str());
+    fn refuse_foreign_log(&self, request: &JoinRequest) -> Result<(), WireFault> {
+        let is_in_raft = self.raft.membership().contains(request.node.as_str());
         let state = self.state();
-        let checked =
-            state.check_node_may_rejoin(&request.node, request.disk, founded, &request.heritage);
-        let Err(stranger) = checked else {
-            return Ok(());
+        let mismatch = match state.check_node_may_rejoin(
+            &request.node,
+            request.disk,
+            is_in_raft,
+            &request.heritage,
+        ) {
+            Ok(()) => return Ok(()),
+            Err(mismatch) => mismatch,
         };
 
-        let (detail, hint) = match stranger {
+        let (detail, hint) = match mismatch {
             ProvenanceMismatch::OtherCluster { .. } | ProvenanceMismatch::NeverMember => (
                 refused::REASON_WRONG_CLUSTER,
                 "correct the addresses that it joins by, so that it finds its own cluster; to make it a member of \
@@ -129,7 +133,7 @@ impl ControlCore {
             ProvenanceMismatch::Diverged => (refused::REASON_METADATA_DIVERGED, DIVERGED_HINT),
         };
 
-        let text = format!("{} is refused: {stranger}", request.node);
+        let text = format!("{} is refused: {mismatch}", request.node);
         tracing::warn!(addr = request.addr, "{text}");
         Err(WireFault::new(ErrorCode::Refused, text)
             .hint(hint)
@@ -184,20 +188,20 @@ impl ControlCore {
     /// removed from Raft before it rejoins, and is refused if that is not possible.
     async fn part_with_old_disk(self: &Rc<Self>, request: &JoinRequest) -> Result<(), WireFault> {
         let state = self.state();
-        let Some(known) = state.members.get(&request.node) else {
+        let Some(member) = state.members.get(&request.node) else {
             return Ok(());
         };
 
         let id = request.node.as_str();
         let membership = self.raft.membership();
-        if known.disk == request.disk || !membership.contains(id) {
+        if member.disk == request.disk || !membership.contains(id) {
             return Ok(());
         }
         if !state.partition_counts(&request.node).is_empty() {
             return Err(refusal(&state, request, &Refusal::OtherDisk));
         }
 
-        let changed = if membership.voters.contains_key(id) {
+        let removal = if membership.voters.contains_key(id) {
             if membership.voters.len() <= self.ctx.config.min_voters {
                 return Err(WireFault::new(
                     ErrorCode::Refused,
@@ -213,7 +217,7 @@ impl ControlCore {
         } else {
             self.raft.remove_learner(id).await
         };
-        changed.map_err(|error| membership_change_fault(&error))
+        removal.map_err(|error| membership_change_fault(&error))
     }
 
     /// Makes the node part of Raft's membership, at this address.

@@ -22,25 +22,28 @@ pub(super) fn spawn_leadership_watchers(core: Rc<ControlCore>, bulk: Arc<BulkSer
     tick(core.clone(), bulk);
     cold::spawn(async move {
         let mut watch = core.raft.watch();
-        let mut leading = None;
+        let mut known_leading_term = None;
         loop {
             let status = watch.status();
             if let Some(reason) = status.fatal.clone() {
-                let newer = core
+                // An entry of a newer release is the more useful explanation of why Raft has
+                // stopped.
+                let unparsable_entry = core
                     .machine
                     .borrow()
                     .unparsable_entry_error()
                     .map(str::to_owned);
                 core.fail(
-                    newer.map_or(FatalControlError::Stopped(reason), FatalControlError::Newer),
+                    unparsable_entry
+                        .map_or(FatalControlError::Stopped(reason), FatalControlError::Newer),
                 );
                 return;
             }
 
-            let leads = (status.role == RaftRole::Leader).then_some(status.term);
-            if leads != leading {
-                leading = leads;
-                match leads {
+            let leading_term = (status.role == RaftRole::Leader).then_some(status.term);
+            if leading_term != known_leading_term {
+                known_leading_term = leading_term;
+                match leading_term {
                     Some(term) => begin(&core, term),
                     None => {
                         tracing::info!(term = status.term, "this node follows");
@@ -51,7 +54,7 @@ pub(super) fn spawn_leadership_watchers(core: Rc<ControlCore>, bulk: Arc<BulkSer
             }
 
             show(&core, &status);
-            if leads.is_some() && core.is_voter_change_due() {
+            if leading_term.is_some() && core.is_voter_change_due() {
                 core.replan.notify_one();
             }
 
@@ -77,20 +80,20 @@ fn begin(core: &Rc<ControlCore>, term: u64) {
 
 /// Periodically ticks the liveness state machine and updates the metric of bytes sent for moves.
 fn tick(core: Rc<ControlCore>, bulk: Arc<BulkServer>) {
-    let every = Duration::from_millis((core.ctx.config.timings.heartbeat_ms / 2).max(10));
+    let interval = Duration::from_millis((core.ctx.config.timings.heartbeat_ms / 2).max(10));
     cold::spawn(async move {
         let mut stop = core.ctx.stop.clone();
         let label = DirectionLabel {
             direction: MoveDirection::Out,
         };
-        let copied = core.ctx.metrics.copied_bytes.get_or_create_owned(&label);
-        let mut counted = 0;
+        let copied_counter = core.ctx.metrics.copied_bytes.get_or_create_owned(&label);
+        let mut counted_bytes = 0;
 
         while !*stop.borrow_and_update() {
-            glommio::timer::sleep(every).await;
-            let sent = bulk.stats().sent_bytes;
-            copied.inc_by(sent - counted);
-            counted = sent;
+            glommio::timer::sleep(interval).await;
+            let sent_bytes = bulk.stats().sent_bytes;
+            copied_counter.inc_by(sent_bytes - counted_bytes);
+            counted_bytes = sent_bytes;
 
             if core.leads() {
                 core.step_failure_detector(LivenessInput::Tick);
@@ -133,33 +136,36 @@ fn follow_metadata(core: Rc<ControlCore>) {
     .detach();
 }
 
+/// Updates the gauges from the metadata, and stops the node if that shows it removed.
 fn count(core: &ControlCore, state: &MetaState) {
     let metrics = &core.ctx.metrics;
-    let gauge = |n: usize| i64::try_from(n).unwrap_or(i64::MAX);
+    let gauge = |value: usize| i64::try_from(value).unwrap_or(i64::MAX);
     metrics
         .applied_index
         .set(i64::try_from(state.applied.0).unwrap_or(i64::MAX));
-    let alive = state
+    let alive_count = state
         .members
         .values()
         .filter(|member| member.status == MemberStatus::Alive)
         .count();
-    metrics.members_alive.set(gauge(alive));
-    metrics.members_dead.set(gauge(state.members.len() - alive));
+    metrics.members_alive.set(gauge(alive_count));
+    metrics
+        .members_dead
+        .set(gauge(state.members.len() - alive_count));
 
-    let share = state.partition_counts(core.id());
-    metrics.owned_partitions.set(gauge(share.owned));
+    let counts = state.partition_counts(core.id());
+    metrics.owned_partitions.set(gauge(counts.owned));
     for (direction, moves) in [
-        (MoveDirection::In, share.inbound),
-        (MoveDirection::Out, share.outbound),
+        (MoveDirection::In, counts.inbound),
+        (MoveDirection::Out, counts.outbound),
     ] {
         metrics
             .moves_running
             .get_or_create(&DirectionLabel { direction })
             .set(gauge(moves));
     }
-    let removed = state.removed.contains_key(core.id());
-    if removed && !state.members.contains_key(core.id()) {
+    let is_removed = state.removed.contains_key(core.id());
+    if is_removed && !state.members.contains_key(core.id()) {
         let id = core.id().to_string();
         core.fail(if state.forgotten.contains(core.id()) {
             FatalControlError::Forgotten(id)

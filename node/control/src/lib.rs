@@ -226,6 +226,7 @@ pub fn run_control_core(
     Box::pin(run(ctx, setup))
 }
 
+/// Starts Raft and the control core's tasks, and waits for a stop or a fatal error.
 async fn run(ctx: Arc<NodeContext>, setup: ControlCoreChannels) -> Result<(), FatalControlError> {
     let ControlCoreChannels {
         meta,
@@ -248,18 +249,24 @@ async fn run(ctx: Arc<NodeContext>, setup: ControlCoreChannels) -> Result<(), Fa
         reach.clone(),
     ));
 
-    let called = std::cell::Cell::default();
-    let (part, remembered) = futures::select_biased! {
-        entered = restore::prepare_raft_dir(&ctx, &peers, &called).fuse() => match entered? {
-            StartupMembership::Member(part, remembered) => (part, remembered),
-            StartupMembership::Removed(why, servers) => return outcome(&ctx, Some(why), servers, true),
+    // A restored node may wait here for the other members. Requests are refused meanwhile.
+    let peer_contact = std::cell::Cell::default();
+    let (participation, remembered_addrs) = futures::select_biased! {
+        startup = restore::prepare_raft_dir(&ctx, &peers, &peer_contact).fuse() => match startup? {
+            StartupMembership::Member(participation, addrs) => (participation, addrs),
+            StartupMembership::Removed(why, servers) => {
+                let has_log = true;
+                return outcome(&ctx, Some(why), servers, has_log);
+            }
         },
-        () = requests::refuse_until_raft_starts(&mut requests, &called).fuse() => return Ok(()),
+        () = requests::refuse_until_raft_starts(&mut requests, &peer_contact).fuse() => {
+            return Ok(());
+        }
         _ = stop.wait_for(|stop| *stop).fuse() => return Ok(()),
     };
 
     let options = RaftOptions {
-        stands: part.may_vote(),
+        stands: participation.may_vote(),
         ..raft_options(&ctx)
     };
     let raft = RaftNode::start(options, machine.clone(), transport)
@@ -267,8 +274,15 @@ async fn run(ctx: Arc<NodeContext>, setup: ControlCoreChannels) -> Result<(), Fa
         .map_err(|error| FatalControlError::Raft(error.to_string()))?;
 
     let links = PeerLinks { pool, peers, reach };
-    let (core, mut fatal) =
-        ControlCore::new(ctx, raft, machine, links, part, remembered, confirmed);
+    let (core, mut fatal) = ControlCore::new(
+        ctx,
+        raft,
+        machine,
+        links,
+        participation,
+        remembered_addrs,
+        confirmed,
+    );
 
     reach::spawn_peer_address_search(core.clone());
     requests::spawn_control_request_dispatcher(core.clone(), requests);
@@ -280,13 +294,13 @@ async fn run(ctx: Arc<NodeContext>, setup: ControlCoreChannels) -> Result<(), Fa
     pacing::spawn_copy_throttle_updater(core.clone(), bulk.clone());
     leader::spawn_leadership_watchers(core.clone(), bulk);
 
-    let ended = {
-        let asked = std::pin::pin!(async {
+    let fatal_error = {
+        let stop_requested = std::pin::pin!(async {
             // A closed channel means that the main thread is gone: stop as well.
             let _ = stop.wait_for(|stop| *stop).await;
         });
-        let failed = std::pin::pin!(fatal.recv());
-        match futures::future::select(asked, failed).await {
+        let failure = std::pin::pin!(fatal.recv());
+        match futures::future::select(stop_requested, failure).await {
             Either::Left(((), _)) => None,
             Either::Right((error, _)) => error,
         }
@@ -295,18 +309,18 @@ async fn run(ctx: Arc<NodeContext>, setup: ControlCoreChannels) -> Result<(), Fa
     let servers = registration::leader_candidate_addresses(&core);
     let has_log = core.heritage().has_log;
     core.raft.shutdown().await;
-    outcome(&core.ctx, ended, servers, has_log)
+    outcome(&core.ctx, fatal_error, servers, has_log)
 }
 
 /// Decides the control core's exit result. For a removed node, also records what to salvage to
 /// `servers`.
 fn outcome(
     ctx: &NodeContext,
-    ended: Option<FatalControlError>,
+    fatal_error: Option<FatalControlError>,
     servers: Vec<String>,
     has_log: bool,
 ) -> Result<(), FatalControlError> {
-    let scope = match &ended {
+    let scope = match &fatal_error {
         Some(FatalControlError::Decommissioned(_) | FatalControlError::Removed(_)) => {
             Some(SalvageScope::Undispatched)
         }
@@ -318,16 +332,16 @@ fn outcome(
         let _ = ctx.pending_salvage.set(PendingSalvage { scope, servers });
     }
 
-    match ended {
+    match fatal_error {
         None => Ok(()),
-        Some(left @ FatalControlError::Decommissioned(_)) => {
-            tracing::info!("{left}");
+        Some(reason @ FatalControlError::Decommissioned(_)) => {
+            tracing::info!("{reason}");
             Ok(())
         }
         // A node with a Raft log was decommissioned cleanly. An empty disk under a removed id is an
         // error.
-        Some(removed @ FatalControlError::Removed(_)) if has_log => {
-            tracing::info!("{removed}");
+        Some(removal @ FatalControlError::Removed(_)) if has_log => {
+            tracing::info!("{removal}");
             Ok(())
         }
         Some(error) => Err(error),
@@ -418,7 +432,7 @@ impl ControlCore {
         confirmed: watch::Sender<bool>,
     ) -> (Rc<Self>, mpsc::Receiver<FatalControlError>) {
         let PeerLinks { pool, peers, reach } = links;
-        let (fatal, received) = mpsc::channel(1);
+        let (fatal, fatal_receiver) = mpsc::channel(1);
         let clock = RefCell::new(FailureDetector::new(&ctx.config.timings));
         let core = Rc::new(Self {
             ctx,
@@ -445,7 +459,7 @@ impl ControlCore {
             forwarded: Semaphore::new(limits::FORWARDED_STATUS_QUERIES_MAX),
             fatal,
         });
-        (core, received)
+        (core, fatal_receiver)
     }
 
     /// This node's id.
@@ -479,15 +493,15 @@ impl ControlCore {
     /// Stores the cluster id in the data directory, once it is known.
     async fn remember(&self, cluster: ClusterId) {
         match self.ctx.cluster.get() {
-            Some(noted) if noted == cluster => return,
-            Some(noted) => {
-                let stranger = ProvenanceMismatch::OtherCluster {
-                    theirs: noted,
+            Some(saved_id) if saved_id == cluster => return,
+            Some(saved_id) => {
+                let mismatch = ProvenanceMismatch::OtherCluster {
+                    theirs: saved_id,
                     ours: cluster,
                 };
                 self.fail(FatalControlError::WrongCluster {
                     id: self.id().to_string(),
-                    reason: stranger.to_string(),
+                    reason: mismatch.to_string(),
                 });
                 return;
             }
@@ -499,11 +513,11 @@ impl ControlCore {
             return;
         }
         let dir = self.ctx.config.data_dir.clone();
-        let noting = move || narad_base::data_dir::save_cluster_id(&dir, cluster);
-        let noted = narad_wire::runtime::wakers::blocking(noting).await;
+        let save = move || narad_base::data_dir::save_cluster_id(&dir, cluster);
+        let result = narad_wire::runtime::wakers::blocking(save).await;
         self.is_saving_cluster_id.set(false);
 
-        match noted {
+        match result {
             Ok(()) => {
                 self.ctx.cluster.set(cluster);
                 tracing::info!("this node belongs to cluster {:016x}", cluster.0);

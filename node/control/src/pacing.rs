@@ -27,47 +27,47 @@ pub(super) fn spawn_copy_throttle_updater(core: Rc<ControlCore>, bulk: Arc<BulkS
         let mut stop = core.ctx.stop.clone();
         let mut meta = core.ctx.meta.clone();
         let mut windows = Windows::new();
-        let mut adaptive = CopyThrottleLimits::UNTHROTTLED;
-        let mut before = None;
+        let mut adaptive_limits = CopyThrottleLimits::UNTHROTTLED;
+        let mut previous_limit = None;
 
         while !*stop.borrow_and_update() {
-            let (set, applied) = {
+            let (fixed_limit, applied) = {
                 let state = meta.borrow_and_update();
                 (state.throttle_bytes_per_s, state.applied)
             };
-            // A starting node applies many entries at once, and would miss a limit that came and
-            // went.
-            if before != Some(set) {
+            // Until the node is confirmed, the limit counts as new every time: a starting node
+            // applies many entries at once, and would miss a limit that came and went.
+            if previous_limit != Some(fixed_limit) {
                 let since = &core.ctx.pace.setting_since;
                 since.store(applied.0, Ordering::Relaxed);
-                before = core.ctx.confirmed.borrow().then_some(set);
+                previous_limit = core.ctx.confirmed.borrow().then_some(fixed_limit);
             }
 
-            if windows.left().is_zero() || windows.are_met(&core, &bulk) {
+            if windows.left().is_zero() || windows.should_end_early(&core, &bulk) {
                 // The adaptive throttle keeps measuring while a fixed limit is set.
-                adaptive = windows.end(&core, &bulk, set);
+                adaptive_limits = windows.end(&core, &bulk, fixed_limit);
             }
-            let limits = match set {
+            let limits = match fixed_limit {
                 Some(UNLIMITED_COPY_RATE) => CopyThrottleLimits::UNTHROTTLED,
-                Some(fixed) => CopyThrottleLimits {
-                    bytes_per_s: Some(fixed),
+                Some(limit) => CopyThrottleLimits {
+                    bytes_per_s: Some(limit),
                     ..CopyThrottleLimits::UNTHROTTLED
                 },
-                None => adaptive,
+                None => adaptive_limits,
             };
             apply(&core, &bulk, limits);
 
             // File deletion follows the adaptive limit, even if copies have a fixed one.
             narad_storage::set_low_priority_removal(CopyThrottleLimits::yields_to_client_io(
-                adaptive.in_flight_max_bytes,
+                adaptive_limits.in_flight_max_bytes,
             ));
 
             // A new fixed limit applies at once, but does not end the measurement window: the
             // metadata changes constantly during moves, and a window of a few milliseconds is too
             // noisy.
-            let changed = std::pin::pin!(meta.changed());
-            let slept = std::pin::pin!(glommio::timer::sleep(windows.next_look()));
-            futures::future::select(changed, slept).await;
+            let metadata_changed = std::pin::pin!(meta.changed());
+            let timer = std::pin::pin!(glommio::timer::sleep(windows.next_look()));
+            futures::future::select(metadata_changed, timer).await;
         }
     })
     .detach();
@@ -124,7 +124,7 @@ impl Windows {
 
     /// Whether the window ends early, because client requests have begun to compete with the
     /// copies.
-    fn are_met(&self, core: &ControlCore, bulk: &BulkServer) -> bool {
+    fn should_end_early(&self, core: &ControlCore, bulk: &BulkServer) -> bool {
         let copied_bytes = self.copied_bytes(copied(core, bulk));
         copied_bytes > 0 && {
             let calls = core.ctx.pace.foreground.calls_since(&self.calls_before);
@@ -132,24 +132,24 @@ impl Windows {
         }
     }
 
-    /// Ends the current window and starts the next. `set` is the metadata's limit; without one, the
-    /// adaptive limit applies.
+    /// Ends the current window and starts the next. `fixed_limit` is the metadata's; without one,
+    /// the adaptive limit applies.
     fn end(
         &mut self,
         core: &ControlCore,
         bulk: &BulkServer,
-        set: Option<u64>,
+        fixed_limit: Option<u64>,
     ) -> CopyThrottleLimits {
         let pace = &core.ctx.pace;
         let (samples, p99_us) = pace.foreground.count_and_p99_since(&mut self.calls_before);
-        let now = copied(core, bulk);
+        let copied_totals = copied(core, bulk);
         let removed_bytes = narad_storage::removed_bytes();
         let elapsed = self.began.elapsed().as_millis();
         let window = ThrottleWindowStats {
             elapsed_ms: u64::try_from(elapsed).unwrap_or(u64::MAX),
             samples,
             p99_us,
-            copied_bytes: self.copied_bytes(now),
+            copied_bytes: self.copied_bytes(copied_totals),
             longest_range_bytes: bulk
                 .take_longest_range_bytes()
                 .max(pace.longest_range_bytes.swap(0, Ordering::Relaxed)),
@@ -157,11 +157,11 @@ impl Windows {
         };
 
         self.began = Instant::now();
-        self.before = now;
+        self.before = copied_totals;
         self.removed_before = removed_bytes;
         self.copying = window.copied_bytes > 0;
 
-        let limits = match set {
+        let limits = match fixed_limit {
             None => self.machine.compute_next_limits(window),
             Some(limit) => self
                 .machine

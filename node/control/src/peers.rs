@@ -193,10 +193,10 @@ impl ControlCore {
         draining: Option<&NodeId>,
     ) -> Result<PlanView, WireError> {
         let node = self.pool.member(leader, addr).await?;
-        let limit = self.status_timeout();
+        let timeout = self.status_timeout();
         let answer = match draining {
             None => {
-                rpc::call(limit, node.plan_request().send(), |results| {
+                rpc::call(timeout, node.plan_request().send(), |results| {
                     convert::check(results.has_error(), results.get_error())?;
                     Ok(read_fields!(results, PlanView; steps[plan_step], later[plan_step], notes[], total_steps, total_bytes))
                 })
@@ -206,7 +206,7 @@ impl ControlCore {
                 let mut call = node.decommission_request();
                 call.get().set_node(id.as_str());
                 call.get().set_dry_run(true);
-                rpc::call(limit, call.send(), |results| {
+                rpc::call(timeout, call.send(), |results| {
                     convert::check(results.has_error(), results.get_error())?;
                     Ok(read_fields!(results, PlanView; steps[plan_step], later[plan_step], notes[], total_steps, total_bytes, blocked[]))
                 })

@@ -58,28 +58,32 @@ impl ControlCore {
                 .push(PlanNote::Unreported { node, partitions }.to_string());
         }
 
-        let mut drained = (*state).clone();
-        if let Some(member) = drained.members.get_mut(node) {
+        // In a dry run the node is not draining yet, so the obstacles are found as if it were.
+        let mut drained_state = (*state).clone();
+        if let Some(member) = drained_state.members.get_mut(node) {
             Arc::make_mut(member).draining = true;
         }
-        let told = beats.latest_report(node, &state).map(|told| &told.drain);
+        let report = beats
+            .latest_report(node, &state)
+            .map(|report| &report.drain);
         let group = self.raft_group_members();
-        let mut holds = list_node_removal_obstacles(
-            &drained,
+        let mut obstacles = list_node_removal_obstacles(
+            &drained_state,
             node,
-            told,
+            report,
             Some(&plan),
             group.as_borrowed_view(),
         );
 
-        let blocks = blockers_needing_operator(&drained, node, &holds, group.as_borrowed_view());
+        let blockers =
+            blockers_needing_operator(&drained_state, node, &obstacles, group.as_borrowed_view());
         view.blocked
-            .extend(blocks.iter().map(|block| format!("{node} {block}")));
+            .extend(blockers.iter().map(|blocker| format!("{node} {blocker}")));
 
         // Drop the blockers that the plan's notes already mention.
-        holds.retain(|hold| {
+        obstacles.retain(|obstacle| {
             !matches!(
-                hold,
+                obstacle,
                 NodeRemovalObstacle::Paused
                     | NodeRemovalObstacle::NoRoom { .. }
                     | NodeRemovalObstacle::AwaitsDisk { .. }
@@ -87,9 +91,12 @@ impl ControlCore {
                     | NodeRemovalObstacle::SizesUnreported(_)
             )
         });
-        let holds = describe_drain_blockers(&holds);
-        view.notes
-            .extend(holds.iter().map(|hold| format!("{node} {hold}")));
+        let obstacles = describe_drain_blockers(&obstacles);
+        view.notes.extend(
+            obstacles
+                .iter()
+                .map(|obstacle| format!("{node} {obstacle}")),
+        );
         view
     }
 }
@@ -101,18 +108,18 @@ pub(super) fn move_plan_to_view(
     plan: &RebalancePlan,
     sizes: &BTreeMap<PartitionKey, u64>,
 ) -> PlanView {
-    let bytes = |step: &PlannedMove| sizes.get(&step.key).copied().unwrap_or(0);
-    let list = |steps: &[PlannedMove], most: usize| {
-        let steps = steps.iter().take(most);
-        let shown = steps.map(|step| PlanStepView {
+    let bytes_of = |step: &PlannedMove| sizes.get(&step.key).copied().unwrap_or(0);
+    let to_views = |steps: &[PlannedMove], max_steps: usize| {
+        let steps = steps.iter().take(max_steps);
+        let views = steps.map(|step| PlanStepView {
             topic: topic_name_of_partition(state, step.key),
             partition: step.key.partition.0,
             from: step.owner.0.clone(),
             to: step.target.0.clone(),
             reason: step.reason.to_string(),
-            bytes: bytes(step),
+            bytes: bytes_of(step),
         });
-        shown.collect::<Vec<PlanStepView>>()
+        views.collect::<Vec<PlanStepView>>()
     };
 
     let mut notes: Vec<String> = plan.notes.iter().map(|n| note(state, n)).collect();
@@ -125,27 +132,29 @@ pub(super) fn move_plan_to_view(
         ));
     }
 
-    let worked_out = plan.steps.len() + plan.later.len();
-    if worked_out > limits::PLAN_LISTED_MOVES_MAX {
-        let more = worked_out - limits::PLAN_LISTED_MOVES_MAX;
+    let planned_count = plan.steps.len() + plan.later.len();
+    if planned_count > limits::PLAN_LISTED_MOVES_MAX {
+        let hidden_count = planned_count - limits::PLAN_LISTED_MOVES_MAX;
         notes.push(format!(
             "{} not shown",
-            count_with_noun(more, "more step is", "more steps are")
+            count_with_noun(hidden_count, "more step is", "more steps are")
         ));
     }
 
-    let untold = plan.notes.iter().map(|note| match note {
+    let unreported_counts = plan.notes.iter().map(|note| match note {
         PlanNote::Unreported { partitions, .. } => *partitions,
         _ => 0,
     });
-    let more = plan.more + untold.sum::<usize>();
-    let steps = list(&plan.steps, limits::PLAN_LISTED_MOVES_MAX);
-    let all = plan.steps.iter().chain(&plan.later);
+    let unplanned_count = plan.more + unreported_counts.sum::<usize>();
+    let steps = to_views(&plan.steps, limits::PLAN_LISTED_MOVES_MAX);
+    let all_steps = plan.steps.iter().chain(&plan.later);
     PlanView {
-        later: list(&plan.later, limits::PLAN_LISTED_MOVES_MAX - steps.len()),
+        later: to_views(&plan.later, limits::PLAN_LISTED_MOVES_MAX - steps.len()),
         steps,
-        total_steps: (worked_out + more) as u64,
-        total_bytes: all.fold(plan.more_bytes, |sum, step| sum.saturating_add(bytes(step))),
+        total_steps: (planned_count + unplanned_count) as u64,
+        total_bytes: all_steps.fold(plan.more_bytes, |sum, step| {
+            sum.saturating_add(bytes_of(step))
+        }),
         notes,
         blocked: Vec::new(),
     }

@@ -75,6 +75,7 @@ impl ControlCore {
         }
     }
 
+    /// Proposes once: here if this node leads, or else at the leader that `hint` or Raft names.
     async fn attempt(
         self: &Rc<Self>,
         command: &Command,
@@ -82,7 +83,7 @@ impl ControlCore {
     ) -> Result<(RaftIndex, Reply), Attempt> {
         if self.leads() {
             return match self.propose_as_leader(command).await {
-                Ok(done) => Ok(done),
+                Ok(outcome) => Ok(outcome),
                 Err(ProposeError::NotLeader { leader }) => Err(Attempt::NotProposed {
                     reason: "leadership has just changed".into(),
                     leader,
@@ -112,7 +113,7 @@ impl ControlCore {
 
     /// Classifies a failed call: the command was certainly not proposed, or the outcome is unknown.
     fn classify(&self, leader: &NodeId, addr: &str, error: WireError) -> Attempt {
-        let not_proposed = match &error {
+        let is_not_proposed = match &error {
             WireError::Connect { .. } => true,
             WireError::Fault(fault) => match fault.code {
                 // The leader returns these errors before it proposes anything.
@@ -132,14 +133,14 @@ impl ControlCore {
         };
 
         let reason = format!("the leader {leader} at {addr}: {error}");
-        if !not_proposed {
+        if !is_not_proposed {
             return Attempt::Unknown(reason);
         }
 
-        let told = error.fault().map_or("", |fault| fault.node.as_str());
+        let leader_addr = error.fault().map_or("", |fault| fault.node.as_str());
         Attempt::NotProposed {
             reason,
-            leader: self.member_at_address(told),
+            leader: self.member_at_address(leader_addr),
         }
     }
 
@@ -153,9 +154,9 @@ impl ControlCore {
     /// Proposes a command to the local Raft instance. Fails if this node is not the leader.
     pub(super) async fn propose_as_leader(self: &Rc<Self>, command: &Command) -> ProposeResult {
         self.may_propose(command)?;
-        let placed = match self.judge_placement(command).await {
+        let replacement = match self.judge_placement(command).await {
             PlacementVerdict::Propose => None,
-            PlacementVerdict::ProposeInstead(placed) => Some(*placed),
+            PlacementVerdict::ProposeInstead(replacement) => Some(*replacement),
             PlacementVerdict::Refuse(refusal) => {
                 return Ok((self.state().applied, Reply::Refused { refusal }));
             }
@@ -169,7 +170,7 @@ impl ControlCore {
         self.update_disk_usage(command);
         match self
             .raft
-            .propose(encode_raft_command(placed.as_ref().unwrap_or(command)))
+            .propose(encode_raft_command(replacement.as_ref().unwrap_or(command)))
             .await
         {
             Ok((index, answer)) => {

@@ -46,13 +46,14 @@ impl ControlCore {
         if !self.takes_part_in(kind) {
             return Err(calls::cluster_unknown());
         }
+        // A sender that is not known to be of this cluster must first prove to be a member.
         if SenderCluster::compare(self.ctx.known_cluster_id(), cluster) != SenderCluster::Same {
             self.verify_sender(sender).await?;
         }
         self.refuse_duplicate_process(sender)?;
 
-        let handled = self.raft.handle(RaftMessage { kind, body }).await;
-        handled.map_err(|error| self.fault_of(error))
+        let response = self.raft.handle(RaftMessage { kind, body }).await;
+        response.map_err(|error| self.fault_of(error))
     }
 
     fn takes_part_in(&self, kind: RaftMessageKind) -> bool {
@@ -113,16 +114,16 @@ impl ControlCore {
         };
 
         let addr = self.addr_of(id.as_str(), &member.addr);
-        let limit = Duration::from_millis(limits::PEER_CONTROL_CALL_TIMEOUT_MS);
-        let answer = rpc::with_deadline(limit, self.call_back(id, &addr, limit)).await;
+        let timeout = Duration::from_millis(limits::PEER_CONTROL_CALL_TIMEOUT_MS);
+        let answer = rpc::with_deadline(timeout, self.call_back(id, &addr, timeout)).await;
         let answer = answer.map_err(|error| {
             self.reach
                 .mark_unreachable(&self.state(), id.as_str(), &member.addr);
             refusal(error.to_string())
         })?;
 
-        let checked = answer.check_sender(sender.incarnation, self.known_disks(id));
-        checked.map_err(|mismatch| refusal(mismatch.to_string()))?;
+        let verdict = answer.check_sender(sender.incarnation, self.known_disks(id));
+        verdict.map_err(|mismatch| refusal(mismatch.to_string()))?;
         self.verified_senders
             .borrow_mut()
             .insert(id.clone(), sender.incarnation);

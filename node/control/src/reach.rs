@@ -72,28 +72,30 @@ pub(super) fn spawn_peer_address_search(core: Rc<ControlCore>) {
 }
 
 impl ControlCore {
+    /// Asks who answers at each known address, to find the members that their registered address
+    /// does not reach.
     async fn search(&self) {
         let offered = self.reach.offered.borrow().clone();
         let mut addrs: BTreeSet<&str> = offered.values().map(String::as_str).collect();
         addrs.extend(self.ctx.config.start.addresses());
         addrs.remove(self.ctx.config.addr.as_str());
 
-        let asked = addrs.into_iter().map(async |addr| {
-            Some((
-                crate::peers::connect_and_identify(&self.peers, addr)
-                    .await
-                    .ok()?
-                    .0,
-                addr,
-            ))
+        let probes = addrs.into_iter().map(async |addr| {
+            let (id, _) = crate::peers::connect_and_identify(&self.peers, addr)
+                .await
+                .ok()?;
+            Some((id, addr))
         });
-        let answers = cold::join_all(asked).await;
+        let answers = cold::join_all(probes).await;
 
         let mut detours = self.reach.detours.borrow_mut();
         for (id, registered) in self.reach.missed.take() {
-            let answering = answers.iter().flatten().filter(|(who, _)| *who == id);
-            let answering: Vec<&str> = answering.map(|(_, addr)| *addr).collect();
-            if detours.record_discovered_addresses(&id, &registered, &answering) {
+            let found_addrs = answers
+                .iter()
+                .flatten()
+                .filter(|(answering_id, _)| *answering_id == id);
+            let found_addrs: Vec<&str> = found_addrs.map(|(_, addr)| *addr).collect();
+            if detours.record_discovered_addresses(&id, &registered, &found_addrs) {
                 tracing::info!(%id, registered, now = detours.fallback_or_registered(&id, &registered), "a member is tried at another address");
             }
         }
@@ -124,29 +126,28 @@ impl ControlCore {
     pub(super) fn accept_unless_duplicate_process(&self, sender: &Arc<PeerIdentity>) -> bool {
         let timings = &self.ctx.config.timings;
         // A living process sends a heartbeat or asks for votes within this time.
-        let quiet = Duration::from_millis(timings.election_max_ms + timings.heartbeat_ms);
+        let silence_limit = Duration::from_millis(timings.election_max_ms + timings.heartbeat_ms);
 
         let mut speakers = self.reach.speakers.borrow_mut();
         let speaker = speakers
             .get(&sender.node)
-            .filter(|(_, heard)| heard.elapsed() < quiet);
+            .filter(|(_, heard_at)| heard_at.elapsed() < silence_limit);
         let speaker = speaker.and_then(|(connection, _)| Some(connection.upgrade()?.incarnation));
-        let registered = self
+        let registered_incarnation = self
             .state()
             .members
             .get(&sender.node)
             .map(|member| member.incarnation);
-        if !accepts_raft_sender(sender.incarnation, speaker, registered) {
+        if !accepts_raft_sender(sender.incarnation, speaker, registered_incarnation) {
             return false;
         }
 
-        if speakers
-            .insert(
-                sender.node.clone(),
-                (Arc::downgrade(sender), Instant::now()),
-            )
-            .is_none()
-        {
+        let latest_message = (Arc::downgrade(sender), Instant::now());
+        let is_new_node = speakers
+            .insert(sender.node.clone(), latest_message)
+            .is_none();
+        // Closed connections are forgotten whenever the map grows, which keeps it bounded.
+        if is_new_node {
             speakers.retain(|_, (connection, _)| connection.strong_count() > 0);
         }
         true

@@ -29,11 +29,12 @@ pub(super) fn spawn_registration_loop(core: Rc<ControlCore>) {
     .detach();
 }
 
+/// Registers this process, and again whenever the leader no longer knows it.
 async fn keep_registered(core: &Rc<ControlCore>) -> Result<(), FatalControlError> {
-    let founder = enter(core).await? == Entry::LateFounder;
+    let is_late_founder = enter(core).await? == Entry::LateFounder;
     let mut registered = core.registered.subscribe();
     loop {
-        let index = match register(core, founder).await {
+        let index = match register(core, is_late_founder).await {
             // The node was a member earlier in this run, so its decommission has completed.
             Err(FatalControlError::Removed(id)) if *core.confirmed.borrow() => {
                 return Err(FatalControlError::Decommissioned(id));
@@ -52,7 +53,11 @@ async fn keep_registered(core: &Rc<ControlCore>) -> Result<(), FatalControlError
 
         // A heartbeat response may say that the leader does not know this process, which must then
         // register again.
-        if registered.wait_for(|is| !is).await.is_err() {
+        if registered
+            .wait_for(|is_registered| !is_registered)
+            .await
+            .is_err()
+        {
             return Ok(());
         }
         tracing::warn!("the leader does not know this process; registering again");
@@ -108,13 +113,16 @@ fn request(core: &ControlCore, founder: bool) -> JoinRequest {
 
 /// Registers with the leader. Retries indefinitely, because an unregistered node can do nothing
 /// else.
-async fn register(core: &Rc<ControlCore>, founder: bool) -> Result<RaftIndex, FatalControlError> {
-    let mut last_told = String::new();
+async fn register(
+    core: &Rc<ControlCore>,
+    is_late_founder: bool,
+) -> Result<RaftIndex, FatalControlError> {
+    let mut last_logged = String::new();
     loop {
         let mut retry = RetryBackoff::with_timeout_ms(limits::PROPOSAL_GIVE_UP_MS);
         loop {
             // Rebuild the request each time, since this node's applied index may have advanced.
-            let request = request(core, founder);
+            let request = request(core, is_late_founder);
             let error = match attempt(core, &request).await {
                 Ok(index) => {
                     core.open.set(true);
@@ -123,23 +131,24 @@ async fn register(core: &Rc<ControlCore>, founder: bool) -> Result<RaftIndex, Fa
                 Err(error) => error,
             };
 
-            if let Some(fatal) = error.fault().and_then(|fault| verdict(core, fault)) {
+            if let Some(fatal) = error.fault().and_then(|fault| fatal_refusal(core, fault)) {
                 return Err(fatal);
             }
 
+            // An error that repeats is logged only at debug level.
             let text = error.to_string();
-            if text == last_told {
+            if text == last_logged {
                 tracing::debug!(error = text, "not registered yet");
-            } else if strange(&error) {
+            } else if is_wrong_cluster(&error) {
                 tracing::error!(
                     error = text,
                     "an address leads to another cluster, which refuses this node; nothing was changed, and this \
                      node goes on to look for its own"
                 );
-                last_told = text;
+                last_logged = text;
             } else {
                 tracing::info!(error = text, "not registered yet; trying again");
-                last_told = text;
+                last_logged = text;
             }
 
             if !retry.wait_before_retry().await {
@@ -147,10 +156,12 @@ async fn register(core: &Rc<ControlCore>, founder: bool) -> Result<RaftIndex, Fa
             }
         }
 
-        if let (true, BootstrapMode::Found(founders)) = (founder, &core.ctx.config.start)
-            && let Some(lost) = core.detect_lost_quorum(founders).await
+        // If too many founders have lost their disks, no leader will ever answer.
+        if is_late_founder
+            && let BootstrapMode::Found(founders) = &core.ctx.config.start
+            && let Some(quorum_error) = core.detect_lost_quorum(founders).await
         {
-            return Err(lost);
+            return Err(quorum_error);
         }
     }
 }
@@ -161,21 +172,24 @@ async fn attempt(core: &Rc<ControlCore>, request: &JoinRequest) -> Result<RaftIn
         return Ok(core.handle_join(request.clone()).await?);
     }
 
-    let mut last = WireError::Fault(WireFault::new(
+    let mut last_error = WireError::Fault(WireFault::new(
         ErrorCode::Unavailable,
         "no leader is known; a majority of the voters must run",
     ));
     if core.is_sole_restored_voter() {
         // This node is about to elect itself. Any other leader belongs to a second cluster.
-        return Err(last);
+        return Err(last_error);
     }
 
-    let mut asked = BTreeSet::new();
-    let mut refusal = None;
+    let mut tried_addrs = BTreeSet::new();
+    let mut wrong_cluster_error = None;
     for addr in leader_candidate_addresses(core) {
-        let mut next = Some(addr);
+        let mut next_addr = Some(addr);
         for _ in 0..limits::JOIN_REDIRECTS_MAX {
-            let Some(addr) = next.take().filter(|addr| asked.insert(addr.clone())) else {
+            let Some(addr) = next_addr
+                .take()
+                .filter(|addr| tried_addrs.insert(addr.clone()))
+            else {
                 break;
             };
             match core.send_join_request(&addr, request).await {
@@ -187,29 +201,30 @@ async fn attempt(core: &Rc<ControlCore>, request: &JoinRequest) -> Result<RaftIn
                 }
                 Err(error) => {
                     let fault = error.fault();
-                    if fault.is_some_and(|fault| verdict(core, fault).is_some()) {
+                    if fault.is_some_and(|fault| fatal_refusal(core, fault).is_some()) {
                         return Err(error);
                     }
 
-                    next = fault
-                        .map(|f| f.node.clone())
+                    // A node that does not lead may name the leader's address.
+                    next_addr = fault
+                        .map(|fault| fault.node.clone())
                         .filter(|node| !node.is_empty());
-                    if strange(&error) {
-                        refusal = Some(error);
+                    if is_wrong_cluster(&error) {
+                        wrong_cluster_error = Some(error);
                     } else {
-                        last = error;
+                        last_error = error;
                     }
                 }
             }
         }
     }
 
-    Err(refusal.unwrap_or(last))
+    Err(wrong_cluster_error.unwrap_or(last_error))
 }
 
 /// Whether a node of another cluster has answered. That means a wrong address, and is not fatal for
 /// a member, whose own cluster may only be down.
-fn strange(error: &WireError) -> bool {
+fn is_wrong_cluster(error: &WireError) -> bool {
     error
         .fault()
         .is_some_and(|fault| fault.detail == refused::REASON_WRONG_CLUSTER)
@@ -217,40 +232,43 @@ fn strange(error: &WireError) -> bool {
 
 /// The addresses at which to register, the likeliest leader first; never this node itself.
 pub(super) fn leader_candidate_addresses(core: &ControlCore) -> Vec<String> {
-    let mut list = Vec::new();
-    list.extend(core.leader().map(|(_, addr)| addr));
+    let mut candidates = Vec::new();
+    candidates.extend(core.leader().map(|(_, addr)| addr));
     let state = core.state();
-    list.extend(state.members.values().map(|member| member.addr.clone()));
+    candidates.extend(state.members.values().map(|member| member.addr.clone()));
+
     let membership = core.raft.membership();
     for peers in [&membership.voters, &membership.learners] {
         // Removed nodes do not know the current leader.
-        let stay = peers.iter().filter(|(id, _)| {
+        let remaining = peers.iter().filter(|(id, _)| {
             !state
                 .removed
                 .contains_key(&narad_core::ids::NodeId((*id).clone()))
         });
-        list.extend(stay.map(|(_, peer)| peer.addr.clone()));
+        candidates.extend(remaining.map(|(_, peer)| peer.addr.clone()));
     }
+
     match &core.ctx.config.start {
         BootstrapMode::Found(founders) => {
-            let stay = founders
+            let remaining = founders
                 .iter()
                 .filter(|(id, _)| !state.removed.contains_key(id));
-            list.extend(stay.map(|(_, addr)| addr.clone()));
+            candidates.extend(remaining.map(|(_, addr)| addr.clone()));
         }
-
-        BootstrapMode::Join(addrs) => list.extend(addrs.iter().cloned()),
+        BootstrapMode::Join(addrs) => candidates.extend(addrs.iter().cloned()),
         BootstrapMode::Restart => {}
     }
-    list.extend(core.remembered.iter().cloned());
+    candidates.extend(core.remembered.iter().cloned());
+
+    // Drop repeats, this node's own address and empty ones.
     let mut seen = BTreeSet::from([core.ctx.config.addr.clone(), String::new()]);
-    list.retain(|addr| seen.insert(addr.clone()));
-    list.truncate(limits::SEED_ADDRESSES_MAX);
-    list
+    candidates.retain(|addr| seen.insert(addr.clone()));
+    candidates.truncate(limits::SEED_ADDRESSES_MAX);
+    candidates
 }
 
 /// The fatal error for a refused registration; `None` if the registration should be retried.
-fn verdict(core: &ControlCore, fault: &WireFault) -> Option<FatalControlError> {
+fn fatal_refusal(core: &ControlCore, fault: &WireFault) -> Option<FatalControlError> {
     let id = core.id().to_string();
     match fault.detail.as_str() {
         refused::REASON_NODE_FORGOTTEN => Some(FatalControlError::Forgotten(id)),

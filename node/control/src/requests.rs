@@ -22,16 +22,18 @@ pub(super) fn spawn_control_request_dispatcher(
     core: Rc<ControlCore>,
     mut requests: mpsc::Receiver<ControlPlaneRequest>,
 ) {
-    let raft_calls = Arc::new(Semaphore::new(limits::RAFT_MESSAGES_IN_FLIGHT_MAX));
-    let calls = Arc::new(Semaphore::new(limits::CONCURRENT_CONTROL_REQUESTS_MAX));
+    // Raft messages and heartbeats have a bound of their own, so that other requests cannot crowd
+    // them out.
+    let raft_permits = Arc::new(Semaphore::new(limits::RAFT_MESSAGES_IN_FLIGHT_MAX));
+    let other_permits = Arc::new(Semaphore::new(limits::CONCURRENT_CONTROL_REQUESTS_MAX));
 
     cold::spawn(async move {
         while let Some(request) = requests.recv().await {
-            let bound = match &request {
+            let semaphore = match &request {
                 ControlPlaneRequest::Raft { .. }
                 | ControlPlaneRequest::Beat { .. }
                 | ControlPlaneRequest::ReadIndexHere { .. }
-                | ControlPlaneRequest::HandOver { .. } => &raft_calls,
+                | ControlPlaneRequest::HandOver { .. } => &raft_permits,
                 ControlPlaneRequest::Propose { .. }
                 | ControlPlaneRequest::ProposeHere { .. }
                 | ControlPlaneRequest::Barrier { .. }
@@ -41,10 +43,10 @@ pub(super) fn spawn_control_request_dispatcher(
                 | ControlPlaneRequest::Plan { .. }
                 | ControlPlaneRequest::Loss { .. }
                 | ControlPlaneRequest::TransferLeader { .. }
-                | ControlPlaneRequest::Connection { .. } => &calls,
+                | ControlPlaneRequest::Connection { .. } => &other_permits,
             };
 
-            let Ok(permit) = bound.clone().try_acquire_owned() else {
+            let Ok(permit) = semaphore.clone().try_acquire_owned() else {
                 refuse(request, "has too much to do");
                 continue;
             };

@@ -43,19 +43,19 @@ fn failed(error: impl ToString) -> FatalControlError {
     FatalControlError::Raft(error.to_string())
 }
 
-/// Prepares the Raft directory for this start. `called` records the senders of the Raft messages
-/// that arrive meanwhile.
+/// Prepares the Raft directory for this start. `peer_contact` records the senders of the Raft
+/// messages that arrive meanwhile.
 pub(super) async fn prepare_raft_dir(
     ctx: &NodeContext,
     peers: &PeerPool,
-    called: &Cell<PeerContact>,
+    peer_contact: &Cell<PeerContact>,
 ) -> Result<StartupMembership, FatalControlError> {
     let root = &ctx.config.data_dir;
     let id = ctx.id.as_str();
-    let whole = StartupMembership::Member(RaftParticipation::Whole, Vec::new());
-    let recovered = restored::is_quorum_recovered(root);
-    if !ctx.restored && !recovered {
-        return Ok(whole);
+    let full_member = StartupMembership::Member(RaftParticipation::Whole, Vec::new());
+    let is_recovered = restored::is_quorum_recovered(root);
+    if !ctx.restored && !is_recovered {
+        return Ok(full_member);
     }
 
     if ctx.restored {
@@ -65,7 +65,7 @@ pub(super) async fn prepare_raft_dir(
         put_back(root).map_err(failed)?;
     }
 
-    let saved = match rescue::look(&root.join("raft"), id).await {
+    let saved_members = match rescue::look(&root.join("raft"), id).await {
         Ok(standing) => standing.members,
         // Only addresses are needed from the log, and the `peers` or `join` setting has those too.
         Err(RescueError::Empty | RescueError::Store(StoreError::Corrupt { .. })) => {
@@ -76,26 +76,27 @@ pub(super) async fn prepare_raft_dir(
 
     let startup = DataDirStartupState {
         restored: ctx.restored,
-        sole_voter: saved.voters.keys().eq([id]),
-        recovered,
+        sole_voter: saved_members.voters.keys().eq([id]),
+        recovered: is_recovered,
     };
     let leader = match startup.sole_voter {
-        true => listen(ctx, peers, called).await,
+        true => listen(ctx, peers, peer_contact).await,
         false => None,
     };
 
-    match startup.raft_start_mode(
-        leader
-            .as_ref()
-            .map_or(called.get(), |_| PeerContact::Leader),
-    ) {
+    let contact = if leader.is_some() {
+        PeerContact::Leader
+    } else {
+        peer_contact.get()
+    };
+    match startup.raft_start_mode(contact) {
         RaftStartMode::Refuse => {
             return Err(FatalControlError::ClusterRuns {
                 dir: root.clone(),
                 evidence: leader.unwrap_or_else(|| "other voters call this node".into()),
             });
         }
-        RaftStartMode::Rejoin => return rejoin(ctx, peers, called, &saved).await,
+        RaftStartMode::Rejoin => return rejoin(ctx, peers, peer_contact, &saved_members).await,
         RaftStartMode::Detach => make_sole_voter(root, &ctx.id, ctx.cluster.get())
             .await
             .map_err(failed)?,
@@ -103,7 +104,7 @@ pub(super) async fn prepare_raft_dir(
     }
 
     restored::set_quorum_recovered(root, false).map_err(failed)?;
-    Ok(whole)
+    Ok(full_member)
 }
 
 /// Waits long enough for the other voters to hold an election, then looks for their leader. Voters
@@ -151,30 +152,37 @@ pub fn quorum_recovery_raft_command(standing: &Standing) -> Command {
     }
 }
 
+/// Has the leader take this restored node out of Raft, and sets its old log aside, so that it joins
+/// again as a learner.
 async fn rejoin(
     ctx: &NodeContext,
     peers: &PeerPool,
-    called: &Cell<PeerContact>,
-    saved: &MembershipView,
+    peer_contact: &Cell<PeerContact>,
+    saved_members: &MembershipView,
 ) -> Result<StartupMembership, FatalControlError> {
     let root = &ctx.config.data_dir;
     let id = ctx.id.as_str();
 
-    let named = ctx.config.start.addresses().into_iter();
-    let mut addrs: BTreeSet<String> = named.map(String::from).collect();
-    let in_place = saved.peer(id).is_some_and(|me| me.addr == ctx.config.addr);
-    let more = || {
-        let members = saved.voters.values().chain(saved.learners.values());
+    let configured_addrs = ctx.config.start.addresses().into_iter();
+    let mut addrs: BTreeSet<String> = configured_addrs.map(String::from).collect();
+    let is_at_saved_address = saved_members
+        .peer(id)
+        .is_some_and(|me| me.addr == ctx.config.addr);
+    let saved_addrs = || {
+        let members = saved_members
+            .voters
+            .values()
+            .chain(saved_members.learners.values());
         members
-            .filter(|_| may_contact_saved_peers(in_place, called.get()))
+            .filter(|_| may_contact_saved_peers(is_at_saved_address, peer_contact.get()))
             .map(|peer| peer.addr.clone())
             .collect()
     };
 
-    let taken_out = be_taken_out(ctx, peers, &mut addrs, more).await;
+    let removal = request_removal_from_raft(ctx, peers, &mut addrs, saved_addrs).await;
     addrs.remove(&ctx.config.addr);
     let addrs = addrs.into_iter().collect();
-    let (leader, term) = match taken_out {
+    let (leader, term) = match removal {
         Err(why @ (FatalControlError::Removed(_) | FatalControlError::Forgotten(_))) => {
             return Ok(StartupMembership::Removed(why, addrs));
         }
@@ -208,12 +216,12 @@ fn put_back(root: &Path) -> std::io::Result<()> {
 }
 
 /// Asks the leader to remove this restored node from Raft, and returns that leader and its term.
-/// `more` supplies further addresses to try.
-async fn be_taken_out(
+/// `more_addrs` supplies further addresses to try.
+async fn request_removal_from_raft(
     ctx: &NodeContext,
     peers: &PeerPool,
     addrs: &mut BTreeSet<String>,
-    more: impl Fn() -> Vec<String>,
+    more_addrs: impl Fn() -> Vec<String>,
 ) -> Result<(NodeId, u64), FatalControlError> {
     tracing::info!(
         "the restored node waits for a leader among the other voters, and for its original to be silent"
@@ -221,18 +229,18 @@ async fn be_taken_out(
 
     // Allow time for an election, and for the new leader to notice that the node which this backup
     // replaces is silent.
-    let until = Instant::now() + 3 * Duration::from_millis(ctx.config.timings.dead_after_ms);
-    let mut warned = false;
+    let deadline = Instant::now() + 3 * Duration::from_millis(ctx.config.timings.dead_after_ms);
+    let mut has_warned = false;
 
     loop {
-        addrs.extend(more());
+        addrs.extend(more_addrs());
         let mut refusal = None;
-        let asked = addrs
+        let requests = addrs
             .iter()
             .filter(|addr| **addr != ctx.config.addr)
             .map(|addr| ask(peers, addr, ctx.disk));
 
-        for answer in cold::join_all(asked).await {
+        for answer in cold::join_all(requests).await {
             match answer.map_err(WireError::into_fault) {
                 Ok(leader) => return Ok(leader),
                 Err(fault) if fault.detail == refused::REASON_NODE_FORGOTTEN => {
@@ -251,7 +259,7 @@ async fn be_taken_out(
                         "{}. Check --peers or --join, and that every node was restored with the same --new-cluster",
                         fault.message
                     ));
-                    if !std::mem::replace(&mut warned, true) {
+                    if !std::mem::replace(&mut has_warned, true) {
                         tracing::warn!("{why}");
                     }
                 }
@@ -259,6 +267,7 @@ async fn be_taken_out(
                 Err(fault) if fault.code == ErrorCode::Unsupported => {
                     refusal.get_or_insert("members of an older release cannot take a restored node back; upgrade them first".into());
                 }
+                // The fault names another node to ask in the next round.
                 Err(fault)
                     if !fault.node.is_empty()
                         && addrs.len() < narad_core::defaults::MEMBERS_MAX =>
@@ -269,7 +278,7 @@ async fn be_taken_out(
             }
         }
 
-        if Instant::now() >= until {
+        if Instant::now() >= deadline {
             return Err(refusal.map_or_else(
                 || FatalControlError::RestoredAlone(ctx.config.data_dir.clone()),
                 FatalControlError::Refused,
@@ -304,8 +313,8 @@ impl ControlCore {
     ) -> Result<u64, WireFault> {
         let id = &sender.node;
         let refuse = |why: String| Err(WireFault::new(ErrorCode::Refused, why));
-        let unconfirmed = |error| proposal_error_to_fault(self.map_barrier_error(error));
-        self.raft.read_barrier().await.map_err(unconfirmed)?;
+        let barrier_fault = |error| proposal_error_to_fault(self.map_barrier_error(error));
+        self.raft.read_barrier().await.map_err(barrier_fault)?;
 
         match self.state().members.get(id) {
             Some(member) if member.disk != disk => {
@@ -317,20 +326,20 @@ impl ControlCore {
             _ => {}
         }
 
-        let running = WireFault::new(
+        let original_running = WireFault::new(
             ErrorCode::Refused,
             format!("this is a copy of {id}, whose original is running"),
         )
         .hint("stop one of the two; to try a backup beside its cluster, restore it with --new-cluster NAME");
         if id == self.id() || self.is_registered_process_reachable(id).await {
-            return Err(running.detail(refused::REASON_ORIGINAL_STILL_RUNNING));
+            return Err(original_running.detail(refused::REASON_ORIGINAL_STILL_RUNNING));
         }
 
         // If the original node is alive but silent for this long, its lease to append to moving
         // partitions has expired.
         let silent_ms = self.clock.borrow().silent_ms(mono_ms(), id);
         if silent_ms.is_some_and(|ms| ms <= self.ctx.config.timings.move_lease_ms) {
-            return Err(running);
+            return Err(original_running);
         }
 
         // Do this even if the node is already removed: only a completed change proves that no other
@@ -340,7 +349,7 @@ impl ControlCore {
             .map_err(|error| membership_change_fault(&error))?;
 
         tracing::warn!(%id, "a node on a restored copy is taken out of Raft; it comes back as a learner");
-        self.raft.confirm_leadership().await.map_err(unconfirmed)
+        self.raft.confirm_leadership().await.map_err(barrier_fault)
     }
 
     /// Whether the process that registered last as `id` answers at its address now.

@@ -38,8 +38,8 @@ impl RaftPeerTransport {
     ) -> Result<Vec<u8>, WireError> {
         let peer = self.pool.peer(&NodeId(target.to_owned()), addr).await?;
 
-        let room = records_message_bytes(0, request.body.len());
-        let mut call = with_message_capacity(room, || peer.raft_request());
+        let message_bytes = records_message_bytes(0, request.body.len());
+        let mut call = with_message_capacity(message_bytes, || peer.raft_request());
         call.get().set_kind(request.kind.number());
         call.get().set_body(&request.body);
         call.get()
@@ -83,24 +83,24 @@ impl RaftTransport for RaftPeerTransport {
     fn call<'a>(
         &'a self,
         target: &'a str,
-        known: &'a str,
+        known_addr: &'a str,
         request: RaftMessage,
         deadline: Duration,
     ) -> LocalBoxFuture<'a, Result<Vec<u8>, TransportError>> {
         let addr = self
             .reach
-            .current_address(&self.ctx.applied_metadata(), target, known);
+            .current_address(&self.ctx.applied_metadata(), target, known_addr);
         async move {
-            let mut awaited = Awaited {
+            let mut reach_guard = Awaited {
                 transport: self,
                 target,
-                known,
+                known: known_addr,
                 answered: false,
             };
             // The deadline includes the time to connect to the peer.
             rpc::with_deadline(deadline, self.send(target, &addr, request, deadline))
                 .await
-                .inspect(|_| awaited.answered = true)
+                .inspect(|_| reach_guard.answered = true)
                 .map_err(|error| match error {
                     WireError::Timeout { .. } => TransportError::Timeout,
                     WireError::Connect { .. } | WireError::Disconnected { .. } => {

@@ -88,31 +88,31 @@ impl ControlCore {
         Some(((leader, addr), self.forwarded.try_acquire().ok()?))
     }
 
-    /// Lists the members from this node's metadata. `local` marks the list as unconfirmed by a
+    /// Lists the members from this node's metadata. `is_local` marks the list as unconfirmed by a
     /// leader, and possibly stale.
-    fn members_view(&self, local: bool) -> FullMembersView {
+    fn members_view(&self, is_local: bool) -> FullMembersView {
         let state = self.state();
         let status = self.raft.status();
         let leader = status.leader.map(|(id, _)| id).unwrap_or_default();
         // Do not show this node as leader if no majority confirms it.
-        let leader = if local && leader == self.id().as_str() {
+        let leader = if is_local && leader == self.id().as_str() {
             String::new()
         } else {
             leader
         };
 
-        let drains = state.members.values().any(|member| member.draining);
-        let plan = (drains && self.leads()).then(|| self.cached_or_new_plan(&state));
+        let is_any_draining = state.members.values().any(|member| member.draining);
+        let plan = (is_any_draining && self.leads()).then(|| self.cached_or_new_plan(&state));
         let members = state
             .members
             .values()
             .map(|member| {
-                let held = state.partition_counts(&member.id);
-                let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
+                let counts = state.partition_counts(&member.id);
+                let to_u32 = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
                 let mut view = self.member_view(&state, member, plan.as_deref());
-                view.owned = count(held.owned);
-                view.inbound = count(held.inbound);
-                view.outbound = count(held.outbound);
+                view.owned = to_u32(counts.owned);
+                view.inbound = to_u32(counts.inbound);
+                view.outbound = to_u32(counts.outbound);
 
                 view.role = if member.id.as_str() == leader {
                     "leader"
@@ -135,7 +135,7 @@ impl ControlCore {
         let mut view = FullMembersView::default();
         view.members = members;
         view.leader = leader;
-        view.local = local;
+        view.local = is_local;
         view.term = status.term;
         view.applied = state.applied.0;
         view
@@ -166,24 +166,24 @@ impl ControlCore {
         member: &Member,
         plan: Option<&RebalancePlan>,
     ) -> MemberView {
-        let told = self
+        let report = self
             .beats
             .borrow()
             .latest_report(&member.id, state)
             .cloned();
-        let told = told.as_ref();
-        let holds = match member.draining {
+        let report = report.as_ref();
+        let obstacles = match member.draining {
             true => self.node_removal_blockers(state, &member.id, plan),
             false => Vec::new(),
         };
 
         MemberView {
-            disk_free_bytes: told.map(|told| told.disk_free_bytes),
-            disk_used_bytes: told.map(|told| told.disk_used_bytes),
-            undispatched: told.map(|told| told.drain.undispatched),
-            failed_partitions: told.map_or(0, |told| told.failed_partitions),
-            held: describe_drain_blockers(&holds).join("; "),
-            holds: holds.iter().map(Into::into).collect(),
+            disk_free_bytes: report.map(|report| report.disk_free_bytes),
+            disk_used_bytes: report.map(|report| report.disk_used_bytes),
+            undispatched: report.map(|report| report.drain.undispatched),
+            failed_partitions: report.map_or(0, |report| report.failed_partitions),
+            held: describe_drain_blockers(&obstacles).join("; "),
+            holds: obstacles.iter().map(Into::into).collect(),
             ..member_from_metadata(member)
         }
     }
@@ -198,9 +198,9 @@ impl ControlCore {
             require_member(&self.ctx, node, self.raft_read_barrier()).await?;
         }
 
-        if let Some((leader, _forwarded)) = self.whom_to_ask() {
-            let asked = self.fetch_rebalance_plan(&leader, draining.as_ref()).await;
-            return asked.map_err(plans::plan_request_fault);
+        if let Some((leader, _forward_permit)) = self.whom_to_ask() {
+            let response = self.fetch_rebalance_plan(&leader, draining.as_ref()).await;
+            return response.map_err(plans::plan_request_fault);
         }
 
         // Check leadership twice: to fail fast, and because the barrier may have gone through a new
@@ -225,40 +225,41 @@ impl ControlCore {
         self: &Rc<Self>,
         node: NodeId,
     ) -> Result<LossView, WireFault> {
-        if let Some((leader, _forwarded)) = self.whom_to_ask() {
-            let asked = self.fetch_data_loss_preview(&leader, &node).await;
-            return asked.map_err(narad_wire::error::WireError::into_fault);
+        if let Some((leader, _forward_permit)) = self.whom_to_ask() {
+            let response = self.fetch_data_loss_preview(&leader, &node).await;
+            return response.map_err(narad_wire::error::WireError::into_fault);
         }
 
         require_member(&self.ctx, &node, self.raft_read_barrier()).await?;
         let state = self.state();
         let beats = self.beats.borrow();
-        let told = beats.latest_report(&node, &state);
-        let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
+        let report = beats.latest_report(&node, &state);
+        let to_u32 = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
 
-        let partitions = state
-            .partitions_owned_by(&node)
-            .map(|(key, a)| LostPartitionView {
-                topic: topic_name_of_partition(&state, key),
-                partition: key.partition.0,
-                epoch: a.epoch.0,
-                bytes: beats.partition_sizes().get(&key).copied(),
-                target: a
-                    .target
-                    .as_ref()
-                    .map_or_else(String::new, |t| t.node.0.clone()),
-            });
+        let partitions =
+            state
+                .partitions_owned_by(&node)
+                .map(|(key, assignment)| LostPartitionView {
+                    topic: topic_name_of_partition(&state, key),
+                    partition: key.partition.0,
+                    epoch: assignment.epoch.0,
+                    bytes: beats.partition_sizes().get(&key).copied(),
+                    target: assignment
+                        .target
+                        .as_ref()
+                        .map_or_else(String::new, |target| target.node.0.clone()),
+                });
         let partitions: Vec<LostPartitionView> = partitions.collect();
 
-        let holdings = state.partition_counts(&node);
+        let counts = state.partition_counts(&node);
         Ok(LossView {
             copies: lost_copies(&state, &node),
             deaths: state.members.get(&node).map_or(0, |member| member.deaths.0),
             notes: loss_notes(&state, &node, &partitions),
             partitions,
-            inbound: count(holdings.inbound),
-            undispatched: told.map_or(0, |told| told.drain.undispatched),
-            told: told.is_some(),
+            inbound: to_u32(counts.inbound),
+            undispatched: report.map_or(0, |report| report.drain.undispatched),
+            told: report.is_some(),
         })
     }
 }
@@ -341,15 +342,15 @@ fn loss_notes(state: &MetaState, node: &NodeId, lost: &[LostPartitionView]) -> V
         ));
     }
 
-    let copied = lost
+    let moving_count = lost
         .iter()
         .filter(|partition| !partition.target.is_empty())
         .count();
-    if copied > 0 {
+    if moving_count > 0 {
         notes.push(format!(
             "{} moving: where the copy is complete its target takes over by \
              itself after a while (narad cluster moves shows it); giving the node up now gives those copies \
-             up too", count_with_noun(copied, "of its partitions was", "of its partitions were")));
+             up too", count_with_noun(moving_count, "of its partitions was", "of its partitions were")));
     }
 
     if !lost.is_empty()
