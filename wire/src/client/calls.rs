@@ -5,8 +5,7 @@
 //! [`WireError::Fault`]. Dropping a call's future cancels its handler on the node at an unknown
 //! point. What a dropped consume has leased goes back uncounted.
 
-use super::model::{self, Delivery, Lease, Produced, ReplayBatch, Replayed, Stored};
-use super::settling::Explanation;
+use super::model::{self, Delivery, Explanation, Lease, Produced, ReplayBatch, Replayed, Stored};
 use crate::convert::{
     FullRecord, FullRecordRef, Record, RecordRef, check, list_len, read_fault, read_full_record,
     read_topic, write_records,

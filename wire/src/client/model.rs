@@ -2,6 +2,7 @@
 
 use crate::convert::{FullRecord, Record};
 use crate::error::WireFault;
+use narad_core::defaults::NACK_REASON_MAX_BYTES;
 use narad_core::ids::{Nonce, Offset, PartitionIndex, TopicId};
 use std::rc::Rc;
 
@@ -145,4 +146,20 @@ pub(super) fn strip_record_metadata(deliveries: Vec<Delivery<FullRecord>>) -> Ve
         node: delivery.node,
     };
     deliveries.into_iter().map(plain).collect()
+}
+
+/// Why records have failed, no longer than a node keeps it.
+#[derive(Clone, Default)]
+pub(super) struct Explanation {
+    pub(super) reason: Rc<str>,
+    pub(super) detail: Option<Rc<str>>,
+}
+
+impl From<&str> for Explanation {
+    fn from(reason: &str) -> Self {
+        Self {
+            reason: reason[..reason.floor_char_boundary(NACK_REASON_MAX_BYTES)].into(),
+            detail: None,
+        }
+    }
 }

@@ -6,34 +6,16 @@
 
 use super::calls::{self, Settle};
 use super::handle::{CallIdempotency, Client};
-use super::model::Lease;
+use super::model::{Explanation, Lease};
 use crate::error::{WireError, WireFault, code_is_transient};
 use crate::limits;
 use crate::runtime::Runtime;
 use futures::FutureExt;
-use narad_core::defaults::NACK_REASON_MAX_BYTES;
 use narad_schema::client_capnp::node;
-use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 /// One result per lease, in order.
 type Results = Vec<Result<(), WireFault>>;
-
-/// Why records have failed, no longer than a node keeps it.
-#[derive(Clone, Default)]
-pub(super) struct Explanation {
-    pub(super) reason: Rc<str>,
-    pub(super) detail: Option<Rc<str>>,
-}
-
-impl From<&str> for Explanation {
-    fn from(reason: &str) -> Self {
-        Self {
-            reason: reason[..reason.floor_char_boundary(NACK_REASON_MAX_BYTES)].into(),
-            detail: None,
-        }
-    }
-}
 
 /// A consumer's action on leases: ack, nack, extend, return, postpone or reject.
 #[derive(Clone)]

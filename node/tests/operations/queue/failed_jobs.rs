@@ -185,7 +185,7 @@ fn one_dead_job_goes_back_once_with_its_key_and_headers() {
         [200, 409, 409, 409],
         "{answers:?}"
     );
-    assert_eq!(answers[0].1.trim(), r#"{"to":"t"}"#);
+    assert_eq!(answers[0].1.trim(), r#"{"to":"t","children":0}"#);
     for (topic, trace) in [("u", 1), ("t", 2)] {
         let back = wait_for("it is back", || {
             Some(jobs(node, topic, "ready")).filter(|all| !all.is_empty())

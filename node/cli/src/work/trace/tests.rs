@@ -1,3 +1,5 @@
+//! Finds the messages of the traces in `cases.txt`, and bounds what is kept.
+
 use super::{EXCERPT_BYTES, ErrorOutput};
 
 /// Each case is `=== ` and the message, and then the output. A `-` stands for no message.

@@ -1,6 +1,6 @@
 //! The error with which a worker's handler fails, postpones or rejects a job.
 
-use crate::client::settling::Explanation;
+use crate::client::model::Explanation;
 use narad_core::defaults::{NACK_DETAIL_MAX_BYTES, NACK_REASON_MAX_BYTES, VISIBILITY_MAX_MS};
 use std::borrow::Cow;
 use std::error::Error;
