@@ -49,7 +49,7 @@ pub struct PeekArgs {
     #[arg(long, conflicts_with_all = ["in_flight", "delayed"])]
     pub ready: bool,
     /// Show only the jobs with this text in their value, key, headers or reason, in any letter case
-    #[arg(long, value_name = "TEXT", value_parser = parse_search)]
+    #[arg(long, value_name = "TEXT", allow_negative_numbers = true, value_parser = parse_search)]
     pub search: Option<String>,
     /// Show the newest jobs first; of dead letters, those that died last
     #[arg(long)]

@@ -4,14 +4,12 @@
 use crate::defaults::SEARCH_MAX_BYTES;
 use crate::record::{RecordRef, header};
 use alloc::string::String;
-use alloc::vec::Vec;
-use core::fmt::{self, Write};
+use core::fmt;
 
 /// A text that is searched for, in any letter case. It is users' text, so `Debug` hides it.
 #[derive(Clone)]
 pub struct SearchText {
-    /// The ways to write it, in lower case.
-    spellings: Vec<String>,
+    folded: String,
 }
 
 impl fmt::Debug for SearchText {
@@ -32,42 +30,52 @@ impl fmt::Display for BadSearch {
 
 impl core::error::Error for BadSearch {}
 
-/// Greek has a second small sigma for the end of a word, and a searched text may end anywhere.
+/// Lower case, without the two differences that it leaves: Greek's sigma for the end of a word, and
+/// the dot that stays of Turkish's capital İ.
 fn fold_case(text: &str) -> String {
     let lower = text.to_lowercase();
-    match lower.contains('ς') {
-        true => lower.replace('ς', "σ"),
-        false => lower,
+    match lower.is_ascii() {
+        true => lower,
+        false => lower.replace('ς', "σ").replace("i\u{307}", "i"),
     }
 }
 
-/// The text as it stands in a string of JSON whose writer escapes all but ASCII, as Python's does.
-fn escape_as_json(text: &str) -> String {
-    let mut escaped = String::new();
-    for unit in text.encode_utf16() {
-        let _ = match u8::try_from(unit).map(char::from) {
-            Ok(plain @ ('"' | '\\')) => write!(escaped, "\\{plain}"),
-            Ok(plain) if plain.is_ascii() => write!(escaped, "{plain}"),
-            _ => write!(escaped, "\\u{unit:04x}"),
-        };
-    }
-
-    escaped
+/// The UTF-16 unit of the `\uXXXX` with which a text begins.
+fn escaped_unit(text: &str) -> Option<u16> {
+    let digits = text.strip_prefix("\\u")?.get(..4)?;
+    u16::from_str_radix(digits, 16).ok()
 }
 
-/// The text with a capital at the start of each word, as names are written.
-fn capitalise(text: &str) -> String {
-    let mut capitalised = String::new();
-    let mut is_in_word = false;
-    for letter in text.chars() {
-        match is_in_word {
-            true => capitalised.extend(letter.to_lowercase()),
-            false => capitalised.extend(letter.to_uppercase()),
-        }
-        is_in_word = letter.is_alphabetic();
+/// The character of the JSON escape with which a text begins, and the escape's length in bytes.
+fn escaped_char(text: &str) -> Option<(char, usize)> {
+    if let Some(first) = escaped_unit(text) {
+        let units = [first].into_iter().chain(escaped_unit(&text[6..]));
+        let letter = char::decode_utf16(units).next()?.ok()?;
+        return Some((letter, 6 * letter.len_utf16()));
     }
 
-    capitalised
+    let letter = match text[1..].chars().next()? {
+        letter @ ('"' | '\\' | '/') => letter,
+        'n' => '\n',
+        'r' => '\r',
+        't' => '\t',
+        _ => return None,
+    };
+    Some((letter, 2))
+}
+
+/// Undoes the escapes of JSON, whose writers differ in what they escape: Python all but ASCII, Go
+/// `&`, PHP `/`. The text need not be JSON; any other backslash stays.
+fn unescape_json(mut text: &str) -> String {
+    let mut plain = String::with_capacity(text.len());
+    while let Some(backslash) = text.find('\\') {
+        let (letter, len) = escaped_char(&text[backslash..]).unwrap_or(('\\', 1));
+        plain.push_str(&text[..backslash]);
+        plain.push(letter);
+        text = &text[backslash + len..];
+    }
+
+    plain + text
 }
 
 impl SearchText {
@@ -78,19 +86,9 @@ impl SearchText {
             return Err(BadSearch);
         }
 
-        // An escape hides its letter's case, so each usual case is a spelling of its own.
-        let cases = [
-            text.into(),
-            text.to_lowercase(),
-            text.to_uppercase(),
-            capitalise(text),
-        ];
-        let escaped = cases.iter().map(|case| fold_case(&escape_as_json(case)));
-        let mut spellings: Vec<_> = escaped.chain([fold_case(text)]).collect();
-        spellings.sort_unstable();
-        spellings.dedup();
-
-        Ok(Self { spellings })
+        Ok(Self {
+            folded: fold_case(text),
+        })
     }
 
     /// Whether the text is in the record's value, key or producer's headers, or in the `reason` of
@@ -112,9 +110,10 @@ impl SearchText {
     }
 
     fn is_in(&self, bytes: &[u8]) -> bool {
-        let text = fold_case(&String::from_utf8_lossy(bytes));
-        let mut spellings = self.spellings.iter();
-        spellings.any(|spelling| text.contains(spelling.as_str()))
+        let has_it = |text: &str| fold_case(text).contains(&self.folded);
+        let text = String::from_utf8_lossy(bytes);
+
+        has_it(&text) || (text.contains('\\') && has_it(&unescape_json(&text)))
     }
 }
 
@@ -155,6 +154,26 @@ mod tests {
             assert!(finds(text, &record), "{text}");
         }
         assert!(!finds("Möller", &record));
+
+        let record = Record::new(r#"["AT\u0026T", "https:\/\/a.b", "\u0130zmir", "C:\\new"]"#);
+        for text in ["at&t", "https://a.b", "izmir", r"C:\new", r"\u0026"] {
+            assert!(finds(text, &record), "{text}");
+        }
+    }
+
+    #[test]
+    fn what_is_no_whole_escape_stays() {
+        for text in [
+            "\\",
+            "\\u12",
+            "\\u12€",
+            "\\é",
+            "\\ud83d",
+            "\\ud83d\\u12",
+            "\\ude00x",
+        ] {
+            assert_eq!(unescape_json(text), text);
+        }
     }
 
     #[test]

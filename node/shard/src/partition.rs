@@ -176,6 +176,9 @@ impl Partition {
                 .borrow_mut()
                 .set_rate(topic.rate_share(self.key().partition), mono_ms());
             let policy = topic.delivery_policy();
+            if self.leases.borrow().policy().paused && !policy.paused {
+                self.leases.borrow_mut().await_rate_window(mono_ms());
+            }
             if self.leases.borrow().policy() != policy {
                 self.leases.borrow_mut().set_policy(policy);
                 self.delivery.forget_ready_since();

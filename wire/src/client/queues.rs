@@ -5,7 +5,7 @@ use super::handle::{Client, answer};
 use crate::convert::{
     FullRecord, job_action_to_wire, job_state_from_wire, job_state_to_wire, read_full_record, text,
 };
-use crate::error::WireError;
+use crate::error::{ErrorCode, WireError, WireFault};
 use crate::read_fields;
 use crate::runtime::Runtime;
 use crate::view::{
@@ -36,6 +36,23 @@ fn read_job(
     full.detail = job.has_detail().then_some(text(job.get_detail()?)?);
     full.state = state.or(Some(job_state_from_wire(job.get_state()?)));
     Ok(full)
+}
+
+/// An old node that is asked says only "unimplemented", which tells users nothing.
+fn explain_unsupported_search(error: WireError) -> WireError {
+    match error {
+        WireError::Fault(fault) if fault.code == ErrorCode::Unsupported => {
+            let message = "searching jobs, and listing any state or the newest, needs release 0.17.0 on every member";
+            let hint = "upgrade every member; narad cluster members shows the versions";
+            WireFault {
+                message: message.into(),
+                ..fault
+            }
+            .hint(hint)
+            .into()
+        }
+        other => other,
+    }
 }
 
 impl<R: Runtime> Client<R> {
@@ -226,6 +243,7 @@ impl<R: Runtime> Client<R> {
             })
         })
         .await
+        .map_err(explain_unsupported_search)
     }
 
     /// Requeues, dead-letters or discards one record for an operator, even if a consumer has leased

@@ -4,7 +4,7 @@
 use super::table::{detail_block, jobs_table};
 use super::{BATCH, PeekArgs, none_failed};
 use crate::connect::CliSession;
-use crate::error::CliResult;
+use crate::error::{CliError, CliResult};
 use crate::replay::record_json;
 use crate::terminal::output::{BufferedStdout, ProgressDisplay};
 use crate::topic::queues::unreached_node_messages;
@@ -124,6 +124,13 @@ pub(super) async fn show_jobs(session: &CliSession, args: &PeekArgs) -> CliResul
     totals.print(args, session.json);
     if totals.left_out.is_empty() {
         return Ok(());
+    }
+
+    // A script must not take an incomplete search for proof that there is no such job.
+    if args.search.is_some() || args.newest {
+        let message = "the jobs of some partitions were not looked at";
+        let hint = "run it again when narad cluster members shows their owners alive";
+        return Err(CliError::new("incomplete", message, hint));
     }
     none_failed(&session.describe_topic(&args.topic).await?, args)
 }

@@ -47,7 +47,7 @@ pub struct RedriveArgs {
     contains: Option<String>,
     /// Only records that narad peek --search finds by this text: in their value, key, headers or
     /// reason, in any letter case
-    #[arg(long, value_name = "TEXT", value_parser = SearchText::new)]
+    #[arg(long, value_name = "TEXT", allow_negative_numbers = true, value_parser = SearchText::new)]
     search: Option<SearchText>,
     /// Only records with this key
     #[arg(long, value_name = "KEY")]

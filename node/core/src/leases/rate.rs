@@ -204,6 +204,13 @@ impl LeaseTable {
         }
     }
 
+    /// Makes a saved token wait for its window again. After a pause, every partition has one.
+    pub fn await_rate_window(&mut self, now: MonoMs) {
+        if let Some(bucket) = &mut self.bucket {
+            bucket.complete_at = bucket.time_of(1).map(|complete| complete.max(now));
+        }
+    }
+
     /// Drops the tokens of the time in which the previous owner could still spend.
     pub(super) fn empty_bucket(&mut self, now: MonoMs) {
         if let Some(bucket) = &mut self.bucket {

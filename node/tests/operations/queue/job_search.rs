@@ -192,3 +192,20 @@ fn a_redrive_by_search_sends_back_what_peek_finds_and_contains_reads_only_values
         &["1 to 1024 bytes"],
     );
 }
+
+#[test]
+fn a_search_that_misses_an_owner_fails() {
+    let mut cluster = started("search-unreached", 3, &[]);
+    let server = cluster.nodes[1].addr();
+    run(&server, "cluster pause");
+    run(&server, "topic create t --partitions 1");
+    move_to(&server, "n1");
+    produce(&server, "t", &["-5".into()]);
+    wait_for("it is found", || peek(&server, "t --search -5").pop());
+
+    cluster.nodes[0].kill();
+    says(
+        &fails(&server, &words("peek t --search -5")),
+        &["n1", "were not looked at"],
+    );
+}

@@ -2,6 +2,7 @@
 
 use super::{LAST, assert_surface_listed, move_compacted, move_jobs, upgrade_under_load};
 use crate::old_data::{failures, jobs};
+use crate::{fails, says, words};
 use narad_core::features::Feature;
 
 #[test]
@@ -29,6 +30,14 @@ fn move_jobs_and_failures(old: &str) {
     failures::leave(source);
     jobs::gather(source, &failures::TOPICS, "n2");
     failures::go_on(source);
+
+    for node in &cluster.nodes {
+        let line = format!("peek {} --search x", failures::TOPICS[0]);
+        says(
+            &fails(&node.addr(), &words(&line)),
+            &["needs release 0.17.0"],
+        );
+    }
 }
 
 #[test]

@@ -11,7 +11,7 @@ use narad_core::redrive::source_topic;
 use narad_core::routing;
 use narad_wire::client::calls::ReplayRequest;
 use narad_wire::error::{ErrorCode, WireError};
-use narad_wire::view::{Count, PartitionView, Relation, TopicView, TouchView};
+use narad_wire::view::{Count, HIDDEN_TOPIC, PartitionView, Relation, TopicView, TouchView};
 use std::collections::HashSet;
 
 /// Most topics listed in one message.
@@ -122,6 +122,12 @@ pub(super) fn no_destination_error(from: &TopicView, records: u64) -> CliError {
     if (1..=NAMED_MAX).contains(&all.len()) {
         message += &format!(": {}", listed(&all));
     }
+
+    if all.contains(&HIDDEN_TOPIC) {
+        let hint = "a record goes back only to a topic that you may produce to; ask for that grant, or name another with --to TOPIC";
+        return CliError::usage(message + "; you may not see all of them", hint);
+    }
+
     if records > 0 {
         let count = Count::Exactly(records).of("record");
         message += &format!("; no dead-letter header names one of them in {count} there");

@@ -230,3 +230,20 @@ fn a_returned_token_and_a_doubted_clock_wait_for_no_window() {
     assert_eq!(drain(&mut t, 6_001), 1);
     assert_eq!(t.next_token_time(), Some(MonoMs(11_000)));
 }
+
+#[test]
+fn the_token_that_a_pause_has_saved_waits_for_its_window() {
+    let mut t = limited("1/s", 3);
+    t.set_clock(ClockSnapshot {
+        mono: MonoMs(0),
+        wall: WallMs(0),
+        is_trusted: true,
+    });
+    assert!(t.has_deliverable_record(MonoMs(61_000), Offset(HWM)));
+
+    t.await_rate_window(MonoMs(61_000));
+    assert_eq!(
+        [61_000, 62_999, 63_000].map(|now| drain(&mut t, now)),
+        [0, 0, 1]
+    );
+}
