@@ -71,6 +71,9 @@ fn a_private_topic_is_named_only_to_those_with_a_grant_on_it() {
         assert!(!shown.contains("merger"), "{line}: {shown}");
     }
 
+    let redrive = secure.user(&ann, "topic redrive mine").output().unwrap();
+    says(&crate::text(&redrive), &["ask for that grant"]);
+
     let ask = |name| {
         let (status, body) = secure.http(&ann, &format!("GET /v1/topics/{name}"), "");
         (status, body.replace(name, ""))
