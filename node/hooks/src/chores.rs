@@ -1,19 +1,20 @@
 //! An executor does not set and cancel the same timers at every turn.
 //!
-//! For each sleep glommio 0.9 makes five requests for itself and cancels them again: two timers
-//! that count completions, the timer that preempts tasks, one for the nearest timer of a task, and
-//! a poll that links its two rings. With them a sleep takes ten system calls, and without them two.
+//! For each sleep glommio 0.9 makes five requests for itself: two timers that count completions,
+//! the timer that preempts tasks, one for the nearest timer of a task, and a poll that links its
+//! two rings. With them and their cancellations a sleep takes ten system calls, and without two.
 //! glommio never looks at their results: it reads the clock and its rings at every turn. So they
 //! are completed here at once, and the kernel gets only what is not there yet (`Standing`).
 //!
 //! Invariants: after a timer is asked for, something completes in its ring by that time and
 //! `SLACK_NS`; an executor sleeps only while its rings are linked and the kernel has taken all
-//! their entries; every other request is passed on in its order.
+//! their entries; every other request is passed on in its order, also each cancellation, since
+//! glommio soon gives a completed request's number to another.
 //!
 //! The price: a timer that is no longer needed still ends a sleep, so an idle executor wakes once
 //! in each preemption interval. And a turn ends by time alone, not after so many completions.
 
-use crate::liburing::{CANCEL, Completion, Entry, IO_LINK, POLL_ADD, Ring, TIMEOUT};
+use crate::liburing::{Completion, Entry, IO_LINK, POLL_ADD, Ring, TIMEOUT};
 use nix::errno::Errno;
 use std::cell::{Cell, RefCell};
 use std::ffi::c_int;
@@ -34,7 +35,6 @@ enum Request {
     Timer { due_ns: u64 },
     CountingTimer,
     Link,
-    Cancel { of: u64 },
     Other,
 }
 
@@ -53,8 +53,6 @@ struct Standing {
     /// more than tasks have set.
     timers: Vec<u64>,
     is_linked: bool,
-    /// glommio's latest link, which it cancels after its sleep.
-    link: Option<u64>,
     /// The `user_data` of requests that are complete, and of which glommio has not heard.
     completed: Vec<u64>,
 }
@@ -78,7 +76,6 @@ impl Standing {
             }
             Request::CountingTimer => Fate::Dropped,
             Request::Link => {
-                self.link = Some(user_data);
                 if self.is_linked {
                     Fate::Dropped
                 } else {
@@ -86,12 +83,7 @@ impl Standing {
                     Fate::Sent(OWN)
                 }
             }
-            // The kernel has never seen glommio's link, and the standing one is to stay.
-            Request::Cancel { of } if self.link == Some(of) => {
-                self.link = None;
-                return Fate::Dropped;
-            }
-            Request::Cancel { .. } | Request::Other => return Fate::Sent(user_data),
+            Request::Other => return Fate::Sent(user_data),
         };
 
         self.completed.push(user_data);
@@ -143,7 +135,6 @@ impl Rings {
                 }
             }
             POLL_ADD if Some(entry.fd) == self.timed => Request::Link,
-            CANCEL => Request::Cancel { of: entry.address },
             _ => Request::Other,
         }
     }

@@ -8,8 +8,6 @@ use std::sync::atomic::{AtomicU32, Ordering};
 pub(crate) const POLL_ADD: u8 = 6;
 /// `IORING_OP_TIMEOUT`.
 pub(crate) const TIMEOUT: u8 = 11;
-/// `IORING_OP_ASYNC_CANCEL`.
-pub(crate) const CANCEL: u8 = 14;
 /// `IOSQE_IO_LINK`: the next entry waits for this one.
 pub(crate) const IO_LINK: u8 = 1 << 2;
 /// `IORING_SQ_TASKRUN`: completions wait for the thread's next system call.
@@ -25,7 +23,7 @@ pub(crate) struct Entry {
     pub(crate) fd: c_int,
     /// For a timer, the number of completions that end it.
     pub(crate) offset: u64,
-    /// For a timer, the address of its time; for a cancellation, the `user_data` of its request.
+    /// For a timer, the address of its time.
     pub(crate) address: u64,
     pub(crate) len: u32,
     pub(crate) op_flags: u32,

@@ -64,17 +64,55 @@ fn a_timer_goes_to_the_kernel_only_if_none_is_due_by_then() {
 }
 
 #[test]
-fn only_the_cancellation_of_the_link_is_dropped() {
+fn one_link_stands_until_it_ends() {
     let mut standing = Standing::default();
-    let cancel = |standing: &mut Standing, of| standing.decide(Request::Cancel { of }, 0);
     assert_eq!(standing.decide(Request::Link, 3), Fate::Sent(OWN));
-    assert_eq!(cancel(&mut standing, 4), Fate::Sent(0));
-    assert_eq!(cancel(&mut standing, 3), Fate::Dropped);
-    // glommio gives the number to its next request.
-    assert_eq!(cancel(&mut standing, 3), Fate::Sent(0));
     assert_eq!(standing.decide(Request::Link, 5), Fate::Dropped);
+
     standing.ended(OWN);
     assert_eq!(standing.decide(Request::Link, 6), Fate::Sent(OWN));
+}
+
+/// After a sleep that a socket has ended, the next read gets the number that the link had. A read
+/// that is not cancelled keeps its socket open in the kernel.
+#[test]
+fn sockets_that_are_read_and_dropped_between_two_sleeps_are_closed() {
+    use futures::{AsyncReadExt, FutureExt};
+    // Requests reach the kernel when the task is preempted, without a sleep.
+    let take_turns = async || {
+        let began = Instant::now();
+        while began.elapsed() < 4 * TICK {
+            glommio::yield_if_needed().await;
+        }
+    };
+
+    unless_it_hangs(move || {
+        run(TICK, async {
+            let mut stream = echoed(TICK / 2);
+            for _ in 0..20 {
+                round_trip(&mut stream).await;
+
+                let pairs = (0..32).map(|_| {
+                    let (ours, theirs) = std::os::unix::net::UnixStream::pair().unwrap();
+                    // SAFETY: the descriptor is a connected socket that nothing else owns.
+                    let mut ours = unsafe { UnixStream::from_raw_fd(ours.into_raw_fd()) };
+                    assert!(ours.read(&mut [0]).now_or_never().is_none());
+                    theirs.set_nonblocking(true).unwrap();
+                    (ours, theirs)
+                });
+                let (ours, theirs): (Vec<_>, Vec<_>) = pairs.unzip();
+                take_turns().await;
+                drop(ours);
+                take_turns().await;
+
+                for mut peer in theirs {
+                    while peer.read(&mut [0]).is_err() {
+                        sleep(TICK).await;
+                    }
+                }
+            }
+        })
+    });
 }
 
 #[test]
