@@ -12,6 +12,8 @@ from nodes import Node, ndjson
 
 IGNORED = "Narad-Ignored-Parameter"
 PLANNED = ["dedup_window", "ordered", "delete_acked"]
+# Earlier releases let these pass on every route, and requests that worked must go on working.
+LATER = {"search", "newest", "detail"}
 UNKNOWN = "_ t ts cb v rand nocache trace_id request_id order_id utm_source date site relay leader id note".split()
 
 
@@ -45,7 +47,7 @@ def test_every_route_refuses_the_options_of_the_others(secure: Node) -> None:
         for method, path in CONTRACT.routes()
     }
     # Other formats have these too, so they count only where they are taken.
-    common = {"reason", "state", "consumer", "ahead"}
+    common = {"reason", "state", "consumer", "ahead"} | LATER
     known = set(PLANNED).union(["dry_run", "cancel", "headers"], *taken.values()) - common
     # A missing login is refused before any option is read.
     with secure.client(event_hooks={}, headers={"Connection": "keep-alive"}, auth=("root", secure.token)) as root:
@@ -63,7 +65,7 @@ def test_the_flags_of_the_command_line_are_known(node: Node, plain: httpx.Client
     commands += ",topic redrive,cluster moves,cluster decommission,cluster forget"
     # These say how the command itself connects, reads and prints.
     local = flags("ping") | {"file"}
-    known = set().union(*map(flags, commands.split(","))) - local
+    known = set().union(*map(flags, commands.split(","))) - local - LATER
     assert {"no-ack", "dry-run", "retention-ms"} <= known
     for flag in known:
         assert f'"{flag}"' in said(plain.get("/v1/cluster/plan", params={flag: "1"}))

@@ -51,15 +51,15 @@ impl Cursor {
         let token = token.filter(|token| !token.is_empty());
         let check_partition = |index: PartitionIndex| {
             let partition_count = topic.partitions.len();
+            if only_partition.is_some_and(|only| only != index) {
+                return Err(malformed_token());
+            }
             if index.0 as usize >= partition_count {
                 return Err(faults::unknown_partition(
                     topic.name.as_str(),
                     index,
                     partition_count,
                 ));
-            }
-            if only_partition.is_some_and(|only| only != index) {
-                return Err(malformed_token());
             }
             Ok(())
         };
