@@ -5,10 +5,11 @@ source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
 
 usage() {
   cat <<'USAGE'
-usage: scripts/race.sh [--check] [--turns N] [--only PATTERN] [--baseline DIR]
+usage: scripts/race.sh [--check] [--turns N] [--seconds N] [--only PATTERN] [--baseline DIR]
 
   --check          exit with 1 when a bar falls short
-  --turns N        default: 9, of about two minutes each
+  --turns N        default: 9, of about five minutes each
+  --seconds N      the work of a run after its warm-up (default: 2); raise it if a rate is not steady
   --only PATTERN   only the rows that match this regular expression
   --baseline DIR   a clone of another release, whose workers run in the same turns
 
@@ -22,9 +23,9 @@ BASELINE=""
 while (($#)); do
   case "$1" in
   --check) OPTIONS+=("$1") ;;
-  --turns | --only | --baseline)
+  --turns | --seconds | --only | --baseline)
     [[ -n "${2:-}" ]] || wrong_usage "$1 wants a value"
-    [[ "$1" != --turns || "$2" =~ ^[1-9][0-9]?$ ]] || wrong_usage "--turns wants 1 to 99"
+    [[ "$1" != --turns && "$1" != --seconds || "$2" =~ ^[1-9][0-9]?$ ]] || wrong_usage "$1 wants 1 to 99"
     if [[ "$1" == --baseline ]]; then BASELINE="$(readlink -m -- "$2")"; else OPTIONS+=("$1" "$2"); fi
     shift
     ;;
@@ -48,12 +49,13 @@ if [[ -z "${NARAD:-}" ]]; then
 fi
 export NARAD
 if [[ -z "${NARAD_EXAMPLES:-}" ]]; then
-  cargo build --release --locked -p narad-client --examples >&2
+  cargo build --release --locked -p narad-client --features race --example race_worker --example race_link >&2
   NARAD_EXAMPLES="$(readlink -m "$TARGET_DIR/release/examples")"
 fi
 if [[ -n "$BASELINE" ]]; then
-  install -CD -m 644 -t "$BASELINE/wire/client/examples" wire/client/tests/programs/race_worker.rs
-  (cd "$BASELINE" && CARGO_TARGET_DIR=target cargo build --release --locked -p narad-client --example race_worker >&2)
+  # Under its own name, cargo would build the clone's program, whose output may differ.
+  install -CD -m 644 wire/client/tests/programs/race_worker.rs "$BASELINE/wire/client/examples/race_before.rs"
+  (cd "$BASELINE" && CARGO_TARGET_DIR=target cargo build --release --locked -p narad-client --example race_before >&2)
   OPTIONS+=(--baseline "$BASELINE")
 fi
 

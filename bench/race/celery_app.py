@@ -11,6 +11,7 @@ from celery import Celery
 
 ADDRESS = os.environ["ADDRESS"]
 JOBS = int(os.environ["JOBS"])
+STEP = int(os.environ["STEP"])
 GUIDE = Path(__file__).parents[2] / "node/docs/guides/sqs.md"
 
 #: The jobs that the worker's processes have done, and the sum of their numbers.
@@ -35,10 +36,10 @@ def job(number: int) -> None:
     with counts.get_lock():
         counts[0] += 1
         counts[1] += number
-        if counts[0] == JOBS // 10:
-            os.write(1, b"warm\n")
-        elif counts[0] >= JOBS:
+        if counts[0] >= JOBS:
             os.write(1, b"done %d\n" % counts[1])
+        elif counts[0] % STEP == 0:
+            os.write(1, b"step\n")
 
 
 if __name__ == "__main__":

@@ -1,15 +1,16 @@
 """Who runs in the race, and how one run is measured.
 
-Every program takes a mode: `work`, `single`, `bulk` or `fill`. Its variables are ADDRESS, QUEUE, JOBS, SLOTS and
-JOB_MS, for which a producer pauses. A job is `[number, time of its enqueue in ms]`. The program prints `ready`, `warm`
-after a tenth of the jobs, and `done` with the sum of their numbers after the last. With TIMED, it prints `waited` and
-the ms for each job.
+Every program takes a mode: `work`, `single`, `bulk` or `fill`. Its variables are ADDRESS, QUEUE,
+JOBS, STEP, SLOTS and JOB_MS, for which a producer pauses. A job is `[number, time of its enqueue in
+ms]`. The program prints `ready`, then `step` after every STEP jobs, but `done` with the sum of
+their numbers after the last. With TIMED, it prints `waited` and the ms for each job.
 """
 
 from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 import os
 import signal
 import statistics
@@ -24,12 +25,18 @@ from pathlib import Path
 import narad
 import redis
 
+from steady import Sample, is_steady, rate, timed_part
+
 HERE = Path(__file__).parent
 #: Ends a run that hangs.
 RUN_MAX_S = 300
 #: How long a worker gets to connect and fall idle, and the pause between the jobs whose wait is timed.
 SETTLE_S = 0.7
 TIMED_PAUSE_MS = 5
+#: About so many samples are taken of a run: too few to slow it down.
+SAMPLES = 100
+#: The jobs of one bulk enqueue, in every program.
+BULK = 1_000
 queue_numbers = itertools.count()
 
 
@@ -66,6 +73,15 @@ class Run:
     topics: int = 1
     is_far: bool = False
 
+    def whole_batches(self, jobs: float) -> int:
+        """Rounds up to the jobs that end together, since a sample among them would skew a rate."""
+        batch = BULK if self.what == "bulk" else self.slots
+        return math.ceil(jobs / batch) * batch
+
+    @property
+    def step(self) -> int:
+        return self.whole_batches(self.jobs / SAMPLES)
+
 
 @dataclass(frozen=True)
 class Result:
@@ -73,6 +89,9 @@ class Result:
     figure: float
     client_us: float = 0.0
     server_us: float = 0.0
+    is_steady: bool = True
+    #: The figure of such a run only serves to size the next.
+    is_too_short: bool = False
 
 
 def python(name: str, mode: str = "work", package: Path | None = None) -> Contender:
@@ -137,28 +156,37 @@ def started(command: list[str], variables: dict[str, str]) -> Iterator[subproces
                 os.killpg(process.pid, signal.SIGKILL)
 
 
-def watch(process: subprocess.Popen[str], run: Run) -> Result:
-    """Times the last nine tenths of the jobs, and checks that each has run once."""
+def watch(process: subprocess.Popen[str], run: Run, timed_s: float) -> Result:
+    """Times the steady part of the run, and checks that each job has run once."""
     assert process.stdout
     waits_ms = []
-    samples = []
+    samples: list[Sample] = []
+    total = None
     for line in process.stdout:
         word, _, rest = line.strip().partition(" ")
         if word == "waited":
             waits_ms.append(float(rest))
-        elif word in ("warm", "done"):
-            samples.append((time.monotonic(), processor_s([process.pid]), processor_s(run.server.pids)))
+        elif word in ("step", "done"):
+            jobs = run.jobs if word == "done" else (len(samples) + 1) * run.step
+            samples.append(Sample(jobs, time.monotonic(), processor_s([process.pid]), processor_s(run.server.pids)))
         if word == "done":
+            total = int(rest)
             break
 
-    if len(samples) != 2 or int(rest) != sum(range(run.jobs)):
+    if total != sum(range(run.jobs)):
         sys.exit(f"{run.contender.name} has not run each of its {run.jobs} jobs once")
     if waits_ms:
         return Result(statistics.median(waits_ms[run.jobs // 10 :]))
 
-    timed = run.jobs - run.jobs // 10
-    wall_s, client_s, server_s = (last - first for first, last in zip(*samples, strict=False))
-    return Result(timed / wall_s, client_s / timed * 1e6, server_s / timed * 1e6)
+    if len(samples) == 1:
+        sys.exit(f"{run.contender.name} has printed no steps: is its program out of date?")
+
+    part = timed_part(samples, timed_s)
+    if not part:
+        return Result(rate(samples[len(samples) // 2 :]), is_too_short=True)
+
+    jobs, _, client_s, server_s = (last - first for first, last in zip(part[0], part[-1], strict=True))
+    return Result(rate(part), client_s / jobs * 1e6, server_s / jobs * 1e6, is_steady(part))
 
 
 @contextlib.contextmanager
@@ -179,13 +207,13 @@ def new_queues(run: Run) -> Iterator[str]:
             client.delete_topic(name)
 
 
-def measure(run: Run) -> Result:
+def measure(run: Run, timed_s: float) -> Result:
     contender = run.contender
     server = run.server
     near, far = (server.http, server.far_http) if contender.speaks_http else (server.address, server.far)
 
     def variables(address: str, job_ms: int) -> dict[str, str]:
-        numbers = {"JOBS": run.jobs, "SLOTS": run.slots, "JOB_MS": job_ms}
+        numbers = {"JOBS": run.jobs, "STEP": run.step, "SLOTS": run.slots, "JOB_MS": job_ms}
         named = {"ADDRESS": address, "REDIS_URL": f"redis://{address}", "QUEUE": queues}
         return named | {name: str(number) for name, number in numbers.items()} | contender.variables
 
@@ -203,9 +231,9 @@ def measure(run: Run) -> Result:
                 worker.stdout.readline()
                 time.sleep(SETTLE_S)
                 produce("single", TIMED_PAUSE_MS)
-                return watch(worker, run)
+                return watch(worker, run, timed_s)
 
         if run.what == "drain":
             produce("fill")
         with started(contender.worker if run.what == "drain" else [*contender.producer, run.what], own) as process:
-            return watch(process, run)
+            return watch(process, run, timed_s)

@@ -5,6 +5,7 @@ export const mode = process.argv[2];
 export const [host, port] = process.env.ADDRESS.split(":");
 export const slots = Number(process.env.SLOTS);
 const jobs = Number(process.env.JOBS);
+const step = Number(process.env.STEP);
 const jobMs = Number(process.env.JOB_MS);
 const isTimed = "TIMED" in process.env;
 const nowMs = () => performance.timeOrigin + performance.now();
@@ -15,8 +16,8 @@ let sum = 0;
 function count(number) {
   sum += number;
   done += 1;
-  if (done === Math.floor(jobs / 10)) console.log("warm");
-  else if (done >= jobs) console.log("done", sum);
+  if (done >= jobs) console.log("done", sum);
+  else if (done % step === 0) console.log("step");
 }
 
 export async function enqueue(addOne, addMany) {

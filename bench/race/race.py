@@ -19,12 +19,16 @@ from typing import NamedTuple
 import redis
 
 from contenders import Result, Run, Server, celery, measure, on_node, python, rust, sidekiq
+from steady import jobs_needed
 
-#: A run has so many seconds of work, going by the one before.
-RUN_S = 1.0
-#: The jobs of a first run, and the most of any.
-JOBS_FIRST = 300
-JOBS_MAX = 150_000
+#: The jobs of a row's first run, which only finds its rate roughly.
+JOBS_FIRST = 1_000
+#: A short run can be a single burst, so its rate is trusted only for so many times its jobs.
+GROWTH_MAX = 30
+#: A run that stalled at its end understates its rate, and must grow all the same.
+GROWTH_MIN = 1.25
+#: Three or four runs find a row's size. The others allow for a machine whose speed varies.
+TRIES_MAX = 8
 #: A bar of "no worse" allows for this much noise.
 LEVEL = 0.95
 
@@ -71,7 +75,7 @@ def all_runs(options: argparse.Namespace) -> dict[str, Run]:
     runs = narad_runs("", None, options.worker)
     if options.baseline:
         old = options.baseline
-        runs |= narad_runs(", before", old / "schema/python/src", old / "target/release/examples/race_worker")
+        runs |= narad_runs(", before", old / "schema/python/src", old / "target/release/examples/race_before")
 
     ours = runs["drain: Python"]
     in_node = replace(ours, contender=on_node("Node.js", options.project / "narad.mjs", speaks_http=True))
@@ -122,26 +126,35 @@ def bars() -> list[Bar]:
     ]
 
 
-def race(runs: dict[str, Run], turns: int) -> dict[str, list[Result]]:
-    """Turn 0 only finds how many jobs each run needs. Every other turn goes backwards."""
-    results = defaultdict(list)
-    for turn in range(turns + 1):
+def measure_warm(run: Run, timed_s: float) -> Result:
+    """Repeats the run with more jobs until it outlasts its warm-up."""
+    for _ in range(TRIES_MAX):
+        result = measure(run, timed_s)
+        if not result.is_too_short:
+            return result
+
+        jobs = min(max(jobs_needed(result.figure, timed_s), run.jobs * GROWTH_MIN), run.jobs * GROWTH_MAX)
+        run = replace(run, jobs=run.whole_batches(jobs))
+    sys.exit(f"{run.contender.name} has run out of jobs too early {TRIES_MAX} times")
+
+
+def race(runs: dict[str, Run], turns: int, timed_s: float) -> dict[str, list[Result]]:
+    """Every other turn goes backwards. A row's best rate so far says how many jobs it gets."""
+    results: dict[str, list[Result]] = defaultdict(list)
+    for turn in range(1, turns + 1):
         print(f"turn {turn} of {turns}", file=sys.stderr)
-        for name in reversed(runs) if turn % 2 else list(runs):
+        for name in reversed(runs) if turn % 2 else runs:
             run = runs[name]
-            is_fixed = run.what == "wait" or run.job_ms >= 100
-            if turn == 0 and is_fixed:
-                continue
+            if results[name] and run.what != "wait":
+                best = max(result.figure for result in results[name])
+                run = replace(run, jobs=run.whole_batches(jobs_needed(best, timed_s)))
 
-            result = measure(run)
-            while turn == 0 and run.jobs < min(result.figure * RUN_S / 5, JOBS_MAX):
-                run = replace(run, jobs=min(run.jobs * 10, JOBS_MAX))
-                result = measure(run)
+            began = time.monotonic()
+            result = measure_warm(run, timed_s)
+            results[name].append(result)
 
-            if turn > 0:
-                results[name].append(result)
-            elif run.what != "bulk":
-                runs[name] = replace(run, jobs=min(max(int(result.figure * RUN_S), JOBS_FIRST), JOBS_MAX))
+            remark = "" if result.is_steady else ", not steady"
+            print(f"  {name:44}{result.figure:12,.2f} in {time.monotonic() - began:.0f} s{remark}", file=sys.stderr)
     return results
 
 
@@ -178,7 +191,11 @@ def report(runs: dict[str, Run], results: dict[str, list[Result]]) -> bool:
         figures = spread([one.figure for one in results[name]], 2 if run.what == "wait" else 0)
         client_us = statistics.median(one.client_us for one in results[name])
         server_us = statistics.median(one.server_us for one in results[name])
-        print(f"{name:46}{figures:32}" + (f"{client_us:.0f} + {server_us:.0f}" if server_us else ""))
+        costs = f"{client_us:.0f} + {server_us:.0f}" if server_us else ""
+
+        unsteady = sum(not result.is_steady for result in results[name])
+        remark = f"NOT STEADY in {unsteady} of {len(results[name])} turns" if unsteady else ""
+        print(f"{name:46}{figures:32}{costs:14}{remark}".rstrip())
 
     print()
     is_met = True
@@ -201,6 +218,7 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--check", action="store_true")
     parser.add_argument("--turns", type=int, default=9)
+    parser.add_argument("--seconds", type=int, default=2)
     parser.add_argument("--only", default="")
     for name in "--baseline", "--worker", "--modules", "--project":
         parser.add_argument(name, type=Path)
@@ -210,7 +228,7 @@ def main() -> None:
     if not runs:
         sys.exit(f"no row matches {options.only!r}")
     report_versions(options.modules)
-    if not report(runs, race(runs, options.turns)) and options.check:
+    if not report(runs, race(runs, options.turns, options.seconds)) and options.check:
         sys.exit(1)
 
 

@@ -3,6 +3,7 @@ require "sidekiq"
 
 $stdout.sync = true
 JOBS = Integer(ENV["JOBS"])
+STEP = Integer(ENV["STEP"])
 JOB_S = Integer(ENV["JOB_MS"]) / 1000.0
 IS_TIMED = ENV.key?("TIMED")
 
@@ -23,7 +24,7 @@ class Job
     LOCK.synchronize do
       @sum += number
       @done += 1
-      puts "warm" if @done == JOBS / 10
+      puts "step" if @done < JOBS && @done % STEP == 0
       puts "done #{@sum}" if @done >= JOBS
     end
   end

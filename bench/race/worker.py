@@ -14,10 +14,13 @@ MODE = sys.argv[1]
 SERVERS = os.environ["ADDRESS"].split(",")
 TOPICS = os.environ["QUEUE"].split(",")
 JOBS = int(os.environ["JOBS"])
+STEP = int(os.environ["STEP"])
 SLOTS = int(os.environ["SLOTS"])
 JOB_S = int(os.environ["JOB_MS"]) / 1000
 IS_TIMED = "TIMED" in os.environ
 BULK = 1_000
+#: A backlog can have millions of jobs, so it is built in parts.
+FILL_AT_ONCE = 10_000
 
 numbers: list[int] = []
 counter = itertools.count(1)
@@ -31,10 +34,12 @@ def count(number: int) -> bool:
     """Whether that was the last job."""
     numbers.append(number)
     done = next(counter)
-    if done == JOBS // 10:
-        print("warm", flush=True)
-    elif done >= JOBS:
-        print("done", sum(numbers), flush=True)
+
+    # Unlike `print`, one write keeps the lines of two threads apart.
+    if done >= JOBS:
+        os.write(1, b"done %d\n" % sum(numbers))
+    elif done % STEP == 0:
+        os.write(1, b"step\n")
     return done >= JOBS
 
 
@@ -58,8 +63,14 @@ def enqueue(client: narad.BlockingClient, at_once: int) -> None:
 def fill(client: narad.BlockingClient) -> None:
     """Each partition of each topic gets the same share."""
     places = [(topic, partition) for topic in TOPICS for partition in range(3)]
+    # Encoding each job anew would make the filling much slower.
+    template = f"[%d, {time.time() * 1000}]".encode()
+
     for at, (topic, partition) in enumerate(places):
-        client.produce(topic, [record(number) for number in range(at, JOBS, len(places))], partition)
+        share = range(at, JOBS, len(places))
+        for first in range(0, len(share), FILL_AT_ONCE):
+            part = share[first : first + FILL_AT_ONCE]
+            client.produce(topic, [narad.Record(template % number) for number in part], partition)
 
 
 def work(client: narad.BlockingClient) -> None:

@@ -12,16 +12,16 @@ fn number(name: &str) -> u64 {
     var(name).unwrap().parse().unwrap()
 }
 
-fn count(task: &Task, jobs: u64) -> Result<(), Failure> {
+fn count(task: &Task, jobs: u64, step: u64) -> Result<(), Failure> {
     let text = str::from_utf8(&task.record.value)?;
     let first = text.split(['[', ',']).nth(1).ok_or("no job")?;
     SUM.fetch_add(first.parse()?, Relaxed);
 
     let count = COUNT.fetch_add(1, Relaxed) + 1;
-    if count == jobs / 10 {
-        println!("warm");
-    } else if count >= jobs {
+    if count >= jobs {
         println!("done {}", SUM.load(Relaxed));
+    } else if count.is_multiple_of(step) {
+        println!("step");
     }
     Ok(())
 }
@@ -32,6 +32,7 @@ fn main() {
     let options = WorkerOptions::new(number("SLOTS").try_into().unwrap());
     let topics = var("QUEUE").unwrap();
     let jobs = number("JOBS");
+    let step = number("STEP");
 
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
@@ -42,7 +43,7 @@ fn main() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    let handler = move |task| async move { count(&task, jobs) };
+    let handler = move |task| async move { count(&task, jobs, step) };
     let working = client.work(&topics, options, stop, handler);
     runtime.block_on(working).unwrap();
 }
