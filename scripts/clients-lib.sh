@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# What the scripts that run clients share: a cluster in $RUN that ends with the script.
-# Sourced after lib.sh.
+# What the scripts that run clients share: the clusters $RUN/cluster and $RUN/cluster-N, which end
+# with the script. Sourced after lib.sh.
 
 unset NARAD_CERTS_DIR NARAD_TLS NARAD_USER NARAD_AS_NODE NARAD_PASSWORD{,_FILE} NARAD_TOKEN{,_FILE}
 export NARAD_CLUSTER_OWNER=$$
@@ -9,12 +9,18 @@ STEP="preparing"
 
 # With KEEP_LOGS=1 the nodes' logs outlast the script.
 end_cluster() {
-  local node
-  if [[ "${KEEP_LOGS:-}" == 1 && -d "$RUN/cluster/nodes" ]]; then
-    for node in "$RUN"/cluster/nodes/*; do install -Dm 644 "$node/log" "$RUN/logs/${node##*/}.log"; done
-    say "the logs are in $RUN/logs"
-  fi
-  NARAD_CLUSTER="$RUN/cluster" "$ROOT/scripts/cluster.sh" down
+  local cluster node logs code=0
+  for cluster in "$RUN"/cluster{,-[0-9]}; do
+    [[ -d "$cluster/nodes" ]] || continue
+
+    if [[ "${KEEP_LOGS:-}" == 1 ]]; then
+      logs="$RUN/logs${cluster#"$RUN/cluster"}"
+      for node in "$cluster"/nodes/*; do install -Dm 644 "$node/log" "$logs/${node##*/}.log"; done
+      say "the logs are in $logs"
+    fi
+    NARAD_CLUSTER="$cluster" "$ROOT/scripts/cluster.sh" down || code=$?
+  done
+  return "$code"
 }
 
 finish() {
@@ -24,7 +30,7 @@ finish() {
     signal_remembered KILL "$RUN/background.pid" || true
     if ((code != 0)); then
       say "FAILED while $STEP"
-      for log in "$RUN"/cluster/nodes/*/log; do
+      for log in "$RUN"/cluster{,-[0-9]}/nodes/*/log; do
         [[ -r "$log" ]] || continue
         printf -- '--- warnings and errors in %s\n' "$log" >&2
         { grep -aE ' (WARN|ERROR) |panicked' "$log" || true; } | tail -n 12 >&2
@@ -40,11 +46,13 @@ trap 'exit 1' INT TERM
 
 began() { STEP="$1" && say "$1"; }
 
-# javascript_package TOOLS APP: packs schema/javascript in TOOLS, and installs it in the new project APP, as a user would.
+# javascript_package TOOLS APP [TREE]: packs schema/javascript in TOOLS, and installs it in the new
+# project APP, as a user would. TREE has the sources of another release.
 javascript_package() {
-  node_environment "$1" "$ROOT/schema/javascript"
+  local tree="${3:-$ROOT}"
+  node_environment "$1" "$tree/schema/javascript"
   rm -rf -- "$1"/{src,tests,dist,narad-*.tgz}
-  cp -r "$ROOT"/schema/javascript/{src,tests,package.json,tsconfig.json,biome.json,README.md} "$ROOT/LICENSE" "$1"
+  cp -r "$tree"/schema/javascript/{src,tests,package.json,tsconfig.json,biome.json,README.md} "$tree/LICENSE" "$1"
   (cd "$1" && npm pack --no-update-notifier --loglevel error >&2)
 
   rm -rf -- "$2"

@@ -61,7 +61,12 @@ need_node() {
 node_ids() { ls -1 "$NODES" 2>/dev/null | sort -V; }
 
 # address DIR WHAT: what = listen | bulk | http
-address() { sed -n "s/^$2=//p" "$1/ports"; }
+address() {
+  local name value
+  while IFS='=' read -r name value; do
+    [[ "$name" != "$2" ]] || printf '%s\n' "$value"
+  done <"$1/ports"
+}
 
 new() {
   local dir="$1" listen
@@ -119,6 +124,7 @@ launch() {
   local dir="$NODES/$1" args
   (($# == 1)) || printf '%s\n' --shards "$SHARDS" "${@:2}" >"$dir/args"
   mapfile -t args <"$dir/args"
+  : >>"$dir/stopped"
   # A session of its own: ctrl-c in the terminal does not reach the nodes.
   setsid "$ROOT/scripts/cluster.sh" serve "$dir" "${args[@]}" &
   remember_process "$dir/pid" $!
@@ -208,10 +214,14 @@ add() {
   printf '%s\n' "$id"
 }
 
+# note_stop ID: lists its process as stopped on purpose. A test fails at once if any other exits.
+note_stop() { cat "$NODES/$1/pid" >>"$NODES/$1/stopped"; }
+
 restart() {
   need_node "${1:-}"
   local dir="$NODES/$1"
   if remembered_pid "$dir/pid" >/dev/null; then
+    note_stop "$1"
     signal_remembered CONT "$dir/pid" || true
     signal_remembered TERM "$dir/pid" || true
     wait_gone "$dir/pid" "$STOP_SECONDS" ||
@@ -228,6 +238,8 @@ send() {
 }
 
 kill_node() {
+  need_node "${1:-}"
+  note_stop "$1"
   send KILL "$@"
   wait_gone "$NODES/$1/pid" "$STOP_SECONDS" || die "node $1 is still there"
 }

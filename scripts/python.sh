@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# The Python package of schema/python: lints it, builds the sdist and from that the wheel, installs the wheel in a
-# fresh environment, and tests it against a secure cluster whose partitions move and whose nodes restart.
+# The Python package of schema/python: lints it, builds the sdist and from that the wheel, installs
+# the wheel in a fresh environment, and tests it against three secure clusters whose partitions move
+# and whose nodes restart. tests/runner.py divides the files among them.
 set -Eeuo pipefail
 source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
 
@@ -25,7 +26,7 @@ USAGE
 NODES=3
 SECURE=(--secure)
 case "$#:${1:-}" in
-0: | 2:-k) JOB=(-X faulthandler -m unittest -v "$@") ;;
+0: | 2:-k) JOB=(runner.py "${@:2}") ;;
 [12]:--bench)
   [[ "${2:-20}" =~ ^[1-9][0-9]{0,1}$ ]] || wrong_usage "--bench wants 1 to 99 seconds"
   JOB=(bench.py "${2:-20}")
@@ -44,7 +45,7 @@ fi
 exec </dev/null
 cd "$ROOT"
 source "$ROOT/scripts/clients-lib.sh"
-# Each test has a deadline of its own. This one is for an interpreter that cannot end.
+# Each test and each file has a deadline of its own. This one is for the whole run.
 HANG_SECONDS=1200
 MADE="$(readlink -m "$TARGET_DIR/python")"
 TOOLS="$MADE/tools/bin"
@@ -100,5 +101,7 @@ eval "$("$ROOT/scripts/cluster.sh" env)"
 
 began "running the package"
 cd tests
+# Only npm needs these authorities, and reading them would double the cost of starting a worker.
+unset NODE_EXTRA_CA_CERTS
 timeout --foreground --signal=ABRT "$HANG_SECONDS" "$RUN/env/bin/python" -E "${JOB[@]}"
 say "done in $SECONDS s"

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import os
 import signal
+import socket
 import sys
 import unittest
 from collections.abc import Callable
@@ -11,10 +12,10 @@ from pathlib import Path
 from unittest import mock
 
 import capnp
+from nodes import CLUSTER, unexpected_exits
 
 import narad
 
-CLUSTER = str(Path(__file__).resolve().parents[3] / "scripts/cluster.sh")
 PROGRAMS = Path(__file__).resolve().with_name("programs")
 NARAD = os.environ["NARAD"]
 CERTS = Path(os.environ["NARAD_CERTS_DIR"])
@@ -38,6 +39,11 @@ async def until(condition: Callable[[], object]) -> None:
             return
         await asyncio.sleep(0.02)
     raise AssertionError("waited in vain")
+
+
+def check_nodes() -> None:
+    exits = unexpected_exits(Path(os.environ["NARAD_CLUSTER"]))
+    assert not exits, exits
 
 
 def numbered(count: int) -> list[narad.Record]:
@@ -79,6 +85,13 @@ class Program:
         assert self.process.returncode == code, (self.process.returncode, errors)
         return errors
 
+    async def check_running(self):
+        """For a loop that waits for something which this program has to do."""
+        if (code := self.process.returncode) is not None:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(self.process.pid, signal.SIGKILL)  # its children keep the pipes open
+            raise AssertionError(f"the program has exited with {code}: {await self.ended(code)}")
+
     async def kill(self):
         if self.process.returncode is None:
             os.killpg(self.process.pid, signal.SIGKILL)
@@ -101,6 +114,10 @@ class Relay:
         port = int(await run(CLUSTER.replace("cluster.sh", "ports.sh"), str(CERTS)))
         self._server = await asyncio.start_server(self._serve, "127.0.0.1", port)
         self.address = f"127.0.0.1:{port}"
+
+    def limit_receive_buffers(self, size_bytes):
+        for writer in self._writers:
+            writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, size_bytes)
 
     def silence(self):
         self._silent = ("calls", "answers")
@@ -157,6 +174,7 @@ class Case(unittest.IsolatedAsyncioTestCase):
 
     def run(self, result=None):
         def give_up(*_):
+            check_nodes()  # runner.py sends the alarm early when a node has exited
             raise AssertionError(f"the test has not ended in {DEADLINE_S} s")
 
         # A signal also ends a wait that blocks the event loop. It comes again, since a cleanup may hang too.
@@ -168,13 +186,19 @@ class Case(unittest.IsolatedAsyncioTestCase):
             signal.setitimer(signal.ITIMER_REAL, 0)
 
     async def asyncSetUp(self) -> None:
+        check_nodes()
         loop, unhandled = asyncio.get_running_loop(), []
         loop.set_debug(False)
         if os.environ.get("NARAD_TEST_EAGER"):
             loop.set_task_factory(asyncio.eager_task_factory)
         loop.set_exception_handler(lambda _, context: unhandled.append(str(context)))
         self.addCleanup(self.assertEqual, unhandled, [])
+
+        # A node that the last test paused may still count as dead, and would get no partition.
         admin = self.connect()
+        while any(member.status != "alive" for member in await admin.members()):
+            await asyncio.sleep(0.05)
+
         self.topic = self.id().rpartition(".")[2][-40:].strip("_")
         await (await admin.connected()).pauseRebalance()
         topic = await admin.create_topic(self.topic, self.partitions, **self.settings)
@@ -191,6 +215,11 @@ class Case(unittest.IsolatedAsyncioTestCase):
 
     async def stored(self) -> list[bytes]:
         return [one.record.value async for one in self.client.replay(self.topic, 0)]
+
+    async def until_stored(self, topic: str, count: int) -> None:
+        """A node that is not the owner confirms records while they are still in its ingress WAL."""
+        while sum(partition.hwm for partition in (await self.client.describe_topic(topic)).partitions) < count:
+            await asyncio.sleep(0.02)
 
     async def frontier(self, topic: str = "") -> int:
         return (await self.client.describe_topic(topic or self.topic)).partitions[0].frontier
