@@ -3,6 +3,8 @@
 import asyncio
 import contextlib
 import itertools
+import select
+import socket
 import threading
 import time
 import warnings
@@ -75,19 +77,35 @@ class Calls(Lone):
         relay = await self.start_relay()
         client = await asyncio.to_thread(self.warmed, [relay.address])
         records = [narad.Record(bytes([at]) * 1_000_000) for at in range(4)]
-        with counting(Channel, "_write_backlog") as backlogs:
+
+        # Left alone, Linux grows a send buffer to 4 MiB, which can take the whole call at once.
+        channel = client._lender.client._line._connection.channel
+        channel._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 17)
+        relay.limit_receive_buffers(1 << 17)
+
+        # The relay runs on this thread, so it reads nothing until the client has tried to write.
+        written = threading.Event()
+
+        def write(data):
+            Channel.write(channel, data)
+            if len(data) > 1_000_000:
+                written.set()
+
+        with counting(Channel, "_write_backlog") as backlogs, mock.patch.object(channel, "write", write):
             producing = asyncio.get_running_loop().run_in_executor(None, client.produce, self.topic, records)
-            while not backlogs.call_count and not producing.done():
-                time.sleep(0.01)  # the relay reads nothing meanwhile
+            self.assertTrue(written.wait(60))
             await producing
+
         self.assertTrue((await self.stored())[2:] == [one.value for one in records])
         self.assertGreater(backlogs.call_count, 0)
 
     async def test_the_end_of_an_idle_connection_leaves_no_call_in_doubt(self):
         relay = await self.start_relay()
         client = await asyncio.to_thread(self.warmed, [relay.address])
+        channel = client._lender.client._line._connection.channel
         relay.cut()
-        await asyncio.sleep(0.05)
+        await until(lambda: channel._is_closed or select.select([channel._socket], [], [], 0)[0])
+
         await asyncio.to_thread(client.produce, self.topic, numbered(1))
         self.assertEqual(client._lender.client.repeated, {})
 
