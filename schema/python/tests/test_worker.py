@@ -20,6 +20,7 @@ from narad import Delivery, Record
 STOPPED = """
 import asyncio, os, signal, sys, time, narad
 kind, topic, number = sys.argv[1:]
+narad._process.signals._DOUBLED_S *= 60  # a busy machine must not make two signals of them
 def handle(delivery):
     os.kill(os.getpid(), int(number))
     while not narad._process.signals._signalled_at:
@@ -53,23 +54,45 @@ class Work(Case):
         self.assertGreater(min(times[1] - times[0], times[2] - times[1]), 0.29)
         self.assertEqual(await self.frontier(), 1)
 
+    async def count_ack_calls(self, server: str, jobs: int, follows: bool = False) -> int:
+        """Runs so many jobs, one at a time, with a client that is connected to `server`."""
+        stop = asyncio.Event()
+        seen = []
+
+        def reaches_owner() -> bool:
+            return any(line.open_connection() for line in client._here().follower.lines.by_address.values())
+
+        async def handle(delivery: Delivery) -> None:
+            seen.append(delivery.deliveries)
+            # The first ack starts a dial in the background, which quick jobs could outrun.
+            if follows and len(seen) == 2:
+                await until(reaches_owner)
+            if len(seen) == jobs:
+                stop.set()
+
+        # A busy machine must look neither like a slow job nor like an owner that hangs.
+        self.patch("narad._worker.worker.ACK_WAIT_S", 60)
+        self.patch("narad._client.follow._CALL_MAX_S", 60)
+
+        client = self.connect([server])
+        await self.client.produce(self.topic, numbered(jobs))
+        with mock.patch.object(narad.Client, "ack", autospec=True, side_effect=narad.Client.ack) as ack:
+            await client.work(self.topic, handle, stop=stop, ahead=0)
+
+        self.assertEqual((seen, await self.frontier()), ([1] * jobs, jobs))
+        return ack.call_count
+
     async def test_acks_go_with_the_next_poll(self) -> None:
-        self.patch("narad._worker.worker.ACK_WAIT_S", 60)  # a busy machine must not look like a slow job
-        owner = (await self.client.describe_topic(self.topic)).partitions[0].owner
-        for count, member in enumerate(await self.client.members(), 1):
-            stop, seen = asyncio.Event(), []
+        # No poll follows the last job.
+        self.assertEqual(await self.count_ack_calls(self.servers[0], 50), 1)
 
-            async def handle(delivery: Delivery, stop: asyncio.Event = stop, seen: list[int] = seen) -> None:
-                seen.append(delivery.deliveries)
-                if len(seen) == 50:
-                    stop.set()
+    async def test_acks_go_alone_while_the_owner_is_out_of_reach(self) -> None:
+        self.hide_members()
+        self.assertEqual(await self.count_ack_calls(self.servers[1], 150), 150)
 
-            await self.client.produce(self.topic, numbered(50))
-            with mock.patch.object(narad.Client, "ack", autospec=True, side_effect=narad.Client.ack) as ack:
-                await self.connect([member.addr]).work(self.topic, handle, stop=stop, ahead=0)
-            # Another node leaves the acks to the worker, until that has followed its records.
-            self.assertIn(ack.call_count, [1] if member.id == owner else range(2, 51))
-            self.assertEqual((seen, await self.frontier()), ([1] * 50, 50 * count))
+    async def test_acks_go_with_polls_again_once_the_owner_is_followed(self) -> None:
+        # The refused ack, the 100 for which the worker then tries no poll, and the last one.
+        self.assertEqual(await self.count_ack_calls(self.servers[1], 150, follows=True), 1 + 100 + 1)
 
     async def test_a_job_sees_the_callers_context_and_not_that_of_the_job_before(self) -> None:
         stop, seen, tenant = asyncio.Event(), [], contextvars.ContextVar("tenant")
