@@ -52,6 +52,10 @@ class Sizes(unittest.TestCase):
 
 
 class Ahead(Case):
+    def setUp(self):
+        # The window then grows with the count of jobs alone, however slowly the machine runs them.
+        self.patch("narad._worker.window._WORK_S", 60)
+
     async def test_threads_go_from_job_to_job_without_the_event_loop(self):
         def handle(delivery):
             seen.append(delivery.lease.offset)
@@ -60,6 +64,7 @@ class Ahead(Case):
 
         seen, stop = [], threading.Event()
         self.patch("narad._worker.jobs._AHEAD_HOLD_S", 60)  # a busy machine must not look like a slow job
+        self.patch("narad._worker.worker.ACK_WAIT_S", 60)  # each tick of this timer would be counted
         await self.client.produce(self.topic, numbered(5_000))
         with mock.patch.object(Worker, "look", autospec=True, side_effect=Worker.look) as looks:
             with narad.BlockingClient(self.servers) as client:

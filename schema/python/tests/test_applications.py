@@ -123,6 +123,7 @@ class Ends(Case):
             program = await self.start(PROGRAMS / "exits.py", topic, use)
             self.assertEqual(await program.ended(0), "")
 
+            await self.until_stored(topic, 3 + len(by_thread))
             stored = [one.record.value async for one in self.client.replay(topic, 0)]
             self.assertEqual(stored, [b"late", b"early", *by_thread, b"buffer"])
 
@@ -192,7 +193,12 @@ class Idle(Case):
         try:
             await until(lambda: beside_it._line.roster.dead)
             await until(lambda: at_it._lender.client._line._dialled != narad._connection.roster.address(away.addr))
-            await asyncio.sleep(2.5)  # each client asks for the members again
+
+            # Its new node may hear of the death later, and until then lists the old one as alive.
+            roster = at_it._lender.client._line.roster
+            with mock.patch.object(roster, "learn", wraps=roster.learn) as learn:
+                await until(lambda: learn.called and roster.dead)
+
             for _ in range(3):
                 at_it.produce(self.topic, records)
                 await beside_it.produce(self.topic, records)

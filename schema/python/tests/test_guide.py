@@ -35,21 +35,32 @@ python3() {
   chmod +x "$3"/bin/*
 }
 export NARAD_CLUSTER="$HOME/cluster" NARAD_CLUSTER_OWNER=$$
+# A guide waits for acked records to be deleted.
+export NARAD_SWEEP_SPEEDUP=10
 # The conditions wait instead, since no time is long enough on a busy machine.
 sleep() { command sleep 0.1; }
 said() { grep -qPz -- "$1" "$output"; }
 # has TOPIC FIGURE SUM
 has() {
   local figures
-  figures="$(narad peek "$1" --json 2>&1 >/dev/null)"
-  [[ "$2" =~ ^(bytes|duplicates)$ ]] && figures="$(narad topic describe "$1" --json)"
+  case "$2" in
+  bytes | duplicates) figures="$(narad topic describe "$1" --json)" ;;
+  *) figures="$(narad peek "$1" --json 2>&1 >/dev/null)" ;;
+  esac
   (($(grep -oP "\"$2\":\K\d+" <<<"$figures" | paste -sd+) == $3))
 }
+# Notes what a page stops on purpose. If its node or worker exits otherwise, a wait fails at once.
+kill() { stopped+=" $* " && builtin kill "$@"; }
 comes_true() {
-  local end=$((SECONDS + 90))
+  local end=$((SECONDS + 90)) tenths=1 pid
   until eval "$1" >/dev/null; do
+    for pid in ${node:-} ${worker:-}; do
+      [[ -e /proc/$pid || "${stopped:-}" == *" $pid "* ]] || { echo "a process exited before: $1" && exit 1; }
+    done
     ((SECONDS < end)) || { echo "never true: $1" && exit 1; }
-    sleep
+
+    # Most conditions start the program, so a long wait asks less often.
+    command sleep "0.$((tenths < 5 ? tenths++ : tenths))"
   done
 }
 """
@@ -68,7 +79,7 @@ def script_of(page: str, python: str = "") -> str:
         elif python:
             steps[-1] = f"{output}; {shlex.join([sys.executable, '-Buc', python + block])} &>$output"
             if "# until Ctrl-C" in block:
-                steps[-1] += " &"
+                steps[-1] += " & worker=$!"
                 stop = "kill $!; wait $!"
     return "\n".join(steps)
 
@@ -126,7 +137,7 @@ class Guide(Case):
         [program] = [block for language, block, _ in PARTS.findall(readme) if language == "python"]
         save = f"echo {shlex.quote(program)} >mails.py\n"
         imports = PARTS.search(GUIDE)
-        steps, node = GUIDE[imports.end() :], "narad dev &>block &\ncomes_true 'narad ping'\n"
+        steps, node = GUIDE[imports.end() :], "narad dev &>block & node=$!\ncomes_true 'narad ping'\n"
         # An empty block for each of the package's examples to take the place of.
         package = (ROOT / "schema/python/README.md").read_text().replace("```python", "```sh\n```\n```python")
         in_shell, in_python = script_of(steps) + recipes(), script_of(steps + package, imports[2])

@@ -58,6 +58,7 @@ class Web(Case):
             return set(found)
 
         async def one_more():
+            await server.check_running()
             email = f"user{len(emails)}@example.org"
             # A server that reloads may drop a connection which it has just accepted.
             with contextlib.suppress(ConnectionError, urllib.error.URLError):
@@ -89,6 +90,7 @@ class Web(Case):
         emails = await self.sign_up_through_a_reload(server, port)
         server.process.terminate()
         self.assertNotIn("Traceback", await server.ended(0))
+        await self.until_stored("mails", len(emails))
         stored = [one.record.value.decode() for at in range(3) async for one in self.client.replay("mails", at)]
         self.assertEqual(sorted(stored), emails)
 
@@ -101,7 +103,9 @@ class Web(Case):
         await self.create_mails()
         server, port = await self.serve(UVICORN, "--fd={}")
         emails = await self.sign_up_through_a_reload(server, port)
+        await self.until_stored("mails", len(emails))
         while any(one.frontier < one.hwm for one in (await self.client.describe_topic("mails")).partitions):
+            await server.check_running()
             await asyncio.sleep(0.05)
 
         server.process.terminate()

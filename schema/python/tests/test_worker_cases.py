@@ -13,6 +13,7 @@ import time
 from collections import Counter
 from pathlib import Path
 
+from nodes import is_running
 from support import PROGRAMS, Case, run
 
 import narad
@@ -36,6 +37,10 @@ PATIENCE_S = 60
 numbers = itertools.count()
 
 
+def ends_worker(step):
+    return bool(step.keys() & {"exit", "signal", "kill_after"}) or "count" in step.get("start", {})
+
+
 class Trial:
     """One case with one worker. A step of the table calls the method of its name."""
 
@@ -44,6 +49,7 @@ class Trial:
         self._case = {**case, **case.get(worker, {})}
         self._prefix = f"case{next(numbers)}-"
         self._topics, self._process = [], None
+        self._may_exit = False
 
     def _named(self, text):
         return re.sub(r"%([a-z])", rf"{self._prefix}\1", text)
@@ -65,6 +71,17 @@ class Trial:
         self._topics.append(self._named(topic))
         await self._client.create_topic(self._topics[-1], 1, **settings)
 
+    async def _step(self, name, argument):
+        """Fails as soon as a worker exits that should go on, whatever the step waits for."""
+        step = asyncio.ensure_future(getattr(self, name)(argument))
+        try:
+            if self._process and not self._may_exit:
+                await asyncio.wait([step, self._exited], return_when=asyncio.FIRST_COMPLETED)
+                assert step.done(), f"the worker has exited with {self._process.returncode} in the step {name}"
+            await step
+        finally:
+            step.cancel()
+
     async def run(self):
         try:
             for topic, settings in self._case.get("topics", {"%t": {}}).items():
@@ -72,9 +89,11 @@ class Trial:
                     await self._create("%dead")
                     settings = {**settings, "dead_letter": self._named("%dead")}
                 await self._create(topic, **settings)
-            for step in self._case["steps"]:
+            for at, step in enumerate(steps := self._case["steps"]):
                 ((name, argument),) = step.items()
-                await getattr(self, name)(argument)
+                # The worker may get to its end while the step before `exit` still looks at its log.
+                self._may_exit |= any(map(ends_worker, steps[at : at + 2]))
+                await self._step(name, argument)
         except Exception as error:
             raise AssertionError(
                 f"{error!r}\nruns: {self._runs()[-100:]}\nlog:\n{self._text('log')[-3_000:]}"
@@ -90,8 +109,9 @@ class Trial:
     async def produce(self, jobs):
         for topic, values in jobs.items():
             topic, values = self._named(topic), ["ok"] * values if isinstance(values, int) else values
-            end = (await self._client.describe_topic(topic)).partitions[0].hwm + len(values)
-            is_ordered = (await self._client.describe_topic(topic)).settings.ordered
+            described = await self._client.describe_topic(topic)
+            end = described.partitions[0].hwm + len(values)
+            is_ordered = described.settings.ordered
             records = [
                 narad.Record(value.encode(), b"%d" % at if is_ordered else None, dedup_id=at)
                 for at, value in enumerate(values, end - len(values))
@@ -116,6 +136,7 @@ class Trial:
                 stderr=log,
                 start_new_session=True,
             )
+        self._exited = asyncio.ensure_future(self._process.wait())
 
     async def kill_after(self, options):
         for _ in range(3):
@@ -125,7 +146,7 @@ class Trial:
     async def kill(self, name):
         pid = int(self._text(name))
         os.kill(pid, signal.SIGKILL)
-        await self._until(f"the end of {name}", lambda: ") Z " in Path(f"/proc/{pid}/stat").read_text())
+        await self._until(f"the end of {name}", lambda: not is_running(pid))
 
     async def before(self, pair):
         await self.has_run(pair[:1])
@@ -242,8 +263,8 @@ class Trial:
             assert Path("/proc", str(int(self._text(name)))).exists() == is_alive, name
 
     async def ends(self, name):
-        process = Path("/proc", str(int(self._text(name))))
-        await self._until(f"the end of {name}", lambda: not process.exists())
+        pid = int(self._text(name))
+        await self._until(f"the end of {name}", lambda: not is_running(pid))
 
 
 class Rules(Case):

@@ -1,10 +1,11 @@
 """Forks while calls are in flight, from several threads and without Python's hooks. The children exit normally."""
 
 import asyncio
+import contextlib
 import ctypes
 import gc
 import os
-import stat
+import socket
 import sys
 import threading
 import time
@@ -15,15 +16,13 @@ topic = sys.argv[1]
 
 
 def connections():
-    """The process's TCP sockets."""
+    """The process's TCP connections. /proc/net/tcp can skip some while others are being closed."""
     found = set()
-    with open("/proc/net/tcp") as table:
-        inodes = {line.split()[9] for line in table}
     for number in range(3, 100):
-        if os.path.exists(f"/proc/self/fd/{number}"):
-            status = os.fstat(number)
-            if stat.S_ISSOCK(status.st_mode) and str(status.st_ino) in inodes:
-                found.add(status.st_ino)
+        # The errors are those of a number that is not open, no socket, or not connected.
+        with contextlib.suppress(OSError), socket.fromfd(number, socket.AF_INET, socket.SOCK_STREAM) as copy:
+            if isinstance(copy.getpeername(), tuple):
+                found.add(os.fstat(number).st_ino)
     return found
 
 

@@ -44,7 +44,7 @@ elif kind == "short":
     narad.BlockingClient().work(topic, handle, visibility_ms=1_000, stop=stop)
 else:  # the main thread ends first
     worker = narad.BlockingClient().work
+    signal.signal(signal.SIGUSR1, lambda *_: sys.exit())  # it comes as soon as the job has begun
     threading.Thread(target=worker, args=(topic, handle), kwargs={"stop": stop}, daemon=kind == "daemon").start()
     if kind == "daemon":
-        signal.signal(signal.SIGUSR1, lambda *_: sys.exit())
         time.sleep(600)
