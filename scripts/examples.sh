@@ -56,7 +56,11 @@ python_run() {
 cpp_prepare() {
   ensure_packages c++=build-essential make=make capnp=capnproto
   ensure_libraries capnp-rpc=libcapnp-dev
-  make --silent -C "$EXAMPLES/cpp" BUILD="$MADE/cpp" CXXFLAGS=-O0
+
+  # make splits file names at spaces, so it works on a copy in which all paths are relative.
+  mkdir -p "$MADE/cpp"
+  cp --preserve=timestamps --parents schema/*.capnp schema/examples/cpp/{Makefile,*.cc,*.h} "$MADE/cpp"
+  make --silent -C "$MADE/cpp/schema/examples/cpp" BUILD=../../.. CXXFLAGS=-O0
 }
 
 cpp_run() { timeout "$EXAMPLE_SECONDS" "$MADE/cpp/example" "$1" "$RECORDS"; }
@@ -146,7 +150,7 @@ run_examples() {
 NARAD="$(program)"
 export NARAD
 mkdir -p "$MADE"
-MADE="$(cd "$MADE" && pwd)" # make works in another directory
+MADE="$(cd "$MADE" && pwd)" # go builds in another directory
 for language in "${LANGUAGES[@]}"; do
   began "preparing the example in $language"
   "${language}_prepare"

@@ -3,7 +3,7 @@
 #   make            build/example
 #   make check SERVERS=HOST:PORT,…
 #
-# Everything that is made is in BUILD.
+# Everything that is made is in BUILD. make allows no space in BUILD or SCHEMA.
 
 BUILD    ?= build
 SCHEMA   ?= ../..
