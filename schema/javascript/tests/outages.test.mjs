@@ -1,6 +1,7 @@
 import assert from "node:assert/strict";
-import { readFileSync, writeFileSync } from "node:fs";
+import { readFileSync, statSync, writeFileSync } from "node:fs";
 import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 import { Queue, Worker } from "narad";
 import { Balancer, Nodes, numbered, start, until } from "./support.mjs";
 
@@ -28,7 +29,10 @@ test("no job is lost through a killed worker, a restart and a drain", async (t) 
     },
     () => nodes.script(["restart", "n1"]),
     () => nodes.script(["kill", "n2"]).then(() => nodes.script(["restart", "n2"])),
-    () => nodes.narad("narad cluster decommission n1 --wait"),
+    () => {
+      nodes.mayExit.add("n1");
+      return nodes.narad("narad cluster decommission n1 --wait");
+    },
     () => nodes.script(["kill", "n1"]).catch(() => "it has ended by itself"),
   ];
 
@@ -39,20 +43,21 @@ test("no job is lost through a killed worker, a restart and a drain", async (t) 
   };
 
   for (const fault of faults) {
-    const ran = runs().length;
+    const ledgerBytes = statSync("ledger").size;
     const adding = add(JOBS / faults.length);
-    await until(() => runs().length > ran);
+    await until(() => statSync("ledger").size > ledgerBytes, worker);
 
     let isOver = false;
     const failing = Promise.resolve(fault()).finally(() => {
       isOver = true;
     });
-    while (!isOver) await add(10);
+    // Without the pause, a faster machine would only add more jobs while the fault lasts.
+    while (!isOver) await Promise.all([add(10), sleep(20)]);
     await Promise.all([adding, failing]);
   }
 
   await add(10);
-  await until(() => new Set(runs()).size === added);
+  await until(() => new Set(runs()).size === added, worker);
   t.diagnostic(`jobs: ${added}, lost: 0, repeated: ${runs().length - added}`);
 
   worker.child.kill("SIGTERM");

@@ -20,6 +20,9 @@ test("producing", async (t) => {
   async function created(name, settings, options) {
     const queue = new Queue(name, { connection, ...options });
     await queue.create({ partitions: 1, ...settings });
+
+    // Until the log is open, jobs can wait in the ingress WAL, where they have no offset.
+    await until(() => nodes.sum(name, "known"));
     return queue;
   }
 

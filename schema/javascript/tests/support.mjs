@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { execFile, spawn } from "node:child_process";
 import { once } from "node:events";
-import { mkdtempSync, readFileSync } from "node:fs";
+import { existsSync, mkdtempSync, readdirSync, readFileSync } from "node:fs";
 import { createServer, request } from "node:http";
 import { join, resolve } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -17,11 +17,21 @@ export async function run(program, args, options = {}) {
   return (await promisify(execFile)(program, args, { ...limits, env })).stdout;
 }
 
-export async function until(isSo) {
+/** Fails at once if `program`, which is to bring the state about, has ended without doing so. */
+export async function until(isSo, program) {
   const endMs = Date.now() + PATIENCE_MS;
-  while (!(await isSo())) {
+  for (let pauseMs = 10; !(await isSo()); pauseMs = Math.min(2 * pauseMs, 100)) {
+    assert.ok(!program?.hasEnded, `the program has ended before ${isSo}\n${program?.errors}`);
     assert.ok(Date.now() < endMs, `waited in vain for ${isSo}`);
-    await sleep(20);
+    await sleep(pauseMs);
+  }
+}
+
+function isRunning(pid) {
+  try {
+    return !readFileSync(`/proc/${pid}/stat`, "utf8").includes(") Z ");
+  } catch {
+    return false;
   }
 }
 
@@ -39,27 +49,56 @@ export function start(t, args, env) {
   child.stderr.on("data", (data) => {
     program.errors += data;
   });
+  child.on("close", () => {
+    program.hasEnded = true;
+  });
 
   t.after(() => child.kill("SIGKILL"));
+  process.once("exit", () => child.kill("SIGKILL"));
   return program;
 }
 
 export class Nodes {
   directory = join(mkdtempSync(resolve("cluster-")), "nodes");
+  /** The nodes that may exit by themselves, as a drained one does. */
+  mayExit = new Set();
 
   static async start(t, ...args) {
     const nodes = new Nodes();
-    t.after(() => nodes.script(["down"]));
+    const watch = setInterval(() => nodes.#failIfExited(), 500).unref();
+    t.after(() => {
+      clearInterval(watch);
+      return nodes.script(["down"]);
+    });
     await nodes.script(["up", ...args]);
 
-    const settings = (await nodes.script(["env"])).matchAll(/(NARAD_\w+)=(\S+)/g);
+    // The values are quoted for a shell, so a shell has to read them.
+    const variables = await run("bash", ["-c", `${await nodes.script(["env"])} env -0`]);
+    const settings = variables.matchAll(/\b(NARAD_(?:SERVER|CERTS_DIR|TOKEN_FILE))=([^\0]*)/g);
     nodes.env = Object.fromEntries(Array.from(settings, ([, name, value]) => [name, value]));
     nodes.connection = {
-      servers: nodes.env.NARAD_SERVER.replaceAll("\\", "").split(","),
+      servers: nodes.env.NARAD_SERVER.split(","),
       certsDir: nodes.env.NARAD_CERTS_DIR,
       tokenFile: nodes.env.NARAD_TOKEN_FILE,
     };
     return nodes;
+  }
+
+  /** Ends the process, since its workers would wait for the node for ever and keep it alive. */
+  #failIfExited() {
+    const home = join(this.directory, "nodes");
+    for (const id of existsSync(home) ? readdirSync(home) : []) {
+      if (this.mayExit.has(id) || !existsSync(join(home, id, "pid"))) continue;
+
+      // The file is empty for a moment while its node is started.
+      const lines = (name) => readFileSync(join(home, id, name), "utf8").split("\n");
+      const [started] = lines("pid");
+      if (!started || isRunning(started.split(" ")[0])) continue;
+      if (lines("stopped").includes(started)) continue;
+
+      console.error(`node ${id} has exited:\n${lines("log").slice(-10).join("\n")}`);
+      process.exit(1);
+    }
   }
 
   script(args, env) {
@@ -76,9 +115,12 @@ export class Nodes {
     return `http://${/^http=(.*)/m.exec(ports)[1]}`;
   }
 
-  /** A figure of `topic describe`, summed over the partitions. */
+  /** A figure of `topic describe`, summed over the partitions. It asks n1, without TLS. */
   async sum(topic, figure) {
-    const { partitions } = JSON.parse(await this.narad(`narad topic describe ${topic} --json`));
+    const answer = await fetch(`${this.url("n1")}/v1/topics/${topic}`);
+    assert.equal(answer.status, 200);
+
+    const { partitions } = await answer.json();
     return partitions.reduce((sum, partition) => sum + partition[figure], 0);
   }
 }
