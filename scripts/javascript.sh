@@ -6,9 +6,11 @@ source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
 
 usage() {
   cat <<'USAGE'
-usage: scripts/javascript.sh [--beside PROGRAM]
+usage: scripts/javascript.sh [--beside PROGRAM [TREE]]
 
   --beside PROGRAM    instead of the other tests, work on a cluster with a node of that older program
+           TREE       the sources of that release: also run its package against today's nodes, and its
+                      programs with today's package
 
 The package is left in target/javascript.
   NARAD=FILE          the program to start the nodes with (default: it is built)
@@ -17,9 +19,16 @@ USAGE
 }
 
 TESTS=(queue worker outages manual)
+OLD_TREE=""
+FAILED=()
 case "$#:${1:-}" in
 0:) ;;
-2:--beside) TESTS=(older) && NARAD_BEFORE="$(readlink -f "$2")" && export NARAD_BEFORE ;;
+[23]:--beside)
+  TESTS=(older)
+  NARAD_BEFORE="$(realpath -e "$2")"
+  export NARAD_BEFORE
+  (($# == 2)) || OLD_TREE="$(realpath -e "$3")"
+  ;;
 1:-h | 1:--help) usage && exit 0 ;;
 *) wrong_usage "unknown arguments '$*'" ;;
 esac
@@ -33,6 +42,14 @@ RUN="$(scratch_dir narad-javascript)"
 export NARAD NARAD_ROOT="$ROOT" NARAD_TSC="$MADE/node_modules/.bin/tsc"
 unset NARAD_SERVER NARAD_CONTEXT
 
+# run_tests APP NAME...: goes on after a failure, so that one run shows all of them.
+run_tests() {
+  local name
+  for name in "${@:2}"; do
+    (cd "$1" && timeout 600 node "$name.test.mjs") || FAILED+=("$name.test.mjs, while $STEP")
+  done
+}
+
 began "packing"
 javascript_package "$MADE" "$RUN/app"
 
@@ -40,8 +57,21 @@ began "linting"
 (cd "$MADE" && npm run --silent lint)
 
 began "running the package"
-cd "$RUN/app"
-for name in "${TESTS[@]}"; do
-  timeout 600 node "$name.test.mjs"
-done
+run_tests "$RUN/app" "${TESTS[@]}"
+
+# Releases before 0.17.0 have no package. The old tests start their nodes with today's support.mjs.
+if [[ -n "$OLD_TREE" && -d "$OLD_TREE/schema/javascript" ]]; then
+  began "running the older package against today's nodes"
+  javascript_package "$MADE-before" "$RUN/before" "$OLD_TREE"
+  cp "$OLD_TREE/schema/javascript/tests/queue.test.mjs" "$RUN/before"
+  run_tests "$RUN/before" queue
+
+  began "running the older programs with today's package"
+  cp "$OLD_TREE/schema/javascript/tests/queue.test.mjs" "$RUN/app"
+  NARAD_MANUAL="$OLD_TREE" run_tests "$RUN/app" queue manual
+fi
+
+STEP="testing"
+for failure in "${FAILED[@]}"; do say "failed: $failure"; done
+((${#FAILED[@]} == 0)) || exit 1
 say "done in $SECONDS s"

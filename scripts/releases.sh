@@ -1,15 +1,16 @@
 #!/usr/bin/env bash
 # usage: [NARAD=PROGRAM] scripts/releases.sh [--all]
 # Checks the promises to users against the last release: old and new nodes in one cluster, its examples unchanged with
-# today's packages, and its Python client with today's nodes. --all adds 0.12.0, 0.9.0, 0.3.1 and 0.1.0.
+# today's packages, and its packages for Python and Node.js with today's nodes.
+# --all adds 0.16.0, 0.12.0, 0.9.0, 0.3.1 and 0.1.0.
 set -Eeuo pipefail
 source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
 FIRST=93ab33d
 # node/tests/operations/releases.rs names them too.
-RELEASES=(50a25699)
+RELEASES=(07d75550)
 TESTS=releases::last::
 if [[ "${1:-}" == --all ]]; then
-  RELEASES+=(e4bef835 2d3ea5f e1ba752 "$FIRST")
+  RELEASES+=(50a25699 e4bef835 2d3ea5f e1ba752 "$FIRST")
   TESTS=releases::
   shift
 fi
@@ -29,8 +30,12 @@ for commit in "${RELEASES[@]}"; do
 done
 began "running old and new nodes together"
 scripts/nextest.sh releases "$TESTS"
-began "running the worker for Node.js on both"
-scripts/javascript.sh --beside "$(scripts/build-old-release.sh "${RELEASES[0]}")"
+
+# The second release, 0.16.0, stands for all nodes with which the worker takes its slower path.
+for commit in "${RELEASES[@]:0:2}"; do
+  began "running the package for Node.js with $commit"
+  scripts/javascript.sh --beside "$MADE/$commit/narad" "$MADE/$commit/source"
+done
 
 # The examples are compiled against the libraries of the test build: a package of their own would build them all again.
 began "preparing the examples"
