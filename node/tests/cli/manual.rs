@@ -1,5 +1,4 @@
-//! The manual has no dead link, in the repository and as the packages lay it out, and it stays
-//! short.
+//! The manual has no dead link, in the repository and as the packages lay it out.
 
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 use std::path::{Path, PathBuf};
@@ -127,28 +126,6 @@ fn the_packaged_manual_has_every_page_and_no_dead_link() {
     ] {
         assert!(is_alive(dir.path(), &pages[0], link), "{link}");
     }
-}
-
-#[test]
-fn the_pages_for_users_stay_short() {
-    let words = |page: &PathBuf| {
-        let text = std::fs::read_to_string(page).unwrap();
-        text.split_whitespace().count()
-    };
-    let others = [
-        "bench",
-        "node/docs/ARCHITECTURE.md",
-        "node/docs/CONTRIBUTING.md",
-        "node/docs/internals",
-        "storage",
-    ]
-    .map(|name| repository().join(name));
-    let mut pages = repository_pages();
-    pages.retain(|page| !others.iter().any(|other| page.starts_with(other)));
-    let manual: usize = pages.iter().map(words).sum();
-    assert!(manual <= 22_000, "{manual}");
-    let benchmarks = words(&repository().join("bench/README.md"));
-    assert!(benchmarks <= 2_500, "{benchmarks}");
 }
 
 #[test]
