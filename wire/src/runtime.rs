@@ -83,7 +83,7 @@ pub trait Runtime: Clone + 'static {
     /// Completes after `time`.
     fn sleep(&self, time: Duration) -> LocalBoxFuture<'static, ()>;
 
-    /// The clock that times leases; tests override it.
+    /// The clock that times leases and queued acks; tests override it.
     fn now(&self) -> Instant {
         Instant::now()
     }

@@ -1,5 +1,7 @@
 //! The worker loop of `narad-client`.
 
+mod acks;
+
 use crate::client::one_node;
 use crate::on_tokio;
 use crate::support::{Cluster, PATIENCE, wait_for};
@@ -131,45 +133,6 @@ fn a_failure_carries_a_detail_to_its_dead_letter() {
             );
         }
     });
-}
-
-#[test]
-fn acks_go_with_the_next_poll_and_no_more_is_leased_than_can_run() {
-    const JOBS: u64 = 200;
-    for (concurrency, ahead) in [(1, 0), (8, 0), (1, 256), (8, 256)] {
-        let (cluster, client) = queue("worker-acks", "");
-        let busy = run(async {
-            produce(&client, &["job"; JOBS as usize]).await;
-            let places = Arc::new(Semaphore::new(concurrency));
-            let handler = move |task: Task| {
-                let place = places.clone().try_acquire_owned();
-                async move {
-                    tokio::task::yield_now().await;
-                    assert_eq!(task.deliveries, 1);
-                    let _place = place?;
-                    Ok(())
-                }
-            };
-            let mut options = counted(concurrency as u32, JOBS);
-            options.ahead = ahead;
-
-            let began = std::time::Instant::now();
-            let worked = client.work("t", options, pending(), handler).await.unwrap();
-            let busy = began.elapsed();
-            assert_eq!(
-                (worked.acknowledged, worked.failed, worked.unsettled),
-                (JOBS, 0, 0)
-            );
-            wait_in_flight(&client, 0).await;
-            busy
-        });
-        let acks = calls(&cluster, "Ack");
-
-        // The last jobs have no poll behind them, and J14 lets no ack wait long for one.
-        let overdue = busy.as_millis() as u64 / narad_wire::limits::WORKER_ACK_WAIT_MS;
-        let most = (2 + overdue) * concurrency as u64;
-        assert!(acks <= most, "{acks} calls in {busy:?}");
-    }
 }
 
 #[test]

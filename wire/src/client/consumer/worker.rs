@@ -395,16 +395,14 @@ impl<R: Runtime> Worker<R> {
         parks
     }
 
-    /// Waits for a free concurrency slot. Acks are queued for the next poll, or sent separately if
-    /// they free no slot.
+    /// Waits for a free concurrency slot. Meanwhile, acks are queued for the next poll.
+    ///
+    /// All slots are busy when the last record of a window has just started, and the acks of the
+    /// whole window are queued then. They stay queued, because the poll is usually microseconds
+    /// away. If it is not, the timer for overdue acks sends them.
     async fn when_free(&self) {
         self.acks.enable();
-        self.when_held(|held| self.free_slots(held) > 0 || self.acks.has_queued_acks())
-            .await;
-        if self.free_slots(&self.held.borrow()) == 0 {
-            self.acks.disable();
-            self.when_held(|held| self.free_slots(held) > 0).await;
-        }
+        self.when_held(|held| self.free_slots(held) > 0).await;
     }
 
     /// The number of free concurrency slots.

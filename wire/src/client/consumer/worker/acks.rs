@@ -156,7 +156,7 @@ impl<R: Runtime> Worker<R> {
         let (answer, answered) = oneshot::channel();
         let ack = QueuedAck {
             id,
-            since: Instant::now(),
+            since: self.client.runtime().now(),
             is_detoured: self.acks.takes_detour(id),
             answer,
         };
@@ -200,7 +200,8 @@ impl<R: Runtime> Worker<R> {
     async fn send_overdue_acks(&self) -> Infallible {
         let most = Duration::from_millis(WORKER_ACK_WAIT_MS);
         loop {
-            match self.acks.oldest().map(|since| since.elapsed()) {
+            let now = self.client.runtime().now();
+            match self.acks.oldest().map(|since| now - since) {
                 None => self.acks.was_queued.notified().await,
                 Some(age) if age >= most => self.acks.send_queued(),
                 Some(age) => self.client.runtime().sleep(most - age).await,
