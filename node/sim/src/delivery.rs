@@ -21,9 +21,9 @@ pub struct Rules {
     pub policy: DeliveryPolicy,
     /// The partition's share of the topic's rate.
     pub rate: Option<RateShare>,
-    /// Only due times depend on the table's reading of the clock. Without them it would tell equal
-    /// states apart.
-    pub has_due_times: bool,
+    /// Only due times and a rate's windows depend on the table's reading of the clock. Without them
+    /// it would tell equal states apart.
+    pub reads_clock: bool,
     /// The rule that is switched off.
     pub off: Option<Mutation>,
 }
@@ -72,7 +72,7 @@ pub struct Table {
     pub asking: Option<Asking>,
     /// Tells this opening from all others. A session does not outlive it.
     pub opening: u64,
-    has_due_times: bool,
+    reads_clock: bool,
     off: Option<Mutation>,
 }
 
@@ -128,7 +128,7 @@ impl Table {
             leases,
             asking: None,
             opening: drawn,
-            has_due_times: rules.has_due_times,
+            reads_clock: rules.reads_clock,
             off: rules.off,
         }
     }
@@ -138,7 +138,7 @@ impl Table {
     }
 
     pub(crate) fn set_clock(&mut self, clock: ClockSnapshot) {
-        if self.has_due_times {
+        if self.reads_clock {
             self.leases.set_clock(clock);
         }
     }

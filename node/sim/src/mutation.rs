@@ -178,6 +178,8 @@ mutations! {
     NoTimerForToken = "the owner sets no timer for a token",
     /// Its lease is granted like a worker's.
     RedriveSpends = "a redrive spends tokens",
+    /// The table takes its share for the rate of a topic with one partition.
+    TokenIgnoresWindow = "a token does not wait for its partition's window",
     /// It is answered in a freeze, and dispatched later.
     OrderedTakesWal = "an ordered record takes the ingress WAL",
     /// It is rerouted in a freeze.

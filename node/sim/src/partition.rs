@@ -151,7 +151,8 @@ impl Default for Partition {
 impl Partition {
     /// An empty partition, whose owner's clock is so much ahead of the other node's.
     pub(crate) fn new(mut settings: Settings, ahead_ms: u64) -> Self {
-        settings.rules.has_due_times = !settings.due_times.is_empty();
+        settings.rules.reads_clock =
+            !settings.due_times.is_empty() || settings.rules.rate.is_some();
         let mut partition = Self {
             owner: Owner {
                 epoch: Epoch(1),

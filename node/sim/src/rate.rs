@@ -1,5 +1,6 @@
 //! A partition with a `max_rate`, through retries, returns, redrives, changes of settings, restarts
-//! and moves. It checks J13, and that a record goes out as soon as the rate allows.
+//! and moves. It checks J13, and that a record goes out as soon as the rate and the partition's
+//! window allow, and no sooner.
 //!
 //! Invariants: the checks go by the times of the deliveries alone, on both owners together.
 
@@ -14,16 +15,16 @@ use narad_core::ids::{MonoMs, Nonce, Offset};
 use narad_core::leases::{LeaseTable, RateShare, Readiness, Settle};
 use narad_core::meta::{Rate, RateUnit};
 
-/// A token every [`TOKEN_MS`], and a burst of one.
-const SHARE: RateShare = RateShare {
-    rate: Rate {
-        count: 2,
-        per: RateUnit::Second,
-    },
-    partitions: 1,
-    index: 0,
+/// Each of the topic's partitions gets a token every [`TOKEN_MS`], and has a burst of one.
+const RATE: Rate = Rate {
+    count: 4,
+    per: RateUnit::Second,
 };
+/// A single partition would have no window.
+const PARTITIONS: u32 = 2;
 const TOKEN_MS: u64 = 500;
+/// Time passes in these steps, and each begins the window of the next partition.
+const TICK_MS: u64 = TOKEN_MS / PARTITIONS as u64;
 /// No lease runs out in a model.
 const VISIBILITY_MS: u64 = 60_000;
 /// More than any model takes, so that there is always a backlog.
@@ -49,21 +50,40 @@ pub const SUITE: Suite = Suite {
         (Mutation::LateReturnGivesToken, "returns", Check::J13, "deliveries in"),
         (Mutation::NoTimerForToken, "returns", Check::WakeUp, "wakes nobody"),
         (Mutation::RedriveSpends, "operators", Check::J13, "held back"),
+        (Mutation::TokenIgnoresWindow, "returns", Check::J13, "before its window"),
     ],
 };
 
 fn explore(bounds: Bounds, off: Option<Mutation>) -> Found {
+    let firsts = Vec::from_iter((0..PARTITIONS).map(|index| first_state(index, off)));
+    search(&firsts, bounds)
+}
+
+fn first_state(index: u32, off: Option<Mutation>) -> Model {
+    let mut share = RateShare {
+        rate: RATE,
+        partitions: PARTITIONS,
+        index,
+    };
+    if off == Some(Mutation::TokenIgnoresWindow) {
+        share.rate.count /= PARTITIONS;
+        share.partitions = 1;
+    }
+
     let settings = Settings {
         rules: Rules {
-            rate: Some(SHARE),
+            rate: Some(share),
             ..Rules::without(off)
         },
         former_serves: true,
         ..Settings::default()
     };
     let partition = Partition::new(settings, 0);
+
     let mut first = Model {
-        in_charge_since: partition.mono(Side::Owner),
+        share,
+        checks_window: matches!(off, None | Some(Mutation::TokenIgnoresWindow)),
+        emptied_at: partition.mono(Side::Owner),
         partition,
         leases: Vec::new(),
         started: Vec::new(),
@@ -71,7 +91,7 @@ fn explore(bounds: Bounds, off: Option<Mutation>) -> Found {
     };
     (0..RECORDS).for_each(|record| first.partition.append(record));
     first.publish();
-    search(&[first], bounds)
+    first
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -89,10 +109,14 @@ enum Action {
 #[derive(Clone, Hash)]
 struct Model {
     partition: Partition,
+    share: RateShare,
+    /// Off under the other mutations, so that a surplus token must show as an excess of the rate.
+    checks_window: bool,
     leases: Vec<(Offset, Nonce)>,
     /// The deliveries that were not given back unread, in order.
     started: Vec<(MonoMs, Nonce)>,
-    in_charge_since: MonoMs,
+    /// When the bucket was last emptied other than by a delivery in `started`.
+    emptied_at: MonoMs,
     /// What the owner has told parked consumers, and its timer.
     published: (Readiness, Option<MonoMs>),
 }
@@ -112,12 +136,37 @@ impl Model {
         self.published = self.table().readiness(hwm, || now);
     }
 
+    /// When the next token is complete, or the start of the partition's next window after that.
+    fn token_due_at(&self) -> MonoMs {
+        let last = self.started.last().map_or(MonoMs(0), |(at, _)| *at);
+        let complete_at = last.max(self.emptied_at).plus_ms(TOKEN_MS);
+
+        let wall_ms = self.partition.now.0 + complete_at.0 - self.now().0;
+        let window_ms = u64::from(self.share.index) * TICK_MS;
+        complete_at.plus_ms((TOKEN_MS + window_ms - wall_ms % TOKEN_MS) % TOKEN_MS)
+    }
+
+    /// Takes a delivery that was given back unread off the count.
+    fn undo_delivery(&mut self, nonce: Nonce) {
+        let Some(place) = self.started.iter().position(|(_, of)| *of == nonce) else {
+            return;
+        };
+        let (started_at, _) = self.started.remove(place);
+
+        // A bucket that has filled meanwhile has no room for the token, and the token in it still
+        // waits for its window.
+        if self.now().since(started_at) >= TOKEN_MS {
+            self.emptied_at = self.emptied_at.max(started_at);
+        }
+    }
+
     /// If `rule` is off, replaces the bucket with one that was empty so long ago.
     fn replace_bucket_without(&mut self, rule: Mutation, age_ms: u64) {
         if self.partition.is_off(rule) {
             let then = MonoMs(self.now().0 - age_ms);
+            let share = self.share;
             self.table().set_rate(None, then);
-            self.table().set_rate(Some(SHARE), then);
+            self.table().set_rate(Some(share), then);
         }
     }
 
@@ -147,7 +196,7 @@ impl Model {
             false => how,
         };
         if self.partition.settle(offset, nonce, how) && is_unread {
-            self.started.retain(|(_, of)| *of != nonce);
+            self.undo_delivery(nonce);
             self.replace_bucket_without(Mutation::LateReturnGivesToken, TOKEN_MS);
         }
     }
@@ -170,7 +219,7 @@ impl Feature for Model {
 
     fn undergo(&mut self, event: Event) {
         self.partition.undergo(event);
-        self.in_charge_since = self.now();
+        self.emptied_at = self.now();
         match event {
             Event::Move if self.partition.is_off(Mutation::BothOwnersSpend) => {
                 self.partition.undergo(Event::GiveUp)
@@ -205,6 +254,9 @@ impl Feature for Model {
             Action::Produce => self.partition.append(RECORDS),
             Action::Consume(side) => {
                 for (offset, _, grant) in self.partition.deliver(side, 2, VISIBILITY_MS)? {
+                    if self.checks_window && self.now() < self.token_due_at() {
+                        return broken(Check::J13, "a delivery before its window".into());
+                    }
                     self.leases.push((offset, grant.nonce));
                     self.started.push((self.now(), grant.nonce));
                 }
@@ -213,12 +265,13 @@ impl Feature for Model {
             Action::Settle(index, how) => self.settle(index, how),
             Action::Alter => {
                 let now = self.now();
-                self.table().set_rate(Some(SHARE), now);
+                let share = self.share;
+                self.table().set_rate(Some(share), now);
                 self.replace_bucket_without(Mutation::AlterFillsBucket, TOKEN_MS);
                 self.replace_bucket_without(Mutation::AlterEmptiesBucket, 0);
             }
             Action::Tick => {
-                self.partition.now.0 += TOKEN_MS / 2;
+                self.partition.now.0 += TICK_MS;
                 let is_due = self.published.1.is_some_and(|at| at <= self.now());
                 if !is_due || self.partition.is_off(Mutation::NoTimerForToken) {
                     return Ok(());
@@ -235,14 +288,17 @@ impl Feature for Model {
                 return broken(Check::J13, format!("two deliveries in {apart_ms} ms"));
             }
         }
-        let last = self.started.last().map_or(MonoMs(0), |(at, _)| *at);
-        let idle_ms = self.now().since(last.max(self.in_charge_since));
-        if idle_ms < TOKEN_MS || self.partition.owner.table.asking.is_some() {
+
+        let due_at = self.token_due_at();
+        if self.now() < due_at || self.partition.owner.table.asking.is_some() {
             Ok(())
         } else if !self.partition.has_work(Side::Owner) {
             broken(
                 Check::J13,
-                format!("a record is held back after {idle_ms} ms"),
+                format!(
+                    "a record is held back {} ms after its token",
+                    self.now().since(due_at)
+                ),
             )
         } else if self.published.0 != Readiness::Ready {
             broken(Check::WakeUp, "a token wakes nobody".into())
