@@ -10,7 +10,11 @@ pub mod steps;
 
 use narad_core::meta::Command;
 use nix::sys::signal::Signal;
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+
+/// Leaves 50 ms between two rounds of the most frequent sweep.
+const SWEEP_SPEEDUP_MAX: u64 = 100;
 
 fn wanted(variable: &str, name: Option<&str>) -> bool {
     if !cfg!(debug_assertions) || name.is_none() {
@@ -82,4 +86,17 @@ pub fn should_drop_reply(command: &Command) -> bool {
 pub fn long_poll_override_ms() -> Option<u32> {
     let read = || std::env::var("NARAD_POLL_PARK_MS").ok()?.parse().ok();
     cfg!(debug_assertions).then(read)?
+}
+
+/// How many times as often a test wants the periodic sweeps to run: `NARAD_SWEEP_SPEEDUP`.
+///
+/// A sweep only looks for work that is allowed already, such as deleting expired records, so
+/// running it sooner changes no outcome. Leases and fences must never go by this.
+pub fn sweep_speedup() -> u64 {
+    static SPEEDUP: LazyLock<u64> = LazyLock::new(|| {
+        let text = std::env::var("NARAD_SWEEP_SPEEDUP").unwrap_or_default();
+        text.parse().unwrap_or(1).clamp(1, SWEEP_SPEEDUP_MAX)
+    });
+
+    if cfg!(debug_assertions) { *SPEEDUP } else { 1 }
 }

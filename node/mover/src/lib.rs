@@ -38,6 +38,7 @@ mod watchers;
 use futures::future::{Either, select};
 use inbound::InboundMoves;
 use narad_base::context::NodeContext;
+use narad_base::failpoint::sweep_speedup;
 use narad_base::messages::MoverStatusRequest;
 use narad_core::meta::MetaState;
 use narad_core::moves::target::InboundMoveMachine;
@@ -182,6 +183,8 @@ async fn lead(
     let mut meta = mover.ctx.meta.clone();
     let mut confirmed = mover.ctx.confirmed.clone();
     let mut stop = mover.ctx.stop.clone();
+    let sweep_interval =
+        Duration::from_millis(limits::STAGING_CLEANUP_INTERVAL_MS / sweep_speedup());
     let mut swept_at = Instant::now();
 
     loop {
@@ -195,7 +198,7 @@ async fn lead(
             // tasks run immediately, and a second read behind a waiting writer deadlocks.
             let state = meta.borrow_and_update().clone();
             mover.reconcile(&state, std::mem::take(&mut unresolved));
-            if swept_at.elapsed() >= Duration::from_millis(limits::STAGING_CLEANUP_INTERVAL_MS) {
+            if swept_at.elapsed() >= sweep_interval {
                 swept_at = Instant::now();
                 mover.clone().delete_unused_staging();
             }
@@ -206,9 +209,7 @@ async fn lead(
             let confirmed = pin!(next_value(&mut confirmed));
             let stop = pin!(stop.changed());
             let move_ended = pin!(mover.inbound.ended.notified());
-            let sweep_timer = pin!(glommio::timer::sleep(Duration::from_millis(
-                limits::STAGING_CLEANUP_INTERVAL_MS
-            )));
+            let sweep_timer = pin!(glommio::timer::sleep(sweep_interval));
             select(
                 select(meta, confirmed),
                 select(select(stop, move_ended), sweep_timer),

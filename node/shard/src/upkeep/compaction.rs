@@ -13,6 +13,7 @@ use crate::partition::Partition;
 use crate::{Shard, sleep_ms};
 use narad_base::barrier::RaftReadBarrier;
 use narad_base::clock::mono_ms;
+use narad_base::failpoint::sweep_speedup;
 use narad_base::lookup::read_barrier_with_timeout;
 use narad_base::task;
 use narad_core::compaction::{CompactionPlanner, PlanningContext, SegmentUsage};
@@ -195,7 +196,8 @@ impl Partition {
         }
 
         let segments = self.usage(compactor).await;
-        let now = mono_ms();
+        // The planner uses this time only to tell how long it has left a segment to its consumers.
+        let now = MonoMs(mono_ms().0 * sweep_speedup());
         let planner = &mut compactor.planner;
         let (frontier, acked_ahead) = {
             let table = self.leases.borrow();
@@ -347,7 +349,7 @@ pub(crate) async fn run_compaction_loop(shard: Rc<Shard>) {
     let permits = Arc::new(Semaphore::new(CONCURRENT_LOG_TRIMS_MAX));
 
     loop {
-        sleep_ms(DELETE_ACKED_TICK_MS).await;
+        sleep_ms(DELETE_ACKED_TICK_MS / sweep_speedup()).await;
         let state = shard.ctx.applied_metadata();
         // The map is rebuilt in each round, which drops the compactors of closed partitions.
         let mut previous_compactors = std::mem::take(&mut compactors);

@@ -6,6 +6,7 @@
 use crate::limits::{IDLE_LOG_CHECK_MS, LOG_FILES_SHARE_CHECK_MS, PAUSE_AFTER_CLOSING_FILES_MS};
 use crate::{Shard, sleep_ms};
 use futures::future::select;
+use narad_base::failpoint::sweep_speedup;
 use narad_base::process::files;
 use narad_core::ids::CopyId;
 use std::collections::BTreeMap;
@@ -17,7 +18,7 @@ use std::rc::Rc;
 pub(crate) async fn release_idle_log_resources(shard: Rc<Shard>) {
     let mut before: BTreeMap<CopyId, u64> = BTreeMap::new();
     loop {
-        sleep_ms(IDLE_LOG_CHECK_MS).await;
+        sleep_ms(IDLE_LOG_CHECK_MS / sweep_speedup()).await;
         let mut now = BTreeMap::new();
         for partition in shard.all_open_partitions() {
             let log = &partition.log;

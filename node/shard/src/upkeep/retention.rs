@@ -9,6 +9,7 @@ use crate::limits::RETENTION_TICK_MS;
 use crate::partition::Partition;
 use crate::{Shard, sleep_ms};
 use narad_base::barrier::RaftReadBarrier;
+use narad_base::failpoint::sweep_speedup;
 use narad_base::lookup::read_barrier_with_timeout;
 use narad_base::messages::PartitionSize;
 use narad_core::features::Feature;
@@ -178,7 +179,7 @@ impl Shard {
 pub(crate) async fn run_retention_loop(shard: Rc<Shard>) {
     let mut cuts = HashMap::new();
     loop {
-        sleep_ms(RETENTION_TICK_MS).await;
+        sleep_ms(RETENTION_TICK_MS / sweep_speedup()).await;
         shard.delete_expired_segments().await;
         shard.cut_logs_on_full_disk(&mut cuts).await;
     }

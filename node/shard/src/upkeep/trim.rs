@@ -9,6 +9,7 @@ use crate::partition::Partition;
 use crate::{Shard, sleep_ms};
 use narad_base::barrier::RaftReadBarrier;
 use narad_base::clock::mono_ms;
+use narad_base::failpoint::sweep_speedup;
 use narad_base::faults;
 use narad_base::lookup::{read_barrier_before_delete, read_barrier_with_timeout};
 use narad_base::task;
@@ -137,7 +138,7 @@ pub(crate) async fn run_delete_acked_loop(shard: Rc<Shard>) {
     let permits = Arc::new(Semaphore::new(CONCURRENT_LOG_TRIMS_MAX));
 
     loop {
-        sleep_ms(DELETE_ACKED_TICK_MS).await;
+        sleep_ms(DELETE_ACKED_TICK_MS / sweep_speedup()).await;
         let state = shard.ctx.applied_metadata();
         let now = mono_ms();
         let previous_checks = std::mem::take(&mut last_checks);
