@@ -9,9 +9,11 @@ pub mod network;
 mod node;
 pub mod ports;
 pub mod process;
+mod running;
 
 pub use cluster::Cluster;
 pub use node::Node;
+pub use running::check_nodes;
 use std::time::{Duration, Instant};
 
 /// The deadline of one wait: far beyond what a busy machine needs.
@@ -33,11 +35,18 @@ fn poll<T>(pause: Duration, mut found: impl FnMut() -> Option<T>) -> Option<T> {
     }
 }
 
-/// Polls until `found` gives something, for [`PATIENCE`] at most.
+/// Polls until `found` gives something, for [`PATIENCE`] at most, or until a node has failed.
 #[track_caller]
-pub fn wait_for<T>(condition: &str, found: impl FnMut() -> Option<T>) -> T {
-    let Some(value) = poll(LOOK_EVERY, found) else {
-        panic!("waited too long: {condition}")
-    };
-    value
+pub fn wait_for<T>(condition: &str, mut found: impl FnMut() -> Option<T>) -> T {
+    let outcome = poll(LOOK_EVERY, || {
+        // The check comes before the look, since the wait may be for that node's last words.
+        let failure = check_nodes().err();
+        found().map(Ok).or(failure.map(Err))
+    });
+
+    match outcome {
+        Some(Ok(value)) => value,
+        Some(Err(failure)) => panic!("gave up waiting: {condition}: {failure}"),
+        None => panic!("waited too long: {condition}"),
+    }
 }

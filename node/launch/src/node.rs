@@ -1,13 +1,14 @@
 //! One node: its arguments, its log, and its process while it runs.
 
 use crate::network::{self, Network};
+use crate::running::{Running, check_nodes, log_tail};
 use crate::{LOOK_EVERY, http, poll, process};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use std::io::{Error, Result};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +23,8 @@ pub struct Node {
     pub dir: PathBuf,
     /// Where its output goes.
     pub log_file: PathBuf,
+    /// Variables of all its starts.
+    pub env: Vec<(String, String)>,
     /// Variables of its next start only.
     pub next_env: Vec<(String, String)>,
     /// A program, with its arguments, that becomes the node in the end.
@@ -34,7 +37,7 @@ pub struct Node {
     pub has_own_group: bool,
     ip: String,
     args: Vec<String>,
-    child: Option<Child>,
+    running: Option<Arc<Running>>,
 }
 
 impl Node {
@@ -45,6 +48,7 @@ impl Node {
             port,
             dir: dir.to_owned(),
             log_file: dir.with_added_extension("log"),
+            env: Vec::new(),
             next_env: Vec::new(),
             starter: Vec::new(),
             program: program.to_owned(),
@@ -52,7 +56,7 @@ impl Node {
             has_own_group: false,
             ip: "127.0.0.1".into(),
             args: vec!["--cpus=none".into(), "--shards=1".into()],
-            child: None,
+            running: None,
         };
         node.set("--node-id", id);
         node.set("--data-dir", &dir.to_string_lossy());
@@ -82,20 +86,21 @@ impl Node {
         std::fs::read_to_string(&self.log_file).unwrap_or_default()
     }
 
-    fn log_tail(&self) -> String {
-        let log = self.log();
-        let lines: Vec<&str> = log.lines().collect();
-        let tail = lines[lines.len().saturating_sub(25)..].join("\n");
-        format!("--- {}\n{tail}", self.log_file.display())
+    fn running(&self) -> &Running {
+        self.running.as_ref().expect("it was started")
     }
 
     fn error(&self, problem: &str) -> Error {
-        Error::other(format!("node {} {problem}\n{}", self.id, self.log_tail()))
+        Error::other(format!(
+            "node {} {problem}\n{}",
+            self.id,
+            log_tail(&self.log_file)
+        ))
     }
 
     /// The id of its process.
     pub fn pid(&self) -> i32 {
-        self.child.as_ref().expect("it runs").id() as i32
+        self.running().child().id() as i32
     }
 
     /// Adds arguments to its next start. Each replaces an earlier `--name` or `--name=value`.
@@ -134,6 +139,7 @@ impl Node {
         let mut command = Command::new(words.next().expect("the program at least"));
         command.args(words).arg("serve").args(&self.args);
         command.env_remove("NARAD_CONFIG").stdin(Stdio::null());
+        command.envs(self.env.iter().cloned());
         command.envs(self.next_env.drain(..));
         if self.has_own_group {
             command.process_group(0);
@@ -143,8 +149,9 @@ impl Node {
 
     /// Starts it, without waiting until it is ready.
     pub fn try_start(&mut self) -> Result<()> {
-        assert!(self.child.is_none(), "{} runs already", self.id);
-        self.child = Some(process::spawn(self.command(), &self.log_file)?);
+        assert!(self.running.is_none(), "{} runs already", self.id);
+        let child = process::spawn(self.command(), &self.log_file)?;
+        self.running = Some(Running::watch(child, &self.log_file));
         Ok(())
     }
 
@@ -153,11 +160,21 @@ impl Node {
         self.try_start().expect("narad starts");
     }
 
+    /// Lets waits go on if the process that runs now exits with an error.
+    pub fn may_fail(&self) {
+        self.running().unwatch();
+    }
+
     /// Waits until it says that it is ready.
     pub fn try_wait_ready(&mut self) -> Result<()> {
-        let outcome = poll(LOOK_EVERY, || match self.runs() {
-            true => (self.http("GET", "/readyz")?.0 == 200).then_some(Ok(())),
-            false => Some(Err(self.error("has ended"))),
+        let outcome = poll(LOOK_EVERY, || {
+            if !self.runs() {
+                return Some(Err(self.error("has ended")));
+            }
+            match self.http("GET", "/readyz") {
+                Some((200, _)) => Some(Ok(())),
+                _ => check_nodes().err().map(Err),
+            }
         });
         outcome.unwrap_or_else(|| Err(self.error("is not ready")))
     }
@@ -175,20 +192,20 @@ impl Node {
 
     /// Whether it has a process that has not ended.
     pub fn runs(&mut self) -> bool {
-        let child = self.child.as_mut();
-        child.is_some_and(|child| matches!(child.try_wait(), Ok(None)))
+        let running = self.running.as_ref();
+        running.is_some_and(|running| running.exit_status().is_none())
     }
 
     /// How its process has ended, if it has. After that it can be started again.
     pub fn take_end(&mut self) -> Option<ExitStatus> {
-        let status = self.child.as_mut()?.try_wait().ok()??;
-        self.child = None;
+        let status = self.running.as_ref()?.exit_status()?;
+        self.running = None;
         Some(status)
     }
 
     /// Waits until it has ended. The pause is short because benchmarks time a restart.
     pub fn try_wait_end(&mut self) -> Result<ExitStatus> {
-        assert!(self.child.is_some(), "{} was not started", self.id);
+        self.may_fail();
         poll(Duration::from_millis(2), || self.take_end()).ok_or_else(|| self.error("does not end"))
     }
 
@@ -199,7 +216,11 @@ impl Node {
 
     /// Signals its process.
     pub fn signal(&self, signal: Signal) {
-        process::signal(self.child.as_ref().expect("it runs"), signal);
+        // Any wait may have collected a process that has ended, and its id is then free for others.
+        let mut child = self.running().child();
+        if matches!(child.try_wait(), Ok(None)) {
+            process::signal(&child, signal);
+        }
     }
 
     /// Sends SIGTERM, and waits for the end.
@@ -210,8 +231,7 @@ impl Node {
 
     /// Sends SIGKILL, and waits for the end.
     pub fn kill(&mut self) {
-        let child = self.child.as_mut().expect("it runs");
-        child.kill().expect("the process is ours");
+        self.signal(Signal::SIGKILL);
         self.wait_end();
     }
 
@@ -259,12 +279,12 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        if let Some(child) = &mut self.child {
-            let _ = child.kill();
+        if let Some(running) = &self.running {
+            let _ = running.child().kill();
             let _ = self.try_wait_end();
         }
         if std::thread::panicking() {
-            eprintln!("{}", self.log_tail());
+            eprintln!("{}", log_tail(&self.log_file));
         }
     }
 }
