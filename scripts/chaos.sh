@@ -68,7 +68,7 @@ fi
 cargo test --workspace --locked --test chaos --no-run --message-format json-render-diagnostics |
   jq -r 'select(.executable and (.target.name | IN("narad", "chaos"))) | "\(.target.name) \(.executable)"' |
   while read -r name program; do cp "$program" "$RUN/$name"; done
-export NARAD_CHAOS_DIR="$RUN" NARAD_CHAOS_PROGRAM="$RUN/narad" NARAD_CHAOS_NODES="$nodes"
+export NARAD_CHAOS_DIR="$RUN" NARAD_TEST_PROGRAM="$RUN/narad" NARAD_CHAOS_NODES="$nodes"
 
 say "$nodes nodes from seed $seed on; logs are in $RUN"
 began=$SECONDS first=$seed failed=()

@@ -28,7 +28,7 @@ pub(crate) static ADMIN: OnceLock<Secret> = OnceLock::new();
 pub(crate) static WORKER: OnceLock<Secret> = OnceLock::new();
 
 fn cert(words: &[&str]) {
-    run(Command::new(setup::program())
+    run(Command::new(crate::support::program())
         .arg("cert")
         .args(words)
         .args(["--certs-dir", CERTS_DIR]));

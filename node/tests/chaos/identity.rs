@@ -54,7 +54,10 @@ impl World {
             Fault::Renamed => vec![self.newcomer(host)],
             _ => self.strangers(host, &id),
         };
-        nodes.iter_mut().for_each(Node::start);
+        for node in &mut nodes {
+            node.start();
+            node.may_fail();
+        }
 
         self.machines[host].is_held = true;
         self.stand_in = Some(StandIn { fault, host, nodes });
@@ -79,7 +82,7 @@ impl World {
     /// A node with this id, and otherwise the arguments of the node of `host`.
     fn stand_in_node(&self, host: usize, id: &str) -> Node {
         let dir = self.stand_in_dir(host);
-        let mut node = Node::new(&setup::program(), id, &dir.join(id), 0);
+        let mut node = Node::new(crate::support::program(), id, &dir.join(id), 0);
         node.log_file = dir.with_extension("stand-in.log");
         node.starter = self.network.enter(host);
         node.set_all(&self.machines[host].args());

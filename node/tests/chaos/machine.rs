@@ -78,7 +78,7 @@ impl Machine {
             away: None,
             is_held: false,
             crashed: None,
-            program: setup::program(),
+            program: crate::support::program().into(),
             disk,
             trouble: Trouble::default(),
         }
@@ -151,6 +151,8 @@ impl Machine {
         ];
 
         node.start();
+        // Faults may end a node, and the machine judges each end when it collects it.
+        node.may_fail();
         self.node = Some(node);
         self.stopping = false;
     }

@@ -5,7 +5,7 @@ use crate::cases::survives;
 use crate::extras::Extras;
 use crate::history::{Excuse, Span, now, say};
 use crate::plan::{self, ANY_TIME, Episode, Fault, ROLES, Role};
-use crate::setup::{self, Options};
+use crate::setup::Options;
 use crate::world::World;
 use nix::sys::signal::Signal;
 use rand::prelude::*;
@@ -53,7 +53,7 @@ impl World {
     fn replace_old_program(&mut self) -> Result<(), String> {
         say("upgrading");
         let began = now();
-        self.machines[0].program = setup::program();
+        self.machines[0].program = crate::support::program().into();
         self.machines[0].signal(Signal::SIGTERM);
         self.heal()?;
         let mut history = self.load.recorder.get();

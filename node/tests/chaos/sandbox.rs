@@ -40,6 +40,7 @@ fn release_other_tests_disks() {
         .rev()
         .filter_map(|line| line.split(' ').nth(1))
     {
+        let point = point.replace(r"\040", " ");
         if point.starts_with(concat!(env!("CARGO_TARGET_TMPDIR"), "/")) {
             let _ = command("umount --lazy --no-mtab").arg(point).output();
         }

@@ -154,10 +154,6 @@ pub(crate) fn node_args(host: usize, generation: u32, hosts: usize) -> Vec<Strin
         .collect()
 }
 
-pub(crate) fn program() -> String {
-    std::env::var("NARAD_CHAOS_PROGRAM").unwrap_or(env!("CARGO_BIN_EXE_narad").into())
-}
-
 /// An administrator.
 pub(crate) fn client(addrs: impl IntoIterator<Item = String>) -> Client {
     client_with(addrs, access::credentials(access::ADMIN.get()))

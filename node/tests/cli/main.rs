@@ -409,7 +409,7 @@ fn a_node_that_cannot_start_says_why_and_changes_nothing() {
     let dir = cluster.nodes[0].dir.clone();
     let port = cluster.nodes[0].port;
     let refused = |id: &str, dir: &std::path::Path, port: u16, says: &str| {
-        let mut node = Node::new(env!("CARGO_BIN_EXE_narad"), id, dir, port);
+        let mut node = Node::new(crate::support::program(), id, dir, port);
         node.set("--peers", &format!("{id}={}", node.addr()));
         let mut command = node.command();
         narad_launch::process::limit_time(&mut command, support::HANG);

@@ -6,7 +6,7 @@ use crate::stage::{
     forget_write_rate, logged, names, order_planned, partitions, plan_single, prepare_target,
     produce, produce_at, throttle, wait_copied, wait_moved, wait_stopped,
 };
-use crate::support::{Cluster, started, wait_for};
+use crate::support::{Cluster, sweeping_founders, wait_for};
 use narad_core::ids::{Offset, PartitionIndex};
 use narad_wire::client::{Produced, TopicSettingsView};
 use nix::sys::signal::Signal;
@@ -178,7 +178,8 @@ fn a_target_that_starts_again_does_not_copy_again_what_it_has() {
 
 #[test]
 fn a_partition_that_retention_has_emptied_moves_and_its_offsets_go_on() {
-    let mut cluster = started("retention-emptied", 3, &[]);
+    let mut cluster = sweeping_founders("retention-emptied", 3);
+    cluster.start_ready();
     cluster.leader();
     let addrs = cluster.addrs();
     let parts = with_client(addrs.clone(), async move |client| {

@@ -4,7 +4,7 @@ use crate::client::{drain, eventually, only_if, with_client};
 use crate::stage::{
     Plan, TOPIC, begin_with, check_end, filled, order_planned, partition_when, partitions,
 };
-use crate::support::{founders, wait_for};
+use crate::support::{sweeping_founders, wait_for};
 use narad_core::ids::PartitionIndex;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -156,12 +156,9 @@ impl Drop for SmallDisk {
 }
 
 #[test]
-fn a_target_whose_disk_fills_up_gives_its_slot_up_and_what_it_staged() {
-    let mut cluster = founders("target-full", 3, &[]);
-    let Some(disk) = SmallDisk::new(&cluster.dir) else {
-        eprintln!("not run: a loop device cannot be mounted here");
-        return;
-    };
+fn a_target_whose_disk_fills_up_gives_its_slot_up_and_what_it_staged_as_root() {
+    let mut cluster = sweeping_founders("target-full", 3);
+    let disk = SmallDisk::new(&cluster.dir).expect("a loop device");
 
     let data = disk.0.join("data");
     let text = data.display().to_string();

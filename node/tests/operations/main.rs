@@ -19,7 +19,10 @@ mod releases;
 mod security;
 mod surface;
 
+use futures::future::{Either, select};
+use narad_launch::http;
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::process::Command;
 use support::commands::{
     fails, json, lines_and_notes, narad, ok, produce, producing, run, says, text, words,
@@ -39,9 +42,11 @@ fn on_tokio<T>(work: impl Future<Output = T>) -> T {
         .enable_all()
         .build()
         .unwrap();
-    let work = async { tokio::time::timeout(support::HANG, Box::pin(work)).await };
-    let result = tokio::task::LocalSet::new().block_on(&runtime, work);
-    result.expect("the client's work hangs")
+    let watchdog = Box::pin(support::watchdog(tokio::time::sleep));
+    match tokio::task::LocalSet::new().block_on(&runtime, select(Box::pin(work), watchdog)) {
+        Either::Left((result, _)) => result,
+        Either::Right(_) => unreachable!("the watchdog only panics"),
+    }
 }
 
 /// Starts all nodes, and makes a topic `t` of one partition that moves only by hand; the first
@@ -55,9 +60,28 @@ fn with_topic(cluster: &mut Cluster) -> String {
     server
 }
 
+/// A topic as the first of these servers that answers describes it. Waits call this in a loop, and
+/// a request costs far less than starting `narad topic describe`.
+#[track_caller]
+fn described(servers: &str, topic: &str) -> serde_json::Value {
+    let ask = |server: &str| {
+        let mut addr: SocketAddr = server.parse().unwrap();
+        addr.set_port(addr.port() + 2);
+
+        let call = format!("GET /v1/topics/{topic}");
+        let (status, body) = http::request(&addr.to_string(), None, &call, "", "").ok()?;
+        let view: serde_json::Value = serde_json::from_str(&body).ok()?;
+        (status == 200 && view["partitions"][0]["known"].is_boolean()).then_some(view)
+    };
+
+    // The command waits for a node that is starting, and gets the state that 0.1.0 has only in RPC.
+    let view = servers.split(',').find_map(ask);
+    view.unwrap_or_else(|| json(servers, &["topic", "describe", topic]))
+}
+
 /// The one partition of `t`.
 fn partition(server: &str) -> serde_json::Value {
-    json(server, &["topic", "describe", "t"])["partitions"][0].take()
+    described(server, "t")["partitions"][0].take()
 }
 
 /// Waits until this node serves the one partition of `t`.

@@ -98,7 +98,7 @@ pub(crate) fn assert_listed(surface: &Surface) {
 
 #[test]
 fn nothing_listed_is_gone_and_nothing_new_is_unlisted() {
-    let today = of("surface", env!("CARGO_BIN_EXE_narad"), Path::new(".."));
+    let today = of("surface", crate::support::program(), Path::new(".."));
     let gone = Surface::parse(&list()).beyond(&today);
     assert!(
         gone.is_empty(),

@@ -7,7 +7,7 @@
     reason = "each test binary uses its own part"
 )]
 
-use crate::support::{Cluster, HANG, PATIENCE, started};
+use crate::support::{Cluster, PATIENCE, started, watchdog};
 use futures::future::{LocalBoxFuture, select};
 use glommio::{LocalExecutorBuilder, Placement};
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
@@ -30,7 +30,7 @@ pub fn with_client<T: Send + 'static, F: Future<Output = T> + 'static>(
         addrs,
         Box::new(|client| Box::pin(async move { answer.send(work(client).await).unwrap() })),
     );
-    result.try_recv().expect("the client's work hangs")
+    result.try_recv().expect("the work has ended")
 }
 
 type Work = Box<dyn FnOnce(Client) -> LocalBoxFuture<'static, ()> + Send>;
@@ -38,7 +38,11 @@ type Work = Box<dyn FnOnce(Client) -> LocalBoxFuture<'static, ()> + Send>;
 fn on_executor(addrs: Vec<String>, work: Work) {
     let run = async move || {
         let client = Client::new(addrs);
-        select(work(client.clone()), Box::pin(glommio::timer::sleep(HANG))).await;
+        select(
+            work(client.clone()),
+            Box::pin(watchdog(glommio::timer::sleep)),
+        )
+        .await;
         client.close().await;
     };
     let executor = LocalExecutorBuilder::new(Placement::Unbound).spawn(run);

@@ -5,7 +5,7 @@ use std::process::{Command, Output, Stdio};
 
 /// A command against these servers. It is ended if it hangs.
 pub fn narad(server: &str, args: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_narad"));
+    let mut command = Command::new(super::program());
     command.args(args).env("NARAD_SERVER", server);
     narad_launch::process::limit_time(command.stdin(Stdio::null()), super::HANG);
     command

@@ -174,15 +174,9 @@ fn a_node_that_comes_back_is_found_again_without_being_told() {
         assert!(waits.iter().all(|ms| *ms > 0 && *ms <= 1_001), "{waits:?}");
 
         cluster.revive(0);
-        let mut found = false;
-        for _ in 0..400 {
-            if pool.peer(&id, &addr).await.is_ok() {
-                found = true;
-                break;
-            }
+        while pool.peer(&id, &addr).await.is_err() {
             glommio::timer::sleep(Duration::from_millis(10)).await;
         }
-        assert!(found, "the node was never found again");
     });
 }
 

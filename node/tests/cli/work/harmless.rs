@@ -112,7 +112,7 @@ fn a_record_that_alone_does_not_start_fails_like_any_other() {
     let mut command = std::process::Command::new("sh");
     // A quarter of the stack's limit is for arguments and variables.
     let line = r#"ulimit -s 768; exec "$0" work t -- sh -c '$(cat) && echo >> done' 2> errors"#;
-    command.args(["-c", line, env!("CARGO_BIN_EXE_narad")]);
+    command.args(["-c", line, crate::support::program()]);
     command
         .env("NARAD_SERVER", &queue.server)
         .current_dir(&queue.cluster.dir);

@@ -12,15 +12,18 @@ impl Queue {
         Worker(self.command_for(topics, flags, script).spawn().unwrap())
     }
 
+    fn produce_file(&self, options: &str, file: &std::path::Path) {
+        let mut args = vec!["produce", "--file", file.to_str().unwrap()];
+        args.extend(options.split(' '));
+        crate::support::commands::ok(&self.server, &args);
+    }
+
     /// Stores so many records in each of three partitions of a topic that has none waiting.
     fn fill(&self, topic: &str, count: usize) {
         let file = self.cluster.dir.join("lines");
         std::fs::write(&file, "job\n".repeat(count)).unwrap();
         for partition in 0..3 {
-            self.ok(&format!(
-                "produce {topic} --partition {partition} --file {}",
-                file.display()
-            ));
+            self.produce_file(&format!("{topic} --partition {partition}"), &file);
         }
         wait_for("all are due", || {
             self.ok(&format!("peek {topic} --count 100 --json"))
@@ -106,10 +109,7 @@ fn a_key_waits_only_within_its_topic_and_a_deletion_ends_the_worker() {
     let file = queue.cluster.dir.join("lines");
     std::fs::write(&file, "a\nb\n").unwrap();
     for topic in ["t", "n"] {
-        queue.ok(&format!(
-            "produce {topic} --key k --file {}",
-            file.display()
-        ));
+        queue.produce_file(&format!("{topic} --key k"), &file);
     }
     let worker = queue.work_on("t,n", "--concurrency 4", GATED);
     queue.wait_lines("began", 2);

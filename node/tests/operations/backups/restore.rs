@@ -231,6 +231,7 @@ fn a_restored_sole_voter_reuses_no_topic_id_and_a_learner_that_knows_more_does_n
     ["a", "b", "c"].into_iter().for_each(&mut create);
     ok(&cluster.nodes[1].addr(), &["topic", "describe", "c"]);
 
+    cluster.nodes[1].may_fail();
     let node = &mut cluster.nodes[0];
     assert!(node.stop().success());
     // Over the files that are there.

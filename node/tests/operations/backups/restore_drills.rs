@@ -100,6 +100,7 @@ fn a_restored_cluster_and_its_clients_dial_no_address_of_the_backup() {
     let fresh = drill.add("n4", &[&format!("--join={at}")]);
 
     drill.start_all();
+    drill.nodes[2].may_fail();
     for index in [0, 1, fresh] {
         drill.nodes[index].wait_ready();
     }
@@ -107,7 +108,10 @@ fn a_restored_cluster_and_its_clients_dial_no_address_of_the_backup() {
     drill.nodes[fresh].restart();
     produce_everywhere(&at, "spread", 6, 1);
     let again = drill.dir.join("again").display().to_string();
-    says(&fails(&at, &["backup", &again]), &["n3", "--node"]);
+    says(
+        &fails(&at, &["backup", &again, "--timeout=10"]),
+        &["n3", "--node"],
+    );
     for command in [
         "consume child",
         "peek spread",

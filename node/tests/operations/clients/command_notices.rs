@@ -28,7 +28,7 @@ fn shell(server: &str, line: &str) -> String {
     let mut command = Command::new("bash");
     command
         .args(["-o", "pipefail", "-c", line])
-        .env("NARAD", env!("CARGO_BIN_EXE_narad"))
+        .env("NARAD", crate::support::program())
         .env("NARAD_SERVER", server);
     let ended = command.stdin(Stdio::null()).output().unwrap();
     assert!(ended.status.success(), "{line}: {}", text(&ended));

@@ -10,7 +10,7 @@ use std::process::Command;
 
 fn bash(server: &str, script: &str) -> Command {
     let mut command = Command::new("bash");
-    let programs = std::path::Path::new(env!("CARGO_BIN_EXE_narad"))
+    let programs = std::path::Path::new(crate::support::program())
         .parent()
         .unwrap();
     command

@@ -166,8 +166,9 @@ fn a_disk_that_can_lose_records_is_named_by_dev_and_by_every_member_as_root() {
     let hidden = hidden.display().to_string();
 
     // The second node is started as `narad dev`, in a private /tmp. That warning outranks any about
-    // the test's own disk.
-    let script = r#"mount --bind "$0" /tmp && program=$1 && shift 2 && exec "$program" dev "$@""#;
+    // the test's own disk. The program is opened first, because the mount hides a clone in /tmp.
+    let script =
+        r#"exec 3<"$1" && mount --bind "$0" /tmp && shift 2 && exec /proc/self/fd/3 dev "$@""#;
     let node = &mut cluster.nodes[1];
     node.starter = ["unshare", "-m", "sh", "-c", script, &hidden]
         .map(String::from)

@@ -56,10 +56,15 @@ fn a_new_id_at_a_dead_voters_address_keeps_the_quorum() {
     let port = cluster.node("n1").port;
     cluster.node("n1").kill();
 
+    // While n1 still counts as answering, n4 would become a fourth voter instead of replacing it.
+    crate::wait_dead(&mut cluster, 1, "n1");
     cluster.add("n4", &[&format!("--join={server}")]);
     cluster.node("n4").relocate(port);
     cluster.node("n4").start_ready();
-    wait_for("n4 votes", || cluster.node("n2").member("n4").filter(votes));
+    wait_for("n4 votes in the place of n1", || {
+        let n2 = cluster.node("n2");
+        (votes(&n2.member("n4")?) && !votes(&n2.member("n1")?)).then_some(())
+    });
 
     // A command for one node must not reach its successor.
     let dir = cluster.dir.join("backup");

@@ -86,8 +86,10 @@ fn a_dead_node_is_given_up_and_hands_over_what_it_has_when_it_comes_back() {
     wait_served(&cluster, 0, "t", 6);
 
     // It comes back, is told, hands over what only it has, and ends in order.
-    let path = cluster.dir.join("notify");
-    let manager = Manager::at_path(cluster.node("n3"), &path);
+    let manager = Manager::abstract_(
+        cluster.node("n3"),
+        &format!("narad-lost-{}", std::process::id()),
+    );
     cluster.node("n3").start();
     let ended = cluster.node("n3").wait_end();
     let log = cluster.node("n3").log();

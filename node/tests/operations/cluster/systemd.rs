@@ -15,13 +15,13 @@ pub(crate) struct Manager(UnixDatagram);
 
 impl Manager {
     /// Listens, and has the node's next start know where.
-    pub(crate) fn at_path(node: &mut Node, path: &Path) -> Self {
+    fn at_path(node: &mut Node, path: &Path) -> Self {
         let socket = UnixDatagram::bind(path).expect("a socket");
         Self::of(node, socket, &path.display().to_string())
     }
 
     /// The same without a file.
-    fn abstract_(node: &mut Node, name: &str) -> Self {
+    pub(crate) fn abstract_(node: &mut Node, name: &str) -> Self {
         let addr = SocketAddr::from_abstract_name(name).expect("a name");
         let socket = UnixDatagram::bind_addr(&addr).expect("a socket");
         Self::of(node, socket, &format!("@{name}"))
@@ -50,7 +50,9 @@ impl Manager {
 #[test]
 fn the_service_manager_hears_of_readiness_when_there_is_some_and_of_the_stop() {
     let mut cluster = founders("notify", 3, &[]);
-    let path = cluster.dir.join("notify");
+    // A socket's path has at most 107 bytes, which one below the clone could exceed.
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("notify");
     let first = Manager::at_path(&mut cluster.nodes[0], &path);
     let name = format!("narad-test-{}", std::process::id());
     let second = Manager::abstract_(&mut cluster.nodes[1], &name);
@@ -91,7 +93,10 @@ fn verified(unit: &str) -> String {
     std::fs::create_dir_all(&dir).expect("a directory");
     let path = dir.join("narad.service");
     // The program is not installed here.
-    let unit = unit.replace("/usr/bin/narad", env!("CARGO_BIN_EXE_narad"));
+    let unit = unit.replace(
+        "/usr/bin/narad",
+        &format!("\"{}\"", crate::support::program()),
+    );
     std::fs::write(&path, unit).expect("written");
     let output = Command::new("systemd-analyze")
         .args(["verify", "--man=no"])

@@ -11,11 +11,11 @@ use std::process::{Command, Output, Stdio};
 
 /// The command at a terminal of its own, at which somebody types this.
 pub(crate) fn at_a_terminal(server: &str, args: &str, typed: &str) -> Output {
-    let program = env!("CARGO_BIN_EXE_narad");
     let mut child = Command::new("script")
         .args(["--quiet", "--return", "--command"])
-        .arg(format!("{program} {args}"))
+        .arg(format!("\"$NARAD\" {args}"))
         .arg("/dev/null")
+        .env("NARAD", crate::support::program())
         .env("NARAD_SERVER", server)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())

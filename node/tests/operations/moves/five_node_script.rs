@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 fn a_working_day_on_five_nodes_ends_as_planned_and_loses_nothing_as_root() {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/session.sh");
     let output = Command::new(script)
-        .env("NARAD", env!("CARGO_BIN_EXE_narad"))
+        .env("NARAD", crate::support::program())
         .env_remove("NARAD_SERVER")
         .stdin(Stdio::null())
         .output()

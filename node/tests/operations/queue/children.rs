@@ -2,7 +2,7 @@
 
 use crate::client::{ask, text, with_client};
 use crate::queue::retention_clocks::{set_clock, wait_retention, with_clocks};
-use crate::support::{Cluster, Node, PATIENCE, founders, wait_for};
+use crate::support::{Cluster, Node, PATIENCE, founders, sweeping_founders, wait_for};
 use crate::{
     fails, move_to, numbered, ok, partition, produce, run, says, wait_appended, wait_consumed,
     wait_dead, wait_metric, with_topic, words,
@@ -264,7 +264,7 @@ fn a_salvage_brings_back_what_a_child_lacks_and_what_a_delay_child_held() {
 
 #[test]
 fn a_cursor_holds_retention_back_until_the_disk_is_full_as_root() {
-    let mut cluster = founders("held-retention", 1, &[]);
+    let mut cluster = sweeping_founders("held-retention", 1);
     let disk = crate::cluster::disk_kinds::on_small_disk(cluster.node("n1"), 512 << 20);
     cluster.node("n1").set("--segment-bytes", "1MiB");
     let server = &with_topic(&mut cluster);

@@ -1,7 +1,7 @@
 //! Unfinished records keep only their own space, and their state.
 
 use crate::cluster::disk_kinds::segments;
-use crate::support::{Node, copy_dir, founders, wait_for};
+use crate::support::{Node, copy_dir, founders, sweeping_founders, wait_for};
 use crate::{
     fails, move_to, ok, partition, produce, producing, run, says, wait_appended, with_topic, words,
 };
@@ -14,6 +14,13 @@ fn churn(server: &str, count: u64, size: &str) {
         &format!("produce t --count {count} --size {size} --key churn"),
     );
     run(server, &format!("consume t --follow --count {count}"));
+}
+
+/// A compaction in the middle would leave a rest that is not worth another, so none runs meanwhile.
+fn churn_enough_to_compact(server: &str) {
+    run(server, "topic alter t --delete-acked=false");
+    churn(server, 100, "180KiB");
+    run(server, "topic alter t --delete-acked");
 }
 
 fn put(server: &str, value: &str, options: &str) {
@@ -71,7 +78,7 @@ fn jobs(node: &Node, state: &str) -> Vec<String> {
 
 #[test]
 fn old_jobs_keep_their_state_through_compaction_a_crash_a_move_and_a_promotion() {
-    let mut cluster = founders("compaction-state", 3, &[]);
+    let mut cluster = sweeping_founders("compaction-state", 3);
     cluster.nodes[2]
         .next_env
         .push(("NARAD_STOP_BEFORE".into(), "begin".into()));
@@ -96,7 +103,7 @@ fn old_jobs_keep_their_state_through_compaction_a_crash_a_move_and_a_promotion()
         "&delay=1h",
     );
     put(&server, "next", "--key k");
-    churn(&server, 100, "180KiB");
+    churn_enough_to_compact(&server);
     wait_compacted(&cluster.nodes[0]);
     let written = wait_for("it is counted", || {
         cluster.nodes[0]
@@ -160,7 +167,7 @@ fn a_topic_at_its_quota_is_compacted_and_its_backup_needs_no_delivery_state() {
     run(&server, "topic alter t --delete-acked --quota-bytes 1MiB");
     lease(&cluster.nodes[0]);
     wait_for("the quota is reached", || {
-        (crate::json(&server, &words("topic describe t"))["at_quota"] == true).then_some(())
+        (crate::described(&server, "t")["at_quota"] == true).then_some(())
     });
     says(
         &fails(&server, &words("produce t --count 1 --size 1")),
@@ -168,7 +175,7 @@ fn a_topic_at_its_quota_is_compacted_and_its_backup_needs_no_delivery_state() {
     );
     wait_compacted(&cluster.nodes[0]);
     let backup = cluster.dir.join("backup");
-    run(&server, &format!("backup {}", backup.display()));
+    ok(&server, &["backup", backup.to_str().unwrap()]);
     ok("", &["verify", backup.join("n1").to_str().unwrap()]);
 
     let node = &mut cluster.nodes[0];
@@ -203,14 +210,14 @@ fn a_topic_at_its_quota_is_compacted_and_its_backup_needs_no_delivery_state() {
         "topic create late --parent t --from start --delay 1h",
     );
     wait_for("the lag counts the two records that are left", || {
-        let topic = crate::json(&server, &words("topic describe t"));
+        let topic = crate::described(&server, "t");
         (topic["children"][1]["lag_records"] == 2).then_some(())
     });
 }
 
 #[test]
 fn an_until_done_id_pins_no_segment_and_is_read_from_a_compacted_one() {
-    let mut cluster = founders("compaction-ids", 1, &[]);
+    let mut cluster = sweeping_founders("compaction-ids", 1);
     let server = with_topic(&mut cluster);
     run(
         &server,
@@ -228,7 +235,7 @@ fn an_until_done_id_pins_no_segment_and_is_read_from_a_compacted_one() {
 
 #[test]
 fn a_keys_older_job_leaves_the_disk_before_its_newer_one() {
-    let mut cluster = founders("compaction-key-order", 1, &[]);
+    let mut cluster = sweeping_founders("compaction-key-order", 1);
     cluster.start_ready();
     let node = &cluster.nodes[0];
     let server = cluster.nodes[0].addr();
@@ -243,7 +250,7 @@ fn a_keys_older_job_leaves_the_disk_before_its_newer_one() {
         "produce t --count 1 --size 200KiB --key late --delay 1d",
     );
     let churn_until_compacted = || {
-        churn(&server, 100, "180KiB");
+        churn_enough_to_compact(&server);
         wait_for("the acked records are gone", || {
             (partition(&server)["bytes"].as_u64()? < 1 << 20).then_some(())
         });

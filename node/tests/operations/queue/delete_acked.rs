@@ -1,7 +1,7 @@
 //! Space that comes back by itself: `--delete-acked` and `--feed-only`.
 
 use crate::cluster::disk_kinds::{on_small_disk, segments};
-use crate::support::{Cluster, founders, wait_for};
+use crate::support::{Cluster, founders, sweeping_founders, wait_for};
 use crate::{
     fails, json, move_to, numbered, ok, partition, produce, run, says, wait_appended,
     wait_consumed, wait_dead, with_topic, words,
@@ -20,7 +20,7 @@ fn wait_round(server: &str) {
     produce(server, "witness", &lines);
     wait_consumed(server, "witness", &lines);
     wait_for("a round", || {
-        let witness = json(server, &words("topic describe witness"));
+        let witness = crate::described(server, "witness");
         let is_empty = |partition: &serde_json::Value| {
             partition["known"] == true && partition["start"] == partition["hwm"]
         };
@@ -34,7 +34,7 @@ fn wait_round(server: &str) {
 
 #[test]
 fn a_quiet_topic_is_emptied_and_moves_restarts_and_is_restored_at_its_offset() {
-    let mut cluster = founders("space-quiet", 2, &[]);
+    let mut cluster = sweeping_founders("space-quiet", 2);
     let server = with_topic(&mut cluster);
     run(&server, "topic alter t --delete-acked");
     produce(&server, "t", &numbered("first", 10));
@@ -111,7 +111,7 @@ fn records_stay_for_a_consumer_and_for_a_child_and_a_feeding_topic_has_no_backlo
 
 #[test]
 fn an_owner_without_a_leader_deletes_nothing() {
-    let mut cluster = founders("space-cut-off", 3, &[]);
+    let mut cluster = sweeping_founders("space-cut-off", 3);
     let server = with_topic(&mut cluster);
     run(&server, "topic alter t --delete-acked");
     let lines = numbered("job", 5);
@@ -124,7 +124,7 @@ fn an_owner_without_a_leader_deletes_nothing() {
         &["nothing is deleted", "no leader"],
     );
     // Three rounds: the second finds the partition quiet.
-    std::thread::sleep(std::time::Duration::from_secs(15));
+    std::thread::sleep(std::time::Duration::from_secs(15) / crate::support::SWEEP_SPEEDUP);
     assert_eq!(partition(&server)["start"], 0);
     cluster.nodes[2].start();
     wait_start(&server, 5);
@@ -139,7 +139,7 @@ fn lose_majority(cluster: &mut Cluster) {
 
 #[test]
 fn retention_waits_for_a_leader() {
-    let mut cluster = founders("space-retention", 3, &[]);
+    let mut cluster = sweeping_founders("space-retention", 3);
     cluster.nodes[0].set("--segment-bytes", "1MiB");
     let server = with_topic(&mut cluster);
     run(&server, "topic alter t --retention-bytes 1700KiB");
@@ -161,7 +161,7 @@ fn retention_waits_for_a_leader() {
 
 #[test]
 fn the_record_that_keeps_a_disk_full_is_named_and_compaction_frees_the_disk_as_root() {
-    let mut cluster = founders("space-pinned", 1, &[]);
+    let mut cluster = sweeping_founders("space-pinned", 1);
     let disk = on_small_disk(cluster.node("n1"), 512 << 20);
     let server = with_topic(&mut cluster);
     run(&server, "topic alter t --delete-acked");

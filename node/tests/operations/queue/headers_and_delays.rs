@@ -381,7 +381,7 @@ fn a_redrive_passes_a_closed_destination_and_a_second_death_keeps_the_origin() {
     );
     run(&server, "topic alter a --quota-bytes 1");
     wait_for("the quota is reached", || {
-        (json(&server, &words("topic describe a"))["at_quota"] == true).then_some(())
+        (crate::described(&server, "a")["at_quota"] == true).then_some(())
     });
     says(
         &fails(&server, &words("topic redrive dead")),

@@ -242,8 +242,36 @@ fn any_node_tells_a_repeat_and_a_silent_owner_fails_no_produce() {
         r#"{"payload":"one","dedup_id":"c"} {"payload":"two"} {"payload":"three","dedup_id":"d"}"#,
     );
     owner.signal(Signal::SIGCONT);
+    // A repeat that came sooner could overtake them, as in the next test.
+    wait_appended(&server, 9);
     assert_eq!(first_copy(entry, "dedup_id=c"), 6);
     assert!(run(&server, "replay t").ends_with("late\none\ntwo\nthree\n"));
+}
+
+#[test]
+fn a_repeat_that_overtakes_its_first_copy_in_a_wal_is_the_only_one_stored() {
+    let mut cluster = founders("control-overtake", 1, &["--max-voters=1", "--min-voters=1"]);
+    cluster.add("n2", &[&format!("--join={}", cluster.nodes[0].addr())]);
+    let server = with_topic(&mut cluster);
+    run(&cluster.nodes[1].addr(), "topic alter t --dedup-window 1h");
+
+    cluster.nodes[0].kill();
+    let batch = r#"{"payload":"first","dedup_id":"c"} {"payload":"behind"}"#;
+    assert_eq!(post(&cluster.nodes[1], "records", batch).0, 200);
+    cluster.nodes[1].kill();
+
+    cluster.nodes[0].start_ready();
+    assert_ne!(
+        put(&cluster.nodes[0], "repeat", "dedup_id=c")["duplicate"],
+        true
+    );
+    wait_appended(&server, 1);
+
+    cluster.nodes[1].start();
+    let stored = wait_for("the WAL has delivered", || {
+        Some(run(&server, "replay t")).filter(|stored| stored.contains("behind"))
+    });
+    assert_eq!(stored, "repeat\nbehind\n");
 }
 
 #[test]

@@ -6,8 +6,8 @@ use crate::moves::drain_confirmation::at_a_terminal;
 use crate::queue::headers_and_delays::records;
 use crate::support::{Node, founders, wait_for};
 use crate::{
-    fails, json, lines_and_notes, move_to, narad, numbered, partition, produce, produce_everywhere,
-    run, says, text, wait_appended, wait_consumed, wait_dead, with_topic, words,
+    fails, lines_and_notes, move_to, narad, numbered, partition, produce, produce_everywhere, run,
+    says, text, wait_appended, wait_consumed, wait_dead, with_topic, words,
 };
 use narad_wire::client::calls::Settle;
 use narad_wire::error::ErrorCode;
@@ -361,7 +361,7 @@ fn an_operator_gives_back_dead_letters_and_discards_single_records() {
     let letter = wait_for("the dead letter", || records(&server, "peek dead").pop());
     assert_eq!(letter["headers"]["narad.reason"], "ordered by an operator");
     assert_eq!(
-        json(&server, &words("topic describe dead"))["partitions"]
+        crate::described(&server, "dead")["partitions"]
             .as_array()
             .unwrap()
             .len(),

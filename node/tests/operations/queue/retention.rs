@@ -2,9 +2,9 @@
 
 use crate::cluster::disk_kinds::on_small_disk;
 use crate::queue::retention_clocks::wait_retention;
-use crate::support::{Cluster, founders, wait_for};
+use crate::support::{Cluster, founders, sweeping_founders, wait_for};
 use crate::{
-    json, move_to, narad, ok, partition, produce, producing, run, text, wait_appended, wait_metric,
+    move_to, narad, ok, partition, produce, producing, run, text, wait_appended, wait_metric,
     with_topic, words,
 };
 use rand::rngs::StdRng;
@@ -38,7 +38,7 @@ fn wait_produce(server: &str) {
 
 #[test]
 fn a_job_in_a_sealed_segment_stays_until_newer_records_fill_the_limit_even_at_a_quota() {
-    let mut cluster = founders("retention-spares", 2, &[]);
+    let mut cluster = sweeping_founders("retention-spares", 2);
     let server = with_witness(&mut cluster);
     run(&server, "produce t --count 3 --size 700KiB");
     wait_appended(&server, 3);
@@ -156,7 +156,7 @@ impl Topic {
     }
 
     fn partition(&self, server: &str) -> serde_json::Value {
-        json(server, &["topic", "describe", &self.name])["partitions"][0].take()
+        crate::described(server, &self.name)["partitions"][0].take()
     }
 
     /// Each value begins with its offset.
@@ -267,7 +267,7 @@ fn every_job_that_is_gone_has_a_cause_whatever_the_settings_moves_restarts_and_t
     let seed = given.map_or(1, |seed| seed.parse().unwrap());
     println!("NARAD_TEST_SEED={seed}");
 
-    let mut cluster = founders("retention-causes", 2, &[]);
+    let mut cluster = sweeping_founders("retention-causes", 2);
     let rng = &mut StdRng::seed_from_u64(seed);
     let server = &with_witness(&mut cluster);
     let topics = (0..8).map(|n| Topic::create(server, format!("t{n}"), rng));

@@ -1,7 +1,7 @@
 //! Retention, with clocks that leap and producers that give wrong times.
 
 use crate::client::{text, with_client};
-use crate::support::{Cluster, Node, founders, wait_for};
+use crate::support::{Cluster, Node, sweeping_founders, wait_for};
 use crate::{
     fails, lines_and_notes, move_to, numbered, ok, partition, produce, says, wait_appended,
     wait_metric, with_topic,
@@ -12,15 +12,10 @@ use narad_wire::convert::Record;
 const DAY_MS: i64 = 86_400_000;
 
 pub(crate) fn with_clocks(name: &str, nodes: usize) -> (Cluster, String) {
-    let mut cluster = founders(name, nodes, &[]);
+    let mut cluster = sweeping_founders(name, nodes);
     for node in &mut cluster.nodes {
-        node.starter = vec![
-            "env".into(),
-            format!(
-                "NARAD_CLOCK_FILE={}",
-                node.dir.with_extension("clock").display()
-            ),
-        ];
+        let clock = node.dir.with_extension("clock").display().to_string();
+        node.env.push(("NARAD_CLOCK_FILE".into(), clock));
         node.set("--segment-bytes", "1MiB");
     }
     let server = with_topic(&mut cluster);
@@ -49,7 +44,7 @@ pub(crate) fn set_clock(node: &Node, days: i64) {
 /// clock says.
 pub(crate) fn wait_retention(server: &str, id: &str) {
     let witness = || {
-        let topic = crate::json(server, &["topic", "describe", "witness"]);
+        let topic = crate::described(server, "witness");
         topic["partitions"]
             .as_array()
             .unwrap()
