@@ -270,15 +270,54 @@ may_mount() { ((EUID == 0)) && [[ -w /dev/loop-control ]] && unshare --mount --n
 
 may_run_chaos() { may_mount && [[ -c /dev/fuse && -c /dev/net/tun ]] && (: >/dev/fuse && : >/dev/net/tun) 2>/dev/null; }
 
-# step NAME COMMAND...: runs it under a heading, with its time. A failure ends the script and names the step.
+# The seconds for which this machine's processors have been busy. The time of our own children would
+# leave out nodes that run detached, and the kernel's work for their disks.
+processor_seconds() {
+  local user nice system irq softirq
+  read -r _ user nice system _ _ irq softirq _ </proc/stat
+  printf '%d\n' $(((user + nice + system + irq + softirq) / $(getconf CLK_TCK)))
+}
+
+# step NAME COMMAND...: runs it under a heading, with its times. A failure ends the script and names the step.
 step() {
-  local began=$SECONDS
+  local began=$SECONDS busy_before
+  busy_before="$(processor_seconds)"
   printf '\n=== %s\n' "$1"
+
   # shellcheck disable=SC2064
   trap "say 'FAILED in step: $1'" ERR
   "${@:2}"
   trap - ERR
-  printf '=== %s: ok, %d s\n' "$1" $((SECONDS - began))
+
+  step_result "$1: ok" "$began" "$busy_before"
+}
+
+# step_result TEXT BEGAN BUSY_BEFORE
+step_result() {
+  printf '=== %s, %d s, %d s of processor time\n' "$1" $((SECONDS - $2)) $(($(processor_seconds) - $3))
+}
+
+STAGE_RESULTS=()
+
+# stage NAME COMMAND...: a step after whose failure the script goes on, until it calls report_stages.
+stage() {
+  local began=$SECONDS busy_before result=ok
+  busy_before="$(processor_seconds)"
+  printf '\n=== %s\n' "$1"
+
+  "${@:2}" || result=FAILED
+
+  STAGE_RESULTS+=("$(step_result "$1: $result" "$began" "$busy_before")")
+  printf '%s\n' "${STAGE_RESULTS[-1]}"
+}
+
+has_stage_failed() { [[ "${STAGE_RESULTS[*]}" == *": FAILED, "* ]]; }
+
+# report_stages [HINT]: lists the stages so far, and ends the script if one has failed.
+report_stages() {
+  printf '\n'
+  printf '%s\n' "${STAGE_RESULTS[@]}"
+  if has_stage_failed; then die "not all stages have passed" "${1:-}"; fi
 }
 
 # The exit code of a check that this machine does not allow, as automake's.

@@ -6,8 +6,6 @@ source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
 no_arguments "$@"
 cd "$ROOT"
 exec </dev/null
-# CI runs tests beside it, whose nodes must not wait for a compiler.
-renice -n 10 -p $$ >/dev/null || true
 
 scripts_parse() {
   local file
@@ -20,8 +18,8 @@ scripts_parse() {
 ensure_build_tools fmt clippy
 step "scripts" scripts_parse
 step "format" cargo fmt --all --check
-step "clippy" cargo clippy --workspace --all-targets --locked -- -D warnings
+step "clippy" cargo clippy --workspace --all-targets --features narad-client/race --locked -- -D warnings
+step "documentation" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
 step "client without glommio" cargo check --locked -p narad-client
 step "client commands without glommio" cargo check --locked -p narad-cli
-step "documentation" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
 step "dependencies" scripts/deny.sh

@@ -27,4 +27,8 @@ may_mount || skip 'test(/_as_root$/)' "they need root, loop devices and namespac
 may_run_chaos || skip 'binary(chaos) & test(/^(cases|disk|found|limits|power|releases)::/) | test(/_over_a_link$/)' "they need root, FUSE and TUN"
 grep -qw xfs /proc/filesystems || modprobe -qn xfs 2>/dev/null || skip 'test(/its_clones|_on_xfs$/)' "this kernel has no XFS"
 
-RUST_BACKTRACE=1 exec cargo nextest run --workspace --locked --profile "$1" --filterset "$allowed" "${@:2}"
+RUST_BACKTRACE=1 cargo nextest run --workspace --locked --profile "$1" --filterset "$allowed" "${@:2}"
+
+# Only after a success, so that the last lines of a failed run are its failures.
+printf '\nThe slowest tests:\n'
+sed -n 's/.*<testcase name="\([^"]*\)".* time="\([0-9]*\).*/\2 s\t\1/p' "target/nextest/$1/junit.xml" | sort -rn | sed -n 1,20p

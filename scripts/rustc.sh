@@ -3,10 +3,11 @@
 # profile cannot express. Release builds pass unchanged. Dash would drop Cargo's variables that have a hyphen.
 [[ " $* " == *" opt-level="[12z]" "* ]] || exec "$@"
 [[ " $* " == *" debug-assertions=on "* || " $* " == *" overflow-checks=on "* ]] || exec "$@"
+[[ " $* " != *" linker-plugin-lto "* ]] || exec "$@"
 units=4
 case "$CARGO_PKG_NAME: $* " in
 # These tests explore millions of states.
-narad-core:*" --test "*) set -- "$@" -C opt-level=1 ;;
+narad-core:*" --test "*) set -- "$@" -C opt-level=z ;;
 narad-core:* | narad-sim:*) units=1 ;;
 # Other tests mostly wait, so optimising them as their package is costs minutes and gains nothing.
 *" --test "* | *" wire/examples/"*) set -- "$@" -C opt-level=0 ;;

@@ -1,15 +1,36 @@
 #!/usr/bin/env bash
-# usage: scripts/test.sh
-# The tests of every crate, of the Python and Node.js packages and of the examples. Needs Rust, a C compiler, git and apt, and
-# installs what else is missing. NEXTEST_TEST_THREADS=N says how many tests run at once.
+# usage: scripts/test.sh [--all]
+# The unit tests, the simulator, and the tests of storage, Raft, the wire, moves and delivery. --all adds operations, the
+# command line, chaos, the Python and Node.js packages and the examples. Both forms share one build.
+# Needs Rust, a C compiler, git and apt, and installs what else is missing.
+# NEXTEST_TEST_THREADS=N says how many tests run at once.
 set -Eeuo pipefail
 source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
+
+# Targets are chosen and not packages, because Cargo would compile fewer packages with other features.
+TARGETS=(--lib --test={architecture,layering,regenerate,parsers,sim,disk,short_writes,cluster,wire,moving,delivery})
+ALL=0
+if [[ "${1:-}" == --all ]]; then
+  TARGETS=()
+  ALL=1
+  shift
+fi
 no_arguments "$@"
 cd "$ROOT"
 exec </dev/null
 unset NARAD
 
-step "tests" scripts/nextest.sh default
-step "examples in the documentation" cargo test --workspace --locked --doc
-step "clients" side_by_side python examples javascript
-printf '\nall tests passed in %d s\n' "$SECONDS"
+ensure_build_tools
+step build cargo test --workspace --locked --no-run "${TARGETS[@]}"
+stage rust scripts/nextest.sh default "${TARGETS[@]}"
+if ((ALL)); then
+  stage doctests cargo test --workspace --locked --doc
+  stage clients side_by_side python examples javascript
+fi
+report_stages
+
+printf '\nThe tests passed in %d s.\n' "$SECONDS"
+((ALL)) || cat <<'MORE'
+scripts/test.sh --all adds the tests of operations (queues, drains, backups, security), the command line,
+chaos, the Python and Node.js packages, and the examples.
+MORE
