@@ -4,11 +4,13 @@
 //! write it.
 
 pub(crate) mod compacted;
+pub(crate) mod details;
 pub(crate) mod failures;
+mod ingress_wal;
 pub(crate) mod jobs;
 pub(crate) mod users;
 
-use crate::releases::{V0_3, V0_9, V0_12, V0_16, printed};
+use crate::releases::{V0_3, V0_9, V0_12, V0_16, V0_17, printed};
 use crate::support::{Cluster, Node, founders, wait_for};
 use crate::{json, numbered, ok, produce, wait_consumed};
 use compacted::OldJobs;
@@ -55,8 +57,12 @@ fn own_command(node: &Node, line: &str) -> Command {
     command
 }
 
+fn is_to_be_written(commit: &str) -> bool {
+    std::env::var_os("NARAD_WRITE_FIXTURES").is_some() && !Path::new(&archive(commit)).exists()
+}
+
 fn write_if_asked(commit: &str, fill: fn(&mut Node)) {
-    if std::env::var_os("NARAD_WRITE_FIXTURES").is_none() || Path::new(&archive(commit)).exists() {
+    if !is_to_be_written(commit) {
         return;
     }
     let mut cluster = founders(&format!("saving-{commit}"), 1, &[]);
@@ -73,30 +79,41 @@ fn write_if_asked(commit: &str, fill: fn(&mut Node)) {
 fn unpack(commit: &str, from_backup: bool) -> Cluster {
     let mut cluster = founders(&format!("saved-{commit}"), 1, &[]);
     tar("-xzf", commit, &cluster.dir, &[]);
-    let node = &mut cluster.nodes[0];
+    restore(&mut cluster.nodes[0], from_backup);
+    cluster
+}
+
+/// Has a node start on its unpacked directory or on its backup, and verifies that data.
+fn restore(node: &mut Node, from_backup: bool) {
     let dir = node.dir.to_str().unwrap().to_owned();
     if from_backup {
         std::fs::remove_dir_all(&dir).unwrap();
-        let backup = cluster.dir.join("backup/n1");
-        let backup = backup.to_str().unwrap();
-        ok("", &["restore", backup, "--data-dir", &dir, "--first"]);
+        let backup = node.dir.with_file_name("backup").join(&node.id);
+        let mut args = vec!["restore", backup.to_str().unwrap(), "--data-dir", &dir];
+        if node.id == "n1" {
+            args.push("--first");
+        }
+        ok("", &args);
     } else {
         // As after an upgrade in place.
         node.set("--restored", "false");
     }
     ok("", &["verify", &dir]);
-    cluster
 }
 
-/// Runs the node with its clock at this time, so that the archive's leases, delays and dedup ids
+/// Sets the clock for the node's next start, so that the archive's leases, delays and dedup ids
 /// never grow old.
-fn run_at(node: &mut Node, time_ms: i64, check: impl FnOnce(&Node)) {
+fn set_clock(node: &mut Node, time_ms: i64) {
     let clock = node.dir.with_extension("clock");
     std::fs::write(&clock, (time_ms - now_ms()).to_string()).unwrap();
     node.next_env = vec![("NARAD_CLOCK_FILE".into(), clock.display().to_string())];
     // With its note of the clock, the node would doubt this time or not, depending on when the
     // machine booted.
     let _ = std::fs::remove_file(node.dir.join("clock.json"));
+}
+
+fn run_at(node: &mut Node, time_ms: i64, check: impl FnOnce(&Node)) {
+    set_clock(node, time_ms);
     node.start_ready();
     check(node);
     assert!(node.stop().success());
@@ -118,6 +135,11 @@ fn fill_0_16(node: &mut Node) {
     jobs::gather(node, &failures::TOPICS, "n1");
     failures::leave(node);
     fill_0_12(node);
+}
+
+fn fill_0_17(node: &mut Node) {
+    details::leave(node);
+    fill_0_16(node);
 }
 
 fn fill_with_jobs(node: &mut Node, old_jobs: Option<OldJobs>) {
@@ -154,6 +176,17 @@ fn reasons_and_a_rate_go_on_from_the_directory_and_the_backup_of_release_0_16() 
     go_on_from(V0_16, |node| {
         jobs::gather(node, &failures::TOPICS, "n1");
         failures::go_on(node);
+    });
+}
+
+#[test]
+fn a_stack_trace_is_found_in_the_directory_and_the_backup_of_release_0_17() {
+    write_if_asked(V0_17, fill_0_17);
+    go_on_from(V0_17, |node| {
+        jobs::gather(node, &failures::TOPICS, "n1");
+        failures::go_on(node);
+        jobs::gather(node, &[details::TOPIC], "n1");
+        details::assert_found(node);
     });
 }
 

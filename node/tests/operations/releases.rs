@@ -3,9 +3,10 @@
 
 mod last;
 mod v0_12;
+mod v0_16;
 
-use crate::old_data::compacted;
 use crate::old_data::jobs::{self, Jobs};
+use crate::old_data::{compacted, failures};
 use crate::support::{Cluster, founders, wait_for};
 use crate::{
     load, move_to, numbered, ok, produce, says, text, wait_consumed, wait_metric, with_topic,
@@ -19,8 +20,9 @@ pub(crate) const V0_3: &str = "e1ba752";
 pub(crate) const V0_9: &str = "2d3ea5f";
 pub(crate) const V0_12: &str = "e4bef835";
 pub(crate) const V0_16: &str = "50a25699";
+pub(crate) const V0_17: &str = "07d75550";
 /// `scripts/releases.sh` names it too.
-const LAST: &str = V0_16;
+const LAST: &str = V0_17;
 
 /// Runs a command that must succeed; what it printed.
 pub(crate) fn printed(command: &mut Command) -> String {
@@ -107,6 +109,18 @@ fn move_jobs(commit: &str, old: &str) -> Cluster {
     cluster
 }
 
+fn move_jobs_and_failures(commit: &str, old: &str) -> Cluster {
+    let cluster = move_jobs(commit, old);
+    let source = &cluster.nodes[0];
+
+    failures::create_topics(source);
+    jobs::gather(source, &failures::TOPICS, "n1");
+    failures::leave(source);
+    jobs::gather(source, &failures::TOPICS, "n2");
+    failures::go_on(source);
+    cluster
+}
+
 fn move_compacted(commit: &str, old: &str) {
     let cluster = mixed_pair("mixed-compacted", commit, old);
     let source = &cluster.nodes[0];
@@ -155,7 +169,7 @@ fn upgrade_under_load(commit: &str, feature: Option<&str>) {
                 None => assert!(!members.contains("holds back"), "{members}"),
             }
 
-            cluster.node(id).program = env!("CARGO_BIN_EXE_narad").to_owned();
+            cluster.node(id).program = crate::support::program().to_owned();
             cluster.node(id).restart();
             // Led by an old node first, then by new ones.
             cluster.lead(if id == "n1" { "n2" } else { "n1" });
@@ -163,7 +177,7 @@ fn upgrade_under_load(commit: &str, feature: Option<&str>) {
 
             for (to, client) in moves
                 .into_iter()
-                .zip([old.as_str(), env!("CARGO_BIN_EXE_narad")])
+                .zip([old.as_str(), crate::support::program()])
             {
                 move_to(&servers, to);
                 let consume = ["consume", "t", "--follow", "--count=500", "--server"];
