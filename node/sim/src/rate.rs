@@ -219,13 +219,17 @@ impl Feature for Model {
 
     fn undergo(&mut self, event: Event) {
         self.partition.undergo(event);
-        self.emptied_at = self.now();
         match event {
             Event::Move if self.partition.is_off(Mutation::BothOwnersSpend) => {
                 self.partition.undergo(Event::GiveUp)
             }
             Event::Ask(_) => self.replace_bucket_without(Mutation::HandoverKeepsTokens, TOKEN_MS),
             _ => self.replace_bucket_without(Mutation::OpeningFillsBucket, TOKEN_MS),
+        }
+
+        // Until the handover, it is the former owner's bucket that counts.
+        if self.partition.owner.table.asking.is_none() {
+            self.emptied_at = self.now();
         }
         self.publish();
     }
