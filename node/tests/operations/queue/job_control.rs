@@ -254,6 +254,9 @@ fn a_repeat_that_overtakes_its_first_copy_in_a_wal_is_the_only_one_stored() {
     cluster.add("n2", &[&format!("--join={}", cluster.nodes[0].addr())]);
     let server = with_topic(&mut cluster);
     run(&cluster.nodes[1].addr(), "topic alter t --dedup-window 1h");
+    // A cluster's first dedup id needs the leader.
+    put(&cluster.nodes[1], "earlier", "dedup_id=a");
+    wait_appended(&server, 1);
 
     cluster.nodes[0].kill();
     let batch = r#"{"payload":"first","dedup_id":"c"} {"payload":"behind"}"#;
@@ -265,13 +268,13 @@ fn a_repeat_that_overtakes_its_first_copy_in_a_wal_is_the_only_one_stored() {
         put(&cluster.nodes[0], "repeat", "dedup_id=c")["duplicate"],
         true
     );
-    wait_appended(&server, 1);
+    wait_appended(&server, 2);
 
     cluster.nodes[1].start();
     let stored = wait_for("the WAL has delivered", || {
         Some(run(&server, "replay t")).filter(|stored| stored.contains("behind"))
     });
-    assert_eq!(stored, "repeat\nbehind\n");
+    assert_eq!(stored, "earlier\nrepeat\nbehind\n");
 }
 
 #[test]
