@@ -41,7 +41,8 @@ prepare() {
   cp -au "$(rustc --print sysroot)"/{bin,lib} "$WORK/rust"
 
   git -C "$ROOT" bundle create --quiet "$WORK/home/commits" HEAD
-  chown -hR nobody: "$WORK/home" "$CLONE"
+  # Git would write a file again whose owner was set anew, and Cargo would then compile it.
+  chown -hR --from root nobody: "$WORK/home" "$CLONE"
   as_nobody git init --quiet
   as_nobody git fetch --quiet "$WORK/home/commits" HEAD
   as_nobody git checkout --quiet --force FETCH_HEAD
