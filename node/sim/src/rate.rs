@@ -25,6 +25,8 @@ const PARTITIONS: u32 = 2;
 const TOKEN_MS: u64 = 500;
 /// Time passes in these steps, and each begins the window of the next partition.
 const TICK_MS: u64 = TOKEN_MS / PARTITIONS as u64;
+/// After so long, an empty bucket has a token whose window has come.
+const DUE_MS: u64 = TOKEN_MS + TICK_MS;
 /// No lease runs out in a model.
 const VISIBILITY_MS: u64 = 60_000;
 /// More than any model takes, so that there is always a backlog.
@@ -197,7 +199,7 @@ impl Model {
         };
         if self.partition.settle(offset, nonce, how) && is_unread {
             self.undo_delivery(nonce);
-            self.replace_bucket_without(Mutation::LateReturnGivesToken, TOKEN_MS);
+            self.replace_bucket_without(Mutation::LateReturnGivesToken, DUE_MS);
         }
     }
 }
@@ -223,8 +225,8 @@ impl Feature for Model {
             Event::Move if self.partition.is_off(Mutation::BothOwnersSpend) => {
                 self.partition.undergo(Event::GiveUp)
             }
-            Event::Ask(_) => self.replace_bucket_without(Mutation::HandoverKeepsTokens, TOKEN_MS),
-            _ => self.replace_bucket_without(Mutation::OpeningFillsBucket, TOKEN_MS),
+            Event::Ask(_) => self.replace_bucket_without(Mutation::HandoverKeepsTokens, DUE_MS),
+            _ => self.replace_bucket_without(Mutation::OpeningFillsBucket, DUE_MS),
         }
 
         // Until the handover, it is the former owner's bucket that counts.
@@ -271,7 +273,7 @@ impl Feature for Model {
                 let now = self.now();
                 let share = self.share;
                 self.table().set_rate(Some(share), now);
-                self.replace_bucket_without(Mutation::AlterFillsBucket, TOKEN_MS);
+                self.replace_bucket_without(Mutation::AlterFillsBucket, DUE_MS);
                 self.replace_bucket_without(Mutation::AlterEmptiesBucket, 0);
             }
             Action::Tick => {
