@@ -14,23 +14,17 @@ use std::time::{Duration, Instant};
 const RECORD_BYTES: usize = 1_000_000;
 
 /// Makes the kernel drop every packet for the socket, as if its machine were gone.
+///
+/// The socket demands a time to live that no packet has. A socket filter would do the same, but
+/// some kernels allow that only to root.
 fn vanish(socket: RawFd) {
-    let mut drop_all = libc::sock_filter {
-        code: (libc::BPF_RET | libc::BPF_K) as u16,
-        jt: 0,
-        jf: 0,
-        k: 0,
-    };
-    let program = libc::sock_fprog {
-        len: 1,
-        filter: &raw mut drop_all,
-    };
-    let from = (&raw const program).cast();
-    let len = size_of_val(&program) as u32;
-    // SAFETY: the kernel copies the program, which outlives the call.
-    let code =
-        unsafe { libc::setsockopt(socket, libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, from, len) };
-    assert_eq!(code, 0);
+    let min_ttl: libc::c_int = 255;
+    let from = (&raw const min_ttl).cast();
+    let len = size_of_val(&min_ttl) as u32;
+
+    // SAFETY: the kernel copies the value, which outlives the call.
+    let code = unsafe { libc::setsockopt(socket, libc::IPPROTO_IP, libc::IP_MINTTL, from, len) };
+    assert_eq!(code, 0, "{}", std::io::Error::last_os_error());
 }
 
 /// A connection without keep-alive probes, which the node has answered once.

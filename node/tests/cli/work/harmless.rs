@@ -100,7 +100,10 @@ fn a_broken_deployment_costs_no_delivery() {
     produce(&queue.server, "t", "d\n");
     let plain = queue.install("plain", b"echo $1 $(cat)");
     assert_eq!(
-        queue.ok(&format!("work t --count 1 -- {plain} got")),
+        crate::support::commands::ok(
+            &queue.server,
+            &["work", "t", "--count=1", "--", &plain, "got"]
+        ),
         "got d\n"
     );
 }
