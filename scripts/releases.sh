@@ -31,8 +31,9 @@ done
 began "running old and new nodes together"
 scripts/nextest.sh releases "$TESTS"
 
-# The second release, 0.16.0, stands for all nodes with which the worker takes its slower path.
-for commit in "${RELEASES[@]:0:2}"; do
+# 0.16.0 stands for all nodes with which the worker takes its slower path.
+for commit in "${RELEASES[@]}"; do
+  [[ "$commit" == "${RELEASES[0]}" || "$commit" == 50a25699 ]] || continue
   began "running the package for Node.js with $commit"
   scripts/javascript.sh --beside "$MADE/$commit/narad" "$MADE/$commit/source"
 done
