@@ -4,7 +4,7 @@
 # with a space, and runs the tests there twice:
 #
 #   user   scripts/test.sh --all, as the user nobody
-#   fast   the tests on real processes, as root: optimised nodes with debug assertions, a disk in memory, two at a time
+#   fast   Rust, Python and Node.js, as root: optimised nodes with debug assertions, a disk in memory, two at a time
 #
 # With further arguments, only the Rust tests that they select run. It needs root and 16 GiB of memory. The user nobody
 # cannot install packages, so run scripts/test.sh --all once before.
@@ -80,12 +80,9 @@ run_user() {
 
 run_fast() {
   step "optimised node" build_optimised
-  if (($#)); then
-    stage fast on_fast_machine scripts/nextest.sh default "$@"
-    return
-  fi
+  stage "fast, Rust" on_fast_machine scripts/nextest.sh default "$@"
+  (($# == 0)) || return 0
 
-  stage "fast, Rust" on_fast_machine scripts/nextest.sh default --test={delivery,moving,operations,cli,chaos,cluster,disk,wire}
   stage "fast, Python" on_fast_machine scripts/python.sh
   stage "fast, Node.js" on_fast_machine scripts/javascript.sh
 }

@@ -23,16 +23,20 @@ use futures::future::{Either, select};
 use narad_launch::http;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use support::commands::{
     fails, json, lines_and_notes, narad, ok, produce, producing, run, says, text, words,
 };
 use support::{Cluster, wait_for};
 
-/// `narad-bench`, which `cargo test --workspace` builds beside the program.
+/// Another program that `cargo test --workspace` builds beside the node.
+fn built(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_BIN_EXE_narad")).with_file_name(name)
+}
+
 fn bench() -> Command {
-    let program = std::path::Path::new(env!("CARGO_BIN_EXE_narad")).with_file_name("narad-bench");
-    let mut command = Command::new(program);
+    let mut command = Command::new(built("narad-bench"));
     narad_launch::process::limit_time(&mut command, support::HANG);
     command
 }

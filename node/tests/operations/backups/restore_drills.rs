@@ -108,10 +108,7 @@ fn a_restored_cluster_and_its_clients_dial_no_address_of_the_backup() {
     drill.nodes[fresh].restart();
     produce_everywhere(&at, "spread", 6, 1);
     let again = drill.dir.join("again").display().to_string();
-    says(
-        &fails(&at, &["backup", &again, "--timeout=10"]),
-        &["n3", "--node"],
-    );
+    says(&fails(&at, &["backup", &again]), &["n3", "--node"]);
     for command in [
         "consume child",
         "peek spread",

@@ -137,12 +137,10 @@ fn keys_json_replay_completion_and_reports() {
     says(&ok(&server, &words("report -")), &["segment_bytes"]);
     says(
         &text(
-            &bash(
-                &server,
-                r#""$(dirname "$(command -v narad)")/examples/jobs""#,
-            )
-            .output()
-            .unwrap(),
+            &bash(&server, r#""$0""#)
+                .arg(crate::built("examples/jobs"))
+                .output()
+                .unwrap(),
         ),
         &["500 jobs done"],
     );
