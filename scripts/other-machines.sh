@@ -80,6 +80,9 @@ run_user() {
 
 run_fast() {
   step "optimised node" build_optimised
+
+  # Some tests call git, which refuses the repository of another user.
+  chown root: "$CLONE" "$CLONE/.git"
   stage "fast, Rust" on_fast_machine scripts/nextest.sh default "$@"
   (($# == 0)) || return 0
 
