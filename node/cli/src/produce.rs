@@ -5,7 +5,7 @@
 
 mod input;
 mod lines;
-mod refused;
+mod unconfirmed;
 
 pub(crate) use input::ProduceArgs;
 
@@ -26,10 +26,11 @@ use narad_text::units;
 use narad_wire::client::{Produced, RoundRobinProducer, Stored};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use narad_wire::runtime::Tokio;
-use refused::RefusedRecords;
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
+use unconfirmed::{FailedRecord, UnconfirmedRecords};
 
 /// Most produce requests in flight: enough to share group commits, few enough that a lost
 /// connection leaves few outcomes unknown.
@@ -53,8 +54,7 @@ struct Tally {
     accepted: u64,
     duplicates: u64,
     sent_again: u64,
-    in_doubt_from: Option<u64>,
-    refused: RefusedRecords,
+    unconfirmed: UnconfirmedRecords,
     /// The number of the last record that was sent.
     last: u64,
 }
@@ -198,26 +198,7 @@ async fn pump(
         ));
     }
 
-    if let Some(error) = std::mem::take(&mut tally.refused).into_error(tally.last) {
-        return Err(error);
-    }
-    // An error of the input is reported in preference to records that a signal has left in doubt.
-    if let Some(first_in_doubt) = tally.in_doubt_from
-        && failure
-            .as_ref()
-            .is_none_or(|failure| failure.code == "interrupted")
-    {
-        let so_far = format!(
-            "what is counted above is durable; from record {first_in_doubt} on some may not be stored"
-        );
-        return Err(CliError::interrupted(
-            &so_far,
-            format!(
-                "go on with record {first_in_doubt}; some may be stored twice, unless you gave them dedup ids"
-            ),
-        ));
-    }
-    failure.map_or(Ok(()), Err)
+    std::mem::take(&mut tally.unconfirmed).into_result(tally.last, failure)
 }
 
 /// The batch size in bytes: at most a tenth of a second at the rate limit, so that a slow rate is
@@ -239,16 +220,8 @@ fn settle(done: Sent, tally: &mut Tally) -> bool {
     tally.duplicates += done.duplicates;
     tally.bytes += done.bytes;
     tally.sent_again += done.sent_again;
-    if !done.refused.is_empty() {
-        tally.refused.0.extend(done.refused);
-        return false;
-    }
-    tally.in_doubt_from = tally
-        .in_doubt_from
-        .into_iter()
-        .chain(done.in_doubt_from)
-        .min();
-    done.in_doubt_from.is_none()
+    tally.unconfirmed.merge(done.unconfirmed);
+    tally.unconfirmed.is_empty()
 }
 
 /// An event in the produce loop.
@@ -317,9 +290,7 @@ struct Sent {
     duplicates: u64,
     bytes: u64,
     sent_again: u64,
-    refused: Vec<(u64, WireError)>,
-    /// The first unconfirmed record, if a signal interrupted the batch.
-    in_doubt_from: Option<u64>,
+    unconfirmed: UnconfirmedRecords,
 }
 
 /// Produces a batch of numbered records, and sends those with transient errors again until the time
@@ -337,6 +308,7 @@ async fn send(
     let mut pause = PAUSE.0;
     let mut has_reported_retry = false;
     let mut previous_error = None;
+    let mut maybe_stored = BTreeSet::new();
 
     loop {
         let batch: Vec<Record> = records.iter().map(|(_, record)| record.clone()).collect();
@@ -360,13 +332,22 @@ async fn send(
             return sent;
         }
 
+        // The refusal of a later attempt says nothing about one whose answer was lost.
+        for ((number, _), error) in records.iter().zip(&errors) {
+            if error.outcome_unknown() {
+                maybe_stored.insert(*number);
+            }
+        }
+
         let error = errors[0].clone();
         if !errors.iter().all(WireError::is_transient) || began.elapsed() + pause >= patience {
-            sent.refused = records
-                .iter()
-                .map(|(number, _)| *number)
-                .zip(errors)
-                .collect();
+            for ((number, _), error) in records.into_iter().zip(errors) {
+                sent.unconfirmed.failed.push(FailedRecord {
+                    number,
+                    error,
+                    may_be_stored: maybe_stored.contains(&number),
+                });
+            }
             return sent;
         }
 
@@ -390,7 +371,7 @@ async fn send(
         previous_error = Some(error);
     }
     // Only a signal breaks the loop.
-    sent.in_doubt_from = Some(records[0].0);
+    sent.unconfirmed.in_doubt_from = Some(records[0].0);
     sent
 }
 

@@ -8,6 +8,7 @@ use crate::{
 };
 use narad_wire::client::calls::ConsumeRequest;
 use nix::sys::signal::{Signal, kill};
+use std::io::Write;
 use std::process::{Command, Stdio};
 
 /// A consumer takes one record for ten minutes and is not heard of again.
@@ -197,6 +198,42 @@ fn one_signal_ends_a_command_that_would_wait_for_ten_minutes() {
         assert_eq!(ended.status.code(), Some(code), "{}", text(&ended));
         assert_eq!(text(&ended).contains("may not be stored"), code == 1);
     }
+}
+
+#[test]
+fn a_bad_line_does_not_hide_that_earlier_ones_are_in_doubt() {
+    let mut cluster = founders("bad-line-in-doubt", 1, &[]);
+    let server = with_topic(&mut cluster);
+    let path = cluster.dir.join("told");
+    let told = || std::fs::read_to_string(&path).unwrap();
+
+    let args = crate::words("produce t --key-separator : --timeout 10m");
+    let mut producer = narad(&server, &args)
+        .stdin(Stdio::piped())
+        .stderr(std::fs::File::create(&path).unwrap())
+        .spawn()
+        .unwrap();
+    wait_for("it has looked up the topic, and reads its input", || {
+        let threads = std::fs::read_dir(format!("/proc/{}/task", producer.id())).ok()?;
+        threads
+            .filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("comm")).ok())
+            .find(|name| name.trim() == "input")
+    });
+
+    // One write is one batch, and the warning about its CR shows that the command has taken it.
+    cluster.nodes[0].signal(Signal::SIGSTOP);
+    let mut input = producer.stdin.take().unwrap();
+    input.write_all(b"a:1\r\nb:2\r\nbad\r\n").unwrap();
+    wait_for("the warning", || told().contains("CRLF").then_some(()));
+
+    let pid = nix::unistd::Pid::from_raw(producer.id() as i32);
+    kill(pid, Signal::SIGTERM).unwrap();
+    assert_eq!(producer.wait().unwrap().code(), Some(1));
+    says(
+        &told(),
+        &["from record 1 on some may not be stored", "line 3"],
+    );
+    assert!(!told().contains("before it are stored"), "{}", told());
 }
 
 #[test]
