@@ -1,10 +1,12 @@
 //! The TLS and login state that a node's executors share.
 
 pub mod audit;
+mod expiry;
 pub mod secrets;
 mod verified;
 
 use crate::config::{BootstrapMode, Config, ConfigErrors, ConfigProblem};
+use expiry::UnloggedExpiries;
 use narad_core::access::Principal;
 use narad_text::certificates::CertificateChain;
 use narad_wire::bulk::BulkTls;
@@ -50,7 +52,8 @@ impl TlsAndLoginState {
         })
     }
 
-    /// Reloads the certificate files when they change, for the life of the process.
+    /// Reloads the certificate files when they change and logs when they expire, for the life of
+    /// the process.
     pub fn watch_certificates(&self, expiry: Gauge) -> std::io::Result<()> {
         let Some(tls) = self.tls.clone() else {
             return Ok(());
@@ -58,17 +61,26 @@ impl TlsAndLoginState {
 
         let mut logged_error = None;
         let mut exported_certificates = None;
+        let mut unlogged = UnloggedExpiries::default();
         let watch_files = move || loop {
             let current = tls.current();
             if !exported_certificates
                 .as_ref()
                 .is_some_and(|old| Arc::ptr_eq(old, &current))
             {
-                expiry.set(
+                let chain_s =
                     CertificateChain::build_from_leaf(&current.chain, &current.authorities)
-                        .expires_at(),
-                );
+                        .expires_at();
+                // Without its authorities, the chain is the node's own certificate.
+                let own_s = CertificateChain::build_from_leaf(&current.chain, &[]).expires_at();
+                expiry.set(chain_s);
+                unlogged = UnloggedExpiries::new(own_s, chain_s);
                 exported_certificates = Some(current);
+            }
+
+            let now_s = (narad_text::wall_clock::wall_ms().0 / 1_000).cast_signed();
+            if let Some(message) = unlogged.take_due(now_s) {
+                tracing::error!("{message}");
             }
 
             std::thread::sleep(RELOAD);

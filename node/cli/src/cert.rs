@@ -2,12 +2,14 @@
 
 mod hosts;
 mod issuer;
+mod lifetimes;
 
 use crate::contexts::GlobalArgs;
 use crate::error::{CliError, CliResult};
 use crate::files::{cannot_write_error, replace_atomically};
 use crate::terminal::output::{ProgressDisplay, render_table, table_with_headers};
 use issuer::CertificateIssuer;
+use lifetimes::{BACKDATED, CA_LIFETIME, LEAF_LIFETIME, LIFETIME_MAX};
 use narad_core::access::Principal;
 use narad_core::ids::NodeId;
 use narad_text::certificates;
@@ -19,10 +21,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 const CA_KEY_FILE: &str = "ca.key";
-/// Certificates are backdated by this much, for machines whose clocks are behind.
-const BACKDATED: Duration = Duration::from_secs(24 * 3_600);
-/// The longest validity, a hundred years; the dates of certificates end with the year 9999.
-const LIFETIME_MAX: Duration = Duration::from_secs(36_500 * 24 * 3_600);
+/// How the common name of an authority begins.
+const CA_NAME: &str = "Narad CA";
 
 /// `narad cert`.
 #[derive(Debug, clap::Subcommand)]
@@ -33,9 +33,9 @@ pub enum CertCommand {
         /// ones in ca.crt
         #[arg(long)]
         rotate: bool,
-        /// How long it is valid
-        #[arg(long, default_value = "3650d", value_name = "TIME", value_parser = parse_seconds)]
-        lifetime: Duration,
+        /// How long it is valid. Default: 3650d, or with --rotate as long as the old one was
+        #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
+        lifetime: Option<Duration>,
     },
     /// Make node.ID.crt and node.ID.key for each node
     Node {
@@ -63,9 +63,9 @@ pub struct LeafArgs {
     /// Replace the files if they exist
     #[arg(long)]
     renew: bool,
-    /// How long they are valid
-    #[arg(long, default_value = "825d", value_name = "TIME", value_parser = parse_seconds)]
-    lifetime: Duration,
+    /// How long they are valid. Default: 825d, or with --renew as long as the old ones were
+    #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
+    lifetime: Option<Duration>,
 }
 
 impl From<rcgen::Error> for CliError {
@@ -144,8 +144,10 @@ fn params(name: String, hosts: &[String], lifetime: Duration) -> CliResult<Certi
             .collect::<Vec<_>>(),
     )?;
     params.distinguished_name.push(DnType::CommonName, name);
-    params.not_before = (SystemTime::now() - BACKDATED).into();
-    params.not_after = (SystemTime::now() + lifetime).into();
+
+    let now = SystemTime::now();
+    params.not_before = (now - BACKDATED).into();
+    params.not_after = (now + lifetime).into();
     Ok(params)
 }
 
@@ -165,7 +167,7 @@ fn keep(files: &[PathBuf], flag: &str) -> CliResult {
 fn authority(
     dir: &Path,
     rotate: bool,
-    lifetime: Duration,
+    lifetime: Option<Duration>,
     note: impl Fn(&str),
 ) -> CliResult<PathBuf> {
     let files = [CA_FILE, CA_KEY_FILE].map(|name| dir.join(name));
@@ -176,8 +178,10 @@ fn authority(
         String::new()
     };
 
+    let lifetime =
+        lifetime.unwrap_or_else(|| lifetimes::keep(&files[0], CA_NAME, CA_LIFETIME, &note));
     let mut params = params(
-        format!("Narad CA {:08x}", rand::random::<u32>()),
+        format!("{CA_NAME} {:08x}", rand::random::<u32>()),
         &[],
         lifetime,
     )?;
@@ -236,13 +240,22 @@ fn sign(
         let files = tls::files_of(dir, &holder);
         if !leaves.renew {
             keep(&files, "--renew")?;
+        } else if !files[0].exists() {
+            notes.insert(format!(
+                "there was no {} to renew, so it is new; if that is not meant, check the name",
+                files[0].display()
+            ));
         }
 
         let hosts = match holder {
             Principal::Node(_) => hosts::choose(&files[0], hosts, leaves.renew, &mut notes),
             _ => Vec::new(),
         };
-        let mut certificate = issuer.issue(&holder, &hosts, leaves.lifetime)?;
+        let lifetime = leaves.lifetime.unwrap_or_else(|| {
+            lifetimes::keep(&files[0], &holder.to_string(), LEAF_LIFETIME, &note)
+        });
+
+        let mut certificate = issuer.issue(&holder, &hosts, lifetime)?;
         notes.extend(certificate.notes.drain(..));
         certificates.push((files, certificate));
     }

@@ -22,6 +22,8 @@ use narad_wire::tls::{Tls, TlsMode};
 use std::process::Command;
 use std::sync::Arc;
 
+const DAY_S: i64 = 24 * 3_600;
+
 /// A cluster with its certificates.
 struct Secure {
     cluster: Cluster,
@@ -99,6 +101,17 @@ impl Secure {
 
     fn tls(&self, holder: Principal) -> Arc<Tls> {
         Tls::load(self.certs.as_ref(), holder, TlsMode::Required).unwrap()
+    }
+
+    /// The lifetime of the first certificate in `NAME.crt`, without the day of backdating.
+    fn lifetime_s(&self, name: &str) -> i64 {
+        let path = format!("{}/{name}.crt", self.certs);
+        let file = narad_wire::tls::File::read(path.as_ref()).unwrap();
+        let chain = file.certificates().unwrap();
+        let certificate = narad_text::certificates::parse_der_certificate(&chain[0]).unwrap();
+
+        let validity = certificate.validity();
+        validity.not_after.timestamp() - validity.not_before.timestamp() - DAY_S
     }
 
     /// A command with TLS and without a login.

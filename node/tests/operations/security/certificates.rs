@@ -1,6 +1,6 @@
 //! What certificates prove, their errors and renewal, and copies under TLS.
 
-use super::{Secure, cert, done, node, on_tokio, refused};
+use super::{DAY_S, Secure, cert, done, node, on_tokio, refused};
 use crate::says;
 use crate::support::wait_for;
 use narad_core::access::Principal;
@@ -11,6 +11,7 @@ use narad_wire::rpc::Endpoint;
 use narad_wire::runtime::Tokio;
 use std::io::{Read, Write};
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 #[test]
 fn errors_say_which_it_was_and_files_are_renewed_without_a_restart() {
@@ -108,6 +109,65 @@ fn a_renewal_keeps_the_hosts_of_each_node_and_names_those_that_it_drops() {
 
     std::fs::remove_file(file("n2")).unwrap();
     says(&notices("cert node n2 --renew"), &["no hosts are kept"]);
+}
+
+#[test]
+fn a_renewal_keeps_the_lifetime_and_says_when_there_was_nothing_to_renew() {
+    let secure = Secure::prepare("access-lifetimes", 1);
+    let told = |line: &str| crate::text(&secure.narad(line).output().unwrap());
+
+    cert(&secure.certs, "node n1 --renew --lifetime 7d");
+    cert(&secure.certs, "user ann --lifetime 1d");
+    cert(&secure.certs, "ca --rotate --lifetime 900d");
+    for line in ["ca --rotate", "node n1 n2 --renew", "user ann --renew"] {
+        cert(&secure.certs, line);
+    }
+
+    says(
+        &told("cert node n9 --renew --host a"),
+        &["there was no", "node.n9.crt to renew"],
+    );
+    says(
+        &told("cert user bob --renew"),
+        &["there was no", "user.bob.crt to renew"],
+    );
+    assert!(!told("cert user bob --renew").contains("there was no"));
+
+    std::fs::write(format!("{}/node.n3.crt", secure.certs), "damaged").unwrap();
+    says(&told("cert node n3 --renew"), &["the default of 825d"]);
+
+    for (name, days) in [
+        ("ca", 900),
+        ("node.n1", 7),
+        ("node.n2", 825),
+        ("user.ann", 1),
+        ("user.bob", 825),
+    ] {
+        assert_eq!(secure.lifetime_s(name), days * DAY_S, "{name}");
+    }
+}
+
+#[test]
+fn a_node_logs_that_its_certificate_has_expired() {
+    let secure = Secure::start("access-expiry", 1);
+    let mut lifetime_s = 1;
+    let mut renew_at = Instant::now();
+
+    wait_for("the node logs it", || {
+        // A node refuses a certificate that expires before it is read, so a slow one gets another.
+        if Instant::now() >= renew_at {
+            lifetime_s *= 2;
+            cert(
+                &secure.certs,
+                &format!("node n1 --renew --lifetime {lifetime_s}s"),
+            );
+            renew_at = Instant::now() + Duration::from_secs(3 * lifetime_s);
+        }
+
+        let log = secure.cluster.nodes[0].log();
+        log.contains("this node's certificate expired at")
+            .then_some(())
+    });
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Certificates as companies have them, made with openssl.
 
-use super::{Secure, cert, command, done, node, refused};
+use super::{DAY_S, Secure, cert, command, done, node, refused};
 use crate::says;
 use crate::support::wait_for;
 use narad_core::access::Principal;
@@ -13,7 +13,6 @@ const CA: &str = "-addext basicConstraints=critical,CA:TRUE -addext keyUsage=cri
 const NAMES: &str = "-addext subjectAltName=DNS:node.narad.internal,URI:narad:node:n1";
 const SERVER_ONLY: &str = "-addext extendedKeyUsage=serverAuth";
 const CLIENT_ONLY: &str = "-addext extendedKeyUsage=clientAuth";
-const DAY_S: i64 = 86_400;
 
 /// A directory of certificates with a root `root`, and nodes that are not started.
 struct Company {
@@ -366,6 +365,18 @@ fn a_company_authority_signs_what_peers_accept_or_nothing() {
         [company.read("node.n1.crt"), company.read("node.n1.key")],
         working
     );
+}
+
+#[test]
+fn a_renewal_keeps_the_lifetime_of_a_certificate_that_was_not_backdated() {
+    let company = Company::new("company-lifetime");
+    company.make("leaf", "root", NAMES);
+    company.dated("leaf", "dated", "root", [2001, 2002]);
+    company.install(&["root", "dated"]);
+    company.sign_as(&["root"]);
+
+    cert(&company.secure.certs, "node n1 --renew");
+    assert_eq!(company.secure.lifetime_s("node.n1"), 365 * DAY_S);
 }
 
 #[test]
