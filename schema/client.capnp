@@ -426,7 +426,7 @@ struct Topic {
   deadLetterMissing @8 :Bool;        # settings.deadLetter names no topic, so exhausted records wait in their partitions
   deadLetterSources @9 :List(Text);  # the topics whose dead-letter topic it is; locate leaves them out
   atQuota @10 :Bool;                 # it holds settings.quotaBytes, so produce is refused
-  warnings @11 :List(Text);          # settings that have no effect here, or less than they promise; a sentence each
+  warnings @11 :List(Text);          # settings that do less than they promise, and copies on their original's node; a sentence each
   failures @12 :UInt64;              # nacks, rejects and expired leases, since the owners that answered opened its partitions
 }
 

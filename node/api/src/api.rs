@@ -9,6 +9,7 @@ pub(crate) mod backup;
 mod cancel;
 mod children;
 mod cluster_commands;
+mod copy_warnings;
 pub(crate) mod gate;
 pub(crate) mod jobs;
 pub(crate) mod keys;

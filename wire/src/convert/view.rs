@@ -70,13 +70,18 @@ pub fn read_topic(reader: topic::Reader<'_>) -> Result<TopicView, WireError> {
 }
 
 /// Encodes a topic's description into an RPC response.
-pub fn write_topic(mut builder: topic::Builder<'_>, view: &TopicView) {
+pub fn write_topic(builder: topic::Builder<'_>, view: &TopicView) {
+    write_topic_with_warnings(builder, view, &view.warnings());
+}
+
+fn write_topic_with_warnings(
+    mut builder: topic::Builder<'_>,
+    view: &TopicView,
+    warnings: &[String],
+) {
     super::write_settings_view(builder.reborrow().init_settings(), &view.all_settings);
-    let warnings = view.warnings();
     if !warnings.is_empty() {
-        builder
-            .set_warnings(&warnings[..])
-            .expect("a list of texts");
+        builder.set_warnings(warnings).expect("a list of texts");
     }
     crate::write_fields!(builder, view; id, name, parent, attached, delay_ms, children[child],
         partitions[partition], dead_letter_missing, at_quota, dead_letter_sources[]);
@@ -87,16 +92,23 @@ pub fn write_topic(mut builder: topic::Builder<'_>, view: &TopicView) {
 /// # Errors
 /// [`WireError::Protocol`] when the bytes are not valid.
 pub fn read_full_topic(reader: topic::Reader<'_>) -> Result<FullTopicView, WireError> {
-    Ok(FullTopicView::new(
-        read_topic(reader)?,
-        reader.get_failures(),
-    ))
+    let mut view = FullTopicView::new(read_topic(reader)?, reader.get_failures());
+
+    // The node sends all warnings in one list, including those that the view derives itself.
+    let derived = view.topic.warnings();
+    for warning in reader.get_warnings()?.iter() {
+        let warning = text(warning?)?;
+        if !derived.contains(&warning) {
+            view.cluster_warnings.push(warning);
+        }
+    }
+    Ok(view)
 }
 
 /// Encodes a topic's description, with its failures, into an RPC response.
 pub fn write_full_topic(mut builder: topic::Builder<'_>, view: &FullTopicView) {
     builder.set_failures(view.failures);
-    write_topic(builder, view);
+    write_topic_with_warnings(builder, view, &view.warnings());
 }
 
 /// Decodes a partition's status from an RPC response.

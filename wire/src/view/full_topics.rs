@@ -23,6 +23,9 @@ pub struct FullTopicView {
     /// Each partition's share of `max_rate`, for people, as in `0.33/s`; absent without a rate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_rate_share: Option<String>,
+    /// The warnings that do not follow from this topic alone, so that only a node can give them.
+    #[serde(skip)]
+    pub cluster_warnings: Vec<String>,
 }
 
 impl FullTopicView {
@@ -32,7 +35,15 @@ impl FullTopicView {
             max_rate_share: topic.max_rate_share(),
             topic,
             failures,
+            cluster_warnings: Vec::new(),
         }
+    }
+
+    /// The warnings about the topic's settings, and then [`Self::cluster_warnings`].
+    pub fn warnings(&self) -> Vec<String> {
+        let mut all = self.topic.warnings();
+        all.extend_from_slice(&self.cluster_warnings);
+        all
     }
 }
 

@@ -7,8 +7,7 @@
 use super::Api;
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::{
-    FullMembersView, FullMovesView, FullTopicView, HIDDEN_TOPIC, LossView, PlanView, TopicView,
-    TouchView,
+    FullMembersView, FullMovesView, HIDDEN_TOPIC, LossView, PlanView, TopicView, TouchView,
 };
 
 impl Api {
@@ -71,11 +70,6 @@ impl Api {
             }
         }
         topic
-    }
-
-    pub(super) fn redact_full_topic(&self, mut view: FullTopicView) -> FullTopicView {
-        view.topic = self.redact_topic(view.topic);
-        view
     }
 
     pub(super) fn redact_moves(&self, mut view: FullMovesView) -> FullMovesView {

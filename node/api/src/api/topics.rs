@@ -88,8 +88,18 @@ impl Api {
                 .collect()
         };
 
-        let views = views.into_iter().map(|view| self.redact_full_topic(view));
+        let views = views.into_iter().map(|view| self.view_for_caller(view));
         Ok((views.collect(), visible_topics.next().map(|topic| topic.id)))
+    }
+
+    /// Adds the warnings about related topics, and hides those that the caller may not see.
+    fn view_for_caller(&self, mut view: FullTopicView) -> FullTopicView {
+        // A listing that leaves the partitions out must not cost a visit to each.
+        if !view.partitions.is_empty() {
+            view.cluster_warnings = self.copy_warnings(TopicId(view.id));
+        }
+        view.topic = self.redact_topic(view.topic);
+        view
     }
 
     /// Waits until the memory budget has room for the descriptions of these topics.
@@ -367,7 +377,7 @@ impl Api {
             .await
             .pop();
         described
-            .map(|view| self.redact_full_topic(view))
+            .map(|view| self.view_for_caller(view))
             .ok_or_else(|| faults::unknown_topic(name))
     }
 

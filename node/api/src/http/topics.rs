@@ -28,7 +28,8 @@ pub(super) struct Topic {
     owner: String,
     /// The topic's role in fan-out: `standalone`, `parent` or `child`.
     role: &'static str,
-    /// Settings that have no effect on this topic, or less than they promise; a sentence each.
+    /// Settings that have no effect on this topic, or less than they promise, and partitions that
+    /// share a node with their copy; a sentence each.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) warnings: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]

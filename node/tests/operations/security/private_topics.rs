@@ -86,3 +86,34 @@ fn a_private_topic_is_named_only_to_those_with_a_grant_on_it() {
         &["merger", "mine"],
     );
 }
+
+#[test]
+fn a_warning_about_a_copy_names_no_private_topic() {
+    let secure = Secure::start_with(
+        "access-private-copy",
+        2,
+        &[("NARAD_PRIVATE_TOPICS", "true")],
+    );
+    secure.root("topic create merger --partitions 1");
+    secure.root("topic create vault --parent merger");
+    let root = secure.root("user add root admin --token");
+    for topic in ["merger", "vault"] {
+        Secure::move_topic(topic, "n1", |line| secure.user(&root, line));
+    }
+
+    for (own, hidden) in [("merger", "vault"), ("vault", "merger")] {
+        let token = secure.root(&format!("user add {own}-owner admin:{own} --token"));
+        for way in ["GET /v1/topics".to_owned(), format!("GET /v1/topics/{own}")] {
+            wait_for("an administrator is warned", || {
+                secure
+                    .http(&root, &way, "")
+                    .1
+                    .contains("shares a node")
+                    .then_some(())
+            });
+
+            let (status, shown) = secure.http(&token, &way, "");
+            assert!(status == 200 && !shown.contains(hidden), "{way}: {shown}");
+        }
+    }
+}
