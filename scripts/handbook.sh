@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # usage: NARAD=PROGRAM scripts/handbook.sh
-# Runs the `sh` blocks of the cluster guide, the drain guide and the handbook, in one script, against five machines.
+# Runs the `sh` blocks of the cluster guide, the drain guide and the handbook, in one script, against six machines.
 # Before that, it lets each step of the handbook fail in turn, and checks that its block stops there.
 #
 # A machine is a set of namespaces with a systemd of its own, which knows only the guides' units. It sees
@@ -118,7 +118,7 @@ with_failure() {
   # shellcheck disable=SC2016
   failing="$2" backup=name deaths=1 timeout 10 bash -c '
     step() { echo "${BASH_LINENO[1]}" >>called && ((BASH_LINENO[1] != failing)) && echo saved; }
-    ssh() { step; }; scp() { step; }; narad() { step; }
+    ssh() { step; }; scp() { step; }; narad() { step; }; prepare() { step; }
     source "$0"' "$1" >/dev/null
 }
 
@@ -183,17 +183,18 @@ fail_upgrade() {
   ssh n1 grep -x "'exit 2'" /usr/bin/narad.new
   [[ "$(processes)" == "$before" ]]
 }
-# The steps of security.md, on n3 and its worker. Afterwards, HTTP clients and the worker still reach the node.
+# The steps of security.md, on n3, n7 and the worker. Afterwards, HTTP clients and the worker still reach n3.
 replace_authority() {
-  distribute() { scp certs/ca.crt n3:/etc/narad/certs/ && scp certs/ca.crt n3:/etc/mail-worker/; }
+  local node place
+  distribute() { for place in n{3,7}:/etc/narad/certs/ n3:/etc/mail-worker/; do scp certs/ca.crt "$place"; done; }
   narad cert ca --rotate
   distribute
   ssh n3 systemctl restart mail-worker
-  narad cert node n3 --renew
-  scp certs/node.n3.* n3:/etc/narad/certs/
+  narad cert node n3 n7 --renew
+  for node in n3 n7; do scp certs/node."$node".* "$node":/etc/narad/certs/; done
   sed -i '/^-----END/q' certs/ca.crt
   distribute
-  ssh n3 systemctl restart narad
+  for node in n3 n7; do ssh "$node" systemctl restart narad; done
   curl -fsS --cacert certs/ca.crt https://10.0.0.3:7422/healthz
   echo renewed | narad produce mails
   until grep -x 'mail to renewed' n3/var/log/worker; do sleep 0.5; done
