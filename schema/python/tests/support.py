@@ -277,8 +277,8 @@ class Case(unittest.IsolatedAsyncioTestCase):
         return self.connect([f"127.0.0.1:{port}"], credentials=narad.Credentials(), **options)
 
     async def move(self, partition: int) -> None:
+        """Rebalancing stays paused: its answer to one move could get the next one refused."""
         before = (await self.client.describe_topic(self.topic)).partitions[partition]
-        await (await self.client.connected()).pauseRebalance(False)
         await self.client.move_to(self.topic, partition, "n2" if before.owner == "n1" else "n1")
         while (await self.client.describe_topic(self.topic)).partitions[partition].epoch == before.epoch:
             await asyncio.sleep(0.05)
