@@ -51,11 +51,16 @@ pub enum Feature {
     HeirsByRoom,
     /// Owners list jobs of any state and the newest first, and tell their details.
     JobSearch,
+    /// The metadata keeps where the salvage of a forgotten node's old copies begins, and a move's
+    /// target salvages what it has copied from such a node.
+    SalvagePoints,
+    /// The metadata keeps who votes in the place of an absent voter.
+    LentVotes,
 }
 
 impl Feature {
     /// Every feature, with the name that operators see and the first version that supports it.
-    const ALL: [(Self, &str, [u32; 3]); 18] = [
+    const ALL: [(Self, &str, [u32; 3]); 20] = [
         (Self::AckedRanges, "acked_ranges", [0, 2, 0]),
         (Self::StoredTimes, "stored_times", [0, 2, 0]),
         (Self::PlacementByRoom, "placement_by_room", [0, 2, 0]),
@@ -78,6 +83,8 @@ impl Feature {
         (Self::RedriveOne, "redrive_one", [0, 16, 0]),
         (Self::HeirsByRoom, "heirs_by_room", [0, 17, 0]),
         (Self::JobSearch, "job_search", [0, 17, 0]),
+        (Self::SalvagePoints, "salvage_points", [0, 18, 0]),
+        (Self::LentVotes, "lent_votes", [0, 18, 0]),
     ];
 
     /// The features that a version does not support, with their names.

@@ -86,8 +86,8 @@ number!(
     DeathGeneration(u64)
 );
 number!(
-    /// Identity of an ingress WAL (one shard of one node), drawn at random when the WAL is made.
-    /// With a sequence it identifies a dispatched record.
+    /// Identity of an ingress WAL, or of one [run](crate::senders) of it. With a sequence it
+    /// identifies a dispatched record.
     WalId(u64)
 );
 number!(

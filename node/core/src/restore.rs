@@ -62,6 +62,19 @@ impl Member {
 }
 
 impl MetaState {
+    /// Whether a backup of `node` has to wait for a move, or for an old copy to be reclaimed. Those
+    /// that wait for a dead node do not count, since they may wait for ever.
+    pub fn moves_delay_backup_of(&self, node: &NodeId) -> bool {
+        self.assignments().any(|(_, assignment)| {
+            let keeps_old_copy = assignment.ended.iter().any(|ended| ended.owner == *node);
+            let is_moving = assignment.target.as_ref().is_some_and(|target| {
+                self.is_alive(&target.node) && (target.node == *node || assignment.owner == *node)
+            });
+
+            (keeps_old_copy || is_moving) && self.is_alive(&assignment.owner)
+        })
+    }
+
     /// Cuts restored metadata off from the original cluster, whose nodes may still run at the saved
     /// addresses. Neither nodes nor clients can reach a member until it registers again. `cluster`
     /// is the identity of the data directory.

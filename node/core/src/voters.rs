@@ -1,12 +1,25 @@
-//! Decides who votes in Raft: which learner is promoted, and which dead voter gives up its vote.
+//! Decides who votes in Raft: which learner is promoted, which dead voter gives up its vote, and
+//! when it gets that vote back.
 //!
-//! Invariants: one change at a time, and none needs a voter that does not answer; a dead voter is
-//! replaced in one change, so that the number of voters stays; it stays in the group as a learner.
+//! Operators spread their voters over sites, of which Narad knows nothing. So a vote is only lent,
+//! and the spread is the same again once every node is back.
+//!
+//! Invariants: one change at a time, and none needs a voter that does not answer; a voter is
+//! replaced in one change, so that the number of voters stays; it stays in the group as a learner;
+//! a loan is recorded before it is made.
+
+mod steadiness;
+
+pub use steadiness::LearnerSteadiness;
 
 use crate::ids::NodeId;
 use crate::quorum::majority_of;
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
+
+/// For each voter that has lost its vote, who may have it: its holder, and the learner that is
+/// about to get it. Raft's membership says which of them does.
+pub type LentVotes = BTreeMap<NodeId, BTreeSet<NodeId>>;
 
 /// What the leader sees of a voter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,6 +44,15 @@ pub enum VoterChange {
         /// Its successor.
         learner: NodeId,
     },
+    /// `lender` gets its vote back from `holder`, which becomes a learner.
+    Return {
+        /// The voter that has stood in.
+        holder: NodeId,
+        /// The former voter.
+        lender: NodeId,
+    },
+    /// The metadata gets these lent votes. The voters stay.
+    Record(LentVotes),
 }
 
 /// Raft's group as its leader sees it, while no change is under way.
@@ -42,36 +64,127 @@ pub struct VoterGroup {
     pub ready_learners: Vec<NodeId>,
     /// The most voters that there should be.
     pub max_voters: usize,
+    /// The ready learners that have been so for long; see [`LearnerSteadiness`].
+    pub steady_learners: Vec<NodeId>,
+    /// The lent votes of the metadata; `None` while a member's release cannot keep them.
+    pub lent: Option<LentVotes>,
+    /// The lenders that have left the cluster.
+    pub departed: Vec<NodeId>,
 }
 
 impl VoterGroup {
     /// The change that is due, if any.
     pub fn next_change(&self) -> Option<VoterChange> {
-        let learner = self.ready_learners.first()?.clone();
+        let mut lent = self.current_loans();
 
-        // A replacement comes first: unlike a promotion, it does not raise the quorum.
-        let mut voters = self.voters.iter();
-        if let Some((dead, _)) = voters.find(|(_, health)| **health == VoterHealth::LongDead) {
-            let dead = dead.clone();
-            let has_quorum = self.answering() >= majority_of(self.voters.len());
-            return has_quorum.then_some(VoterChange::Replace { dead, learner });
+        // A replacement comes before a promotion, since it does not raise the quorum.
+        let change = self
+            .replacement(&mut lent)
+            .or_else(|| self.promotion(&mut lent))
+            .or_else(|| self.vote_to_return(&lent));
+
+        match &self.lent {
+            Some(recorded) if *recorded != lent => Some(VoterChange::Record(lent)),
+            _ => change,
+        }
+    }
+
+    /// What to record before `voter` leaves the group for a while, as after a restore. `None` if
+    /// there is nothing to record.
+    pub fn loans_without(&self, voter: &NodeId) -> Option<LentVotes> {
+        self.lent.as_ref()?;
+        self.voters.get(voter)?;
+
+        let mut lent = self.current_loans();
+        lent.entry(lender_of(&lent, voter).clone()).or_default();
+        Some(lent)
+    }
+
+    /// The recorded loans, without those that have ended or were never made.
+    fn current_loans(&self) -> LentVotes {
+        let mut lent = self.lent.clone().unwrap_or_default();
+        lent.retain(|lender, _| !self.departed.contains(lender));
+        for holders in lent.values_mut() {
+            holders.retain(|holder| self.voters.contains_key(holder));
         }
 
+        // A lender that votes again has its own vote. If it came to stand in for another lender,
+        // its own stand-in now does that.
+        for voter in self.voters.keys() {
+            let Some(stand_ins) = lent.remove(voter) else {
+                continue;
+            };
+            if let Some(holders) = lent.values_mut().find(|holders| holders.contains(voter)) {
+                *holders = stand_ins;
+            }
+        }
+        lent
+    }
+
+    /// Chooses the ready learner that gets the vote of `lender`, and notes that in `lent`.
+    fn lend(&self, lent: &mut LentVotes, lender: NodeId) -> Option<NodeId> {
+        let learners = self.ready_learners.iter();
+        let learner = learners.min_by_key(|id| **id != lender)?;
+
+        if *learner != lender {
+            lent.entry(lender).or_default().insert(learner.clone());
+        }
+        Some(learner.clone())
+    }
+
+    fn replacement(&self, lent: &mut LentVotes) -> Option<VoterChange> {
+        let mut voters = self.voters.iter();
+        let (dead, _) = voters.find(|(_, health)| **health == VoterHealth::LongDead)?;
+        if self.answering() < majority_of(self.voters.len()) {
+            return None;
+        }
+
+        let lender = lender_of(lent, dead).clone();
+        let learner = self.lend(lent, lender)?;
+        Some(VoterChange::Replace {
+            dead: dead.clone(),
+            learner,
+        })
+    }
+
+    fn promotion(&self, lent: &mut LentVotes) -> Option<VoterChange> {
         // A change that has begun cannot be taken back, so it must not depend on the learner. Only
         // a single voter has no other way to grow.
         let is_alone = self.voters.len() == 1;
         let can_lose_learner = self.answering() >= majority_of(self.voters.len() + 1);
-        let is_wanted = self.voters.len() < self.max_voters;
-        (is_wanted && (is_alone || can_lose_learner)).then_some(VoterChange::Promote(learner))
+        if self.voters.len() >= self.max_voters || !(is_alone || can_lose_learner) {
+            return None;
+        }
+
+        let vacancy = lent.iter().find(|(_, holders)| holders.is_empty());
+        let learner = match vacancy.map(|(lender, _)| lender.clone()) {
+            Some(lender) => self.lend(lent, lender)?,
+            None => self.ready_learners.first()?.clone(),
+        };
+        Some(VoterChange::Promote(learner))
+    }
+
+    fn vote_to_return(&self, lent: &LentVotes) -> Option<VoterChange> {
+        self.steady_learners.iter().find_map(|lender| {
+            let holder = lent.get(lender)?.first()?;
+
+            // Like a promotion, this must not depend on the learner.
+            let is_safe = self.answering_without(holder) >= majority_of(self.voters.len());
+            is_safe.then(|| VoterChange::Return {
+                holder: holder.clone(),
+                lender: lender.clone(),
+            })
+        })
     }
 
     /// Whether the voters that answer are still a quorum once `leaving` has no vote.
     pub fn keeps_quorum_without(&self, leaving: &NodeId) -> bool {
-        let Some(health) = self.voters.get(leaving) else {
-            return true;
-        };
-        let answering = self.answering() - usize::from(*health == VoterHealth::Answering);
-        answering >= majority_of(self.voters.len() - 1)
+        !self.voters.contains_key(leaving)
+            || self.answering_without(leaving) >= majority_of(self.voters.len() - 1)
+    }
+
+    fn answering_without(&self, voter: &NodeId) -> usize {
+        self.answering() - usize::from(self.voters.get(voter) == Some(&VoterHealth::Answering))
     }
 
     fn answering(&self) -> usize {
@@ -80,6 +193,12 @@ impl VoterGroup {
             .filter(|health| **health == VoterHealth::Answering)
             .count()
     }
+}
+
+/// Whose vote `voter` has: a lender's, or its own.
+fn lender_of<'a>(lent: &'a LentVotes, voter: &'a NodeId) -> &'a NodeId {
+    let loan = lent.iter().find(|(_, holders)| holders.contains(voter));
+    loan.map_or(voter, |(lender, _)| lender)
 }
 
 #[cfg(test)]
@@ -98,6 +217,9 @@ mod tests {
             voters: (0..).map(node).zip(voters.iter().copied()).collect(),
             ready_learners: [node(9)].into(),
             max_voters: 5,
+            steady_learners: Vec::new(),
+            lent: None,
+            departed: Vec::new(),
         }
     }
 
@@ -127,6 +249,19 @@ mod tests {
         three.ready_learners.clear();
         assert_eq!(three.next_change(), None);
         assert_eq!(group(&[Answering, LongDead, Silent]).next_change(), None);
+    }
+
+    #[test]
+    fn a_loan_ends_when_its_lender_leaves_the_cluster() {
+        let mut five = group(&[Answering; 5]);
+        five.lent = Some([(node(8), [node(4)].into())].into());
+        assert_eq!(five.next_change(), None);
+
+        five.departed.push(node(8));
+        assert_eq!(
+            five.next_change(),
+            Some(VoterChange::Record(LentVotes::new()))
+        );
     }
 
     #[test]

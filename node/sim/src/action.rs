@@ -147,6 +147,8 @@ pub enum Action {
     Call(usize),
     /// An ended copy's own records go into the WAL.
     Salvage(usize, usize),
+    /// The staging of an owner that was given up is salvaged and deleted.
+    Sweep(usize, usize),
     /// A salvaged copy is deleted and reported.
     Reclaim(usize, usize, How),
     /// A deletion that was asked for twice comes again.

@@ -55,6 +55,8 @@ pub enum Check {
     /// A topic starts no more deliveries than its rate and burst allow, and holds back no record
     /// that they allow.
     J13,
+    /// Giving a node up discards no unfinished record that a move has copied from it.
+    K2,
     /// A job that waits has the reason of its last failure, and of no earlier one.
     Reason,
     /// A purge that succeeds ends what was acknowledged before it, and none ends what is produced

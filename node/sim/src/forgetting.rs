@@ -1,13 +1,11 @@
-//! What a node has confirmed and then no longer has: two small models, each explored to its end.
+//! What a voter has confirmed and then no longer has, explored to the end.
 //!
 //! The world of the move takes Raft's log as given. Here three voters commit one entry, crash and
-//! are restored from a copy; and one ingress WAL dispatches to one partition across a restore.
+//! are restored from a copy.
 //!
-//! Invariants: a restored node's part and a partition's duplicates are decided by the code that a
-//! node runs; elections are a model of Raft.
+//! Invariants: a restored node's part is decided by the code that a node runs; elections are a
+//! model of Raft.
 
-use narad_core::dispatch::is_new_wal_sequence;
-use narad_core::ids::WalSeq;
 use narad_core::restore::{DataDirStartupState, PeerContact, RaftParticipation, RaftStartMode};
 use std::collections::BTreeSet;
 
@@ -20,14 +18,10 @@ pub enum Mutation {
     CopyVotesAtOnce,
     /// A copy votes as soon as it has been taken out.
     LearnerVotes,
-    /// A copy's WAL takes records under its old id.
-    WalKeepsItsId,
 }
 
 /// Terms that are explored: the entry's, and two elections after it.
 const TERMS: u8 = 3;
-/// Records that are produced.
-const RECORDS: u8 = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Voter {
@@ -175,72 +169,22 @@ impl Votes {
     }
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct Sequences {
-    /// The records of each WAL, by sequence from 1. The second is made at the restore.
-    wals: [Vec<u8>; 2],
-    dispatched: [usize; 2],
-    marks: [u64; 2],
-    copy: Option<(Vec<u8>, usize)>,
-    restored: bool,
-    produced: u8,
-    partition: Vec<u8>,
-}
-
-impl Sequences {
-    fn next(&self, off: Option<Mutation>) -> Vec<Self> {
-        let mut all = Vec::new();
-        if self.produced < RECORDS {
-            let mut next = self.clone();
-            next.wals[usize::from(self.restored && off != Some(Mutation::WalKeepsItsId))]
-                .push(self.produced);
-            next.produced += 1;
-            all.push(next);
-        }
-
-        for wal in (0..2).filter(|wal| self.dispatched[*wal] < self.wals[*wal].len()) {
-            let mut next = self.clone();
-            next.dispatched[wal] += 1;
-            let seq = next.dispatched[wal] as u64;
-            if is_new_wal_sequence(WalSeq(seq), WalSeq(self.marks[wal])) {
-                next.partition.push(self.wals[wal][self.dispatched[wal]]);
-                next.marks[wal] = seq;
-            }
-            all.push(next);
-        }
-
-        let mut next = self.clone();
-        match self.copy.clone() {
-            None => next.copy = Some((self.wals[0].clone(), self.dispatched[0])),
-            Some(copy) if !self.restored => {
-                (next.wals[0], next.dispatched[0]) = copy;
-                next.restored = true;
-            }
-            Some(_) => {}
-        }
-        all.push(next);
-        all
-    }
-
-    fn broken(&self) -> Option<&'static str> {
-        let mut dispatched = (0..2).flat_map(|wal| &self.wals[wal][..self.dispatched[wal]]);
-        let once = |record: &u8| {
-            self.partition
-                .iter()
-                .filter(|stored| *stored == record)
-                .count()
-                == 1
-        };
-        (!dispatched.all(once)).then_some("a dispatched record is not in its partition once")
-    }
-}
-
 pub(crate) fn explore<S: Clone + Ord + std::fmt::Debug>(
     first: S,
     next: impl Fn(&S) -> Vec<S>,
     broken: impl Fn(&S) -> Option<&'static str>,
 ) -> Result<usize, String> {
-    let mut seen = BTreeSet::from([first.clone()]);
+    explore_by(S::clone, first, next, broken)
+}
+
+/// Visits every state, and takes two with the same `key` for one.
+pub(crate) fn explore_by<S: std::fmt::Debug, K: Ord>(
+    key: impl Fn(&S) -> K,
+    first: S,
+    next: impl Fn(&S) -> Vec<S>,
+    broken: impl Fn(&S) -> Option<&'static str>,
+) -> Result<usize, String> {
+    let mut seen = BTreeSet::from([key(&first)]);
     let mut open = vec![first];
     while let Some(state) = open.pop() {
         if let Some(message) = broken(&state) {
@@ -249,13 +193,13 @@ pub(crate) fn explore<S: Clone + Ord + std::fmt::Debug>(
         open.extend(
             next(&state)
                 .into_iter()
-                .filter(|state| seen.insert(state.clone())),
+                .filter(|state| seen.insert(key(state))),
         );
     }
     Ok(seen.len())
 }
 
-/// Explores both models; the number of their states.
+/// Explores the model; the number of its states.
 ///
 /// # Errors
 /// What is broken, and in which state.
@@ -264,11 +208,5 @@ pub fn check(off: Option<Mutation>) -> Result<usize, String> {
         nodes: [AT_FIRST; 3],
         leaders: BTreeSet::from([(1, 0, true)]),
     };
-    let votes = explore(votes, |state| state.next(off), Votes::broken)?;
-    Ok(votes
-        + explore(
-            Sequences::default(),
-            |state| state.next(off),
-            Sequences::broken,
-        )?)
+    explore(votes, |state| state.next(off), Votes::broken)
 }

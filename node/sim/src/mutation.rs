@@ -322,6 +322,14 @@ mutations! {
     R6 = "R6: a promotion does not name a death",
     /// R7.
     R7 = "R7: only the latest ended epoch is remembered",
+    /// The staging of an owner that was given up is deleted like any other.
+    JanitorBeforeSalvage = "the janitor runs before a staging's salvage",
+    /// A new move takes such a staging for its own.
+    AdoptionBeforeSalvage = "a new move adopts a staging before its salvage",
+    /// All staged records are salvaged, also the hidden ones.
+    RescuePassesHwm = "a staging's salvage passes the high-watermark",
+    /// A staging is salvaged without a report of its move.
+    RescueTakesUnverified = "a staging's salvage takes unverified bytes",
     /// R8.
     R8 = "R8: no check before the ack, no settle before the salvage",
     /// R9.

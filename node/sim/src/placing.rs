@@ -88,7 +88,20 @@ fn home(assignment: &Assignment) -> &NodeId {
     target.map_or(&assignment.owner, |target| &target.node)
 }
 
-fn create(name: &str, partitions: u32) -> Command {
+pub(crate) fn register(id: &str, disk: u64) -> Command {
+    Command::Register {
+        id: NodeId(id.into()),
+        addr: format!("{id}:1"),
+        bulk_addr: format!("{id}:2"),
+        http_addr: String::new(),
+        incarnation: NodeIncarnation(1),
+        disk,
+        shards: 1,
+        version: env!("CARGO_PKG_VERSION").into(),
+    }
+}
+
+pub(crate) fn create(name: &str, partitions: u32) -> Command {
     Command::CreateTopic {
         name: TopicName(name.into()),
         partitions,
@@ -110,16 +123,7 @@ impl World {
         };
 
         for (disk, id) in (1..).zip(NODES) {
-            world.apply(&Command::Register {
-                id: NodeId(id.into()),
-                addr: format!("{id}:1"),
-                bulk_addr: format!("{id}:2"),
-                http_addr: String::new(),
-                incarnation: NodeIncarnation(1),
-                disk,
-                shards: 1,
-                version: env!("CARGO_PKG_VERSION").into(),
-            });
+            world.apply(&register(id, disk));
         }
         world.apply(&create("first", 3));
 
@@ -337,6 +341,7 @@ impl World {
                 id: lost.id.clone(),
                 deaths: DeathGeneration(lost.deaths.0 + 1),
                 full: Vec::new(),
+                keeps_points: true,
             };
             vec![death, forget]
         }));

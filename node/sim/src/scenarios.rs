@@ -5,6 +5,7 @@
 
 mod following;
 mod promotion;
+mod rescue;
 
 use crate::action::{Action, How, Left, Span};
 use crate::mutation::Mutation;
@@ -266,6 +267,9 @@ pub const ALL: &[Scenario] = &[
     promotion::FOLLOWED_THEN_ROLLED_BACK,
     promotion::FOLLOWED_THEN_RESTARTED,
     promotion::STEADY_WRITES,
+    rescue::GIVEN_UP,
+    rescue::GIVEN_UP_AND_MOVED_AGAIN,
+    rescue::GIVEN_UP_BEFORE_THE_PREFIXES,
     Scenario {
         name: "the target becomes the heir before it writes the end state",
         about: &[Mutation::HeirOpensUncaptured],

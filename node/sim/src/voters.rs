@@ -5,6 +5,8 @@
 //!
 //! Invariants: the changes are decided by the code that a node runs.
 
+pub mod loans;
+
 use crate::forgetting::explore;
 use narad_core::ids::NodeId;
 use narad_core::quorum::majority_of;
@@ -129,6 +131,9 @@ impl State {
                 .collect(),
             ready_learners: self.ready_learners().map(id).collect(),
             max_voters: MAX_VOTERS,
+            steady_learners: Vec::new(),
+            lent: None,
+            departed: Vec::new(),
         }
     }
 
@@ -141,7 +146,9 @@ impl State {
 
     fn begin(&mut self, change: &VoterChange, off: Option<Mutation>) {
         let mut voters = self.voters.clone();
-        let (VoterChange::Promote(learner) | VoterChange::Replace { learner, .. }) = change;
+        let (VoterChange::Promote(learner) | VoterChange::Replace { learner, .. }) = change else {
+            unreachable!("only the model of loans lends votes");
+        };
         voters.insert(index(learner));
 
         if let VoterChange::Replace { dead, .. } = change {

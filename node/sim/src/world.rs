@@ -19,6 +19,7 @@ mod lifecycle;
 mod promises;
 mod promotion;
 mod raft;
+mod rescue;
 mod retire;
 mod source;
 mod step;

@@ -172,8 +172,9 @@ impl WalDispatchMachine {
 
         let old = core::mem::replace(&mut self.state, state);
         self.dead_owners.forget_metadata();
-        self.missing
-            .retain(|topic| !self.state.topics.contains_key(topic));
+        self.missing.retain(|topic| {
+            !self.state.topics.contains_key(topic) && !self.state.was_topic_lost_in_recovery(*topic)
+        });
 
         for key in self.queues_changed_since(&old) {
             let queue = self.queues.get_mut(&key).expect("listed above");
@@ -381,7 +382,8 @@ impl WalDispatchMachine {
         self.dead_owners.remove(key);
         let queue = self.queues.get(&key)?;
         let Some(topic) = self.state.topics.get(&key.topic) else {
-            if queue.has_batch_to_send() {
+            // Nobody has deleted a topic that a recovery lost, so its records wait for a salvage.
+            if queue.has_batch_to_send() && !self.state.was_topic_lost_in_recovery(key.topic) {
                 self.missing.insert(key.topic);
             }
             return None;

@@ -39,6 +39,7 @@ impl MetaState {
             | Command::MarkAlive { .. }
             | Command::SetDraining { .. }
             | Command::RemoveMember { .. }
+            | Command::SetLentVotes { .. }
             | Command::ForgetMember { .. } => self.apply_member_command(index, command),
             Command::CreateTopic { .. }
             | Command::CreateTopicAvoiding { .. }

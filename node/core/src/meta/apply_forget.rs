@@ -7,10 +7,16 @@
 //! member's.
 
 use super::apply::ApplyResult;
-use crate::ids::{DeathGeneration, NodeId, Offset, PartitionKey, RaftIndex};
-use crate::meta::{Assignment, EpochEndCause, MemberStatus, MetaState, Refusal};
+use crate::features::Feature;
+use crate::ids::{CopyId, DeathGeneration, NodeId, Offset, PartitionKey, RaftIndex};
+use crate::meta::{Assignment, EpochEndCause, MemberStatus, MetaState, Refusal, SalvagePoint};
 use alloc::collections::BTreeMap;
+use alloc::sync::Arc;
 use alloc::vec::Vec;
+
+/// The most salvage points in the metadata. A node has old copies only of its latest moves, so this
+/// lasts for many forgotten nodes. The oldest go first, which costs duplicates.
+const SALVAGE_POINTS_MAX: usize = 4_096;
 
 impl MetaState {
     /// The partitions that `node` owns, which forgetting it would lose, in key order.
@@ -37,6 +43,35 @@ impl MetaState {
             .collect()
     }
 
+    /// Whether the command that forgets `node` should keep salvage points. The node's own release
+    /// does not count: it is dead, and cannot be upgraded.
+    pub fn should_keep_salvage_points(&self, node: &NodeId) -> bool {
+        let mut lacking = self.members_lacking_feature(Feature::SalvagePoints);
+        self.partition_counts(node).ended > 0 && lacking.all(|member| member.id == *node)
+    }
+
+    fn keep_salvage_points(&mut self, node: &NodeId) {
+        let mut points = Vec::clone(&self.salvage_points);
+        for (key, assignment) in self.assignments() {
+            let own_epochs = assignment.ended.iter().filter(|ended| ended.owner == *node);
+            points.extend(own_epochs.map(|ended| SalvagePoint {
+                node: node.clone(),
+                copy: CopyId {
+                    key,
+                    epoch: ended.epoch,
+                },
+                end: ended.end,
+            }));
+        }
+
+        points.drain(..points.len().saturating_sub(SALVAGE_POINTS_MAX));
+        self.salvage_points = Arc::new(points);
+    }
+
+    pub(super) fn drop_salvage_points(&mut self, is_void: impl Fn(PartitionKey) -> bool) {
+        Arc::make_mut(&mut self.salvage_points).retain(|point| !is_void(point.copy.key));
+    }
+
     /// Removes a dead member for good. Its partitions begin anew on other nodes, and its old copies
     /// and inbound moves are dropped.
     pub(super) fn forget_member(
@@ -45,6 +80,7 @@ impl MetaState {
         id: &NodeId,
         deaths: DeathGeneration,
         full: &[NodeId],
+        keeps_points: bool,
     ) -> ApplyResult {
         let status = self.member_status(id)?;
         if self.members[id].deaths != deaths {
@@ -54,6 +90,12 @@ impl MetaState {
             return Err(Refusal::WrongStatus);
         }
         let heirs = self.heirs(id, full)?;
+
+        if keeps_points {
+            self.keep_salvage_points(id);
+        }
+        // What earlier owners had passed on to this one is lost with it.
+        self.drop_salvage_points(|key| heirs.contains_key(&key));
 
         let keys: Vec<PartitionKey> = self.assignments().map(|(key, _)| key).collect();
         for key in keys {

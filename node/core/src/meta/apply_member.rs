@@ -76,8 +76,15 @@ impl MetaState {
                 Ok(index)
             }
             Command::RemoveMember { id, drain } => self.remove_member(index, id, *drain),
-            Command::ForgetMember { id, deaths, full } => {
-                self.forget_member(index, id, *deaths, full)
+            Command::ForgetMember {
+                id,
+                deaths,
+                full,
+                keeps_points,
+            } => self.forget_member(index, id, *deaths, full, *keeps_points),
+            Command::SetLentVotes { lent } => {
+                self.lent_votes.clone_from(lent);
+                Ok(index)
             }
             _ => unreachable!("not a command about members"),
         }
@@ -186,6 +193,21 @@ impl MetaState {
         Ok(())
     }
 
+    /// Refuses a node whose release could not read what the metadata keeps about absent nodes.
+    fn check_release_knows_absences(&self, member: &Member) -> Result<(), Refusal> {
+        let lacks = |feature: Feature| !feature.is_supported_by_version(&member.version);
+        let lacks_points = !self.salvage_points.is_empty() && lacks(Feature::SalvagePoints);
+        let lacks_votes = !self.lent_votes.is_empty() && lacks(Feature::LentVotes);
+
+        if lacks_points || lacks_votes {
+            return Err(bad_settings_refusal(format!(
+                "this cluster has salvage points or lent votes, which release {} does not know; upgrade the node",
+                member.version
+            )));
+        }
+        Ok(())
+    }
+
     /// Adds a member, or replaces its entry by that of a new process of the same node.
     fn register(&mut self, mut new: Member) -> ApplyResult {
         let index = new.registered;
@@ -194,6 +216,7 @@ impl MetaState {
             return Err(Refusal::MemberRemoved);
         }
         self.check_release(&new)?;
+        self.check_release_knows_absences(&new)?;
 
         let Some(old) = self.members.get(&new.id) else {
             if self.members.len() >= MEMBERS_MAX {

@@ -91,6 +91,14 @@ pub enum Command {
         /// Members that inherit none of its partitions, unless no other can.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         full: Vec<NodeId>,
+        /// Whether the salvage points of its old copies are kept.
+        #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+        keeps_points: bool,
+    },
+    /// Record who votes in the place of absent voters.
+    SetLentVotes {
+        /// All lent votes.
+        lent: crate::voters::LentVotes,
     },
     /// Make a topic; placement is decided at apply over living, non-draining members.
     CreateTopic {

@@ -35,6 +35,6 @@ pub use settings::{Backoff, DedupScope, PurgedDedupRange, Setting, TopicSettings
 pub use state::index::{TopicIndex, TopicKind};
 pub use state::{
     Assignment, AttachedChildTopic, ChildAttachmentSpec, EpochEndCause, Member, MemberStatus,
-    MetaState, MoveTarget, NodePartitionCounts, QuorumRecovery, RaftLogPosition, Topic,
-    UnreclaimedEpoch,
+    MetaState, MoveTarget, NodePartitionCounts, QuorumRecovery, RaftLogPosition, SalvagePoint,
+    Topic, UnreclaimedEpoch,
 };

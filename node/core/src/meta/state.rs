@@ -11,9 +11,9 @@ use super::{ChunkedList, ChunkedMap, TopicSettings};
 use crate::defaults::{CLOCK_JUMP_MS, SQS_KEY_ALLOWANCE_BYTES};
 use crate::features::Feature;
 use crate::ids::{
-    AttachEpoch, ClusterId, DeathGeneration, Epoch, HandoffId, MoveId, NodeId, NodeIncarnation,
-    Offset, PartitionIndex, PartitionKey, RaftIndex, RaftTerm, RecoveryId, TopicId, TopicName,
-    WallMs,
+    AttachEpoch, ClusterId, CopyId, DeathGeneration, Epoch, HandoffId, MoveId, NodeId,
+    NodeIncarnation, Offset, PartitionIndex, PartitionKey, RaftIndex, RaftTerm, RecoveryId,
+    TopicId, TopicName, WallMs,
 };
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -115,6 +115,18 @@ pub struct UnreclaimedEpoch {
     pub end: EpochEndCause,
 }
 
+/// An old copy on the disk of a forgotten node, whose records another owner has up to some offset.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SalvagePoint {
+    /// The forgotten node.
+    pub node: NodeId,
+    /// The copy on its disk.
+    pub copy: CopyId,
+    /// How that copy's epoch has ended.
+    pub end: EpochEndCause,
+}
+
 /// A partition's replicated state: its owner, epoch and running move.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -210,6 +222,12 @@ pub struct MetaState {
     /// back.
     #[serde(default)]
     pub forgotten: BTreeSet<NodeId>,
+    /// Where the salvage of forgotten nodes' old copies begins, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub salvage_points: Arc<Vec<SalvagePoint>>,
+    /// Who votes in the place of absent voters.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub lent_votes: crate::voters::LentVotes,
     /// Copy rate limit of a node, bytes/s; the largest number is unlimited, `None` adapts to the
     /// node's produce latency.
     pub throttle_bytes_per_s: Option<u64>,

@@ -21,7 +21,7 @@ mod steps;
 mod verdict;
 
 pub use messages::{
-    InboundMoveEffect, InboundMoveInput, MoveLoggingEvent, MoveOutcome, ProposeOutcome,
+    Divergence, InboundMoveEffect, InboundMoveInput, MoveLoggingEvent, MoveOutcome, ProposeOutcome,
     SegmentByteRange,
 };
 pub use progress::{MovePhase, MoveProgress};
@@ -74,7 +74,7 @@ pub struct InboundMoveMachine {
     interrupting: bool,
     outcome: MoveOutcome,
     staged: Vec<SegmentState>,
-    /// This worker has compared the staged bytes with the source's.
+    /// This session has compared the staged bytes with the source's.
     compared: bool,
     /// The source of this session may send bytes that no report covers yet.
     follows: bool,
@@ -296,6 +296,7 @@ impl InboundMoveMachine {
                     report.follow_to(hwm);
                 }
             }
+            InboundMoveInput::SessionChanged => self.compared = false,
             InboundMoveInput::HwmHeard { hwm } => self.hear(hwm),
             InboundMoveInput::Reported { manifest } => {
                 self.hear(manifest.hwm);
@@ -448,6 +449,7 @@ impl InboundMoveMachine {
             InboundMoveStep::CheckLocal
             | InboundMoveStep::OpenStaging
             | InboundMoveStep::SetAside
+            | InboundMoveStep::Rescue
             | InboundMoveStep::Reset
             | InboundMoveStep::Trim => self.local_result(step, input, effects),
             InboundMoveStep::OpenSource
@@ -504,6 +506,7 @@ impl InboundMoveMachine {
                     self.begin_step(InboundMoveStep::OpenSource, effects);
                 } else {
                     if step != InboundMoveStep::Trim {
+                        self.report = None;
                         self.broken = false;
                         self.compared = true;
                     }

@@ -12,6 +12,8 @@ use narad_core::planner::{
     ConcurrentMoveLimits, RaftMembershipView, RemainingDataReport, compute_rebalance_plan,
     list_node_removal_obstacles,
 };
+use narad_core::reclaim::first_offset_to_salvage;
+use narad_core::salvage::SalvageFacts;
 use std::collections::BTreeSet;
 
 /// What the real planner wants, as commands.
@@ -159,6 +161,7 @@ impl World {
             id,
             deaths,
             full: Vec::new(),
+            keeps_points: true,
         });
         // It hears of it when it comes back, and does nothing any more but hand over.
         if self.nodes[n].removed {
@@ -175,18 +178,20 @@ impl World {
         (0..self.nodes.len()).find(takes).filter(|_| holds && gone)
     }
 
-    /// Everything that no consumer has acked, as any client would produce it.
+    /// What no consumer has acked and no move has carried, as any client would produce it.
     pub(crate) fn hand_over(&mut self, n: usize) {
         let Some(to) = self.taker(n) else { return };
         self.catch_up(to);
+        let facts = SalvageFacts::for_node(self.last(), &self.nodes[n].id);
+
         for entry in std::mem::take(&mut self.node(n).wal) {
             self.produce_again(to, entry.p, &[entry.record], entry.pinned);
         }
         for p in 0..self.keys.len() {
-            for copy in std::mem::take(&mut self.part(n, p).copies).into_values() {
-                let records: Vec<_> = copy
-                    .shown_from(self.unacked_for_children(to, p, &copy).0)
-                    .collect();
+            for (epoch, copy) in std::mem::take(&mut self.part(n, p).copies) {
+                let end = facts.end_of(self.copy_id(p, epoch));
+                let from = first_offset_to_salvage(end, self.unacked_for_children(to, p, &copy));
+                let records: Vec<_> = copy.shown_from(from.0).collect();
                 self.produce_again(to, p, &records, true);
             }
         }

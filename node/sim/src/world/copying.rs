@@ -46,6 +46,8 @@ impl World {
     }
 
     pub(crate) fn open_staging(&mut self, n: usize, p: usize) -> InboundMoveInput {
+        self.rescue_orphan(n, p, Mutation::AdoptionBeforeSalvage);
+
         let move_id = self.move_of(n, p);
         let part = self.part(n, p);
         let staging = part.staging.get_or_insert_default();
@@ -163,6 +165,8 @@ impl World {
 
         if !open {
             self.follow_leases(n, p, source, how);
+        } else if self.served_to(source, n, p).is_none() {
+            self.feed_worker(n, p, InboundMoveInput::SessionChanged);
         }
         let answer = self.feed_source(source, p, input);
         if how == How::NoReply {

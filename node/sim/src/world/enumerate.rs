@@ -256,6 +256,7 @@ impl World {
             | InboundMoveEffect::Serve { .. } => LOCAL,
             InboundMoveEffect::CheckLocal
             | InboundMoveEffect::SetAside { .. }
+            | InboundMoveEffect::RescueStaging(_)
             | InboundMoveEffect::ResetStaging { .. }
             | InboundMoveEffect::TrimStaging { .. } => &[How::Ok],
             InboundMoveEffect::PrepareInstall { missing, .. } if missing.is_empty() => {
@@ -281,6 +282,9 @@ impl World {
     }
 
     fn retire_actions(&self, n: usize, p: usize, out: &mut Vec<Action>) {
+        if self.may_sweep(n, p) {
+            out.push(Action::Sweep(n, p));
+        }
         if self.salvageable(n, p).is_some() {
             out.push(Action::Salvage(n, p));
         }

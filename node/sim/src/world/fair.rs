@@ -157,6 +157,7 @@ impl World {
             }
         }
 
+        self.step(Action::Sweep(n, p));
         self.step(Action::Salvage(n, p));
         self.step(Action::Reclaim(n, p, How::Ok));
         self.step(Action::Report(n, p));

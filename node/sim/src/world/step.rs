@@ -66,6 +66,7 @@ impl World {
                 InboundMoveEffect::OpenStaging
                 | InboundMoveEffect::TrimStaging { .. }
                 | InboundMoveEffect::SetAside { .. }
+                | InboundMoveEffect::RescueStaging(_)
                 | InboundMoveEffect::ResetStaging { .. }
                 | InboundMoveEffect::PrepareInstall { .. }
                 | InboundMoveEffect::Install { .. },
@@ -124,6 +125,7 @@ impl World {
                 }
             }
             Action::Salvage(n, p) => self.salvage(n, p),
+            Action::Sweep(n, p) => self.sweep(n, p),
             Action::Reclaim(n, p, how) => self.reclaim(n, p, how),
             Action::DeleteAgain(n, p) => self.delete_again(n, p),
             Action::Report(n, p) => self.report(n, p),
@@ -215,6 +217,7 @@ pub(super) fn cost(action: Action) -> u8 {
         | Action::Forget(_)
         | Action::Call(_)
         | Action::Salvage(..)
+        | Action::Sweep(..)
         | Action::Report(..)
         | Action::Remove(_)
         | Action::HandOver(_)

@@ -115,7 +115,8 @@ impl World {
         }
 
         let Some(outcome) = ended else { return };
-        let keep_told = outcome == MoveOutcome::Stopped || self.off(Mutation::R12);
+        let has_staging = self.nodes[n].parts[p].staging.is_some();
+        let keep_told = has_staging || outcome == MoveOutcome::Stopped || self.off(Mutation::R12);
         let part = self.part(n, p);
         part.worker = None;
         if !keep_told {
@@ -183,6 +184,10 @@ impl World {
             InboundMoveEffect::CheckLocal => Some(self.check_local(n, p)),
             InboundMoveEffect::OpenStaging => Some(self.open_staging(n, p)),
             InboundMoveEffect::SetAside { .. } => Some(self.start_over(n, p, true)),
+            InboundMoveEffect::RescueStaging(divergence) => {
+                self.rescue(n, p, divergence.from);
+                Some(self.start_over(n, p, false))
+            }
             InboundMoveEffect::ResetStaging { .. } => Some(self.start_over(n, p, false)),
             InboundMoveEffect::TrimStaging { keep } => Some(self.trim(n, p, &keep)),
             InboundMoveEffect::OpenSource => Some(self.ask_source(n, p, true, how)),

@@ -18,15 +18,14 @@ fn every_rule_that_is_switched_off_is_noticed() {
 }
 
 #[test]
-fn votes_and_sequences_survive_a_restore_and_each_of_their_rules_is_needed() {
+fn votes_survive_a_restore_and_each_of_their_rules_is_needed() {
     use narad_sim::forgetting::{Mutation, check};
     let mutations = [
         (Mutation::VoteOvertakesEntry, "lacks a committed entry"),
         (Mutation::CopyVotesAtOnce, "leader"),
         (Mutation::LearnerVotes, "lacks a committed entry"),
-        (Mutation::WalKeepsItsId, "dispatched record"),
     ];
-    holds_only_with_each_rule("votes and sequences", check, &mutations);
+    holds_only_with_each_rule("votes", check, &mutations);
 }
 
 #[test]
@@ -91,4 +90,50 @@ fn clusters_with_the_same_ids_stay_apart_and_each_of_their_rules_is_needed() {
         (Mutation::FoundersWaitForIdentity, "refuses a member"),
     ];
     holds_only_with_each_rule("namesakes", check, &mutations);
+}
+
+#[test]
+fn a_wal_that_went_back_in_time_loses_no_new_record() {
+    use narad_sim::senders::{Mutation, check};
+    let mutations = [
+        (Mutation::StartContinuesSequences, "K1"),
+        (Mutation::PendingRecordsChangeSender, "doubles"),
+        (Mutation::SlotIsTakenEarly, "doubles"),
+        (Mutation::MarksPileUp, "more marks"),
+    ];
+    holds_only_with_each_rule("senders", check, &mutations);
+}
+
+#[test]
+fn a_source_that_went_back_in_time_loses_no_staged_or_new_record() {
+    use narad_sim::rewinding::{Mutation, check};
+    let mutations = [
+        (Mutation::ResetDropsLongerSegment, "K2"),
+        (Mutation::PrefixesCheckedOnce, "lost:"),
+        (Mutation::ReopeningIsIgnored, "K1"),
+    ];
+    holds_only_with_each_rule("rewinding", check, &mutations);
+}
+
+#[test]
+fn a_forgotten_disk_hands_over_exactly_what_the_cluster_lacks() {
+    use narad_sim::salvaging::{Mutation, check};
+    let mutations = [
+        (Mutation::ForgetDropsPoint, "K3"),
+        (Mutation::PointOutlivesSuccessor, "P1"),
+        (Mutation::LostTopicCountsAsDeleted, "K4"),
+    ];
+    holds_only_with_each_rule("salvaging", check, &mutations);
+}
+
+#[test]
+fn lent_votes_return_and_each_of_their_rules_is_needed() {
+    use narad_sim::voters::loans::{Mutation, check};
+    let mutations = [
+        (Mutation::LoansAreNotKept, "drifted"),
+        (Mutation::RestoreLendsNothing, "drifted"),
+        (Mutation::ReturnsAtOnce, "flapping"),
+        (Mutation::ReturnsWithoutCounting, "costs the quorum"),
+    ];
+    holds_only_with_each_rule("loans", check, &mutations);
 }

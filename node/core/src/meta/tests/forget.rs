@@ -9,6 +9,7 @@ fn forget(world: &World, number: u64) -> Command {
         id: node(number),
         deaths: world.state.members[&node(number)].deaths,
         full: alloc::vec::Vec::new(),
+        keeps_points: true,
     }
 }
 

@@ -36,6 +36,7 @@ fn random_command(rng: &mut Rng, world: &World, old: &[Command]) -> Command {
                 id: node(number),
                 deaths,
                 full: alloc::vec::Vec::new(),
+                keeps_points: true,
             },
             6 if rng.chance(15) => match world.state.topics.keys().next() {
                 Some(topic) => Command::DeleteTopic { topic: *topic },

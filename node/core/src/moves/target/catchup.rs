@@ -138,6 +138,7 @@ impl InboundMoveMachine {
                 self.note_error(why.into(), effects);
                 self.reset(effects);
             }
+            StagedCopyComparison::Diverged if self.has_source_gone_back() => self.rescue(effects),
             StagedCopyComparison::Diverged => self.set_aside(
                 staged::lost_or_changed_at_source(&self.manifest, &self.staged),
                 effects,
@@ -158,6 +159,19 @@ impl InboundMoveMachine {
         self.begin_step(InboundMoveStep::Reset, effects);
     }
 
+    /// Whether staged bytes that differ from the source's were verified earlier in this move, and
+    /// the source has lost the end of its log since.
+    fn has_source_gone_back(&self) -> bool {
+        self.report.is_some() && staged::may_source_lack_staged_end(&self.manifest, &self.staged)
+    }
+
+    /// The report stays until the step has ended, because it says which records are unfinished.
+    fn rescue(&mut self, effects: &mut Vec<InboundMoveEffect>) {
+        let why = "the source has lost records that were copied here; they are salvaged";
+        self.note_error(why.into(), effects);
+        self.begin_step(InboundMoveStep::Rescue, effects);
+    }
+
     fn set_aside(&mut self, decayed: Vec<SegmentId>, effects: &mut Vec<InboundMoveEffect>) {
         self.decayed = decayed;
         let why = "what an earlier copy staged is not the source's; it is kept aside";
@@ -174,6 +188,8 @@ impl InboundMoveMachine {
             .peekable();
         if others.peek().is_none() {
             self.accept_manifest(effects);
+        } else if self.has_source_gone_back() {
+            self.rescue(effects);
         } else {
             let sealed = others.filter(|s| staged::is_sealed_at_source(&self.manifest, s.id));
             let decayed = sealed.map(|s| s.id).collect();

@@ -66,6 +66,8 @@ pub enum InboundMoveInput {
         /// The high-watermark in that answer.
         hwm: Offset,
     },
+    /// The next SourceOpened is of a new session, so the source may run on a restored disk.
+    SessionChanged,
     /// The source has described its log during a pass.
     Reported {
         /// The source's manifest, which may be newer than the ranges of the pass.
@@ -84,8 +86,8 @@ pub enum InboundMoveInput {
         /// The old copy on this node.
         copy: CopyId,
     },
-    /// The result of OpenStaging, SetAside, ResetStaging and TrimStaging with the durable staged
-    /// state.
+    /// The result of OpenStaging, and of the effects that take bytes out of the staging, with the
+    /// durable staged state.
     StagingReady {
         /// Staged segments with their running digests, in offset order.
         staged: Vec<SegmentState>,
@@ -226,6 +228,9 @@ pub enum InboundMoveEffect {
         /// Staged segments that the source has lost or changed, which are kept for the operator.
         decayed: Vec<SegmentId>,
     },
+    /// The source's disk has gone back in time: have the staged records salvaged, and begin an
+    /// empty staging directory. Result: StagingReady or Failed.
+    RescueStaging(Divergence),
     /// The staged bytes are a damaged copy of the source's: begin an empty staging directory.
     /// Result: StagingReady or Failed.
     ResetStaging {
@@ -393,4 +398,13 @@ pub enum MoveOutcome {
     TopicGone,
     /// The node is stopping; the move resumes at its next start.
     Stopped,
+}
+
+/// Where a staged copy and its source's log part.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Divergence {
+    /// The base of the first staged segment that differs. The source has the records below it.
+    pub from: Offset,
+    /// That segment at the source. If the staged one begins with it, those records are safe.
+    pub at_source: Option<SegmentState>,
 }

@@ -104,6 +104,7 @@ impl InboundMoveMachine {
             | InboundMoveStep::OpenSource
             | InboundMoveStep::CheckPrefixes
             | InboundMoveStep::SetAside
+            | InboundMoveStep::Rescue
             | InboundMoveStep::Trim => MovePhase::Opening,
             InboundMoveStep::Reset
             | InboundMoveStep::Pass

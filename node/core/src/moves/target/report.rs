@@ -75,6 +75,16 @@ impl SourcePartitionReport {
         (hwm >= self.gate()).then_some(hwm)
     }
 
+    /// What may be salvaged of staged records from `from` on: those that the source has shown to
+    /// consumers, and has not reported as done.
+    pub fn manifest_for_salvage(&self, from: Offset) -> Manifest {
+        Manifest {
+            start: self.manifest.start.max(from),
+            hwm: self.named_hwm.unwrap_or(self.manifest.hwm),
+            ..self.manifest.clone()
+        }
+    }
+
     /// The end state of a promoted copy. The storage adds the marks of the frames below `hwm`.
     pub(super) fn capture_for_promotion(&self, staged: &[SegmentState], hwm: Offset) -> Manifest {
         let reported = &self.manifest;

@@ -5,7 +5,7 @@
 //! as long, and with the same digest at the same length. Followed bytes are left out until a
 //! manifest covers them.
 
-use super::SegmentByteRange;
+use super::{Divergence, SegmentByteRange};
 use crate::ids::Offset;
 use crate::manifest::{Manifest, SegmentId, SegmentState};
 use alloc::vec::Vec;
@@ -78,8 +78,36 @@ pub(super) fn is_sealed_at_source(manifest: &Manifest, id: SegmentId) -> bool {
     find(manifest, id).is_some_and(|own| own.sealed)
 }
 
-/// Staged segments that the source has lost, or has sealed with other contents. The source's disk
-/// may have lost data that is staged here.
+fn is_equal_at_source(manifest: &Manifest, segment: &SegmentState) -> bool {
+    find(manifest, segment.id)
+        .is_some_and(|own| own.durable_len == segment.durable_len && own.digest == segment.digest)
+}
+
+/// Whether a source whose log differs from the staged one may lack the last staged records. A
+/// sealed segment that still has all its offsets has rather decayed.
+pub(super) fn may_source_lack_staged_end(manifest: &Manifest, staged: &[SegmentState]) -> bool {
+    let Some(last) = staged.iter().rfind(|segment| segment.durable_len > 0) else {
+        return false;
+    };
+
+    let is_covered = find(manifest, last.id).is_some_and(|own| own.sealed && own.end >= last.end);
+    !is_covered && !is_equal_at_source(manifest, last)
+}
+
+/// Finds the first staged segment that is not known to be the source's.
+pub(super) fn find_divergence(manifest: &Manifest, staged: &[SegmentState]) -> Divergence {
+    let first = staged
+        .iter()
+        .find(|segment| !is_equal_at_source(manifest, segment));
+
+    first.map_or_else(Divergence::default, |segment| Divergence {
+        from: segment.id.base,
+        at_source: find(manifest, segment.id).copied(),
+    })
+}
+
+/// Staged segments that the source has lost in whole or in part, or has sealed with other contents.
+/// The source's disk may have lost data that is staged here.
 pub(super) fn lost_or_changed_at_source(
     manifest: &Manifest,
     staged: &[SegmentState],
@@ -90,7 +118,7 @@ pub(super) fn lost_or_changed_at_source(
             let equal = own.durable_len == s.durable_len && own.digest == s.digest;
             !equal && own.durable_len <= s.durable_len
         }
-        Some(_) => false,
+        Some(own) => own.end < s.end,
     };
     let nonempty = staged.iter().filter(|s| s.durable_len > 0);
     nonempty.filter(contradicts).map(|s| s.id).collect()

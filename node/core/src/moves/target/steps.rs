@@ -61,6 +61,7 @@ pub(super) enum InboundMoveStep {
     OpenSource,
     CheckPrefixes,
     SetAside,
+    Rescue,
     Reset,
     Trim,
     Pass,
@@ -108,6 +109,7 @@ impl InboundMoveStep {
             Self::CheckLocal
             | Self::OpenStaging
             | Self::SetAside
+            | Self::Rescue
             | Self::Reset
             | Self::Trim
             | Self::Prepare
@@ -205,6 +207,10 @@ impl InboundMoveMachine {
             InboundMoveStep::SetAside => InboundMoveEffect::SetAside {
                 decayed: self.decayed.clone(),
             },
+            InboundMoveStep::Rescue => InboundMoveEffect::RescueStaging(staged::find_divergence(
+                &self.manifest,
+                &self.staged,
+            )),
             InboundMoveStep::Reset => InboundMoveEffect::ResetStaging {
                 decayed: self.decayed.clone(),
             },

@@ -119,6 +119,7 @@ fn a_command_names_the_worse_disks_once_every_member_can_apply_that() {
         id: node(4),
         deaths: crate::ids::DeathGeneration(1),
         full,
+        keeps_points: true,
     };
     let within_quota = |full| Command::WithinQuota {
         user: "user".into(),

@@ -1,0 +1,117 @@
+//! Decides which records are handed back to the cluster after a node was forgotten: from its own
+//! disk, and from what moves had copied off that disk.
+//!
+//! Invariants: a record is left out only if it is finished, another owner has it, or someone has
+//! deleted its topic; in doubt, it is handed over twice.
+
+use crate::ids::{CopyId, Epoch, MoveId, NodeId, Offset, PartitionKey, RaftIndex, TopicId};
+use crate::manifest::SegmentId;
+use crate::meta::{EpochEndCause, MetaState, QuorumRecovery, SalvagePoint};
+use alloc::vec::Vec;
+use serde::{Deserialize, Serialize};
+
+/// What a cluster tells the salvage of a removed node's disk, beside its topics.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SalvageFacts {
+    points: Vec<SalvagePoint>,
+    applied: RaftIndex,
+    recoveries: Vec<QuorumRecovery>,
+    rebirths: Vec<(PartitionKey, Rebirth)>,
+}
+
+impl SalvageFacts {
+    /// What `state`, which follows a barrier, says about the disk of `node`.
+    pub fn for_node(state: &MetaState, node: &NodeId) -> Self {
+        let points = state.salvage_points.iter();
+        let rebirths = state
+            .assignments()
+            .filter_map(|(key, _)| Some((key, state.rebirth(key)?)));
+
+        Self {
+            points: points
+                .filter(|point| point.node == *node)
+                .cloned()
+                .collect(),
+            applied: state.applied,
+            recoveries: state.recoveries.clone(),
+            rebirths: rebirths.collect(),
+        }
+    }
+
+    /// How a copy's epoch has ended. Without a salvage point, all its unfinished records count.
+    pub fn end_of(&self, copy: CopyId) -> EpochEndCause {
+        let point = self.points.iter().find(|point| point.copy == copy);
+        point.map_or(EpochEndCause::Forgotten, |point| point.end)
+    }
+
+    /// Whether the cluster has ever had a topic. Only then can someone have deleted it.
+    pub fn has_known_topic(&self, topic: TopicId) -> bool {
+        let history = MetaState {
+            applied: self.applied,
+            recoveries: self.recoveries.clone(),
+            ..MetaState::default()
+        };
+        history.has_applied_topic_creation(topic)
+    }
+
+    /// As [`MetaState::rebirth`].
+    pub fn rebirth(&self, key: PartitionKey) -> Option<Rebirth> {
+        let found = self.rebirths.iter().find(|(reborn, _)| *reborn == key);
+        found.map(|(_, rebirth)| *rebirth)
+    }
+}
+
+/// A partition has begun anew, because its owner was forgotten.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rebirth {
+    /// The epoch that began empty.
+    epoch: Epoch,
+    /// The index at which any node was last forgotten.
+    at_latest: RaftIndex,
+    /// The move that runs now, whose source is therefore a member.
+    current_move: Option<MoveId>,
+}
+
+impl Rebirth {
+    /// Whether the source of this move may be the forgotten owner.
+    pub fn may_have_ended(self, move_id: MoveId) -> bool {
+        move_id.0 < self.at_latest.0 && self.current_move != Some(move_id)
+    }
+
+    /// Whether the segments that a move has staged are of the log that was given up. They are then
+    /// the last copy of their records.
+    pub fn orphans(self, move_id: MoveId, staged: &[SegmentId]) -> bool {
+        // The name of a compacted segment has no epoch.
+        let may_be_older = |id: &SegmentId| id.is_compacted() || id.epoch < self.epoch;
+        self.may_have_ended(move_id) && !staged.is_empty() && staged.iter().all(may_be_older)
+    }
+}
+
+impl MetaState {
+    /// How the partition last began anew, if it ever has.
+    pub fn rebirth(&self, key: PartitionKey) -> Option<Rebirth> {
+        let assignment = self.assignment(key).filter(|now| now.born > Epoch(1))?;
+        let forgotten_at = self.forgotten.iter().filter_map(|id| self.removed.get(id));
+
+        Some(Rebirth {
+            epoch: assignment.born,
+            at_latest: *forgotten_at.max()?,
+            current_move: assignment.target.as_ref().map(|target| target.move_id),
+        })
+    }
+}
+
+impl EpochEndCause {
+    /// Corrects a promotion for an owner that started again at the high-watermark `reopened_at`,
+    /// and whose target has not compared their logs since. If its disk had gone back in time, the
+    /// promoted copy has other records from there on.
+    #[must_use]
+    pub fn for_log_reopened_at(self, reopened_at: Option<Offset>) -> Self {
+        match (self, reopened_at) {
+            (Self::Promoted { told_hwm }, Some(reopened_at)) => Self::Promoted {
+                told_hwm: told_hwm.min(reopened_at),
+            },
+            _ => self,
+        }
+    }
+}
