@@ -5,6 +5,10 @@
 
 pub(crate) mod copy_index;
 pub(crate) mod proof;
+mod rescued;
+
+pub(crate) use rescued::RESCUED;
+pub use rescued::{delete_rescued, keep_for_operator, scan_rescued, segments_in};
 
 use crate::disk;
 use crate::error::StorageError;
@@ -21,9 +25,10 @@ use std::path::{Path, PathBuf};
 pub(crate) const STAGED_FILE: &str = "staged.json";
 const PARTITIONS: &str = "partitions";
 const STAGING: &str = "staging";
-const ASIDE: &str = "aside";
+pub(crate) const ASIDE: &str = "aside";
 pub(crate) const DAMAGED: &str = "damaged";
 pub(crate) const ACKED_FILE: &str = "acked";
+pub(crate) const SALVAGE_FILE: &str = "salvage.json";
 pub(crate) const LIST_FILE: &str = "segments.list";
 pub(crate) const META_FILE: &str = "meta";
 
@@ -48,12 +53,27 @@ pub(crate) fn staging_root(root: &Path) -> PathBuf {
     root.join(STAGING)
 }
 
-/// The `number`th candidate name for a staging that is set aside.
-pub(crate) fn aside_dir(root: &Path, key: PartitionKey, move_id: MoveId, number: u32) -> PathBuf {
-    root.join(ASIDE).join(format!(
-        "t{}-p{}-m{move_id}-{number}",
-        key.topic, key.partition
-    ))
+/// Durably moves what a move has staged in `dir` to a free name in `parent`, and returns that.
+pub(crate) async fn move_staged_to(
+    parent: &Path,
+    dir: &Path,
+    key: PartitionKey,
+    move_id: MoveId,
+) -> Result<PathBuf, StorageError> {
+    disk::create_dir(parent).await?;
+
+    let mut number = 0;
+    loop {
+        let to = parent.join(format!(
+            "t{}-p{}-m{move_id}-{number}",
+            key.topic, key.partition
+        ));
+        if !disk::exists(&to).await? {
+            disk::rename(dir, &to).await?;
+            return Ok(to);
+        }
+        number += 1;
+    }
 }
 
 /// The path in `damaged/` for a staged segment that its source has lost; creates the directory.

@@ -49,11 +49,13 @@ pub use files::{more_open_files_than, open_files};
 pub use format::batch::{Batch, StoredRecord};
 pub use format::record::{Record, RecordRef};
 pub use layout::{FoundCopy, FoundStaging};
-pub use log::{Log, PendingAppend, Pin, Saved};
+pub use log::{Log, PendingAppend, Pin, SalvageBatch, SalvageReader, Saved};
 pub use options::Options;
 pub use removal::{removed_bytes, set_low_priority_removal};
 pub use scan::{FrameScanner, ScanEvent};
-pub use staging::{StageBuf, Staging, WriteGate, installed_manifest, roll_back_install};
+pub use staging::{
+    StageBuf, Staging, WriteGate, installed_manifest, rescue_staging, roll_back_install,
+};
 pub use store::LogStats;
 pub use store::cache::{cached_bytes, limit_caches};
 pub use store::compact::Compacted;

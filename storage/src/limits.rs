@@ -158,8 +158,8 @@ pub const COMPACT_READ_RECORDS: u64 = 1024;
 /// Bytes of one slot of the partition meta file.
 pub const META_SLOT_BYTES: usize = 4096;
 
-/// The most dispatch marks that one partition keeps; the least recently used are evicted. There is
-/// one mark for each WAL identity.
+/// The most dispatch marks that one partition keeps; the least recently used are evicted. A WAL
+/// leaves a few, however often it is opened; see [`narad_core::senders`].
 pub const MAX_MARKS: usize = 1 << 14;
 
 /// Most segments of one log: 256 MiB each make 16 TiB.

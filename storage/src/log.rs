@@ -27,9 +27,11 @@ use std::rc::Rc;
 mod compaction;
 mod cursors;
 mod leases;
+mod salvage;
 mod upkeep;
 
 pub use leases::Saved;
+pub use salvage::{SalvageBatch, SalvageReader};
 
 /// An open partition log. Clones share it; it lives on one executor.
 #[derive(Clone, Debug)]

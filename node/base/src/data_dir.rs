@@ -176,7 +176,7 @@ pub fn open_and_lock(config: &Config) -> Result<DataDir, DataDirError> {
         path: path.to_path_buf(),
         node,
         fresh,
-        restored: restored::detect_copy_and_retire_wals(path, config.restored.filter(|_| !fresh))?,
+        restored: restored::detect_copy(path, config.restored.filter(|_| !fresh))?,
         _lock: lock,
     })
 }

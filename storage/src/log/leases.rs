@@ -67,7 +67,13 @@ impl Log {
     /// Adds the acks of the journal to the [acked ranges](Self::acked), for a salvage. The topic
     /// may be ordered.
     pub async fn restore_acked(&self) {
-        let mut table = LeaseTable::new(self.frontier(), Nonce(0));
+        self.restore_acked_with(LeaseTable::new(self.frontier(), Nonce(0)))
+            .await;
+    }
+
+    /// As [`Self::restore_acked`], and adds the acks of another table of the same records.
+    pub async fn restore_acked_with(&self, mut table: LeaseTable) {
+        table.truncate_to(self.hwm());
         table.set_policy(DeliveryPolicy {
             ordered: true,
             ..DeliveryPolicy::default()

@@ -78,7 +78,7 @@ pub fn verify(dir: &Path) -> Result<Report, StorageError> {
     }
 
     let list = |path: &Path| list_dir_blocking(path).map_err(|e| StorageError::io("list", path, e));
-    for group in ["partitions", "staging", "aside"] {
+    for group in ["partitions", "staging", "aside", "rescued"] {
         for name in list(&dir.join(group))? {
             let path = dir.join(group).join(name);
             if owner_of(&path).is_some() {

@@ -173,7 +173,7 @@ impl Staging {
 
     /// List entries for the bytes staged so far. They size the list file; the capture may change
     /// their content.
-    fn provisional_entries(&self, reported: &Manifest) -> Vec<ListEntry> {
+    pub(super) fn provisional_entries(&self, reported: &Manifest) -> Vec<ListEntry> {
         let stored: std::collections::BTreeMap<_, _> = reported.stored.iter().copied().collect();
         let staged = self.segments.iter().filter(|s| s.len() > 0);
         staged
@@ -281,7 +281,7 @@ impl Staging {
 
     /// Ends a promoted copy with its last whole frame. Only the last segment can lack a part of
     /// one.
-    async fn end_with_whole_frame(&mut self) -> Result<(), StageError> {
+    pub(super) async fn end_with_whole_frame(&mut self) -> Result<(), StageError> {
         self.drain().await?;
 
         while let Some(empty) = self
@@ -522,7 +522,7 @@ async fn small_file(
 }
 
 /// The two marks go to different slots, so that a torn write of the second leaves the first.
-fn meta_of(reported: &Manifest, mark: InstallMark, next: CopyId, end: Offset) -> Meta {
+pub(super) fn meta_of(reported: &Manifest, mark: InstallMark, next: CopyId, end: Offset) -> Meta {
     Meta {
         has_journal: false,
         owner: Owner::Partition(next.key),

@@ -9,12 +9,15 @@ mod buffer;
 mod checkpoint;
 mod finish;
 mod gate;
+mod rescue;
 mod rollback;
 mod segment;
 mod writes;
 
 pub use buffer::StageBuf;
 pub use gate::WriteGate;
+pub(crate) use rescue::RESCUED_EPOCH;
+pub use rescue::rescue_staging;
 pub use rollback::{installed_manifest, roll_back_install};
 
 use crate::disk::{self, DiskFile};
@@ -86,7 +89,15 @@ impl Staging {
         if let Some(copy) = layout::real_copy(root, key).await? {
             return Err(StageError::RealCopyExists { copy });
         }
+        Self::open(root, key, move_id, options).await
+    }
 
+    async fn open(
+        root: &Path,
+        key: PartitionKey,
+        move_id: MoveId,
+        options: &Options,
+    ) -> Result<Self, StageError> {
         let dir = layout::staging_dir(root, key, move_id);
         disk::create_dir(&dir).await?;
         let mut staging = Self {
@@ -519,18 +530,8 @@ impl Staging {
     pub async fn set_aside(mut self, root: &Path) -> Result<PathBuf, StageError> {
         self.drain().await?;
         self.join_checkpoint().await?;
-        let mut number = 0;
-        let to = loop {
-            let to = layout::aside_dir(root, self.key, self.move_id, number);
-            if !disk::exists(&to).await? {
-                break to;
-            }
-            number += 1;
-        };
-        if let Some(parent) = to.parent() {
-            disk::create_dir(parent).await?;
-        }
-        disk::rename(&self.dir, &to).await?;
-        Ok(to)
+
+        let parent = root.join(layout::ASIDE);
+        Ok(layout::move_staged_to(&parent, &self.dir, self.key, self.move_id).await?)
     }
 }

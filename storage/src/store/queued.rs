@@ -152,8 +152,13 @@ impl AppendQueue {
     }
 }
 
-/// Raises the mark of the origin's WAL.
+/// Raises the mark of the origin's sender. A new sender drops the marks that it succeeds.
 pub(crate) fn raise_mark(marks: &mut Marks, origin: Origin, end: Offset) {
+    // The marks of a capture come without an offset, so they are newer than no other.
+    if end > Offset(0) && !marks.contains_key(&origin.wal) {
+        marks.retain(|sender, (_, at)| !(origin.wal.succeeds(*sender) && *at < end));
+    }
+
     let mark = marks.entry(origin.wal).or_default();
     mark.0 = mark.0.max(origin.seq);
     mark.1 = mark.1.max(end);

@@ -134,12 +134,7 @@ pub(super) async fn identity(dir: &Path) -> Result<WalId, StorageError> {
             supported: PLAIN_VERSION,
         }),
         Ok(None) => {
-            let id = disk::blocking("draw", Path::new("/dev/urandom"), || {
-                let mut bytes = [0; 8];
-                std::fs::File::open("/dev/urandom")?.read_exact(&mut bytes)?;
-                Ok(WalId(u64::from_le_bytes(bytes).max(1)))
-            })
-            .await?;
+            let id = WalId(random_number().await?.max(1));
             match disk::replace_file(&file, encode_identity(id)).await {
                 Err(error) if error.is_full() => overwrite(&file, id).await.map_err(|_| error)?,
                 replaced => replaced?,
@@ -147,6 +142,15 @@ pub(super) async fn identity(dir: &Path) -> Result<WalId, StorageError> {
             Ok(id)
         }
     }
+}
+
+pub(super) async fn random_number() -> Result<u64, StorageError> {
+    disk::blocking("draw", Path::new("/dev/urandom"), || {
+        let mut bytes = [0; 8];
+        std::fs::File::open("/dev/urandom")?.read_exact(&mut bytes)?;
+        Ok(u64::from_le_bytes(bytes))
+    })
+    .await
 }
 
 /// Overwrites the identity in place, which works on a full disk. No entry is stored under either

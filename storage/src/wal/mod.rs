@@ -1,9 +1,9 @@
 //! The ingress WAL of one shard: accepted records that their partition cannot take at the moment.
 //!
 //! Invariants: an entry is on the disk from its ack until it is reported done. Sequences ascend and
-//! are never reused under one WAL identity. A segment at any position is deleted once all its
-//! entries are done and none was lost, so an unreachable partition pins only the segments with its
-//! entries.
+//! are never reused under one [sender](narad_core::senders). A segment at any position is deleted
+//! once all its entries are done and none was lost, so an unreachable partition pins only the
+//! segments with its entries.
 //!
 //! The set of done entries is exact while the WAL is open. The disk records only the first pending
 //! entry, so a crash redelivers later entries, and their partitions recognise the duplicates by
@@ -12,6 +12,7 @@
 mod entry;
 mod lost;
 mod ranges;
+mod runs;
 
 pub(crate) use entry::known_identity;
 #[cfg(feature = "failpoints")]
@@ -22,13 +23,14 @@ use crate::disk;
 use crate::error::{AppendError, StorageError};
 use crate::format::record::Record;
 use crate::format::segment::Owner;
-use crate::limits::{QUEUE_BYTES, READ_AHEAD_BYTES};
+use crate::limits::READ_AHEAD_BYTES;
 use crate::options::Options;
 use crate::store::report::RecoveryReport;
 use crate::store::{LogStats, Segment, Store};
 use entry::{ROUTE_BYTES, identity};
 use narad_core::ids::{Epoch, Offset, PartitionIndex, TopicId, WalId, WalSeq};
 use narad_core::manifest::SegmentId;
+use narad_core::senders::WalSenders;
 use narad_hooks::cold;
 use ranges::RangeSet;
 use std::cell::RefCell;
@@ -114,6 +116,7 @@ struct DoneEntries {
 struct Inner {
     store: Rc<Store>,
     id: WalId,
+    senders: WalSenders,
     cap_bytes: u64,
     reroute_bytes: u64,
     done: RefCell<DoneEntries>,
@@ -141,20 +144,12 @@ impl Wal {
         let (store, report) =
             Store::open(dir, Owner::Wal(id), Epoch(1), &log_options, None).await?;
 
-        if report.cut.is_some() {
-            match skip_sequences(&store).await {
-                // A node must start on a full disk.
-                Err(error) if error.is_full() => {
-                    tracing::warn!(%error, "sequences of a torn tail may be used again")
-                }
-                skipped => skipped?,
-            }
-        }
-
+        let senders = runs::begin(&store, id).await?;
         let frontier = store.state.borrow().meta.frontier().0;
         let wal = Self(Rc::new(Inner {
             store,
             id,
+            senders,
             cap_bytes: options.cap_bytes,
             reroute_bytes: options.reroute_bytes,
             done: RefCell::new(DoneEntries {
@@ -171,9 +166,14 @@ impl Wal {
         Ok((wal, WalRecovery { report, pending }))
     }
 
-    /// The WAL's identity, which scopes its sequences.
+    /// The identity of the WAL's files.
     pub fn id(&self) -> WalId {
         self.0.id
+    }
+
+    /// The id under which an entry is sent to its partition.
+    pub fn sender_of(&self, seq: WalSeq) -> WalId {
+        self.0.senders.of(seq)
     }
 
     /// Appends entries and returns the sequence of the first when they are durable; the others
@@ -231,10 +231,11 @@ impl Wal {
             });
         }
 
+        let origin = runs::origin(self.0.senders.current());
         let (appended, done) = self
             .0
             .store
-            .submit(entry::batch(&entries, entries_bytes), None)?;
+            .submit(entry::batch(&entries, entries_bytes), Some(origin))?;
         if let Some(done) = done {
             done.await.unwrap_or_else(|_| {
                 Err(AppendError::Closed {
@@ -418,23 +419,6 @@ impl Wal {
         self.0.store.close().await?;
         checkpoint
     }
-}
-
-/// Skips the sequences that a torn tail may have used. A corrupt last group looks torn but may have
-/// been dispatched, and partitions would drop new entries with its sequences as duplicates. No
-/// group has more entries than the queue has bytes.
-async fn skip_sequences(store: &Store) -> Result<(), StorageError> {
-    store.state.borrow_mut().seal_active();
-    // List the segment as sealed first, or the gap would count as records lost from the active
-    // segment.
-    store.persist_list().await?;
-    {
-        let mut state = store.state.borrow_mut();
-        let end = state.meta.durable().plus(QUEUE_BYTES as u64);
-        state.meta.advance(end);
-        state.restart_queue();
-    }
-    store.persist_meta().await
 }
 
 const fn seq_of(offset: u64) -> WalSeq {

@@ -1,9 +1,9 @@
 //! The ingress WAL: entries wait until they are done, across crashes, within a bound.
 
 use crate::common::*;
-use narad_core::ids::{PartitionIndex, TopicId, WalSeq};
+use narad_core::ids::{Origin, PartitionIndex, TopicId, WalSeq};
 use narad_storage::fault::{self, Op, Probe};
-use narad_storage::{AppendError, Wal, WalEntry, WalOptions};
+use narad_storage::{AppendError, Log, Wal, WalEntry, WalOptions};
 use std::path::{Path, PathBuf};
 
 fn entry(n: u64) -> WalEntry {
@@ -298,11 +298,12 @@ fn a_transient_misread_loses_no_entry() {
 }
 
 #[test]
-fn sequences_of_a_damaged_last_group_are_not_used_again() {
+fn the_sender_of_a_damaged_last_group_is_not_used_again() {
     run("wal-last-group", |root| async move {
         let (wal, _) = Wal::open(&root.join("wal"), &small()).await.unwrap();
         wal.append(entries(0, 2)).await.unwrap();
         let used = wal.append(entries(2, 1)).await.unwrap();
+        let used_sender = wal.sender_of(used);
 
         crash(&wal, &root.join("damaged"));
         let file = &segment_files(&root.join("damaged"))[0];
@@ -321,8 +322,9 @@ fn sequences_of_a_damaged_last_group_are_not_used_again() {
 
         let (wal, _) = Wal::open(&root.join("damaged"), &small()).await.unwrap();
         let next = wal.append(entries(3, 1)).await.unwrap();
-        assert!(
-            next > used,
+        assert_ne!(
+            wal.sender_of(next),
+            used_sender,
             "a partition would drop {next:?} as a duplicate"
         );
 
@@ -338,5 +340,61 @@ fn sequences_of_a_damaged_last_group_are_not_used_again() {
 
         wal.done(&seqs([1, 2, next.0]));
         assert_eq!((wal.pending().records, wal.pending().lost), (0, 0));
+    });
+}
+
+#[test]
+fn pending_entries_keep_their_senders_and_no_two_starts_share_one() {
+    run("wal-senders", |root| async move {
+        let mut senders = Vec::new();
+
+        for start in 0..8 {
+            let dir = root.join(start.to_string());
+            let (wal, _) = Wal::open(&dir, &small()).await.unwrap();
+            let found = seqs(1..=start).into_iter().map(|seq| wal.sender_of(seq));
+            assert_eq!(Vec::from_iter(found), senders);
+
+            let twin_dir = root.join(format!("twin-{start}"));
+            crash(&wal, &twin_dir);
+            let (twin, _) = Wal::open(&twin_dir, &small()).await.unwrap();
+
+            let seq = wal.append(entries(start, 1)).await.unwrap();
+            assert_ne!(wal.sender_of(seq), twin.sender_of(seq));
+            senders.push(wal.sender_of(seq));
+
+            // A crash leaves the runs in the frames, and a close in the list.
+            if start % 3 == 2 {
+                wal.clone().close().await.unwrap();
+            }
+            crash(&wal, &root.join((start + 1).to_string()));
+        }
+    });
+}
+
+#[test]
+fn many_starts_leave_a_partition_few_marks() {
+    run("wal-marks", |root| async move {
+        let log = Log::create(&root, copy(1), &options()).await.unwrap();
+
+        for start in 0..12 {
+            let (wal, _) = Wal::open(&root.join("wal"), &small()).await.unwrap();
+            let seq = wal.append(entries(start, 1)).await.unwrap();
+            let origin = Origin {
+                wal: wal.sender_of(seq),
+                seq,
+            };
+
+            log.append(records(start, 1, 10), Some(origin))
+                .await
+                .unwrap();
+            assert_eq!(log.mark(origin.wal), seq);
+            wal.done(&[seq]);
+            wal.close().await.unwrap();
+        }
+
+        assert_eq!(
+            log.manifest().marks.len(),
+            narad_core::senders::RECENT_RUNS_KEPT + 1
+        );
     });
 }

@@ -4,11 +4,10 @@
 //! longer match in a copy of the file, or in a later file that a copy has overwritten. A whole-disk
 //! snapshot preserves both, so the operator must then pass `--restored`.
 //!
-//! Invariants: a directory stays marked as restored, across restarts, until its node has rejoined;
-//! a restored ingress WAL accepts no new records.
+//! Invariants: a directory stays marked as restored, across restarts, until its node has rejoined.
 
 use super::{DataDirError, io, replace_json_file, sync_dir};
-use crate::limits::{IDENTITY_FILE_MAX_BYTES, SHARDS_MAX};
+use crate::limits::IDENTITY_FILE_MAX_BYTES;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read};
@@ -46,9 +45,8 @@ impl Witness {
     }
 }
 
-/// Returns whether the directory is restored, unless `operator_override` says otherwise, and
-/// retires a copy's WALs.
-pub(super) fn detect_copy_and_retire_wals(
+/// Returns whether the directory is restored, unless `operator_override` says otherwise.
+pub(super) fn detect_copy(
     dir: &Path,
     operator_override: Option<bool>,
 ) -> Result<bool, DataDirError> {
@@ -56,14 +54,6 @@ pub(super) fn detect_copy_and_retire_wals(
     let restored = operator_override.unwrap_or(copy);
     if copy && !restored && dir.join(RENAMED).exists() {
         return Err(DataDirError::NotOriginal { path: dir.into() });
-    }
-
-    // Retire a copy's WALs despite `--restored=false`, which may be left from an earlier start.
-    // That is harmless for an exact copy.
-    let shards = dir.join("shards");
-    if (copy || restored) && shards.exists() {
-        retire_wals(&shards).map_err(io("renew the WALs in", &shards))?;
-        sync_dir(&shards)?;
     }
 
     if operator_override.is_some() {
@@ -160,25 +150,4 @@ pub fn delete_old_raft_dir(dir: &Path) -> Result<(), DataDirError> {
     fs::rename(&aside, &gone).map_err(io("rename", &aside))?;
     sync_dir(dir)?;
     fs::remove_dir_all(&gone).map_err(io("remove", &gone))
-}
-
-/// Closes restored WALs to new records: the original node has used their next sequence numbers, so
-/// partitions would drop those records as duplicates. The WALs move to unused shard numbers and are
-/// dispatched under their old ids; the shards create new WALs.
-fn retire_wals(shards: &Path) -> std::io::Result<()> {
-    let dir = |index: u32| shards.join(index.to_string());
-    let mut unused = (SHARDS_MAX..).map(dir).filter(|to| !to.exists());
-    for from in (0..SHARDS_MAX)
-        .map(dir)
-        .filter(|from| from.join("wal").exists())
-    {
-        if fs::read_dir(from.join("wal"))?
-            .all(|file| file.is_ok_and(|file| file.file_name() == "identity"))
-        {
-            fs::remove_dir_all(&from)?;
-        } else {
-            fs::rename(&from, unused.next().expect("not all numbers are taken"))?;
-        }
-    }
-    Ok(())
 }

@@ -1,0 +1,42 @@
+//! Stores which [run](narad_core::senders) of a WAL has accepted which entries.
+//!
+//! Each frame has its run's sender and first sequence as its origin. The log underneath keeps the
+//! end of each origin's last frame as a mark, so its marks are the runs. A start therefore writes
+//! nothing, and no entry can be durable without its sender.
+
+use super::entry::random_number;
+use super::seq_of;
+use crate::error::StorageError;
+use crate::store::Store;
+use narad_core::ids::{Origin, WalId};
+use narad_core::senders::{WalRun, WalSenders};
+
+/// Begins a run behind those of a log that was just recovered.
+pub(super) async fn begin(store: &Store, identity: WalId) -> Result<WalSenders, StorageError> {
+    let random = random_number().await? as u32;
+
+    let state = store.state.borrow();
+    let earlier = state
+        .durable_marks
+        .iter()
+        .map(|(sender, (first, end))| WalRun {
+            sender: *sender,
+            seqs: *first..seq_of(end.0),
+        });
+    let pending = seq_of(state.meta.frontier().0)..seq_of(state.meta.durable().0);
+
+    Ok(WalSenders::begin_run(
+        identity,
+        earlier.collect(),
+        pending,
+        random,
+    ))
+}
+
+/// The origin of a run's frames.
+pub(super) const fn origin(run: &WalRun) -> Origin {
+    Origin {
+        wal: run.sender,
+        seq: run.seqs.start,
+    }
+}
