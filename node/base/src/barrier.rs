@@ -10,7 +10,7 @@ use crate::messages::{ControlPlaneRequest, ProposeError};
 use narad_core::ids::{CopyId, MoveId, Offset, PartitionKey, WallMs};
 use narad_core::leases::OffsetRange;
 use narad_core::retention::SizeLimit;
-use narad_storage::{Compacted, Log, StorageError, layout};
+use narad_storage::{Compacted, FoundStaging, Log, StorageError, layout};
 use std::path::Path;
 
 /// A leader has just confirmed this node's metadata. Only [`NodeContext::raft_read_barrier`] makes
@@ -88,6 +88,15 @@ impl RaftReadBarrier {
         move_id: MoveId,
     ) -> Result<(), StorageError> {
         layout::delete_staging(root, key, move_id).await
+    }
+
+    /// Deletes a rescued copy; see [`layout::delete_rescued`].
+    pub async fn delete_rescued_copy(
+        self,
+        root: &Path,
+        rescued: &FoundStaging,
+    ) -> Result<(), StorageError> {
+        layout::delete_rescued(root, rescued).await
     }
 
     /// Deletes partition copies that were set aside; see [`layout::delete_asides`].

@@ -201,6 +201,8 @@ pub struct NodeContext {
     pub boards: crate::boards::TopicBoards,
     /// For each other owner, the topics of which it has no records.
     pub watches: crate::watches::OwnerWatches,
+    /// The partitions whose staged records wait to be salvaged.
+    pub rescues: crate::rescues::PendingRescues,
     /// The wall clock for retention, checked for jumps.
     pub clock: crate::clock::JumpGuardedClock,
     pub full_of_delays: crate::delays::PartitionsAtDelayLimit,

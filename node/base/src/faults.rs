@@ -224,7 +224,17 @@ pub fn log_missing(partition: &PartitionLabel) -> WireFault {
         ErrorCode::Closed,
         format!("the log of partition {partition} is missing from this node's data directory"),
     )
-    .hint("restore the data directory, or delete the topic; an empty log is never put in its place (handbook: Restoring)")
+    .hint("restore the data directory, or delete the topic; if the disk was put back to a snapshot, start the node once with --restored (handbook: Restoring)")
+}
+
+/// Staged records that their source has lost are not in an ingress WAL yet.
+pub fn salvage_running() -> WireFault {
+    WireFault::new(
+        ErrorCode::Busy,
+        "it is salvaging records of an unfinished move",
+    )
+    .hint("try again when that is done")
+    .retry_after_ms(1_000)
 }
 
 /// The partition's local copy predates the move that made this node its owner.

@@ -34,6 +34,7 @@ pub mod metrics;
 pub mod names;
 pub mod pace;
 pub mod process;
+pub mod rescues;
 pub mod security;
 pub mod task;
 pub mod watches;

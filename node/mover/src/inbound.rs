@@ -8,16 +8,18 @@ use crate::history::FinishedMoveHistory;
 use crate::limits::{CONCURRENT_HANDOFFS_MAX, SMALL_PARTITIONS_PER_PERMIT};
 use crate::throttle::CopyTokenBucket;
 use narad_base::pace::SharedCopyThrottleState;
-use narad_core::ids::PartitionKey;
+use narad_core::ids::{MoveId, PartitionKey};
 use narad_core::moves::target::InboundMoveMachine;
 use narad_core::planner::move_weight_for_size;
 use narad_wire::view::FullMoveView;
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, Semaphore, mpsc};
 
 pub(super) struct RunningMove {
     mover: usize,
+    pub(super) move_id: MoveId,
     /// The least that this move counts towards the limit on concurrent moves, in fractions of a
     /// slot.
     parts: usize,
@@ -43,6 +45,10 @@ pub(super) struct InboundMoves {
     pub(super) handoff_permits: Arc<Semaphore>,
     pub(super) bucket: Arc<CopyTokenBucket>,
     pub(super) ended: Notify,
+    /// The rescued copies of forgotten owners that this process has made. Whoever rescues a staging
+    /// holds the lock meanwhile.
+    pub(super) orphans: tokio::sync::Mutex<BTreeSet<PathBuf>>,
+    pub(super) rescue_wanted: Notify,
 }
 
 impl InboundMoves {
@@ -59,6 +65,8 @@ impl InboundMoves {
             )),
             bucket: CopyTokenBucket::new(pace),
             ended: Notify::new(),
+            orphans: Default::default(),
+            rescue_wanted: Notify::new(),
         };
         (Arc::new(inbound), receivers)
     }
@@ -86,6 +94,7 @@ impl InboundMoves {
             machine.partition_key(),
             RunningMove {
                 mover,
+                move_id: machine.move_id(),
                 parts,
                 view: None,
             },

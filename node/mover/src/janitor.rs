@@ -2,7 +2,8 @@
 //!
 //! Invariants: staged bytes are deleted only after a read barrier, and only if the topic is gone,
 //! this node owns the partition, or the owner has confirmed that it serves (until then they may be
-//! the last copy); staging that a running move may adopt is kept.
+//! the last copy); staging that a running move may adopt, or that is to be rescued, is kept; a
+//! report stays as long as its staging.
 
 use crate::limits::ABANDONED_STAGING_RETENTION_MS;
 use crate::source::MoveSourceClient;
@@ -10,7 +11,7 @@ use crate::{PartitionMover, report_file};
 use narad_core::ids::{Epoch, MoveId, NodeId, PartitionIndex, PartitionKey, TopicId};
 use narad_core::meta::MetaState;
 use narad_core::reclaim::{StagingCleanup, decide_staging_cleanup};
-use narad_storage::layout;
+use narad_storage::{StorageError, layout};
 use narad_wire::runtime::cold;
 use std::path::Path;
 use std::rc::Rc;
@@ -89,20 +90,40 @@ impl PartitionMover {
             }
         }
 
-        // Read the metadata again, because moves may have begun meanwhile. Every move that runs
-        // here has been applied here, so this version names them all.
-        let current_moves = self
-            .ctx
-            .applied_metadata()
-            .moving_partitions()
-            .into_iter()
-            .filter_map(|(key, assignment)| Some((key, assignment.target.as_ref()?.move_id)))
-            .collect();
-        report_file::delete_ended_moves_reports(&self.root, current_moves).await;
+        self.delete_unused_reports()
+            .await
+            .map_err(|error| to_message(&error))
+    }
+
+    async fn delete_unused_reports(&self) -> Result<(), StorageError> {
+        // A running move has no staging while its copy is installed, so these are listed first.
+        let mut needed = Vec::new();
+        for (key, running) in &self.inbound.lock().running {
+            needed.push((*key, running.move_id));
+        }
+        for staging in layout::scan_staged(&self.root).await?.stagings {
+            needed.push((staging.key, staging.move_id));
+        }
+
+        // Moves may have begun meanwhile. Every move that runs here has been applied here.
+        for (key, assignment) in self.ctx.applied_metadata().moving_partitions() {
+            needed.extend(
+                assignment
+                    .target
+                    .as_ref()
+                    .map(|target| (key, target.move_id)),
+            );
+        }
+
+        report_file::delete_ended_moves_reports(&self.root, needed).await;
         Ok(())
     }
 
     async fn may_delete(&self, state: &MetaState, key: PartitionKey, path: &Path) -> bool {
+        if self.ctx.rescues.any(state, |pending| pending == key) {
+            return false;
+        }
+
         match decide_staging_cleanup(&self.ctx.id, state, key) {
             StagingCleanup::Keep => false,
             StagingCleanup::Delete => true,

@@ -27,6 +27,7 @@ mod priority;
 mod receive;
 mod report_file;
 mod reports;
+pub mod rescue;
 mod shell;
 mod source;
 mod staged_copy;
@@ -186,6 +187,7 @@ async fn lead(
     let sweep_interval =
         Duration::from_millis(limits::STAGING_CLEANUP_INTERVAL_MS / sweep_speedup());
     let mut swept_at = Instant::now();
+    let _rescues = cold::spawn(mover.clone().run_rescues());
 
     loop {
         if *stop.borrow_and_update() || stop.has_changed().is_err() {
@@ -198,6 +200,7 @@ async fn lead(
             // tasks run immediately, and a second read behind a waiting writer deadlocks.
             let state = meta.borrow_and_update().clone();
             mover.reconcile(&state, std::mem::take(&mut unresolved));
+            mover.wake_rescues(&state);
             if swept_at.elapsed() >= sweep_interval {
                 swept_at = Instant::now();
                 mover.clone().delete_unused_staging();

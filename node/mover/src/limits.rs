@@ -85,6 +85,8 @@ pub(super) const STAGING_CLEANUP_INTERVAL_MS: u64 = 30_000;
 /// How long the staging of an abandoned move is kept, so that a later move of the partition to this
 /// node can adopt it.
 pub(super) const ABANDONED_STAGING_RETENTION_MS: u64 = 300_000;
+/// Pause before a salvage of staged records goes on. It has waited for room or for a leader.
+pub(super) const RESCUE_RETRY_MS: u64 = 1_000;
 /// Largest file for a move source's report, which is its manifest with deduplication marks and
 /// without segments.
 pub(super) const SOURCE_REPORT_FILE_MAX_BYTES: u64 = 4 << 20;

@@ -88,6 +88,7 @@ impl HandoffPermit {
             | InboundMoveEffect::OpenSource
             | InboundMoveEffect::CheckPrefixes { .. }
             | InboundMoveEffect::SetAside { .. }
+            | InboundMoveEffect::RescueStaging(_)
             | InboundMoveEffect::ResetStaging { .. }
             | InboundMoveEffect::TrimStaging { .. }
             | InboundMoveEffect::RollBack { .. }

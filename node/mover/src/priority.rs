@@ -62,6 +62,7 @@ fn is_urgent(effect: &InboundMoveEffect) -> Option<bool> {
         InboundMoveEffect::CheckLocal
         | InboundMoveEffect::OpenStaging
         | InboundMoveEffect::SetAside { .. }
+        | InboundMoveEffect::RescueStaging(_)
         | InboundMoveEffect::ResetStaging { .. }
         | InboundMoveEffect::TrimStaging { .. }
         | InboundMoveEffect::OpenSource

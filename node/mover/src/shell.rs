@@ -168,6 +168,9 @@ impl InboundMoveDriver {
             InboundMoveEffect::CheckLocal => self.check_local().await,
             InboundMoveEffect::OpenStaging => self.open_staging().await,
             InboundMoveEffect::SetAside { decayed } => self.set_staged_copy_aside(&decayed).await,
+            InboundMoveEffect::RescueStaging(divergence) => {
+                self.rescue_staged_copy(divergence).await
+            }
             InboundMoveEffect::ResetStaging { decayed } => self.reset_staged_copy(&decayed).await,
             InboundMoveEffect::TrimStaging { keep } => self.retain_staged_segments(&keep).await,
             InboundMoveEffect::OpenSource => self.open_source().await,

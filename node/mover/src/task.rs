@@ -253,14 +253,18 @@ async fn finish(
             .insert(machine.partition_key());
     }
 
-    // A stopped move resumes at the next start, and needs its report then.
-    if outcome != MoveOutcome::Stopped {
-        crate::report_file::delete_move_report_unsynced(
-            &mover.root,
-            machine.partition_key(),
-            machine.move_id(),
-        )
-        .await;
+    match outcome {
+        // It resumes at the next start, and needs its report then.
+        MoveOutcome::Stopped => {}
+        // The staging stays for now. If its source is forgotten, a salvage needs the report.
+        MoveOutcome::Superseded | MoveOutcome::Cancelled | MoveOutcome::NoRoom => {
+            shell.close_staging().await
+        }
+        MoveOutcome::Flipped | MoveOutcome::FlippedAndEnded | MoveOutcome::TopicGone => {
+            let key = machine.partition_key();
+            crate::report_file::delete_move_report_unsynced(&mover.root, key, machine.move_id())
+                .await;
+        }
     }
 }
 

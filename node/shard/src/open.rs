@@ -271,6 +271,9 @@ impl Shard {
         if is_on_disk {
             self.clear_install_mark(&log);
         }
+        if is_on_disk && assignment.target.is_some() {
+            note_reopening(&log).await.map_err(open_failed)?;
+        }
 
         let (leases, previous_owner) = self.load_lease_table(&log, assignment).await;
         let partition = Partition::new(
@@ -496,6 +499,15 @@ impl Shard {
             };
             work(shard).await;
         });
+    }
+}
+
+/// This disk may have gone back in time since the move's target last looked at the log.
+async fn note_reopening(log: &Log) -> Result<(), narad_storage::StorageError> {
+    match log.note_reopening().await {
+        // A move must be able to empty a full disk.
+        Err(error) if error.is_full() => Ok(()),
+        outcome => outcome,
     }
 }
 

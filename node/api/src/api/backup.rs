@@ -13,6 +13,7 @@ use narad_base::faults;
 use narad_base::messages::ShardAdminRequest;
 use narad_base::messages::{BackupLogPin, SegmentFileList};
 use narad_core::access::Operation;
+use narad_core::ids::NodeId;
 use narad_core::meta::MetaState;
 use narad_wire::client::BackupView;
 use narad_wire::error::{ErrorCode, WireFault};
@@ -62,6 +63,18 @@ fn check_place(dir: &Path) -> io::Result<()> {
     }
 }
 
+/// Whether `node` has got or lost a partition. The first step of a backup has saved nothing of the
+/// former, and the second finds no log of the latter.
+fn has_ownership_changed(node: &NodeId, before: &MetaState, now: &MetaState) -> bool {
+    now.assignments().any(|(key, assignment)| {
+        let earlier = before.assignment(key);
+        let first_epoch = earlier.map_or(assignment.born, |earlier| earlier.epoch);
+        let was_owner = earlier.is_some_and(|earlier| earlier.owner == *node);
+
+        first_epoch != assignment.epoch && (was_owner || assignment.owner == *node)
+    })
+}
+
 fn moving() -> WireFault {
     WireFault::new(ErrorCode::Busy, "partitions of this node are moving")
         .hint("try again when narad cluster moves shows none")
@@ -88,8 +101,7 @@ impl Api {
 
         let metadata_without_moves = || {
             let state = ctx.applied_metadata();
-            let counts = state.partition_counts(&ctx.id);
-            (counts.inbound + counts.outbound + counts.ended == 0)
+            (!state.moves_delay_backup_of(&ctx.id))
                 .then_some(state)
                 .ok_or_else(moving)
         };
@@ -176,16 +188,9 @@ impl NodeBackupInProgress {
                 name != "spare" && !name.ends_with(".tmp")
             })?;
 
-            // The first step has saved nothing of a partition that has moved here since.
-            let state = ctx.applied_metadata();
-            let has_new_partition = state.partitions_owned_by(&ctx.id).any(|(key, assignment)| {
-                let assignment_at_start = metadata_at_start.assignment(key);
-                let first_epoch = assignment_at_start.map_or(assignment.born, |old| old.epoch);
-                first_epoch != assignment.epoch
-            });
-            if has_new_partition {
+            if has_ownership_changed(&ctx.id, &metadata_at_start, &ctx.applied_metadata()) {
                 return Err(io::Error::other(
-                    "a partition has moved here meanwhile; try again",
+                    "a partition has moved here or away meanwhile; try again",
                 ));
             }
 

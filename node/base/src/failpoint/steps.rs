@@ -52,6 +52,7 @@ fn name(effect: &InboundMoveEffect) -> Option<(&'static str, Failure)> {
         InboundMoveEffect::OpenSource => ("open_source", Failure::Call),
         InboundMoveEffect::CheckPrefixes { .. } => ("check_prefixes", Failure::Call),
         InboundMoveEffect::SetAside { .. }
+        | InboundMoveEffect::RescueStaging(_)
         | InboundMoveEffect::ResetStaging { .. }
         | InboundMoveEffect::TrimStaging { .. } => ("discard", Failure::Local),
         InboundMoveEffect::CopyRanges { renew: None, .. } => ("pass", Failure::Local),

@@ -16,7 +16,7 @@ use narad_core::ids::{
 use narad_core::leases::LeaseSyncRequest;
 use narad_core::manifest::{SegmentId, SegmentState};
 use narad_core::retention::Retention;
-use narad_storage::{Batch, InstalledCopy};
+use narad_storage::{Batch, FoundStaging, InstalledCopy};
 use narad_wire::error::WireFault;
 use std::time::Instant;
 
@@ -289,6 +289,15 @@ pub enum MoveStepRequest {
         /// The id of the move that installed the partition copy.
         move_id: MoveId,
         /// Succeeds once the partition copy is back in its staging directory.
+        answer: ReplySender<Result<(), WireFault>>,
+    },
+    /// Put the unfinished records of a rescued copy into the ingress WAL, and delete the copy.
+    SalvageRescued {
+        /// The copy.
+        rescued: FoundStaging,
+        /// Whether the shard's standby lease table, if it has one, describes this copy.
+        has_standby: bool,
+        /// Fails if the request has to be repeated; what was salvaged is not sent again.
         answer: ReplySender<Result<(), WireFault>>,
     },
     /// The mover has installed this copy and its ownership change is applied: open it and serve.

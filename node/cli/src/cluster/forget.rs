@@ -7,6 +7,7 @@
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
 use crate::terminal::output::BufferedStdout;
+use narad_core::features::Feature;
 use narad_core::plural::count_with_noun;
 use narad_text::units;
 use narad_wire::client::{LossView, LostCopyView, LostPartitionView};
@@ -28,12 +29,22 @@ pub(super) async fn run_forget_command(
     out: &mut BufferedStdout,
 ) -> CliResult {
     // This first call accepts no loss, and so only lists it.
-    let listed_loss = match session.forget(node, false, 0).await {
+    let mut listed_loss = match session.forget(node, false, 0).await {
         Ok((loss, _)) => loss,
         // An earlier attempt succeeded but its response was lost, so the retry succeeds too.
         Err(error) if accept_loss && given_up(&error) => return already(session, node, out),
         Err(error) => return Err(error.into()),
     };
+
+    if listed_loss
+        .partitions
+        .iter()
+        .any(|partition| !partition.target.is_empty())
+    {
+        let unknown = |error| vec![format!("how much was copied is not known: {error}")];
+        let amounts = copied_amounts(session, node).await;
+        listed_loss.notes.extend(amounts.unwrap_or_else(unknown));
+    }
 
     if !session.json {
         // Print the list first: afterwards it may be the only record of what was lost.
@@ -71,6 +82,27 @@ pub(super) async fn run_forget_command(
             "{node} is given up. That is lost with its disk, unless it comes back: then it hands over what it has"
         ))
     }
+}
+
+/// Says how much the targets have copied of the node's moving partitions. Only they know that.
+async fn copied_amounts(session: &CliSession, node: &str) -> Result<Vec<String>, WireError> {
+    let moves = session.moves().await?.moves;
+    let mut old_members = session.members().await?.members;
+    old_members.retain(|member| !Feature::SalvagePoints.is_supported_by_version(&member.version));
+
+    let mut notes = Vec::new();
+    for view in moves.iter().filter(|view| view.source == node) {
+        let partition = format!("{}/{}", view.topic, view.partition);
+        let target = &view.target;
+        let size = units::format_size(view.bytes_done);
+
+        notes.push(match old_members.iter().find(|member| member.id == *target) {
+            Some(old) => format!("{target} runs release {}, which deletes its {size} of {partition}: upgrade it first", old.version),
+            None if view.bytes_done == 0 => format!("{target} reports nothing copied of {partition}, or does not answer"),
+            None => format!("{size} of {partition} are on {target}, and can be saved"),
+        });
+    }
+    Ok(notes)
 }
 
 /// The error for a run with neither --accept-loss nor --dry-run, which has only listed the loss.

@@ -54,7 +54,12 @@ impl InboundMoveDriver {
             Err(_) => return InboundMoveInput::Interrupted,
         };
 
+        let earlier_token = self.session.get().token;
         self.note_source(&copy);
+        if self.session.get().token != earlier_token {
+            self.events.push(InboundMoveInput::SessionChanged);
+        }
+
         self.start_lease_update();
         if copy.manifest.total_bytes() == 0 {
             self.share_early_connection();

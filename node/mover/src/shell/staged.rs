@@ -11,7 +11,9 @@ use crate::staged_copy::{StagedCopy, StagedCopyError};
 use narad_base::messages::MoveStepRequest;
 use narad_core::ids::CopyId;
 use narad_core::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
-use narad_core::moves::target::{InboundMoveInput, SegmentByteRange, SourcePartitionReport};
+use narad_core::moves::target::{
+    Divergence, InboundMoveInput, SegmentByteRange, SourcePartitionReport,
+};
 use narad_storage::StageError;
 use std::time::Instant;
 
@@ -51,6 +53,17 @@ impl InboundMoveDriver {
             staging.close().await;
         }
 
+        // What an earlier move has copied from a forgotten owner must not be adopted.
+        let state = self.mover.ctx.applied_metadata();
+        if state.rebirth(self.key).is_some()
+            && let Err(error) = self
+                .mover
+                .rescue_orphans(&state, |staging| staging.key == self.key)
+                .await
+        {
+            return failed(error);
+        }
+
         self.reports.load().await;
         let opened = self.open_staged_copy().await;
         self.staging_ready(opened.map_err(StagedCopyError::from))
@@ -63,6 +76,39 @@ impl InboundMoveDriver {
             staging.set_aside(root, decayed, options).await
         };
         self.staging_ready(opened.await)
+    }
+
+    pub(super) async fn rescue_staged_copy(&self, divergence: Divergence) -> InboundMoveInput {
+        self.close_staging().await;
+
+        let opened = async {
+            let report = self
+                .reports
+                .latest()
+                .expect("only verified bytes are rescued");
+            self.mover
+                .rescue_diverged(self.key, &report, divergence)
+                .await?;
+
+            self.reports
+                .forget()
+                .await
+                .map_err(StagedCopyError::ReportStays)?;
+            Ok(self.open_staged_copy().await?)
+        };
+        self.staging_ready(opened.await)
+    }
+
+    /// Syncs and closes the staging, whose last bytes may exist nowhere else by now.
+    pub(crate) async fn close_staging(&self) {
+        let Some(mut staging) = self.staging.take() else {
+            return;
+        };
+
+        if let Err(error) = staging.sync().await {
+            tracing::warn!(key = %self.key, %error, "staged bytes not synced");
+        }
+        staging.close().await;
     }
 
     pub(super) async fn reset_staged_copy(&self, decayed: &[SegmentId]) -> InboundMoveInput {
@@ -233,13 +279,7 @@ impl InboundMoveDriver {
             return failed(error);
         }
 
-        // The bytes that came after the preparation may exist nowhere else by now.
-        if let Some(mut staging) = self.staging.take() {
-            if let Err(error) = staging.sync().await {
-                tracing::warn!(key = %self.key, %error, "staged bytes not synced");
-            }
-            staging.close().await;
-        }
+        self.close_staging().await;
 
         let request = |answer| MoveStepRequest::RollBack {
             copy,

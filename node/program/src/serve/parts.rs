@@ -126,6 +126,7 @@ impl NodeExecutors {
             unkeyed_rotations: Default::default(),
             boards: Default::default(),
             watches: Default::default(),
+            rescues: Default::default(),
             id: config.node_id.clone(),
             incarnation: NodeIncarnation(rand::random_range(1..limits::JSON_SAFE_INTEGER_LIMIT)),
             disk: dir.disk_id(),

@@ -159,12 +159,25 @@ impl Shard {
             .borrow_mut()
             .retain(|key, standby| {
                 state.assignment(*key).is_some_and(|now| {
+                    if standby.source.epoch < now.born {
+                        return self.awaits_rescue(|rescued| rescued == *key);
+                    }
+
                     let is_target = now.target.as_ref().is_some_and(|t| t.node == self.ctx.id);
                     is_target
                         || (self.node_owns_partition(now)
                             && now.epoch == standby.source.epoch.next())
                 })
             });
+    }
+
+    /// The replica of the lease table of an owner that was forgotten during its move to this node.
+    pub(super) fn forgotten_owners_leases(&self, key: PartitionKey) -> Option<LeaseTable> {
+        let born = self.ctx.applied_metadata().assignment(key)?.born;
+        let standbys = self.moves.tables.standbys.borrow();
+        let standby = standbys.get(&key)?;
+
+        (standby.source.epoch < born).then(|| standby.table.clone())
     }
 
     fn new_table(&self, key: PartitionKey, frontier: Offset) -> LeaseTable {
@@ -185,8 +198,11 @@ impl Shard {
         let copy = log.copy();
         let handover = LeaseHandoverSource::from_assignment(assignment);
         // The replica that was synced during the move is of use only if it is from the epoch just
-        // before this one.
-        let standby = self.moves.tables.standbys.borrow_mut().remove(&copy.key);
+        // before this one. An heir leaves it for the salvage of what was staged.
+        let standby = match handover {
+            LeaseHandoverSource::Nothing if assignment.born == copy.epoch => None,
+            _ => self.moves.tables.standbys.borrow_mut().remove(&copy.key),
+        };
         let standby = standby.filter(|standby| {
             handover != LeaseHandoverSource::Nothing && standby.source.epoch.next() == copy.epoch
         });

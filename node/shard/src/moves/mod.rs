@@ -3,11 +3,13 @@
 //! `session` answers the target's calls, from opening the copy session to the freeze and the
 //! capture. It reports the partition's write rate. If the copy cannot catch up with that rate,
 //! `steering` diverts new records to sibling partitions. `handover` moves the lease table, on both
-//! sides. After the ownership change, `retire` salvages and deletes the old copy.
+//! sides. After the ownership change, `retire` deletes the old copy, once `salvage` has saved what
+//! only that copy holds.
 
 pub(super) mod handover;
 mod requests;
 mod retire;
+mod salvage;
 pub(super) mod session;
 mod steering;
 
@@ -33,6 +35,8 @@ pub(super) struct ShardMoveState {
     salvage_at: RefCell<BTreeMap<CopyId, (EpochEndCause, Offset)>>,
     /// Old partition copies with damaged records that could not be salvaged.
     damaged: RefCell<HashSet<CopyId>>,
+    /// Rescued copies with such records.
+    damaged_rescues: RefCell<HashSet<std::path::PathBuf>>,
     /// Partition copies on disk that the metadata does not account for, kept here so that each is
     /// logged once.
     strays: RefCell<HashSet<CopyId>>,

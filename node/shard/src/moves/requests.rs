@@ -8,7 +8,7 @@ use narad_base::messages::{LocalPartitionCopyState, MoveStepRequest};
 use narad_core::ids::{CopyId, MoveId, PartitionKey};
 use narad_core::reclaim::{PartitionCopyStatus, classify_partition_copy};
 use narad_storage::layout;
-use narad_wire::error::WireFault;
+use narad_wire::error::{ErrorCode, WireFault};
 use std::rc::Rc;
 use std::time::Instant;
 
@@ -135,6 +135,15 @@ pub(crate) async fn handle_move_request(shard: Rc<Shard>, request: MoveStepReque
             answer,
         } => {
             let _ = answer.send(shard.roll_back_installed_copy(copy, move_id).await);
+        }
+        MoveStepRequest::SalvageRescued {
+            rescued,
+            has_standby,
+            answer,
+        } => {
+            let outcome = Box::pin(shard.salvage_rescued_copy(&rescued, has_standby)).await;
+            let _ = answer
+                .send(outcome.map_err(|error| WireFault::new(ErrorCode::Busy, error.to_string())));
         }
         MoveStepRequest::Serve { copy, answer } => {
             let _ = answer.send(serve_copy(&shard, copy).await);

@@ -7,22 +7,18 @@
 //! copy whose ownership change is unknown is left to the mover (R3).
 
 use crate::Shard;
-use crate::limits::{
-    LOG_SCAN_BATCH_BYTES, LOG_SCAN_BATCH_RECORDS, PEER_CALL_TIMEOUT_MS, RECONCILE_RETRY_MS,
-};
+use crate::limits::{PEER_CALL_TIMEOUT_MS, RECONCILE_RETRY_MS};
 use narad_base::barrier::RaftReadBarrier;
 use narad_base::failpoint::steps;
-use narad_base::faults;
-use narad_core::ids::{CopyId, Epoch, Offset, PartitionKey};
+use narad_core::ids::{CopyId, Epoch, PartitionKey};
 use narad_core::manifest::InstallMark;
-use narad_core::meta::EpochEndCause;
 use narad_core::meta::{Assignment, Command, MetaState, Reply};
 use narad_core::reclaim::{
-    PartitionCopyStatus, ReclaimProgress, ReclaimStep, classify_partition_copy,
-    first_offset_to_salvage, next_reclaim_step, unreported_reclaimed_epochs,
+    PartitionCopyStatus, ReclaimProgress, ReclaimStep, classify_partition_copy, next_reclaim_step,
+    unreported_reclaimed_epochs,
 };
-use narad_storage::{Log, WalEntry, layout};
-use narad_wire::error::{WireError, WireFault};
+use narad_storage::layout;
+use narad_wire::error::WireError;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -31,8 +27,8 @@ use std::time::Duration;
 enum RetireError {
     #[error("{0}")]
     Storage(#[from] narad_storage::StorageError),
-    #[error("its records cannot be put into the ingress WAL yet: {0}")]
-    Wal(#[from] narad_storage::AppendError),
+    #[error("{0}")]
+    Salvage(#[from] super::salvage::SalvageError),
     #[error("it cannot be confirmed with the leader: {0}")]
     Unconfirmed(#[from] narad_base::messages::ProposeError),
     #[error("its new owner could not be asked: {0}")]
@@ -41,8 +37,6 @@ enum RetireError {
     NotServed,
     #[error("the leader's view is another one: {0:?}")]
     Changed(PartitionCopyStatus),
-    #[error("{0}")]
-    Fault(WireFault),
     #[error("{}", steps::INJECTED_FAILURE_MESSAGE)]
     Failpoint,
 }
@@ -240,7 +234,7 @@ impl Shard {
             match step {
                 ReclaimStep::Stay => return Err(RetireError::Changed(status)),
                 ReclaimStep::Salvage { end } => {
-                    self.salvage(copy, end).await?;
+                    self.salvage_old_copy(copy, end).await?;
                     self.moves.salvaged.borrow_mut().insert(copy, end);
                     // A confirmation counts only if it follows the salvage, so the later steps
                     // start over.
@@ -309,107 +303,6 @@ impl Shard {
         self.moves.handed_over.borrow_mut().remove(&copy);
         self.moves.damaged.borrow_mut().remove(&copy);
         self.moves.tables.remove_table(copy);
-    }
-
-    /// Puts the copy's unacked records above the salvage point into the ingress WAL, durably and
-    /// without gaps. After an interruption, such as a full WAL, the next attempt resumes where this
-    /// one stopped. Only a restart of the node can put records there twice.
-    async fn salvage(&self, copy: CopyId, end: EpochEndCause) -> Result<(), RetireError> {
-        if self.moves.handed_over.borrow().get(&copy) == Some(&end) {
-            return Ok(());
-        }
-
-        let (log, report) = Log::open(&self.root, copy, &self.options).await?;
-        let state = self.ctx.applied_metadata();
-        log.restore_acked().await;
-        let children = state.child_topics(copy.key.topic).iter();
-        log.unack_for_children(
-            children.map(|child| (child.topic, child.epoch, child.earliest_record_time())),
-        )
-        .await?;
-
-        let from = first_offset_to_salvage(end, log.frontier());
-        tracing::info!(%copy, %from, end = %log.end(), ?report, "salvage of an ended copy begins");
-        let result = self.salvage_log(&log, end, from).await;
-        if let Err(error) = log.close().await {
-            tracing::warn!(%copy, %error, "a salvaged copy did not close cleanly");
-        }
-
-        let (records, skipped) = result?;
-        if skipped > 0 {
-            tracing::error!(%copy, skipped, "records above the salvage point are corrupt and could not be saved");
-        }
-        tracing::info!(%copy, records, "salvage done: the records are in the ingress WAL");
-        Ok(())
-    }
-
-    /// Puts the log's unacked records from `from` on into the ingress WAL. Returns how many were
-    /// saved, and how many were skipped as damaged.
-    async fn salvage_log(
-        &self,
-        log: &Log,
-        end: EpochEndCause,
-        from: Offset,
-    ) -> Result<(u64, u64), RetireError> {
-        let copy = log.copy();
-        // An interrupted salvage resumes where it stopped, unless the epoch's end has changed.
-        let interrupted = self.moves.salvage_at.borrow().get(&copy).copied();
-        let resume_offset = interrupted
-            .filter(|(earlier_end, _)| *earlier_end == end)
-            .map(|(_, offset)| offset);
-        let mut next_offset = resume_offset.unwrap_or(from).max(from).max(log.start());
-        let mut saved_count = 0;
-        let mut skipped_count = 0;
-
-        let is_ordered = self
-            .ctx
-            .applied_metadata()
-            .topics
-            .get(&copy.key.topic)
-            .is_some_and(|topic| topic.settings.ordered);
-        // A promoted owner may run a key's older record again, so the newer ones must follow it
-        // (J6).
-        let skips_acked = !(is_ordered && matches!(end, EpochEndCause::Promoted { .. }));
-
-        while next_offset < log.hwm() {
-            let batch = log
-                .read(next_offset, LOG_SCAN_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES)
-                .await?;
-            skipped_count += batch.skipped;
-            if batch.skipped > 0 {
-                self.moves.damaged.borrow_mut().insert(copy);
-            }
-
-            let entries: Vec<WalEntry> = batch
-                .records
-                .iter()
-                .filter(|(offset, _)| !(skips_acked && log.is_acked_ahead(*offset)))
-                .map(|(_, record)| WalEntry {
-                    topic: copy.key.topic,
-                    partition: copy.key.partition,
-                    pinned: is_ordered || record.get().extras.has_dedup_id(),
-                    record: record.to_record().salvaged(is_ordered),
-                })
-                .collect();
-            saved_count += entries.len() as u64;
-            if !entries.is_empty() {
-                self.put_into_wal(entries).await?;
-            }
-
-            if batch.next <= next_offset {
-                return Err(RetireError::Fault(faults::internal(
-                    "salvage makes no progress",
-                    format!("at {next_offset} of {}", self.ctx.label(copy.key)),
-                )));
-            }
-            next_offset = batch.next;
-            self.moves
-                .salvage_at
-                .borrow_mut()
-                .insert(copy, (end, next_offset));
-        }
-
-        Ok((saved_count, skipped_count))
     }
 
     /// Succeeds if the partition's current owner serves it, whether that is this node or another.

@@ -335,6 +335,17 @@ impl Partition {
             self.steer_writes_to_siblings(move_id, steer);
         }
         self.step_for(MoveSourceInput::Refresh { move_id }, Caller::View(answer));
+
+        // A target asks again only after it has compared its copy with this session's first answer.
+        let has_session = self.source.machine().require_copy_session(move_id).is_ok();
+        if has_session && self.source.note_compared() {
+            let log = self.log.clone();
+            narad_base::task::spawn("forgetting a reopening", async move {
+                if let Err(error) = log.forget_reopening().await {
+                    tracing::warn!(copy = %log.copy(), %error, "a forced promotion would repeat more records");
+                }
+            });
+        }
     }
 
     /// Handles the `checkPrefix` RPC: checks by digest that the part of a segment that a move's

@@ -27,6 +27,7 @@ pub(crate) struct MoveSource {
     settle_us: Cell<u64>,
     writes: RefCell<RateMeter>,
     is_stopped: Cell<bool>,
+    is_compared: Cell<bool>,
 }
 
 struct CopySession {
@@ -50,7 +51,13 @@ impl MoveSource {
             settle_us: Cell::default(),
             writes: RefCell::default(),
             is_stopped: Cell::default(),
+            is_compared: Cell::default(),
         }
+    }
+
+    /// Notes that a target has compared its copy with this log. Returns whether it is the first.
+    pub(crate) fn note_compared(&self) -> bool {
+        !self.is_compared.replace(true)
     }
 
     pub(crate) fn machine(&self) -> Ref<'_, MoveSourceMachine> {

@@ -326,8 +326,7 @@ impl IngressWalDispatcher {
     }
 
     /// Appends the records of a dead owner's partition to the shard's own WAL, under another
-    /// partition. An adopted WAL is never appended to: it may come from a restored backup, whose
-    /// next sequences have been used already.
+    /// partition. An adopted WAL is never appended to.
     async fn reroute(
         &self,
         shard: &Shard,

@@ -112,6 +112,17 @@ impl Shard {
         };
 
         let deadline = mono_ms().plus_ms(if wait { WAL_DRAIN_TIMEOUT_MS } else { 0 });
+        while wait
+            && self.awaits_rescue(|key| {
+                key.topic == topic && ids_in.is_none_or(|home| key.partition == home)
+            })
+        {
+            if mono_ms() >= deadline {
+                return Err(faults::salvage_running());
+            }
+            sleep_ms(WAL_DRAIN_POLL_MS).await;
+        }
+
         let wals = self.dispatchers.active_dispatchers();
         let mut cursors: Vec<_> = wals
             .iter()

@@ -77,6 +77,8 @@ impl Shard {
                 })
             })
             .count();
+        let held_copies = held_copies + usize::from(self.awaits_rescue(|_| true));
+
         ShardHeartbeatSummary {
             applied: state.applied,
             producing: Rc::strong_count(&self.produce.producing) > 1,

@@ -57,6 +57,12 @@ impl Shard {
     /// Keeps this shard's logs and WALs from deleting files during a backup, and lists their files
     /// on request. Ends when the backup drops its handles.
     async fn run_hold(&self, answer: ReplySender<Result<BackupLogPin, WireFault>>) {
+        // A backup has only served logs and WALs.
+        if self.has_unsalvaged_records() {
+            let _ = answer.send(Err(faults::salvage_running()));
+            return;
+        }
+
         let partitions = match self.owned_logs() {
             Ok(partitions) => partitions,
             Err(fault) => {

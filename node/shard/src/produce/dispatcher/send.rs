@@ -2,7 +2,7 @@
 //!
 //! Invariants: a batch is done only when the owner confirms that it is durable. A refusal, a lost
 //! answer and an unreachable owner all lead to a retry, whose duplicates the owner recognises by
-//! WAL and sequence.
+//! sender and sequence.
 
 use crate::Shard;
 use crate::limits::PEER_APPEND_TIMEOUT_MS;
@@ -56,9 +56,19 @@ pub(crate) async fn send_batch_to_owner(
         epoch: batch.epoch,
     };
 
-    let append = shard.append_at_owner(&batch.to, copy, dispatcher.wal.id(), &records);
+    let append = async {
+        let wal = &dispatcher.wal;
+        let mut duplicates = 0;
+
+        // After a restart, a batch may have records of several senders. The older go first.
+        for run in records.chunk_by(|a, b| wal.sender_of(a.0) == wal.sender_of(b.0)) {
+            let sender = wal.sender_of(run[0].0);
+            duplicates += shard.append_at_owner(&batch.to, copy, sender, run).await?.1;
+        }
+        Ok::<_, WireError>(duplicates)
+    };
     match append.await {
-        Ok((_, duplicates)) => {
+        Ok(duplicates) => {
             let new_count = count.saturating_sub(u64::from(duplicates));
             let metrics = &shard.ctx.metrics;
             metrics.dispatched_records.inc_by(new_count);

@@ -1,0 +1,179 @@
+//! Rescues staged records whose source has lost them, and has the shards salvage them.
+//!
+//! A move that meets a restored source rescues its own staging. A move whose source is forgotten
+//! just ends, perhaps while this node is down, so its staging is found by a search of the disk.
+//!
+//! Invariants: such a staging is rescued before a new move adopts it, and before the janitor
+//! deletes it or its report; only bytes that their move has verified are salvaged (R4, R12).
+
+use crate::limits::{REPEATED_ERROR_LOG_INTERVAL_MS, RESCUE_RETRY_MS};
+use crate::{PartitionMover, report_file};
+use narad_base::messages::MoveStepRequest;
+use narad_core::ids::{Offset, PartitionKey};
+use narad_core::meta::MetaState;
+use narad_core::moves::target::{Divergence, SourcePartitionReport};
+use narad_core::salvage::Rebirth;
+use narad_storage::{FoundStaging, Log, StageError, StorageError, layout, rescue_staging};
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// Whether a staging holds records of a log that was given up.
+pub async fn is_orphaned(
+    staging: &FoundStaging,
+    rebirth: Option<Rebirth>,
+) -> Result<bool, StorageError> {
+    let Some(rebirth) = rebirth else {
+        return Ok(false);
+    };
+    Ok(rebirth.orphans(staging.move_id, &layout::segments_in(staging).await?))
+}
+
+/// Rescues the staging of a move that has ended. `None` if that move had not verified it, in which
+/// case it is kept for the operator.
+pub async fn rescue_ended_move(
+    root: &Path,
+    staging: &FoundStaging,
+) -> Result<Option<FoundStaging>, StageError> {
+    let FoundStaging { key, move_id, .. } = *staging;
+    let Some(report) = report_file::load_move_report(root, key, move_id)
+        .await
+        .report
+    else {
+        let kept = layout::keep_for_operator(root, staging).await?;
+        tracing::error!(%key, kept = %kept.display(), "copied records were not compared with their source, and are not salvaged; narad dump shows them");
+        return Ok(None);
+    };
+
+    let reported = report.manifest_for_salvage(Offset(0));
+    Ok(Some(rescue_staging(root, key, move_id, &reported).await?))
+}
+
+impl PartitionMover {
+    /// Salvages what is rescued, whenever [`Self::wake_rescues`] has found that something may be.
+    pub(super) async fn run_rescues(self: Rc<Self>) {
+        let attempts_per_warning = REPEATED_ERROR_LOG_INTERVAL_MS.div_ceil(RESCUE_RETRY_MS);
+
+        loop {
+            self.inbound.rescue_wanted.notified().await;
+
+            let mut failures: u64 = 0;
+            while let Err(why) = self.salvage_rescued_copies().await {
+                if failures.is_multiple_of(attempts_per_warning) {
+                    tracing::warn!(%why, "copied records are not salvaged yet; trying again");
+                }
+                failures += 1;
+                glommio::timer::sleep(Duration::from_millis(RESCUE_RETRY_MS)).await;
+            }
+        }
+    }
+
+    /// Call it when the metadata has changed, or a move has ended.
+    pub(super) fn wake_rescues(&self, state: &MetaState) {
+        if self.ctx.rescues.any(state, |_| true) {
+            self.inbound.rescue_wanted.notify_one();
+        }
+    }
+
+    async fn salvage_rescued_copies(&self) -> Result<(), Box<dyn std::error::Error>> {
+        loop {
+            let rescued_copies = self.search_disk().await?;
+            if rescued_copies.is_empty() {
+                return Ok(());
+            }
+
+            // One copy that cannot be salvaged must not hold up the others.
+            let mut outcome = Ok(());
+            for rescued in rescued_copies {
+                let shard = self.ctx.shard_for_partition(rescued.key);
+                let path = rescued.path.clone();
+                let has_standby = self.inbound.orphans.lock().await.contains(&path);
+
+                let request = |answer| MoveStepRequest::SalvageRescued {
+                    rescued,
+                    has_standby,
+                    answer,
+                };
+                match shard.send_and_await_reply(request).await? {
+                    Ok(()) => {
+                        self.inbound.orphans.lock().await.remove(&path);
+                    }
+                    Err(fault) => outcome = Err(fault.message),
+                }
+            }
+            outcome?;
+        }
+    }
+
+    /// Rescues the orphaned stagings, publishes what is pending, and returns the rescued copies.
+    async fn search_disk(&self) -> Result<Vec<FoundStaging>, StageError> {
+        let state = self.ctx.applied_metadata();
+
+        // These moves still have their files open, or have an install to take back.
+        let mut pending = BTreeSet::new();
+        for (key, running) in &self.inbound.lock().running {
+            if state
+                .rebirth(*key)
+                .is_some_and(|rebirth| rebirth.may_have_ended(running.move_id))
+            {
+                pending.insert(*key);
+            }
+        }
+        self.rescue_orphans(&state, |staging| !pending.contains(&staging.key))
+            .await?;
+
+        let _turn = self.inbound.orphans.lock().await;
+        let rescued_copies = layout::scan_rescued(&self.root).await?;
+        pending.extend(rescued_copies.iter().map(|rescued| rescued.key));
+        self.ctx.rescues.set(&state, pending);
+        Ok(rescued_copies)
+    }
+
+    /// Rescues the orphaned stagings among those that no move has open.
+    pub(super) async fn rescue_orphans(
+        &self,
+        state: &MetaState,
+        is_closed: impl Fn(&FoundStaging) -> bool,
+    ) -> Result<(), StageError> {
+        let mut orphans = self.inbound.orphans.lock().await;
+
+        for staging in layout::scan_staged(&self.root).await?.stagings {
+            if is_closed(&staging) && is_orphaned(&staging, state.rebirth(staging.key)).await? {
+                self.announce_rescue(staging.key);
+                let rescued = rescue_ended_move(&self.root, &staging).await?;
+                orphans.extend(rescued.map(|rescued| rescued.path));
+            }
+        }
+        Ok(())
+    }
+
+    /// Rescues the closed staging of a move whose source has gone back in time.
+    pub(super) async fn rescue_diverged(
+        &self,
+        key: PartitionKey,
+        report: &SourcePartitionReport,
+        divergence: Divergence,
+    ) -> Result<(), StageError> {
+        let _turn = self.inbound.orphans.lock().await;
+        self.announce_rescue(key);
+
+        let reported = report.manifest_for_salvage(divergence.from);
+        let rescued = rescue_staging(&self.root, key, report.move_id, &reported).await?;
+        let Some(segment) = divergence.at_source else {
+            return Ok(());
+        };
+
+        // If the source has appended nothing since, it is known which records it still has.
+        let log = Log::open_rescued(&rescued, &self.options).await?;
+        if log.digest_prefix(segment.id, segment.durable_len).await? == Some(segment.digest) {
+            log.note_handed_over(segment.id.base..segment.end).await?;
+        }
+        Ok(log.close().await?)
+    }
+
+    fn announce_rescue(&self, key: PartitionKey) {
+        self.ctx.rescues.add(key);
+        self.inbound.rescue_wanted.notify_one();
+    }
+}

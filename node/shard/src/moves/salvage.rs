@@ -1,0 +1,231 @@
+//! Puts the records that only an old or a rescued copy holds into the ingress WAL.
+//!
+//! Invariants: a salvage leaves no gap, and resumes where it was interrupted; ordered records and
+//! those with dedup ids keep their partition; a copy with damage is kept for the operator.
+
+use crate::limits::{
+    LOG_SCAN_BATCH_BYTES, LOG_SCAN_BATCH_RECORDS, WAL_DRAIN_POLL_MS, WAL_DRAIN_TIMEOUT_MS,
+};
+use crate::{Shard, sleep_ms};
+use narad_base::clock::mono_ms;
+use narad_base::failpoint::steps;
+use narad_core::ids::{CopyId, PartitionKey};
+use narad_core::meta::EpochEndCause;
+use narad_core::reclaim::{PartitionCopyStatus, classify_partition_copy};
+use narad_storage::{FoundStaging, Log, Record, SalvageReader, StorageError, WalEntry, layout};
+
+/// Why a salvage has to be resumed later.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SalvageError {
+    #[error("{0}")]
+    Storage(#[from] StorageError),
+    #[error("its records cannot be put into the ingress WAL yet: {0}")]
+    Wal(#[from] narad_storage::AppendError),
+    #[error("the ingress WAL is half full, and keeps the rest of its room for producers")]
+    NoSpareRoom,
+    #[error("it cannot be confirmed with the leader: {0}")]
+    Unconfirmed(#[from] narad_base::messages::ProposeError),
+    #[error("{}", steps::INJECTED_FAILURE_MESSAGE)]
+    Failpoint,
+}
+
+impl Shard {
+    /// Whether this shard has records that are neither in a served log nor in its WAL yet.
+    pub(crate) fn has_unsalvaged_records(&self) -> bool {
+        let state = self.ctx.applied_metadata();
+        let salvaged = self.moves.salvaged.borrow();
+        let is_unsalvaged = |copy: &CopyId| {
+            let status = classify_partition_copy(&self.ctx.id, &state, *copy, None);
+            matches!(status, PartitionCopyStatus::Ended(ended) if salvaged.get(copy) != Some(&ended.end))
+        };
+
+        self.awaits_rescue(|_| true) || self.logs.copies.borrow().keys().any(is_unsalvaged)
+    }
+
+    /// Whether staged records of a `wanted` partition may still come into this shard's WAL.
+    pub(crate) fn awaits_rescue(&self, wanted: impl Fn(PartitionKey) -> bool) -> bool {
+        let state = self.ctx.applied_metadata();
+        self.ctx
+            .rescues
+            .any(&state, |key| self.hashes_to_this_shard(key) && wanted(key))
+    }
+
+    /// Salvages a copy whose epoch has ended. Only a restart of the node repeats records.
+    pub(super) async fn salvage_old_copy(
+        &self,
+        copy: CopyId,
+        end: EpochEndCause,
+    ) -> Result<(), SalvageError> {
+        if self.moves.handed_over.borrow().get(&copy) == Some(&end) {
+            return Ok(());
+        }
+
+        let (log, report) = Log::open(&self.root, copy, &self.options).await?;
+        log.restore_acked().await;
+
+        tracing::info!(%copy, ?end, ?report, "salvage of an ended copy begins");
+        let outcome = self.drain_old_copy(&log, end).await;
+        close(log).await;
+
+        let records = outcome?;
+        tracing::info!(%copy, records, "salvage done: the records are in the ingress WAL");
+        Ok(())
+    }
+
+    async fn drain_old_copy(&self, log: &Log, end: EpochEndCause) -> Result<usize, SalvageError> {
+        let copy = log.copy();
+        let mut reader = self.begin_salvage(log, end).await?;
+
+        // An interrupted salvage resumes where it stopped, unless the epoch's end has changed.
+        let interrupted = self.moves.salvage_at.borrow().get(&copy).copied();
+        if let Some((_, offset)) = interrupted.filter(|(earlier_end, _)| *earlier_end == end) {
+            reader.advance_to(offset);
+        }
+
+        let mut saved_count = 0;
+        while let Some(batch) = reader
+            .read(LOG_SCAN_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES)
+            .await?
+        {
+            if batch.damaged > 0 {
+                tracing::error!(%copy, skipped = batch.damaged, "records above the salvage point are corrupt and could not be saved");
+                self.moves.damaged.borrow_mut().insert(copy);
+            }
+
+            saved_count += self.put_salvaged_into_wal(copy.key, batch.records).await?;
+            reader.advance_to(batch.next);
+            self.moves
+                .salvage_at
+                .borrow_mut()
+                .insert(copy, (end, batch.next));
+        }
+        Ok(saved_count)
+    }
+
+    /// Salvages a rescued copy, and deletes it. A crash repeats at most one batch.
+    pub(super) async fn salvage_rescued_copy(
+        &self,
+        rescued: &FoundStaging,
+        has_standby: bool,
+    ) -> Result<(), SalvageError> {
+        let key = rescued.key;
+        if steps::should_fail_move_source("salvage_rescued", key).await {
+            return Err(SalvageError::Failpoint);
+        }
+
+        let barrier = self.ctx.raft_read_barrier().await?;
+        if !self.ctx.applied_metadata().is_topic_deleted(key.topic) {
+            let log = Log::open_rescued(rescued, &self.options).await?;
+            match self.forgotten_owners_leases(key).filter(|_| has_standby) {
+                Some(table) => log.restore_acked_with(table).await,
+                None => log.restore_acked().await,
+            }
+
+            let outcome = self.drain_rescued_copy(&log).await;
+            close(log).await;
+
+            let records = outcome?;
+            tracing::warn!(%key, records, "records that a move had copied before its source lost them are salvaged");
+        }
+
+        if self.moves.damaged_rescues.borrow().contains(&rescued.path) {
+            let kept = layout::keep_for_operator(&self.root, rescued).await?;
+            self.moves
+                .damaged_rescues
+                .borrow_mut()
+                .remove(&rescued.path);
+            tracing::error!(%key, kept = %kept.display(), "some copied records could not be read; narad verify shows which");
+            return Ok(());
+        }
+        Ok(barrier.delete_rescued_copy(&self.root, rescued).await?)
+    }
+
+    async fn drain_rescued_copy(&self, log: &Log) -> Result<usize, SalvageError> {
+        let mut reader = self.begin_salvage(log, EpochEndCause::Forgotten).await?;
+        let mut saved_count = 0;
+
+        while let Some(batch) = reader
+            .read(LOG_SCAN_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES)
+            .await?
+        {
+            if batch.damaged > 0 {
+                self.moves
+                    .damaged_rescues
+                    .borrow_mut()
+                    .insert(log.dir().to_owned());
+            }
+
+            self.wait_for_spare_wal_room().await?;
+            saved_count += self
+                .put_salvaged_into_wal(log.copy().key, batch.records)
+                .await?;
+            reader.advance_to(batch.next);
+            reader.save_progress().await?;
+        }
+        Ok(saved_count)
+    }
+
+    /// A rescued backlog may be far larger than the WAL, which must go on taking new records.
+    async fn wait_for_spare_wal_room(&self) -> Result<(), SalvageError> {
+        let deadline = mono_ms().plus_ms(WAL_DRAIN_TIMEOUT_MS);
+        while !self.wal().has_spare_room(0) {
+            if mono_ms() >= deadline {
+                return Err(SalvageError::NoSpareRoom);
+            }
+            sleep_ms(WAL_DRAIN_POLL_MS).await;
+        }
+        Ok(())
+    }
+
+    async fn begin_salvage(
+        &self,
+        log: &Log,
+        end: EpochEndCause,
+    ) -> Result<SalvageReader, StorageError> {
+        let key = log.copy().key;
+        let state = self.ctx.applied_metadata();
+
+        let children = state.child_topics(key.topic).iter();
+        let children =
+            children.map(|child| (child.topic, child.epoch, child.earliest_record_time()));
+        log.unack_for_children(children).await?;
+
+        SalvageReader::new(log, end, self.is_ordered(key)).await
+    }
+
+    fn is_ordered(&self, key: PartitionKey) -> bool {
+        let state = self.ctx.applied_metadata();
+        state
+            .topics
+            .get(&key.topic)
+            .is_some_and(|topic| topic.settings.ordered)
+    }
+
+    /// Returns the number of records, once they are durable.
+    async fn put_salvaged_into_wal(
+        &self,
+        key: PartitionKey,
+        records: Vec<Record>,
+    ) -> Result<usize, SalvageError> {
+        let count = records.len();
+        let is_ordered = self.is_ordered(key);
+
+        let entries = records.into_iter().map(|record| WalEntry {
+            topic: key.topic,
+            partition: key.partition,
+            pinned: is_ordered || record.extras.as_ref().has_dedup_id(),
+            record: record.salvaged(is_ordered),
+        });
+        if count > 0 {
+            self.put_into_wal(entries.collect()).await?;
+        }
+        Ok(count)
+    }
+}
+
+async fn close(log: Log) {
+    let key = log.copy().key;
+    if let Err(error) = log.close().await {
+        tracing::warn!(%key, %error, "a salvaged copy did not close cleanly");
+    }
+}
