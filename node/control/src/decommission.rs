@@ -79,9 +79,12 @@ impl ControlCore {
     /// follow a read barrier.
     pub(super) async fn reconcile_raft_membership(self: &Rc<Self>, state: &MetaState) {
         if let Some(change) = self.wanted_change(state) {
-            let leaves = || self.raft.membership().leaving.contains(self.id().as_str());
-            if change == Change::Finish && leaves() {
-                // Finishing the Raft membership change would remove this leader itself.
+            let takes_own_vote = match &change {
+                Change::Finish => self.raft.membership().leaving.contains(self.id().as_str()),
+                Change::Voters(VoterChange::Return { holder, .. }) => holder == self.id(),
+                _ => false,
+            };
+            if takes_own_vote {
                 self.give_leadership_away(self.id()).await;
                 return;
             }
@@ -125,7 +128,8 @@ impl ControlCore {
             return Some(Change::Expel(removed_id));
         }
 
-        self.wanted_voter_change(state, &membership)
+        // A loan may have been recorded since the barrier.
+        self.wanted_voter_change(&self.state(), &membership)
             .map(Change::Voters)
     }
 
@@ -134,7 +138,8 @@ impl ControlCore {
         state: &MetaState,
         membership: &MembershipView,
     ) -> Option<VoterChange> {
-        if membership.learners.is_empty() {
+        let is_idle = membership.learners.is_empty() && state.lent_votes.is_empty();
+        if is_idle || self.lending_vote.try_lock().is_err() {
             return None;
         }
         self.voter_group(state, membership).next_change()
@@ -150,7 +155,7 @@ impl ControlCore {
                 .is_some()
     }
 
-    async fn change_membership(&self, change: &Change) -> Result<(), MembershipError> {
+    async fn change_membership(self: &Rc<Self>, change: &Change) -> Result<(), MembershipError> {
         let peer = |addr: &String| RaftPeer { addr: addr.clone() };
         match change {
             Change::Admit { id, addr } => self.raft.add_learner(id.as_str(), peer(addr)).await,
@@ -162,6 +167,17 @@ impl ControlCore {
                 tracing::warn!(%dead, %learner, "a voter stays dead, so a learner has its vote now");
                 Ok(())
             }
+            Change::Voters(VoterChange::Return { holder, lender }) => {
+                self.raft
+                    .replace_voter(holder.as_str(), lender.as_str())
+                    .await?;
+                self.steadiness
+                    .borrow_mut()
+                    .record_return(lender.clone(), mono_ms());
+                tracing::info!(%lender, %holder, "a voter that was away has its vote back");
+                Ok(())
+            }
+            Change::Voters(VoterChange::Record(lent)) => self.record_lent_votes(lent.clone()).await,
             Change::Voters(VoterChange::Promote(id)) => {
                 let promoting = self.raft.promote(id.as_str());
                 if failpoint::should_abandon_voter_promotion() {
@@ -302,7 +318,7 @@ impl ControlCore {
         }
     }
 
-    /// Transfers leadership from this drained node to another voter, which completes the removal.
+    /// Transfers leadership to another voter, which then takes this node's vote away.
     async fn give_leadership_away(&self, leaving: &NodeId) -> bool {
         let Some(to) = self.choose_next_leader(Some(leaving)) else {
             return false;
@@ -311,7 +327,7 @@ impl ControlCore {
         failpoint::crash_or_pause_before_removal(NodeRemovalStep::Transfer);
         match self.raft.transfer_leader(to.as_str(), limit).await {
             Ok(()) => {
-                tracing::info!(%leaving, %to, "leadership has been moved off the drained node");
+                tracing::info!(%leaving, %to, "leadership has been moved off a node that gives up its vote");
                 true
             }
             Err(error) => {
@@ -340,6 +356,11 @@ impl ControlCore {
                 (
                     self.has_hung_disk(&state, id),
                     !state.can_receive_partitions(id),
+                    // A stand-in would have to pass the leadership on again.
+                    state
+                        .lent_votes
+                        .values()
+                        .any(|holders| holders.contains(id)),
                     lag,
                 )
             })

@@ -332,6 +332,13 @@ impl ControlCore {
         if self.ctx.disk_watch.is_hung() {
             disks.hung.insert(self.id().clone());
         }
+
+        // A node that gets no Raft entries cannot open a partition either.
+        let state = self.state();
+        let has_lost_log = |id: &&NodeId| self.raft.lost_log_at(id.as_str()).is_some();
+        disks
+            .hung
+            .extend(state.members.keys().filter(has_lost_log).cloned());
         disks
     }
 

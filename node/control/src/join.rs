@@ -5,6 +5,7 @@
 //! least, at its current address.
 
 use crate::ControlCore;
+use narad_base::limits;
 use narad_base::messages::{JoinRequest, ProposeError};
 use narad_core::ids::RaftIndex;
 use narad_core::meta::{Command, MetaState, ProvenanceMismatch, Refusal, Reply};
@@ -13,6 +14,7 @@ use narad_raft::{MembershipError, RaftPeer};
 use narad_wire::error::refused;
 use narad_wire::error::{ErrorCode, WireFault};
 use std::rc::Rc;
+use std::time::{Duration, Instant};
 
 /// The error hint for a node whose committed metadata was discarded by a quorum recovery.
 const DIVERGED_HINT: &str = "give it up with narad cluster forget if it is listed as a member, hand over what its disk holds with narad \
@@ -84,6 +86,7 @@ impl ControlCore {
         self.refuse_strange_founder(&request)?;
         self.refuse_replaced_original(&request).await?;
         self.part_with_old_disk(&request).await?;
+        self.refuse_lost_log(&request).await?;
 
         let (index, reply) = self
             .propose_as_leader(&register(&request))
@@ -182,6 +185,34 @@ impl ControlCore {
             request.node, known.addr
         );
         Err(WireFault::new(ErrorCode::Refused, why).detail(refused::REASON_DISK_ID_MISMATCH))
+    }
+
+    /// Refuses a node whose disk has gone back in time, so that Raft sends it no entries.
+    async fn refuse_lost_log(&self, request: &JoinRequest) -> Result<(), WireFault> {
+        let id = request.node.as_str();
+        let found_at = self.raft.lost_log_at(id);
+        if found_at.is_none() || !self.raft.membership().contains(id) {
+            return Ok(());
+        }
+
+        // The finding may be about an earlier process, so Raft's next call decides.
+        let deadline = Instant::now() + Duration::from_millis(limits::JOIN_CALL_TIMEOUT_MS / 2);
+        while self.raft.lost_log_at(id) == found_at && Instant::now() < deadline {
+            glommio::timer::sleep(Duration::from_millis(
+                self.ctx.config.timings.raft_heartbeat_ms(),
+            ))
+            .await;
+        }
+        if self.raft.lost_log_at(id) <= found_at {
+            return Ok(());
+        }
+
+        let why = format!(
+            "the data directory of {id} lacks metadata that {id} has confirmed: it is a snapshot, or was replaced by a restore"
+        );
+        Err(WireFault::new(ErrorCode::Invalid, why).hint(
+            "start the node on its latest disk; if that is lost, start it once with --restored (handbook: Restoring)",
+        ))
     }
 
     /// A known node that returns with an empty disk has lost its Raft votes and log. It must be

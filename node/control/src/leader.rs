@@ -69,6 +69,7 @@ pub(super) fn spawn_leadership_watchers(core: Rc<ControlCore>, bulk: Arc<BulkSer
 fn begin(core: &Rc<ControlCore>, term: u64) {
     tracing::info!(term, "this node leads");
     core.leading_since.set(narad_base::clock::mono_ms());
+    core.steadiness.take();
     core.beats.borrow_mut().clear();
     core.step_failure_detector(LivenessInput::Applied(&core.state()));
     core.step_failure_detector(LivenessInput::Leading {

@@ -392,6 +392,10 @@ struct ControlCore {
     verified_senders: RefCell<BTreeMap<NodeId, NodeIncarnation>>,
     /// When this node last became the leader.
     leading_since: Cell<MonoMs>,
+    /// How long the learners have been fit to vote, while this node leads.
+    steadiness: RefCell<narad_core::voters::LearnerSteadiness>,
+    /// Held while a restored voter's loan is recorded and the voter is not out of Raft yet.
+    lending_vote: tokio::sync::Mutex<()>,
     /// Founding members that announced their exit with an empty disk, and have reported no other
     /// disk state since.
     ended_founders: RefCell<BTreeSet<NodeId>>,
@@ -446,6 +450,8 @@ impl ControlCore {
             open: Cell::new(false),
             verified_senders: RefCell::default(),
             leading_since: Cell::default(),
+            steadiness: RefCell::default(),
+            lending_vote: Default::default(),
             ended_founders: RefCell::default(),
             part: Cell::new(part),
             remembered,

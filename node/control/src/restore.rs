@@ -28,6 +28,7 @@ use narad_wire::{convert, rpc};
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 /// A node's membership status before its Raft starts. Both cases carry addresses of members that
@@ -307,7 +308,7 @@ impl ControlCore {
     /// At the leader: takes a restored node out of Raft's membership, whatever `min_voters` says.
     /// Answers the term.
     pub(super) async fn remove_restored_node_from_raft(
-        &self,
+        self: &Rc<Self>,
         sender: &PeerIdentity,
         disk: u64,
     ) -> Result<u64, WireFault> {
@@ -344,7 +345,7 @@ impl ControlCore {
 
         // Do this even if the node is already removed: only a completed change proves that no other
         // is half done.
-        self.remove_from_raft(id)
+        self.remove_and_lend_vote(id)
             .await
             .map_err(|error| membership_change_fault(&error))?;
 

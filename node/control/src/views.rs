@@ -349,8 +349,8 @@ fn loss_notes(state: &MetaState, node: &NodeId, lost: &[LostPartitionView]) -> V
     if moving_count > 0 {
         notes.push(format!(
             "{} moving: where the copy is complete its target takes over by \
-             itself after a while (narad cluster moves shows it); giving the node up now gives those copies \
-             up too", count_with_noun(moving_count, "of its partitions was", "of its partitions were")));
+             itself after a while (narad cluster moves shows it); otherwise a target from release 0.18.0 on salvages the unfinished \
+             jobs that it has copied, which run twice if the disk of {node} is salvaged too", count_with_noun(moving_count, "of its partitions was", "of its partitions were")));
     }
 
     if !lost.is_empty()

@@ -6,10 +6,12 @@
 use crate::ControlCore;
 use narad_base::clock::mono_ms;
 use narad_base::limits;
+use narad_core::features::Feature;
 use narad_core::ids::NodeId;
-use narad_core::meta::MetaState;
-use narad_core::voters::{VoterGroup, VoterHealth};
-use narad_raft::MembershipView;
+use narad_core::meta::{Command, MetaState};
+use narad_core::voters::{LentVotes, VoterGroup, VoterHealth};
+use narad_raft::{MembershipError, MembershipView};
+use std::rc::Rc;
 use std::time::Duration;
 
 impl ControlCore {
@@ -21,14 +23,61 @@ impl ControlCore {
             (id, health)
         });
         let learners = membership.learners.keys().map(|id| NodeId(id.clone()));
+        let ready_learners = Vec::from_iter(learners.filter(|id| self.is_ready_to_vote(state, id)));
 
+        let processes = ready_learners
+            .iter()
+            .map(|id| (id.clone(), state.members[id].incarnation));
+        let wait_ms = self.ctx.config.timings.force_promote_after_ms;
+        let steady_learners =
+            self.steadiness
+                .borrow_mut()
+                .observe(processes.collect(), mono_ms(), wait_ms);
+
+        let lenders = state.lent_votes.keys();
         VoterGroup {
             voters: voters.collect(),
-            ready_learners: learners
-                .filter(|id| self.is_ready_to_vote(state, id))
-                .collect(),
+            ready_learners,
             max_voters: self.ctx.config.max_voters,
+            steady_learners,
+            lent: state
+                .all_members_support(Feature::LentVotes)
+                .then(|| state.lent_votes.clone()),
+            departed: lenders
+                .filter(|id| state.removed.contains_key(id))
+                .cloned()
+                .collect(),
         }
+    }
+
+    pub(super) async fn record_lent_votes(
+        self: &Rc<Self>,
+        lent: LentVotes,
+    ) -> Result<(), MembershipError> {
+        let recorded = self
+            .propose_as_leader(&Command::SetLentVotes { lent })
+            .await;
+        recorded
+            .map(drop)
+            .map_err(|error| MembershipError::Unknown(error.to_string()))
+    }
+
+    /// Takes a restored node out of Raft. A learner that gets its vote meanwhile only stands in.
+    pub(super) async fn remove_and_lend_vote(
+        self: &Rc<Self>,
+        id: &NodeId,
+    ) -> Result<(), MembershipError> {
+        let _lending = self.lending_vote.lock().await;
+
+        let membership = self.raft.membership();
+        let lent = self
+            .voter_group(&self.state(), &membership)
+            .loans_without(id);
+        if let Some(lent) = lent.filter(|_| !membership.learners.is_empty()) {
+            self.record_lent_votes(lent).await?;
+        }
+
+        self.remove_from_raft(id).await
     }
 
     /// Whether a learner answers, has caught up, and is neither draining nor hung.

@@ -199,6 +199,12 @@ impl RaftNode {
         Some(metrics.last_log_index?.saturating_sub(matched))
     }
 
+    /// When member `id` last lacked entries that it had confirmed to this leader. `None` again once
+    /// it has them.
+    pub fn lost_log_at(&self, id: &str) -> Option<Instant> {
+        self.inner.answers.lost_log_at(&RaftNodeId::from(id))
+    }
+
     /// Whether member `id` has accepted this node as its leader, in this term and at most so long
     /// ago.
     pub fn has_answered_within(&self, id: &str, limit: Duration) -> bool {

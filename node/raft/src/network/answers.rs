@@ -19,6 +19,8 @@ struct Answered {
     confirmed: Option<LogId>,
     /// When its latest answer came.
     at: Instant,
+    /// When it last lacked entries that it had confirmed, unless it has confirmed them again.
+    lost_log_at: Option<Instant>,
 }
 
 #[derive(Default)]
@@ -51,6 +53,9 @@ impl PeerAnswers {
             Some(previous) => {
                 previous.confirmed = previous.confirmed.max(confirmed);
                 previous.at = at;
+                previous
+                    .lost_log_at
+                    .take_if(|_| confirmed == previous.confirmed);
             }
             // What the peer confirmed under another vote does not carry over.
             None => {
@@ -61,6 +66,7 @@ impl PeerAnswers {
                         vote,
                         confirmed,
                         at,
+                        lost_log_at: None,
                     },
                 );
             }
@@ -88,6 +94,19 @@ impl PeerAnswers {
         peers
             .get(peer)
             .is_some_and(|known| known.vote == sent.vote && sent.prev_log_id <= known.confirmed)
+    }
+
+    /// Returns whether that is news.
+    pub(super) fn record_lost_log(&self, peer: &RaftNodeId) -> bool {
+        let mut peers = self.peers.borrow_mut();
+        peers
+            .get_mut(peer)
+            .is_some_and(|known| known.lost_log_at.replace(Instant::now()).is_none())
+    }
+
+    /// When `peer` was last found to have lost its log, unless it has confirmed it again.
+    pub(crate) fn lost_log_at(&self, peer: &RaftNodeId) -> Option<Instant> {
+        self.peers.borrow().get(peer)?.lost_log_at
     }
 
     /// When `peer` last accepted this node as its leader in `term`.

@@ -86,11 +86,13 @@ impl Append {
         let answers = &client.shared.answers;
         let node = &client.target;
         if answer.is_conflict() && answers.has_lost_its_log(node, &self.request) {
-            tracing::error!(
-                %node, addr = %client.addr,
-                "this node confirmed Raft entries that it no longer has: was its data directory replaced? It gets no \
-                 entries until it is started once with --restored"
-            );
+            if answers.record_lost_log(node) {
+                tracing::error!(
+                    %node, addr = %client.addr,
+                    "this node confirmed Raft entries that it no longer has: was its data directory replaced? It gets \
+                     no entries until it is started once with --restored"
+                );
+            }
             let message = format!("{node} lost Raft entries that it had confirmed");
             return Err(RPCError::Unreachable(Unreachable::from_string(message)));
         }
