@@ -125,12 +125,13 @@ interface Node {
   # refused when the node was heard since. 0: the node as it is now, whatever that loses.
 
   farewell @23 (node :Text, cluster :UInt64, recovery :UInt64)
-      -> (removed :Bool, topics :List(Topic), error :Common.Error, lost :Bool, cluster :UInt64);
+      -> (removed :Bool, topics :List(Topic), error :Common.Error, lost :Bool, cluster :UInt64, facts :Text);
   # What hands over the disk of a node that is no member any more: whether this cluster has removed
   # that node, and all topics, without figures. Both as a leader has just confirmed them; unavailable
   # where none has. lost: it was a member only in what a replaced quorum alone knew, as the cluster that the
   # disk names and the latest replacement in its log say (each 0: none). The result's cluster is the one that
-  # answers (0: not reported).
+  # answers (0: not reported). facts: JSON for narad salvage alone, with salvage points and the cluster's
+  # recoveries (empty: not reported).
 
   confirmClock @24 () -> (timeMs :UInt64, error :Common.Error);
   # The operator says that the clock of this very node is right, after it has leapt; answers its time.
@@ -601,6 +602,6 @@ struct LostPartition {
   partition @1 :UInt32;
   epoch @2 :UInt64;
   bytes @3 :UInt64;        # as last reported; 0: unknown, unless bytesTold
-  target @4 :Text;         # where a copy of it is under way, which would be given up too; else empty
+  target @4 :Text;         # where a copy of it is under way, which is then salvaged; else empty
   bytesTold @5 :Bool;      # its size was reported to the present leader
 }

@@ -501,7 +501,7 @@ pub struct LostPartitionView {
     /// Bytes on disk as last reported; unknown if the current leader has no report.
     #[serde(default)]
     pub bytes: Option<u64>,
-    /// The target of a running move, whose partial copy would be discarded too; empty: none.
+    /// The target of a running move, which salvages what it has copied; empty: none.
     pub target: String,
 }
 

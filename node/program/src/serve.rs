@@ -197,7 +197,7 @@ pub fn run_node(args: ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeErr
     if let Some(pending_salvage) = pending_salvage {
         let credentials = Credentials { tls, login: None };
         let was_removed_by_force = salvage_before_exit(&dir, pending_salvage, credentials)?;
-        // After a forced removal the salvage was this run's purpose, so a failure no longer counts.
+        // After a forced removal the salvage was this run's purpose, so a failure no longer report.
         if was_removed_by_force || failure.is_none() {
             // A service manager treats an exit without a readiness notification as a failed
             // start.
@@ -226,19 +226,26 @@ fn salvage_before_exit(
     credentials: Credentials,
 ) -> Result<bool, ServeError> {
     let PendingSalvage { scope, servers } = pending_salvage;
-    let hand_over = || salvage::resend_removed_node_records(dir, servers, credentials, scope);
-    let counts =
+    let hand_over = || {
+        salvage::resend_removed_node_records(dir, servers, credentials, scope, Default::default())
+    };
+    let report =
         notify::with_extended_systemd_timeout("handing over what only this disk holds", hand_over)
             .map_err(ServeError::Salvage)?;
 
-    if counts.records > 0 || counts.damaged > 0 {
+    if report.records > 0 || report.damaged > 0 {
         tracing::warn!(
-            records = counts.records,
-            unwanted = counts.unwanted,
-            damaged = counts.damaged,
+            records = report.records,
+            unwanted = report.unwanted,
+            damaged = report.damaged,
             "records that only this disk held were handed to the cluster"
         );
     }
+
+    if let Some(skipped) = report.describe_skipped() {
+        tracing::warn!("{skipped}");
+    }
+    report.check_complete().map_err(ServeError::Salvage)?;
 
     if scope != SalvageScope::Everything {
         return Ok(false);

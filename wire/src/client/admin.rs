@@ -186,6 +186,17 @@ impl<R: Runtime> Client<R> {
         node: &str,
         line: Option<(ClusterId, Option<RecoveryId>)>,
     ) -> Result<FarewellView, WireError> {
+        Ok(self.farewell_with_facts(node, line).await?.0)
+    }
+
+    /// As [`Self::node_removal_status`], with the JSON of what else `narad salvage` needs. That is
+    /// empty from a release before 0.18.0.
+    #[doc(hidden)]
+    pub async fn farewell_with_facts(
+        &self,
+        node: &str,
+        line: Option<(ClusterId, Option<RecoveryId>)>,
+    ) -> Result<(FarewellView, String), WireError> {
         self.call_idempotent(async |to, _, time| {
             let mut request = to.farewell_request();
             request.get().set_node(node);
@@ -194,7 +205,8 @@ impl<R: Runtime> Client<R> {
                 request.get().set_recovery(recovery.map_or(0, |id| id.0));
             }
             answer!(self, time, request, |r| {
-                Ok(read_fields!(r, FarewellView; removed, lost, cluster, topics[topic]))
+                let view = read_fields!(r, FarewellView; removed, lost, cluster, topics[topic]);
+                Ok((view, r.get_facts()?.to_str()?.to_owned()))
             })
         })
         .await

@@ -131,12 +131,14 @@ impl Api {
     ) -> Result<LossView, WireFault> {
         let _permit = self.enter(Operation::Order, "").await?;
         let loss = self.ask_loss(id.clone()).await?;
+        self.ctx().raft_read_barrier().await?;
 
         let command = Command::ForgetMember {
             id: id.clone(),
             deaths: DeathGeneration(deaths.unwrap_or(loss.deaths)),
             // The leader knows the disks.
             full: Vec::new(),
+            keeps_points: self.ctx().applied_metadata().should_keep_salvage_points(id),
         };
         let Reply::Refused { refusal } = self.propose(command).await? else {
             return Ok(loss);

@@ -15,6 +15,7 @@ use narad_core::ids::{
 use narad_core::meta::{Command, NodePartitionCounts, Refusal, Reply};
 use narad_core::meta::{Member, MetaState, Setting, TopicSettings};
 use narad_core::retention::Retention;
+use narad_core::salvage::SalvageFacts;
 use narad_shard::upkeep::describe::{
     topic_view_from_metadata, topics_by_name_from, view_with_optional_partitions,
     view_without_dead_letter_sources,
@@ -161,7 +162,7 @@ impl Api {
         node: &NodeId,
         cluster: Option<ClusterId>,
         recovery: Option<RecoveryId>,
-    ) -> Result<FarewellView, WireFault> {
+    ) -> Result<(FarewellView, SalvageFacts), WireFault> {
         // The list must be complete, or the caller would discard the records of hidden topics.
         let operation = if self.may_see_topic("*") {
             Operation::Locate
@@ -171,12 +172,14 @@ impl Api {
         let _permit = self.enter(operation, "").await?;
         self.ctx().raft_read_barrier().await?;
         let state = self.ctx().applied_metadata();
-        Ok(FarewellView {
+
+        let view = FarewellView {
             removed: state.removed.contains_key(node),
             lost: state.was_join_lost_in_recovery(node, cluster, recovery),
             cluster: state.cluster.map_or(0, |cluster| cluster.0),
             topics: all(&state),
-        })
+        };
+        Ok((view, SalvageFacts::for_node(&state, node)))
     }
 
     pub(crate) async fn create_topic(

@@ -150,9 +150,12 @@ pub(super) async fn farewell(
     let node = parse_node_id(params.get_node()?.to_str()?)?;
     let cluster = Some(ClusterId(params.get_cluster())).filter(|id| id.0 != 0);
     let recovery = Some(RecoveryId(params.get_recovery())).filter(|id| id.0 != 0);
-    let view = api
+    let (view, facts) = api
         .node_removal_and_topic_list(&node, cluster, recovery)
         .await?;
+
+    let facts = serde_json::to_string(&facts).expect("the facts are JSON");
+    results.get().set_facts(&facts);
     write_fields!(results.get(), view; removed, lost, cluster, topics[topic]);
     Ok(())
 }

@@ -4,7 +4,7 @@
 //! Invariants: recovery without `--accept-loss` only prints what would be done and lost; the
 //! directory of a running node is refused; the node's account can open all files written there.
 
-use crate::salvage::{self, SalvageError, SalvageScope};
+use crate::salvage::{self, Redirect, SalvageError, SalvageOptions, SalvageScope};
 use clap::Args;
 use narad_base::data_dir::{self, DataDir, DataDirError, restored};
 use narad_cli::{BufferedStdout, CliError, CliResult, GlobalArgs};
@@ -203,38 +203,70 @@ pub fn run_salvage_command(args: &SalvageArgs, global: &GlobalArgs) -> CliResult
     super::uring()?;
     let dir = hold(&args.dir)?;
 
-    let result =
-        salvage::resend_removed_node_records(&dir, servers, credentials, SalvageScope::Everything);
-    let counts = result.map_err(|error| {
-        let hint = match &error {
-            SalvageError::Storage(_) => "narad verify shows what is damaged",
-            SalvageError::Cluster(_) => "name living nodes with --server",
-            SalvageError::NotRemoved { .. } | SalvageError::OtherCluster { .. } => {
-                "name nodes of the cluster that it was a member of; if it is a member still, start it, or \
-                 give it up with narad cluster forget"
-            }
-            SalvageError::Refused { .. } => "raise the topic's limit, then run it again",
-            SalvageError::System(_) => "see the log",
-        };
-        CliError::new("salvage", error.to_string(), hint)
-    })?;
+    let options = SalvageOptions {
+        includes_carried: args.all,
+        redirects: args.into.clone(),
+    };
+    let scope = SalvageScope::Everything;
+    let report = salvage::resend_removed_node_records(&dir, servers, credentials, scope, options)
+        .map_err(salvage_cli_error)?;
 
     let mut out = BufferedStdout::new();
     if as_json {
         out.write_json_line(&json!({
-            "records": counts.records,
-            "unwanted": counts.unwanted,
-            "damaged": counts.damaged,
+            "records": report.records,
+            "unwanted": report.unwanted,
+            "damaged": report.damaged,
+            "carried": report.carried,
+            "partial_copies": report.partial_copies,
+            "lost_topics": report.lost_topics,
         }))?;
     } else {
         out.write_line(format_args!(
             "{} handed to the cluster, {} of deleted topics left, {} lost to damage",
-            count_with_noun(units::format_count(counts.records), "record", "records"),
-            units::format_count(counts.unwanted),
-            units::format_count(counts.damaged)
+            count_with_noun(units::format_count(report.records), "record", "records"),
+            units::format_count(report.unwanted),
+            units::format_count(report.damaged)
         ))?;
+        if let Some(skipped) = report.describe_skipped() {
+            out.write_line(skipped)?;
+        }
     }
-    out.flush()
+    out.flush()?;
+
+    report.check_complete().map_err(salvage_cli_error)
+}
+
+fn salvage_cli_error(error: SalvageError) -> CliError {
+    let hint = match &error {
+        SalvageError::Storage(_) | SalvageError::Staging(_) | SalvageError::Damaged(_) => {
+            "narad verify shows what is damaged"
+        }
+        SalvageError::Cluster(_) => "name living nodes with --server",
+        SalvageError::NotRemoved { .. } | SalvageError::OtherCluster { .. } => {
+            "name nodes of the cluster that it was a member of. If it is a member still, start it, or give it up \
+             with narad cluster forget; if it runs on a restored copy, decommission it, and then salvage this disk"
+        }
+        SalvageError::LostTopics(_) => {
+            "create the topic first; one that has the same name now may be another user's"
+        }
+        SalvageError::BadRedirect(_) => {
+            "without --into, the salvage names the lost topics; narad topic list shows the cluster's"
+        }
+        SalvageError::Refused { .. } => "raise the topic's limit, then run it again",
+        SalvageError::System(_) => "see the log",
+    };
+    CliError::new("salvage", error.to_string(), hint)
+}
+
+fn parse_redirect(text: &str) -> Result<Redirect, &'static str> {
+    let (lost, topic) = text
+        .split_once('=')
+        .ok_or("write LOST=TOPIC, as in invoices=invoices")?;
+    Ok(Redirect {
+        lost: lost.into(),
+        topic: topic.into(),
+    })
 }
 
 /// The arguments of `narad recover-quorum`.
@@ -254,4 +286,10 @@ pub struct SalvageArgs {
     /// The data directory of the forgotten node
     #[arg(value_parser = tilde_path_parser())]
     pub dir: PathBuf,
+    /// Send the jobs of a topic that a recovery has lost to an existing topic; may be repeated
+    #[arg(long, value_name = "LOST=TOPIC", value_parser = parse_redirect)]
+    pub into: Vec<Redirect>,
+    /// Also hand over the jobs that another owner has had, in case it has lost them since
+    #[arg(long)]
+    pub all: bool,
 }
