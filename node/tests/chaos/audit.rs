@@ -37,7 +37,10 @@ fn at_rest(partition: &PartitionView) -> Result<(), String> {
 fn known(path: &[&str]) -> bool {
     match path {
         ["LOCK" | "node.json" | "start.json" | "clock.json"]
-        | ["raft" | "partitions" | "shards" | "staging" | "aside" | "deleting" | "moves"]
+        | [
+            "raft" | "partitions" | "shards" | "staging" | "aside" | "rescued" | "deleting"
+            | "moves",
+        ]
         | [
             "raft",
             "identity" | "vote" | "spare" | "committed" | "purged" | "snapshot",
@@ -48,6 +51,7 @@ fn known(path: &[&str]) -> bool {
             _,
             "meta" | "segments.list" | "acked" | "staged.json" | "deliveries.0" | "deliveries.1",
         ]
+        | ["partitions", _, "salvage.json"]
         | ["shards", _, "wal"]
         | ["shards", _, "wal", "meta" | "segments.list" | "identity"] => true,
         ["raft", file] | ["partitions", _, file] | ["shards", _, "wal", file] => {

@@ -250,6 +250,11 @@ fn nodes_are_wiped_renamed_swapped_restored_and_of_another_cluster() {
 }
 
 #[test]
+fn a_node_whose_wals_go_back_in_time_loses_no_new_record() {
+    survives(&Options::light(), &[("pass", 2_000, &[(Rewound, Other)])]);
+}
+
+#[test]
 fn purge_pause_deletion_and_sqs_hold_through_moves_and_a_blackout() {
     sandboxed(|dir| {
         let options = Options {

@@ -316,6 +316,7 @@ impl World {
             }
             Fault::Wiped | Fault::Renamed | Fault::Stranger => self.start_stand_in(fault, host)?,
             Fault::Swapped => self.swap_addresses(host),
+            Fault::Rewound => self.rewind(host)?,
             Fault::Restored => {
                 machine.kill();
                 machine.restore = true;

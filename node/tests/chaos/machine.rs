@@ -114,13 +114,7 @@ impl Machine {
 
     /// Starts the node unless it runs.
     pub(crate) fn start(&mut self) {
-        if let Some(node) = &mut self.node {
-            let Some(status) = node.take_end() else {
-                return;
-            };
-            self.ended(status);
-        }
-        if self.disk.is_dead() || self.is_held {
+        if !self.has_stopped() || self.disk.is_dead() || self.is_held {
             return;
         }
 
@@ -155,6 +149,14 @@ impl Machine {
         node.may_fail();
         self.node = Some(node);
         self.stopping = false;
+    }
+
+    /// Whether no process runs. The end of the last one is judged here.
+    pub(crate) fn has_stopped(&mut self) -> bool {
+        if let Some(status) = self.node.as_mut().and_then(Node::take_end) {
+            self.ended(status);
+        }
+        self.node.is_none()
     }
 
     fn ended(&mut self, status: ExitStatus) {

@@ -29,6 +29,7 @@ mod redeliveries;
 mod releases;
 mod report;
 mod retention;
+mod rewind;
 mod sandbox;
 mod setup;
 mod sqs;

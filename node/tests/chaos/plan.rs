@@ -46,12 +46,14 @@ pub(crate) enum Fault {
     Swapped,
     /// It comes back as a restored copy.
     Restored,
+    /// Its ingress WALs go back in time, and nobody tells it.
+    Rewound,
 }
 
 /// Each step meets these on its own side first.
 pub(crate) const BASIC: [Fault; 4] = [Fault::Kill, Fault::Pause, Fault::Error, Fault::Delay];
 
-pub(crate) const FAULTS: [Fault; 30] = {
+pub(crate) const FAULTS: [Fault; 31] = {
     use Fault::*;
     [
         Kill,
@@ -84,6 +86,7 @@ pub(crate) const FAULTS: [Fault; 30] = {
         Stranger,
         Swapped,
         Restored,
+        Rewound,
     ]
 };
 
@@ -99,7 +102,11 @@ impl Fault {
     /// stand-in.
     fn comes_once(self) -> bool {
         use Fault::*;
-        self.damages_raft() || matches!(self, Wiped | Renamed | Stranger | Swapped | Restored)
+        self.damages_raft()
+            || matches!(
+                self,
+                Wiped | Renamed | Stranger | Swapped | Restored | Rewound
+            )
     }
 
     pub(crate) fn breaks_connections(self) -> bool {

@@ -15,6 +15,7 @@ mod load;
 mod moves;
 mod old_data;
 mod queue;
+mod recovery;
 mod releases;
 mod security;
 mod surface;
@@ -51,6 +52,13 @@ fn on_tokio<T>(work: impl Future<Output = T>) -> T {
         Either::Left((result, _)) => result,
         Either::Right(_) => unreachable!("the watchdog only panics"),
     }
+}
+
+/// Two nodes that are not started yet: n1 votes alone, and n2 only learns.
+fn voter_and_learner(name: &str) -> Cluster {
+    let mut cluster = support::founders(name, 1, &["--max-voters=1", "--min-voters=1"]);
+    cluster.add("n2", &[&format!("--join={}", cluster.nodes[0].addr())]);
+    cluster
 }
 
 /// Starts all nodes, and makes a topic `t` of one partition that moves only by hand; the first

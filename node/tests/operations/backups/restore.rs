@@ -215,9 +215,7 @@ fn a_copy_from_before_the_cluster_grew_founds_no_second_one_and_its_moved_partit
 
 #[test]
 fn a_restored_sole_voter_reuses_no_topic_id_and_a_learner_that_knows_more_does_not_follow() {
-    let mut cluster = founders("restored-sole", 1, &["--max-voters=1", "--min-voters=1"]);
-    let join = format!("--join={}", cluster.nodes[0].addr());
-    cluster.add("n2", &[&join]);
+    let mut cluster = crate::voter_and_learner("restored-sole");
     let server = with_topic(&mut cluster);
     let backup = back_up(&mut cluster.nodes[0]);
     cluster.wait_ready();

@@ -244,9 +244,10 @@ fn a_lost_voter_that_knew_more_than_the_chosen_survivor_ends_and_keeps_what_it_h
     let at = cluster.nodes.iter().position(|node| node.id == chosen);
     wait_dead(&mut cluster, at.unwrap(), &leader);
     ok(&server, &["cluster", "forget", &leader, "--accept-loss"]);
-    let told = ok(&server, &["salvage", &dir]);
-    assert!(told.starts_with("0 records"), "{told}");
-    assert!(!told.contains(", 0 of deleted topics left"), "{told}");
+    crate::says(
+        &fails(&server, &["salvage", &dir]),
+        &["keep this disk", "late ("],
+    );
     assert_eq!(ok(&server, &["consume", "other"]), "");
 
     // Whoever joined in what is lost is nobody here, and what it acknowledged is not lost with

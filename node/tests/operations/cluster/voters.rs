@@ -1,4 +1,4 @@
-//! A voter that stays dead gives its vote to a learner.
+//! A voter that stays dead lends its vote to a learner.
 
 use crate::support::{Cluster, started, votes, wait_for};
 use crate::{ok, produce_everywhere, wait_consumed};
@@ -23,14 +23,19 @@ fn wait_voters(cluster: &mut Cluster, ids: [&str; 3]) {
     });
 }
 
-#[test]
-fn losses_in_a_row_leave_a_leader_and_the_dead_return_as_learners_with_their_records() {
-    let mut cluster = started("votes-move-on", 3, &[THREE_VOTERS]);
+fn three_voters_and_two_learners(name: &str) -> Cluster {
+    let mut cluster = started(name, 3, &[THREE_VOTERS]);
     let join = format!("--join={}", cluster.addrs().join(","));
     for id in ["n4", "n5"] {
         cluster.add(id, &[THREE_VOTERS, &join]);
         cluster.node(id).start_ready();
     }
+    cluster
+}
+
+#[test]
+fn losses_in_a_row_leave_a_leader_and_the_dead_return_as_learners_with_their_records() {
+    let mut cluster = three_voters_and_two_learners("votes-move-on");
     let server = cluster.node("n5").addr();
     ok(&server, &["topic", "create", "t", "--partitions", "5"]);
     let lines = produce_everywhere(&server, "t", 5, 10);
@@ -55,4 +60,40 @@ fn losses_in_a_row_leave_a_leader_and_the_dead_return_as_learners_with_their_rec
     ok(&server, &["cluster", "resume"]);
     assert!(cluster.node("n1").wait_end().success());
     wait_consumed(&server, "t", &lines);
+}
+
+#[test]
+fn a_voter_gets_its_vote_back_from_a_second_stand_in_that_leads_and_after_a_restore() {
+    let mut cluster = three_voters_and_two_learners("votes-return");
+    cluster.node("n1").kill();
+    wait_voters(&mut cluster, ["n2", "n3", "n4"]);
+    cluster.node("n4").kill();
+    wait_voters(&mut cluster, ["n2", "n3", "n5"]);
+
+    cluster.node("n4").start_ready();
+    wait_for("the stand-in leads", || {
+        let view = cluster.node("n5").get("/v1/cluster/members")?;
+        match view["leader"].as_str()? {
+            "n5" => return Some(()),
+            leader @ ("n2" | "n3") => {
+                cluster.node(leader).kill();
+                wait_for("another voter leads", || {
+                    let view = cluster.node("n5").get("/v1/cluster/members")?;
+                    (!["", leader].contains(&view["leader"].as_str()?)).then_some(())
+                });
+                cluster.node(leader).start_ready();
+            }
+            _ => {}
+        }
+        None
+    });
+    cluster.node("n1").start_ready();
+    wait_voters(&mut cluster, ["n1", "n2", "n3"]);
+
+    let restored = cluster.node("n2");
+    restored
+        .next_env
+        .push(("NARAD_RESTORED".into(), "true".into()));
+    restored.restart();
+    wait_voters(&mut cluster, ["n1", "n2", "n3"]);
 }

@@ -4,7 +4,7 @@
 use super::jobs::{lease, post, stored};
 use super::{HOUR_MS, NOTES, is_to_be_written, now_ms, own_command, restore, set_clock, tar};
 use crate::releases::{V0_17, printed, program};
-use crate::support::{Cluster, founders};
+use crate::support::Cluster;
 use crate::{move_to, ok, run, wait_appended, wait_metric, with_topic};
 use serde_json::json;
 
@@ -12,9 +12,7 @@ const ARCHIVE: &str = "07d75550-wal";
 
 /// n1 takes the records and n2 owns them. Only n1 votes, so that it leads while n2 is away.
 fn entry_and_owner() -> Cluster {
-    let mut cluster = founders("saved-wal", 1, &["--max-voters=1", "--min-voters=1"]);
-    cluster.add("n2", &[&format!("--join={}", cluster.nodes[0].addr())]);
-    cluster
+    crate::voter_and_learner("saved-wal")
 }
 
 fn back_up_and_stop(cluster: &mut Cluster, id: &str) {

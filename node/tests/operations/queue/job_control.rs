@@ -250,8 +250,7 @@ fn any_node_tells_a_repeat_and_a_silent_owner_fails_no_produce() {
 
 #[test]
 fn a_repeat_that_overtakes_its_first_copy_in_a_wal_is_the_only_one_stored() {
-    let mut cluster = founders("control-overtake", 1, &["--max-voters=1", "--min-voters=1"]);
-    cluster.add("n2", &[&format!("--join={}", cluster.nodes[0].addr())]);
+    let mut cluster = crate::voter_and_learner("control-overtake");
     let server = with_topic(&mut cluster);
     run(&cluster.nodes[1].addr(), "topic alter t --dedup-window 1h");
     // A cluster's first dedup id needs the leader.

@@ -4,6 +4,7 @@ use super::{
     LAST, assert_surface_listed, move_compacted, move_jobs_and_failures, upgrade_under_load,
 };
 use crate::old_data::{details, jobs};
+use crate::recovery::{salvage, staged};
 use narad_core::features::Feature;
 
 #[test]
@@ -44,4 +45,16 @@ fn compacted_segments_move_from_a_new_node_to_an_old_one() {
 #[test]
 fn its_surface_is_listed() {
     assert_surface_listed(LAST);
+}
+
+#[test]
+fn a_salvage_into_its_cluster_tells_lost_topics_from_deleted_ones() {
+    let program = super::program(LAST);
+    salvage::salvage_a_lost_topic(Some(&program));
+    salvage::salvage_a_deleted_and_a_damaged_topic(Some(&program));
+}
+
+#[test]
+fn what_it_has_copied_from_a_dead_node_is_salvaged_after_an_upgrade() {
+    staged::upgrade_the_target_before_forget(&super::program(LAST));
 }
