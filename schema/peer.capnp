@@ -45,6 +45,7 @@ interface Peer {
   checkPrefix @8 (partition :Common.Partition, moveId :UInt64, segment :Segment)
       -> (match :Bool, error :Common.Error);
   # Whether the bytes 0..durableLen of this segment have this digest at the owner.
+  # From release 0.18.0 on, this and refreshCopy need no session if moveId is 0.
   freeze @9 (partition :Common.Partition, moveId :UInt64, handoffId :UInt64, staged :Segment)
       -> (capture :Manifest, settleUs :UInt64, error :Common.Error, tail :Data);
   # Stops accepting and appending, waits for appends in flight, answers with the final capture.

@@ -7,10 +7,15 @@
 use narad_core::ids::PartitionKey;
 use narad_core::meta::MetaState;
 use std::collections::BTreeSet;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 #[derive(Default)]
-pub struct PendingRescues(Mutex<Search>);
+pub struct PendingRescues {
+    search: Mutex<Search>,
+    /// A move into this node still runs. When it ends, its staging may become pending.
+    pub has_running_move: AtomicBool,
+}
 
 /// The result of the latest search of the disk.
 #[derive(Default)]
@@ -22,7 +27,7 @@ struct Search {
 
 impl PendingRescues {
     fn lock(&self) -> MutexGuard<'_, Search> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.search.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether records of a `wanted` partition may wait. Until the disk has been searched under

@@ -1,9 +1,10 @@
-//! Decides which records are handed back to the cluster after a node was forgotten: from its own
-//! disk, and from what moves had copied off that disk.
+//! Decides which records are handed back to the cluster after a node was forgotten or restored:
+//! from its own disk, and from what moves had copied off that disk.
 //!
 //! Invariants: a record is left out only if it is finished, another owner has it, or someone has
 //! deleted its topic; in doubt, it is handed over twice.
 
+use crate::features::Feature;
 use crate::ids::{CopyId, Epoch, MoveId, NodeId, Offset, PartitionKey, RaftIndex, TopicId};
 use crate::manifest::SegmentId;
 use crate::meta::{EpochEndCause, MetaState, QuorumRecovery, SalvagePoint};
@@ -87,7 +88,43 @@ impl Rebirth {
     }
 }
 
+impl MoveId {
+    /// Stands for no move in a call that only compares a staging with its partition's log.
+    pub const NONE: Self = Self(0);
+}
+
 impl MetaState {
+    /// The index of the latest start of any member but `me`. Each may have been a restore.
+    pub fn latest_start_of_others(&self, me: &NodeId) -> RaftIndex {
+        let others = self.members.values().filter(|member| member.id != *me);
+        others
+            .map(|member| member.registered)
+            .max()
+            .unwrap_or_default()
+    }
+
+    /// The owner with which `me` has to compare what an ended move has staged, if a restore may
+    /// have happened since, and that owner can answer.
+    pub fn owner_to_compare_with(
+        &self,
+        me: &NodeId,
+        key: PartitionKey,
+        move_id: MoveId,
+    ) -> Option<&NodeId> {
+        let assignment = self.assignment(key)?;
+        let owner = self.members.get(&assignment.owner)?;
+
+        let has_ended = assignment
+            .target
+            .as_ref()
+            .is_none_or(|target| target.move_id != move_id);
+        let is_in_doubt = has_ended && move_id.0 < self.latest_start_of_others(me).0;
+        let can_answer = self.is_alive(&owner.id)
+            && Feature::SalvagePoints.is_supported_by_version(&owner.version);
+
+        (is_in_doubt && can_answer && owner.id != *me).then_some(&owner.id)
+    }
+
     /// How the partition last began anew, if it ever has.
     pub fn rebirth(&self, key: PartitionKey) -> Option<Rebirth> {
         let assignment = self.assignment(key).filter(|now| now.born > Epoch(1))?;

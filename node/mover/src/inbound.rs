@@ -8,7 +8,7 @@ use crate::history::FinishedMoveHistory;
 use crate::limits::{CONCURRENT_HANDOFFS_MAX, SMALL_PARTITIONS_PER_PERMIT};
 use crate::throttle::CopyTokenBucket;
 use narad_base::pace::SharedCopyThrottleState;
-use narad_core::ids::{MoveId, PartitionKey};
+use narad_core::ids::{MoveId, PartitionKey, RaftIndex};
 use narad_core::moves::target::InboundMoveMachine;
 use narad_core::planner::move_weight_for_size;
 use narad_wire::view::FullMoveView;
@@ -19,7 +19,7 @@ use tokio::sync::{Notify, Semaphore, mpsc};
 
 pub(super) struct RunningMove {
     mover: usize,
-    pub(super) move_id: MoveId,
+    move_id: MoveId,
     /// The least that this move counts towards the limit on concurrent moves, in fractions of a
     /// slot.
     parts: usize,
@@ -34,7 +34,14 @@ pub(super) struct InboundMoveTable {
     /// Partitions whose move ran out of space. The janitor deletes their staging without the usual
     /// delay.
     pub(super) out_of_space: BTreeSet<PartitionKey>,
+    /// The latest start of another member that has been seen.
+    pub(super) latest_start: RaftIndex,
+    /// That start when each ended move's staging was last compared with its owner's log.
+    pub(super) compared_at: BTreeMap<MoveId, RaftIndex>,
 }
+
+/// The rescued copies of forgotten owners that this process has made.
+pub(super) type Orphans = BTreeSet<PathBuf>;
 
 pub(super) struct InboundMoves {
     moves: Mutex<InboundMoveTable>,
@@ -45,9 +52,8 @@ pub(super) struct InboundMoves {
     pub(super) handoff_permits: Arc<Semaphore>,
     pub(super) bucket: Arc<CopyTokenBucket>,
     pub(super) ended: Notify,
-    /// The rescued copies of forgotten owners that this process has made. Whoever rescues a staging
-    /// holds the lock meanwhile.
-    pub(super) orphans: tokio::sync::Mutex<BTreeSet<PathBuf>>,
+    /// Whoever searches, rescues or adopts stagings holds this lock meanwhile.
+    pub(super) orphans: tokio::sync::Mutex<Orphans>,
     pub(super) rescue_wanted: Notify,
 }
 
@@ -115,6 +121,14 @@ impl InboundMoves {
             move_weight_for_size(bytes, per_slot).max(running.parts)
         };
         self.lock().running.values().map(parts).sum()
+    }
+
+    pub(super) fn running_moves(&self) -> Vec<(PartitionKey, MoveId)> {
+        self.lock()
+            .running
+            .iter()
+            .map(|(key, running)| (*key, running.move_id))
+            .collect()
     }
 
     pub(super) fn remove_ended_move(&self, key: PartitionKey) {

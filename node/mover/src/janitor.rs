@@ -6,9 +6,8 @@
 //! report stays as long as its staging.
 
 use crate::limits::ABANDONED_STAGING_RETENTION_MS;
-use crate::source::MoveSourceClient;
 use crate::{PartitionMover, report_file};
-use narad_core::ids::{Epoch, MoveId, NodeId, PartitionIndex, PartitionKey, TopicId};
+use narad_core::ids::{Epoch, NodeId, PartitionIndex, PartitionKey, TopicId};
 use narad_core::meta::MetaState;
 use narad_core::reclaim::{StagingCleanup, decide_staging_cleanup};
 use narad_storage::{StorageError, layout};
@@ -67,7 +66,8 @@ impl PartitionMover {
         let state = self.ctx.applied_metadata();
 
         for staging in stagings {
-            let may_delete_staging = self.may_delete(&state, staging.key, &staging.path).await;
+            let may_delete_staging = !self.request_comparison(staging.key, staging.move_id).await
+                && self.may_delete(&state, staging.key, &staging.path).await;
             // Check again before deleting: a move of this partition may have begun during the call
             // to its owner.
             if may_delete_staging && is_idle(staging.key) {
@@ -97,10 +97,7 @@ impl PartitionMover {
 
     async fn delete_unused_reports(&self) -> Result<(), StorageError> {
         // A running move has no staging while its copy is installed, so these are listed first.
-        let mut needed = Vec::new();
-        for (key, running) in &self.inbound.lock().running {
-            needed.push((*key, running.move_id));
-        }
+        let mut needed = self.inbound.running_moves();
         for staging in layout::scan_staged(&self.root).await?.stagings {
             needed.push((staging.key, staging.move_id));
         }
@@ -115,6 +112,10 @@ impl PartitionMover {
             );
         }
 
+        self.inbound
+            .lock()
+            .compared_at
+            .retain(|compared, _| needed.iter().any(|(_, id)| id == compared));
         report_file::delete_ended_moves_reports(&self.root, needed).await;
         Ok(())
     }
@@ -135,13 +136,7 @@ impl PartitionMover {
     }
 
     async fn serves(&self, key: PartitionKey, owner: NodeId, epoch: Epoch) -> bool {
-        let source = MoveSourceClient {
-            ctx: self.ctx.clone(),
-            pool: self.pool.clone(),
-            key,
-            move_id: MoveId(0),
-            owner,
-        };
+        let source = self.sessionless_client(key, owner);
         matches!(source.serves_epoch(epoch).await, Ok(true))
     }
 }

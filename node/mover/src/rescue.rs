@@ -1,23 +1,41 @@
 //! Rescues staged records whose source has lost them, and has the shards salvage them.
 //!
 //! A move that meets a restored source rescues its own staging. A move whose source is forgotten
-//! just ends, perhaps while this node is down, so its staging is found by a search of the disk.
+//! just ends, perhaps while this node is down, and so does one that is cancelled before it has met
+//! the restored source. Their stagings are found by a search of the disk.
 //!
 //! Invariants: such a staging is rescued before a new move adopts it, and before the janitor
 //! deletes it or its report; only bytes that their move has verified are salvaged (R4, R12).
 
+mod abandoned;
+
+use crate::inbound::Orphans;
 use crate::limits::{REPEATED_ERROR_LOG_INTERVAL_MS, RESCUE_RETRY_MS};
 use crate::{PartitionMover, report_file};
 use narad_base::messages::MoveStepRequest;
-use narad_core::ids::{Offset, PartitionKey};
+use narad_core::ids::{MoveId, Offset, PartitionKey};
 use narad_core::meta::MetaState;
 use narad_core::moves::target::{Divergence, SourcePartitionReport};
 use narad_core::salvage::Rebirth;
 use narad_storage::{FoundStaging, Log, StageError, StorageError, layout, rescue_staging};
+use narad_wire::error::WireFault;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tokio::sync::MutexGuard;
+
+/// Why a staging has to be looked at again.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RescueError {
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+    #[error(transparent)]
+    Stage(#[from] StageError),
+    #[error("what an earlier move has copied cannot be compared with its owner's log yet: {0}")]
+    Owner(String),
+}
 
 /// Whether a staging holds records of a log that was given up.
 pub async fn is_orphaned(
@@ -71,91 +89,142 @@ impl PartitionMover {
 
     /// Call it when the metadata has changed, or a move has ended.
     pub(super) fn wake_rescues(&self, state: &MetaState) {
-        if self.ctx.rescues.any(state, |_| true) {
+        let rescues = &self.ctx.rescues;
+        let mut moves = self.inbound.lock();
+        rescues
+            .has_running_move
+            .store(!moves.running.is_empty(), Ordering::SeqCst);
+
+        let latest_start = state.latest_start_of_others(&self.ctx.id);
+        let has_new_start =
+            std::mem::replace(&mut moves.latest_start, latest_start) != latest_start;
+        if has_new_start || rescues.any(state, |_| true) {
             self.inbound.rescue_wanted.notify_one();
         }
     }
 
     async fn salvage_rescued_copies(&self) -> Result<(), Box<dyn std::error::Error>> {
         loop {
-            let rescued_copies = self.search_disk().await?;
-            if rescued_copies.is_empty() {
-                return Ok(());
-            }
-
-            // One copy that cannot be salvaged must not hold up the others.
-            let mut outcome = Ok(());
+            // One copy that cannot be rescued or salvaged must not hold up the others.
+            let (rescued_copies, mut failure) = self.search_disk().await?;
+            let is_done = rescued_copies.is_empty();
             for rescued in rescued_copies {
-                let shard = self.ctx.shard_for_partition(rescued.key);
-                let path = rescued.path.clone();
-                let has_standby = self.inbound.orphans.lock().await.contains(&path);
-
-                let request = |answer| MoveStepRequest::SalvageRescued {
-                    rescued,
-                    has_standby,
-                    answer,
-                };
-                match shard.send_and_await_reply(request).await? {
-                    Ok(()) => {
-                        self.inbound.orphans.lock().await.remove(&path);
-                    }
-                    Err(fault) => outcome = Err(fault.message),
-                }
+                failure = self
+                    .have_salvaged(rescued)
+                    .await
+                    .err()
+                    .map(|fault| fault.message)
+                    .or(failure);
             }
-            outcome?;
+
+            match failure {
+                Some(why) => return Err(why.into()),
+                None if is_done => return Ok(()),
+                None => {}
+            }
         }
     }
 
-    /// Rescues the orphaned stagings, publishes what is pending, and returns the rescued copies.
-    async fn search_disk(&self) -> Result<Vec<FoundStaging>, StageError> {
-        let state = self.ctx.applied_metadata();
+    async fn have_salvaged(&self, rescued: FoundStaging) -> Result<(), WireFault> {
+        let shard = self.ctx.shard_for_partition(rescued.key);
+        let path = rescued.path.clone();
+        let has_standby = self.inbound.orphans.lock().await.contains(&path);
 
-        // These moves still have their files open, or have an install to take back.
-        let mut pending = BTreeSet::new();
-        for (key, running) in &self.inbound.lock().running {
-            if state
-                .rebirth(*key)
-                .is_some_and(|rebirth| rebirth.may_have_ended(running.move_id))
-            {
-                pending.insert(*key);
-            }
-        }
-        self.rescue_orphans(&state, |staging| !pending.contains(&staging.key))
-            .await?;
+        let request = |answer| MoveStepRequest::SalvageRescued {
+            rescued,
+            has_standby,
+            answer,
+        };
+        shard.send_and_await_reply(request).await??;
 
-        let _turn = self.inbound.orphans.lock().await;
-        let rescued_copies = layout::scan_rescued(&self.root).await?;
-        pending.extend(rescued_copies.iter().map(|rescued| rescued.key));
-        self.ctx.rescues.set(&state, pending);
-        Ok(rescued_copies)
-    }
-
-    /// Rescues the orphaned stagings among those that no move has open.
-    pub(super) async fn rescue_orphans(
-        &self,
-        state: &MetaState,
-        is_closed: impl Fn(&FoundStaging) -> bool,
-    ) -> Result<(), StageError> {
-        let mut orphans = self.inbound.orphans.lock().await;
-
-        for staging in layout::scan_staged(&self.root).await?.stagings {
-            if is_closed(&staging) && is_orphaned(&staging, state.rebirth(staging.key)).await? {
-                self.announce_rescue(staging.key);
-                let rescued = rescue_ended_move(&self.root, &staging).await?;
-                orphans.extend(rescued.map(|rescued| rescued.path));
-            }
-        }
+        self.inbound.orphans.lock().await.remove(&path);
         Ok(())
     }
 
-    /// Rescues the closed staging of a move whose source has gone back in time.
+    /// Rescues the stagings that need it, publishes what is pending, and returns the rescued
+    /// copies, with the reason if a staging could not be dealt with.
+    async fn search_disk(&self) -> Result<(Vec<FoundStaging>, Option<String>), StorageError> {
+        let state = self.ctx.applied_metadata();
+        let mut orphans = self.inbound.orphans.lock().await;
+
+        // These moves still have their files open, or have an install to take back.
+        let running = self.inbound.running_moves();
+        let mut pending = BTreeSet::new();
+        for &(key, move_id) in &running {
+            let may_be_orphaned = state
+                .rebirth(key)
+                .is_some_and(|rebirth| rebirth.may_have_ended(move_id));
+            if may_be_orphaned || self.is_comparison_due(key, move_id) {
+                pending.insert(key);
+            }
+        }
+
+        let mut failure = None;
+        for staging in layout::scan_staged(&self.root).await?.stagings {
+            if !running.contains(&(staging.key, staging.move_id))
+                && let Err(error) = self.rescue_if_lost(&state, &staging, &mut orphans).await
+            {
+                pending.insert(staging.key);
+                failure = Some(error.to_string());
+            }
+        }
+
+        let rescued_copies = layout::scan_rescued(&self.root).await?;
+        pending.extend(rescued_copies.iter().map(|rescued| rescued.key));
+        self.ctx.rescues.set(&state, pending);
+        Ok((rescued_copies, failure))
+    }
+
+    /// Rescues what earlier moves of a partition have staged, if that is needed. The move adopts
+    /// the rest while it holds the returned lock.
+    pub(super) async fn rescue_before_adoption(
+        &self,
+        key: PartitionKey,
+        move_id: MoveId,
+    ) -> Result<Option<MutexGuard<'_, Orphans>>, RescueError> {
+        let is_earlier = |staging: &FoundStaging| staging.key == key && staging.move_id != move_id;
+        if !layout::scan_staged(&self.root)
+            .await?
+            .stagings
+            .iter()
+            .any(is_earlier)
+        {
+            return Ok(None);
+        }
+
+        let mut orphans = self.inbound.orphans.lock().await;
+        let state = self.ctx.applied_metadata();
+        for staging in layout::scan_staged(&self.root).await?.stagings {
+            if is_earlier(&staging) {
+                self.rescue_if_lost(&state, &staging, &mut orphans).await?;
+            }
+        }
+        Ok(Some(orphans))
+    }
+
+    async fn rescue_if_lost(
+        &self,
+        state: &MetaState,
+        staging: &FoundStaging,
+        orphans: &mut Orphans,
+    ) -> Result<(), RescueError> {
+        if !is_orphaned(staging, state.rebirth(staging.key)).await? {
+            return self.compare_abandoned(state, staging).await;
+        }
+
+        self.announce_rescue(staging.key);
+        let rescued = rescue_ended_move(&self.root, staging).await?;
+        orphans.extend(rescued.map(|rescued| rescued.path));
+        Ok(())
+    }
+
+    /// Rescues a closed staging whose source has gone back in time. The caller holds the lock.
     pub(super) async fn rescue_diverged(
         &self,
         key: PartitionKey,
         report: &SourcePartitionReport,
         divergence: Divergence,
     ) -> Result<(), StageError> {
-        let _turn = self.inbound.orphans.lock().await;
         self.announce_rescue(key);
 
         let reported = report.manifest_for_salvage(divergence.from);

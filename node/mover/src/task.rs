@@ -258,7 +258,10 @@ async fn finish(
         MoveOutcome::Stopped => {}
         // The staging stays for now. If its source is forgotten, a salvage needs the report.
         MoveOutcome::Superseded | MoveOutcome::Cancelled | MoveOutcome::NoRoom => {
-            shell.close_staging().await
+            shell.close_staging().await;
+            mover
+                .request_comparison(machine.partition_key(), machine.move_id())
+                .await;
         }
         MoveOutcome::Flipped | MoveOutcome::FlippedAndEnded | MoveOutcome::TopicGone => {
             let key = machine.partition_key();

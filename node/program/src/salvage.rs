@@ -75,7 +75,6 @@ pub fn resend_removed_node_records(
             options,
             farewell: None,
             report: SalvageReport::default(),
-            refusal: None,
         };
         salvage.run(scope).await
     })
@@ -106,8 +105,6 @@ struct Salvage<'a> {
     /// Fetched at its first use, so that an empty disk needs no cluster.
     farewell: Option<Rc<Farewell>>,
     report: SalvageReport,
-    /// A topic has refused a record for good.
-    refusal: Option<SalvageError>,
 }
 
 /// Whether records may be marked as done on the disk.
@@ -146,13 +143,13 @@ impl Salvage<'_> {
             self.salvage_log(log).await?;
         }
 
-        self.refusal.map_or(Ok(self.report), Err)
+        Ok(self.report)
     }
 
     /// If one topic refuses a record, the salvage goes on with the other logs.
     fn defer_refusal(&mut self, outcome: Result<(), SalvageError>) -> Result<(), SalvageError> {
         if let Err(refusal @ SalvageError::Refused { .. }) = outcome {
-            self.refusal = Some(refusal);
+            self.report.refusal = Some(refusal);
             return Ok(());
         }
         outcome

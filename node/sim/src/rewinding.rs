@@ -16,8 +16,8 @@ use narad_core::ids::{
 use narad_core::manifest::{Manifest, SegmentState};
 use narad_core::meta::{Assignment, EpochEndCause, MoveTarget};
 use narad_core::moves::target::{
-    InboundMoveEffect as Effect, InboundMoveInput as Input, InboundMoveMachine, MoveLoggingEvent,
-    SourcePartitionReport,
+    AbandonedStaging, InboundMoveEffect as Effect, InboundMoveInput as Input, InboundMoveMachine,
+    MoveLoggingEvent, SourcePartitionReport,
 };
 use narad_core::reclaim::first_offset_to_salvage;
 use std::collections::BTreeSet;
@@ -31,6 +31,8 @@ pub enum Mutation {
     PrefixesCheckedOnce,
     /// An old owner salvages from the promoted high-watermark, although it has reopened its log.
     ReopeningIsIgnored,
+    /// The staging of a cancelled move is deleted without a look at the source.
+    CancelSkipsComparison,
 }
 
 const RECORDS: Record = 6;
@@ -120,13 +122,17 @@ impl Source {
         all
     }
 
-    fn answer(&mut self, effect: &Effect, staged: &mut Segments) -> Input {
-        let write_bytes_per_s = 0;
-        let manifest = Manifest {
+    fn manifest(&self) -> Manifest {
+        Manifest {
             segments: states(&self.log),
             hwm: Offset(self.log.end(0)),
             ..Manifest::default()
-        };
+        }
+    }
+
+    fn answer(&mut self, effect: &Effect, staged: &mut Segments) -> Input {
+        let write_bytes_per_s = 0;
+        let manifest = self.manifest();
         self.has_session |= *effect == Effect::OpenSource && !self.is_dead;
 
         match effect {
@@ -259,6 +265,29 @@ impl State {
         self.saved_report = None;
     }
 
+    /// Whether a staged record would be gone if the move were cancelled now.
+    fn would_cancel_lose(&self, off: Option<Mutation>) -> bool {
+        let log = &self.source.log;
+        let salvaged_from =
+            match AbandonedStaging::compare(&self.source.manifest(), &states(&self.staged)) {
+                _ if off == Some(Mutation::CancelSkipsComparison) => u64::MAX,
+                AbandonedStaging::Held => u64::MAX,
+                AbandonedStaging::HeldIfPrefix(last, _)
+                    if log.has_prefix(&last, RECORD_BYTES, false) =>
+                {
+                    u64::MAX
+                }
+                AbandonedStaging::HeldIfPrefix(_, divergence)
+                | AbandonedStaging::Lost(divergence) => divergence.from.0,
+            };
+
+        let mut deleted = self
+            .staged
+            .iter()
+            .filter(|(offset, _)| *offset < salvaged_from);
+        deleted.any(|entry| !log.iter().any(|held| held == entry))
+    }
+
     fn broken(&self, off: Option<Mutation>) -> Option<&'static str> {
         let mut held = self.saved.clone();
         held.extend(
@@ -267,7 +296,7 @@ impl State {
                 .chain(self.source.log.iter())
                 .map(|(_, record)| record),
         );
-        if !self.ever_staged.is_subset(&held) {
+        if !self.ever_staged.is_subset(&held) || self.would_cancel_lose(off) {
             return Some("K2: the last copy of a staged record is dropped, and the record lost");
         }
 

@@ -32,6 +32,7 @@ mod readers;
 mod recovery;
 mod recovery_cost;
 mod retention;
+mod salvage;
 mod segment_order;
 mod shared_flush;
 mod shared_saves;

@@ -55,7 +55,7 @@ pub(crate) async fn pass(log: &Log, staging: &mut Staging, manifest: &Manifest, 
     }
 }
 
-async fn source(root: &Path, count: u64) -> Log {
+pub(crate) async fn source(root: &Path, count: u64) -> Log {
     let log = Log::create(root, copy(1), &options()).await.unwrap();
     for n in 0..count {
         let origin = n.is_multiple_of(5).then_some(Origin {

@@ -79,7 +79,7 @@ pub(super) async fn run_forget_command(
         out.write_json_line(&json!({"node": node, "forgotten": true, "loss": loss}))
     } else {
         out.write_line(format_args!(
-            "{node} is given up. That is lost with its disk, unless it comes back: then it hands over what it has"
+            "{node} is given up. What no move had copied is lost with its disk, unless it comes back: then it hands over what it has"
         ))
     }
 }
@@ -170,7 +170,7 @@ fn text(node: &str, loss: &LossView) -> String {
             "accepted records",
         )
     } else {
-        "accepted records, how many is not known".to_owned()
+        "an unknown number of accepted records".to_owned()
     };
     text.push_str(&format!("\n  {wal_records} in its ingress WAL"));
     if loss.told {

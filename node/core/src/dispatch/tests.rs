@@ -295,6 +295,21 @@ fn only_a_barrier_may_tell_that_a_topic_is_gone() {
 }
 
 #[test]
+fn records_of_a_topic_that_a_recovery_has_lost_stay() {
+    let mut s = Shell::new();
+    let recovery = crate::meta::QuorumRecovery {
+        id: crate::ids::RecoveryId(1),
+        kept: Default::default(),
+    };
+    s.world = World::new(3);
+    s.world.done(Command::Recovered { recovery });
+    s.applied();
+
+    assert_eq!(s.found(&[(1, 0, false)]), []);
+    assert_eq!(s.d.queued_record_count(), 1);
+}
+
+#[test]
 fn an_outdated_state_changes_nothing() {
     let mut s = Shell::new();
     let old = Arc::new(s.world.state.clone());

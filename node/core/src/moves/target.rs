@@ -26,6 +26,7 @@ pub use messages::{
 };
 pub use progress::{MovePhase, MoveProgress};
 pub use report::SourcePartitionReport;
+pub use staged::AbandonedStaging;
 use steps::{
     CopyInstallStage, DISK_FULL_BACKOFF_MS, DISK_FULL_RETRIES_MAX, FAILED_HANDOFF_BACKOFF_MS,
     FREEZE_REQUEST_ATTEMPTS_MAX, FREEZE_RETRY_MS, InboundMoveStep, LEADER_CALL_BACKOFF_MS,

@@ -53,16 +53,14 @@ impl InboundMoveDriver {
             staging.close().await;
         }
 
-        // What an earlier move has copied from a forgotten owner must not be adopted.
-        let state = self.mover.ctx.applied_metadata();
-        if state.rebirth(self.key).is_some()
-            && let Err(error) = self
-                .mover
-                .rescue_orphans(&state, |staging| staging.key == self.key)
-                .await
+        let _turn = match self
+            .mover
+            .rescue_before_adoption(self.key, self.move_id)
+            .await
         {
-            return failed(error);
-        }
+            Ok(turn) => turn,
+            Err(error) => return failed(error),
+        };
 
         self.reports.load().await;
         let opened = self.open_staged_copy().await;
@@ -80,6 +78,7 @@ impl InboundMoveDriver {
 
     pub(super) async fn rescue_staged_copy(&self, divergence: Divergence) -> InboundMoveInput {
         self.close_staging().await;
+        let _turn = self.mover.inbound.orphans.lock().await;
 
         let opened = async {
             let report = self

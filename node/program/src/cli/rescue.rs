@@ -253,7 +253,9 @@ fn salvage_cli_error(error: SalvageError) -> CliError {
         SalvageError::BadRedirect(_) => {
             "without --into, the salvage names the lost topics; narad topic list shows the cluster's"
         }
-        SalvageError::Refused { .. } => "raise the topic's limit, then run it again",
+        SalvageError::Refused { .. } => {
+            "raise the topic's limit, or give --into a topic that takes such records; then run it again"
+        }
         SalvageError::System(_) => "see the log",
     };
     CliError::new("salvage", error.to_string(), hint)
@@ -289,7 +291,7 @@ pub struct SalvageArgs {
     /// Send the jobs of a topic that a recovery has lost to an existing topic; may be repeated
     #[arg(long, value_name = "LOST=TOPIC", value_parser = parse_redirect)]
     pub into: Vec<Redirect>,
-    /// Also hand over the jobs that another owner has had, in case it has lost them since
+    /// Also hand over the jobs that a move had given to another owner, in case that has lost them
     #[arg(long)]
     pub all: bool,
 }

@@ -7,7 +7,7 @@ use narad_wire::error::{WireError, WireFault};
 use std::collections::BTreeMap;
 
 /// What has become of the records on a removed node's disk.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Default)]
 pub struct SalvageReport {
     /// Salvaged records that the cluster has now stored durably.
     pub records: u64,
@@ -21,11 +21,17 @@ pub struct SalvageReport {
     pub partial_copies: u64,
     /// The records that stay on the disk because a recovery has lost their topic, by its name.
     pub lost_topics: BTreeMap<String, u64>,
+    /// A topic has refused a record for good.
+    pub(super) refusal: Option<SalvageError>,
 }
 
 impl SalvageReport {
     /// Fails unless the disk has no unfinished job that the cluster lacks.
-    pub fn check_complete(&self) -> Result<(), SalvageError> {
+    pub fn check_complete(self) -> Result<(), SalvageError> {
+        if let Some(refusal) = self.refusal {
+            return Err(refusal);
+        }
+
         if !self.lost_topics.is_empty() {
             let topics = self.lost_topics.iter().map(|(name, count)| {
                 format!("{name} ({})", count_with_noun(*count, "record", "records"))

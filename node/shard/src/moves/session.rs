@@ -331,6 +331,15 @@ impl Partition {
         answer: ReplySender<Result<CopySessionInfo, WireFault>>,
     ) {
         self.apply_latest_metadata();
+        if move_id == MoveId::NONE {
+            let _ = answer.send(Ok(CopySessionInfo {
+                manifest: self.manifest(),
+                write_bytes_per_s: 0,
+                bulk_token: 0,
+            }));
+            return;
+        }
+
         if let Some(steer) = steer {
             self.steer_writes_to_siblings(move_id, steer);
         }
@@ -356,8 +365,11 @@ impl Partition {
         segment: SegmentState,
     ) -> Result<bool, WireFault> {
         self.apply_latest_metadata();
-        let session = self.source.machine().require_copy_session(move_id);
-        session.map_err(|refusal| self.refused(&refusal))?;
+        if move_id != MoveId::NONE {
+            let session = self.source.machine().require_copy_session(move_id);
+            session.map_err(|refusal| self.refused(&refusal))?;
+        }
+
         let digest = self
             .log
             .digest_prefix(segment.id, segment.durable_len)

@@ -22,6 +22,7 @@ use narad_wire::error::{ErrorCode, WireError, WireFault};
 use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Counts records as in flight while they are appended to the WAL.
@@ -77,7 +78,11 @@ impl Shard {
                 })
             })
             .count();
-        let held_copies = held_copies + usize::from(self.awaits_rescue(|_| true));
+
+        // A drained node stays until it knows that nothing which it has staged is a last copy.
+        let is_ending_move =
+            self.is_node_leaving() && self.ctx.rescues.has_running_move.load(Ordering::SeqCst);
+        let held_copies = held_copies + usize::from(is_ending_move || self.awaits_rescue(|_| true));
 
         ShardHeartbeatSummary {
             applied: state.applied,

@@ -110,6 +110,7 @@ fn a_source_that_went_back_in_time_loses_no_staged_or_new_record() {
     let mutations = [
         (Mutation::ResetDropsLongerSegment, "K2"),
         (Mutation::PrefixesCheckedOnce, "lost:"),
+        (Mutation::CancelSkipsComparison, "K2"),
         (Mutation::ReopeningIsIgnored, "K1"),
     ];
     holds_only_with_each_rule("rewinding", check, &mutations);

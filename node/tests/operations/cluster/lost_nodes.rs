@@ -261,8 +261,17 @@ fn a_lost_voter_that_knew_more_than_the_chosen_survivor_ends_and_keeps_what_it_h
         &["cluster", "forget", third.unwrap(), "--accept-loss"],
     );
     let dir = cluster.node("n4").dir.display().to_string();
-    let told = ok(&server, &["salvage", &dir]);
-    assert!(told.starts_with("30 records"), "{told}");
+    for count in [30, 0] {
+        // It also has records of the lost topic, if they reached it before the end.
+        let output = narad(&server, &["salvage", &dir, "--json"])
+            .output()
+            .unwrap();
+        let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+        assert_eq!(report["records"], count);
+        assert_eq!(
+            output.status.success(),
+            report["lost_topics"]["late"].is_null()
+        );
+    }
     wait_consumed(&server, "kept", &kept);
-    assert!(ok(&server, &["salvage", &dir]).starts_with("0 records"));
 }

@@ -200,6 +200,32 @@ fn a_restored_source_gets_back_what_the_target_had_copied() {
     wait_exactly(&server, "t", &[jobs, undone].concat());
 }
 
+#[test]
+fn a_target_that_is_drained_before_it_meets_the_restored_source_salvages_first() {
+    let (mut cluster, server, jobs) = with_jobs("staged-drained", &[NO_PROMOTION]);
+    add_voters(&mut cluster);
+    let undone = go_back_during_move(&mut cluster, &jobs);
+    assert!(cluster.node("n2").stop().success());
+    run(&server, "cluster resume");
+
+    // The source has a longer log than the target again, and the move is over.
+    let source = cluster.node("n1");
+    source
+        .next_env
+        .push(("NARAD_RESTORED".into(), "true".into()));
+    source.start_ready();
+    let new = numbered("new", 500);
+    append(&server, &new, jobs.len() + new.len());
+    run(&server, "cluster decommission n2");
+    wait_for("the move is cancelled", || {
+        (partition(&server)["target"] == "").then_some(())
+    });
+
+    cluster.node("n2").start();
+    assert!(cluster.node("n2").wait_end().success());
+    crate::wait_consumed(&server, "t", &[jobs, undone, new].concat());
+}
+
 /// The target runs an earlier release, and is upgraded as `forget --dry-run` advises.
 pub(crate) fn upgrade_the_target_before_forget(old_program: &str) {
     let (mut cluster, server, jobs) = with_jobs("staged-old", &[NO_PROMOTION]);

@@ -156,3 +156,52 @@ fn nobody_is_given_up_when_nobody_can_take_its_partitions() {
     world.done(drain(1, true));
     assert_eq!(world.refused(&forget(&world, 2)), Refusal::NoReceiver);
 }
+
+/// Node 1 runs release 0.17.0, and moves its partition to node 2.
+fn moving_off_an_old_node() -> (World, PartitionKey) {
+    let mut world = World::new(0);
+    world.done(member(1, "0.17.0"));
+    let moving = key(world.topic("orders", 1, None), 0);
+
+    world.done(member(2, "0.18.0"));
+    world.done(world.set_target(moving, 2));
+    (world, moving)
+}
+
+#[test]
+fn salvage_points_wait_for_every_member_but_the_dead_one_and_keep_older_nodes_out() {
+    let (mut world, moving) = moving_off_an_old_node();
+    world.kill(1);
+    world.done(world.promote(moving, 7, 7));
+
+    world.done(member(3, "0.17.0"));
+    assert!(!world.state.should_keep_salvage_points(&node(1)));
+    world.kill(3);
+    world.done(forget(&world, 3));
+    assert!(world.state.should_keep_salvage_points(&node(1)));
+
+    world.done(forget(&world, 1));
+    world.refused(&member(4, "0.17.0"));
+    world.done(Command::DeleteTopic {
+        topic: moving.topic,
+    });
+    world.done(member(4, "0.17.0"));
+}
+
+#[test]
+fn only_what_waits_for_living_nodes_delays_a_backup() {
+    let (mut world, moving) = moving_off_an_old_node();
+    let assert_delayed_only_while_alive = |world: &mut World, backed_up, other| {
+        assert!(world.state.moves_delay_backup_of(&node(backed_up)));
+        world.kill(other);
+        assert!(!world.state.moves_delay_backup_of(&node(backed_up)));
+        world.revive(other);
+    };
+
+    assert_delayed_only_while_alive(&mut world, 1, 2);
+    assert_delayed_only_while_alive(&mut world, 2, 1);
+
+    world.done(world.begin(moving));
+    world.done(world.complete(moving, 7));
+    assert_delayed_only_while_alive(&mut world, 1, 2);
+}

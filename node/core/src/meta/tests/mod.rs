@@ -193,6 +193,14 @@ pub(crate) fn register(number: u64, incarnation: u64, disk: u64) -> Command {
     }
 }
 
+fn member(number: u64, release: &str) -> Command {
+    let mut command = register(number, number * 100, number);
+    if let Command::Register { version, .. } = &mut command {
+        *version = release.into();
+    }
+    command
+}
+
 pub(crate) fn mark_dead(state: &MetaState, number: u64) -> Command {
     let member = &state.members[&node(number)];
     Command::MarkDead {

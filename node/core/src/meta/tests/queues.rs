@@ -3,14 +3,6 @@
 use super::*;
 use alloc::{string::String, vec, vec::Vec};
 
-fn member(number: u64, release: &str) -> Command {
-    let mut command = register(number, number * 100, number);
-    if let Command::Register { version, .. } = &mut command {
-        *version = release.into();
-    }
-    command
-}
-
 fn world() -> World {
     let mut world = World::new(0);
     world.done(member(1, "0.8.0"));

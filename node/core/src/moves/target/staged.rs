@@ -94,6 +94,33 @@ pub(super) fn may_source_lack_staged_end(manifest: &Manifest, staged: &[SegmentS
     !is_covered && !is_equal_at_source(manifest, last)
 }
 
+/// Whether an owner still has the records that an ended move has staged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AbandonedStaging {
+    /// It has them, or has deleted them as finished.
+    Held,
+    /// It has them if its segment begins with this staged one.
+    HeldIfPrefix(SegmentState, Divergence),
+    /// Its disk has gone back in time.
+    Lost(Divergence),
+}
+
+impl AbandonedStaging {
+    /// A log that went back in time differs from some offset on, so the last segment decides.
+    pub fn compare(manifest: &Manifest, staged: &[SegmentState]) -> Self {
+        let Some(last) = staged.iter().rfind(|segment| segment.durable_len > 0) else {
+            return Self::Held;
+        };
+
+        let divergence = find_divergence(manifest, staged);
+        match compare_with_source_manifest(manifest, &[*last]) {
+            StagedCopyComparison::Stale | StagedCopyComparison::Prefix { ask: 0 } => Self::Held,
+            StagedCopyComparison::Prefix { .. } => Self::HeldIfPrefix(*last, divergence),
+            StagedCopyComparison::Diverged => Self::Lost(divergence),
+        }
+    }
+}
+
 /// Finds the first staged segment that is not known to be the source's.
 pub(super) fn find_divergence(manifest: &Manifest, staged: &[SegmentState]) -> Divergence {
     let first = staged
