@@ -408,10 +408,11 @@ pub fn internal(what: &str, error: impl std::fmt::Display) -> WireFault {
 /// The error for a partition missing from the local metadata. If the topic exists, the partition
 /// was just added.
 pub fn partition_not_in_metadata(state: &MetaState, key: PartitionKey) -> WireFault {
-    if state.topics.contains_key(&key.topic) {
-        log_still_opening(&PartitionLabel::new(state, key))
-    } else {
+    // A node that lags, as after a restore, may not have heard of the topic yet.
+    if state.is_topic_deleted(key.topic) || state.was_topic_lost_in_recovery(key.topic) {
         partition_topic_deleted(key)
+    } else {
+        log_still_opening(&PartitionLabel::new(state, key))
     }
 }
 

@@ -11,17 +11,19 @@ use narad_storage::format::meta;
 use nix::sys::signal::Signal;
 use std::fs;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Another fault of the episode may keep the node from getting anywhere.
-const LOOKS_MAX: usize = 300;
-const STOPS_MAX: usize = 5;
+const PATIENCE: Duration = Duration::from_secs(30);
+const STOPS_MAX: usize = 10;
 
 fn soon(mut is_so: impl FnMut() -> bool) -> Option<()> {
-    (0..LOOKS_MAX)
-        .inspect(|_| sleep_ms(100))
-        .any(|_| is_so())
-        .then_some(())
+    let deadline = Instant::now() + PATIENCE;
+    while !is_so() {
+        deadline.checked_duration_since(Instant::now())?;
+        sleep_ms(100);
+    }
+    Some(())
 }
 
 /// Whether the WAL of a node that has stopped in order has nothing left to deliver.
@@ -60,6 +62,8 @@ impl World {
 
     /// Starts the node, and has it accept a record for every partition.
     fn dispatch(&mut self, host: usize) -> Option<()> {
+        // The same episode may have paused it.
+        self.machines[host].signal(Signal::SIGCONT);
         self.machines[host].start();
         soon(|| self.machines[host].ready().is_ok())?;
 
@@ -74,6 +78,7 @@ impl World {
 
     fn dispatch_and_stop(&mut self, host: usize) -> Option<()> {
         let clients = [self.machines.len()];
+        let id = self.machines[host].id();
 
         for _ in 0..STOPS_MAX {
             self.dispatch(host)?;
@@ -85,7 +90,8 @@ impl World {
             let stopped = soon(|| machine.has_stopped());
             self.network
                 .set_both(host, clients, Link::Slow(Duration::ZERO));
-            stopped?;
+            // A node that has left the cluster meanwhile is replaced by another.
+            stopped.filter(|()| machine.id() == id)?;
 
             if list(&machine.data().join("shards"))
                 .iter()

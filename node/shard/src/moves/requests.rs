@@ -212,14 +212,9 @@ async fn open_for_move(
     key: PartitionKey,
     move_id: MoveId,
 ) -> Result<Rc<Partition>, WireFault> {
-    let knows_move = shard
+    shard
         .applied_within(MOVE_METADATA_WAIT_MS, |state| state.applied.0 >= move_id.0)
         .await;
-
-    // A restored node knows no topic at first, and must not call this one deleted.
-    if !knows_move && shard.ctx.applied_metadata().assignment(key).is_none() {
-        return Err(faults::log_still_opening(&shard.ctx.label(key)));
-    }
     shard.get_or_open_partition(key).await
 }
 
