@@ -405,10 +405,9 @@ pub fn internal(what: &str, error: impl std::fmt::Display) -> WireFault {
     WireFault::new(ErrorCode::Internal, format!("{what}: {error}")).hint("see the node's log")
 }
 
-/// The error for a partition missing from the local metadata. If the topic exists, the partition
-/// was just added.
+/// The error for a partition missing from the local metadata.
 pub fn partition_not_in_metadata(state: &MetaState, key: PartitionKey) -> WireFault {
-    // A node that lags, as after a restore, may not have heard of the topic yet.
+    // A node that lags, as after a restore, may not have heard of the topic or its growth yet.
     if state.is_topic_deleted(key.topic) || state.was_topic_lost_in_recovery(key.topic) {
         partition_topic_deleted(key)
     } else {

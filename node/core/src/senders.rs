@@ -59,7 +59,6 @@ impl WalSenders {
         random: u32,
     ) -> Self {
         let mut runs = earlier;
-        runs.retain(|run| run.seqs.start < pending.end);
         runs.sort_by_key(|run| run.seqs.start);
 
         let delivered_count = runs

@@ -14,6 +14,9 @@ use narad_core::senders::{WalRun, WalSenders};
 /// Begins a run behind those of a log that was just recovered.
 pub(super) async fn begin(store: &Store, identity: WalId) -> Result<WalSenders, StorageError> {
     let random = random_number().await? as u32;
+    if cut_runs_to_log(store) {
+        store.persist_list().await?;
+    }
 
     let state = store.state.borrow();
     let earlier = state
@@ -31,6 +34,21 @@ pub(super) async fn begin(store: &Store, identity: WalId) -> Result<WalSenders, 
         pending,
         random,
     ))
+}
+
+/// Damage can leave runs that reach beyond the log, and that would claim its next entries. Returns
+/// whether there were any.
+fn cut_runs_to_log(store: &Store) -> bool {
+    let mut state = store.state.borrow_mut();
+    let log_end = state.meta.durable();
+
+    let mut has_cut = false;
+    state.durable_marks.retain(|_, (first, end)| {
+        has_cut |= *end > log_end;
+        *end = log_end.min(*end);
+        *first < seq_of(log_end.0)
+    });
+    has_cut
 }
 
 /// The origin of a run's frames.

@@ -398,3 +398,26 @@ fn many_starts_leave_a_partition_few_marks() {
         );
     });
 }
+
+#[test]
+fn no_earlier_run_claims_the_entries_of_a_wal_that_has_lost_all_but_its_list() {
+    run("wal-only-list", |root| async move {
+        let dir = root.join("wal");
+        for start in 0..3 {
+            let (wal, _) = Wal::open(&dir, &small()).await.unwrap();
+            wal.append(entries(start, 1)).await.unwrap();
+            wal.close().await.unwrap();
+        }
+        std::fs::remove_file(&segment_files(&dir)[0]).unwrap();
+        std::fs::write(dir.join("meta"), "").unwrap();
+
+        let (wal, _) = Wal::open(&dir, &small()).await.unwrap();
+        assert_eq!(wal.append(entries(0, 3)).await.unwrap(), WalSeq(1));
+        crash(&wal, &root.join("crashed"));
+
+        let (crashed, _) = Wal::open(&root.join("crashed"), &small()).await.unwrap();
+        for seq in seqs(1..=3) {
+            assert_eq!(crashed.sender_of(seq), wal.sender_of(WalSeq(1)));
+        }
+    });
+}
