@@ -264,12 +264,12 @@ impl History {
         Some(id)
     }
 
-    /// The new owner `node` had given up the handover of a partition at that time.
-    pub(crate) fn unanswered(&mut self, key: Key, node: &str, at: Time) {
+    /// A new owner had given up the handover of a partition from `source` at that time.
+    pub(crate) fn unanswered(&mut self, key: Key, source: &str, at: Time) {
         let flip = self.excuses.iter_mut().rfind(|excuse| {
             [ANSWERED, UNANSWERED].contains(&excuse.reason)
                 && excuse.key == key
-                && excuse.node != node
+                && excuse.node == source
                 && excuse.event <= at
         });
         if let Some(flip) = flip {

@@ -331,11 +331,12 @@ impl Machine {
                 let partition = rest.split_once('@')?.0.trim_start_matches('p');
                 let at = humantime::parse_rfc3339(line.split(' ').next()?).ok()?;
                 let at = now().checked_sub(at.elapsed().ok()?.as_micros() as Time)?;
-                Some(((topic.parse().ok()?, partition.parse().ok()?), at))
+                let source = rest.split_once(" from=")?.1.split(' ').next()?;
+                Some(((topic.parse().ok()?, partition.parse().ok()?), source, at))
             };
-            let (key, at) = read().expect(line);
+            let (key, source, at) = read().expect(line);
             let mut history = self.recorder.get();
-            history.unanswered(key, &self.id(), at);
+            history.unanswered(key, source, at);
             history.count("moves: handover unanswered", 1);
         }
     }

@@ -112,7 +112,7 @@ fn answered_handovers_and_orderly_restarts_excuse_nothing() {
                 acks: Span(25, 35),
                 event: 35,
             });
-            unanswered.inspect(|at| h.unanswered(KEY, "target", *at));
+            unanswered.inspect(|at| h.unanswered(KEY, "source", *at));
         })
     };
 
