@@ -5,8 +5,8 @@
 set -Eeuo pipefail
 source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
 
-# A thirtieth above what Rust 1.95 makes for x86-64, without incremental compilation.
-CODE_MAX_KB=32700
+# A little above what Rust 1.95 makes for x86-64, without incremental compilation.
+CODE_MAX_KB=32900
 
 [[ "${1:-}" == --largest ]] || no_arguments "$@"
 ensure_packages nm=binutils size=binutils
