@@ -141,7 +141,12 @@ impl Network {
         vec!["nsenter".into(), format!("--net=/proc/{pid}/fd/{fd}")]
     }
 
-    fn on_host<T: Send>(&self, host: usize, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+    /// Runs `work` on a thread of this host, and waits for it.
+    pub fn on_host<T: Send>(
+        &self,
+        host: usize,
+        work: impl FnOnce() -> Result<T> + Send,
+    ) -> Result<T> {
         on_new_thread(|| {
             setns(&self.namespaces[host], CloneFlags::CLONE_NEWNET)?;
             work()
@@ -179,6 +184,14 @@ impl Network {
             self.set(host, other, link);
             self.set(other, host, link);
         }
+    }
+
+    /// Takes the clients' route to a machine away for good. Unlike over a cut link, their attempts
+    /// to connect fail at once.
+    pub fn try_hide_from_clients(&self, host: usize) -> Result<()> {
+        let clients = self.namespaces.len() - 1;
+        let words = format!("route add unreachable {}", ip(host));
+        self.on_host(clients, || run_ip(&words))
     }
 
     /// Ends every fault. The shape stays.

@@ -69,7 +69,8 @@ impl Node {
         format!("{}:{}", self.ip, self.port)
     }
 
-    fn http_addr(&self) -> String {
+    /// The address of its HTTP listener.
+    pub fn http_addr(&self) -> String {
         format!("{}:{}", self.ip, self.port + 2)
     }
 

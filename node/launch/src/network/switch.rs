@@ -54,6 +54,9 @@ pub enum Link {
     Slow(Duration),
     /// No connection can be opened this way.
     NoCalls,
+    /// Packets to this TCP port are dropped, also those of open connections. The answers to the
+    /// receiver's own calls pass.
+    Firewall(u16),
 }
 
 #[derive(Debug, Default)]
@@ -172,8 +175,10 @@ impl Switch {
             Some(Link::Cut) => return None,
             // The flags of TCP: SYN alone.
             Some(Link::NoCalls) if packet.get(33)? & 0x12 == 0x02 => return None,
+            // The destination port of TCP.
+            Some(Link::Firewall(port)) if packet.get(22..24)? == port.to_be_bytes() => return None,
             Some(Link::Slow(by)) => shape.delay += *by,
-            Some(Link::NoCalls) | None => {}
+            Some(Link::NoCalls | Link::Firewall(_)) | None => {}
         }
         Some((to, shape))
     }
