@@ -8,18 +8,20 @@ source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
 OUT=""
 DIR=""
 CHECK=()
+OPTIONS=()
 ONLY="storage copy freeze"
 
 usage() {
   cat <<'USAGE'
-usage: scripts/bench.sh [--check] [--peers | --only "COMMAND…"] [--dir DIR] [--out DIR]
+usage: scripts/bench.sh [--check] [--peers | --only "COMMAND…"] [--dir DIR] [--out DIR] [-- OPTION…]
 
   --check      exit with 1 when a bar falls short
   --peers      the same work on Narad, Redis, NATS, beanstalkd and RabbitMQ, which apt installs where they are missing
-  --only LIST  of storage, copy, freeze, produce, flow, jobs, extras, once, throttle, drain, costs and peers (default: the
-               first three; each of the others takes some minutes more)
+  --only LIST  of storage, copy, freeze, produce, flow, jobs, extras, once, throttle, drain, costs, outage and peers
+               (default: the first three; each of the others takes some minutes more)
   --dir DIR    where data goes, on a real disk with 8 GiB of room (default: /var/tmp, or target)
   --out DIR    where results go (default: bench/results/TIME-COMMIT)
+  -- OPTION…   go to each benchmark, as in --only outage -- --narad /usr/bin/narad --tls
 
 The full versions, which take longer and say more: narad-bench COMMAND --help.
 USAGE
@@ -38,6 +40,10 @@ while (($#)); do
     esac
     shift
     ;;
+  --)
+    OPTIONS=("${@:2}")
+    break
+    ;;
   -h | --help)
     usage
     exit 0
@@ -48,7 +54,7 @@ while (($#)); do
 done
 for command in $ONLY; do
   case "$command" in
-  storage | copy | freeze | produce | flow | jobs | extras | once | throttle | drain | costs | peers) ;;
+  storage | copy | freeze | produce | flow | jobs | extras | once | throttle | drain | costs | outage | peers) ;;
   *) wrong_usage "there is no benchmark '$command'" ;;
   esac
 done
@@ -78,9 +84,17 @@ run() {
   local name="$1"
   shift
   say "$name"
-  "$BENCH" "$name" "$@" "${CHECK[@]}" --dir "$DATA" | tee "$OUT/$name.log" || FAILED+=("$name")
+  "$BENCH" "$name" "$@" "${CHECK[@]}" "${OPTIONS[@]}" --dir "$DATA" | tee "$OUT/$name.log" || FAILED+=("$name")
   printf '\n'
 }
+
+# install_clients DIR: in a subshell, because clients-lib.sh sets traps of its own.
+install_clients() (
+  source "$ROOT/scripts/clients-lib.sh"
+  python_environment "$1/python" schema/examples/python/requirements.txt
+  install_python_packages "$1/python" --reinstall-package narad ./schema/python
+  javascript_package "$1/javascript" "$1/project"
+)
 
 for command in $ONLY; do
   case "$command" in
@@ -100,6 +114,12 @@ for command in $ONLY; do
   throttle) run throttle --bytes 64MiB ;;
   drain) run drain ;;
   costs) run costs ;;
+  outage)
+    PATH="$PATH:/usr/sbin"
+    ensure_packages ip=iproute2 mount=mount mkfs.ext4=e2fsprogs
+    install_clients "$(readlink -m "$TARGET_DIR/outage")"
+    run outage --out "$OUT"
+    ;;
   peers)
     PATH="$PATH:/usr/sbin"
     ensure_packages redis-server=redis-server nats-server=nats-server beanstalkd=beanstalkd rabbitmq-server=rabbitmq-server

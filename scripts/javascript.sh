@@ -54,6 +54,7 @@ began "packing"
 javascript_package "$MADE" "$RUN/app"
 
 began "linting"
+cp bench/outage/client.mjs "$MADE/tests/outage-client.mjs"
 (cd "$MADE" && npm run --silent lint)
 
 began "running the package"

@@ -71,7 +71,7 @@ began "linting"
 "$TOOLS/ruff" check --no-cache . ../examples/python/example.py
 "$TOOLS/ruff" format --no-cache --check . ../examples/python/example.py
 "$TOOLS/mypy" --cache-dir "$MADE/mypy" src
-"$TOOLS/ruff" check --no-cache "$ROOT/node/tests/monitoring" "$ROOT/bench/race"
+"$TOOLS/ruff" check --no-cache "$ROOT/node/tests/monitoring" "$ROOT"/bench/{outage,race}
 
 began "building"
 rm -rf -- "$MADE/dist"

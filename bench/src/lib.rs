@@ -24,6 +24,7 @@ pub mod load;
 pub mod neighbours;
 pub mod node;
 pub mod once;
+pub mod outage;
 pub mod peers;
 pub mod plot;
 pub mod produce;

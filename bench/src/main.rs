@@ -15,6 +15,7 @@ use narad_bench::freeze::{self, FreezeArgs};
 use narad_bench::jobs::{self, JobsArgs};
 use narad_bench::neighbours::{self, NeighboursArgs};
 use narad_bench::once::{self, OnceArgs};
+use narad_bench::outage::{self, OutageArgs};
 use narad_bench::peers::{self, PeersArgs};
 use narad_bench::produce::{self, ProduceArgs};
 use narad_bench::report::Outcome;
@@ -90,6 +91,11 @@ enum Command {
     Costs(CostsArgs),
     /// A quiet user's p99 beside a user who sends all it can
     Neighbours(NeighboursArgs),
+    /// How long new jobs wait while a node is sick, with bars; needs root
+    Outage(OutageArgs),
+    /// Produce the jobs that standard input names, and work on them: the Rust client of outage
+    #[command(hide = true)]
+    OutageClient,
     /// The same work on Narad and on other queues, with bars
     Peers(PeersArgs),
     /// Answer calls with the bytes that came, until standard input ends: one side of produce
@@ -187,6 +193,11 @@ async fn run(cli: Cli, stop: &Stop) -> Result<bool, Box<dyn Error>> {
         ),
         Command::Costs(args) => judge(args.check, costs::run(args, stop).await?),
         Command::Peers(args) => judge(args.check, peers::run(args, stop).await?),
+        Command::Outage(args) => {
+            let outcome = outage::run(args, stop)?;
+            keep(cli.json, args.check, args.out.as_deref(), &outcome)? && outcome.is_complete()
+        }
+        Command::OutageClient => outage::rust_client::run().map(|()| true)?,
         Command::Echo { bare } => echo::serve(EchoKind::of(*bare)).await.map(|()| true)?,
     })
 }

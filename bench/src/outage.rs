@@ -1,0 +1,125 @@
+//! `narad-bench outage`: how long new jobs wait while a node is sick.
+//!
+//! Invariants: each case has a network and a cluster of its own; clients reach only a healthy node;
+//! a case that cannot be measured fails the run, but does not cost it the other cases' figures.
+
+mod cases;
+mod clients;
+mod disk;
+mod faults;
+mod load;
+mod measure;
+mod outcome;
+pub mod rust_client;
+mod tally;
+mod testbed;
+
+pub use outcome::Outcome;
+
+use crate::error::RigError;
+use crate::report::machine::Machine;
+use crate::rig::bench_cluster::ClusterArgs;
+use crate::stop::Stop;
+use cases::{Case, Fault, Role};
+use clap::ValueEnum;
+use clients::Language;
+use outcome::CaseResult;
+use std::path::PathBuf;
+use std::sync::Mutex;
+
+/// A topic's default, which gives each node one.
+const PARTITIONS: u32 = 3;
+
+/// Arguments.
+#[derive(Clone, Debug, clap::Args)]
+pub struct OutageArgs {
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    /// The faults and false alarms (default: all)
+    #[arg(long, value_delimiter = ',', value_name = "CASE,…")]
+    cases: Vec<Fault>,
+    /// What the victim is when the fault begins (default: both)
+    #[arg(long, value_delimiter = ',', value_name = "ROLE,…")]
+    roles: Vec<Role>,
+    /// The clients, which run at once, each on its own topic (default: all)
+    #[arg(long, value_delimiter = ',', value_name = "CLIENT,…")]
+    clients: Vec<Language>,
+    /// How long a fault lasts, except short-pause and disk-stall; a node is dead after 15
+    #[arg(long, default_value_t = 25, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=600))]
+    seconds: u64,
+    /// Jobs a second of each client
+    #[arg(long, default_value_t = 10, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    rate: u32,
+    /// Require TLS and logins
+    #[arg(long)]
+    tls: bool,
+    /// Shards of each node
+    #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    shards: u16,
+    /// Cases that run side by side; full-load always runs alone
+    #[arg(long, default_value_t = 4, value_name = "N", value_parser = clap::value_parser!(u8).range(1..))]
+    parallel: u8,
+    /// Where scripts/bench.sh has installed the Python and Node.js packages (default: outage, in
+    /// this program's target directory)
+    #[arg(long, value_name = "DIR")]
+    packages: Option<PathBuf>,
+    /// Also write the report into this directory, as text and JSON
+    #[arg(long, value_name = "DIR")]
+    pub out: Option<PathBuf>,
+    /// Exit with 1 when a bar falls short
+    #[arg(long)]
+    pub check: bool,
+}
+
+/// The values that an option names, each once, or all if it names none.
+fn chosen<T: ValueEnum + PartialEq>(named: &[T]) -> Vec<T> {
+    let mut values = T::value_variants().to_vec();
+    values.retain(|value| named.is_empty() || named.contains(value));
+    values
+}
+
+/// A value as the command line spells it.
+fn name(value: &impl ValueEnum) -> String {
+    let spelling = value.to_possible_value().expect("no value is skipped");
+    spelling.get_name().to_owned()
+}
+
+/// Runs the chosen cases.
+pub fn run(args: &OutageArgs, stop: &Stop) -> Result<Outcome, RigError> {
+    args.cluster.own_only()?;
+    let machine = Machine::of(&args.cluster.dir);
+
+    // A full load takes the processors and the disk from every cluster on the machine.
+    let cases = Case::combine(&chosen(&args.cases), &chosen(&args.roles));
+    let is_loud = |case: &Case| case.fault == Fault::FullLoad;
+    let (loud, quiet) = cases.into_iter().partition(is_loud);
+    let mut results = side_by_side(args, quiet, args.parallel, stop);
+    results.extend(side_by_side(args, loud, 1, stop));
+    stop.check()?;
+
+    results.sort_by_key(|result| result.case);
+    Ok(Outcome::new(args, machine, results))
+}
+
+/// Cases need threads, because a thread is in one network namespace at a time.
+fn side_by_side(args: &OutageArgs, cases: Vec<Case>, threads: u8, stop: &Stop) -> Vec<CaseResult> {
+    let waiting = Mutex::new(cases.into_iter());
+    let next_case = || waiting.lock().expect("no holder panics").next();
+    let results = Mutex::new(Vec::new());
+
+    let run_cases = || {
+        while let Some(case) = next_case().filter(|_| !stop.wanted()) {
+            eprintln!("outage: {case}");
+            let tallies = measure::run(args, case, stop);
+            let mut results = results.lock().expect("no holder panics");
+            results.push(CaseResult { case, tallies });
+        }
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..threads {
+            scope.spawn(run_cases);
+        }
+    });
+
+    results.into_inner().expect("no holder panics")
+}
