@@ -47,8 +47,8 @@ pub struct OutageArgs {
     /// How long a fault lasts, except short-pause and disk-stall; a node is dead after 15
     #[arg(long, default_value_t = 25, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=600))]
     seconds: u64,
-    /// Jobs a second of each client
-    #[arg(long, default_value_t = 10, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    /// Jobs a second of each client; from 10 on, so that the victim gets one as the fault begins
+    #[arg(long, default_value_t = 10, value_name = "N", value_parser = clap::value_parser!(u32).range(10..=1_000))]
     rate: u32,
     /// Require TLS and logins
     #[arg(long)]

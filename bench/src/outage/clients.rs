@@ -20,6 +20,8 @@ use std::time::Instant;
 
 /// Jobs take no time, so a healthy worker always has a free slot.
 const SLOTS: usize = 8;
+/// The numbers from which a job takes its key. Among so many, every partition has one.
+const KEYS_PER_JOB: usize = 100;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Language {
@@ -119,14 +121,14 @@ impl ClientProcess {
         Ok(client)
     }
 
-    /// Its jobs, by number.
+    /// Its jobs, in order.
     pub(super) fn jobs(&self) -> MutexGuard<'_, Vec<Job>> {
         self.jobs.lock().expect("no holder panics")
     }
 
     /// Has it produce the next job.
     pub(super) fn produce(&self) {
-        let number = self.jobs().len();
+        let number = key_of(self.jobs().len());
         self.jobs().push(Job::new(Instant::now()));
 
         // A client that has ended is reported by `check`, with its last words.
@@ -154,12 +156,22 @@ impl Drop for ClientProcess {
     }
 }
 
+/// Jobs take the partitions in turn. After a chance gap, the first job that a node sends to the
+/// silent victim would count as new, although it must wait there.
+fn key_of(index: usize) -> usize {
+    let partition = index as u32 % PARTITIONS;
+    let mut keys = (index * KEYS_PER_JOB..).take(KEYS_PER_JOB);
+    let key =
+        keys.find(|key| partition_for_key(key.to_string().as_bytes(), PARTITIONS).0 == partition);
+    key.expect("a third of all keys fit")
+}
+
 /// Notes a line of a client's output, if it is about a job.
 fn note(jobs: &mut [Job], line: &str) -> Option<()> {
     let mut words = line.split(' ');
     let event = words.next()?;
     let key = words.next()?;
-    let job = jobs.get_mut(key.parse::<usize>().ok()?)?;
+    let job = jobs.get_mut(key.parse::<usize>().ok()? / KEYS_PER_JOB)?;
 
     match event {
         "confirmed" | "failed" => {
