@@ -29,6 +29,7 @@ pub(crate) const ASIDE: &str = "aside";
 pub(crate) const DAMAGED: &str = "damaged";
 pub(crate) const ACKED_FILE: &str = "acked";
 pub(crate) const SALVAGE_FILE: &str = "salvage.json";
+pub(crate) const REROUTED_FILE: &str = "rerouted";
 pub(crate) const LIST_FILE: &str = "segments.list";
 pub(crate) const META_FILE: &str = "meta";
 

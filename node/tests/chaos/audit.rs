@@ -53,7 +53,12 @@ fn known(path: &[&str]) -> bool {
         ]
         | ["partitions", _, "salvage.json"]
         | ["shards", _, "wal"]
-        | ["shards", _, "wal", "meta" | "segments.list" | "identity"] => true,
+        | [
+            "shards",
+            _,
+            "wal",
+            "meta" | "segments.list" | "identity" | "rerouted",
+        ] => true,
         ["raft", file] | ["partitions", _, file] | ["shards", _, "wal", file] => {
             file.ends_with(".seg")
         }

@@ -17,7 +17,7 @@ use crate::format::journal;
 use crate::format::list::Marks;
 use crate::format::segment::{Owner, parse_file_name};
 use crate::layout::proof::read_meta_blocking;
-use crate::layout::{ACKED_FILE, DAMAGED, LIST_FILE, META_FILE, SALVAGE_FILE};
+use crate::layout::{ACKED_FILE, DAMAGED, LIST_FILE, META_FILE, REROUTED_FILE, SALVAGE_FILE};
 use crate::limits::{ACKED_SLOT_BYTES, MAX_LIST_BYTES};
 use crate::options::Options;
 use futures::future::LocalBoxFuture;
@@ -100,8 +100,15 @@ fn read_dir(dir: &Path) -> Result<DirListing, StorageError> {
             .is_some_and(|e| e == "tmp")
         {
             let _ = std::fs::remove_file(dir.join(&name));
-        } else if ![LIST_FILE, "staged.json", "identity", SALVAGE_FILE, DAMAGED]
-            .contains(&name.as_str())
+        } else if ![
+            LIST_FILE,
+            "staged.json",
+            "identity",
+            REROUTED_FILE,
+            SALVAGE_FILE,
+            DAMAGED,
+        ]
+        .contains(&name.as_str())
         {
             listing.unknown_files.push(name);
         }

@@ -6,12 +6,13 @@
 //! segments with its entries.
 //!
 //! The set of done entries is exact while the WAL is open. The disk records only the first pending
-//! entry, so a crash redelivers later entries, and their partitions recognise the duplicates by
-//! their marks.
+//! entry and the rerouted ones, so a crash redelivers the others, and their partitions recognise
+//! the duplicates by their marks.
 
 mod entry;
 mod lost;
 mod ranges;
+mod rerouted;
 mod runs;
 
 pub(crate) use entry::known_identity;
@@ -120,6 +121,7 @@ struct Inner {
     cap_bytes: u64,
     reroute_bytes: u64,
     done: RefCell<DoneEntries>,
+    rerouted: rerouted::ReroutedEntries,
 }
 
 /// An open WAL. Clones share it; it lives on one executor.
@@ -152,6 +154,7 @@ impl Wal {
             senders,
             cap_bytes: options.cap_bytes,
             reroute_bytes: options.reroute_bytes,
+            rerouted: rerouted::ReroutedEntries::new(),
             done: RefCell::new(DoneEntries {
                 low: frontier,
                 above: RangeSet::default(),
@@ -161,6 +164,7 @@ impl Wal {
             }),
         }));
 
+        wal.restore_rerouted().await;
         wal.0.advance();
         let pending = wal.pending();
         Ok((wal, WalRecovery { report, pending }))
@@ -360,7 +364,9 @@ impl Wal {
             inner.retire_segment(id).await?;
             inner.advance();
         }
-        Ok(())
+
+        // This needs space, so it comes after the deletions.
+        self.save_rerouted().await
     }
 
     /// The background form of [`Self::checkpoint`]. It starts no further step after a close,

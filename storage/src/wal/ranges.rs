@@ -37,10 +37,19 @@ impl RangeSet {
         run.map(|(begin, end)| (*begin, *end))
     }
 
+    /// The range that holds `at`.
+    pub(super) fn around(&self, at: u64) -> Option<(u64, u64)> {
+        self.at_or_before(at).filter(|(_, end)| *end > at)
+    }
+
+    /// The ranges, ascending.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (u64, u64)> {
+        self.0.iter().map(|(begin, end)| (*begin, *end))
+    }
+
     /// The end of the range that holds `at`.
     pub(super) fn end_of(&self, at: u64) -> Option<u64> {
-        let run = self.at_or_before(at).filter(|(_, end)| *end > at);
-        run.map(|(_, end)| end)
+        self.around(at).map(|(_, end)| end)
     }
 
     /// Whether the set holds all of `from..until`.

@@ -44,6 +44,63 @@ fn crash(wal: &Wal, to: &Path) {
 }
 
 #[test]
+fn rerouted_entries_stay_done_behind_one_that_waits() {
+    run("wal-rerouted", |root| async move {
+        let (mut wal, _) = Wal::open(&root.join("wal"), &small()).await.unwrap();
+        wal.append(entries(0, 6)).await.unwrap();
+
+        let rounds: [(&[u64], &[u64]); 3] = [
+            (&[3, 4], &[1, 2, 5, 6]),
+            (&[1], &[2, 5, 6]),
+            (&[6], &[2, 5]),
+        ];
+        for (round, (rerouted, left)) in rounds.into_iter().enumerate() {
+            wal.end_rerouted(&seqs(rerouted.to_vec())).await.unwrap();
+            let dir = root.join(format!("crash{round}"));
+            crash(&wal, &dir);
+
+            let (reopened, found) = Wal::open(&dir, &small()).await.unwrap();
+            assert_eq!(all(&reopened).await, left);
+            assert_eq!(found.pending.records, left.len() as u64);
+            wal = reopened;
+        }
+    });
+}
+
+#[test]
+fn a_list_of_rerouted_entries_ends_none_if_it_is_damaged_or_of_a_lost_tail() {
+    run("wal-rerouted-stale", |root| async move {
+        let (wal, _) = Wal::open(&root.join("wal"), &small()).await.unwrap();
+        wal.append(entries(0, 2)).await.unwrap();
+        crash(&wal, &root.join("short"));
+        wal.append(entries(2, 2)).await.unwrap();
+        wal.end_rerouted(&seqs([2, 3])).await.unwrap();
+        wal.close().await.unwrap();
+        let saved = std::fs::read(root.join("wal/rerouted")).unwrap();
+
+        // The second opening finds the lost sequences in use again.
+        std::fs::write(root.join("short/rerouted"), &saved).unwrap();
+        for count in [2, 6] {
+            let (short, _) = Wal::open(&root.join("short"), &small()).await.unwrap();
+            assert_eq!(all(&short).await, Vec::from_iter(1..=count));
+            short.append(entries(count, 4)).await.unwrap();
+            short.close().await.unwrap();
+        }
+
+        for at in (0..saved.len()).step_by(4) {
+            let mut flipped = saved.clone();
+            flipped[at] ^= 1;
+            for damaged in [&flipped, &saved[..at]] {
+                std::fs::write(root.join("wal/rerouted"), damaged).unwrap();
+                let (wal, _) = Wal::open(&root.join("wal"), &small()).await.unwrap();
+                assert_eq!(all(&wal).await, [1, 2, 3, 4]);
+                wal.close().await.unwrap();
+            }
+        }
+    });
+}
+
+#[test]
 fn pending_entries_survive_a_crash() {
     run("wal-crash", |root| async move {
         let (wal, found) = Wal::open(&root.join("wal"), &small()).await.unwrap();

@@ -132,7 +132,7 @@ impl Api {
 
             for dir in dirs {
                 copy.copy_files_when_stable(&dir, |name| {
-                    ["meta", "acked", "segments.list", "identity"].contains(&name)
+                    ["meta", "acked", "segments.list", "identity", "rerouted"].contains(&name)
                         || narad_storage::format::journal::FILES.contains(&name)
                 })?;
             }
