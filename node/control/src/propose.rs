@@ -1,11 +1,12 @@
 //! Sends this node's Raft proposals and read barriers to the leader, with retries.
 //!
-//! Invariants: a command is sent again only while it certainly was not proposed; every other
-//! failure is reported as "unknown"; a successful command is applied on this node before the call
-//! returns.
+//! Invariants: a command is sent again only while it certainly was not proposed, or if applying it
+//! twice is harmless; every other failure is reported as "unknown"; a successful command is applied
+//! on this node before the call returns.
 
 use crate::ControlCore;
 use crate::machine::{decode_proposal_reply, encode_raft_command};
+use futures::future::{Either, select};
 use narad_base::clock::mono_ms;
 use narad_base::limits;
 use narad_base::messages::{ProposeError, ProposeResult};
@@ -14,6 +15,7 @@ use narad_core::meta::{Command, Reply};
 use narad_core::planner::{self, PlacementVerdict};
 use narad_raft::{BarrierError, ProposeError as RaftProposeError};
 use narad_wire::error::{ErrorCode, WireError};
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -59,16 +61,36 @@ impl ControlCore {
     pub(super) async fn propose_via_leader(self: &Rc<Self>, command: Command) -> ProposeResult {
         let mut retry = RetryBackoff::with_timeout_ms(limits::PROPOSAL_GIVE_UP_MS);
         let mut hint = None;
+        let mut may_be_proposed = false;
+
         loop {
-            match self.attempt(&command, hint.take()).await {
+            let attempt = pin!(self.attempt(&command, hint.take()));
+            let outcome = match command.is_repeatable() {
+                // A silent leader would keep the call for much longer than an election takes.
+                true => match select(attempt, self.raft.until_another_leads()).await {
+                    Either::Left((outcome, _)) => outcome,
+                    Either::Right(_) => Err(Attempt::Unknown("the leader has changed".into())),
+                },
+                false => attempt.await,
+            };
+
+            match outcome {
                 Ok((index, reply)) => {
                     return self.applied_here(index).await.map(|()| (index, reply));
                 }
-                Err(Attempt::Unknown(reason)) => return Err(ProposeError::Unknown { reason }),
+                Err(Attempt::Unknown(reason)) => {
+                    may_be_proposed = true;
+                    if !command.is_repeatable() || !retry.wait_before_retry().await {
+                        return Err(ProposeError::Unknown { reason });
+                    }
+                }
                 Err(Attempt::NotProposed { reason, leader }) => {
                     hint = leader;
                     if !retry.wait_before_retry().await {
-                        return Err(ProposeError::Unavailable { reason });
+                        return Err(match may_be_proposed {
+                            true => ProposeError::Unknown { reason },
+                            false => ProposeError::Unavailable { reason },
+                        });
                     }
                 }
             }

@@ -9,9 +9,11 @@ use super::node::{BarrierError, LeaderAt, RaftNode};
 use super::runtime::GlommioRuntime;
 use super::types::{MembershipView, RaftNodeId, TypeConfig, term_of};
 use super::wire::{RaftMessage, RaftMessageKind, ReadIndexReply, from_bytes};
+use futures::future::{Either, LocalBoxFuture, pending, select};
 use openraft::alias::WatchReceiverOf;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{AsyncRuntime, RaftMetrics, ServerState};
+use std::pin::pin;
 use std::time::{Duration, Instant};
 
 /// Pause before a barrier looks for the leader again.
@@ -150,6 +152,22 @@ impl RaftNode {
         self.raft().is_leader()
     }
 
+    /// Waits until a leader is known that is not the one known now.
+    pub fn until_another_leads(&self) -> LocalBoxFuture<'static, ()> {
+        let mut watch = self.watch();
+        let former = watch.metrics.borrow_watched().current_leader.clone();
+
+        Box::pin(async move {
+            while watch.changed().await {
+                let leader = &watch.metrics.borrow_watched().current_leader;
+                if leader.is_some() && *leader != former {
+                    return;
+                }
+            }
+            pending().await
+        })
+    }
+
     /// Who leads, as far as this node knows.
     pub fn leader(&self) -> Option<LeaderAt> {
         self.status().leader
@@ -261,7 +279,13 @@ impl RaftNode {
             kind: RaftMessageKind::ReadIndex,
             body: Vec::new(),
         };
-        let answer = self.inner.transport.call(&id, &addr, request, limit).await;
+        let call = pin!(self.inner.transport.call(&id, &addr, request, limit));
+        let Either::Left((answer, _)) = select(call, self.until_another_leads()).await else {
+            return Err(BarrierError::NotLeader {
+                leader: self.leader(),
+            });
+        };
+
         let answer = answer.map_err(|error| match error {
             TransportError::Remote(why) | TransportError::Unreachable(why) => {
                 BarrierError::Unconfirmed(format!("{id} at {addr}: {why}"))

@@ -361,6 +361,14 @@ pub enum Command {
     },
 }
 
+impl Command {
+    /// Whether the command is proposed again when its outcome is unknown. A produce waits for
+    /// these, and a second copy changes nothing, however late it comes.
+    pub const fn is_repeatable(&self) -> bool {
+        matches!(self, Self::MarkOpened { .. } | Self::AllowExtras)
+    }
+}
+
 /// The result of applying a command.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(tag = "reply", rename_all = "snake_case")]
