@@ -135,6 +135,14 @@ fn a_search_takes_bounded_calls_and_finds_each_match_once_in_either_order() {
         assert!(producer.wait_with_output().unwrap().status.success());
     }
 
+    wait_for("they have left the ingress WAL", || {
+        let view = crate::described(&server, "t");
+        let mut partitions = view["partitions"].as_array()?.iter();
+        partitions
+            .all(|partition| partition["hwm"] == 5_000)
+            .then_some(())
+    });
+
     let page = cluster.nodes[1]
         .get("/v1/topics/t/jobs?search=absent")
         .unwrap();
