@@ -8,8 +8,9 @@ using Common = import "common.capnp";
 using Peer = import "peer.capnp";
 
 interface Node {
-  info @0 () -> (info :NodeInfo, timeMs :UInt64, cluster :UInt64);
+  info @0 () -> (info :NodeInfo, timeMs :UInt64, cluster :UInt64, condition :NodeCondition);
   # Who answers: id, version, limits; its wall clock and the id of its cluster (each 0: not reported).
+  # It waits for no disk, so it serves as a probe.
 
   produce @1 (topic :Text, records :List(Common.Record), partition :Int32 = -1, hops :UInt8 = 0)
       -> (results :List(ProduceResult), error :Common.Error);
@@ -23,7 +24,8 @@ interface Node {
               visibilityMs :UInt32 = 0, localOnly :Bool = false, partition :Int32 = -1,
               consumer :Text, holder :UInt32 = 0, runs :Bool = false, below :UInt64 = 0, acks :List(Lease),
               redrive :Bool = false, ahead :UInt32 = 0)
-      -> (records :List(Delivery), error :Common.Error, receipt :Receipt, acked :List(LeaseResult));
+      -> (records :List(Delivery), error :Common.Error, receipt :Receipt, acked :List(LeaseResult),
+          unreached :List(Text));
   # Leases up to maxRecords. waitMs > 0 parks until something is there (at most 60000). visibilityMs
   # 0: the topic's setting; at most 43200000 (12 h), more is invalid. localOnly: only partitions that
   # this node owns. receipt: see there; null when nothing was leased. partition: only this one; -1: any.
@@ -37,6 +39,7 @@ interface Node {
   # ahead: after maxRecords records, up to so many more (256 at most) for a worker that starts them within milliseconds. Only first
   # deliveries come so, and none while a retry is due. None come to a call that had to wait, or from a topic that is ordered, has a
   # maxRate, a maxDeliveries of 1 or 2, or a maxLeases below 1024. Nodes before 0.17.0 pass over it.
+  # unreached: the ids of the owners whose records are missing, because they are dead or this node cannot reach them. Since 0.18.0.
   # A paused topic answers without records. One that only feeds children is refused.
 
   ack @3 (topic :Text, leases :List(Lease), localOnly :Bool = false, inTime :Bool = false)
@@ -323,6 +326,15 @@ interface Receipt {
   # records, and the node gives their leases back at once. The first such delivery of a record does not count.
 }
 
+enum NodeCondition {
+  # Whether a node can store records at the moment.
+  unreported @0;           # before release 0.18.0
+  ready @1;
+  notServing @2;           # it is starting or stopping
+  diskFull @3;
+  diskStalled @4;          # a write waits, and none has ended for a second
+}
+
 struct NodeInfo {
   id @0 :Text;
   version @1 :Text;
@@ -429,6 +441,7 @@ struct Topic {
   atQuota @10 :Bool;                 # it holds settings.quotaBytes, so produce is refused
   warnings @11 :List(Text);          # settings that do less than they promise, and copies on their original's node; a sentence each
   failures @12 :UInt64;              # nacks, rejects and expired leases, since the owners that answered opened its partitions
+  undispatched @13 :UInt64;          # confirmed records that wait in the ingress WALs of the nodes that answered
 }
 
 struct Attach {
@@ -499,6 +512,7 @@ struct Member {
   holds @19 :List(Hold);   # `held` for programs; older nodes leave it empty
   diskWarning @20 :Text;   # why its disk can lose records, a sentence; empty: no reason is known
   diskHung @21 :Bool;      # it is alive, but its disk ends no writes: it is not ready and refuses produce
+  suspects @22 :List(Unreached);  # the living members that it routes around
 }
 
 struct Hold {

@@ -63,7 +63,8 @@ interface Peer {
   # JSON: the running and latest finished moves whose target is this node.
 
   localPartitions @14 (topic :UInt64, retentionMs :UInt64, retentionBytes :UInt64) 
-    -> (partitions :List(PartitionStat), error :Common.Error, unopened :List(PartitionStat));
+    -> (partitions :List(PartitionStat), error :Common.Error, unopened :List(PartitionStat),
+        undispatched :List(UndispatchedRecords));
   # topic 0: of all topics. unopened: those that cannot be opened; they have a failure and no figures.
 
   transferLeader @15 (to :Text) -> (error :Common.Error);
@@ -126,6 +127,17 @@ struct Heartbeat {
   failedPartitions @10 :UInt32;  # owned partitions that cannot be opened, written or read
   diskWarning @11 :Text;       # why its disk can lose records; empty: no reason is known
   diskHung @12 :Bool;          # its disk ends no writes
+  suspects @13 :List(Suspect); # the members that it routes around; only shown, never acted on
+}
+
+struct Suspect {
+  node @0 :Text;
+  reason @1 :Text;             # for people
+}
+
+struct UndispatchedRecords {
+  topic @0 :UInt64;
+  records @1 :UInt64;          # in the node's ingress WALs
 }
 
 struct WaitingRecords {

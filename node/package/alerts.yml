@@ -61,6 +61,14 @@ groups:
           summary: The disk of {{ $labels.instance }} ends no writes, so the node refuses records
           description: Look at the device and the kernel's log. The node goes on by itself when the disk does.
 
+      - alert: NaradPeerSuspect
+        expr: max without (cause) (narad_suspect_peers) == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: New records at {{ $labels.instance }} go around {{ $labels.peer }}, which is not marked dead
+          description: narad cluster members names the cause. Look at the network between the two, and at the peer's disk.
+
       - alert: NaradRecordsDamaged
         expr: |
           sum by (job, instance) (

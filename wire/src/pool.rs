@@ -242,6 +242,11 @@ impl<R: Runtime> PeerPool<R> {
         self.nodes.failed(addr);
     }
 
+    /// Lets the next caller connect to `addr` at once, although the last attempts have failed.
+    pub fn end_backoff(&self, addr: &str) {
+        self.nodes.end_backoff(addr);
+    }
+
     /// Ends every connection to an address that `keep` does not name, so that removed members do
     /// not linger.
     pub fn retain(&self, keep: impl Fn(&str) -> bool) {

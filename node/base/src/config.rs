@@ -57,6 +57,8 @@ pub struct ClusterTimings {
     pub move_lease_ms: u64,
     /// Clock drift allowed over a lease.
     pub clock_drift_ms: u64,
+    /// Time for which a peer fails before this node routes around it.
+    pub suspect_after_ms: u64,
     /// Time without heartbeats after which a node is marked dead.
     pub dead_after_ms: u64,
     /// Time without heartbeats from a move's source after which its target may take over.

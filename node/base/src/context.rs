@@ -8,12 +8,14 @@ use crate::messages::{
     ControlPlaneRequest, MoverStatusRequest, ProposeError, ProposeResult, ReplySender,
     ShardAdminRequest, ShardRequest,
 };
+use narad_core::defaults::DISK_FULL_BYTES;
 use narad_core::ids::{
     ClusterId, MonoMs, NodeId, NodeIncarnation, PartitionKey, ShardIndex, TopicId,
 };
 use narad_core::meta::{Command, MetaState};
 use narad_core::moves::{Steer, WriteSteering};
 use narad_core::routing::PartitionRotation;
+use narad_schema::client_capnp::NodeCondition;
 use narad_wire::error::WireFault;
 use narad_wire::pool::{PeerPool, PoolOptions};
 use narad_wire::rpc::Endpoint;
@@ -203,6 +205,8 @@ pub struct NodeContext {
     pub watches: crate::watches::OwnerWatches,
     /// The partitions whose staged records wait to be salvaged.
     pub rescues: crate::rescues::PendingRescues,
+    /// The peers that this node routes around.
+    pub suspects: crate::suspects::SuspectList,
     /// The wall clock for retention, checked for jumps.
     pub clock: crate::clock::JumpGuardedClock,
     pub full_of_delays: crate::delays::PartitionsAtDelayLimit,
@@ -263,6 +267,21 @@ impl NodeContext {
         }
     }
 
+    /// Whether this node can store records at the moment, as it tells those who probe it.
+    pub fn condition(&self) -> NodeCondition {
+        let space = self.disk_watch.space();
+
+        if self.disk_watch.is_stalled() {
+            NodeCondition::DiskStalled
+        } else if self.closing.load(Ordering::Relaxed) || !*self.confirmed.borrow() {
+            NodeCondition::NotServing
+        } else if space.is_some_and(|space| space.free_bytes < DISK_FULL_BYTES) {
+            NodeCondition::DiskFull
+        } else {
+            NodeCondition::Ready
+        }
+    }
+
     /// The partition's name for an error message.
     pub fn label(&self, key: PartitionKey) -> crate::names::PartitionLabel {
         crate::names::PartitionLabel::new(&self.applied_metadata(), key)
@@ -305,6 +324,7 @@ impl NodeContext {
                 .update_backlog_gauges(depths.into_iter().flatten());
         }
         self.metrics.show_disk(&self.disk_watch);
+        self.metrics.show_suspects(&self.suspects.get());
         self.metrics.render()
     }
 

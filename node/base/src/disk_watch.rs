@@ -44,6 +44,7 @@ impl DiskSpace {
 #[derive(Debug, Default)]
 pub struct DiskWatch {
     is_hung: AtomicBool,
+    is_stalled: AtomicBool,
     /// The file system is being asked for its space.
     is_measuring: AtomicBool,
     space: Mutex<Option<DiskSpace>>,
@@ -86,6 +87,11 @@ impl DiskWatch {
         self.is_hung.load(Relaxed)
     }
 
+    /// Whether the disk hangs, or a write waits and none has ended for a second.
+    pub fn is_stalled(&self) -> bool {
+        self.is_stalled.load(Relaxed)
+    }
+
     /// The disk's latest figures; `None` if it has refused to tell them.
     pub fn space(&self) -> Option<DiskSpace> {
         *self.space.lock().unwrap_or_else(PoisonError::into_inner)
@@ -117,6 +123,7 @@ fn judge(watch: &Weak<DiskWatch>, limit_ms: u64, interval_ms: u64, errands: &Syn
         let mut progress = narad_storage::take_write_progress();
         progress.is_oldest_waiting |= watch.is_measuring.load(Relaxed);
         detector.look(interval_ms, progress);
+        watch.is_stalled.store(detector.is_stalled(), Relaxed);
 
         let with_probe = detector.wants_probe();
         // The probe's thread may be stuck on the disk, so this one never waits for it.

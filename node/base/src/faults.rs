@@ -286,6 +286,16 @@ pub fn disk_hangs() -> WireFault {
         .retry_after_ms(100)
 }
 
+/// The error for records that were not sent, because their owner does not answer this node.
+pub fn owner_is_silent(owner: &narad_core::ids::NodeId) -> WireFault {
+    WireFault::new(
+        ErrorCode::Unavailable,
+        format!("{owner}, the partition's owner, does not answer this node"),
+    )
+    .hint("try again; narad cluster members shows which node cannot reach which")
+    .retry_after_ms(100)
+}
+
 /// Returns a warning if the disk is so full that records are refused.
 pub fn warning_if_disk_full(DiskSpace { free_bytes, .. }: DiskSpace) -> Option<String> {
     (free_bytes < DISK_FULL_BYTES).then(|| {

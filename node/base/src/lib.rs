@@ -36,5 +36,6 @@ pub mod pace;
 pub mod process;
 pub mod rescues;
 pub mod security;
+pub mod suspects;
 pub mod task;
 pub mod watches;

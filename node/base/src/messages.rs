@@ -22,7 +22,7 @@ pub use shard::{
     AppendFailure, AppendedOffsets, BackupLogPin, CopySessionInfo, DeliveredRecord,
     FrozenLogSnapshot, LeaseRef, LeaseRequest, LocalPartitionCopyState, PartitionCounters,
     PartitionSize, PartitionStat, ReplayBatch, ReplayRange, SegmentDamageReport, SegmentFileList,
-    Settle, SettleAction, ShardHealth, ShardHeartbeatSummary, WalSequencedBatch,
+    Settle, SettleAction, ShardHealth, ShardHeartbeatSummary, TopicStats, WalSequencedBatch,
 };
 
 /// The channel for a request's response.
@@ -76,6 +76,8 @@ pub struct NodeHeartbeat {
     pub disk_warning: Option<String>,
     /// Whether the sender's disk hangs.
     pub is_disk_hung: bool,
+    /// The peers that the sender routes around. The leader only shows them.
+    pub suspects: Vec<narad_wire::view::Unreached>,
     /// Owned partitions that cannot be opened, written or read.
     pub failed_partitions: u32,
     /// The size of each partition that the sender owns, for the rebalance planner.

@@ -162,6 +162,8 @@ declare! {
         pub members_alive: Gauge = "members_alive";
         /// Members that are dead
         pub members_dead: Gauge = "members_dead";
+        /// 1 for each living peer that this node routes around, with the cause
+        pub suspect_peers: Family<[(&'static str, String); 2], Gauge> = "suspect_peers";
         /// Heartbeats that no leader answered
         pub heartbeats_failed: Counter = "heartbeats_failed";
         /// Passes of the controller on this node
@@ -223,6 +225,15 @@ impl Metrics {
             let size_bytes = space.free_bytes + space.used_bytes;
             self.disk_free_bytes.set(space.free_bytes as i64);
             self.disk_size_bytes.set(size_bytes as i64);
+        }
+    }
+
+    pub(crate) fn show_suspects(&self, suspects: &narad_core::suspicion::Suspects) {
+        self.suspect_peers.clear();
+
+        for (peer, cause) in suspects.iter() {
+            let labels = [("peer", peer.0.clone()), ("cause", cause.label().into())];
+            self.suspect_peers.get_or_create(&labels).set(1);
         }
     }
 

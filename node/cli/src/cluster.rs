@@ -313,7 +313,13 @@ fn notes(member: &FullMemberView) -> String {
     let hung = member.disk_hung.then(|| {
         format!("{id} refuses produce and gets no partitions, because its disk hangs: it goes on by itself when the disk does")
     });
+    let suspects = member.suspects.iter().map(|peer| {
+        let reason = escape_bytes(peer.reason.as_bytes());
+        format!("{id} routes around {}: {reason}", peer.node)
+    });
+
     hung.into_iter()
+        .chain(suspects)
         .chain(full)
         .chain(failed)
         .chain(older)

@@ -288,6 +288,12 @@ fn describe(topic: &FullTopicView, out: &mut BufferedStdout) -> CliResult {
     out.write_line(format_args!(
         "failures    {failures} since the partitions were opened"
     ))?;
+    if topic.undispatched > 0 {
+        let undispatched = units::format_count(topic.undispatched);
+        out.write_line(format_args!(
+            "in WALs     {undispatched} confirmed and on the way to their partitions"
+        ))?;
+    }
 
     out.write_line(format_args!("\n{}", partitions_table(topic)))?;
     for reason in RemainingRecordCounts::of_topic(topic)

@@ -21,17 +21,21 @@ use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::limits::RAFT_BODY_MAX_BYTES;
 use narad_wire::rpc::serve_over_library;
 use narad_wire::view::NodeView;
+use narad_wire::view::Unreached;
 use std::os::fd::{FromRawFd as _, IntoRawFd as _, OwnedFd};
 use std::rc::Rc;
 use std::sync::{Arc, Once};
 
 /// The leader keeps so much of each member's warning about its disk, which is one sentence.
 const DISK_WARNING_MAX_CHARS: usize = 512;
+/// A reason is one clause, and the leader may keep one for each pair of members.
+const SUSPECT_REASON_MAX_CHARS: usize = 64;
 
 /// Fills in the response to the `info` RPC, which identifies this node.
 pub fn fill_node_info_response(mut results: node::info_results::Builder<'_>, ctx: &NodeContext) {
     results.set_time_ms(narad_base::clock::wall_ms().0);
     results.set_cluster(ctx.known_cluster_id().map_or(0, |cluster| cluster.0));
+    results.set_condition(ctx.condition());
     write_node(results.init_info(), &who(ctx));
 }
 
@@ -395,11 +399,29 @@ fn read_beat(params: &peer::HeartbeatParams) -> Result<NodeHeartbeat, WireFault>
         held_copies: beat.get_held_copies(),
         failed_partitions: beat.get_failed_partitions(),
         is_disk_hung: beat.get_disk_hung(),
+        suspects: read_suspects(beat)?,
         disk_free_bytes: beat.get_disk_free_bytes(),
         disk_used_bytes: beat.get_disk_used_bytes(),
         partition_bytes,
         cluster: cluster(beat.get_cluster()),
     })
+}
+
+fn read_suspects(
+    beat: narad_schema::peer_capnp::heartbeat::Reader<'_>,
+) -> Result<Vec<Unreached>, WireFault> {
+    let suspects = beat.get_suspects()?.iter();
+
+    let views = suspects
+        .take(narad_core::defaults::MEMBERS_MAX)
+        .map(|suspect| {
+            let reason = suspect.get_reason()?.to_str()?.chars();
+            Ok(Unreached {
+                node: parse_node_id(suspect.get_node()?.to_str()?)?.0,
+                reason: reason.take(SUSPECT_REASON_MAX_CHARS).collect(),
+            })
+        });
+    views.collect()
 }
 
 fn cluster(id: u64) -> Option<ClusterId> {

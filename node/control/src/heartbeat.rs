@@ -229,6 +229,7 @@ fn collect(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) -> NodeHeart
         disk_free_bytes: space.free_bytes,
         disk_used_bytes: space.used_bytes,
         is_disk_hung: core.ctx.disk_watch.is_hung(),
+        suspects: core.ctx.suspects.views(),
         partition_bytes,
         disk_warning: core.ctx.disk_warning.clone(),
         failed_partitions: failed(summaries),

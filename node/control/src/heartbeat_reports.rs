@@ -35,6 +35,7 @@ pub(super) struct NodeReport {
     pub(super) disk_used_bytes: u64,
     pub(super) disk_warning: Option<String>,
     disk_condition: DiskCondition,
+    pub(super) suspects: Vec<narad_wire::view::Unreached>,
     pub(super) failed_partitions: u32,
 }
 
@@ -193,6 +194,7 @@ impl HeartbeatReports {
                 disk_used_bytes: beat.disk_used_bytes,
                 disk_warning: beat.disk_warning.clone(),
                 disk_condition,
+                suspects: beat.suspects.clone(),
                 failed_partitions: beat.failed_partitions,
             },
         );
@@ -558,6 +560,7 @@ mod tests {
             disk_used_bytes: 0,
             disk_warning: None,
             is_disk_hung: false,
+            suspects: Vec::new(),
             failed_partitions: 0,
             partition_bytes: Vec::new(),
             cluster: None,

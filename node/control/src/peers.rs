@@ -257,6 +257,13 @@ fn write_beat(mut builder: heartbeat::Builder<'_>, beat: &NodeHeartbeat) {
         entry.set_records(*records);
     }
 
+    let mut list = builder
+        .reborrow()
+        .init_suspects(convert::list_len(beat.suspects.len()));
+    for (slot, suspect) in (0..).zip(&beat.suspects) {
+        narad_wire::write_fields!(list.reborrow().get(slot), suspect; node, reason);
+    }
+
     let mut list = builder.init_partition_bytes(convert::list_len(beat.partition_bytes.len()));
     for (slot, size) in (0..).zip(&beat.partition_bytes) {
         let mut entry = list.reborrow().get(slot);

@@ -18,6 +18,7 @@ use narad_wire::client::{
 };
 use narad_wire::error::refused;
 use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::view::Unreached;
 use std::rc::Rc;
 
 /// Builds a member's view from its metadata entry alone.
@@ -52,12 +53,12 @@ impl ControlCore {
 
         match self.fetch_members_from_peer(&leader).await {
             Ok(mut view) => {
-                // A leader before release 0.16.0 passes on no warnings, and one before 0.17.0 no
-                // hangs.
+                // A leader of an older release may not pass these on.
                 let mut members = view.members.iter_mut();
                 if let Some(own) = members.find(|member| member.id == self.id().0) {
                     own.disk_warning = self.ctx.disk_warning.clone();
                     own.disk_hung = self.ctx.disk_watch.is_hung();
+                    own.suspects = self.ctx.suspects.views();
                 }
                 Ok(view)
             }
@@ -128,6 +129,7 @@ impl ControlCore {
                 let mut view = FullMemberView::from(view);
                 view.disk_warning = self.disk_warning(&state, &member.id);
                 view.disk_hung = self.has_hung_disk(&state, &member.id);
+                view.suspects = self.suspects_of(&state, &member.id);
                 view
             })
             .collect();
@@ -149,6 +151,19 @@ impl ControlCore {
         }
         let beats = self.beats.borrow();
         beats.latest_report(node, state)?.disk_warning.clone()
+    }
+
+    /// The peers that a living member routes around. Only the leader knows that of others.
+    fn suspects_of(&self, state: &MetaState, node: &NodeId) -> Vec<Unreached> {
+        if node == self.id() {
+            return self.ctx.suspects.views();
+        }
+
+        let beats = self.beats.borrow();
+        let report = beats
+            .latest_report(node, state)
+            .filter(|_| state.is_alive(node));
+        report.map_or_else(Vec::new, |report| report.suspects.clone())
     }
 
     /// Whether a member's disk hangs. Only the leader knows that of others.

@@ -17,6 +17,9 @@ pub const FORCE_PROMOTE_AFTER_MS: u64 = 120_000;
 /// Time for which a write waits while none ends, after which a disk counts as hung, in ms. A
 /// working disk ends some write within a second or two, however long its queue is.
 pub const DISK_HUNG_AFTER_MS: u64 = 10_000;
+/// Time for which a peer fails before new records go around it, in ms. Keys stay in their
+/// partitions through a quick restart or a few lost packets.
+pub const SUSPECT_AFTER_MS: u64 = 1_000;
 /// The shortest Raft election timeout, in ms.
 pub const ELECTION_MIN_MS: u64 = 1_000;
 /// The longest Raft election timeout, in ms.

@@ -11,6 +11,10 @@
 /// disk hangs.
 const SINGLE_WRITE_LIMITS: u64 = 6;
 
+/// A disk that ends no write for this long has stalled. That only makes other nodes route around
+/// it, so it may be said much sooner than that the disk hangs.
+pub const DISK_STALLED_AFTER_MS: u64 = 1_000;
+
 /// What has happened to a node's durable writes since the previous look.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteProgress {
@@ -59,6 +63,14 @@ impl HangDetector {
         has_stopped || self.waited_ms >= self.limit_ms.saturating_mul(SINGLE_WRITE_LIMITS)
     }
 
+    /// Whether the disk hangs, or has ended no write for [`DISK_STALLED_AFTER_MS`] while one waits.
+    pub const fn is_stalled(&self) -> bool {
+        let has_stopped =
+            self.waited_ms >= DISK_STALLED_AFTER_MS && self.quiet_ms >= DISK_STALLED_AFTER_MS;
+
+        has_stopped || self.is_hung()
+    }
+
     /// Whether the node should write something only to see it end.
     pub const fn wants_probe(&self) -> bool {
         self.quiet_ms >= self.limit_ms / 2
@@ -86,6 +98,27 @@ mod tests {
         };
 
         (1..=seconds).filter(is_hung).collect()
+    }
+
+    #[test]
+    fn a_disk_stalls_long_before_it_hangs_unless_it_is_idle_or_only_slow() {
+        for (has_any_ended, is_oldest_waiting, is_stalled) in [
+            (false, true, true),
+            (true, true, false),
+            (false, false, false),
+        ] {
+            let mut detector = HangDetector::new(10_000);
+            detector.look(
+                1_000,
+                WriteProgress {
+                    has_any_ended,
+                    is_oldest_waiting,
+                },
+            );
+
+            assert_eq!(detector.is_stalled(), is_stalled);
+            assert!(!detector.is_hung());
+        }
     }
 
     #[test]

@@ -41,6 +41,7 @@ pub mod routing;
 pub mod salvage;
 pub mod search;
 pub mod senders;
+pub mod suspicion;
 pub mod throttle;
 pub mod voters;
 pub mod waiters;

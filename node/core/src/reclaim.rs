@@ -7,6 +7,7 @@
 
 use crate::ids::{CopyId, Epoch, NodeId, Offset, PartitionKey};
 use crate::manifest::InstallMark;
+pub use crate::meta::partition_log_was_created;
 use crate::meta::{Assignment, EpochEndCause, MetaState, UnreclaimedEpoch};
 
 /// The status of an installed partition copy, according to the metadata.
@@ -191,12 +192,6 @@ pub fn decide_staging_cleanup(me: &NodeId, state: &MetaState, key: PartitionKey)
         owner: assignment.owner.clone(),
         epoch: assignment.epoch,
     }
-}
-
-/// Whether the metadata says that an epoch of a partition has, or had, a log: then a missing one is
-/// never replaced by an empty one.
-pub fn partition_log_was_created(assignment: &Assignment) -> bool {
-    assignment.opened || assignment.epoch > assignment.born
 }
 
 /// Whether the owner may open the copy of its epoch. A node that inherited the partition from a

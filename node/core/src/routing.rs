@@ -2,12 +2,17 @@
 //!
 //! Invariants: the hashes are part of the data format and never change, so a key keeps its
 //! partition and a partition its shard across versions and machines; a record is never refused
-//! because its partition is frozen or moving or its owner is dead, but goes to another open
+//! because its partition is frozen or moving or its owner is away, but goes to another open
 //! partition of the topic or to the ingress WAL; a partition that the client named is never
 //! replaced.
 
+mod detours;
+
+pub use detours::Detours;
+
 use crate::ids::{NodeId, PartitionIndex, PartitionKey, ShardIndex};
 use crate::meta::{MetaState, Topic};
+use crate::suspicion::Suspects;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
@@ -180,6 +185,8 @@ pub struct RouteContext<'a> {
     pub state: &'a MetaState,
     /// The topic being produced to, from the applied metadata.
     pub topic: &'a Topic,
+    /// The peers that this node routes around.
+    pub suspects: &'a Suspects,
     /// This node.
     pub node: &'a NodeId,
     /// This shard. Its own partitions are preferred, because they need no hop to another executor.
@@ -238,8 +245,7 @@ impl RouteContext<'_> {
         let (open_here, mut on_other_nodes): (Vec<_>, Vec<_>) =
             live_unmoving_partitions(self.state, self.topic)
                 .partition(|candidate| self.is_open(*candidate));
-        on_other_nodes
-            .retain(|candidate| self.topic.partitions[candidate.0 as usize].owner != *self.node);
+        on_other_nodes.retain(|candidate| self.is_on_usable_peer(*candidate));
         let by_wal = || {
             pick(&on_other_nodes, hash)
                 .filter(|_| wal_has_room())
@@ -276,29 +282,40 @@ impl RouteContext<'_> {
             return RecordDestination::Append(partition);
         }
 
-        let owner = &self.topic.partitions[partition.0 as usize].owner;
-        if owner != self.node && self.state.is_alive(owner) {
-            return RecordDestination::Wal {
+        let partition = match self.is_on_usable_peer(partition) {
+            true => partition,
+            false => self.sibling_for(partition, hash).unwrap_or(partition),
+        };
+        match self.is_open(partition) {
+            true => RecordDestination::Append(partition),
+            false => RecordDestination::Wal {
                 partition,
-                pinned: false,
-            };
-        }
-
-        // The partition is frozen here or its owner is dead. A sibling (another partition of the
-        // topic) takes the record, and a key keeps its sibling as long as the set of siblings is
-        // unchanged.
-        let siblings: Vec<PartitionIndex> = self
-            .all()
-            .filter(|sibling| self.is_open(*sibling))
-            .collect();
-        match pick(&siblings, hash) {
-            Some(sibling) => RecordDestination::Append(sibling),
-            None => RecordDestination::Wal {
-                partition: pick_other_live_partition(self.state, self.topic, partition, hash)
-                    .unwrap_or(partition),
                 pinned: false,
             },
         }
+    }
+
+    /// Another partition for a key whose own is frozen here, or whose owner is away. A key keeps
+    /// its sibling as long as the set of siblings is unchanged.
+    fn sibling_for(&self, home: PartitionIndex, key_hash: u64) -> Option<PartitionIndex> {
+        if self.owner_of(home) == self.node {
+            let open_here = Vec::from_iter(self.all().filter(|sibling| self.is_open(*sibling)));
+            if let Some(sibling) = pick(&open_here, key_hash) {
+                return Some(sibling);
+            }
+        }
+
+        // A sibling that is frozen here is the last resort.
+        let takes_now = |sibling| self.is_open(sibling) || self.is_on_usable_peer(sibling);
+        let takes_later = |sibling| {
+            sibling != home
+                && self
+                    .suspects
+                    .can_route_to(self.state, self.owner_of(sibling))
+        };
+        let detours = Detours::among(self.state, self.topic, self.node, &takes_now)
+            .or_else(|| Detours::among(self.state, self.topic, self.node, &takes_later))?;
+        Some(detours.for_key(key_hash))
     }
 
     /// The next partition on any node, if the topic [spreads its
@@ -310,10 +327,9 @@ impl RouteContext<'_> {
         let first = sticky.at.map_or(self.shard.0, |last| last.0 + 1);
         self.all().find_map(|step| {
             let partition = PartitionIndex((first + step.0) % self.partitions());
-            let owner = &self.topic.partitions[partition.0 as usize].owner;
             let route = if self.is_open(partition) {
                 RecordDestination::Append(partition)
-            } else if owner != self.node && self.state.is_alive(owner) {
+            } else if self.is_on_usable_peer(partition) {
                 RecordDestination::Wal {
                     partition,
                     pinned: false,
@@ -363,18 +379,16 @@ impl RouteContext<'_> {
         RecordDestination::Append(partition)
     }
 
-    /// No partition is open here, so any with a living owner will do. That includes a frozen local
-    /// one.
+    /// No partition is open here, so any whose owner is not away will do. That includes a frozen
+    /// local one.
     fn any_by_wal(&self, bytes: u64, sticky: &mut StickyPartition) -> RecordDestination {
-        let alive = |p: &PartitionIndex| {
-            self.state
-                .is_alive(&self.topic.partitions[p.0 as usize].owner)
-        };
+        let is_usable =
+            |at: &PartitionIndex| self.suspects.can_route_to(self.state, self.owner_of(*at));
         let stays = |at: &PartitionIndex| {
-            sticky.bytes < STICKY_PARTITION_MAX_BYTES && at.0 < self.partitions() && alive(at)
+            sticky.bytes < STICKY_PARTITION_MAX_BYTES && at.0 < self.partitions() && is_usable(at)
         };
         let partition = sticky.at.filter(stays).unwrap_or_else(|| {
-            let mut choice: Vec<_> = self.all().filter(alive).collect();
+            let mut choice: Vec<_> = self.all().filter(is_usable).collect();
             if choice.is_empty() {
                 choice = self.all().collect();
             }
@@ -404,6 +418,15 @@ impl RouteContext<'_> {
             .get(partition.0 as usize)
             .is_some_and(|a| a.owner == *self.node)
             && (self.open)(partition)
+    }
+
+    fn is_on_usable_peer(&self, partition: PartitionIndex) -> bool {
+        let owner = self.owner_of(partition);
+        owner != self.node && self.suspects.can_route_to(self.state, owner)
+    }
+
+    fn owner_of(&self, partition: PartitionIndex) -> &NodeId {
+        &self.topic.partitions[partition.0 as usize].owner
     }
 
     fn key(&self, partition: PartitionIndex) -> PartitionKey {
@@ -441,8 +464,8 @@ pub fn live_unmoving_partitions<'a>(
         .map(|(index, _)| PartitionIndex(index))
 }
 
-/// Another partition of the topic whose owner is alive, chosen by `hash`; for records whose
-/// partition's owner is dead.
+/// Another partition of the topic whose owner is alive, chosen by `hash`; for a child's records
+/// whose partition's owner is dead. A feeder repeats whole batches, so it must ignore suspicion.
 pub fn pick_other_live_partition(
     state: &MetaState,
     topic: &Topic,

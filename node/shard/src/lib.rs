@@ -6,7 +6,8 @@
 //!
 //! Each of the four has its own state and its own type of request. The files at this level are
 //! shared by all of them. `lifecycle` starts and stops the shard, `open` opens and closes logs,
-//! `requests` serves the other executors, and `peers` calls other nodes. `limits` holds the bounds.
+//! `requests` serves the other executors, `peers` calls other nodes, and `probes` watches those
+//! calls. `limits` holds the bounds.
 //!
 //! Invariants: only its own shard touches a partition, so freeze, append and capture exclude each
 //! other without locks; every acknowledged record is durable; a copy that this node does not own
@@ -33,6 +34,7 @@ pub mod partition;
 mod partition_queue;
 pub mod peers;
 pub mod placed;
+pub mod probes;
 pub mod produce;
 mod requests;
 pub mod upkeep;
@@ -49,8 +51,8 @@ use narad_core::manifest::InstallMark;
 use narad_core::meta::{Assignment, MetaState, Topic};
 use narad_storage::{InstalledCopy, Options, StorageError, Wal};
 use narad_wire::error::WireFault;
-use narad_wire::pool::PeerPool;
 use partition::{Partition, SharedShardHandles};
+use probes::WatchedPool;
 use produce::wals::IngressWalDispatchers;
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, HashSet};
@@ -83,9 +85,9 @@ pub(crate) struct PartitionSlot {
     state: RefCell<PartitionOpenState>,
     /// When the last attempt to open the partition's log failed.
     failed_at: Cell<MonoMs>,
-    /// Whether a background task is opening the partition's log; see
+    /// Since when a background task is opening the partition's log; see
     /// [`Shard::get_or_open_partition`].
-    opening: Cell<bool>,
+    opening_since: Cell<Option<MonoMs>>,
     /// The error of the last task that tried to open the log.
     open_error: RefCell<Option<WireFault>>,
     /// Notified when a task that opens the log ends.
@@ -145,7 +147,7 @@ pub struct Shard {
     /// The data directory.
     root: PathBuf,
     options: Options,
-    pub pool: PeerPool,
+    pub pool: Rc<WatchedPool>,
     dispatchers: IngressWalDispatchers,
     metadata: Rc<ShardMetadataCache>,
     /// Created at their first use: most pairs of shards never exchange a request.
@@ -165,14 +167,13 @@ impl Shard {
         ctx: Arc<NodeContext>,
         index: ShardIndex,
         options: Options,
-        pool: PeerPool,
         dispatchers: IngressWalDispatchers,
     ) -> Self {
         Self {
             root: ctx.config.data_dir.clone(),
             index,
             options,
-            pool,
+            pool: WatchedPool::new(&ctx, index),
             dispatchers,
             metadata: ShardMetadataCache::new(ctx.meta.clone()),
             mail: ctx.shards.iter().map(|_| OnceCell::new()).collect(),
@@ -263,7 +264,7 @@ impl Shard {
                     mutex: Mutex::new(()),
                     state: RefCell::default(),
                     failed_at: Cell::default(),
-                    opening: Cell::default(),
+                    opening_since: Cell::default(),
                     open_error: RefCell::default(),
                     open_finished: Notify::new(),
                     turn: Mutex::default(),

@@ -9,7 +9,7 @@ use crate::limits::{CONCURRENT_LEASE_SAVES_MAX, SHARD_SHUTDOWN_TIMEOUT_MS};
 use crate::partition::deadlines;
 use crate::produce::wals::IngressWalDispatchers;
 use crate::requests;
-use crate::upkeep::{idle_logs, reconcile, retention, scrub, timers, trim};
+use crate::upkeep::{idle_logs, reconcile, retention, scrub, standby_logs, timers, trim};
 use crate::{Shard, ShardError};
 use futures::future::LocalBoxFuture;
 use futures::stream::{self, StreamExt};
@@ -17,7 +17,6 @@ use narad_base::context::NodeContext;
 use narad_base::messages::ShardRequest;
 use narad_core::ids::ShardIndex;
 use narad_storage::Options;
-use narad_wire::rpc::Endpoint;
 use narad_wire::runtime::cold;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -46,9 +45,8 @@ pub fn open_shard(
     Box::pin(async move {
         narad_storage::prepare_executor(&ctx.config.data_dir).await?;
         let options = options(&ctx);
-        let pool = ctx.new_peer_pool(Endpoint::Shard);
         let dispatchers = IngressWalDispatchers::open(&ctx, index).await?;
-        Ok(Rc::new(Shard::new(ctx, index, options, pool, dispatchers)))
+        Ok(Rc::new(Shard::new(ctx, index, options, dispatchers)))
     })
 }
 
@@ -77,11 +75,24 @@ async fn run_until_stopped(shard: Rc<Shard>, requests: mpsc::Receiver<ShardReque
         cold::spawn(idle_logs::release_idle_log_resources(shard.clone())),
         cold::spawn(idle_logs::limit_open_files(shard.clone())),
         cold::spawn(scrub::run_segment_scrub_loop(shard.clone())),
+        cold::spawn(standby_logs::create_standby_logs(shard.clone())),
+        cold::spawn(follow_suspects(shard.clone())),
     ];
     shard.dispatchers.start(&shard);
     requests::run_shard_request_loop(shard.clone(), requests).await;
     for task in background {
         task.cancel().await;
+    }
+}
+
+async fn follow_suspects(shard: Rc<Shard>) {
+    let mut published = shard.ctx.suspects.subscribe();
+    published.mark_changed();
+
+    while published.changed().await.is_ok() {
+        let suspects = published.borrow_and_update().clone();
+        shard.pool.set_suspects(suspects);
+        shard.dispatchers.notify_metadata_changed();
     }
 }
 

@@ -197,6 +197,11 @@ pub(crate) const PEER_CALL_TIMEOUT_MS: u64 = 3_000;
 pub(crate) const PEER_APPEND_TIMEOUT_MS: u64 = 10_000;
 /// Deadline of a best-effort request for another node's statistics.
 pub const PEER_STATS_TIMEOUT_MS: u64 = 1_000;
+/// The pause between two probes of a peer in trouble, in looks. A shard sends it five a second.
+pub(crate) const LOOKS_BETWEEN_PROBES: u32 = 2;
+/// The pause after a standby log is created, so that many new topics do not crowd out the first
+/// appends that producers wait for.
+pub(crate) const STANDBY_LOG_PAUSE_MS: u64 = 20;
 
 /// Bytes read from an ingress WAL at once.
 pub(crate) const WAL_DISPATCH_READ_BYTES: usize = 4 << 20;

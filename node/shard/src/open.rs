@@ -6,8 +6,8 @@
 
 use crate::limits::{PARTITION_OPEN_WAIT_MS, RECONCILE_RETRY_MS};
 use crate::partition::Partition;
-use crate::{PartitionOpenState, PartitionSlot, Shard};
-use futures::future::Either;
+use crate::{PartitionOpenState, PartitionSlot, Shard, sleep_ms};
+use futures::future::{Either, pending, select};
 use narad_base::clock::mono_ms;
 use narad_base::faults;
 use narad_base::task;
@@ -21,6 +21,7 @@ use narad_core::reclaim::{
 use narad_storage::{Log, RecoveryReport, layout};
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::runtime::cold;
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -53,7 +54,8 @@ impl Shard {
         let open_finished = slot.open_finished.notified();
         let must_wait = slot.partition_if_ready().is_none();
 
-        if must_wait && !slot.opening.replace(true) {
+        if must_wait && slot.opening_since.get().is_none() {
+            slot.opening_since.set(Some(mono_ms()));
             let shard = self.clone();
             let slot = slot.clone();
             task::spawn("opening a partition", async move {
@@ -71,13 +73,35 @@ impl Shard {
             }
             Ok::<_, glommio::GlommioError<()>>(())
         });
-        let is_in_time = wait.await.is_ok();
+        let is_late = Box::pin(self.until_new_log_is_late(&slot));
+        let is_in_time = matches!(select(pin!(wait), is_late).await, Either::Left((Ok(()), _)));
 
         if let Some(partition) = slot.partition_if_ready() {
             return Ok(partition);
         }
         let open_error = slot.open_error.borrow().clone().filter(|_| is_in_time);
         Err(open_error.unwrap_or_else(|| faults::log_still_opening(&self.ctx.label(key))))
+    }
+
+    /// A new log needs a leader. While there is none, each append would wait out its own timeout.
+    /// So they all share the first one's, which is shorter if a peer is known to be in trouble.
+    async fn until_new_log_is_late(&self, slot: &PartitionSlot) {
+        let is_new = !self
+            .applied_metadata()
+            .assignment(slot.key)
+            .is_some_and(partition_log_was_created);
+        let Some(began) = slot.opening_since.get().filter(|_| is_new) else {
+            return pending().await;
+        };
+
+        let until_age = |age_ms| sleep_ms(began.plus_ms(age_ms).since(mono_ms()));
+        let in_trouble = async {
+            until_age(self.ctx.config.timings.suspect_after_ms).await;
+            self.pool
+                .until_suspects(&|suspects| suspects.iter().next().is_some())
+                .await;
+        };
+        select(pin!(in_trouble), pin!(until_age(PARTITION_OPEN_WAIT_MS))).await;
     }
 
     async fn open_usable(self: &Rc<Self>, slot: &Rc<PartitionSlot>) -> Result<(), WireFault> {
@@ -528,7 +552,7 @@ struct OpenGuard(Rc<PartitionSlot>);
 
 impl Drop for OpenGuard {
     fn drop(&mut self) {
-        self.0.opening.set(false);
+        self.0.opening_since.set(None);
         self.0.open_finished.notify_waiters();
     }
 }

@@ -4,14 +4,14 @@
 //! answer is reported as unknown, never as a refusal.
 
 use crate::placed::ProducedRecordOutcome;
+use crate::probes::WatchedPool;
 use narad_base::messages::commands::{QueueCommandOutcome, QueueCommandRequest};
 use narad_base::messages::{
-    DeliveredRecord, LeaseRef, LeaseRequest, PartitionCounters, PartitionStat, ReplayBatch,
-    ReplayRange, Settle, SettleAction,
+    DeliveredRecord, LeaseRef, LeaseRequest, ReplayBatch, ReplayRange, Settle, SettleAction,
 };
 use narad_core::dedup::AssignedOffset;
 use narad_core::ids::{
-    CopyId, Epoch, Nonce, Offset, PartitionIndex, PartitionKey, TopicId, WalId, WalSeq, WallMs,
+    CopyId, Nonce, Offset, PartitionIndex, PartitionKey, TopicId, WalId, WalSeq, WallMs,
 };
 use narad_core::leases::{LeaseSyncRequest, LeaseTableUpdate};
 use narad_core::meta::Member;
@@ -24,41 +24,84 @@ use narad_storage::Batch;
 use narad_storage::format::update::decode_update;
 use narad_wire::client::FullMovesView;
 use narad_wire::convert::{
-    check, list_len, read_backlog, read_expiring, read_fault, read_full_record, read_lag, text,
-    write_partition_key, write_record,
+    check, list_len, read_fault, read_full_record, write_partition_key, write_record,
 };
 use narad_wire::error::{WireError, WireFault};
-use narad_wire::pool::PeerPool;
 use narad_wire::rpc::{call, records_message_bytes, with_message_capacity};
+use std::pin::pin;
+use std::task::Poll;
 use std::time::Duration;
 
 /// Sends a request and reads its answer, unless that has an error. A lost connection is dropped
-/// from the pool.
+/// from the pool. A long poll says for how long the peer may keep it.
 macro_rules! ask {
-    ($pool:ident, $member:ident, $deadline:ident, $request:ident, |$answer:ident| $read:expr) => {{
+    ($pool:ident, $member:ident, $deadline:ident, $request:ident, |$answer:ident| $read:expr) => {
+        ask!($pool, $member, $deadline, $request, 0, |$answer| $read)
+    };
+    ($pool:ident, $member:ident, $deadline:ident, $request:ident, $wait_ms:expr, |$answer:ident| $read:expr) => {{
+        let watched = $pool.watch_call(&$member.id, $wait_ms);
         let asked = call($deadline, $request.send(), |$answer| {
             check($answer.has_error(), $answer.get_error())?;
             $read
         });
-        asked.await.inspect_err(|error| {
-            if error.connection_lost() {
-                $pool.failed(&$member.addr);
-            }
-        })
+
+        let outcome = asked.await;
+        if outcome.as_ref().is_err_and(WireError::connection_lost) {
+            $pool.connections.failed(&$member.addr);
+        }
+        watched.end(outcome.as_ref().err());
+        outcome
     }};
 }
 
-async fn peer_of(pool: &PeerPool, member: &Member) -> Result<peer::Client, WireError> {
-    pool.peer(&member.id, &member.addr).await
+mod stats;
+
+pub(crate) use stats::fetch_topic_stats;
+
+pub(crate) async fn peer_of(
+    pool: &WatchedPool,
+    member: &Member,
+) -> Result<peer::Client, WireError> {
+    connect(
+        pool,
+        member,
+        pin!(pool.connections.peer(&member.id, &member.addr)),
+    )
+    .await
 }
 
-async fn node_of(pool: &PeerPool, member: &Member) -> Result<node::Client, WireError> {
-    pool.member(&member.id, &member.addr).await
+async fn node_of(pool: &WatchedPool, member: &Member) -> Result<node::Client, WireError> {
+    connect(
+        pool,
+        member,
+        pin!(pool.connections.member(&member.id, &member.addr)),
+    )
+    .await
+}
+
+/// Watches an attempt to connect like a call. A connection from the pool says nothing of its peer.
+async fn connect<T>(
+    pool: &WatchedPool,
+    member: &Member,
+    mut connecting: impl Future<Output = Result<T, WireError>> + Unpin,
+) -> Result<T, WireError> {
+    let at_once = futures::poll!(&mut connecting);
+    if let Poll::Ready(Ok(pooled)) = at_once {
+        return Ok(pooled);
+    }
+
+    let watched = pool.watch_call(&member.id, 0);
+    let outcome = match at_once {
+        Poll::Ready(failure) => failure,
+        Poll::Pending => connecting.await,
+    };
+    watched.end(outcome.as_ref().err());
+    outcome
 }
 
 /// Asks another node whether it serves a partition at the given ownership epoch.
 pub(crate) async fn ask_if_serving_partition(
-    pool: &PeerPool,
+    pool: &WatchedPool,
     member: &Member,
     copy: CopyId,
     deadline: Duration,
@@ -73,7 +116,7 @@ pub(crate) async fn ask_if_serving_partition(
 
 /// The next changes of a moving partition's lease table, from its source.
 pub(crate) async fn fetch_lease_changes(
-    pool: &PeerPool,
+    pool: &WatchedPool,
     member: &Member,
     copy: CopyId,
     bulk_token: u64,
@@ -96,7 +139,7 @@ pub(crate) async fn fetch_lease_changes(
 /// Appends dispatched records at their owner. Returns the log's end and the number of duplicates,
 /// and whether the partition is full of delayed records.
 pub(crate) async fn append_wal_records(
-    pool: &PeerPool,
+    pool: &WatchedPool,
     member: &Member,
     copy: CopyId,
     wal: WalId,
@@ -135,18 +178,19 @@ pub(crate) async fn append_wal_records(
 
 /// Checks that a node responds, with a request that has no side effects.
 pub(crate) async fn ping(
-    pool: &PeerPool,
+    pool: &WatchedPool,
     member: &Member,
     deadline: Duration,
 ) -> Result<(), WireError> {
     let request = node_of(pool, member).await?.info_request();
+    let _watched = pool.watch_call(&member.id, 0);
     call(deadline, request.send(), |_| Ok(())).await
 }
 
 /// Sends validated records to their partition's owner. Returns each record's offset, and whether
 /// the partition is full of delayed records.
 pub(crate) async fn relay_records_to_owner(
-    pool: &PeerPool,
+    pool: &WatchedPool,
     member: &Member,
     key: PartitionKey,
     records: &Batch,
@@ -194,7 +238,7 @@ pub(crate) struct ForwardedProduce<'a> {
 
 /// Forwards records to a node, and returns one outcome for each.
 pub(crate) async fn forward_produce(
-    pool: &PeerPool,
+    pool: &WatchedPool,
     member: &Member,
     produce: ForwardedProduce<'_>,
     deadline: Duration,
@@ -244,72 +288,9 @@ fn read_placed(
     })
 }
 
-/// Decodes one partition's statistics. Only a partition that `is_open` has counters.
-fn read_stat(
-    stat: narad_schema::peer_capnp::partition_stat::Reader<'_>,
-    requested_topic: Option<TopicId>,
-    is_open: bool,
-) -> Result<PartitionStat, WireError> {
-    let key = PartitionKey {
-        topic: requested_topic.unwrap_or(TopicId(stat.get_topic())),
-        partition: PartitionIndex(stat.get_index()),
-    };
-    let counters = PartitionCounters {
-        expiring: stat
-            .has_expiring()
-            .then_some(read_expiring(stat.get_expiring()?)),
-        start: Offset(stat.get_start()),
-        hwm: Offset(stat.get_hwm()),
-        frontier: Offset(stat.get_frontier()),
-        bytes: stat.get_bytes(),
-        segments: stat.get_segments(),
-        failures: stat.get_failures(),
-        backlog: read_backlog(stat.get_backlog()?),
-    };
-
-    Ok(PartitionStat {
-        copy: CopyId {
-            key,
-            epoch: Epoch(stat.get_epoch()),
-        },
-        figures: is_open.then_some(counters),
-        failure: text(stat.get_failure()?)?,
-        lags: stat
-            .get_lags()?
-            .iter()
-            .map(read_lag)
-            .collect::<Result<_, _>>()?,
-    })
-}
-
-/// Statistics of another node's partitions of one topic, or of all topics.
-pub(crate) async fn fetch_partition_stats(
-    pool: &PeerPool,
-    member: &Member,
-    topic: Option<TopicId>,
-    retention: narad_core::retention::Retention,
-    deadline: Duration,
-) -> Result<Vec<PartitionStat>, WireError> {
-    let mut request = peer_of(pool, member).await?.local_partitions_request();
-    request.get().set_topic(topic.map_or(0, |topic| topic.0));
-    request.get().set_retention_ms(retention.ms);
-    request.get().set_retention_bytes(retention.bytes);
-    ask!(pool, member, deadline, request, |answer| {
-        let open = answer
-            .get_partitions()?
-            .iter()
-            .map(|stat| read_stat(stat, topic, true));
-        let unopened = answer
-            .get_unopened()?
-            .iter()
-            .map(|stat| read_stat(stat, topic, false));
-        open.chain(unopened).collect()
-    })
-}
-
 /// Asks another node for the partition moves of which it is the target.
 pub async fn fetch_inbound_moves(
-    pool: &PeerPool,
+    pool: &WatchedPool,
     member: &Member,
     deadline: Duration,
 ) -> Result<FullMovesView, WireError> {
@@ -323,7 +304,7 @@ pub async fn fetch_inbound_moves(
 
 /// Has every shard of a node carry out an operator's command.
 pub async fn send_queue_command(
-    pool: &PeerPool,
+    pool: &WatchedPool,
     member: &Member,
     order: &QueueCommandRequest,
     deadline: Duration,
@@ -341,7 +322,7 @@ pub async fn send_queue_command(
 /// Leases records from the partitions that another node owns. If the connection ends before the
 /// returned receipt is dropped, that node releases the leases.
 pub(crate) async fn forward_consume(
-    pool: &PeerPool,
+    pool: &WatchedPool,
     member: &Member,
     topic: &str,
     request: &LeaseRequest,
@@ -365,7 +346,7 @@ pub(crate) async fn forward_consume(
         params.set_local_only(true);
     }
 
-    ask!(pool, member, deadline, call, |answer| {
+    ask!(pool, member, deadline, call, wait_ms, |answer| {
         let records = answer.get_records()?.iter().map(read_delivery);
         let records = records.collect::<Result<_, WireError>>()?;
         // Nodes of earlier releases send no receipt, the capability whose release confirms that the
@@ -377,7 +358,7 @@ pub(crate) async fn forward_consume(
 
 /// Adds subjects to this node's watch at another, and returns those that may have records there.
 pub(crate) async fn watch(
-    pool: &PeerPool,
+    pool: &WatchedPool,
     member: &Member,
     peer: &peer::Client,
     id: CallId,
@@ -392,7 +373,7 @@ pub(crate) async fn watch(
     params.set_wait_ms(wait_ms);
     write_subjects(params.init_add(list_len(subjects.len())), &subjects);
 
-    ask!(pool, member, deadline, request, |answer| {
+    ask!(pool, member, deadline, request, wait_ms, |answer| {
         Ok(answer.get_woken()?.iter().map(read_subject).collect())
     })
 }
@@ -457,7 +438,7 @@ fn read_results(list: LeaseResults<'_>) -> Result<Vec<Result<(), WireFault>>, Wi
 
 /// Settles or extends leases of a node's own partitions, and returns one result for each.
 pub(crate) async fn forward_settle(
-    pool: &PeerPool,
+    pool: &WatchedPool,
     member: &Member,
     topic: &str,
     verdict: &SettleAction,
@@ -516,7 +497,7 @@ pub(crate) async fn forward_settle(
 
 /// Reads records for a replay from a partition that another node owns.
 pub(crate) async fn forward_replay(
-    pool: &PeerPool,
+    pool: &WatchedPool,
     member: &Member,
     topic: &str,
     range: ReplayRange,

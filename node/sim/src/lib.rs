@@ -13,6 +13,7 @@ pub mod compacting;
 pub mod dedup;
 pub mod deleting;
 pub mod delivery;
+pub mod detours;
 pub mod disk;
 pub mod drill;
 pub mod due;

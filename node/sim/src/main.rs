@@ -73,7 +73,9 @@ enum Command {
 
 fn main() -> ExitCode {
     let passed = match Cli::parse().command {
-        Command::Run { seed, steps } => models::walks().iter().all(|setup| run(setup, seed, steps)),
+        Command::Run { seed, steps } => {
+            walk_detours(seed) && models::walks().iter().all(|setup| run(setup, seed, steps))
+        }
         Command::Soak {
             minutes,
             seed,
@@ -117,6 +119,12 @@ fn run(setup: &Setup, seed: u64, steps: usize) -> bool {
     told(setup, seed, &walked)
 }
 
+fn walk_detours(seed: u64) -> bool {
+    narad_sim::detours::walk(seed, None)
+        .inspect_err(|broken| println!("FAILED: detours seed {seed}: {broken}"))
+        .is_ok()
+}
+
 /// Prints a failure; true when there is none.
 fn told(setup: &Setup, seed: u64, walked: &Walk) -> bool {
     let Some(violation) = &walked.violation else {
@@ -142,6 +150,10 @@ fn soak(time: Duration, first: u64, steps: usize) -> bool {
     let mut seed = first;
 
     while began.elapsed() < time {
+        if !walk_detours(seed) {
+            return false;
+        }
+
         for setup in &setups {
             let walked = walk(setup, seed, steps);
             if !told(setup, seed, &walked) {

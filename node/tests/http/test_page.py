@@ -316,6 +316,24 @@ def test_a_disk_that_hangs_is_named(browser: Browser, node: Node) -> None:
         expect(cell(page, "nodes", "n2", "State")).to_contain_text("disk hangs")
 
 
+def test_suspects_and_undispatched_records_are_shown(browser: Browser, node: Node, topic: str, name: str) -> None:
+    """Both are the test's, since they need a second node."""
+    cluster = node.get("/v1/cluster/members")
+    [member] = cluster["members"]
+    listed = node.get(topic)
+    assert (member["suspects"], listed["undispatched"]) == ([], 0)
+    member["suspects"] = [{"node": "n9", "reason": MARKUP}]
+    listed["undispatched"] = 7
+
+    with tab(browser, node) as page:
+        page.route("/v1/cluster/members", lambda route: route.fulfill(json=cluster))
+        page.route("/v1/topics", lambda route: route.fulfill(json={"topics": [listed]}))
+        page.goto(f"/#/{name}")
+        expect(page.locator("#summary")).to_contain_text("new records go around n9")
+        expect(page.locator("#nodes")).to_contain_text(f"routes around n9: {MARKUP}")
+        expect(page.get_by_text("7 confirmed records wait in ingress WALs")).to_be_visible()
+
+
 def test_the_record_that_keeps_space_is_named(browser: Browser, node: Node, topic: str, name: str) -> None:
     """Only the number of bytes is the test's."""
     node.fill(topic, [{"payload": "done"}, {"payload": "stuck"}, {"payload": "next"}])

@@ -212,6 +212,10 @@ def quorum_is_lost() -> None:
         node.kill()
     fires("NoLeader", job="narad")
 
+    # Without a majority no node is marked dead, so the survivor goes on suspecting.
+    [last] = [node for node in CLUSTER if node.process.poll() is None]
+    fires("PeerSuspect", lambda: request(last.http, "/v1/topics"), instance=last.http)
+
 
 def everything_asked_for_exists() -> None:
     dashboard = (ROOT / "node/package/dashboard.json").read_text()

@@ -15,6 +15,7 @@ mod lost_nodes;
 mod membership;
 mod raft_snapshots;
 mod removed_node;
+pub(crate) mod sick_peers;
 mod systemd;
 mod voters;
 mod wal_errors;

@@ -93,6 +93,7 @@ fn write_topic_with_warnings(
 /// [`WireError::Protocol`] when the bytes are not valid.
 pub fn read_full_topic(reader: topic::Reader<'_>) -> Result<FullTopicView, WireError> {
     let mut view = FullTopicView::new(read_topic(reader)?, reader.get_failures());
+    view.undispatched = reader.get_undispatched();
 
     // The node sends all warnings in one list, including those that the view derives itself.
     let derived = view.topic.warnings();
@@ -108,6 +109,7 @@ pub fn read_full_topic(reader: topic::Reader<'_>) -> Result<FullTopicView, WireE
 /// Encodes a topic's description, with its failures, into an RPC response.
 pub fn write_full_topic(mut builder: topic::Builder<'_>, view: &FullTopicView) {
     builder.set_failures(view.failures);
+    builder.set_undispatched(view.undispatched);
     write_topic_with_warnings(builder, view, &view.warnings());
 }
 
@@ -234,6 +236,11 @@ pub fn read_full_member(reader: member::Reader<'_>) -> Result<FullMemberView, Wi
     Ok(FullMemberView {
         member: read_member(reader)?,
         disk_hung: reader.get_disk_hung(),
+        suspects: reader
+            .get_suspects()?
+            .iter()
+            .map(read_unreached)
+            .collect::<Result<_, _>>()?,
         disk_warning: Some(text(reader.get_disk_warning()?)?).filter(|text| !text.is_empty()),
     })
 }
@@ -243,7 +250,7 @@ pub fn write_full_member(mut builder: member::Builder<'_>, view: &FullMemberView
     if let Some(warning) = &view.disk_warning {
         builder.set_disk_warning(warning);
     }
-    builder.set_disk_hung(view.disk_hung);
+    write_fields!(builder.reborrow(), view; disk_hung, suspects[unreached]);
     write_member(builder, view);
 }
 

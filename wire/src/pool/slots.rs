@@ -214,6 +214,15 @@ impl<R: Runtime> NodePool<R> {
         drop(removed);
     }
 
+    pub(super) fn end_backoff(&self, addr: &str) {
+        if let Some(slot) = self.inner.slots.borrow_mut().get_mut(addr)
+            && matches!(slot.state, State::Waiting { .. })
+        {
+            slot.state = State::Idle;
+            slot.failures = 0;
+        }
+    }
+
     /// Dials `addr` again beside `conn`, whose node a caller did not expect: a host name may lead
     /// to another machine by now. The new connection is used only if another process answers.
     pub(super) fn look_for_another_process(&self, addr: &str, conn: &Rc<PooledConnection>) {

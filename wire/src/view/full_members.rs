@@ -2,7 +2,7 @@
 //!
 //! In JSON and OpenAPI these types are [`MemberView`] and [`MembersView`] with more fields.
 
-use super::{MemberView, MembersView, schemas};
+use super::{MemberView, MembersView, Unreached, schemas};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::borrow::Borrow;
@@ -25,6 +25,10 @@ pub struct FullMemberView {
     /// asked.
     #[serde(default)]
     pub disk_hung: bool,
+    /// The living members that this one routes around, and why. It takes release 0.18.0 on the
+    /// node, and on the leader unless the node itself is asked.
+    #[serde(default)]
+    pub suspects: Vec<Unreached>,
 }
 
 impl From<MemberView> for FullMemberView {
@@ -33,6 +37,7 @@ impl From<MemberView> for FullMemberView {
             member,
             disk_warning: None,
             disk_hung: false,
+            suspects: Vec::new(),
         }
     }
 }

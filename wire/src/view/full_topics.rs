@@ -20,6 +20,10 @@ pub struct FullTopicView {
     /// restart or a move lowers it. Owners before release 0.16.0 count none.
     #[serde(default)]
     pub failures: u64,
+    /// Confirmed records that wait in the ingress WALs of the nodes that answered, and that no
+    /// partition counts yet. Nodes before release 0.18.0 count none.
+    #[serde(default)]
+    pub undispatched: u64,
     /// Each partition's share of `max_rate`, for people, as in `0.33/s`; absent without a rate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_rate_share: Option<String>,
@@ -35,6 +39,7 @@ impl FullTopicView {
             max_rate_share: topic.max_rate_share(),
             topic,
             failures,
+            undispatched: 0,
             cluster_warnings: Vec::new(),
         }
     }

@@ -272,7 +272,7 @@ impl Api {
     }
 
     /// Counts a queue's records, and returns how many partitions are not counted, though their
-    /// owner lives.
+    /// owner can be reached.
     async fn count_once(&self, topic: TopicId) -> Result<(QueueCounts, usize), WireFault> {
         let view = self
             .describe_topics(&[topic], Retention::default())
@@ -307,9 +307,11 @@ impl Api {
         }
 
         let state = self.ctx().applied_metadata();
+        let suspects = self.shard().pool.suspects();
         let awaited_count = unknown
             .iter()
-            .filter(|partition| state.is_alive(&NodeId(partition.owner.clone())))
+            .filter_map(|partition| state.members.get(&NodeId(partition.owner.clone())))
+            .filter(|owner| suspects.can_reach(owner))
             .count();
         counts.partitions = known;
         counts.unknown = unknown;

@@ -19,6 +19,7 @@ use narad_core::reclaim::partition_log_was_created;
 use narad_core::retention::Retention;
 use narad_shard::limits::{COMMAND_CALL_TIMEOUT_MS, PEER_STATS_TIMEOUT_MS, RECONCILE_RETRY_MS};
 use narad_shard::upkeep::commands;
+use narad_shard::upkeep::describe::StatsFrom;
 use narad_shard::{peers, sleep_ms};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use narad_wire::runtime::cold;
@@ -232,7 +233,7 @@ impl Api {
     async fn why_silent(&self, topic: &Topic, index: PartitionIndex) -> String {
         let described = self
             .shard()
-            .describe_topics(&[topic.id], Retention::default())
+            .describe_topics(&[topic.id], Retention::default(), StatsFrom::Owners)
             .await;
         let view = described
             .first()

@@ -18,7 +18,7 @@ use narad_core::access::Operation;
 use narad_core::consumers::LeaseHolderHash;
 use narad_core::defaults::{AHEAD_MAX, VISIBILITY_MAX_MS};
 use narad_core::features::Feature;
-use narad_core::ids::MonoMs;
+use narad_core::ids::{MonoMs, NodeId, TopicId};
 use narad_core::meta::{MetaState, Refusal, TopicSettings};
 use narad_core::record::Sender;
 use narad_shard::consumers::owners::{self, SettleResults};
@@ -198,6 +198,13 @@ impl Api {
             .metrics
             .observe_consume_latency(outcome, started_at.elapsed());
         response
+    }
+
+    /// The owners whose records a consume with these options has missed.
+    pub(crate) fn unreached_owners(&self, topic: TopicId, options: LeaseRequest) -> Vec<NodeId> {
+        self.frontend
+            .router
+            .unreached_owners(&LeaseRequest { topic, ..options })
     }
 
     /// Gives the leases back if their consumer is unlikely to get them.

@@ -17,7 +17,7 @@ use narad_core::meta::{Member, MetaState, Setting, TopicSettings};
 use narad_core::retention::Retention;
 use narad_core::salvage::SalvageFacts;
 use narad_shard::upkeep::describe::{
-    topic_view_from_metadata, topics_by_name_from, view_with_optional_partitions,
+    StatsFrom, topic_view_from_metadata, topics_by_name_from, view_with_optional_partitions,
     view_without_dead_letter_sources,
 };
 use narad_wire::client::MemberView;
@@ -79,7 +79,8 @@ impl Api {
             .collect();
 
         let views = if detail == ListDetail::Statistics {
-            self.full_describe_topics(&ids, Retention::default()).await
+            self.full_describe_topics(&ids, Retention::default(), StatsFrom::AllMembers)
+                .await
         } else {
             let with_partitions = detail == ListDetail::Placement;
             let _response_memory = self.reserve_memory_for_views(&ids, with_partitions).await;
@@ -130,7 +131,9 @@ impl Api {
         ids: &[TopicId],
         retention: Retention,
     ) -> Vec<TopicView> {
-        let described = self.full_describe_topics(ids, retention).await;
+        let described = self
+            .full_describe_topics(ids, retention, StatsFrom::Owners)
+            .await;
         described.into_iter().map(|view| view.topic).collect()
     }
 
@@ -138,6 +141,7 @@ impl Api {
         &self,
         ids: &[TopicId],
         retention: Retention,
+        from: StatsFrom,
     ) -> Vec<FullTopicView> {
         let _charge = self.reserve_memory_for_views(ids, true).await;
         let unknown = |views: &Vec<FullTopicView>| {
@@ -151,7 +155,7 @@ impl Api {
                 partition: PartitionIndex(partition.index),
             }))
         };
-        let describe = async || self.shard().describe_topics(ids, retention).await;
+        let describe = async || self.shard().describe_topics(ids, retention, from).await;
         retry_during_moves(self.ctx(), describe, unknown).await
     }
 
@@ -376,7 +380,7 @@ impl Api {
         let _permit = self.enter(Operation::Look, name).await?;
         let topic = resolve_topic(self.ctx(), name).await?;
         let described = self
-            .full_describe_topics(&[topic.id], retention)
+            .full_describe_topics(&[topic.id], retention, StatsFrom::AllMembers)
             .await
             .pop();
         described

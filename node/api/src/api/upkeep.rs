@@ -7,7 +7,7 @@ use narad_base::messages::ShardAdminRequest;
 use narad_core::access::Operation;
 use narad_core::retention::{Retention, UNDELETABLE_ACKED_WARN_BYTES};
 use narad_shard::placed::ProducedRecordOutcome;
-use narad_shard::upkeep::describe::local_partition_stats;
+use narad_shard::upkeep::describe::local_topic_stats;
 use narad_wire::error::{ErrorCode, WireFault};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -66,12 +66,9 @@ impl Api {
     /// deletion, if they matter.
     async fn advice_for_full_disk(&self) -> String {
         let state = self.ctx().applied_metadata();
-        let stats = Box::pin(local_partition_stats(
-            self.ctx(),
-            None,
-            Retention::default(),
-        ))
-        .await;
+        let stats = Box::pin(local_topic_stats(self.ctx(), None, Retention::default()))
+            .await
+            .partitions;
 
         let mut topic_bytes = BTreeMap::<String, u64>::new();
         let mut worst_pin = PinningRecord::default();

@@ -30,6 +30,8 @@ pub(super) struct HttpCall<'a> {
     pub(super) operation: Operation,
     pub(super) body_unread: std::cell::Cell<bool>,
     pub(super) ignored: IgnoredNames,
+    /// The owners that a consume has not reached, for the header `Narad-Unreached`.
+    pub(super) unreached: std::cell::Cell<Vec<narad_core::ids::NodeId>>,
 }
 
 /// A request's parameters and body, before they have the types of its handler.

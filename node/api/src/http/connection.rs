@@ -229,7 +229,7 @@ impl HttpConnection {
         let leased = leased?;
         // Dropping the records releases their leases.
         if leased.records.is_empty() || (has_waited.get() && self.has_hung_up()) {
-            return Ok(Default::default());
+            return Ok((leased.topic, Vec::new()));
         }
 
         leased.guard.disarm();

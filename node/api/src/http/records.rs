@@ -356,10 +356,16 @@ impl LeaseParams {
         if let Some(receipt_handle) = self.ack() {
             super::leases::ack_before_consume(call, receipt_handle).await?;
         }
+
+        let options = request.options;
         match call.connection.lease_while_connected(&api, request).await {
             // An error would hide that the ack succeeded. The client's next consume gets the error.
             Err(_) if self.ack().is_some() => Ok(Vec::new()),
-            leased => Ok(leased?.1),
+            leased => {
+                let (topic, records) = leased?;
+                call.unreached.set(api.unreached_owners(topic, options));
+                Ok(records)
+            }
         }
     }
 

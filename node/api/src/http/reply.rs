@@ -3,6 +3,7 @@
 use hyper::StatusCode;
 use hyper::body::Bytes;
 use hyper::header::{self, HeaderValue};
+use narad_core::ids::NodeId;
 use narad_core::meta::Refusal;
 use narad_text::json::ignored::IgnoredNames;
 use narad_text::json::input_error::InputError;
@@ -204,4 +205,16 @@ pub(super) fn report_ignored_names(
     }
     let value = list.parse().expect("escaped names are printable");
     reply.headers_mut().insert("narad-ignored-parameter", value);
+}
+
+/// Names the owners whose records are missing from the response to a consume.
+pub(super) fn report_unreached_owners(owners: &[NodeId], reply: &mut Reply) {
+    if owners.is_empty() {
+        return;
+    }
+
+    let ids = Vec::from_iter(owners.iter().map(NodeId::as_str));
+    if let Ok(value) = ids.join(", ").parse() {
+        reply.headers_mut().insert("narad-unreached", value);
+    }
 }

@@ -224,6 +224,7 @@ pub(super) async fn route_http_request(
         operation: route.map_or(Operation::Greet, |route| route.operation),
         body_unread: (!hyper::body::Body::is_end_stream(&body)).into(),
         ignored: Default::default(),
+        unreached: Default::default(),
     };
 
     let handling = async {
@@ -244,6 +245,7 @@ pub(super) async fn route_http_request(
         reply = go::rewrite_for_go_client(template, &head.method, reply);
     }
     super::reply::report_ignored_names(&call.ignored, &mut reply, template, connection.caller.from);
+    super::reply::report_unreached_owners(&call.unreached.take(), &mut reply);
 
     // Admin routes close the connection unless keep-alive is requested, since scripts read their
     // responses to EOF.

@@ -25,7 +25,7 @@ use narad_shard::Shard;
 use narad_shard::consumers::watched::PeerWatch;
 use narad_shard::limits::RECORD_MEMORY_OVERHEAD_BYTES;
 use narad_shard::upkeep::commands;
-use narad_shard::upkeep::describe::local_partition_stats;
+use narad_shard::upkeep::describe::local_topic_stats;
 use narad_wire::convert::{
     full_record_refs, list_len, read_partition_key, write_backlog, write_expiring,
 };
@@ -89,10 +89,13 @@ impl PeerServer {
                     records,
                     answer,
                 })
-                .await?
+                .await
+                .ok()
         });
+        // Without an answer the batch may be stored, so the error must not read as a refusal.
         let (end, duplicates) = appending
             .await
+            .flatten()
             .unwrap_or_else(|| Err(faults::internal("append", "its task ended early")))?;
 
         results.get().set_end(end.0);
@@ -299,10 +302,21 @@ async fn local_partitions(
         ms: params.get_retention_ms(),
         bytes: params.get_retention_bytes(),
     };
-    let stats =
-        local_partition_stats(server.ctx(), (topic.0 != 0).then_some(topic), retention).await;
-    let (open, unopened): (Vec<_>, Vec<_>) =
-        stats.into_iter().partition(|stat| stat.figures.is_some());
+    let stats = local_topic_stats(server.ctx(), (topic.0 != 0).then_some(topic), retention).await;
+
+    let mut counts = results
+        .get()
+        .init_undispatched(list_len(stats.undispatched.len()));
+    for (index, (topic, records)) in (0u32..).zip(stats.undispatched) {
+        let mut count = counts.reborrow().get(index);
+        count.set_topic(topic.0);
+        count.set_records(records);
+    }
+
+    let (open, unopened): (Vec<_>, Vec<_>) = stats
+        .partitions
+        .into_iter()
+        .partition(|stat| stat.figures.is_some());
     write_stats(results.get().init_partitions(list_len(open.len())), &open);
     write_stats(
         results.get().init_unopened(list_len(unopened.len())),

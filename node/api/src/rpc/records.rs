@@ -10,7 +10,7 @@ use narad_base::messages::{
 };
 use narad_base::methods::RpcResult;
 use narad_core::consumers::LeaseHolderHash;
-use narad_core::ids::{Nonce, Offset, PartitionIndex, WallMs};
+use narad_core::ids::{NodeId, Nonce, Offset, PartitionIndex, WallMs};
 use narad_schema::client_capnp::{lease, lease_result, node};
 use narad_shard::consumers::LeasedRecords;
 use narad_shard::consumers::owners::SettleResults;
@@ -113,6 +113,7 @@ pub(super) async fn consume(
             .await?;
     }
 
+    let options = request.options;
     let leased = match api.consume(request).await {
         // An error would hide that the acks succeeded. The client's next consume gets the error.
         Err(_) if !ack_results.is_empty() => None,
@@ -129,6 +130,10 @@ pub(super) async fn consume(
         );
     }
     if let Some(leased) = leased {
+        let unreached = api.unreached_owners(leased.topic, options);
+        if !unreached.is_empty() {
+            answer.set_unreached(&Vec::from_iter(unreached.iter().map(NodeId::as_str))[..])?;
+        }
         fill_leased(answer, leased, api, visibility_ms);
     }
     Ok(())

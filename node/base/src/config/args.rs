@@ -129,7 +129,10 @@ serve_args! {
     /// Allowance for clock drift between two machines over a lease.
     #[arg(long, value_name = "MS", value_parser = parse_ms::<u64>, help_heading = "Timing", env = "NARAD_CLOCK_DRIFT_MS")]
     clock_drift_ms: Option<u64>,
-    /// Silence after which a node counts as dead.
+    /// Wait before avoiding a sick peer.
+    #[arg(long, value_name = "MS", value_parser = parse_ms::<u64>, help_heading = "Timing", env = "NARAD_SUSPECT_AFTER_MS")]
+    suspect_after_ms: Option<u64>,
+    /// Silence after which a node is dead.
     #[arg(long, value_name = "MS", value_parser = parse_ms::<u64>, help_heading = "Timing", env = "NARAD_DEAD_AFTER_MS")]
     dead_after_ms: Option<u64>,
     /// Silence after which a target may promote the copy of a dead source.

@@ -10,6 +10,7 @@ use super::{ClusterTimings, Config, PartitionMoveSettings, ServeArgs, StorageSet
 use crate::limits;
 use narad_core::defaults;
 use narad_core::ids::NodeId;
+use narad_core::suspicion::SUSPECT_AFTER_MIN_MS;
 use narad_text::{units, user_input};
 use narad_wire::bulk::CopyPath;
 use std::io::{self, Read};
@@ -210,6 +211,7 @@ fn timings(args: &ServeArgs, problems: &mut ConfigProblemCollector) -> ClusterTi
         election_max_ms: args.election_max_ms.unwrap_or(election_max_ms),
         move_lease_ms: args.move_lease_ms.unwrap_or(defaults::MOVE_WRITE_LEASE_MS),
         clock_drift_ms: args.clock_drift_ms.unwrap_or(defaults::CLOCK_DRIFT_MS),
+        suspect_after_ms: args.suspect_after_ms.unwrap_or(defaults::SUSPECT_AFTER_MS),
         dead_after_ms: args.dead_after_ms.unwrap_or(defaults::DEAD_AFTER_MS),
         force_promote_after_ms: args
             .force_promote_after_ms
@@ -221,6 +223,12 @@ fn timings(args: &ServeArgs, problems: &mut ConfigProblemCollector) -> ClusterTi
         stop_timeout_ms: args.stop_timeout_ms.unwrap_or(30_000),
     };
 
+    check_timings(&timings, problems);
+    check_timing_ranges(&timings, problems);
+    timings
+}
+
+fn check_timings(timings: &ClusterTimings, problems: &mut ConfigProblemCollector) {
     problems.add_unless(timings.heartbeat_ms >= 10, "--heartbeat-ms", || {
         "must be 10 or more".into()
     });
@@ -280,6 +288,14 @@ fn timings(args: &ServeArgs, problems: &mut ConfigProblemCollector) -> ClusterTi
         "--force-promote-after-ms",
         || format!("must be above --dead-after-ms ({})", timings.dead_after_ms),
     );
+}
+
+fn check_timing_ranges(timings: &ClusterTimings, problems: &mut ConfigProblemCollector) {
+    problems.add_unless(
+        timings.suspect_after_ms >= SUSPECT_AFTER_MIN_MS,
+        "--suspect-after-ms",
+        || format!("must be {SUSPECT_AFTER_MIN_MS} or more, or one lost packet reroutes keys"),
+    );
 
     for (flag, value) in [
         ("--disk-hung-after-ms", timings.disk_hung_after_ms),
@@ -289,6 +305,7 @@ fn timings(args: &ServeArgs, problems: &mut ConfigProblemCollector) -> ClusterTi
         problems.add_unless(value >= 100, flag, || "must be 100 or more".into());
     }
     for (flag, value) in [
+        ("--suspect-after-ms", timings.suspect_after_ms),
         ("--force-promote-after-ms", timings.force_promote_after_ms),
         ("--planner-tick-ms", timings.planner_tick_ms),
         ("--stop-timeout-ms", timings.stop_timeout_ms),
@@ -297,7 +314,6 @@ fn timings(args: &ServeArgs, problems: &mut ConfigProblemCollector) -> ClusterTi
             "must be a week or less".into()
         });
     }
-    timings
 }
 
 fn copy_path(args: &ServeArgs, problems: &mut ConfigProblemCollector) -> Option<CopyPath> {

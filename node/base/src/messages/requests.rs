@@ -6,8 +6,8 @@ use super::ReplySender;
 use super::commands::{QueueCommandOutcome, QueueCommandRequest};
 use super::shard::{
     AppendFailure, AppendedOffsets, BackupLogPin, CopySessionInfo, DeliveredRecord,
-    FrozenLogSnapshot, LeaseRef, LeaseRequest, LocalPartitionCopyState, PartitionStat, ReplayBatch,
-    ReplayRange, SegmentDamageReport, SettleAction, ShardHealth, ShardHeartbeatSummary,
+    FrozenLogSnapshot, LeaseRef, LeaseRequest, LocalPartitionCopyState, ReplayBatch, ReplayRange,
+    SegmentDamageReport, SettleAction, ShardHealth, ShardHeartbeatSummary, TopicStats,
     WalSequencedBatch,
 };
 use narad_core::ids::{
@@ -136,8 +136,7 @@ pub enum ShardAdminRequest {
         topic: Option<TopicId>,
         /// A proposed retention setting, to preview how much it would delete.
         retention: Retention,
-        /// One report for each open or failed partition.
-        answer: ReplySender<Vec<PartitionStat>>,
+        answer: ReplySender<TopicStats>,
     },
     /// Report what the node's readiness depends on, without a look at every partition.
     Health {

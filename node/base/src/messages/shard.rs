@@ -453,3 +453,26 @@ impl SegmentDamageReport {
         ))
     }
 }
+
+/// What shards or nodes hold of some topics.
+#[derive(Debug, Default)]
+pub struct TopicStats {
+    /// One report for each open or failed partition.
+    pub partitions: Vec<PartitionStat>,
+    /// The records that wait in ingress WALs.
+    pub undispatched: BTreeMap<TopicId, u64>,
+}
+
+impl std::iter::Sum for TopicStats {
+    fn sum<I: Iterator<Item = Self>>(parts: I) -> Self {
+        let mut all = Self::default();
+        for part in parts {
+            all.partitions.extend(part.partitions);
+            for (topic, records) in part.undispatched {
+                let sum = all.undispatched.entry(topic).or_default();
+                *sum = sum.saturating_add(records);
+            }
+        }
+        all
+    }
+}

@@ -2,6 +2,7 @@
 
 use crate::ids::{NodeId, PartitionKey, TopicId};
 use crate::meta::{MetaState, Topic};
+use crate::suspicion::Suspects;
 use alloc::collections::BTreeMap;
 
 /// Counts the records that only a dead owner can take.
@@ -10,24 +11,29 @@ pub(super) struct DeadOwners {
     by_partition: BTreeMap<PartitionKey, (NodeId, u64)>,
     pub(super) records_by_owner: BTreeMap<NodeId, u64>,
     /// Saves each queue of a topic a look at all its partitions. It holds for one version of the
-    /// metadata.
-    has_living_owner: BTreeMap<TopicId, bool>,
+    /// metadata and the suspects.
+    has_usable_owner: BTreeMap<TopicId, bool>,
 }
 
 impl DeadOwners {
-    /// Whether a partition of the topic could take the records of a dead owner.
-    pub(super) fn can_reroute(&mut self, state: &MetaState, topic: &Topic) -> bool {
+    /// Whether a partition of the topic could take the records of an owner that is away.
+    pub(super) fn can_reroute(
+        &mut self,
+        state: &MetaState,
+        suspects: &Suspects,
+        topic: &Topic,
+    ) -> bool {
         let look = || {
             topic
                 .partitions
                 .iter()
-                .any(|assignment| state.is_alive(&assignment.owner))
+                .any(|assignment| suspects.can_route_to(state, &assignment.owner))
         };
-        *self.has_living_owner.entry(topic.id).or_insert_with(look)
+        *self.has_usable_owner.entry(topic.id).or_insert_with(look)
     }
 
-    pub(super) fn forget_metadata(&mut self) {
-        self.has_living_owner.clear();
+    pub(super) fn forget_usable_owners(&mut self) {
+        self.has_usable_owner.clear();
     }
 
     /// Counts a partition's records, after it was [removed](Self::remove).

@@ -10,10 +10,13 @@
 //!   and a node that does not answer takes only a few of the sends in flight;
 //! - an applied change of owner, epoch or handoff takes effect at once, even if it is applied while
 //!   a batch is in flight;
+//! - nothing is sent to a peer that is overdue or a suspect. A suspect's unsent records are
+//!   rerouted, and those that it may have stored wait until it answers or is dead;
 //! - a partition that the client named is never replaced;
 //! - memory is bounded however long the WAL is: records that do not fit are read again later;
 //! - an event visits only the queues that it concerns.
 
+mod batches;
 mod dead_owners;
 mod queue;
 mod schedule;
@@ -25,18 +28,19 @@ mod tests;
 pub use types::{
     BATCH_BYTES, BATCHES_IN_FLIGHT_MAX, DISPATCH_BATCH_RECORDS_MAX, DispatchEffect, DispatchInput,
     GUARANTEED_QUEUE_RECORDS, NODE_BATCHES_IN_FLIGHT_MAX, OWNER_RETRY_AFTER_MAX_MS,
-    PARTITION_QUEUED_RECORDS_MAX, RECORDS_PER_WAL_READ, RETRY_MAX_MS, RETRY_MIN_MS, SendOutcome,
-    TOTAL_QUEUED_RECORDS_MAX, WalRecordSummary,
+    PARTITION_QUEUED_RECORDS_MAX, RECORDS_PER_WAL_READ, RETRY_MAX_MS, RETRY_MIN_MS,
+    SEND_OVERDUE_MS, SendOutcome, TOTAL_QUEUED_RECORDS_MAX, WalRecordSummary,
 };
 
 use crate::ids::{MonoMs, NodeId, PartitionIndex, PartitionKey, TopicId, WalSeq};
 use crate::meta::MetaState;
-use crate::routing;
+use crate::suspicion::Suspects;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
+use core::ops::RangeInclusive;
 use dead_owners::DeadOwners;
-use queue::{InFlightBatch, PartitionOwnerState, PartitionSendQueue};
+use queue::{PartitionOwnerState, PartitionSendQueue};
 use schedule::{Destination, SendSchedule};
 
 /// Whether a WAL record is new to a partition that holds this WAL's records up to `mark` (0: none).
@@ -45,10 +49,22 @@ pub const fn is_new_wal_sequence(seq: WalSeq, mark: WalSeq) -> bool {
     seq.0 > mark.0
 }
 
+fn keys_of(topic: TopicId) -> RangeInclusive<PartitionKey> {
+    let key = |index| PartitionKey {
+        topic,
+        partition: PartitionIndex(index),
+    };
+    key(0)..=key(u32::MAX)
+}
+
 /// The dispatcher's state machine.
 #[derive(Clone, Debug, Hash)]
 pub struct WalDispatchMachine {
+    node: NodeId,
     state: Arc<MetaState>,
+    suspects: Suspects,
+    /// An earlier process may have sent any record below this sequence number.
+    recovered_end: WalSeq,
     queues: BTreeMap<PartitionKey, PartitionSendQueue>,
     queued: usize,
     schedule: SendSchedule,
@@ -64,7 +80,7 @@ pub struct WalDispatchMachine {
     reading: bool,
     read_at: MonoMs,
     sends: usize,
-    sends_to: BTreeMap<NodeId, usize>,
+    sends_to: BTreeMap<NodeId, batches::OpenSends>,
     /// Topics whose deletion a Raft read barrier has confirmed. A topic id is never reused.
     gone: BTreeSet<TopicId>,
     /// Topics missing from the local metadata, whose deletion a Raft read barrier has yet to
@@ -76,10 +92,14 @@ pub struct WalDispatchMachine {
 }
 
 impl WalDispatchMachine {
-    /// A dispatcher that will read the whole WAL.
-    pub fn new(state: Arc<MetaState>) -> Self {
+    /// A dispatcher on `node` that will read the whole WAL, which ended at `recovered_end` when it
+    /// was opened.
+    pub fn new(node: NodeId, state: Arc<MetaState>, recovered_end: WalSeq) -> Self {
         Self {
+            node,
             state,
+            suspects: Suspects::default(),
+            recovered_end,
             queues: BTreeMap::new(),
             queued: 0,
             schedule: SendSchedule::default(),
@@ -105,6 +125,7 @@ impl WalDispatchMachine {
         let mut effects = Vec::new();
         match input {
             DispatchInput::Applied(state) => self.apply(state, &mut effects),
+            DispatchInput::Suspected(suspects) => self.suspect(suspects, &mut effects),
             DispatchInput::Arrived => self.unread = true,
             DispatchInput::Read { entries, exhausted } => {
                 self.take(&entries, exhausted, &mut effects);
@@ -134,6 +155,15 @@ impl WalDispatchMachine {
         self.dead_owners.records_by_owner.clone()
     }
 
+    /// The number of records that wait for each partition of one topic, or of all topics.
+    pub fn waiting_records(&self, topic: Option<TopicId>) -> impl Iterator<Item = (TopicId, u64)> {
+        let queues = match topic {
+            Some(topic) => self.queues.range(keys_of(topic)),
+            None => self.queues.range(..),
+        };
+        queues.map(|(key, queue)| (key.topic, queue.waiting_count))
+    }
+
     /// When the next tick is due; `None` while no timer is pending.
     pub fn next_wake(&self) -> Option<MonoMs> {
         let retry = self.schedule.next_due();
@@ -151,6 +181,9 @@ impl WalDispatchMachine {
         same.state = Arc::new(MetaState::default());
         same.schedule = SendSchedule::default();
         same.dead_owners = DeadOwners::default();
+        same.sends_to
+            .values_mut()
+            .for_each(|sends| sends.owed_since = MonoMs(0));
         same.read_at = MonoMs(0);
         same.barrier_at = MonoMs(0);
         same.queues
@@ -171,18 +204,38 @@ impl WalDispatchMachine {
         }
 
         let old = core::mem::replace(&mut self.state, state);
-        self.dead_owners.forget_metadata();
         self.missing.retain(|topic| {
             !self.state.topics.contains_key(topic) && !self.state.was_topic_lost_in_recovery(*topic)
         });
 
-        for key in self.queues_changed_since(&old) {
-            let queue = self.queues.get_mut(&key).expect("listed above");
-            if queue.attempt_state != PartitionOwnerState::from_metadata(&self.state, key) {
+        self.review(self.queues_changed_since(&old), effects);
+    }
+
+    fn suspect(&mut self, suspects: Suspects, effects: &mut Vec<DispatchEffect>) {
+        let old = core::mem::replace(&mut self.suspects, suspects);
+
+        // A busy peer is often overdue. That changes no queue's destination.
+        if !old.iter().eq(self.suspects.iter()) {
+            self.review(self.queues.keys().copied().collect(), effects);
+        }
+    }
+
+    /// Reschedules queues whose owners may have changed, gone away or come back.
+    fn review(&mut self, keys: Vec<PartitionKey>, effects: &mut Vec<DispatchEffect>) {
+        self.dead_owners.forget_usable_owners();
+
+        for key in keys {
+            let owner = self.owner_state(key);
+            let queue = self.queues.get_mut(&key).expect("it is listed");
+            if queue.attempt_state != owner {
                 queue.reset_backoff();
             }
             self.reschedule(key, effects);
         }
+    }
+
+    fn owner_state(&self, key: PartitionKey) -> Option<PartitionOwnerState> {
+        PartitionOwnerState::of(&self.state, &self.suspects, key)
     }
 
     /// The queues of the topics that differ from `old`, or all if a member has died or come back.
@@ -196,13 +249,7 @@ impl WalDispatchMachine {
     }
 
     fn queues_of(&self, topic: TopicId) -> impl Iterator<Item = PartitionKey> {
-        let key = |index| PartitionKey {
-            topic,
-            partition: PartitionIndex(index),
-        };
-        self.queues
-            .range(key(0)..=key(u32::MAX))
-            .map(|(key, _)| *key)
+        self.queues.range(keys_of(topic)).map(|(key, _)| *key)
     }
 
     /// Adds the records of a finished WAL read to their partitions' queues, and discards those of
@@ -228,7 +275,8 @@ impl WalDispatchMachine {
                 continue;
             }
             let is_window_full = self.queued >= TOTAL_QUEUED_RECORDS_MAX;
-            let queue = self.queues.entry(entry.key).or_default();
+            let new_queue = || PartitionSendQueue::in_doubt_below(self.recovered_end);
+            let queue = self.queues.entry(entry.key).or_insert_with(new_queue);
             self.queued += usize::from(queue.try_enqueue(*entry, is_window_full));
             changed_queues.insert(entry.key);
         }
@@ -239,81 +287,6 @@ impl WalDispatchMachine {
         for key in changed_queues {
             self.reschedule(key, effects);
         }
-    }
-
-    /// Handles the end of a send: its records are done, or are sent again later.
-    fn sent(
-        &mut self,
-        now: MonoMs,
-        key: PartitionKey,
-        outcome: SendOutcome,
-        effects: &mut Vec<DispatchEffect>,
-    ) {
-        let Some(queue) = self.queues.get_mut(&key) else {
-            return;
-        };
-        let Some(InFlightBatch::Send { to, count }) = queue.in_flight.take() else {
-            return;
-        };
-
-        self.sends -= 1;
-        if let Some(sends) = self.sends_to.get_mut(&to) {
-            *sends -= 1;
-            if *sends == 0 {
-                self.sends_to.remove(&to);
-            }
-        }
-
-        match outcome {
-            SendOutcome::Appended => {
-                let seqs = queue.pop_front_records(count);
-                self.queued -= seqs.len();
-                queue.reset_backoff();
-                effects.push(DispatchEffect::Done { seqs });
-            }
-            // The assignment changed while the batch was in flight, so the backoff and the owner's
-            // advice are obsolete.
-            SendOutcome::Again { .. }
-                if queue.attempt_state != PartitionOwnerState::from_metadata(&self.state, key) =>
-            {
-                queue.reset_backoff();
-            }
-            SendOutcome::Again { retry_after_ms } => {
-                queue.back_off_after_failure(now, retry_after_ms)
-            }
-        }
-
-        self.reschedule(key, effects);
-    }
-
-    /// Handles the end of a reroute: its records are done, or are tried again later.
-    fn rerouted(
-        &mut self,
-        now: MonoMs,
-        key: PartitionKey,
-        is_durable: bool,
-        effects: &mut Vec<DispatchEffect>,
-    ) {
-        let Some(queue) = self.queues.get_mut(&key) else {
-            return;
-        };
-        let Some(InFlightBatch::Reroute { seqs }) = queue.in_flight.take() else {
-            return;
-        };
-
-        self.sends -= 1;
-        if is_durable {
-            self.queued -= queue.remove(&seqs);
-            queue.reset_backoff();
-            effects.push(DispatchEffect::Done { seqs });
-        } else if queue.attempt_state != PartitionOwnerState::from_metadata(&self.state, key) {
-            // The owner's state changed meanwhile, so the backoff is obsolete.
-            queue.reset_backoff();
-        } else {
-            queue.back_off_after_failure(now, 0);
-        }
-
-        self.reschedule(key, effects);
     }
 
     fn barrier(&mut self, now: MonoMs, confirmed: bool, effects: &mut Vec<DispatchEffect>) {
@@ -339,7 +312,10 @@ impl WalDispatchMachine {
     /// Decides what a queue does next. Every change of a queue, or of its metadata, ends here.
     fn reschedule(&mut self, key: PartitionKey, effects: &mut Vec<DispatchEffect>) {
         self.discard_if_topic_is_gone(key, effects);
-        let destination = self.find_destination(key);
+        let first_reroutable = self.first_reroutable(key);
+        self.make_way(key, first_reroutable);
+
+        let destination = self.find_destination(key, first_reroutable);
         let Some(queue) = self.queues.get(&key) else {
             return;
         };
@@ -354,11 +330,12 @@ impl WalDispatchMachine {
             self.refill.insert(key);
         }
 
-        // All records that the queue has seen are done, so a later read will not find them. A read
-        // in flight still may, so the queue stays until that read ends.
-        if queue.is_fully_drained() && self.reading {
+        // A read in flight may still find records that are done, and a later one records that are
+        // in doubt. Only the queue knows that of them, so it stays until those reads have ended.
+        let is_needed = self.reading || (self.unread && queue.awaits_records(self.cursor));
+        if queue.is_drained() && is_needed {
             self.drained.insert(key);
-        } else if queue.is_fully_drained() {
+        } else if queue.is_drained() {
             self.queues.remove(&key);
         }
     }
@@ -371,14 +348,40 @@ impl WalDispatchMachine {
         };
 
         if self.gone.contains(&topic) && queue.has_batch_to_send() {
-            let seqs = queue.pop_front_records(usize::MAX);
+            let seqs = Vec::from_iter(queue.take_all().iter().map(|pending| pending.seq));
             self.queued -= seqs.len();
             effects.push(DispatchEffect::Discard { topic, seqs });
         }
     }
 
+    /// The lowest sequence of a queue that may be rerouted, if its owner is away and another
+    /// partition can take its records.
+    fn first_reroutable(&mut self, key: PartitionKey) -> Option<WalSeq> {
+        let topic = self.state.topics.get(&key.topic)?;
+        let owner = &topic.partitions.get(key.partition.0 as usize)?.owner;
+        let takes_detour = !self.suspects.can_route_to(&self.state, owner)
+            && self
+                .dead_owners
+                .can_reroute(&self.state, &self.suspects, topic);
+
+        let queue = self.queues.get(&key).filter(|_| takes_detour)?;
+        Some(queue.first_reroutable(self.state.is_alive(owner)))
+    }
+
+    fn make_way(&mut self, key: PartitionKey, first_reroutable: Option<WalSeq>) {
+        if let Some(queue) = self.queues.get_mut(&key) {
+            let before = queue.len();
+            queue.make_way(first_reroutable);
+            self.queued -= before - queue.len();
+        }
+    }
+
     /// Where a queue's next batch goes, if it has one that can go. Notes what else it waits for.
-    fn find_destination(&mut self, key: PartitionKey) -> Option<Destination> {
+    fn find_destination(
+        &mut self,
+        key: PartitionKey,
+        first_reroutable: Option<WalSeq>,
+    ) -> Option<Destination> {
         self.dead_owners.remove(key);
         let queue = self.queues.get(&key)?;
         let Some(topic) = self.state.topics.get(&key.topic) else {
@@ -392,67 +395,20 @@ impl WalDispatchMachine {
         // Only a damaged WAL can name a partition that its topic lacks. Such records wait, and
         // count as undispatched.
         let owner = &topic.partitions.get(key.partition.0 as usize)?.owner;
-        if self.state.is_alive(owner) {
+        if self.suspects.can_route_to(&self.state, owner) {
             return queue.has_batch_to_send().then(|| Some(owner.clone()));
         }
 
-        let bound_records = match self.dead_owners.can_reroute(&self.state, topic) {
-            true => queue.pinned_record_count(),
-            false => queue.len(),
-        };
-        self.dead_owners.add(key, owner, bound_records as u64);
-        (queue.has_batch_to_send() && bound_records < queue.len()).then_some(None)
-    }
-
-    fn send(&mut self, now: MonoMs, effects: &mut Vec<DispatchEffect>) {
-        while let Some(key) = self.schedule.take_due(now) {
-            self.queues.get_mut(&key).expect("it is listed").retry_at = None;
-            self.reschedule(key, effects);
-        }
-
-        while self.sends < BATCHES_IN_FLIGHT_MAX {
-            let has_room = |to: &Destination| {
-                let sends = to.as_ref().and_then(|node| self.sends_to.get(node));
-                sends.is_none_or(|sends| *sends < NODE_BATCHES_IN_FLIGHT_MAX)
+        if !self.state.is_alive(owner) {
+            let bound_records = match first_reroutable {
+                Some(_) => queue.pinned_record_count(),
+                None => queue.len(),
             };
-            let Some(key) = self.schedule.take_ready(has_room) else {
-                break;
-            };
-
-            self.sends += 1;
-            effects.push(self.start_batch(key));
-        }
-    }
-
-    /// Sends the next batch of a ready queue to its owner, or reroutes it if that is dead.
-    fn start_batch(&mut self, key: PartitionKey) -> DispatchEffect {
-        let queue = self.queues.get_mut(&key).expect("it is listed");
-        let topic = &self.state.topics[&key.topic];
-        let assignment = &topic.partitions[key.partition.0 as usize];
-        queue.attempt_state = PartitionOwnerState::from_metadata(&self.state, key);
-
-        if !self.state.is_alive(&assignment.owner) {
-            let seqs = queue.peek_reroutable_batch();
-            let hash = routing::stable_hash(&seqs[0].0.to_le_bytes());
-            let to = routing::pick_other_live_partition(&self.state, topic, key.partition, hash)
-                .expect("the queue is ready only while a partition of its topic lives");
-            queue.in_flight = Some(InFlightBatch::Reroute { seqs: seqs.clone() });
-            return DispatchEffect::Reroute { key, to, seqs };
+            self.dead_owners.add(key, owner, bound_records as u64);
         }
 
-        let to = assignment.owner.clone();
-        let seqs = queue.peek_next_batch();
-        *self.sends_to.entry(to.clone()).or_insert(0) += 1;
-        queue.in_flight = Some(InFlightBatch::Send {
-            to: to.clone(),
-            count: seqs.len(),
-        });
-        DispatchEffect::Send {
-            key,
-            to,
-            epoch: assignment.epoch,
-            seqs,
-        }
+        let has_batch = queue.reroutable_batch(first_reroutable?).next().is_some();
+        (has_batch && queue.reroute.is_none()).then_some(None)
     }
 
     fn request_barrier(&mut self, now: MonoMs, effects: &mut Vec<DispatchEffect>) {

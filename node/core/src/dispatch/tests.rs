@@ -2,11 +2,13 @@
 //! of the owners.
 
 mod model;
+mod suspects;
 
 use super::*;
 use crate::ids::{Epoch, PartitionIndex};
 use crate::meta::Command;
 use crate::meta::tests::*;
+use crate::suspicion::Suspicion;
 use alloc::vec;
 
 /// Three nodes, one topic of three partitions, partition i on node i + 1.
@@ -30,7 +32,7 @@ struct Shell {
 impl Shell {
     fn new() -> Self {
         let (world, topic) = world();
-        let d = WalDispatchMachine::new(Arc::new(world.state.clone()));
+        let d = WalDispatchMachine::new(node(3), Arc::new(world.state.clone()), WalSeq(1));
         Self {
             d,
             world,
@@ -46,6 +48,11 @@ impl Shell {
     fn applied(&mut self) -> Vec<DispatchEffect> {
         let state = Arc::new(self.world.state.clone());
         self.step(DispatchInput::Applied(state))
+    }
+
+    fn suspect(&mut self, numbers: &[u64], cause: Suspicion) -> Vec<DispatchEffect> {
+        let suspects = numbers.iter().map(|number| (node(*number), cause));
+        self.step(DispatchInput::Suspected(suspects.collect()))
     }
 
     /// Answers the next read with these entries: sequence, partition, pinned.
@@ -67,6 +74,7 @@ impl Shell {
             seq: WalSeq(seq),
             key: key(self.topic, partition),
             pinned,
+            key_hash: None,
             bytes: 100,
         }
     }
@@ -95,7 +103,18 @@ fn done(seqs: &[u64]) -> DispatchEffect {
     DispatchEffect::Done { seqs: list(seqs) }
 }
 
-const AGAIN: SendOutcome = SendOutcome::Again { retry_after_ms: 0 };
+const fn refused(retry_after_ms: u64) -> SendOutcome {
+    SendOutcome::Again {
+        retry_after_ms,
+        may_be_stored: false,
+    }
+}
+
+const AGAIN: SendOutcome = refused(0);
+const UNANSWERED: SendOutcome = SendOutcome::Again {
+    retry_after_ms: 0,
+    may_be_stored: true,
+};
 
 #[test]
 fn one_batch_a_partition_in_order_and_done_only_when_appended() {
@@ -131,7 +150,7 @@ fn a_refused_partition_is_retried_alone_with_backoff() {
     assert_eq!(waits, [10, 20, 40, 80, 160, 320, 640, 1_000, 1_000]);
     assert_eq!(s.sent(1, SendOutcome::Appended), [done(&[2])]);
     let retry_after_ms = 3_000;
-    s.sent(0, SendOutcome::Again { retry_after_ms });
+    s.sent(0, refused(retry_after_ms));
     assert_eq!(s.d.next_wake(), Some(MonoMs(s.now + 3_000)));
 }
 
@@ -181,13 +200,13 @@ fn a_flip_that_is_applied_while_a_batch_is_on_its_way_needs_no_pause_and_no_advi
     s.world.done(command);
     assert!(s.applied().is_empty(), "it is on its way to the old owner");
     let retry_after_ms = 5_000;
-    let effects = s.sent(0, SendOutcome::Again { retry_after_ms });
+    let effects = s.sent(0, refused(retry_after_ms));
     assert_eq!(effects, [s.send(0, &[1])]);
     assert!(
         matches!(&effects[0], DispatchEffect::Send { to, epoch: Epoch(2), .. } if *to == node(3))
     );
     // The new owner's advice is current, so it is followed.
-    assert!(s.sent(0, SendOutcome::Again { retry_after_ms }).is_empty());
+    assert!(s.sent(0, refused(retry_after_ms)).is_empty());
     assert_eq!(s.d.next_wake(), Some(MonoMs(s.now + 5_000)));
 }
 
@@ -212,7 +231,7 @@ fn a_dead_owners_records_go_to_a_living_sibling_but_for_named_partitions() {
         panic!("{effects:?}");
     };
     assert_eq!((*from, &seqs[..]), (key(s.topic, 0), &list(&[1, 3])[..]));
-    assert_ne!(*to, PartitionIndex(0));
+    assert_eq!(*to, [PartitionIndex(2); 2]);
 
     // The reroute is not durable, so no record is done.
     let key0 = key(s.topic, 0);
@@ -252,19 +271,15 @@ fn without_a_living_sibling_records_wait() {
     assert_eq!(s.d.records_waiting_for_dead_owners(), [(node(1), 1)].into());
     s.world.revive(2);
     assert!(matches!(
-        s.applied()[..],
-        [DispatchEffect::Reroute {
-            to: PartitionIndex(1),
-            ..
-        }]
-    ));
+    &s.applied()[..], [DispatchEffect::Reroute { to, .. }] if *to == [PartitionIndex(1)]
+        ));
 }
 
 #[test]
 fn only_a_barrier_may_tell_that_a_topic_is_gone() {
     let mut s = Shell::new();
     // The dispatcher starts with metadata that lags behind its WAL.
-    s.d = WalDispatchMachine::new(Arc::new(MetaState::default()));
+    s.d = WalDispatchMachine::new(node(3), Arc::new(MetaState::default()), WalSeq(1));
     s.step(DispatchInput::Tick);
     assert_eq!(s.found(&[(1, 0, false)]), [DispatchEffect::Barrier]);
 
@@ -370,7 +385,7 @@ fn a_node_that_hangs_leaves_sends_for_the_others() {
         }
     }
 
-    let mut d = WalDispatchMachine::new(Arc::new(world.state.clone()));
+    let mut d = WalDispatchMachine::new(node(3), Arc::new(world.state.clone()), WalSeq(1));
     let _ = d.step(MonoMs(0), DispatchInput::Arrived);
     let entries: Vec<WalRecordSummary> = (0..104)
         .map(|n| WalRecordSummary {
@@ -380,6 +395,7 @@ fn a_node_that_hangs_leaves_sends_for_the_others() {
                 _ => key(fine, n as u32 - 100),
             },
             pinned: false,
+            key_hash: None,
             bytes: 1,
         })
         .collect();

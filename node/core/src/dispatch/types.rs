@@ -4,6 +4,7 @@
 
 use crate::ids::{Epoch, NodeId, PartitionIndex, PartitionKey, TopicId, WalSeq};
 use crate::meta::MetaState;
+use crate::suspicion::Suspects;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
@@ -26,6 +27,9 @@ pub const GUARANTEED_QUEUE_RECORDS: usize = 64;
 pub const TOTAL_QUEUED_RECORDS_MAX: usize = 131_072;
 /// Records read from the WAL at once.
 pub const RECORDS_PER_WAL_READ: usize = 4_096;
+/// A node that has owed an answer for this long, and has given none, gets no further batch. Its
+/// disk may have stalled, which it can tell only a second later.
+pub const SEND_OVERDUE_MS: u64 = 300;
 /// First backoff after a refusal; it doubles with each further one.
 pub const RETRY_MIN_MS: u64 = 10;
 /// Longest backoff after a refusal.
@@ -52,6 +56,8 @@ pub struct WalRecordSummary {
     pub key: PartitionKey,
     /// The producer chose the partition, so the record must not be rerouted.
     pub pinned: bool,
+    /// The [hash](crate::routing::stable_hash) of the record's key, if it has one.
+    pub key_hash: Option<u64>,
     /// Bytes of key and value.
     pub bytes: u64,
 }
@@ -61,10 +67,12 @@ pub struct WalRecordSummary {
 pub enum SendOutcome {
     /// The batch is durable at the owner, possibly from an earlier attempt.
     Appended,
-    /// The owner refused the batch, was unreachable or did not respond, so the batch is sent again.
+    /// The batch is to be sent again.
     Again {
         /// The retry delay that the partition's owner asked for; 0 if none.
         retry_after_ms: u64,
+        /// False if this attempt never left the node, or was refused before any write.
+        may_be_stored: bool,
     },
 }
 
@@ -73,6 +81,8 @@ pub enum SendOutcome {
 pub enum DispatchInput {
     /// This node has applied a new version of the cluster metadata.
     Applied(Arc<MetaState>),
+    /// This node has changed its opinion of its peers.
+    Suspected(Suspects),
     /// Records have become durable in the WAL.
     Arrived,
     /// A read of the ingress WAL has finished.
@@ -130,13 +140,13 @@ pub enum DispatchEffect {
         /// The WAL sequence numbers of the records to send, ascending.
         seqs: Vec<WalSeq>,
     },
-    /// Make these records durable in the WAL under another partition of the topic, as new
-    /// entries, and answer with `Rerouted`.
+    /// Make these records durable in the WAL under other partitions of the topic, as new entries.
+    /// Then end the originals durably, and answer with `Rerouted`.
     Reroute {
-        /// The records' original partition, whose owner is dead.
+        /// The records' original partition, whose owner is dead or a suspect.
         key: PartitionKey,
-        /// The partition that the records are rerouted to.
-        to: PartitionIndex,
+        /// The partition that each record is rerouted to.
+        to: Vec<PartitionIndex>,
         /// The WAL sequence numbers of the records to reroute.
         seqs: Vec<WalSeq>,
     },

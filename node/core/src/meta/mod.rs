@@ -36,5 +36,5 @@ pub use state::index::{TopicIndex, TopicKind};
 pub use state::{
     Assignment, AttachedChildTopic, ChildAttachmentSpec, EpochEndCause, Member, MemberStatus,
     MetaState, MoveTarget, NodePartitionCounts, QuorumRecovery, RaftLogPosition, SalvagePoint,
-    Topic, UnreclaimedEpoch,
+    Topic, UnreclaimedEpoch, partition_log_was_created,
 };

@@ -184,6 +184,12 @@ pub struct Topic {
     pub partitions: ChunkedList<Assignment>,
 }
 
+/// Whether the metadata says that an epoch of a partition has, or had, a log: then a missing one is
+/// never replaced by an empty one.
+pub fn partition_log_was_created(assignment: &Assignment) -> bool {
+    assignment.opened || assignment.epoch > assignment.born
+}
+
 /// The numbers of partitions that a node owns, receives, sends or keeps old copies of.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodePartitionCounts {

@@ -3,6 +3,7 @@
 use super::*;
 use crate::ids::TopicId;
 use crate::meta::tests::*;
+use crate::suspicion::Suspicion;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
 use alloc::sync::Arc;
@@ -71,6 +72,7 @@ struct Fixture {
     /// The steering of partition 0.
     steer: Option<Steer>,
     wal_has_room: bool,
+    suspects: Suspects,
 }
 
 impl Fixture {
@@ -89,6 +91,7 @@ impl Fixture {
             closed: BTreeSet::new(),
             steer: None,
             wal_has_room: true,
+            suspects: Suspects::default(),
         }
     }
 
@@ -99,6 +102,7 @@ impl Fixture {
     ) -> RecordDestination {
         let open = |p| !self.closed.contains(&p);
         let context = RouteContext {
+            suspects: &self.suspects,
             state: &self.world.state,
             topic: &self.topic,
             node: &node(1),
@@ -269,6 +273,7 @@ fn an_own_shards_partition_is_preferred() {
     let topic = world.state.topics[&id].clone();
     for shard in 0..4 {
         let context = RouteContext {
+            suspects: &Suspects::default(),
             state: &world.state,
             topic: &topic,
             node: &node(1),
@@ -385,4 +390,87 @@ fn a_topic_with_a_rate_spreads_single_records_over_the_partitions_that_can_take_
     assert_eq!(next_four(&fixture), [here(0), here(2), here(0), here(2)]);
     fixture.closed.extend([0, 2].map(PartitionIndex));
     assert_eq!(next_four(&fixture), [wal(2, false); 4]);
+}
+
+#[test]
+fn a_suspects_key_goes_to_a_partition_with_a_log_and_an_overdue_peer_keeps_its_keys() {
+    let mut fixture = Fixture::new();
+    Arc::make_mut(&mut fixture.topic).partitions[4].opened = true;
+    let sticky = &mut StickyPartition::default();
+
+    for partition in [1, 3, 5].map(PartitionIndex) {
+        let key = fixture.key_of(partition.0);
+        let keyed = PartitionAffinity::Keyed(key.as_bytes());
+        let by_wal = |pinned| RecordDestination::Wal { partition, pinned };
+
+        fixture.suspects = Suspects::from_iter([(node(2), Suspicion::Overdue)]);
+        assert_eq!(fixture.route(keyed, sticky), by_wal(false));
+
+        fixture.suspects = Suspects::from_iter([(node(2), Suspicion::DiskFull)]);
+        assert_eq!(
+            fixture.route(keyed, sticky),
+            RecordDestination::Append(PartitionIndex(4))
+        );
+        assert_eq!(
+            fixture.route(PartitionAffinity::Pinned(partition), sticky),
+            by_wal(true)
+        );
+    }
+}
+
+#[test]
+fn each_owner_wants_one_log_of_a_topic_in_use() {
+    let mut topic = Topic::clone(&Fixture::new().topic);
+    let wanted = |topic: &Topic| [1, 2, 3].map(|number| topic.standby_partition(&node(number)));
+    assert_eq!(wanted(&topic), [None; 3]);
+
+    topic.partitions[4].opened = true;
+    assert_eq!(wanted(&topic), [None, Some(PartitionIndex(1)), None]);
+
+    topic.settings.ordered = true;
+    assert_eq!(wanted(&topic), [None; 3]);
+}
+
+#[test]
+fn a_detour_stays_off_the_node_of_the_childs_copy_where_it_can() {
+    let mut fixture = Fixture::new();
+    let child = fixture.world.topic("copy", 2, None);
+    Arc::make_mut(&mut fixture.topic)
+        .children
+        .push(Arc::new(crate::meta::AttachedChildTopic {
+            topic: child,
+            epoch: crate::ids::AttachEpoch(1),
+            delay_ms: 0,
+            attached: crate::ids::WallMs(0),
+            begins: Vec::new(),
+        }));
+
+    let state = &fixture.world.state;
+    let anywhere = Detours::among(state, &fixture.topic, &node(1), &|_| true).unwrap();
+    let only_here = Detours::among(state, &fixture.topic, &node(1), &|at| at.0 == 2).unwrap();
+    for key in 0..50 {
+        let copy = &state.topics[&child].partitions[partition_for_key(&[key], 2).0 as usize];
+        let original = anywhere.for_key(stable_hash(&[key]));
+
+        assert_ne!(
+            fixture.topic.partitions[original.0 as usize].owner,
+            copy.owner
+        );
+        assert_eq!(only_here.for_key(stable_hash(&[key])), PartitionIndex(2));
+    }
+}
+
+#[test]
+fn a_detour_spreads_unkeyed_records_only_under_a_rate() {
+    let mut fixture = Fixture::new();
+
+    for (rate, partition_count) in [("off", 1), ("6/s", 5)] {
+        Arc::make_mut(&mut fixture.topic).settings.max_rate =
+            crate::meta::Rate::parse(rate).unwrap();
+        let state = &fixture.world.state;
+        let detours = Detours::among(state, &fixture.topic, &node(1), &|at| at.0 != 3).unwrap();
+
+        let used = BTreeSet::from_iter((0..5).map(|nth| detours.for_unkeyed(7, nth)));
+        assert_eq!(used.len(), partition_count);
+    }
 }

@@ -14,9 +14,9 @@ use crate::limits::{
     REMOTE_READ_ERROR_TTL_MS, REMOTE_SHORT_POLL_TIMEOUT_MS, REMOTE_SHORT_POLLS_MAX,
 };
 use crate::partition::read_failures::is_unreadable_partition_error;
-use crate::{Shard, peers};
+use crate::{Shard, peers, sleep_ms};
 use futures::FutureExt;
-use futures::future::{OptionFuture, pending};
+use futures::future::{OptionFuture, pending, select};
 use futures::stream::{FuturesUnordered, StreamExt};
 use narad_base::boards::lines::{Cue, LineKey};
 use narad_base::clock::mono_ms;
@@ -24,6 +24,7 @@ use narad_base::messages::LeaseRequest;
 use narad_base::task;
 use narad_core::ids::NodeId;
 use narad_core::meta::{Member, MemberStatus, MetaState};
+use narad_core::suspicion::{Suspects, Suspicion};
 use narad_wire::error::WireFault;
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
@@ -189,6 +190,25 @@ impl ConsumeRouter {
             })
     }
 
+    /// The owners of the requested partitions that are dead, or that this node cannot reach.
+    pub fn unreached_owners(&self, request: &LeaseRequest) -> Vec<NodeId> {
+        if request.local_only {
+            return Vec::new();
+        }
+
+        let state = self.shard.applied_metadata();
+        let suspects = self.shard.pool.suspects();
+        let is_owner = |id: &NodeId| {
+            other_owners(&state, &self.shard.ctx.id, request).any(|owner| owner == id)
+        };
+
+        let members = state.members.values();
+        let away = members.filter(|member| !suspects.can_reach(member));
+        away.map(|member| member.id.clone())
+            .filter(is_owner)
+            .collect()
+    }
+
     /// Polls the other owners before the local shards if it is their turn, so their records are not
     /// starved.
     pub async fn poll_others_if_due(&self, request: &LeaseRequest) -> Option<LeasedRecords> {
@@ -233,7 +253,8 @@ impl ConsumeRouter {
     }
 
     /// A caller that `will_long_poll` next waits only briefly, and skips owners that have a standby
-    /// poll. For any other caller, every owner is polled before an empty result is returned.
+    /// poll. For any other caller, every owner that is not silent is polled before an empty result
+    /// is returned.
     async fn short_poll(
         &self,
         request: &LeaseRequest,
@@ -257,7 +278,8 @@ impl ConsumeRouter {
             return Some(leased);
         }
 
-        owners.retain(|owner| !is_idle(owner));
+        let suspects = self.shard.pool.suspects();
+        owners.retain(|owner| !suspects.is_silent(&owner.id) && !is_idle(owner));
         if owners.is_empty() {
             return None;
         }
@@ -278,8 +300,30 @@ impl ConsumeRouter {
             .into_iter()
             .filter(|member| !(will_long_poll && has_standby_poll(member)))
             .take(max_polls)
-            .map(|member| async move { self.start_poll(member, request, 0).await });
+            .map(|member| self.short_poll_one(member, request));
         first_nonempty_response(polls, hedge_delay, timeout).await
+    }
+
+    /// An owner whose disk has stalled gets only the time to deliver from its memory.
+    async fn short_poll_one(
+        &self,
+        member: Arc<Member>,
+        request: &LeaseRequest,
+    ) -> Option<LeasedRecords> {
+        let poll = self.start_poll(member.clone(), request, 0);
+        let is_stuck = |suspects: &Suspects| {
+            matches!(
+                suspects.of(&member.id),
+                Some(Suspicion::DiskStalled | Suspicion::Silent)
+            )
+        };
+        let give_up = async {
+            self.shard.pool.until_suspects(&is_stuck).await;
+            sleep_ms(REMOTE_POLL_HEDGE_MS).await;
+            None
+        };
+
+        select(poll, pin!(give_up)).await.factor_first().0
     }
 
     /// Stands in line until another owner has records, and never returns if none has any `until`

@@ -62,7 +62,7 @@ async fn call_while_consumers_wait(
     runner: &WatchRunner,
 ) -> Result<(), WireError> {
     // The owner keeps the watch with this capability, so every call uses the same one.
-    let peer = shard.pool.peer(&owner.id, &owner.addr).await?;
+    let peer = peers::peer_of(&shard.pool, owner).await?;
     let call_owner = |id, subjects, wait_ms: u32| {
         let timeout = Duration::from_millis(u64::from(wait_ms) + PEER_CALL_TIMEOUT_MS);
         peers::watch(&shard.pool, owner, &peer, id, subjects, wait_ms, timeout)

@@ -13,9 +13,12 @@ use crate::limits::{
 };
 use futures::FutureExt;
 use narad_base::clock::mono_ms;
+use narad_base::context::NodeContext;
 use narad_base::task;
 use narad_core::dispatch::{DispatchEffect, DispatchInput, WalDispatchMachine, WalRecordSummary};
-use narad_core::ids::{MonoMs, NodeId, PartitionIndex, PartitionKey, WalSeq};
+use narad_core::ids::{MonoMs, PartitionIndex, PartitionKey, WalSeq};
+use narad_core::routing::stable_hash;
+use narad_core::suspicion::Suspects;
 use narad_storage::{Record, Wal, WalEntry};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -36,8 +39,9 @@ pub(crate) struct IngressWalDispatcher {
     dirty: Cell<bool>,
     window: RefCell<Window>,
     ages: RefCell<Ages>,
-    /// For each dead node, the latest count of WAL records that wait for it and cannot be rerouted.
-    waiting_for_dead: RefCell<BTreeMap<NodeId, u64>>,
+    pub(crate) machine: RefCell<WalDispatchMachine>,
+    /// Each reroute holds it shared, so that an orderly stop does not come between its two writes.
+    pub(crate) reroute_lock: tokio::sync::RwLock<()>,
 }
 
 /// A bounded cache of records that were read from the WAL and are not dispatched yet.
@@ -88,7 +92,9 @@ impl Ages {
 }
 
 impl IngressWalDispatcher {
-    pub(crate) fn new(wal: Wal) -> Rc<Self> {
+    pub(crate) fn new(ctx: &NodeContext, wal: Wal) -> Rc<Self> {
+        let machine = WalDispatchMachine::new(ctx.id.clone(), ctx.applied_metadata(), wal.end());
+
         Rc::new(Self {
             wal,
             delete_lock: Arc::default(),
@@ -98,17 +104,25 @@ impl IngressWalDispatcher {
             dirty: Cell::new(false),
             window: RefCell::default(),
             ages: RefCell::default(),
-            waiting_for_dead: RefCell::default(),
+            machine: RefCell::new(machine),
+            reroute_lock: tokio::sync::RwLock::default(),
         })
     }
 
     /// Sends the WAL's records to their partitions' owners until the task is cancelled.
     pub(crate) async fn run(self: Rc<Self>, shard: Rc<Shard>) {
-        let mut last_state = shard.ctx.applied_metadata();
-        let mut machine = WalDispatchMachine::new(last_state.clone());
+        let mut last_state = Arc::default();
+        let mut last_suspects = Rc::default();
 
         loop {
             let wakeup = self.wake.notified();
+            let suspects = shard.pool.suspects();
+            if !Rc::ptr_eq(&suspects, &last_suspects) {
+                let input = DispatchInput::Suspected(Suspects::clone(&suspects));
+                self.inputs.borrow_mut().push_front(input);
+                last_suspects = suspects;
+            }
+
             let state = shard.ctx.applied_metadata();
             if !Arc::ptr_eq(&state, &last_state) {
                 last_state = state.clone();
@@ -123,14 +137,14 @@ impl IngressWalDispatcher {
 
             self.push(DispatchInput::Tick);
             while let Some(input) = self.pop() {
-                for effect in machine.step(mono_ms(), input) {
+                let effects = self.machine.borrow_mut().step(mono_ms(), input);
+                for effect in effects {
                     self.perform(&shard, effect);
                 }
             }
 
-            self.waiting_for_dead
-                .replace(machine.records_waiting_for_dead_owners());
-            let pause_ms = machine.next_wake().map_or(WAL_DISPATCH_IDLE_MS, |wake_at| {
+            let next_wake = self.machine.borrow().next_wake();
+            let pause_ms = next_wake.map_or(WAL_DISPATCH_IDLE_MS, |wake_at| {
                 wake_at.since(mono_ms()).max(1)
             });
             futures::select_biased! {
@@ -138,11 +152,6 @@ impl IngressWalDispatcher {
                 () = Box::pin(glommio::timer::sleep(Duration::from_millis(pause_ms))).fuse() => {}
             }
         }
-    }
-
-    /// Counts, for each dead node, the WAL records that wait for it and cannot be rerouted.
-    pub(crate) fn records_waiting_for_dead_owners(&self) -> BTreeMap<NodeId, u64> {
-        self.waiting_for_dead.borrow().clone()
     }
 
     fn push(&self, input: DispatchInput) {
@@ -167,7 +176,7 @@ impl IngressWalDispatcher {
         self.wake.notify_one();
     }
 
-    /// Makes the dispatcher check the metadata again.
+    /// Makes the dispatcher check the metadata and the suspects again.
     pub(crate) fn notify_metadata_changed(&self) {
         self.wake.notify_one();
     }
@@ -211,7 +220,7 @@ impl IngressWalDispatcher {
                 let dispatcher = self.clone();
                 let shard = shard.clone();
                 task::spawn("a rerouting", async move {
-                    let durable = dispatcher.reroute(&shard, key, to, &seqs).await;
+                    let durable = dispatcher.reroute(&shard, key, &to, &seqs).await;
                     dispatcher.answer(DispatchInput::Rerouted { key, durable });
                 });
             }
@@ -274,6 +283,7 @@ impl IngressWalDispatcher {
                         partition: entry.partition,
                     },
                     pinned: entry.pinned,
+                    key_hash: record.key.as_deref().map(stable_hash),
                     bytes: record.bytes() as u64,
                 }
             })
@@ -325,15 +335,16 @@ impl IngressWalDispatcher {
         Ok(records.into_iter().collect())
     }
 
-    /// Appends the records of a dead owner's partition to the shard's own WAL, under another
-    /// partition. An adopted WAL is never appended to.
+    /// Appends the records of an owner that is away to the shard's own WAL, under other partitions,
+    /// and then ends the originals. An adopted WAL is never appended to.
     async fn reroute(
         &self,
         shard: &Shard,
         key: PartitionKey,
-        to: PartitionIndex,
+        to: &[PartitionIndex],
         seqs: &[WalSeq],
     ) -> bool {
+        let _rerouting = self.reroute_lock.read().await;
         let records = match self.read_records(seqs).await {
             Ok(records) => records,
             Err(error) => {
@@ -344,9 +355,9 @@ impl IngressWalDispatcher {
 
         let entries: Vec<WalEntry> = records
             .iter()
-            .map(|(_, record)| WalEntry {
+            .map(|(seq, record)| WalEntry {
                 topic: key.topic,
-                partition: to,
+                partition: to[seqs.partition_point(|earlier| earlier < seq)],
                 pinned: false,
                 record: Record::clone(record),
             })
@@ -357,17 +368,18 @@ impl IngressWalDispatcher {
 
         let count = entries.len();
         // Rerouting may use the WAL's reserved space, because the records are in a WAL already.
-        match shard.wal().append_rerouted(entries).await {
-            Ok(_) => {
-                tracing::info!(%key, %to, records = count, "records of a dead owner's partition go to another one");
-                shard.dispatchers.record_reroute();
-                true
-            }
-            Err(error) => {
-                tracing::warn!(%key, %error, "records of a dead owner's partition wait");
-                false
-            }
+        if let Err(error) = shard.wal().append_rerouted(entries).await {
+            tracing::warn!(%key, %error, "records wait for an owner that is away");
+            return false;
         }
+        tracing::info!(%key, records = count, "records of an owner that is away go to other partitions");
+        shard.ctx.metrics.rerouted_records.inc_by(count as u64);
+        shard.dispatchers.record_reroute();
+
+        if let Err(error) = self.wal.end_rerouted(seqs).await {
+            tracing::warn!(%key, %error, "a detour is not saved yet; a crash now would store its records twice");
+        }
+        true
     }
 
     /// Periodically writes the WAL's checkpoint, if records were dispatched since the last one.

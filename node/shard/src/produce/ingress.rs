@@ -168,7 +168,7 @@ impl Shard {
         refused(&fault, records.len())
     }
 
-    /// Other nodes that accept records, in rotating order.
+    /// Other nodes that accept records, in rotating order, but those in trouble last.
     fn receivers(&self) -> Vec<Arc<Member>> {
         let state = self.ctx.applied_metadata();
         let mut nodes: Vec<Arc<Member>> = state
@@ -179,6 +179,9 @@ impl Shard {
             .collect();
         let first = self.next_rotating_index(nodes.len());
         nodes.rotate_left(first);
+
+        let suspects = self.pool.suspects();
+        nodes.sort_by_key(|member| suspects.of(&member.id));
         nodes.truncate(PRODUCE_FORWARD_ATTEMPTS_MAX);
         nodes
     }

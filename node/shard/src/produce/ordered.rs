@@ -224,6 +224,11 @@ async fn forward(
     owner: &Member,
     records: Vec<Record>,
 ) -> Attempt {
+    // Sending would only turn a clear refusal into an unknown outcome.
+    if shard.pool.suspects().is_silent(&owner.id) {
+        return Attempt::Again(records, faults::owner_is_silent(&owner.id));
+    }
+
     let request = peers::ForwardedProduce {
         topic: topic.name.as_str(),
         named: Some(key.partition),

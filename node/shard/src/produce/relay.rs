@@ -147,7 +147,7 @@ impl Shard {
         let state = self.applied_metadata();
         let now = state.assignment(key)?;
         let is_prompt = now.owner != self.ctx.id
-            && state.is_alive(&now.owner)
+            && self.pool.suspects().can_route_to(&state, &now.owner)
             && now.target.as_ref().is_none_or(|to| to.handoff.is_none())
             && !self.produce.overdue.borrow().contains(&now.owner);
         state.members.get(&now.owner).filter(|_| is_prompt).cloned()

@@ -4,8 +4,9 @@
 use super::call::ValidatedRecords;
 use crate::Shard;
 use crate::limits::PRODUCE_REROUTES_MAX;
-use narad_core::ids::{PartitionIndex, PartitionKey, TopicId, WallMs};
+use narad_core::ids::{NodeId, PartitionIndex, PartitionKey, TopicId, WallMs};
 use narad_core::meta::{MetaState, Topic};
+use narad_core::reclaim::partition_log_was_created;
 use narad_core::routing::{PartitionAffinity, RecordDestination, RouteContext, partition_for_key};
 use narad_storage::RecordRef;
 
@@ -24,7 +25,12 @@ pub(super) fn route_records_to_partitions(
 ) {
     // A partition's owner may have changed since the produce call began.
     let topic = state.topics.get(&call.topic.id).unwrap_or(&call.topic);
-    let is_usable = |index| closed.len() < PRODUCE_REROUTES_MAX && !closed.contains(&index);
+    let needs_log = must_avoid_new_logs(topic, &shard.ctx.id, closed);
+    let is_usable = |index| {
+        closed.len() < PRODUCE_REROUTES_MAX
+            && !closed.contains(&index)
+            && (!needs_log || has_log(topic, index))
+    };
     let route = |affinity: PartitionAffinity<'_>, bytes| {
         shard.route_one(state, topic, affinity, bytes as u64, is_usable)
     };
@@ -88,6 +94,24 @@ pub(super) fn route_records_to_partitions(
     }
 }
 
+fn has_log(topic: &Topic, index: PartitionIndex) -> bool {
+    topic
+        .partitions
+        .get(index.0 as usize)
+        .is_some_and(partition_log_was_created)
+}
+
+/// If one log could not be created, there may be no leader. Its records then do not wait for a
+/// second new log, provided that this node has an older one.
+fn must_avoid_new_logs(topic: &Topic, node: &NodeId, closed: &[PartitionIndex]) -> bool {
+    let mut owned = topic
+        .partitions
+        .iter()
+        .filter(|assignment| assignment.owner == *node);
+
+    closed.iter().any(|index| !has_log(topic, *index)) && owned.any(partition_log_was_created)
+}
+
 impl Shard {
     /// Advances a topic's sticky partition for records without a key. Called for each new producer,
     /// since producers that send little would otherwise fill one partition for a long time.
@@ -130,6 +154,7 @@ impl Shard {
         let context = RouteContext {
             state,
             topic,
+            suspects: &self.pool.suspects(),
             node: &self.ctx.id,
             shard: self.index,
             shards: shard_count,

@@ -9,7 +9,7 @@ use crate::produce::dispatcher::IngressWalDispatcher;
 use crate::{Shard, ShardError};
 use narad_base::context::NodeContext;
 use narad_core::defaults::WAL_DISK_MAX_PERCENT;
-use narad_core::ids::{MonoMs, NodeId, ShardIndex, WalSeq};
+use narad_core::ids::{MonoMs, NodeId, ShardIndex, TopicId, WalSeq};
 use narad_storage::{StorageError, Wal, WalOptions};
 use narad_wire::runtime::cold;
 use std::cell::{Cell, RefCell};
@@ -103,7 +103,7 @@ impl IngressWalDispatchers {
             } else {
                 tracing::info!(shard = %index, records = pending.records, cap_bytes = options.cap_bytes, "ingress WAL opened");
             }
-            dispatchers.push(RefCell::new(RunningDispatcher::new(wal)));
+            dispatchers.push(RefCell::new(RunningDispatcher::new(ctx, wal)));
         }
 
         Ok(Self {
@@ -169,6 +169,8 @@ impl IngressWalDispatchers {
         for task in tasks {
             task.cancel().await;
         }
+        let _no_reroutes = old.reroute_lock.write().await;
+
         // Closing waits for writes in flight. Its error is expected, since the WAL has failed.
         if let Err(error) = old.wal.clone().close().await {
             tracing::debug!(%error, "the stopped WAL did not close cleanly");
@@ -176,7 +178,7 @@ impl IngressWalDispatchers {
         let wal = open_wal(&old.wal.dir(), &self.options).await?;
         tracing::warn!(dir = %wal.dir().display(), records = wal.pending().records, "the ingress WAL is open again");
         let mut running = self.all[at].borrow_mut();
-        running.dispatcher = IngressWalDispatcher::new(wal);
+        running.dispatcher = IngressWalDispatcher::new(&shard.ctx, wal);
         running.start(shard);
         Ok(())
     }
@@ -200,6 +202,8 @@ impl IngressWalDispatchers {
             for task in tasks {
                 task.cancel().await;
             }
+
+            let _no_reroutes = dispatcher.reroute_lock.write().await;
             if let Err(error) = dispatcher.wal.clone().close().await {
                 tracing::warn!(%error, "an ingress WAL did not close cleanly; it is recovered at the next start");
             }
@@ -247,13 +251,24 @@ impl IngressWalDispatchers {
     /// Counts, for each dead node, the records in all WALs that wait for it and cannot be rerouted.
     pub(crate) fn records_waiting_for_dead_owners(&self) -> BTreeMap<NodeId, u64> {
         let mut all = BTreeMap::new();
-        for running in &self.all {
-            for (owner, records) in running
+        for dispatcher in self.active_dispatchers() {
+            for (owner, records) in dispatcher
+                .machine
                 .borrow()
-                .dispatcher
                 .records_waiting_for_dead_owners()
             {
                 *all.entry(owner).or_default() += records;
+            }
+        }
+        all
+    }
+
+    /// Counts the records in all WALs, of one topic or of each.
+    pub(crate) fn waiting_records(&self, only: Option<TopicId>) -> BTreeMap<TopicId, u64> {
+        let mut all = BTreeMap::new();
+        for dispatcher in self.active_dispatchers() {
+            for (topic, records) in dispatcher.machine.borrow().waiting_records(only) {
+                *all.entry(topic).or_default() += records;
             }
         }
         all
@@ -280,9 +295,9 @@ async fn open_wal(dir: &Path, options: &WalOptions) -> Result<Wal, StorageError>
 }
 
 impl RunningDispatcher {
-    fn new(wal: Wal) -> Self {
+    fn new(ctx: &NodeContext, wal: Wal) -> Self {
         Self {
-            dispatcher: IngressWalDispatcher::new(wal),
+            dispatcher: IngressWalDispatcher::new(ctx, wal),
             tasks: Vec::new(),
             supervisor: None,
         }

@@ -7,7 +7,7 @@ use crate::Shard;
 use crate::limits::PEER_STATS_TIMEOUT_MS;
 use crate::peers;
 use narad_base::context::NodeContext;
-use narad_base::messages::{PartitionStat, ShardAdminRequest};
+use narad_base::messages::{PartitionStat, ShardAdminRequest, TopicStats};
 use narad_core::fanout::Lag;
 use narad_core::ids::{CopyId, Epoch, NodeId, PartitionIndex, PartitionKey, TopicId};
 use narad_core::meta::{MetaState, Topic};
@@ -114,47 +114,59 @@ pub fn topics_by_name_from<'a>(
     named.filter_map(|(_, id)| state.topics.get(id))
 }
 
+/// The nodes that are asked for a topic's counters.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum StatsFrom {
+    Owners,
+    /// Any member's ingress WAL may hold records of the topic.
+    AllMembers,
+}
+
 impl Shard {
     /// Describes topics for clients, with the counters that their partitions' owners report.
     pub async fn describe_topics(
         &self,
         ids: &[TopicId],
         retention: Retention,
+        from: StatsFrom,
     ) -> Vec<FullTopicView> {
         let is_confirmed = *self.ctx.confirmed.borrow();
         let state = self.ctx.applied_metadata();
         let topics: Vec<&Arc<Topic>> = ids.iter().filter_map(|id| state.topics.get(id)).collect();
 
-        // Each owner gets one request per topic or, if there are many topics, one for all.
+        // Each node gets one request per topic or, if there are many topics, one for all.
         let asks_per_topic = topics.len() <= ASKED_APART_MAX;
         let mut requests: BTreeSet<(&NodeId, Option<TopicId>)> = BTreeSet::new();
         for topic in &topics {
-            requests.extend(
-                topic
-                    .partitions
-                    .iter()
-                    .map(|assignment| (&assignment.owner, asks_per_topic.then_some(topic.id))),
-            );
+            let subject = asks_per_topic.then_some(topic.id);
+            let owners = topic.partitions.iter().map(|assignment| &assignment.owner);
+            match from {
+                StatsFrom::Owners => requests.extend(owners.map(|node| (node, subject))),
+                StatsFrom::AllMembers => {
+                    requests.extend(state.members.keys().map(|node| (node, subject)))
+                }
+            }
         }
 
-        // An owner that is dead or does not answer contributes nothing.
-        let responses = requests.into_iter().map(async |(owner, topic)| {
-            if *owner == self.ctx.id {
-                return local_partition_stats(&self.ctx, topic, retention).await;
+        // A node that is dead or does not answer contributes nothing.
+        let responses = requests.into_iter().map(async |(node, topic)| {
+            if *node == self.ctx.id {
+                return local_topic_stats(&self.ctx, topic, retention).await;
             }
-            let Some(member) = state.members.get(owner).filter(|_| state.is_alive(owner)) else {
-                return Vec::new();
+            let may_answer = state.is_alive(node) && !self.pool.suspects().is_silent(node);
+            let Some(member) = state.members.get(node).filter(|_| may_answer) else {
+                return TopicStats::default();
             };
             let timeout = Duration::from_millis(PEER_STATS_TIMEOUT_MS);
-            peers::fetch_partition_stats(&self.pool, member, topic, retention, timeout)
+            peers::fetch_topic_stats(&self.pool, member, topic, retention, timeout)
                 .await
                 .unwrap_or_default()
         });
 
-        let stats = cold::join_all(responses)
-            .await
+        let stats: TopicStats = cold::join_all(responses).await.into_iter().sum();
+        let by_copy = stats
+            .partitions
             .into_iter()
-            .flatten()
             .map(|stat| (stat.copy, stat))
             .collect();
 
@@ -162,7 +174,9 @@ impl Shard {
             .into_iter()
             .map(|topic| {
                 let view = topic_view_from_metadata(&state, topic);
-                with_counters(view, topic, &stats, is_confirmed)
+                let mut view = with_counters(view, topic, &by_copy, is_confirmed);
+                view.undispatched = stats.undispatched.get(&topic.id).copied().unwrap_or(0);
+                view
             })
             .collect()
     }
@@ -229,12 +243,12 @@ fn with_counters(
     FullTopicView::new(view, failures)
 }
 
-/// Statistics of this node's partitions of one topic, or of all topics.
-pub async fn local_partition_stats(
+/// This node's statistics of one topic, or of all topics.
+pub async fn local_topic_stats(
     ctx: &NodeContext,
     topic: Option<TopicId>,
     retention: Retention,
-) -> Vec<PartitionStat> {
+) -> TopicStats {
     let asked = ctx.shards.iter().map(|shard| {
         shard.send_and_await_reply(|answer| ShardAdminRequest::Stats {
             topic,
@@ -246,6 +260,5 @@ pub async fn local_partition_stats(
         .await
         .into_iter()
         .filter_map(Result::ok)
-        .flatten()
-        .collect()
+        .sum()
 }

@@ -19,6 +19,7 @@ mod listing;
 pub(super) mod reconcile;
 pub(super) mod retention;
 pub(super) mod scrub;
+pub(super) mod standby_logs;
 pub(super) mod timers;
 pub(super) mod trim;
 
@@ -64,7 +65,10 @@ pub(super) async fn handle_maintenance_request(shard: Rc<Shard>, request: ShardA
             if let Some(topic) = topic {
                 depth::load_oldest_record_ages(&shard.open_partitions_of_topic(topic)).await;
             }
-            let _ = answer.send(shard.partition_stats(topic, retention));
+            let _ = answer.send(narad_base::messages::TopicStats {
+                partitions: shard.partition_stats(topic, retention),
+                undispatched: shard.dispatchers.waiting_records(topic),
+            });
         }
         ShardAdminRequest::Health { answer } => {
             let _ = answer.send(shard.health());

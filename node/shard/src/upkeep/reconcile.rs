@@ -165,7 +165,5 @@ fn reconcile_all(shard: &Rc<Shard>) {
     });
 
     shard.drop_deleted_topics(|topic| state.topics.contains_key(&topic));
-    shard
-        .pool
-        .retain(|addr| state.members.values().any(|member| member.addr == addr));
+    shard.pool.retain_members(&state.members);
 }

@@ -14,7 +14,10 @@ use narad_core::dispatch::{
 use narad_core::ids::{Epoch, NodeId, PartitionKey, WalId, WalSeq};
 use std::collections::VecDeque;
 
-const AGAIN: SendOutcome = SendOutcome::Again { retry_after_ms: 0 };
+const AGAIN: SendOutcome = SendOutcome::Again {
+    retry_after_ms: 0,
+    may_be_stored: true,
+};
 
 impl World {
     pub(crate) fn wal_append(&mut self, n: usize, p: usize, records: &[Record], pinned: bool) {
@@ -64,6 +67,7 @@ impl World {
                 seq: entry.seq,
                 key: self.keys[entry.p],
                 pinned: entry.pinned,
+                key_hash: None,
                 bytes: 1,
             })
             .collect();
@@ -136,8 +140,9 @@ impl World {
                 DispatchInput::Sent { key, end }
             }
             DispatchEffect::Reroute { key, to, seqs } => {
+                // Records without a key or a rate all take the same detour.
                 let to = self.number_of(PartitionKey {
-                    partition: to,
+                    partition: to[0],
                     ..key
                 });
                 let entries = self.nodes[n].wal.iter();

@@ -262,7 +262,7 @@ impl World {
         let node = self.node(n);
         node.up = true;
         node.lease.record_applied_index(applied);
-        node.dispatch = WalDispatchMachine::new(state);
+        node.dispatch = WalDispatchMachine::new(node.id.clone(), state, node.wal_next);
         for part in &mut node.parts {
             part.found = part.copies.values().any(|copy| copy.mark.is_some());
             if unmarked {
@@ -493,7 +493,11 @@ fn new_node(n: usize) -> Node {
         wal_next: WalSeq(1),
         checked: None.into(),
         digest: None.into(),
-        dispatch: WalDispatchMachine::new(Arc::new(MetaState::default())),
+        dispatch: WalDispatchMachine::new(
+            NodeId(name.to_string()),
+            Arc::new(MetaState::default()),
+            WalSeq(1),
+        ),
         dispatches: Vec::new(),
         dispatch_now: MonoMs(0),
     }

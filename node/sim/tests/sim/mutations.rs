@@ -138,3 +138,19 @@ fn lent_votes_return_and_each_of_their_rules_is_needed() {
     ];
     holds_only_with_each_rule("loans", check, &mutations);
 }
+
+#[test]
+fn a_false_alarm_costs_only_a_detour_and_each_of_its_rules_is_needed() {
+    use narad_sim::detours::{Mutation, check};
+    let mutations = [
+        (Mutation::SendFinishesByCount, "lost:"),
+        (Mutation::SendPassesReroute, "lost:"),
+        (Mutation::RerouteIsNotSaved, "doubled:"),
+        (Mutation::SilenceCountsAsRefusal, "doubled:"),
+        (Mutation::RestartForgetsDoubt, "doubled:"),
+        (Mutation::IdTakesDetour, "J5"),
+        (Mutation::OrderedKeyTakesDetour, "J6"),
+        (Mutation::RateShareGrows, "J13"),
+    ];
+    holds_only_with_each_rule("detours", check, &mutations);
+}

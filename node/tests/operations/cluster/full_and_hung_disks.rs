@@ -18,13 +18,13 @@ use std::process::Command;
 use std::time::Duration;
 
 /// Room for moves, in a sparse image.
-const ROOMY_BYTES: u64 = 2 << 30;
+pub(super) const ROOMY_BYTES: u64 = 2 << 30;
 
 /// A file system whose writes wait until this is dropped.
-struct Frozen<'a>(&'a Mount);
+pub(super) struct Frozen<'a>(&'a Mount);
 
 impl<'a> Frozen<'a> {
-    fn begin(disk: &'a Mount) -> Self {
+    pub(super) fn begin(disk: &'a Mount) -> Self {
         let frozen = Command::new("fsfreeze").arg("-f").arg(&disk.0).status();
         assert!(frozen.unwrap().success());
 
@@ -62,7 +62,7 @@ fn wait_readiness(node: &Node, status: u16) -> String {
 }
 
 /// Restarts would never reach n3: without lag, a stopping leader picks the first other voter.
-fn hand_lead_to(cluster: &mut Cluster, id: &'static str) {
+pub(super) fn hand_lead_to(cluster: &mut Cluster, id: &'static str) {
     wait_for("it leads", || {
         let leader = cluster.leader();
         if leader == id {

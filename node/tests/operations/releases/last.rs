@@ -58,3 +58,8 @@ fn a_salvage_into_its_cluster_tells_lost_topics_from_deleted_ones() {
 fn what_it_has_copied_from_a_dead_node_is_salvaged_after_an_upgrade() {
     staged::upgrade_the_target_before_forget(&super::program(LAST));
 }
+
+#[test]
+fn new_jobs_go_around_an_old_node_that_is_paused() {
+    crate::cluster::sick_peers::pause_an_owner(Some(&super::program(LAST)));
+}

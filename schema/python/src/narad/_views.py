@@ -88,6 +88,7 @@ class Topic(View):
     children: list[Child]
     warnings: list[str]
     failures: int
+    undispatched: int
 
 
 class Unreached(View):
@@ -148,6 +149,7 @@ class Member(View):
     role: str
     diskWarning: str
     diskHung: bool
+    suspects: list[Unreached]
 
 
 class CopyTimes(View):

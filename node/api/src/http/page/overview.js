@@ -31,6 +31,7 @@ export function notices(topic) {
     note([
       settings.max_rate && `Its deliveries are limited to ${settings.max_rate}${
         topic.partitions.length > 1 ? `, which is ${topic.max_rate_share} for each partition` : ""}. `,
+      topic.undispatched && `${counted(topic.undispatched, "confirmed record waits", "confirmed records wait")} in ingress WALs, outside its partitions. `,
       topic.failures && `${counted(topic.failures, "delivery has", "deliveries have")} failed since its partitions last moved or restarted. `,
       settings.dead_letter && !topic.dead_letter_missing && ["Its dead letters go to ", link(settings.dead_letter), ". "],
       sources.length && ["It gets the dead letters of ", links(sources), ". "],

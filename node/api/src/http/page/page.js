@@ -39,6 +39,7 @@ function nodeRow(node) {
       small(node.held),
       node.disk_hung && small("disk hangs: it refuses records", "bad"),
       node.disk_full && small("disk full: it refuses records", "bad"),
+      (node.suspects ?? []).map((peer) => small(`routes around ${peer.node}: ${peer.reason}`, "bad")),
       node.failed_partitions && small(`failed partitions: ${node.failed_partitions}`, "bad"),
     ],
     node.role,
@@ -202,9 +203,11 @@ function showSummary() {
   const unavailable = total("unavailable");
   const unsafe = members.filter((node) => node.disk_warning).map((node) => node.id);
   const hung = members.filter((node) => node.disk_hung).map((node) => node.id);
+  const suspects = new Set(members.flatMap((node) => node.suspects ?? []).map((peer) => peer.node));
   const disksOf = (ids) => `the ${ids.length > 1 ? "disks" : "disk"} of ${ids.join(", ")}`;
   const warnings = [
     hung.length && `${disksOf(hung)} ${hung.length > 1 ? "hang" : "hangs"}`,
+    suspects.size && `new records go around ${[...suspects].sort().join(", ")}`,
     unsafe.length && `${disksOf(unsafe)} can lose records`,
   ];
   const tile = (title, figure, detail, bad, warning) => element("div", {},

@@ -22,6 +22,9 @@ struct Model {
     produced: u64,
     stuck: BTreeSet<u32>,
     barriers: usize,
+    has_deaths: bool,
+    /// The most records that arrive at once.
+    burst_max: usize,
 }
 
 impl Model {
@@ -40,6 +43,8 @@ impl Model {
             produced: 0,
             stuck: BTreeSet::new(),
             barriers: 0,
+            has_deaths: seed.is_multiple_of(2),
+            burst_max: 120,
         }
     }
 
@@ -50,6 +55,7 @@ impl Model {
             seq,
             key,
             pinned,
+            key_hash: None,
             bytes: 1 + self.rng.below(200) as u64,
         };
         self.wal.insert(seq, entry);
@@ -111,6 +117,7 @@ impl Model {
                 // A reply may be lost: then it is sent again.
                 let end = match takes && self.rng.chance(85) {
                     true => SendOutcome::Appended,
+                    false if takes || self.rng.chance(20) => UNANSWERED,
                     false => AGAIN,
                 };
                 self.feed(DispatchInput::Sent { key, end });
@@ -118,7 +125,7 @@ impl Model {
             DispatchEffect::Reroute { key, to, seqs } => {
                 let durable = self.rng.chance(85);
                 if durable {
-                    for seq in &seqs {
+                    for (seq, to) in seqs.iter().zip(to) {
                         assert!(!self.wal[seq].pinned, "a named partition was changed");
                         let to = PartitionKey {
                             partition: to,
@@ -151,7 +158,8 @@ impl Model {
             if let Some(named) = self.pinned.get(&origin) {
                 assert_eq!(*named, key);
             }
-            self.delivered.insert(origin);
+            let is_first = self.delivered.insert(origin);
+            assert!(is_first || self.has_deaths, "{seq} is stored twice");
         }
     }
 
@@ -159,7 +167,7 @@ impl Model {
         self.s.now += self.rng.below(30) as u64;
         match self.rng.below(12) {
             0..=2 => {
-                for _ in 0..self.rng.below(120) {
+                for _ in 0..self.rng.below(self.burst_max) {
                     let key = key(self.s.topic, self.rng.below(3) as u32);
                     let pinned = self.rng.chance(20);
                     self.produced += 1;
@@ -187,6 +195,10 @@ impl Model {
                 }
             }
             10 if self.rng.chance(20) => self.disturb(),
+            11 if self.rng.chance(30) => {
+                let numbers = Vec::from_iter((1..=2).filter(|_| self.rng.chance(50)));
+                self.suspect(&numbers);
+            }
             _ => self.feed(DispatchInput::Tick),
         }
 
@@ -200,16 +212,23 @@ impl Model {
         assert_eq!(self.s.d.records_waiting_for_dead_owners(), self.recount());
     }
 
+    fn suspect(&mut self, numbers: &[u64]) {
+        let suspects = numbers
+            .iter()
+            .map(|number| (node(*number), Suspicion::Silent));
+        self.feed(DispatchInput::Suspected(suspects.collect()));
+    }
+
     fn recount(&self) -> BTreeMap<NodeId, u64> {
         let state = &self.s.d.state;
-        let all_dead = state
+        let all_away = state
             .assignments()
-            .all(|(_, assignment)| !state.is_alive(&assignment.owner));
+            .all(|(_, assignment)| !self.s.d.suspects.can_route_to(state, &assignment.owner));
 
         let mut waiting = BTreeMap::new();
         for (key, queue) in &self.s.d.queues {
             let owner = &state.assignment(*key).unwrap().owner;
-            let records = if all_dead {
+            let records = if all_away {
                 queue.len()
             } else {
                 queue.pinned_record_count()
@@ -225,7 +244,7 @@ impl Model {
         let number = 1 + self.rng.below(3) as u64;
         if !self.s.world.state.is_alive(&node(number)) {
             self.s.world.revive(number);
-        } else if self.rng.chance(50) {
+        } else if self.has_deaths && self.rng.chance(50) {
             self.s.world.kill(number);
         } else {
             let key = key(self.s.topic, self.rng.below(3) as u32);
@@ -263,17 +282,8 @@ impl Model {
         self.feed(DispatchInput::Applied(state));
     }
 
-    /// Heals all faults, and checks that every record arrives and none stays in the WAL.
-    fn finish(mut self) {
-        self.stuck.clear();
-        for number in 1..=3 {
-            if !self.s.world.state.is_alive(&node(number)) {
-                self.s.world.revive(number);
-            }
-        }
-        let state = Arc::new(self.s.world.state.clone());
-        self.feed(DispatchInput::Applied(state));
-
+    /// Runs until the dispatcher has nothing left to do, and checks its count of what waits.
+    fn settle(&mut self) {
         for round in 0.. {
             assert!(
                 round < 200_000,
@@ -292,6 +302,24 @@ impl Model {
                 self.feed(DispatchInput::Tick);
             }
         }
+
+        let waiting = self.s.d.waiting_records(None).map(|(_, count)| count);
+        assert_eq!(waiting.sum::<u64>(), self.wal.len() as u64);
+    }
+
+    /// Heals all faults, and checks that every record arrives and none stays in the WAL.
+    fn finish(mut self) {
+        self.stuck.clear();
+        for number in 1..=3 {
+            if !self.s.world.state.is_alive(&node(number)) {
+                self.s.world.revive(number);
+            }
+        }
+        let state = Arc::new(self.s.world.state.clone());
+        self.feed(DispatchInput::Applied(state));
+
+        self.suspect(&[]);
+        self.settle();
 
         assert!(self.wal.is_empty(), "{} records stay", self.wal.len());
         assert_eq!(self.delivered.len() as u64, self.produced);
@@ -341,4 +369,56 @@ fn a_backlog_beyond_all_bounds_is_delivered_and_delays_no_other_partition() {
     assert!(others.into_iter().all(|n| model.delivered.contains(&n)));
     assert!(model.s.d.queued_record_count() <= PARTITION_QUEUED_RECORDS_MAX);
     model.finish();
+}
+
+#[test]
+fn random_histories_with_overflowing_queues_deliver_everything() {
+    for seed in 0..12 {
+        let mut model = Model::new(seed);
+        model.burst_max = PARTITION_QUEUED_RECORDS_MAX;
+        for _ in 0..400 {
+            model.act();
+        }
+        model.finish();
+    }
+}
+
+#[test]
+fn records_that_must_wait_for_their_owner_keep_no_others_from_a_detour() {
+    let stuck_count = 2 * PARTITION_QUEUED_RECORDS_MAX as u64;
+
+    for (are_pinned, dies) in [(true, false), (true, true), (false, false), (false, true)] {
+        let mut model = Model::new(1);
+        if !are_pinned {
+            model.s.d.recovered_end = WalSeq(stuck_count + 1);
+        }
+        model.produced = 2 * stuck_count;
+        for number in 1..=model.produced {
+            model.write(
+                key(model.s.topic, 0),
+                are_pinned && number <= stuck_count,
+                number,
+            );
+        }
+
+        model.suspect(&[1]);
+        model.settle();
+        assert!(
+            model
+                .delivered
+                .iter()
+                .copied()
+                .eq(stuck_count + 1..=model.produced)
+        );
+
+        if dies {
+            model.s.world.kill(1);
+            model.feed(DispatchInput::Applied(Arc::new(
+                model.s.world.state.clone(),
+            )));
+            model.settle();
+            assert_eq!(model.wal.is_empty(), !are_pinned);
+        }
+        model.finish();
+    }
 }

@@ -8,12 +8,15 @@ use crate::Shard;
 use crate::limits::PEER_APPEND_TIMEOUT_MS;
 use crate::peers;
 use crate::produce::dispatcher::IngressWalDispatcher;
+use futures::future::{Either, select};
 use narad_base::faults;
 use narad_base::messages::{ShardAppendRequest, WalSequencedBatch};
 use narad_core::dispatch::SendOutcome;
 use narad_core::ids::{CopyId, Epoch, NodeId, Offset, PartitionKey, WalId, WalSeq};
+use narad_core::suspicion::Suspects;
 use narad_storage::{Record, RecordRef};
-use narad_wire::error::WireError;
+use narad_wire::error::{ErrorCode, WireError};
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -36,7 +39,10 @@ pub(crate) async fn send_batch_to_owner(
         Ok(records) => records,
         Err(error) => {
             tracing::error!(%error, "the ingress WAL cannot be read; tried again");
-            return SendOutcome::Again { retry_after_ms: 0 };
+            return SendOutcome::Again {
+                retry_after_ms: 0,
+                may_be_stored: false,
+            };
         }
     };
     if records.is_empty() {
@@ -57,10 +63,12 @@ pub(crate) async fn send_batch_to_owner(
     };
 
     let append = async {
+        connect_unless_suspect(shard, &batch.to).await?;
         let wal = &dispatcher.wal;
         let mut duplicates = 0;
 
-        // After a restart, a batch may have records of several senders. The older go first.
+        // After a restart, a batch may have records of several senders. The older go first. They
+        // are in doubt already, so it does not matter if only a later part is refused.
         for run in records.chunk_by(|a, b| wal.sender_of(a.0) == wal.sender_of(b.0)) {
             let sender = wal.sender_of(run[0].0);
             duplicates += shard.append_at_owner(&batch.to, copy, sender, run).await?.1;
@@ -83,8 +91,29 @@ pub(crate) async fn send_batch_to_owner(
             let retry_after_ms = error
                 .fault()
                 .map_or(0, |fault| u64::from(fault.retry_after_ms));
-            SendOutcome::Again { retry_after_ms }
+
+            // A log that has failed may have written the batch first.
+            let may_be_stored = error.outcome_unknown() || error.code() == Some(ErrorCode::Closed);
+            SendOutcome::Again {
+                retry_after_ms,
+                may_be_stored,
+            }
         }
+    }
+}
+
+/// A batch is unsent while it waits for a connection, and so is free for a detour.
+async fn connect_unless_suspect(shard: &Shard, owner: &NodeId) -> Result<(), WireError> {
+    let member = shard.applied_metadata().members.get(owner).cloned();
+    let Some(member) = member.filter(|_| *owner != shard.ctx.id) else {
+        return Ok(());
+    };
+
+    let is_suspect = |suspects: &Suspects| suspects.contains(owner);
+    let connecting = pin!(peers::peer_of(&shard.pool, &member));
+    match select(connecting, pin!(shard.pool.until_suspects(&is_suspect))).await {
+        Either::Left((connected, _)) => connected.map(drop),
+        Either::Right(_) => Err(faults::owner_is_silent(owner).into()),
     }
 }
 
@@ -113,7 +142,7 @@ impl Shard {
                 .send_and_await_reply(request)
                 .await;
             return reply
-                .unwrap_or_else(|_| Err(faults::shutting_down()))
+                .unwrap_or_else(|_| Err(faults::internal("append", "its shard has not answered")))
                 .map_err(WireError::Fault);
         }
 

@@ -29,6 +29,7 @@ impl World {
                     self.may_append(n, self.number_of(key))
                 };
                 let context = RouteContext {
+                    suspects: &Default::default(),
                     state,
                     topic,
                     node: &node.id,
