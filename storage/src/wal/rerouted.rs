@@ -39,7 +39,9 @@ const FORMAT: SlotFormat = SlotFormat {
 #[derive(Debug)]
 pub(super) struct ReroutedEntries {
     ranges: RefCell<RangeSet>,
-    is_unsaved: Cell<bool>,
+    /// The number of reroutes, and how many of them the file has.
+    count: Cell<u64>,
+    saved_count: Cell<u64>,
     /// Reroutes that wait for it share the next write.
     saving: Semaphore,
 }
@@ -48,7 +50,8 @@ impl ReroutedEntries {
     pub(super) fn new() -> Self {
         Self {
             ranges: RefCell::default(),
-            is_unsaved: Cell::new(false),
+            count: Cell::new(0),
+            saved_count: Cell::new(0),
             saving: Semaphore::new(1),
         }
     }
@@ -70,24 +73,25 @@ impl Wal {
             }
         }
 
-        rerouted.is_unsaved.set(true);
+        rerouted.count.update(|count| count + 1);
         self.save_rerouted().await
     }
 
     pub(super) async fn save_rerouted(&self) -> Result<(), StorageError> {
         let rerouted = &self.0.rerouted;
         let _permit = rerouted.saving.acquire_permit(1).await;
-        if !rerouted.is_unsaved.replace(false) {
+        let count = rerouted.count.get();
+        if rerouted.saved_count.get() == count {
             return Ok(());
         }
 
+        // The ranges may cover lost entries, and a restart must still know of the loss.
         let bytes = self.encode_rerouted();
-        let save = async {
-            // The ranges may cover lost entries, and a restart must still know of the loss.
-            self.0.persist_lost().await?;
-            disk::replace_file(&self.dir().join(REROUTED_FILE), bytes).await
-        };
-        save.await.inspect_err(|_| rerouted.is_unsaved.set(true))
+        self.0.persist_lost().await?;
+        disk::replace_file(&self.dir().join(REROUTED_FILE), bytes).await?;
+
+        rerouted.saved_count.set(count);
+        Ok(())
     }
 
     fn encode_rerouted(&self) -> Vec<u8> {
