@@ -286,7 +286,7 @@ pub fn disk_hangs() -> WireFault {
         .retry_after_ms(100)
 }
 
-/// The error for records that were not sent, because their owner does not answer this node.
+/// The error for work that is given up, because its owner does not answer this node.
 pub fn owner_is_silent(owner: &narad_core::ids::NodeId) -> WireFault {
     WireFault::new(
         ErrorCode::Unavailable,

@@ -34,7 +34,14 @@ pub(super) async fn retry_during_moves<T>(
         let asked = Instant::now();
         let answer = ask().await;
         let now = ctx.applied_metadata();
-        let is_changing = |key| is_changing_owner(&before, key) || is_changing_owner(&now, key);
+        let is_silent = |key| {
+            now.assignment(key)
+                .is_some_and(|at| ctx.suspects.get().is_silent(&at.owner))
+        };
+        let is_changing = |key| {
+            (is_changing_owner(&before, key) || is_changing_owner(&now, key)) && !is_silent(key)
+        };
+
         // Do not retry after a timeout: that owner would time out again.
         if !lacks(&answer).into_iter().any(is_changing)
             || asked.elapsed() >= Duration::from_millis(PEER_STATS_TIMEOUT_MS)

@@ -424,7 +424,11 @@ pub(super) async fn ack_before_leases(call: &HttpCall<'_>, handles: &str) -> Han
 
     let api = call.caller_api_session().await?;
     let topic = call.args[0];
-    let acking = api.settle_or_extend_leases(topic, Settle::Ack.into(), leases, false, "");
+    let action = messages::SettleAction {
+        is_carried: true,
+        ..Settle::Ack.into()
+    };
+    let acking = api.settle_or_extend_leases(topic, action, leases, false, "");
     let acked = acking
         .await
         .or_else(|fault| call.count_in_metrics(Counted::Consume, Err(fault)));

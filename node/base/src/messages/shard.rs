@@ -95,6 +95,8 @@ pub struct SettleAction {
     pub reason: Option<Arc<str>>,
     /// The stack trace of that failure, or the like.
     pub detail: Option<Arc<str>>,
+    /// The acks came with a consume, which waits for no sick owner. The client repeats those apart.
+    pub is_carried: bool,
 }
 
 impl SettleAction {
@@ -125,6 +127,7 @@ impl SettleAction {
             how,
             reason,
             detail,
+            is_carried: false,
         })
     }
 }
@@ -135,6 +138,7 @@ impl From<Settle> for SettleAction {
             how,
             reason: None,
             detail: None,
+            is_carried: false,
         }
     }
 }

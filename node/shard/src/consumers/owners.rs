@@ -7,16 +7,18 @@
 use crate::Shard;
 use crate::limits::{PEER_APPEND_TIMEOUT_MS, PEER_CALL_TIMEOUT_MS, SETTLE_HOPS_MAX};
 use crate::peers;
-use futures::future::join_all;
+use futures::future::{join_all, pending, select};
 use narad_base::faults;
 use narad_base::lookup::{read_barrier_with_timeout, resolve_topic_with_partition};
 use narad_base::messages::{
     LeaseRef, ReplayBatch, ReplayRange, SettleAction, ShardConsumerRequest,
 };
 use narad_core::ids::{PartitionKey, ShardIndex};
-use narad_core::meta::{Member, Topic};
+use narad_core::meta::{Member, MemberStatus, Topic};
+use narad_core::suspicion::Suspects;
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -262,7 +264,18 @@ async fn settle_remote(
     let timeout = Duration::from_millis(PEER_CALL_TIMEOUT_MS);
     let response =
         peers::forward_settle(&shard.pool, member, &topic.name.0, settle, &leases, timeout);
-    match response.await {
+
+    let is_away =
+        |suspects: &Suspects| suspects.is_silent(&member.id) || member.status == MemberStatus::Dead;
+    let give_up = async {
+        match settle.is_carried {
+            true => shard.pool.until_suspects(&is_away).await,
+            false => pending().await,
+        }
+        Err(faults::owner_is_silent(&member.id).into())
+    };
+
+    match select(pin!(give_up), pin!(response)).await.factor_first().0 {
         Ok(results) => results,
         // A partition owner refuses this node only after this node's removal from the cluster, so
         // this node will shut down soon.

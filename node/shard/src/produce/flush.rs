@@ -9,7 +9,7 @@ use crate::{Shard, sleep_ms};
 use narad_base::clock::mono_ms;
 use narad_base::faults;
 use narad_core::dispatch::RECORDS_PER_WAL_READ;
-use narad_core::ids::{MonoMs, PartitionIndex, TopicId, WalSeq};
+use narad_core::ids::{MonoMs, PartitionIndex, PartitionKey, TopicId, WalSeq};
 use narad_storage::{StorageError, Wal, WalEntry};
 use narad_wire::error::WireFault;
 
@@ -69,13 +69,21 @@ impl Shard {
     }
 
     /// Waits until the record that this shard has last accepted for a topic, or for one partition
-    /// of it, is at its owner or is `age_ms` old. Returns whether it is at its owner.
+    /// of it, is at its owner or is `age_ms` old. Returns whether it is at its owner. For a
+    /// whole topic, the owners that are away are left out.
     pub async fn wait_for_wal_dispatch(
         &self,
         topic: TopicId,
         partition: Option<PartitionIndex>,
         age_ms: u64,
     ) -> bool {
+        let can_arrive = |index| {
+            let state = self.applied_metadata();
+            let partition = PartitionIndex(index);
+            let assignment = state.assignment(PartitionKey { topic, partition });
+            assignment.is_some_and(|at| self.pool.suspects().can_route_to(&state, &at.owner))
+        };
+
         let last_accepted = self
             .produce
             .accepted
@@ -83,10 +91,11 @@ impl Shard {
             .get(&topic)
             .and_then(|per_partition| match partition {
                 Some(index) => *per_partition.get(index.0 as usize)?,
-                None => per_partition
-                    .iter()
-                    .flatten()
-                    .copied()
+                None => (0..)
+                    .zip(per_partition)
+                    .filter_map(|(index, last)| {
+                        last.filter(|(seq, _)| !self.wal().is_done(*seq) && can_arrive(index))
+                    })
                     .max_by_key(|(seq, accepted_at)| (*accepted_at, *seq)),
             });
 

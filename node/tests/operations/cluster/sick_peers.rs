@@ -43,18 +43,25 @@ fn go_around_n3(jobs: &mut Jobs, cause: &str) {
     assert!(!jobs.wait_ran(&late).contains(&home));
 }
 
-/// The owners that a consume names as unreached: over RPC, and as the whole response over HTTP.
-fn unreached(server: &str) -> (Vec<String>, String) {
+/// The HTTP response of the node with this RPC address, with its headers, in lower case.
+fn whole_response(server: &str, call: &str) -> String {
     let mut http_addr: SocketAddr = server.parse().unwrap();
     http_addr.set_port(http_addr.port() + 2);
     let mut stream = TcpStream::connect(http_addr).unwrap();
     let mut response = String::new();
     write!(
         stream,
-        "GET /v1/topics/t/consume HTTP/1.1\r\nHost: {http_addr}\r\nConnection: close\r\n\r\n"
+        "{call} HTTP/1.1\r\nHost: {http_addr}\r\nConnection: close\r\n\r\n"
     )
     .unwrap();
     stream.read_to_string(&mut response).unwrap();
+
+    response.to_lowercase()
+}
+
+/// The owners that a consume names as unreached: over RPC, and as the whole response over HTTP.
+fn unreached(server: &str) -> (Vec<String>, String) {
+    let by_http = whole_response(server, "GET /v1/topics/t/consume");
 
     let server = server.to_owned();
     let by_rpc = with_client(Vec::new(), async move |_| {
@@ -68,7 +75,7 @@ fn unreached(server: &str) -> (Vec<String>, String) {
             .map(|id| id.unwrap().to_string().unwrap())
             .collect()
     });
-    (by_rpc, response.to_lowercase())
+    (by_rpc, by_http)
 }
 
 pub(crate) fn pause_an_owner(its_program: Option<&str>) {
@@ -226,6 +233,34 @@ fn an_ordered_key_of_a_silent_owner_is_refused_unsent() {
 
     jobs.cluster.node("n3").signal(Signal::SIGCONT);
     jobs.assert_healed();
+}
+
+#[test]
+fn a_consume_leaves_its_acks_for_a_silent_owner_to_the_client() {
+    let mut jobs = Jobs::in_use(three("sick-acks"));
+    let [near, far] = ["n1", "n3"].map(|id| {
+        jobs.send(&format!("partition={}", jobs.partition_of(id)));
+        let job = wait_for("it is leased", || {
+            jobs.healthy().get("/v1/topics/t/consume?visibility=1h")
+        });
+        job["receipt_handle"].as_str().unwrap().to_owned()
+    });
+    jobs.cluster.node("n3").signal(Signal::SIGSTOP);
+    jobs.wait_suspect("n3", "silent");
+
+    let response = whole_response(
+        &jobs.healthy().addr(),
+        &format!("POST /v1/topics/t/leases?acks={near},{far}"),
+    );
+    says(&response, &["narad-acks: dr", "narad-unreached: n3"]);
+
+    // An ack that was sent would arrive now, and the lease would be gone.
+    jobs.cluster.node("n3").signal(Signal::SIGCONT);
+    let path = format!("/v1/topics/t/ack?receipt_handle={far}");
+    let status = wait_for("n3 answers", || {
+        Some(jobs.healthy().http("POST", &path)?.0).filter(|status| *status < 500)
+    });
+    assert_eq!(status, 204);
 }
 
 #[test]
