@@ -21,7 +21,7 @@ use crate::Shard;
 use crate::consumers::guard::LeaseGuard;
 use crate::consumers::remote::RemotePolls;
 use crate::consumers::turns::RemotePollSchedule;
-use crate::limits::RENEW_PREFETCHED_LEASES_AFTER_MS;
+use crate::limits::{LATE_POLLS_MAX, RENEW_PREFETCHED_LEASES_AFTER_MS};
 use crate::partition::read_failures::is_unreadable_partition_error;
 use futures::future::{Either, select};
 use narad_base::messages::{DeliveredRecord, LeaseRequest, Settle};
@@ -32,6 +32,7 @@ use std::cell::RefCell;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
+use tokio::sync::Semaphore;
 
 /// Routes one shard's consume requests. Holds the polls of other nodes, which all of the shard's
 /// connections share.
@@ -39,6 +40,8 @@ use std::time::{Duration, Instant};
 pub struct ConsumeRouter {
     pub shard: Rc<Shard>,
     polls: Rc<RemotePolls>,
+    /// Bounds the polls that stay open after their consumers have given up.
+    late_polls: Rc<Semaphore>,
     turns: Rc<RefCell<RemotePollSchedule>>,
 }
 
@@ -47,6 +50,7 @@ impl ConsumeRouter {
         Self {
             shard,
             polls: Rc::default(),
+            late_polls: Rc::new(Semaphore::new(LATE_POLLS_MAX)),
             turns: Rc::default(),
         }
     }

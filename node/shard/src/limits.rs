@@ -184,6 +184,11 @@ pub(crate) const STANDBY_POLLS_MAX: usize = 256;
 pub(crate) const REMOTE_POLL_HEDGE_MS: u64 = 50;
 /// How long a non-waiting consume waits for answers after it has polled the last node.
 pub(crate) const REMOTE_SHORT_POLL_TIMEOUT_MS: u64 = 1_000;
+/// How long an unanswered poll of another node stays open. A connection that is cut ends sooner.
+pub(crate) const LATE_POLL_KEPT_MS: u64 = 5 * narad_wire::limits::TCP_USER_TIMEOUT_MS as u64;
+/// Most such polls of a shard: those of a thousand workers, in the second before their peer is a
+/// suspect. What a further one leases comes back when the leases expire.
+pub(crate) const LATE_POLLS_MAX: usize = 4_096;
 /// How long another node's read error stays cached: until its next long poll must have returned.
 pub(crate) const REMOTE_READ_ERROR_TTL_MS: u64 =
     2 * REMOTE_LONG_POLL_MS as u64 + REMOTE_SHORT_POLL_TIMEOUT_MS;

@@ -10,13 +10,14 @@ use crate::consumers::hedge::first_nonempty_response;
 use crate::consumers::polls::{RemotePollWaiter, SharedRemotePolls};
 use crate::consumers::watcher;
 use crate::limits::{
-    PEER_CALL_TIMEOUT_MS, REMOTE_LONG_POLL_MS, REMOTE_POLL_HEDGE_MS, REMOTE_POLLS_BEFORE_WATCH_MAX,
-    REMOTE_READ_ERROR_TTL_MS, REMOTE_SHORT_POLL_TIMEOUT_MS, REMOTE_SHORT_POLLS_MAX,
+    LATE_POLL_KEPT_MS, PEER_CALL_TIMEOUT_MS, REMOTE_LONG_POLL_MS, REMOTE_POLL_HEDGE_MS,
+    REMOTE_POLLS_BEFORE_WATCH_MAX, REMOTE_READ_ERROR_TTL_MS, REMOTE_SHORT_POLL_TIMEOUT_MS,
+    REMOTE_SHORT_POLLS_MAX,
 };
 use crate::partition::read_failures::is_unreadable_partition_error;
 use crate::{Shard, peers, sleep_ms};
 use futures::FutureExt;
-use futures::future::{OptionFuture, pending, select};
+use futures::future::{Either, OptionFuture, pending, select};
 use futures::stream::{FuturesUnordered, StreamExt};
 use narad_base::boards::lines::{Cue, LineKey};
 use narad_base::clock::mono_ms;
@@ -25,7 +26,7 @@ use narad_base::task;
 use narad_core::ids::NodeId;
 use narad_core::meta::{Member, MemberStatus, MetaState};
 use narad_core::suspicion::{Suspects, Suspicion};
-use narad_wire::error::WireFault;
+use narad_wire::error::{WireError, WireFault};
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -126,7 +127,7 @@ impl ConsumeRouter {
         }
     }
 
-    /// Polls another node, in a task of its own.
+    /// Polls another node, in a task of its own. The poll of a silent one ends empty at once.
     fn start_poll(
         &self,
         member: Arc<Member>,
@@ -139,28 +140,45 @@ impl ConsumeRouter {
 
         let shard = self.shard.clone();
         let request = *request;
+        let late_polls = self.late_polls.clone();
         task::spawn_unboxed("a poll of another node", async move {
-            let timeout = Duration::from_millis(u64::from(wait_ms) + PEER_CALL_TIMEOUT_MS);
-            let Some(topic) = shard.applied_metadata().topics.get(&request.topic).cloned() else {
+            let topic = shard.applied_metadata().topics.get(&request.topic).cloned();
+            let Some(topic) = topic.filter(|_| !shard.pool.suspects().is_silent(&member.id)) else {
                 return;
             };
 
-            let name = topic.name.as_str();
-            let response =
-                peers::forward_consume(&shard.pool, &member, name, &request, wait_ms, timeout);
-            let fault = match response.await {
-                Ok((records, receipt)) if !records.is_empty() => {
-                    return completer.complete(LeasedRecords {
-                        topic: request.topic,
-                        guard: LeaseGuard::new(&shard, request.topic, &records, receipt),
-                        records,
-                        polled_at: Some(began),
-                    });
-                }
-                Ok(_) => None,
-                Err(error) => {
+            let mut response = pin!(async {
+                let name = topic.name.as_str();
+                let timeout = Duration::from_millis(u64::from(wait_ms) + LATE_POLL_KEPT_MS);
+                let (records, receipt) =
+                    peers::forward_consume(&shard.pool, &member, name, &request, wait_ms, timeout)
+                        .await?;
+
+                Ok::<_, WireError>(LeasedRecords {
+                    topic: request.topic,
+                    guard: LeaseGuard::new(&shard, request.topic, &records, receipt),
+                    records,
+                    polled_at: Some(began),
+                })
+            });
+
+            let patience = pin!(sleep_ms(u64::from(wait_ms) + PEER_CALL_TIMEOUT_MS));
+            let fault = match select(response.as_mut(), patience).await {
+                Either::Left((Ok(leased), _)) if leased.records.is_empty() => None,
+                Either::Left((Ok(leased), _)) => return completer.complete(leased),
+                Either::Left((Err(error), _)) => {
                     tracing::debug!(node = %member.id, %error, "another node could not be polled");
                     error.fault().cloned().filter(is_unreadable_partition_error)
+                }
+                // The poll may still arrive when a cut heals. The owner would take its cancellation
+                // for a confirmation, and count deliveries that no consumer has seen. So the poll
+                // stays open without its consumer, and its guard gives back what it brings.
+                Either::Right(_) => {
+                    drop(completer);
+                    if let Ok(_permit) = late_polls.try_acquire() {
+                        drop(response.await);
+                    }
+                    return;
                 }
             };
 

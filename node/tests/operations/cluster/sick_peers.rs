@@ -150,6 +150,32 @@ fn jobs_go_around_a_one_way_cut_in_either_direction_over_a_link() {
 }
 
 #[test]
+fn a_poll_that_outlasts_a_cut_gives_its_jobs_back_over_a_link() {
+    for (from, to) in [(0, 2), (2, 0)] {
+        let (cluster, network) = three_machines(&format!("sick-late-poll-{from}"));
+        let mut jobs = Jobs::in_use(cluster);
+        let home = jobs.partition_of("n3");
+        let job = jobs.send(&format!("partition={home}"));
+        wait_for("it is at its owner", || {
+            (jobs.healthy().get("/v1/topics/t")?["partitions"][home as usize]["hwm"] == 2)
+                .then_some(())
+        });
+
+        network.set(from, to, Link::Cut);
+        let (_, leased) = jobs
+            .healthy()
+            .http("POST", "/v1/topics/t/leases?visibility=1h")
+            .unwrap();
+        assert_eq!(leased, "");
+
+        // This outlasts the deadline of a call to a peer, but not the connection.
+        std::thread::sleep(Duration::from_secs(3));
+        network.heal();
+        jobs.wait_ran(&[job]);
+    }
+}
+
+#[test]
 fn jobs_go_around_a_stalled_disk_before_it_counts_as_hung_as_root() {
     let mut cluster = three("sick-stalled");
     let disk = on_small_disk(cluster.node("n3"), ROOMY_BYTES);
