@@ -62,7 +62,7 @@ groups:
           description: Look at the device and the kernel's log. The node goes on by itself when the disk does.
 
       - alert: NaradPeerSuspect
-        expr: max without (cause) (narad_suspect_peers) == 1
+        expr: max without (cause) (max_over_time(narad_suspect_peers[30s])) == 1
         for: 1m
         labels: {severity: warning}
         annotations:
