@@ -83,6 +83,7 @@ impl ControlCore {
                     if !command.is_repeatable() || !retry.wait_before_retry().await {
                         return Err(ProposeError::Unknown { reason });
                     }
+                    tracing::info!(?command, reason, "a proposal is repeated");
                 }
                 Err(Attempt::NotProposed { reason, leader }) => {
                     hint = leader;

@@ -238,9 +238,7 @@ fn a_first_append_does_not_wait_out_its_call_to_a_paused_leader() {
     jobs.wait_ran(&[first]);
 
     let log = jobs.healthy().log();
-    let timed_out = |line: &&str| {
-        line.contains("a new log is not confirmed") && line.contains("no answer within 12000")
-    };
+    let timed_out = |line: &&str| line.contains("no answer within 12000");
     assert_eq!(log.lines().find(timed_out), None);
 }
 
