@@ -36,6 +36,10 @@ fn forget_saves_the_copied_part_and_the_waiting_move_blocks_no_backup() {
     }
     consume(&server, 40);
 
+    // The calls of one `produce` can overtake each other, so only the source knows the order.
+    let unfinished = run(&server, "peek t");
+    assert_eq!(unfinished.lines().count(), jobs.len() - 40);
+
     run(&server, "cluster throttle 256KiB/s");
     begin_move(&mut cluster);
     wait_for("two calls are copied", || {
@@ -61,8 +65,7 @@ fn forget_saves_the_copied_part_and_the_waiting_move_blocks_no_backup() {
         (partition(&server)["hwm"].as_u64()? >= 260).then_some(())
     });
     let saved = run(&server, "peek t");
-    let saved = Vec::from_iter(saved.lines());
-    assert!(saved == jobs[40..40 + saved.len()]);
+    assert!(unfinished.starts_with(&saved));
 }
 
 #[test]
