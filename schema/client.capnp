@@ -25,7 +25,7 @@ interface Node {
               consumer :Text, holder :UInt32 = 0, runs :Bool = false, below :UInt64 = 0, acks :List(Lease),
               redrive :Bool = false, ahead :UInt32 = 0)
       -> (records :List(Delivery), error :Common.Error, receipt :Receipt, acked :List(LeaseResult),
-          unreached :List(Text));
+          unreached :List(Text), condition :NodeCondition);
   # Leases up to maxRecords. waitMs > 0 parks until something is there (at most 60000). visibilityMs
   # 0: the topic's setting; at most 43200000 (12 h), more is invalid. localOnly: only partitions that
   # this node owns. receipt: see there; null when nothing was leased. partition: only this one; -1: any.
@@ -40,6 +40,7 @@ interface Node {
   # deliveries come so, and none while a retry is due. None come to a call that had to wait, or from a topic that is ordered, has a
   # maxRate, a maxDeliveries of 1 or 2, or a maxLeases below 1024. Nodes before 0.17.0 pass over it.
   # unreached: the ids of the owners whose records are missing, because they are dead or this node cannot reach them. Since 0.18.0.
+  # condition: as in info, in an answer without records.
   # A paused topic answers without records. One that only feeds children is refused.
 
   ack @3 (topic :Text, leases :List(Lease), localOnly :Bool = false, inTime :Bool = false)
@@ -104,8 +105,9 @@ interface Node {
   # 0 = unlimited. set = false only reads. adaptive (the default of a cluster): each node copies as fast as
   # its own produce latency allows; bytesPerS is 0 then. Moves with ids above sinceMoveId have begun under this limit.
 
-  locate @18 (topic :Text) -> (topic :Topic, nodes :List(Member), error :Common.Error);
+  locate @18 (topic :Text) -> (topic :Topic, nodes :List(Member), error :Common.Error, avoided :List(Text));
   # What a client needs to send to owners directly; cheap, from local metadata.
+  # avoided: the ids of the nodes that this one routes around, because they are suspects or dead. Since 0.18.0.
 
   peer @19 (node :Text, incarnation :UInt64, cluster :UInt64)
       -> (peer :Peer.Peer, error :Common.Error);

@@ -12,7 +12,7 @@ mod settings;
 mod view;
 
 pub use children::*;
-pub use fault::{check, read_fault, write_fault};
+pub use fault::{check, read_fault, trouble_of, write_fault};
 pub use fields::{FromWire, ToWire, write_each};
 pub use partition::*;
 #[doc(hidden)]

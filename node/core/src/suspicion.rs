@@ -119,6 +119,13 @@ impl Suspects {
         member.status == MemberStatus::Alive && self.of(&member.id) < Some(Suspicion::Unreachable)
     }
 
+    /// Whether most of the members are out of this node's reach.
+    pub fn is_cut_off(&self, state: &MetaState) -> bool {
+        let members = state.members.values();
+        let unreached = members.filter(|member| !self.can_reach(member)).count();
+        2 * unreached > state.members.len()
+    }
+
     /// Whether new records may be routed to a node.
     pub fn can_route_to(&self, state: &MetaState, node: &NodeId) -> bool {
         state.is_alive(node) && !self.contains(node)

@@ -13,10 +13,9 @@ use narad_base::context::NodeContext;
 use narad_base::task;
 use narad_core::ids::{NodeId, ShardIndex};
 use narad_core::meta::Member;
-use narad_core::suspicion::{
-    CALL_LATE_MS, PEER_LOOK_MS, PeerHealth, ProbeOutcome, Suspects, Suspicion,
-};
+use narad_core::suspicion::{CALL_LATE_MS, PEER_LOOK_MS, PeerHealth, ProbeOutcome, Suspects};
 use narad_schema::client_capnp::NodeCondition;
+use narad_wire::convert::trouble_of;
 use narad_wire::error::{ErrorCode, WireError};
 use narad_wire::pool::PeerPool;
 use narad_wire::rpc::{Endpoint, call};
@@ -213,11 +212,10 @@ impl Prober {
         let condition = call(deadline, request, |answer| Ok(answer.get_condition())).await?;
 
         Ok(match condition {
-            Ok(NodeCondition::Ready) => ProbeOutcome::Ready,
-            Ok(NodeCondition::NotServing) => ProbeOutcome::Reported(Suspicion::NotServing),
-            Ok(NodeCondition::DiskFull) => ProbeOutcome::Reported(Suspicion::DiskFull),
-            Ok(NodeCondition::DiskStalled) => ProbeOutcome::Reported(Suspicion::DiskStalled),
             Ok(NodeCondition::Unreported) | Err(_) => ProbeOutcome::Unreported,
+            Ok(condition) => {
+                trouble_of(condition).map_or(ProbeOutcome::Ready, ProbeOutcome::Reported)
+            }
         })
     }
 

@@ -2,6 +2,8 @@
 
 use super::text;
 use crate::error::{ErrorCode, WireError, WireFault};
+use narad_core::suspicion::Suspicion;
+use narad_schema::client_capnp::NodeCondition;
 use narad_schema::common_capnp::error;
 
 /// Decodes an error response. An unknown error code from a newer peer becomes `internal`, which
@@ -51,4 +53,14 @@ pub fn check(
         return Err(WireError::Fault(read_fault(error?)?));
     }
     Ok(())
+}
+
+/// Why a node in this condition cannot store records.
+pub const fn trouble_of(condition: NodeCondition) -> Option<Suspicion> {
+    match condition {
+        NodeCondition::Ready | NodeCondition::Unreported => None,
+        NodeCondition::NotServing => Some(Suspicion::NotServing),
+        NodeCondition::DiskFull => Some(Suspicion::DiskFull),
+        NodeCondition::DiskStalled => Some(Suspicion::DiskStalled),
+    }
 }

@@ -410,6 +410,16 @@ impl Api {
                 .collect(),
         })
     }
+
+    /// The ids of a topic's nodes that this node routes around.
+    pub(crate) fn avoided_nodes(&self, location: &LocationView) -> Vec<String> {
+        let state = self.ctx().applied_metadata();
+        let suspects = self.shard().pool.suspects();
+
+        let mut ids = Vec::from_iter(location.nodes.iter().map(|node| node.id.clone()));
+        ids.retain(|id| !suspects.can_route_to(&state, &NodeId(id.clone())));
+        ids
+    }
 }
 
 fn all(state: &MetaState) -> Vec<TopicView> {

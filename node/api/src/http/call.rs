@@ -32,6 +32,8 @@ pub(super) struct HttpCall<'a> {
     pub(super) ignored: IgnoredNames,
     /// The owners that a consume has not reached, for the header `Narad-Unreached`.
     pub(super) unreached: std::cell::Cell<Vec<narad_core::ids::NodeId>>,
+    /// Whether the response names this node, and says if it can store records.
+    pub(super) reports_condition: std::cell::Cell<bool>,
 }
 
 /// A request's parameters and body, before they have the types of its handler.

@@ -6,9 +6,11 @@ use super::exposition;
 use super::reply::{HandlerResult, Problem, Reply, response_with_body};
 use futures::future::Either;
 use hyper::Method;
+use narad_base::context::NodeContext;
 use narad_core::ids::NodeId;
 use narad_core::meta::Refusal;
 use narad_wire::client::{FullMembersView, FullMovesView, LossView, PlanView};
+use narad_wire::convert::trouble_of;
 use narad_wire::error::refused;
 use narad_wire::error::{ErrorCode, WireFault};
 use schemars::JsonSchema;
@@ -22,14 +24,37 @@ pub(super) struct Health {
     warning: Option<String>,
 }
 
-pub(super) async fn health(_: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<Health>> {
+pub(super) async fn health(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<Health>> {
+    call.reports_condition.set(true);
     Ok(Json(Health {
         status: "ok",
         warning: None,
     }))
 }
 
-pub(super) async fn ready(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<Health>> {
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct ReadyQuery {
+    /// `true`: also fail if the node cannot store records, or cannot reach most of the members.
+    #[serde(default)]
+    strict: bool,
+}
+
+/// Why a load balancer should prefer other nodes to this one.
+fn reason_to_avoid(ctx: &NodeContext) -> Option<&'static str> {
+    if let Some(trouble) = trouble_of(ctx.condition()) {
+        return Some(trouble.reason());
+    }
+
+    let state = ctx.applied_metadata();
+    let is_cut_off = ctx.suspects.get().is_cut_off(&state);
+    is_cut_off.then_some("it cannot reach most of the members")
+}
+
+pub(super) async fn ready(
+    call: &HttpCall<'_>,
+    query: ReadyQuery,
+    (): (),
+) -> HandlerResult<Json<Health>> {
     let ctx = &call.connection.ctx;
     let space = ctx.disk_watch.space();
     let warning = space.and_then(narad_base::faults::warning_if_disk_full);
@@ -40,6 +65,12 @@ pub(super) async fn ready(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerRes
         };
         Problem::new(503, "notReady", why, "wait, or look at the node's log")
     };
+
+    if query.strict
+        && let Some(reason) = reason_to_avoid(ctx)
+    {
+        return Err(not_ready(reason.into()));
+    }
     crate::ready::check_node_readiness(ctx)
         .await
         .map_err(not_ready)?;
@@ -57,17 +88,23 @@ pub(super) async fn metrics(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerR
     Ok(response_with_body(200, content_type, body))
 }
 
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct MembersQuery {
+    /// `true`: do not wait for the leader, and leave out roles and figures.
+    #[serde(default)]
+    local: bool,
+}
+
 pub(super) async fn members(
     call: &HttpCall<'_>,
-    _: NoQuery,
+    query: MembersQuery,
     (): (),
 ) -> HandlerResult<Json<FullMembersView>> {
-    Ok(Json(
-        call.caller_api_session()
-            .await?
-            .list_cluster_members()
-            .await?,
-    ))
+    let api = call.caller_api_session().await?;
+    if query.local {
+        return Ok(Json(api.local_member_list().await?.into()));
+    }
+    Ok(Json(api.list_cluster_members().await?))
 }
 
 pub(super) async fn moves(

@@ -18,6 +18,7 @@ use narad_storage::RecordRef;
 use narad_text::json::extras::{self, HeaderValue};
 use narad_text::json::input_error::quote_truncated;
 use narad_text::json::payload::{Encoding, encode_text_or_base64};
+use narad_wire::convert::trouble_of;
 use narad_wire::limits::{BATCH_MAX_BYTES, READ_MAX_BYTES, WAIT_MAX_MS};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -364,6 +365,8 @@ impl LeaseParams {
             leased => {
                 let (topic, records) = leased?;
                 call.unreached.set(api.unreached_owners(topic, options));
+                call.reports_condition
+                    .set(records.is_empty() && trouble_of(api.ctx().condition()).is_some());
                 Ok(records)
             }
         }

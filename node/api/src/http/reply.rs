@@ -3,10 +3,13 @@
 use hyper::StatusCode;
 use hyper::body::Bytes;
 use hyper::header::{self, HeaderValue};
+use narad_base::context::NodeContext;
 use narad_core::ids::NodeId;
 use narad_core::meta::Refusal;
+use narad_core::suspicion::Suspicion;
 use narad_text::json::ignored::IgnoredNames;
 use narad_text::json::input_error::InputError;
+use narad_wire::convert::trouble_of;
 use narad_wire::error::{ErrorCode, WireFault, code_name, denied};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -216,5 +219,19 @@ pub(super) fn report_unreached_owners(owners: &[NodeId], reply: &mut Reply) {
     let ids = Vec::from_iter(owners.iter().map(NodeId::as_str));
     if let Ok(value) = ids.join(", ").parse() {
         reply.headers_mut().insert("narad-unreached", value);
+    }
+}
+
+/// Names this node, and says whether it can store records.
+pub(super) fn report_condition(ctx: &NodeContext, reply: &mut Reply) {
+    let condition = trouble_of(ctx.condition()).map_or("ready", Suspicion::label);
+
+    for (name, text) in [
+        ("narad-node", ctx.id.as_str()),
+        ("narad-condition", condition),
+    ] {
+        if let Ok(value) = text.parse() {
+            reply.headers_mut().insert(name, value);
+        }
     }
 }

@@ -75,6 +75,7 @@ static ROUTES: &[Route] = routes! {
     PATCH "/v1/topics/{topic}" => topics::alter, "Change a topic's settings, or add partitions";
     DELETE "/v1/topics/{topic}" => topics::delete, "Delete a topic with its records; the header Narad-Touches names other affected topics";
     GET "/v1/topics/{topic}/age" => topics::age, "The age of the oldest record that is due";
+    GET "/v1/topics/{topic}/owners" => topics::owners, "Which node owns each partition; it waits for no other node";
     POST "/v1/topics/{topic}/purge" => queues::purge, "End every record of a topic; 503 if a node was left out";
     POST "/v1/topics/{topic}/pause" => queues::pause, "Stop a topic's deliveries";
     DELETE "/v1/topics/{topic}/pause" => queues::pause, "Resume a topic's deliveries";
@@ -225,6 +226,7 @@ pub(super) async fn route_http_request(
         body_unread: (!hyper::body::Body::is_end_stream(&body)).into(),
         ignored: Default::default(),
         unreached: Default::default(),
+        reports_condition: false.into(),
     };
 
     let handling = async {
@@ -246,6 +248,9 @@ pub(super) async fn route_http_request(
     }
     super::reply::report_ignored_names(&call.ignored, &mut reply, template, connection.caller.from);
     super::reply::report_unreached_owners(&call.unreached.take(), &mut reply);
+    if call.reports_condition.get() {
+        super::reply::report_condition(&connection.ctx, &mut reply);
+    }
 
     // Admin routes close the connection unless keep-alive is requested, since scripts read their
     // responses to EOF.

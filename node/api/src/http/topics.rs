@@ -509,3 +509,35 @@ pub(super) async fn delete(
     api.delete_topic(name).await?;
     Ok(touched)
 }
+
+/// What a client needs to keep its records away from a sick owner.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Owners {
+    /// The node that answers.
+    node: String,
+    /// The owner of each partition.
+    owners: Vec<String>,
+    /// The nodes that this one routes around, because they are suspects or dead.
+    avoided: Vec<String>,
+    ordered: bool,
+    dedup_window_ms: u64,
+    dedup_until_done: bool,
+}
+
+pub(super) async fn owners(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<Owners>> {
+    let api = call.caller_api_session().await?;
+    let location = api.locate_partition_owners(call.args[0]).await?;
+    let partitions = location.topic.partitions.iter();
+    let settings = &location.topic.all_settings;
+
+    Ok(Json(Owners {
+        node: api.ctx().id.0.clone(),
+        owners: partitions
+            .map(|partition| partition.owner.clone())
+            .collect(),
+        avoided: api.avoided_nodes(&location),
+        ordered: settings.ordered,
+        dedup_window_ms: settings.dedup_window_ms,
+        dedup_until_done: settings.dedup_until_done,
+    }))
+}

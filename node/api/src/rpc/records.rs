@@ -134,6 +134,9 @@ pub(super) async fn consume(
         if !unreached.is_empty() {
             answer.set_unreached(&Vec::from_iter(unreached.iter().map(NodeId::as_str))[..])?;
         }
+        if leased.records.is_empty() {
+            answer.set_condition(api.ctx().condition());
+        }
         fill_leased(answer, leased, api, visibility_ms);
     }
     Ok(())

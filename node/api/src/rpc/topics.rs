@@ -138,6 +138,7 @@ pub(super) async fn locate(
         .locate_partition_owners(params.get()?.get_topic()?.to_str()?)
         .await?;
     write_fields!(results.get(), found; topic(topic), nodes[member]);
+    results.get().set_avoided(&api.avoided_nodes(&found)[..])?;
     Ok(())
 }
 

@@ -61,7 +61,7 @@ operations! {
         "GET /v1/cluster/members/{id}/decommission", "GET /v1/cluster/members/{id}/forget",
     ];
     /// Looks up the nodes that records should be sent to.
-    Locate: RequiredPermission::Login, ["locate", "farewell"];
+    Locate: RequiredPermission::Login, ["locate", "farewell", "GET /v1/topics/{topic}/owners"];
     /// Stores records.
     Produce: RequiredPermission::Grant(Produce), ["produce", "produceFull", "POST /v1/topics/{topic}/produce", "POST /v1/topics/{topic}/records"];
     /// Ends a job by its dedup id. Unlike [`Self::Produce`], it is refused to removed nodes.
