@@ -1,13 +1,27 @@
-// Chooses the address for a request, and turns to the next when one fails.
+// Sends calls to a cluster, and takes them away from a node that has become a suspect.
+//
+// What was never sent goes elsewhere at once. What was sent is repeated only if its caller says
+// that this is harmless, so a false alarm stores nothing twice.
 
 import { setTimeout as sleep } from "node:timers/promises";
-import { type Answer, Endpoint, type Request } from "./endpoint.js";
-import { asValue, isTransient, mayHaveHappened, UnknownOutcomeError } from "./errors.js";
+import type { Answer, Endpoint, Request } from "./endpoint.js";
+import {
+  asValue,
+  isTransient,
+  mayHaveHappened,
+  UnknownOutcomeError,
+  UnsentError,
+} from "./errors.js";
+import type { Exchange } from "./exchange.js";
+import { Owners } from "./owners.js";
+import { PROBE_AFTER_MS } from "./probes.js";
+import { Roster } from "./roster.js";
 import { readSettings, type Settings } from "./settings.js";
+import { causeIn } from "./suspects.js";
 import type { ConnectionOptions } from "./types.js";
 
-/** How often the members are listed while requests are made. A drain mostly takes longer. */
-const MEMBERS_AGE_MS = 10_000;
+/** How long an abandoned poll stays open. A node that wakes up later may count a delivery. */
+const ABANDONED_MS = 120_000;
 /** What an attempt gets even when the time is nearly over. */
 const LAST_ATTEMPT_MS = 500;
 /** Below the 5 s for which a restarted node keeps its leases. */
@@ -17,11 +31,33 @@ const PAUSE_MAX_MS = 1_000;
 const clusters = new Map<string, Cluster>();
 /** Beyond so many, the oldest is no longer shared. */
 const CLUSTERS_MAX = 256;
+/** The same for the owners of a cluster's topics. */
+const TOPICS_MAX = 4_096;
 
-interface Member {
-  addr: string;
-  http_addr: string;
-  status: string;
+/** Kept by a caller between attempts, so that its retry tries another node. */
+export interface Trail {
+  failedAt?: Endpoint | undefined;
+}
+
+export interface Plan {
+  /** What becomes of the sent request if its node turns suspect and there is a stand-in. */
+  atSuspect: "wait" | "fail" | "repeat";
+  /** Called at that moment. */
+  onSuspect?: () => void;
+  /** Keeps a request open after it was made to fail, and takes its answer. */
+  onLateAnswer?: (answer: Answer) => void;
+  /** Where to send it, in place of the preferred node. */
+  to?: Endpoint | undefined;
+  trail?: Trail | undefined;
+}
+
+interface Attempt {
+  endpoint: Endpoint;
+  plan: Plan;
+  exchange: Exchange | undefined;
+  /** Ends the caller's wait, but not the request. */
+  abandon: ((error: Error) => void) | undefined;
+  isLeft: boolean;
 }
 
 /** The pause after so many failures in a row. It varies, so that clients do not return together. */
@@ -40,46 +76,77 @@ export function clusterOf(options: ConnectionOptions = {}): Cluster {
 }
 
 export class Cluster {
-  readonly #settings: Settings;
-  readonly #given: Endpoint[];
-  #endpoints: Endpoint[];
-  #current: Endpoint;
-  #listedMs = -Infinity;
+  readonly roster: Roster;
+  readonly callMs: number;
+  /** The logs of the running workers. */
+  readonly logs = new Set<(message: string) => void>();
+  readonly #owners = new Map<string, Owners>();
+  readonly #open = new Set<Attempt>();
 
   constructor(settings: Settings) {
-    this.#settings = settings;
-    this.#given = settings.addresses.map((address) => new Endpoint(address, settings));
-    this.#endpoints = this.#given;
-    this.#current = this.#given[0] as Endpoint;
+    this.roster = new Roster(settings, () => this.#leaveSuspects());
+    this.callMs = settings.callMs;
   }
 
-  /** Makes one attempt. It fails only with a `NaradError`. */
-  async send(request: Request): Promise<Answer> {
-    const endpoint = this.#current;
+  ownersOf(topicPath: string): Owners {
+    const all = this.#owners;
+    const owners = all.get(topicPath) ?? new Owners(this, topicPath);
+
+    all.set(topicPath, owners);
+    if (all.size > TOPICS_MAX) all.delete(all.keys().next().value as string);
+    return owners;
+  }
+
+  /** Makes one attempt, and a second if the plan says so. It fails only with a `NaradError`. */
+  async send(request: Request, plan: Plan): Promise<Answer> {
+    const { roster } = this;
+    const { trail } = plan;
+    const search = roster.prepare();
+    if (search) await search;
+
+    const chosen = plan.to ?? (trail?.failedAt && (await roster.detour(trail.failedAt)));
+    const endpoint = chosen ?? roster.preferred;
+    const attempt: Attempt = {
+      endpoint,
+      plan,
+      exchange: undefined,
+      abandon: undefined,
+      isLeft: false,
+    };
+
+    const lateMs = (request.waitMs ?? 0) + PROBE_AFTER_MS;
+    const timer = setInterval(() => roster.doubt(endpoint), lateMs).unref();
+    this.#open.add(attempt);
+
     try {
-      const answer = await endpoint.send(request);
-      if (endpoint.address.isNode && performance.now() > this.#listedMs + MEMBERS_AGE_MS) {
-        this.#learnMembers(endpoint).catch(() => {
-          // The known addresses stay.
-        });
-      }
+      const answer = await this.#begin(attempt, request);
+      this.#noteAnswer(request, plan, answer);
       return answer;
     } catch (error) {
-      if (isTransient(asValue(error)) && this.#current === endpoint) {
-        const next = (this.#endpoints.indexOf(endpoint) + 1) % this.#endpoints.length;
-        this.#current = this.#endpoints[next] ?? endpoint;
-      }
-      throw error;
+      const isTrouble = isTransient(asValue(error));
+      if (trail) trail.failedAt = isTrouble ? endpoint : undefined;
+
+      const hasFailedDial = error instanceof UnsentError && !attempt.isLeft;
+      if (hasFailedDial) roster.judge(endpoint, "unreachable");
+      else if (isTrouble) roster.doubt(endpoint);
+
+      const mayGoOn = isTrouble && (attempt.isLeft || (hasFailedDial && roster.hasChoice));
+      if (!mayGoOn || plan.atSuspect !== "repeat") throw error;
+    } finally {
+      clearInterval(timer);
+      this.#open.delete(attempt);
     }
+    return await this.send(request, { atSuspect: "fail", trail });
   }
 
   /** Retries for `giveUpMs`, but after an unknown outcome only what `isRepeatable`. */
   async call(request: Request, giveUpMs: number, isRepeatable: boolean): Promise<Answer> {
     const endMs = performance.now() + giveUpMs;
+    const plan: Plan = { atSuspect: request.method === "GET" ? "repeat" : "wait", trail: {} };
 
     for (let failures = 0; ; failures++) {
       const limitMs = Math.ceil(Math.max(endMs - performance.now(), LAST_ATTEMPT_MS));
-      const answer = await this.send({ ...request, limitMs }).catch(asValue);
+      const answer = await this.send({ ...request, limitMs }, plan).catch(asValue);
       if (!(answer instanceof Error)) return answer;
 
       if (!isTransient(answer)) throw answer;
@@ -91,21 +158,59 @@ export class Cluster {
     }
   }
 
-  /** Lets the program outlive the nodes that it was given. */
-  async #learnMembers(endpoint: Endpoint): Promise<void> {
-    this.#listedMs = performance.now();
-    const { lines } = await endpoint.send({ method: "GET", path: "/v1/cluster/members" });
+  #begin(attempt: Attempt, request: Request): Promise<Answer> {
+    const { onLateAnswer } = attempt.plan;
+    const answered = attempt.endpoint.send(request, (exchange) => {
+      attempt.exchange = exchange;
+    });
+    if (!onLateAnswer) return answered;
 
-    const known = new Map(this.#endpoints.map((other) => [other.address.url.href, other]));
-    const listed = new Set(this.#given);
-    for (const member of (lines[0] as { members: Member[] }).members) {
-      if (!member.http_addr || member.status !== "alive") continue;
-
-      // HTTP may listen on all of a machine's addresses, or on its loopback alone.
-      const url = new URL(`${endpoint.address.url.protocol}//${member.addr}`);
-      url.port = member.http_addr.replace(/.*:/, "");
-      listed.add(known.get(url.href) ?? new Endpoint({ url, isNode: true }, this.#settings));
-    }
-    this.#endpoints = [...listed];
+    return new Promise((resolve, reject) => {
+      attempt.abandon = reject;
+      answered.then((answer) => (attempt.isLeft ? onLateAnswer(answer) : resolve(answer)), reject);
+    });
   }
+
+  #noteAnswer(request: Request, { trail, to }: Plan, { endpoint, headers }: Answer): void {
+    const { roster } = this;
+    roster.learnFrom(endpoint);
+
+    if (trail?.failedAt) {
+      // An older node shows a sick disk only by failing where another succeeds. A call that waits
+      // for an owner proves nothing by that.
+      const isOutdone = trail.failedAt === roster.preferred && !request.pool && !to;
+      if (isOutdone && trail.failedAt.hidesCondition) roster.preferred = endpoint;
+      trail.failedAt = undefined;
+    }
+
+    const cause = causeIn(headers["narad-condition"]);
+    if (cause) roster.judge(endpoint, cause);
+  }
+
+  #leaveSuspects(): void {
+    const { suspects } = this.roster;
+    for (const attempt of this.#open) {
+      // A node with a full disk still answers.
+      const cause = suspects.causeOf(attempt.endpoint);
+      if (cause && cause !== "disk_full" && !attempt.isLeft) leave(attempt);
+    }
+
+    if (this.logs.size === 0) return;
+    for (const report of suspects.takeReports()) for (const log of this.logs) log(report);
+  }
+}
+
+function leave(attempt: Attempt): void {
+  const { endpoint, plan, exchange, abandon } = attempt;
+  const why = `${endpoint.name} was left for another node`;
+  attempt.isLeft = true;
+
+  if (exchange?.isSent && abandon) {
+    exchange.unref();
+    exchange.allowSilence(ABANDONED_MS);
+    abandon(new UnknownOutcomeError(why));
+  } else if (!exchange?.isSent || plan.atSuspect !== "wait") {
+    exchange?.abort(why);
+  }
+  plan.onSuspect?.();
 }

@@ -81,6 +81,12 @@ export function encodeJob(data: unknown, options: JobOptions, dedupId: string | 
   return JSON.stringify(line);
 }
 
+/** Exchanges one UUID for another in a line of `encodeJob`, whose last field is the id. */
+export function replaceDedupId(line: string, uuid: string): string {
+  const ending = `${uuid}"}`;
+  return line.slice(0, -ending.length) + ending;
+}
+
 /** A node would take an empty id for none. */
 export function checkDedupId(dedupId: string): string {
   if (typeof dedupId === "string" && dedupId !== "") return dedupId;

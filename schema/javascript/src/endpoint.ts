@@ -3,19 +3,20 @@
 import * as http from "node:http";
 import * as net from "node:net";
 import * as tls from "node:tls";
-import { errorOf, NaradError, UnknownOutcomeError } from "./errors.js";
+import { errorOf, NaradError, UnknownOutcomeError, UnsentError } from "./errors.js";
+import { Exchange, type Reply } from "./exchange.js";
 import { type Address, type Credentials, loadCredentials, type Settings } from "./settings.js";
 
 /** The name in every node's certificate, whatever its address. */
 const NODE_NAME = "node.narad.internal";
-/** A machine that is gone refuses nothing. This allows for one lost packet and a handshake. */
-const CONNECT_MS = 3_000;
 /** Below the minute after which load balancers close an idle connection. */
-const IDLE_MS = 30_000;
+export const IDLE_MS = 30_000;
 /** The long polls of a worker's 64 topics, and as many other calls. */
 const CONNECTIONS_MAX = 128;
-/** Several times the largest answer of a node. */
-const ANSWER_MAX_BYTES = 64 << 20;
+/** Beyond so many open requests, those that name a `pool` leave the common one to the others. */
+const CROWD = 32;
+/** A longer round trip is more likely a lost packet or a blocked event loop. */
+const ROUND_TRIP_MAX_MS = 500;
 
 export interface Request {
   method: "GET" | "POST";
@@ -25,16 +26,29 @@ export interface Request {
   waitMs?: number;
   /** The caller's own bound on a silence. */
   limitMs?: number;
+  /** Requests that may wait for the same thing. They cannot use up the connections of others. */
+  pool?: string | undefined;
 }
 
 export interface Answer {
+  endpoint: Endpoint;
   headers: http.IncomingHttpHeaders;
   /** The JSON value of each line. */
   lines: unknown[];
 }
 
+type OnOpen = (exchange: Exchange) => void;
+
 export class Endpoint {
   readonly address: Address;
+  /** The node behind the address, once that is known. */
+  id: string | undefined;
+  /** When it last showed life. */
+  heardMs = -Infinity;
+  /** It was given, or has answered. Other addresses may just be out of this client's reach. */
+  isExpected: boolean;
+  /** Its probes tell only that it runs, as those of older nodes do. */
+  hidesCondition = false;
   readonly #settings: Settings;
   readonly #agent = new http.Agent({
     keepAlive: true,
@@ -43,27 +57,55 @@ export class Endpoint {
   });
   #credentials: Credentials | undefined;
   #hasReachedNode = false;
+  #openRequests = 0;
+  #quickestDialMs: number | undefined;
 
-  constructor(address: Address, settings: Settings) {
+  readonly #onLife = (): void => {
+    this.heardMs = performance.now();
+    this.isExpected = true;
+  };
+
+  constructor(address: Address, settings: Settings, isGiven: boolean) {
     this.address = address;
+    this.isExpected = isGiven;
     this.#settings = settings;
-    Object.assign(this.#agent, { createConnection: () => this.#connect() });
+    Object.assign(this.#agent, { createConnection: () => this.#timeDial(this.#connect()) });
+  }
+
+  get name(): string {
+    return this.id ?? this.address.url.host;
+  }
+
+  get roundTripMs(): number {
+    return this.#quickestDialMs ?? 0;
+  }
+
+  /** Sends a probe, which waits for no free connection, carries no secret and keeps no process. */
+  askHealth(): Exchange {
+    // Without a call that fails here, nothing else would notice a rotated certificate.
+    if (!this.#credentials || this.#openRequests === 0) {
+      this.#credentials = loadCredentials(this.#settings);
+    }
+
+    const exchange = this.#open({ method: "GET", path: "/healthz", pool: "(probes)" }, undefined);
+    exchange.unref();
+    return exchange;
   }
 
   /** Makes one attempt. It fails only with a `NaradError`. */
-  async send(request: Request): Promise<Answer> {
+  async send(request: Request, onOpen?: OnOpen): Promise<Answer> {
     this.#credentials ??= loadCredentials(this.#settings);
     const { authorization } = this.#credentials;
 
     try {
-      return await this.#exchange(request, authorization);
+      return await this.#exchange(request, authorization, onOpen);
     } catch (error) {
       // A secret or a certificate may have been rotated.
       this.#credentials = loadCredentials(this.#settings);
       const isLoginOver = /^(wrongSecret|loginEnded)$/.test((error as NaradError).code);
       if (!isLoginOver || authorization === this.#credentials.authorization) throw error;
 
-      return await this.#exchange(request, this.#credentials.authorization);
+      return await this.#exchange(request, this.#credentials.authorization, onOpen);
     }
   }
 
@@ -87,46 +129,53 @@ export class Endpoint {
     return socket.setNoDelay();
   }
 
-  #exchange(request: Request, authorization: string | undefined): Promise<Answer> {
+  #timeDial(socket: net.Socket): net.Socket {
+    const beganMs = performance.now();
+
+    // Only the handshake shows life, since a paused node's kernel accepts connections too.
+    socket.once("secureConnect", this.#onLife);
+    return socket.once("connect", () => {
+      const dialMs = performance.now() - beganMs;
+      this.#quickestDialMs = Math.min(this.#quickestDialMs ?? ROUND_TRIP_MAX_MS, dialMs);
+    });
+  }
+
+  #open(request: Request, authorization: string | undefined): Exchange {
     const { url } = this.address;
-    const headers = { host: url.host, ...(authorization ? { authorization } : {}) };
+    const { method, body, waitMs = 0 } = request;
+    const headers = authorization ? { host: url.host, authorization } : { host: url.host };
     const path = url.pathname.replace(/\/$/, "") + request.path;
     const callMs = Math.min(this.#settings.callMs, request.limitMs ?? Infinity);
-    let isSent = false;
 
-    const exchanged = new Promise<[http.IncomingMessage, string]>((resolve, reject) => {
-      const outgoing = http.request({ agent: this.#agent, method: request.method, path, headers });
-      const silence = new Silence((error) => outgoing.destroy(error));
-      const connected = (): void => {
-        isSent = true;
-        silence.allow(callMs + (request.waitMs ?? 0));
-      };
+    // The agent keeps a pool for each `host`, which has no say in where it connects.
+    const host = this.#openRequests < CROWD ? undefined : request.pool;
+    const options = { agent: this.#agent, host, method, path, headers };
+    return new Exchange(options, { body, callMs, waitMs, onLife: this.#onLife });
+  }
 
-      outgoing.on("socket", (socket) => {
-        if (!socket.connecting) return connected();
+  #exchange(request: Request, authorization: string | undefined, onOpen?: OnOpen): Promise<Answer> {
+    const exchange = this.#open(request, authorization);
+    this.#openRequests += 1;
+    onOpen?.(exchange);
 
-        silence.allow(Math.min(CONNECT_MS, callMs));
-        socket.once(socket instanceof tls.TLSSocket ? "secureConnect" : "connect", connected);
-      });
-      outgoing.on("response", (incoming) => readBody(incoming, silence).then(resolve, reject));
-      outgoing.on("error", reject);
-      outgoing.on("close", () => silence.end());
-      outgoing.end(request.body);
-    });
-
-    return exchanged.then(
-      ([incoming, text]) => this.#parse(request, incoming, text),
-      (error) => Promise.reject(this.#explain(error, isSent)),
+    return exchange.reply.then(
+      (reply) => {
+        this.#openRequests -= 1;
+        return this.#parse(request, reply);
+      },
+      (error) => {
+        this.#openRequests -= 1;
+        throw this.#explain(error, exchange.isSent);
+      },
     );
   }
 
-  #parse(request: Request, incoming: http.IncomingMessage, text: string): Answer {
-    const status = incoming.statusCode ?? 0;
+  #parse(request: Request, { status, headers, text }: Reply): Answer {
     const lines = parseLines(text);
-    const isJson = /^application\/(json|x-ndjson)/.test(incoming.headers["content-type"] ?? "");
+    const isJson = /^application\/(json|x-ndjson)/.test(headers["content-type"] ?? "");
     if (status < 300 && isJson && lines) {
       this.#hasReachedNode = true;
-      return { headers: incoming.headers, lines };
+      return { endpoint: this, headers, lines };
     }
 
     const { origin } = this.address.url;
@@ -165,55 +214,8 @@ export class Endpoint {
     const hint = isNode
       ? "check that the node runs, with http two ports above listen; or name that port as a URL"
       : "check that the node runs, and its setting http";
-    return new NaradError("unavailable", message, hint, { cause });
+    return new UnsentError("unavailable", message, hint, { cause });
   }
-}
-
-/** A timeout that first reads what has arrived while a handler blocked the event loop. */
-class Silence {
-  readonly #onTimeout: (error: Error) => void;
-  #timer: NodeJS.Timeout | undefined;
-  #check: NodeJS.Immediate | undefined;
-
-  constructor(onTimeout: (error: Error) => void) {
-    this.#onTimeout = onTimeout;
-  }
-
-  allow(ms: number): void {
-    this.end();
-    this.#timer = setTimeout(() => {
-      this.#check = setImmediate(() => this.#onTimeout(new Error(`no answer in ${ms} ms`)));
-    }, ms);
-  }
-
-  interrupt(): void {
-    clearImmediate(this.#check);
-    this.#timer?.refresh();
-  }
-
-  end(): void {
-    clearImmediate(this.#check);
-    clearTimeout(this.#timer);
-  }
-}
-
-function readBody(
-  incoming: http.IncomingMessage,
-  silence: Silence,
-): Promise<[http.IncomingMessage, string]> {
-  const chunks: Buffer[] = [];
-  let sizeBytes = 0;
-
-  return new Promise((resolve, reject) => {
-    incoming.on("data", (chunk: Buffer) => {
-      silence.interrupt();
-      chunks.push(chunk);
-      sizeBytes += chunk.length;
-      if (sizeBytes > ANSWER_MAX_BYTES) incoming.destroy(new Error("the answer is too large"));
-    });
-    incoming.on("error", reject);
-    incoming.on("end", () => resolve([incoming, Buffer.concat(chunks).toString()]));
-  });
 }
 
 function parseLines(text: string): unknown[] | undefined {

@@ -24,6 +24,9 @@ export class UnknownOutcomeError extends NaradError {
   }
 }
 
+/** The request has not left this process. */
+export class UnsentError extends NaradError {}
+
 /** Some jobs of `addBulk` were not stored, or may not be. */
 export class BulkError extends NaradError {
   override name = "BulkError";

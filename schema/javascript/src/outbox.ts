@@ -1,8 +1,9 @@
-// Sends a topic's new jobs in order. One request is under way, and the next takes all that waits.
+// Sends a queue's new jobs in batches, and retries each until it has a result.
 
 import { setMaxListeners } from "node:events";
-import { setImmediate as nextTurn, setTimeout as sleep } from "node:timers/promises";
-import { type Cluster, pauseMs } from "./cluster.js";
+import { setTimeout as sleep } from "node:timers/promises";
+import { type Cluster, type Plan, pauseMs } from "./cluster.js";
+import { replaceDedupId } from "./codec.js";
 import {
   asValue,
   errorOf,
@@ -11,19 +12,28 @@ import {
   NaradError,
   type Problem,
   UnknownOutcomeError,
+  UnsentError,
 } from "./errors.js";
+import { type Batch, Lanes } from "./lanes.js";
+import type { Owners } from "./owners.js";
 import type { Added } from "./types.js";
 
-/** Within a node's 10,000 records and 4 MiB a call, even at three bytes a character. */
-const REQUEST_MAX_LINES = 5_000;
-const REQUEST_MAX_CHARS = 1 << 20;
 /** Bounds the memory of a program that adds faster than the nodes store. */
 const WAITING_MAX_CHARS = 256 << 20;
 
 export type Result = Added | NaradError;
 
-interface Line {
+export interface NewJob {
   text: string;
+  key: string | Buffer | undefined;
+  id: string | undefined;
+  /** Its id is automatic, chooses its partition, and has never been sent. */
+  mayRedraw: boolean;
+}
+
+export interface Line extends NewJob {
+  /** Its place among the jobs of its queue. */
+  number: number;
   result: Result | undefined;
   isUnderWay: boolean;
   /** An earlier attempt may have stored it. */
@@ -42,21 +52,24 @@ export class Outbox {
   readonly #cluster: Cluster;
   readonly #path: string;
   readonly #giveUpMs: number;
-  #waiting: Line[] = [];
-  #waitingChars = 0;
-  #isSending = false;
+  readonly #owners: Owners;
+  readonly #lanes: Lanes;
+  #added = 0;
+  #isScheduled = false;
   #lastError: NaradError | undefined;
 
   constructor(cluster: Cluster, topicPath: string, giveUpMs: number) {
     this.#cluster = cluster;
     this.#path = `${topicPath}/records`;
     this.#giveUpMs = giveUpMs;
+    this.#owners = cluster.ownersOf(topicPath);
+    this.#lanes = new Lanes(this.#owners);
   }
 
   /** Gives up after a time in which none of these jobs got its result, or at the signal. */
-  add(jobs: string[], signal: AbortSignal | undefined): Promise<Result[]> {
-    const chars = jobs.reduce((sum, job) => sum + job.length, 0);
-    if (this.#waitingChars + chars > WAITING_MAX_CHARS) {
+  add(jobs: NewJob[], signal: AbortSignal | undefined): Promise<Result[]> {
+    const chars = jobs.reduce((sum, job) => sum + job.text.length, 0);
+    if (this.#lanes.waitingChars + chars > WAITING_MAX_CHARS) {
       throw new NaradError("busy", "over 256 MiB of jobs would wait", "await earlier ones first");
     }
 
@@ -71,10 +84,7 @@ export class Outbox {
         resolve(lines.map((line) => line.result as Result));
       };
 
-      const lines = jobs.map((text): Line => {
-        const result = undefined;
-        return { text, result, isUnderWay: false, isInDoubt: false, onResult };
-      });
+      const lines = jobs.map((job) => lineOf(job, this.#added++, onResult));
 
       const abort = (): void => {
         const cause = signal?.reason;
@@ -89,9 +99,8 @@ export class Outbox {
       if (signal) setMaxListeners(0, signal);
       signal?.addEventListener("abort", abort);
 
-      for (const line of lines) this.#waiting.push(line);
-      this.#waitingChars += chars;
-      if (!this.#isSending) void this.#sendAll();
+      for (const line of lines) this.#lanes.push(line);
+      this.#schedule();
     });
   }
 
@@ -99,53 +108,85 @@ export class Outbox {
     return new NaradError("unavailable", `no answer in ${this.#giveUpMs} ms`, "check the nodes");
   }
 
-  async #sendAll(): Promise<void> {
-    this.#isSending = true;
+  /** The callers whom the last answer has woken add their next jobs before the next turn. */
+  #schedule(): void {
+    if (this.#isScheduled || this.#lanes.waitingChars === 0) return;
 
-    for (let failures = 0; this.#waiting.length > 0; ) {
-      // The callers whom the last answer has woken add their next jobs meanwhile.
-      await nextTurn();
-      const batch = this.#takeBatch();
-      await this.#send(batch);
-
-      const again = batch.filter((line) => !line.result);
-      failures = again.length === batch.length ? failures + 1 : 0;
-      if (again.length === 0) continue;
-
-      this.#waiting = again.concat(this.#waiting);
-      for (const line of again) this.#waitingChars += line.text.length;
-
-      // The timers of the waiting calls keep the process alive, and only they should.
-      await sleep(pauseMs(failures), undefined, { ref: false });
-    }
-    this.#isSending = false;
+    this.#isScheduled = true;
+    setImmediate(() => void this.#dispatch());
   }
 
-  #takeBatch(): Line[] {
-    let count = 0;
-    let chars = 0;
-    for (const line of this.#waiting) {
-      const isFull = count === REQUEST_MAX_LINES || chars + line.text.length > REQUEST_MAX_CHARS;
-      if (isFull && count > 0) break;
+  async #dispatch(): Promise<void> {
+    // Jobs wait here and not in a batch, where they would be in doubt and their ids fixed.
+    const lookup = this.#lanes.needsOwners && this.#owners.refresh();
+    if (lookup) await lookup;
+    const search = this.#cluster.roster.prepare();
+    if (search) await search;
 
-      count += 1;
-      chars += line.text.length;
+    this.#isScheduled = false;
+    for (const batch of this.#lanes.takeBatches()) void this.#run(batch);
+  }
+
+  async #run(batch: Batch): Promise<void> {
+    const { lane, lines } = batch;
+    if (this.#lanes.needsOwners) this.#redrawIds(lines);
+    await this.#send(batch, lines);
+
+    lane.failures = lines.some((line) => line.result) ? 0 : lane.failures + 1;
+    if (lines.some((line) => !line.result)) {
+      // The timers of the waiting calls keep the process alive, and only they should.
+      await sleep(pauseMs(lane.failures), undefined, { ref: false });
     }
 
-    this.#waitingChars -= chars;
-    return this.#waiting.splice(0, count);
+    this.#lanes.end(batch);
+    this.#schedule();
+  }
+
+  #redrawIds(lines: Line[]): void {
+    const avoided = this.#owners.avoided();
+    if (avoided.length === 0) return;
+
+    for (const line of lines) {
+      if (!line.mayRedraw) continue;
+
+      line.id = this.#owners.drawAround(avoided, line.id as string);
+      line.text = replaceDedupId(line.text, line.id);
+    }
+  }
+
+  /** Whether an original that arrives after its repeat would be dropped, and disturb no order. */
+  #mayRepeatEarly(lines: Line[]): boolean {
+    const { layout } = this.#owners;
+    if (!layout || layout.ordered || layout.dedup_until_done) return false;
+    if (layout.dedup_window_ms <= this.#cluster.callMs) return false;
+
+    return lines.every((line) => line.id !== undefined && !line.isInDoubt);
+  }
+
+  #plan(batch: Batch, lines: Line[]): Plan {
+    if (this.#mayRepeatEarly(lines)) return { atSuspect: "fail", trail: batch.lane };
+
+    const onSuspect = (): void => {
+      this.#lanes.bypass(batch);
+      this.#schedule();
+    };
+    return { atSuspect: "wait", trail: batch.lane, onSuspect };
   }
 
   /** Leaves the lines that are to be sent again without a result. */
-  async #send(batch: Line[]): Promise<void> {
-    const lines = batch.filter((line) => !line.result);
+  async #send(batch: Batch, part: Line[]): Promise<void> {
+    const lines = part.filter((line) => !line.result);
     if (lines.length === 0) return;
 
     for (const line of lines) line.isUnderWay = true;
     const body = lines.map((line) => line.text).join("\n");
-    const request = { method: "POST", path: this.#path, body } as const;
-    const answer = await this.#cluster.send(request).catch(asValue);
-    for (const line of lines) line.isUnderWay = false;
+    const request = { method: "POST", path: this.#path, body, pool: batch.lane.owner } as const;
+    const answer = await this.#cluster.send(request, this.#plan(batch, lines)).catch(asValue);
+
+    for (const line of lines) {
+      line.isUnderWay = false;
+      line.mayRedraw &&= answer instanceof UnsentError;
+    }
 
     if (!(answer instanceof NaradError)) {
       this.#lastError = undefined;
@@ -155,14 +196,17 @@ export class Outbox {
     } else if (lines.length > 1 && /^(invalid|tooLarge)$/.test(answer.code)) {
       // Nothing is stored, and one caller's job must not fail the others'.
       const first = lines.splice(0, lines.length >> 1);
-      await this.#send(first);
-      if (first.every((line) => line.result)) await this.#send(lines);
+      await this.#send(batch, first);
+      if (first.every((line) => line.result)) await this.#send(batch, lines);
     } else {
       for (const line of lines) this.#settle(line, answer);
     }
   }
 
   #settle(line: Line, result: Result): void {
+    const isOnItsWay = !(result instanceof NaradError) && result.offset === undefined;
+    if (isOnItsWay && line.id !== undefined) this.#owners.doubt(line.key ?? line.id);
+
     if (result instanceof NaradError && isTransient(result)) {
       line.isInDoubt ||= mayHaveHappened(result);
       this.#lastError = result;
@@ -170,6 +214,21 @@ export class Outbox {
       finish(line, result);
     }
   }
+}
+
+function lineOf({ text, key, id, mayRedraw }: NewJob, number: number, onResult: () => void): Line {
+  const result = undefined;
+  return {
+    text,
+    key,
+    id,
+    mayRedraw,
+    number,
+    result,
+    isUnderWay: false,
+    isInDoubt: false,
+    onResult,
+  };
 }
 
 function resultOf(line: Line, outcome: Outcome | undefined): Result {

@@ -4,7 +4,7 @@ import { type Cluster, clusterOf } from "./cluster.js";
 import { checkDedupId, encodeJob } from "./codec.js";
 import type { Answer } from "./endpoint.js";
 import { asValue, BulkError, NaradError } from "./errors.js";
-import { Outbox } from "./outbox.js";
+import { type NewJob, Outbox } from "./outbox.js";
 import type { Added, BulkJob, JobOptions, QueueOptions, TopicSettings } from "./types.js";
 
 const JOB_OPTIONS = ["key", "headers", "delayMs", "at", "dedupId"];
@@ -110,9 +110,14 @@ export class Queue<Data = unknown> {
     return this.#cluster.call({ method, path, body }, this.#giveUpMs, true);
   }
 
-  #encode(data: Data, options: JobOptions): string {
-    const dedupId = options.dedupId ?? (this.#drawsIds ? randomUUID() : undefined);
-    return encodeJob(data, options, dedupId);
+  #encode(data: Data, options: JobOptions): NewJob {
+    const id = options.dedupId ?? (this.#drawsIds ? randomUUID() : undefined);
+    const text = encodeJob(data, options, id);
+
+    // The caller may reuse its bytes.
+    const key = typeof options.key === "object" ? Buffer.from(options.key) : options.key;
+    const mayRedraw = this.#drawsIds && id !== options.dedupId && key === undefined;
+    return { text, key, id, mayRedraw };
   }
 }
 

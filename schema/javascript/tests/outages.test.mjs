@@ -3,6 +3,7 @@ import { readFileSync, statSync, writeFileSync } from "node:fs";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Queue, Worker } from "narad";
+import { partitionForKey } from "./node_modules/narad/dist/owners.js";
 import { Balancer, Nodes, numbered, start, until } from "./support.mjs";
 
 const JOBS = process.env.NARAD_LONG === "1" ? 100_000 : 20_000;
@@ -89,4 +90,86 @@ test("a node that hangs or dies holds up no other", async (t) => {
     await until(() => numbered(100, first).every(({ data }) => seen.has(data)));
     await worker.close();
   }
+});
+
+// The rules that all clients share are in the table of outage cases.
+test("owners and suspects", async (t) => {
+  const nodes = await Nodes.start(t, "3");
+  const urls = ["n1", "n2", "n3"].map((id) => nodes.url(id));
+
+  await t.test("keys hash as in a node", async () => {
+    const queue = new Queue("hashed", { connection: nodes.connection });
+    await queue.create({ partitions: 7, ordered: true });
+
+    const keys = numbered(100, 1).flatMap(({ data }) => [`é😀${data}`, Buffer.alloc(data, -data)]);
+    const added = await queue.addBulk(keys.map((key) => ({ data: 0, key })));
+    assert.deepEqual(
+      added.map((job) => job.partition),
+      keys.map((key) => partitionForKey(key, 7)),
+    );
+  });
+
+  await t.test("queues behind a proxy share one lookup, and send no probes", async (t) => {
+    const balancer = await Balancer.start(t, urls);
+    const queue = () => new Queue("proxied", { connection: balancer.connection, dedupIds: true });
+    await queue().create();
+
+    balancer.lossy = /records/;
+    balancer.losses = 3;
+    await Promise.all(numbered(20).map(({ data }) => queue().add(data)));
+    assert.equal(balancer.count(/owners/), 1);
+    assert.equal(balancer.count(/healthz|members/), 0);
+  });
+
+  await t.test("a key that gets another owner waits for its open request", async (t) => {
+    const balancer = await Balancer.start(t, urls.slice(0, 1));
+    const queue = new Queue("grown", { connection: { ...balancer.connection, callMs: 600_000 } });
+    await queue.create({ partitions: 1 });
+
+    balancer.holds = /records/;
+    const first = queue.add(1, { key: "a", dedupId: "1" });
+    await until(() => balancer.release);
+    await nodes.narad("narad topic alter grown --partitions 3");
+
+    let isStored = false;
+    const second = queue.add(2, { key: Buffer.from("a"), dedupId: "2" }).then(() => {
+      isStored = true;
+    });
+
+    // Another key of the same partition gets through as soon as the new owners are known.
+    const key = [..."bcdefghij"].find((key) => partitionForKey(key, 3) === partitionForKey("a", 3));
+    const others = [];
+    await until(() => others.push(queue.add(0, { key })) && balancer.count(/records/) > 0);
+    await Promise.all(others);
+    assert.equal(isStored, false);
+
+    balancer.release();
+    await Promise.all([first, second]);
+  });
+
+  await t.test("neither a suspect nor an abandoned poll keeps a process alive", async (t) => {
+    const balancer = await Balancer.start(t, urls.slice(0, 1));
+    await nodes.narad("narad topic create left");
+
+    // The timer fires only if something else keeps the process alive.
+    const source = `
+      const worker = new (require("narad").Worker)("left", () => {}, {
+        connection: { callMs: 600_000 },
+        log: (line) => (console.log(line), /^avoiding n1/.test(line) && worker.close()),
+      });
+      worker.done.then(() => setTimeout(() => process.exit(3), 60_000).unref());`;
+
+    balancer.holds = /leases/;
+    const env = { NARAD_SERVER: `${balancer.connection.servers[0]},${urls[1]}` };
+
+    // While n2 is paused, the worker can only begin at n1.
+    await nodes.script(["pause", "n2"]);
+    const program = start(t, ["-e", source], env);
+    await until(() => balancer.release, program);
+
+    await nodes.script(["resume", "n2"]);
+    await nodes.script(["pause", "n1"]);
+    assert.deepEqual(await program.ended, [0, null], program.errors);
+    assert.match(program.output, /^avoiding n1: it does not answer$/m);
+  });
 });

@@ -133,6 +133,9 @@ export class Balancer {
   lossy = /./;
   /** So many requests get 404, as from a proxy without a backend. */
   refusals = 0;
+  /** The next request that matches is kept back, until `release` is called. */
+  holds = undefined;
+  release = undefined;
   #turn = 0;
 
   static async start(t, urls) {
@@ -151,6 +154,12 @@ export class Balancer {
 
   #pass(incoming, outgoing, urls) {
     const { method, headers, url: path } = incoming;
+    if (this.holds?.test(path)) {
+      this.holds = undefined;
+      this.release = () => this.#pass(incoming, outgoing, urls);
+      return;
+    }
+
     this.paths.push(path);
     if (this.refusals > 0) {
       this.refusals -= 1;

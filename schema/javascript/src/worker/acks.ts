@@ -39,7 +39,7 @@ export class Acks {
   }
 
   sendQueued(): void {
-    this.#sendApart(this.#take(() => true));
+    this.sendApart(this.#take(() => true));
   }
 
   takeForPoll(source: Source): Lease[] {
@@ -60,7 +60,7 @@ export class Acks {
     });
 
     if (open.length > 0) this.#detourUntilMs = performance.now() + DETOUR_MS;
-    this.#sendApart(open);
+    this.sendApart(open);
   }
 
   #take(isWanted: (lease: Lease) => boolean): Lease[] {
@@ -72,7 +72,7 @@ export class Acks {
   }
 
   /** One request for each partition, since an owner that is away must not hold up other acks. */
-  #sendApart(leases: Lease[]): void {
+  sendApart(leases: Lease[]): void {
     for (const group of byPartition(leases)) {
       void this.#leases.settle("acks", group).then((failed) => this.#leases.release(group, failed));
     }

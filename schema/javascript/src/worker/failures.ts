@@ -90,7 +90,7 @@ export class Failures {
   async #delay(lease: Lease, error: unknown): Promise<number | undefined> {
     const state = this.#state;
     const named = error instanceof Retry ? error.delayMs : undefined;
-    if (named === undefined) await this.#refreshSettings(lease);
+    if (named === undefined || !lease.source.settings) await this.#refreshSettings(lease);
 
     const { deliveries, alone } = lease.message;
     const { max_deliveries = 0, retry_backoff } = lease.source.settings ?? {};
@@ -118,7 +118,7 @@ export class Failures {
       this.#state.notify();
     });
 
-    await this.#state.until(() => isDone, SLOW_MS);
+    await this.#state.until(() => isDone, lease.source.settings ? SLOW_MS : undefined);
   }
 
   /** Never 0, which would ask for the topic's backoff. */

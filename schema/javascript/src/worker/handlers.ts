@@ -41,7 +41,7 @@ export class Handlers<Data> {
     const { state, acks, leases, failures } = this.#parts;
     state.occupySlot(lease);
 
-    if (lease.message.alone || lease.source.settings?.ordered) {
+    if (lease.message.alone || lease.source.isOrdered) {
       await state.until(() => state.isStopping || this.#isTurnOf(lease));
       if (lease.isLost) return state.release(lease);
       if (state.isStopping) return await leases.giveBack([lease]);

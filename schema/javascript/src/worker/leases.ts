@@ -1,7 +1,8 @@
 // Extends and settles leases, through restarts and moves.
 
 import { setTimeout as sleep } from "node:timers/promises";
-import { pauseMs } from "../cluster.js";
+import { pauseMs, type Trail } from "../cluster.js";
+import type { Answer } from "../endpoint.js";
 import { asValue, errorOf, isTransient, NaradError, type Problem } from "../errors.js";
 import type { Lease, Setup, State } from "./state.js";
 
@@ -13,6 +14,8 @@ const STOP_PATIENCE_MS = 20_000;
 const EXTENSION_MAX_MS = 10_000;
 /** The most time between two looks for leases to extend. */
 const LOOK_MAX_MS = 250;
+/** What a lease is taken to last until its topic's settings have come. */
+const UNKNOWN_VISIBILITY_MS = 300;
 
 /** A route below the topic, with its query. */
 export type Route = string;
@@ -21,6 +24,11 @@ interface SettleOptions {
   /** Of a nack or reject. */
   detail?: string | undefined;
   mayRepeat?: (error: NaradError) => boolean;
+}
+
+/** The parameters that polls and extensions share. */
+export function leaseQuery(visibilityMs: number, { consumer }: Setup): string {
+  return `${visibilityMs > 0 ? `visibility=${visibilityMs}ms&` : ""}consumer=${consumer}`;
 }
 
 export function byPartition(leases: Iterable<Lease>): Iterable<Lease[]> {
@@ -51,9 +59,10 @@ export class Leases {
   ): Promise<Map<Lease, NaradError>> {
     const failed = new Map<Lease, NaradError>();
     const beganMs = performance.now();
+    const trail: Trail = {};
 
     for (let open = leases, failures = 0; ; failures++) {
-      const errors = await this.#send(route, open, detail);
+      const errors = await this.#send(route, open, trail, detail);
       const { isStopping, isForced } = this.#state;
       const endMs = beganMs + (isStopping ? STOP_PATIENCE_MS : PATIENCE_MS);
       const isLate = isForced || performance.now() >= endMs;
@@ -71,15 +80,19 @@ export class Leases {
     }
   }
 
-  async #send(route: Route, leases: Lease[], detail?: string): Promise<(NaradError | undefined)[]> {
+  async #send(
+    route: Route,
+    leases: Lease[],
+    trail: Trail,
+    detail?: string,
+  ): Promise<(NaradError | undefined)[]> {
     const errors: (NaradError | undefined)[] = [];
 
     while (errors.length < leases.length) {
       const rest = leases.slice(errors.length);
       const lines = rest.map(({ message }) => ({ receipt_handle: message.receipt_handle, detail }));
-      const path = `${rest[0]?.source.path}/${route}`;
-      const request = { method: "POST", path, body: JSON.stringify(lines) } as const;
-      const answer = await this.#setup.cluster.send(request).catch(asValue);
+      const body = JSON.stringify(lines);
+      const answer = await this.#post(route, rest[0] as Lease, body, trail).catch(asValue);
 
       // When all lines are refused, the answer is only the first one's error.
       if (answer instanceof NaradError && answer.code === "staleLease") {
@@ -93,6 +106,20 @@ export class Leases {
       }
     }
     return errors;
+  }
+
+  /** After trouble it goes straight to the owner, from which the usual node may be cut off. */
+  async #post(route: Route, lease: Lease, body: string, trail: Trail): Promise<Answer> {
+    const { cluster } = this.#setup;
+    const { path, owners, visits } = lease.source;
+    const owner = owners[lease.message.partition] ?? "(unknown)";
+    if (trail.failedAt) visits.settleDirectly();
+
+    const isDirect = visits.settlesDirectly && trail.failedAt?.id !== owner;
+    const to = isDirect ? await cluster.roster.reach([owner]) : undefined;
+
+    const request = { method: "POST", path: `${path}/${route}`, body, pool: owner } as const;
+    return await cluster.send(request, { atSuspect: "repeat", to, trail });
   }
 
   /** Ends leases, with the error of each that was not settled. */
@@ -139,13 +166,17 @@ export class Leases {
     const look = (): void => {
       const nowMs = performance.now();
       const due = [...this.#state.held].filter((lease) => {
-        const everyMs = Math.min(lease.visibilityMs / 3, EXTENSION_MAX_MS);
+        lease.visibilityMs ||= lease.source.settings?.visibility_ms ?? 0;
+        const everyMs = Math.min(
+          (lease.visibilityMs || UNKNOWN_VISIBILITY_MS) / 3,
+          EXTENSION_MAX_MS,
+        );
         return !lease.hasEnded && !lease.isLost && nowMs >= lease.renewedMs + everyMs;
       });
       for (const group of byPartition(due)) void this.#extend(group);
 
       const lengths = sources.map(
-        (source) => visibilityMs ?? source.settings?.visibility_ms ?? 100,
+        (source) => visibilityMs ?? source.settings?.visibility_ms ?? UNKNOWN_VISIBILITY_MS,
       );
       timer = setTimeout(look, Math.min(LOOK_MAX_MS, Math.min(...lengths) / 6));
     };
@@ -156,7 +187,7 @@ export class Leases {
 
   async #extend(leases: Lease[]): Promise<void> {
     const [first] = leases as [Lease];
-    const route = `extends?visibility=${first.visibilityMs}ms&consumer=${this.#setup.consumer}`;
+    const route = `extends?${leaseQuery(first.visibilityMs, this.#setup)}`;
     const beganMs = performance.now();
     for (const lease of leases) lease.renewedMs = Infinity;
 

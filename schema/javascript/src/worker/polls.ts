@@ -4,11 +4,13 @@
 // A job that finds no slot in time goes back unread.
 
 import { setImmediate as nextTurn } from "node:timers/promises";
-import { pauseMs } from "../cluster.js";
+import { type Plan, pauseMs } from "../cluster.js";
 import type { Message } from "../codec.js";
+import type { Answer, Endpoint } from "../endpoint.js";
 import { asValue, isTransient, NaradError } from "../errors.js";
+import { PROBE_AFTER_MS, within } from "../probes.js";
 import type { Acks } from "./acks.js";
-import type { Leases } from "./leases.js";
+import { type Leases, leaseQuery } from "./leases.js";
 import { Lease, type Setup, type State } from "./state.js";
 import { Schedule, type Source, type Turn } from "./topics.js";
 
@@ -27,6 +29,11 @@ const SLOW_POLL_MS = 1_000;
 const HURRY_MS = 10_000;
 /** How often a topic's settings are read. */
 const SETTINGS_AGE_MS = 5_000;
+
+function leasesIn(answer: Answer, source: Source, visibilityMs: number): Lease[] {
+  const nowMs = performance.now();
+  return answer.lines.map((line) => new Lease(source, line as Message, visibilityMs, nowMs));
+}
 
 export class Polls {
   readonly #setup: Setup;
@@ -78,8 +85,13 @@ export class Polls {
       this.#setup.log(`${name} has no weight, so it gets 1; ${cure}`);
     }
 
-    while (!source.settings && !this.#state.isStopping) {
-      const described = await source.describe(this.#setup).catch(asValue);
+    while (!source.isFound && !this.#state.isStopping) {
+      // A description has the figures of all owners, so it is late if one of them is sick.
+      const describing = source.describe(this.#setup).catch(asValue);
+      const isPrompt = await within(PROBE_AFTER_MS, describing);
+      if (!isPrompt) await Promise.race([describing, source.locate(this.#setup)]);
+
+      const described = source.isFound ? source : await describing;
       this.#note(source, described);
 
       if (described instanceof NaradError) await this.#state.pause(pauseMs(this.#failures));
@@ -150,22 +162,48 @@ export class Polls {
     this.#state.notify();
   }
 
+  #poll(turn: Turn, waitMs: number, carried: Lease[]): Promise<Lease[]> {
+    const { isDue } = turn.source.visits;
+    return isDue ? this.#visit(turn, waitMs, carried) : this.#lease(turn, waitMs, carried);
+  }
+
+  async #visit(turn: Turn, waitMs: number, carried: Lease[]): Promise<Lease[]> {
+    const { visits } = turn.source;
+    const host = await visits.choose(this.#setup);
+    if (!host) return await this.#lease(turn, waitMs, carried);
+
+    this.#acks.sendApart(carried);
+    return await this.#lease(turn, Math.min(waitMs, visits.waitMaxMs), [], host);
+  }
+
   /** A topic that cannot be read for now counts as empty. */
-  async #poll({ source, room, ahead }: Turn, waitMs: number, carried: Lease[]): Promise<Lease[]> {
-    const { cluster, consumer } = this.#setup;
+  async #lease(turn: Turn, waitMs: number, carried: Lease[], host?: Endpoint): Promise<Lease[]> {
+    const { source, room, ahead } = turn;
+    const { cluster } = this.#setup;
     if (performance.now() > source.describedMs + SETTINGS_AGE_MS) {
       void source.describe(this.#setup).catch(asValue);
     }
 
     // Naming the time keeps a lowered setting from ending a lease before its extension.
     const visibilityMs = this.#setup.visibilityMs ?? source.settings?.visibility_ms ?? 0;
-    let path = `${source.path}/leases?max=${room}&wait=${waitMs}ms&visibility=${visibilityMs}ms`;
-    path += `&consumer=${consumer}`;
+    let path = `${source.path}/leases?max=${room}&wait=${waitMs}ms`;
+    path += `&${leaseQuery(visibilityMs, this.#setup)}`;
     if (ahead > 0 && visibilityMs >= AHEAD_VISIBILITY_MIN_MS) path += `&ahead=${ahead}`;
+
+    let isAbandoned = false;
+    const plan: Plan = {
+      atSuspect: "fail",
+      onSuspect: () => {
+        isAbandoned = true;
+      },
+      onLateAnswer: (late) => void this.#leases.giveBack(leasesIn(late, source, visibilityMs)),
+      to: host,
+      trail: host ? undefined : source.pollTrail,
+    };
 
     const acks = carried.map((lease) => lease.message.receipt_handle).join(",");
     const body = acks && JSON.stringify({ acks });
-    const answer = await cluster.send({ method: "POST", path, body, waitMs }).catch(asValue);
+    const answer = await cluster.send({ method: "POST", path, body, waitMs }, plan).catch(asValue);
 
     const hasFailed = answer instanceof NaradError;
     this.#acks.answer(carried, hasFailed ? "" : String(answer.headers["narad-acks"] ?? ""));
@@ -174,12 +212,15 @@ export class Polls {
       return [];
     }
 
+    // Another node takes the next poll, so this is no outage.
+    if (hasFailed && (isAbandoned || host)) return [];
+
     this.#note(source, answer);
     if (hasFailed) return [];
-    if (answer.lines.length > 0) this.#latest = source;
 
-    const nowMs = performance.now();
-    return answer.lines.map((line) => new Lease(source, line as Message, visibilityMs, nowMs));
+    source.visits.note(answer, host !== undefined);
+    if (answer.lines.length > 0) this.#latest = source;
+    return leasesIn(answer, source, visibilityMs);
   }
 
   #warnOfAge(): void {
@@ -201,8 +242,8 @@ export class Polls {
     }
 
     source.isCutOff = hasFailed;
-    const isOutage = this.#setup.sources.every((other) => other.isCutOff || !other.settings);
-    this.#failures = hasFailed && (isOutage || !source.settings) ? this.#failures + 1 : 0;
+    const isOutage = this.#setup.sources.every((other) => other.isCutOff || !other.isFound);
+    this.#failures = hasFailed && (isOutage || !source.isFound) ? this.#failures + 1 : 0;
   }
 
   /** Returns when each lease has become a job, or is on its way back. */

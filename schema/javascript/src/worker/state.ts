@@ -24,7 +24,8 @@ export interface Setup {
 export class Lease {
   readonly source: Source;
   readonly message: Message;
-  readonly visibilityMs: number;
+  /** 0 for the topic's setting, while that is not known. */
+  visibilityMs: number;
   /** When it was last known to be extended; infinite while no extension is wanted. */
   renewedMs: number;
   hasEnded = false;

@@ -1,9 +1,11 @@
 // A worker's topics, and the order in which it polls them.
 
 import { checkTopic, checkWhole } from "../checks.js";
+import type { Trail } from "../cluster.js";
 import { NaradError } from "../errors.js";
 import type { Topics } from "../types.js";
 import type { Setup } from "./state.js";
+import { Visits } from "./visits.js";
 
 /** A job from the last topic costs one poll of each earlier topic. */
 const TOPICS_MAX = 64;
@@ -20,11 +22,23 @@ interface Settings {
   dedup_until_done?: boolean;
 }
 
+interface Description {
+  settings?: Settings;
+  partitions?: { owner: string }[];
+}
+
 export class Source {
   readonly name: string;
   readonly path: string;
   readonly weight: number | undefined;
+  readonly visits = new Visits();
+  readonly pollTrail: Trail = {};
+  /** The topic is known to exist, so it can be polled even before its settings have come. */
+  isFound = false;
+  isOrdered = false;
   settings: Settings | undefined;
+  /** By partition. */
+  owners: string[] = [];
   describedMs = -Infinity;
   /** Each job advances it by the inverse of the weight, and the earliest topic is asked first. */
   virtualTime = 0;
@@ -32,6 +46,7 @@ export class Source {
   hasLongPoll = false;
   /** Until this time, its polls do not wait for slow owners. */
   hurryUntilMs = 0;
+  readonly #describeTrail: Trail = {};
   #describing: Promise<Settings> | undefined;
 
   constructor(name: string, weight: number | undefined) {
@@ -48,11 +63,23 @@ export class Source {
     return this.#describing;
   }
 
+  /** Finds the topic by a lookup that, unlike `describe`, waits for no owner. */
+  async locate({ cluster }: Setup): Promise<void> {
+    const owners = cluster.ownersOf(this.path);
+    await owners.refresh();
+    if (!owners.layout || this.isFound) return;
+
+    this.isFound = true;
+    this.isOrdered = owners.layout.ordered;
+    this.owners = owners.layout.owners;
+  }
+
   async #readSettings({ cluster, log }: Setup): Promise<Settings> {
     this.describedMs = performance.now();
-    const { lines } = await cluster.send({ method: "GET", path: this.path });
+    const plan = { atSuspect: "repeat", trail: this.#describeTrail } as const;
+    const { lines } = await cluster.send({ method: "GET", path: this.path }, plan);
 
-    const settings = (lines[0] as { settings?: Settings } | undefined)?.settings;
+    const { settings, partitions = [] } = (lines[0] ?? {}) as Description;
     if (settings?.dedup_until_done === undefined) {
       throw new NaradError("tooOld", "the node is too old", "upgrade it to 0.12.0 or newer");
     }
@@ -60,6 +87,10 @@ export class Source {
     if (settings.paused && !this.settings?.paused) {
       log(`${this.name} is paused; nothing comes until narad topic resume`);
     }
+
+    this.isFound = true;
+    this.isOrdered = settings.ordered;
+    this.owners = partitions.map((partition) => partition.owner);
     this.settings = settings;
     return settings;
   }

@@ -123,6 +123,7 @@ export class Worker<Data = unknown> {
     const handlers = new Handlers(setup, { state, acks, leases, failures, stopWith }, handler);
     const polls = new Polls(setup, state, acks, leases, (lease) => void handlers.run(lease));
 
+    setup.cluster.logs.add(setup.log);
     const stopExtending = leases.keepAlive();
     let isFetching = true;
     void polls
@@ -138,6 +139,7 @@ export class Worker<Data = unknown> {
     await state.until(() => isOver() || state.isForced);
     await state.until(isOver, FORCED_WAIT_MS);
     stopExtending();
+    setup.cluster.logs.delete(setup.log);
 
     if (this.#obstacle) throw this.#obstacle;
   }

@@ -1,0 +1,147 @@
+// One HTTP request and its response, with their time limits.
+
+import * as http from "node:http";
+import type { Socket } from "node:net";
+import { TLSSocket } from "node:tls";
+
+/** A machine that is gone refuses nothing. This allows for one lost packet and a handshake. */
+const CONNECT_MS = 3_000;
+/** Several times the largest answer of a node. */
+const ANSWER_MAX_BYTES = 64 << 20;
+/** A larger body is written in pieces, since Node.js reports no progress within one write. */
+const PIECE_BYTES = 64 << 10;
+/** A write that takes so long has waited for the peer. Quicker ones only fill a local buffer. */
+const BLOCKED_WRITE_MS = 20;
+
+export interface Reply {
+  status: number;
+  headers: http.IncomingHttpHeaders;
+  text: string;
+}
+
+export interface Terms {
+  body?: string | undefined;
+  /** How long the peer may stay silent beyond `waitMs`. */
+  callMs: number;
+  waitMs: number;
+  onLife: () => void;
+}
+
+export class Exchange {
+  readonly reply: Promise<Reply>;
+  /** Whether the peer may have seen the request. */
+  isSent = false;
+  readonly #outgoing: http.ClientRequest;
+  readonly #terms: Terms;
+  #reject!: (error: Error) => void;
+  #timer: NodeJS.Timeout | undefined;
+  #check: NodeJS.Immediate | undefined;
+  #keepsProcess = true;
+
+  constructor(options: http.RequestOptions, terms: Terms) {
+    const outgoing = http.request(options);
+    this.#outgoing = outgoing;
+    this.#terms = terms;
+
+    this.reply = new Promise((resolve, reject) => {
+      this.#reject = reject;
+      outgoing.on("socket", (socket) => this.#onSocket(socket));
+      outgoing.on("response", (incoming) => this.#read(incoming, resolve));
+      outgoing.on("error", reject);
+      outgoing.on("close", () => this.#stopTimer());
+    });
+
+    if (terms.body && terms.body.length > PIECE_BYTES) {
+      const bytes = Buffer.from(terms.body);
+      outgoing.setHeader("content-length", bytes.length);
+      this.#upload(bytes);
+    } else {
+      outgoing.end(terms.body);
+    }
+  }
+
+  abort(why: string): void {
+    const error = new Error(why);
+
+    // A request that waits for a free socket would report its end only when it gets one.
+    this.#reject(error);
+    this.#outgoing.destroy(error);
+  }
+
+  /** Lets the process end while this is open. */
+  unref(): void {
+    this.#keepsProcess = false;
+    this.#timer?.unref();
+    this.#outgoing.socket?.unref();
+  }
+
+  /** Sets the timeout. It first reads what has arrived while a handler blocked the event loop. */
+  allowSilence(ms: number): void {
+    this.#stopTimer();
+    this.#timer = setTimeout(() => {
+      this.#check = setImmediate(() => this.abort(`no answer in ${ms} ms`));
+    }, ms);
+
+    if (!this.#keepsProcess) this.unref();
+  }
+
+  #stopTimer(): void {
+    clearImmediate(this.#check);
+    clearTimeout(this.#timer);
+  }
+
+  #onSocket(socket: Socket): void {
+    const { callMs, waitMs } = this.#terms;
+    const onConnect = (): void => {
+      this.isSent = true;
+      this.allowSilence(callMs + waitMs);
+    };
+
+    if (socket.connecting) {
+      this.allowSilence(Math.min(CONNECT_MS, callMs));
+      socket.once(socket instanceof TLSSocket ? "secureConnect" : "connect", onConnect);
+    } else {
+      onConnect();
+    }
+  }
+
+  #noteLife(): void {
+    clearImmediate(this.#check);
+    this.#timer?.refresh();
+    this.#terms.onLife();
+  }
+
+  #upload(rest: Buffer): void {
+    if (rest.length <= PIECE_BYTES) {
+      this.#outgoing.end(rest);
+      return;
+    }
+
+    // The first piece waits for the connection, which a paused node's kernel accepts too.
+    const beganMs = this.isSent ? performance.now() : Infinity;
+    this.#outgoing.write(rest.subarray(0, PIECE_BYTES), (error) => {
+      if (error || this.#outgoing.destroyed) return;
+
+      if (performance.now() > beganMs + BLOCKED_WRITE_MS) this.#noteLife();
+      this.#upload(rest.subarray(PIECE_BYTES));
+    });
+  }
+
+  #read(incoming: http.IncomingMessage, resolve: (reply: Reply) => void): void {
+    const chunks: Buffer[] = [];
+    let sizeBytes = 0;
+    this.#terms.onLife();
+
+    incoming.on("data", (chunk: Buffer) => {
+      this.#noteLife();
+      chunks.push(chunk);
+      sizeBytes += chunk.length;
+      if (sizeBytes > ANSWER_MAX_BYTES) this.abort("the answer is too large");
+    });
+    incoming.on("error", this.#reject);
+    incoming.on("end", () => {
+      const text = Buffer.concat(chunks).toString();
+      resolve({ status: incoming.statusCode ?? 0, headers: incoming.headers, text });
+    });
+  }
+}
