@@ -192,7 +192,7 @@ class Idle(Case):
         await run(CLUSTER, "pause", away.id)
         try:
             await until(lambda: beside_it._line.roster.dead)
-            await until(lambda: at_it._lender.client._line._dialled != narad._connection.roster.address(away.addr))
+            await until(lambda: at_it._lender.client._line.node_id != away.id)
 
             # Its new node may hear of the death later, and until then lists the old one as alive.
             roster = at_it._lender.client._line.roster

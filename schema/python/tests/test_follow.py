@@ -9,6 +9,7 @@ from support import CLUSTER, PROGRAMS, Case, Relay, numbered, run, until
 
 import narad
 from narad._client.owners import partition_for_key
+from narad._connection.roster import address
 
 
 class OnePartition(Case):
@@ -70,7 +71,7 @@ class ThreePartitions(Case):
             return line and line.open_connection()
 
         members = await self.client.members()
-        addresses = {one.id: one.addr for one in members}
+        addresses = {one.id: address(one.addr) for one in members}
         leader = next(one.id for one in members if one.role == "leader")
         away = next(one for one in (await self.client.describe_topic(self.topic)).partitions[1:] if one.owner != leader)
 
@@ -86,7 +87,7 @@ class ThreePartitions(Case):
             await worker
 
     async def test_records_with_a_key_or_an_id_go_to_their_owner(self):
-        self.patch("narad._client.spread._REACH_S", 60)  # a busy machine must not look like an owner that is away
+        self.patch("narad._client.owners._REACH_S", 60)  # a busy machine must not look like an owner that is away
         await self.fill(1)
         keys = [bytes([at]) * at for at in range(40)]
         records = [narad.Record(b"", key) for key in keys] + [narad.Record(b"", dedup_id=key) for key in keys[1:]]

@@ -112,7 +112,7 @@ class Calls(Lone):
     async def test_a_silent_node_ends_a_call_that_a_borrower_began(self):
         relay = await self.start_relay()
         client = await asyncio.to_thread(self.warmed, [relay.address], give_up_s=0)
-        client._lender.client._line._call_s = 0.1
+        client._lender.client._line.call_s = 0.1
         self.patch("narad._connection.channel.BORROWED_WAIT_S", 0.01)
         relay.silence()
         self.assertRaisesRegex(narad.NaradError, "no answer in time.*unknownOutcome", client.info)

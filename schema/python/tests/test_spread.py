@@ -6,12 +6,12 @@ from unittest import mock
 from support import CLUSTER, Case, numbered, run
 
 import narad
-from narad._client import spread
+from narad._client import owners
 
 QUARTERS = [narad.Record(bytes(1 << 18))] * 2
 
 
-@mock.patch.object(spread, "_REACH_S", 60)  # a busy machine must not look like an owner that is away
+@mock.patch.object(owners, "_REACH_S", 60)  # a busy machine must not look like an owner that is away
 class Spread(Case):
     partitions = 3
 

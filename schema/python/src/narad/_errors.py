@@ -23,8 +23,6 @@ TRY_AGAIN = frozenset(
 #: Codes that leave open whether the change happened.
 UNKNOWN = frozenset({"unknownOutcome", "timeout", "internal"})
 TRANSIENT = TRY_AGAIN | UNKNOWN
-#: Codes after which another node may do better than the same one.
-ELSEWHERE = frozenset({"diskFull", "shuttingDown", "internal"})
 #: Codes after which no call can use a lease.
 LEASE_GONE = frozenset({"staleLease", "unknownTopic", "unknownPartition"})
 #: What a node keeps of a nack's reason.

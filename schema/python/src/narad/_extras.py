@@ -128,12 +128,20 @@ def give_id(items: list[dict[str, Any]], dedup_id: object) -> None:
     items[0] = {"headers": [], **items[0], "dedupId": id_bytes(dedup_id)}
 
 
-def give_random_ids(items: list[dict[str, Any]]) -> None:
-    """From the system, since `random` may be seeded alike in two processes."""
+def give_random_ids(items: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Returns the records that had none. The ids come from the system, since `random` may be seeded."""
+    drawn = []
     digits = os.urandom(len(items) * _RANDOM_ID_BYTES // 2).hex().encode()
     for at, item in zip(range(0, len(digits), _RANDOM_ID_BYTES), items):
-        item.setdefault("dedupId", digits[at : at + _RANDOM_ID_BYTES])
-        item.setdefault("headers", [])
+        if "dedupId" not in item:
+            item["dedupId"] = digits[at : at + _RANDOM_ID_BYTES]
+            item.setdefault("headers", [])
+            drawn.append(item)
+    return drawn
+
+
+def random_id() -> bytes:
+    return os.urandom(_RANDOM_ID_BYTES // 2).hex().encode()
 
 
 def _headers(given: object) -> dict[str, bytes]:

@@ -44,6 +44,14 @@ def split(items: list[Fields]) -> Iterator[list[Fields]]:
         yield items
 
 
+class _Queue(deque[tuple[list[Fields], int, "asyncio.Future[list[Any]]"]]):
+    """The batches that wait behind one call, each with its size in bytes and its caller's future."""
+
+    __slots__ = ("attempt", "has_task")
+    attempt: Attempt
+    has_task: bool
+
+
 class Joiner:
     """One call at a time for each key; what comes meanwhile goes into the next. There is no timer.
 
@@ -53,70 +61,114 @@ class Joiner:
 
     def __init__(self, line: Line) -> None:
         self._line = line
-        self._queues: dict[Hashable, deque[tuple[list[Fields], int, asyncio.Future[list[Any]]]]] = {}
-        self._senders: dict[Hashable, asyncio.Task[None]] = {}
+        self._queues: dict[Hashable, _Queue] = {}
+        self._senders: set[asyncio.Task[None]] = set()
         #: The caller that waits a turn of the event loop, to see whether it is alone.
-        self._first: tuple[Hashable, Attempt] | None = None
+        self._first: tuple[Hashable, _Queue] | None = None
         self._lone_calls = 0
 
     def is_at_rest(self) -> bool:
-        return not self._queues
+        return not self._queues and all(sender.done() for sender in self._senders)
 
     async def send(self, key: Hashable, attempt: Attempt, items: list[Fields]) -> list[Any]:
         if len(items) >= _LARGE_ITEMS or (size := size_bytes(items)) >= _LARGE_BYTES:
             return await attempt(items)
-        if first := self._first:
-            self._first = None
-            self._begin_drain(*first, asyncio.get_running_loop())
+        if self._first:
+            self._join_first()
+
         answer: asyncio.Future[list[Any]]
         self._lone_calls = 0 if self._queues else self._lone_calls + 1
         if key in self._queues:
             self._queues[key].append((items, size, answer := asyncio.Future()))
             return await answer
-        queue = self._queues[key] = deque()
+
+        queue = self._add_queue(key, attempt)
         try:
             if self._lone_calls <= _LONE_CALLS and not self._line.is_lent:
-                self._first = key, attempt
+                self._first = key, queue
                 await asyncio.sleep(0)
-            if key not in self._senders:
+            if not queue.has_task:
                 self._first = None
                 return await attempt(items)
         finally:
-            if key not in self._senders:
-                self._pass_on(key, attempt)
+            if not queue.has_task:
+                self._pass_on(key, queue)
+
         queue.appendleft((items, size, answer := asyncio.Future()))
         return await answer
 
-    def _pass_on(self, key: Hashable, attempt: Attempt) -> None:
-        """Ends a lone caller's turn."""
-        if self._first and self._first[0] == key:  # it was cancelled before it could send
-            self._first = None
-        for _, _, answer in self._queues[key]:
-            if not answer.done():
-                self._begin_drain(key, attempt, answer.get_loop())
-                return
-        del self._queues[key]
+    def submit(self, key: Hashable, attempt: Attempt, items: list[Fields]) -> asyncio.Future[list[Any]]:
+        """As `send`, for a caller with several batches. Each takes its place in its queue at once."""
+        if len(items) >= _LARGE_ITEMS or (size := size_bytes(items)) >= _LARGE_BYTES:
+            return spawn(self.send(key, attempt, items))
+        self._join_first()
 
-    def _begin_drain(self, key: Hashable, attempt: Attempt, loop: asyncio.AbstractEventLoop) -> None:
-        sender = self._senders[key] = spawn(self._drain(key, attempt), loop)
+        answer: asyncio.Future[list[Any]] = asyncio.Future()
+        if key not in self._queues:
+            self._begin_drain(key, self._add_queue(key, attempt), answer.get_loop())
+        self._queues[key].append((items, size, answer))
+        return answer
+
+    def bypass_open_calls(self) -> None:
+        """Lets what is queued, and what comes later, go on beside the calls that are open now.
+
+        Some of those are stuck at a suspect. For the others it costs one call more.
+        """
+        for key, stuck in list(self._queues.items()):
+            queue = self._add_queue(key, stuck.attempt)
+            queue.extend(stuck)
+            stuck.clear()
+            self._pass_on(key, queue)
+
+    def _add_queue(self, key: Hashable, attempt: Attempt) -> _Queue:
+        queue = self._queues[key] = _Queue()
+        queue.attempt = attempt
+        queue.has_task = False
+        return queue
+
+    def _join_first(self) -> None:
+        if first := self._first:
+            self._first = None
+            self._begin_drain(*first, asyncio.get_running_loop())
+
+    def _pass_on(self, key: Hashable, queue: _Queue) -> None:
+        """Ends a lone caller's turn."""
+        if self._first and self._first[1] is queue:  # it was cancelled before it could send
+            self._first = None
+        for _, _, answer in queue:
+            if not answer.done():
+                self._begin_drain(key, queue, answer.get_loop())
+                return
+
+        if self._queues.get(key) is queue:
+            del self._queues[key]
+
+    def _begin_drain(self, key: Hashable, queue: _Queue, loop: asyncio.AbstractEventLoop) -> None:
         # A task that is cancelled before it begins runs no `finally`, and later calls would wait
         # for it.
-        sender.add_done_callback(lambda _: self._end_drain(key) if self._senders.get(key) is sender else None)
+        def on_done(sender: asyncio.Task[None]) -> None:
+            self._senders.remove(sender)
+            self._end_drain(key, queue)
 
-    async def _drain(self, key: Hashable, attempt: Attempt) -> None:
+        queue.has_task = True
+        sender = spawn(self._drain(key, queue), loop)
+        sender.add_done_callback(on_done)
+        self._senders.add(sender)
+
+    async def _drain(self, key: Hashable, queue: _Queue) -> None:
         try:
-            while self._queues[key]:
-                await self._send_next(key, attempt)
+            while queue:
+                await self._send_next(queue)
         finally:
-            self._end_drain(key)
+            self._end_drain(key, queue)
 
-    def _end_drain(self, key: Hashable) -> None:
-        del self._senders[key]
-        for _, _, answer in self._queues.pop(key):
+    def _end_drain(self, key: Hashable, queue: _Queue) -> None:
+        if self._queues.get(key) is queue:
+            del self._queues[key]
+        for _, _, answer in queue:
             answer.cancel()
 
-    async def _send_next(self, key: Hashable, attempt: Attempt) -> None:
-        queue = self._queues[key]
+    async def _send_next(self, queue: _Queue) -> None:
         shares = []
         joined_bytes = 0
         joined: list[Fields] = []
@@ -127,7 +179,7 @@ class Joiner:
                 joined += items
                 joined_bytes += size
         try:
-            results = await attempt(joined) if joined else []
+            results = await queue.attempt(joined) if joined else []
             for answer, share in shares:
                 if not answer.done():
                     answer.set_result(results[share])

@@ -44,6 +44,8 @@ Polled = tuple[list[Optional[NaradError]], Optional[list[Delivery]]]
 LAST_OFFSET = UINT64_MAX
 #: How long a node may wait for the others during a purge.
 _PURGE_S = 15.0
+#: The most that a worker's poll asks for: the schema's default.
+_POLL_BYTES = 1 << 20
 
 
 class Calls(Sender):
@@ -64,8 +66,7 @@ class Calls(Sender):
         items = list(map(record_fields, records))
         if dedup_id is not None:
             give_id(items, dedup_id)
-        if self._dedup_ids:
-            give_random_ids(items)
+        drawn = give_random_ids(items) if self._dedup_ids else []
         # An older node's `produce` would drop headers, due times and ids without a word.
         method = "produceFull" if [item for item in items if "headers" in item] else "produce"
         read = read_placed if method == "produce" else read_placed_full
@@ -74,7 +75,7 @@ class Calls(Sender):
             # The frequent calls name their arguments: for positional ones pycapnp reads the schema each time.
             return getattr(node, method)(topic=topic, records=part, partition=partition)
 
-        results = await self._store(topic, partition, method, send, read, items)
+        results = await self._store(topic, partition, method, send, read, items, drawn)
         if any_failed(results):
             raise ProduceError(list(map(_explained, results, items)) if method == "produceFull" else results)
         return results
@@ -100,32 +101,28 @@ class Calls(Sender):
         max_bytes = count("max_bytes", max_bytes)
         wait_ms = millis("wait_ms", wait_ms, most=UINT32_MAX)
         visibility_ms = millis("visibility_ms", visibility_ms, most=UINT32_MAX)
-        return await self._lease(topic, max_records, wait_ms, visibility_ms, TRANSIENT, max_bytes, read)
+
+        send = partial(self._send_poll, topic, max_records, 0, max_bytes, visibility_ms, wait_ms)
+        return await self._call(send, read, TRANSIENT, wait_ms / 1000)
 
     async def _lease(
-        self,
-        topic: str,
-        max_records: int,
-        wait_ms: int,
-        visibility_ms: int,
-        again: frozenset[str],
-        max_bytes: int = 1 << 20,
-        read: ReadDeliveries = read_deliveries,
-        ahead: int = 0,
+        self, topic: str, max_records: int, wait_ms: int, visibility_ms: int, again: frozenset[str], ahead: int = 0
     ) -> list[Delivery]:
-        return await self._call(
-            lambda node: node.consume(
-                topic=topic,
-                maxRecords=max_records,
-                ahead=ahead,
-                maxBytes=max_bytes,
-                waitMs=wait_ms,
-                visibilityMs=visibility_ms,
-                consumer=self.name,
-            ),
-            read,
-            again,
-            wait_s=wait_ms / 1000,
+        """A worker's poll."""
+        send = partial(self._send_poll, topic, max_records, ahead, _POLL_BYTES, visibility_ms)
+        return await self._retry(partial(self._here().follower.poll, topic, send, wait_ms), again, wait_ms / 1000)
+
+    def _send_poll(
+        self, topic: str, max_records: int, ahead: int, max_bytes: int, visibility_ms: int, wait_ms: int, node: Any
+    ) -> Any:
+        return node.consume(
+            topic=topic,
+            maxRecords=max_records,
+            ahead=ahead,
+            maxBytes=max_bytes,
+            waitMs=wait_ms,
+            visibilityMs=visibility_ms,
+            consumer=self.name,
         )
 
     async def ack(self, topic: str, deliveries: Iterable[Delivery]) -> Unsettled:
@@ -133,7 +130,7 @@ class Calls(Sender):
 
         After `staleLease` the record is settled already, or has gone to another consumer.
         """
-        return await self._settle(deliveries, lambda node, leases: node.ack(topic=topic, leases=leases), (topic, "ack"))
+        return await self._settle(deliveries, lambda node, leases: node.ack(topic=topic, leases=leases), topic, "ack")
 
     async def nack(
         self,
@@ -158,7 +155,7 @@ class Calls(Sender):
         def send(node: Any, leases: list[Fields]) -> Any:
             return node.nack(topic=topic, leases=leases, delayMs=delay_ms, unread=unread, reason=reason, detail=detail)
 
-        return await self._settle(deliveries, send, (topic, "nack", delay_ms, unread, reason, detail))
+        return await self._settle(deliveries, send, topic, ("nack", delay_ms, unread, reason, detail))
 
     async def postpone(self, topic: str, deliveries: Iterable[Delivery], delay: timedelta) -> Unsettled:
         """Gives these back, for delivery after `delay`. This delivery does not count. Returns as `ack`."""
@@ -166,7 +163,8 @@ class Calls(Sender):
         return await self._settle(
             deliveries,
             lambda node, leases: node.postpone(topic=topic, leases=leases, delayMs=delay_ms),
-            (topic, "postpone", delay_ms),
+            topic,
+            ("postpone", delay_ms),
         )
 
     async def reject(
@@ -180,7 +178,7 @@ class Calls(Sender):
         reason = read_reason(reason)
 
         unsettled = await self._settle(
-            deliveries, lambda node, leases: node.reject(topic, leases, reason, detail=detail)
+            deliveries, lambda node, leases: node.reject(topic, leases, reason, detail=detail), topic
         )
         for _, error in unsettled:
             if error.code == "refused":
@@ -207,7 +205,7 @@ class Calls(Sender):
         """Keeps these for `visibility_ms` from now. Returns as `ack`."""
         visibility_ms = millis("visibility_ms", visibility_ms, most=UINT32_MAX)
         return await self._settle(
-            deliveries, lambda node, leases: node.extend(topic, leases, visibility_ms, consumer=self.name)
+            deliveries, lambda node, leases: node.extend(topic, leases, visibility_ms, consumer=self.name), topic
         )
 
     async def create_topic(
@@ -448,7 +446,7 @@ class Calls(Sender):
     ) -> Polled:
         """One attempt, at the owner of the last of `done`."""
         follower = self._here().follower
-        answer = await follower.attempt(
+        answer = await follower.poll_with_acks(
             topic,
             done[-1].lease[0],
             lambda node: node.consume(
@@ -462,7 +460,7 @@ class Calls(Sender):
             ),
             lambda answer: (list(map(read_settled, answer._get("acked"))), read_deliveries(answer)),
         )
-        if isinstance(answer, NaradError):
+        if answer is None:
             return [], None
 
         if answer[0] and (error := answer[0][-1]) and error.code == "notOwner":
@@ -475,9 +473,8 @@ class Calls(Sender):
         if not follower.is_followed(topic):
             return await self.ack(topic, done)
 
-        results = await follower.attempt(
-            topic,
-            done[0].lease[0],
+        line = await follower.line_to_follow(topic, done[0].lease[0])
+        results = await line.attempt(
             lambda node: node.ack(topic=topic, leases=list(map(lease_fields, done))),
             lambda answer: list(map(read_settled, answer.results)),
         )

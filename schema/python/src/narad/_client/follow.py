@@ -1,70 +1,145 @@
-"""Sends a worker's acks and its next poll to the owner of its last records, so that they take no second hop.
+"""Chooses the node for each poll of a worker.
 
-A topic is followed only after a node has refused an ack. So with one node, nothing is looked up or dialled.
+Acks and the next poll go to the owner of the last records, so that they take no second hop. A topic
+is followed only after a node has refused an ack. So with one node, nothing is looked up or dialled.
+
+If an answer names owners that its node cannot reach, the next poll visits one of them. That one
+names the first in turn, so the worker alternates between both sides of a cut until it has healed.
 """
 
 from __future__ import annotations
 
+import logging
 import math
+import random
 import time
+from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, TypeVar
 
 from .._connection.connection import Send
 from .._connection.line import Line
 from .._errors import NaradError
-from .owners import OwnerLines, Owners, look_up
+from .._process.green import log
+from .._records import Delivery, read_deliveries, schema
+from .owners import Layout, OwnerLines, look_up
 
 T = TypeVar("T")
 
-#: A worker's one poll must not hang with an owner. Its lines are its own, since such a timeout ends the connection.
+#: A poll with acks waits so long. With no wait at all, a hanging owner would hold the answer up.
+BRIEF_MS = 1
+#: How long a poll waits at one side of a cut, and so how long a job can wait at the other.
+_VISIT_WAIT_MS = 250
+#: A worker's one poll must not hang with an owner that is too old to report its stalled disk. Its
+#: lines are its own, since such a timeout ends the connection.
 _CALL_MAX_S = 2.0
 #: The least time between two lookups of a topic's owners.
 _LOOKUP_PAUSE_S = 0.1
+#: During a cut no poll carries acks, so no refusal tells of a move. The owners are trusted so long.
+_CUT_MAX_AGE_S = 1.0
+
+_UNREACHED = schema.Node.schema.methods["consume"].result_type.fields["unreached"]
 
 
 @dataclass
 class _Topic:
-    owners: Owners = field(default_factory=list)
+    layout: Layout = field(default_factory=Layout)
     asked: float = -math.inf
     is_stale: bool = True
+    is_followed: bool = False
+    #: The owners that the latest answer has named, and the node that gave it.
+    unreached: list[str] = field(default_factory=list)
+    named_by: str = ""
+    #: From the first visit until the client's own node names nobody.
+    is_cut: bool = False
+    was_visit: bool = False
+    had_records: bool = False
 
 
 class Follower:
-    def __init__(self, own: Line) -> None:
+    def __init__(self, own: Line, patient_lines: OwnerLines) -> None:
         self._own = own
+        self._patient_lines = patient_lines
         self.lines = OwnerLines(own, _CALL_MAX_S)
-        self._topics: dict[str, _Topic] = {}
+        #: Those of the client's workers.
+        self._topics: defaultdict[str, _Topic] = defaultdict(_Topic)
 
     def note_refusal(self, topic: str) -> None:
         """A node has not taken an ack that seemed to be for it."""
-        self._topics.setdefault(topic, _Topic()).is_stale = True
+        self._topics[topic].is_followed = True
+        self._topics[topic].is_stale = True
 
     def is_followed(self, topic: str) -> bool:
-        return topic in self._topics
+        return self._topics[topic].is_followed and not self.is_cut(topic)
 
-    async def attempt(self, topic: str, partition: int, send: Send, read: Callable[[Any], T]) -> T | NaradError:
-        """At the partition's owner if that can be reached at once, or else at the client's own node."""
-        found = await self._line_to_owner(topic, partition) if topic in self._topics else None
-        if found is None:
-            return await self._own.attempt(send, read)
+    def is_cut(self, topic: str) -> bool:
+        return topic in self._topics and self._topics[topic].is_cut
 
-        owner, line = found
-        result = await line.attempt(send, read)
-        if isinstance(result, NaradError):
-            self.lines.rest(owner)
+    async def poll(self, topic: str, send: Callable[[int, Any], Any], wait_ms: int) -> list[Delivery] | NaradError:
+        """One attempt of a poll without acks. `send` takes its wait, and the node."""
+        known = self._topics[topic]
+        visited = await self._line_to_visit(known) if known.unreached else None
+        if visited and visited is not self._own and not known.is_cut:
+            known.is_cut = True
+            log(logging.WARNING, "%s cannot reach %s, so this worker polls both", known.named_by, visited.node_id)
+            await self._owner(topic, 0, _CUT_MAX_AGE_S)  # the first acks must find the owners known
+
+        # An idle side must not slow down the jobs of a busy one.
+        if visited or known.was_visit:
+            wait_ms = min(wait_ms, BRIEF_MS if known.had_records else _VISIT_WAIT_MS)
+        known.was_visit = visited is not None
+        known.unreached = []
+
+        line = visited or self._own
+        read = partial(self._read, known, line, read_deliveries)
+        result: list[Delivery] | NaradError = await line.attempt(partial(send, wait_ms), read, wait_ms / 1000)
+        if isinstance(result, NaradError) and line is not self._own:
+            result = []  # a node that is cut off may not know the topic or the user yet
+        known.had_records = isinstance(result, list) and bool(result)
         return result
 
-    async def _line_to_owner(self, topic: str, partition: int) -> tuple[str, Line] | None:
+    async def poll_with_acks(self, topic: str, partition: int, send: Send, read: Callable[[Any], T]) -> T | None:
+        """One attempt. None if it has failed, or a visit is due, which carries no acks."""
         known = self._topics[topic]
-        if known.is_stale and time.monotonic() - known.asked >= _LOOKUP_PAUSE_S:
+        if known.unreached and await self._line_to_visit(known):
+            return None
+
+        line = await self.line_to_follow(topic, partition) if known.is_followed else self._own
+        result: T | NaradError = await line.attempt(send, partial(self._read, known, line, read))
+        return None if isinstance(result, NaradError) else result
+
+    async def line_to_follow(self, topic: str, partition: int) -> Line:
+        """To the partition's owner if that can be reached at once, or else to the client's own node."""
+        owner = await self._owner(topic, partition, math.inf)
+        return await self.lines.reach(owner, waits=False) or self._own
+
+    async def line_across_cut(self, topic: str, partition: int) -> Line | None:
+        owner = await self._owner(topic, partition, _CUT_MAX_AGE_S)
+        return await self._patient_lines.reach(owner, is_doubted=True)
+
+    async def _line_to_visit(self, known: _Topic) -> Line | None:
+        for node_id in random.sample(known.unreached, len(known.unreached)):
+            if line := await self._patient_lines.reach(node_id, is_doubted=True):
+                return line
+        return None
+
+    def _read(self, known: _Topic, line: Line, read: Callable[[Any], T], answer: Any) -> T:
+        known.unreached = list(answer.unreached) if answer._has_by_field(_UNREACHED) else []
+        if known.unreached:
+            known.named_by = line.node_id or self._own.node_id
+        elif line is self._own:
+            known.is_cut = False
+        return read(answer)
+
+    async def _owner(self, topic: str, partition: int, max_age_s: float) -> str:
+        """Its id, or "" if that is not known."""
+        known = self._topics[topic]
+        if time.monotonic() - known.asked >= (_LOOKUP_PAUSE_S if known.is_stale else max_age_s):
             known.is_stale = False
             known.asked = time.monotonic()
-            known.owners = await look_up(self._own, topic) or known.owners
+            known.layout = await look_up(self._own, topic) or known.layout
 
-        owner = known.owners[partition] if partition < len(known.owners) else None
-        if owner is None or self._own.leads_to(owner.id):
-            return None
-        line = await self.lines.reach(owner.addr, 0)
-        return (owner.addr, line) if line else None
+        owners = known.layout.owners
+        return owners[partition].id if partition < len(owners) else ""

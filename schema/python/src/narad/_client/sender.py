@@ -10,24 +10,24 @@ import random
 import time
 import weakref
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from .._connection.connection import Send
+from .._connection.connection import ABANDONED, Send
 from .._connection.contexts import resolve
-from .._connection.line import Line
-from .._connection.waiting import spawn, to_event_loop
+from .._connection.line import Line, sends_elsewhere
+from .._connection.waiting import to_event_loop
 from .._credentials import Credentials
-from .._errors import ELSEWHERE, TRANSIENT, UNKNOWN, NaradError
+from .._errors import TRANSIENT, TRY_AGAIN, UNKNOWN, NaradError
 from .._numbers import Seconds, seconds
 from .._process import fork
-from .._records import Delivery, Fields, Placed, lease_fields, read_settled
+from .._records import Delivery, Fields, lease_fields, read_settled
 from .batching import CALL_MAX_BYTES, Attempt, size_bytes, split
 from .floor import Floor
 from .name import chosen_name, process_name
 from .order import Order, unsent
-from .spread import Route
+from .producing import Producing
 from .state import State
 
 if TYPE_CHECKING:
@@ -35,13 +35,13 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 SendItems = Callable[[Any, list[Fields]], Any]
+#: Sends items that have failed so many times before.
+Retriable = Callable[[list[Fields], int], Awaitable[list[Any]]]
 Unsettled = list[tuple[Delivery, NaradError]]
 
 #: Between attempts: a freeze is over by the first, and a node that is back is found within the longest.
 _PAUSE_S = 0.05
 _PAUSE_MAX_S = 1.0
-#: The result of a record that was sent to another node than its owner.
-_ON_ITS_WAY = Placed()
 
 
 class _Backoff:
@@ -132,12 +132,12 @@ class Sender:
         send: SendItems,
         read: Callable[[Any], object],
         items: list[Fields],
+        drawn: list[Fields],
     ) -> list[Any]:
-        # Each method is joined apart, so that a node without `produceFull` fails nobody else's plain records.
-        once = partial(self._attempt, send, read) if partition >= 0 else partial(self._in_turn, topic, send, read)
-        attempt = partial(self._here().joiner.send, (topic, partition, method), once)
-        store = partial(self._repeat, attempt, self.repeated)
-        if self._order.is_ordered(topic) is not False and (keys := {item["key"] for item in items if "key" in item}):
+        state = self._here()
+        producing = Producing(state, topic, partition, method, partial(self._attempt, send, read), drawn)
+        store = partial(self._repeat, producing.attempt, self.repeated)
+        if state.order.is_ordered(topic) is not False and (keys := {item["key"] for item in items if "key" in item}):
             return await self._store_keyed(topic, keys, items, store)
         return await _each(split(items), store)
 
@@ -147,7 +147,7 @@ class Sender:
             answer: bool | NaradError | None = self._order.is_ordered(topic)
             if answer is None:
                 ask = partial(self._here().joiner.send, (topic, "locate"), partial(self._ask_if_ordered, topic))
-                (answer,) = await self._repeat(ask, self.repeated, [{}])
+                (answer,) = await self._repeat(lambda callers, _: ask(callers), self.repeated, [{}])
             if isinstance(answer, NaradError):
                 turn.note(items, [answer] * len(items))
                 return [answer] * len(items)
@@ -167,26 +167,27 @@ class Sender:
             self._order.learn(topic, answer)
         return [answer] * len(callers)
 
-    async def _call(
+    def _call(
         self, send: Send, read: Callable[[Any], T], again: frozenset[str] = TRANSIENT, wait_s: float = 0.0
-    ) -> T:
+    ) -> Awaitable[T]:
+        return self._retry(partial(self._here().line.attempt, send, read, wait_s), again, wait_s)
+
+    async def _retry(self, attempt: Callable[[], Awaitable[T | NaradError]], again: frozenset[str], wait_s: float) -> T:
         backoff = _Backoff(self._give_up_s + wait_s)
         while True:
-            result = await self._line.attempt(send, read, wait_s)
+            result = await attempt()
             if not isinstance(result, NaradError):
                 return result
             if result.code not in again or not await backoff.wait(result.retry_after_ms):
                 raise copy.copy(result)  # callers share the error of a dial
             self.repeated[result.code] += 1
 
-    async def _settle(self, deliveries: Iterable[Delivery], send: SendItems, join: Hashable = None) -> Unsettled:
+    async def _settle(
+        self, deliveries: Iterable[Delivery], send: SendItems, topic: str = "", join: Hashable = None
+    ) -> Unsettled:
         deliveries = list(deliveries)
         leases = [lease_fields(delivery) for delivery in deliveries]
-        attempt: Attempt = partial(self._attempt, send, read_settled)
-        if join:
-            # Only calls for the same partitions are joined: an owner that is away must not hold up other leases.
-            partitions = frozenset([lease["partition"] for lease in leases])
-            attempt = partial(self._here().joiner.send, (join, partitions), attempt)
+        attempt = partial(self._settle_once, send, topic, join)
         results = await _each(split(leases), partial(self._repeat, attempt, self.settled_again))
         if not any(results):
             return []
@@ -195,77 +196,76 @@ class Sender:
                 raise copy.copy(error)
         return [(delivery, error) for delivery, error in zip(deliveries, results) if error]
 
-    async def _in_turn(
-        self, topic: str, send: SendItems, read: Callable[[Any], object], items: list[Fields]
+    async def _settle_once(
+        self, send: SendItems, topic: str, join: Hashable, leases: list[Fields], failures: int
     ) -> list[Any]:
-        if [item for item in items if "key" in item or "dedupId" in item]:
-            return await self._by_key(topic, send, read, items)
-        return await self._at_owner(await self._here().spread.owner_for(topic, items), send, read, items)
+        """The client's own node may be the only one that cannot reach the owner, so retries try others."""
+        state = self._here()
+        line = None
+        if failures:
+            line = await state.owner_lines.detour(failures)
+        elif state.follower.is_cut(topic):
+            line = await state.follower.line_across_cut(topic, leases[0]["partition"])
 
-    async def _by_key(
-        self, topic: str, send: SendItems, read: Callable[[Any], object], items: list[Fields]
-    ) -> list[Any]:
-        spread = self._here().spread
-        groups = await spread.by_owner(topic, items)
-        if len(groups) == 1:
-            results = await self._at_owner(next(iter(groups)), send, read, items)
-        else:
-            if self._line.is_lent:
-                await to_event_loop()
-            parts = [(route, [items[at] for at in indexes]) for route, indexes in groups.items()]
-            calls = [spawn(self._at_owner(route, send, read, part)) for route, part in parts]
+        attempt = partial(self._attempt, send, read_settled, line or state.line, False)
+        if not join:
+            return await attempt(leases)
 
-            results = [None] * len(items)
-            for indexes, answers in zip(groups.values(), await asyncio.gather(*calls)):
-                for at, answer in zip(indexes, answers):
-                    results[at] = answer
-
-        if _ON_ITS_WAY in results:
-            spread.note_detour(topic)
-        return results
-
-    async def _at_owner(
-        self, route: Route, send: SendItems, read: Callable[[Any], object], items: list[Fields]
-    ) -> list[Any]:
-        owner, line = route or ("", None)
-        results = await self._attempt(send, read, items, line=line)
-        if line and any_failed(results) and _errors_of(results, TRANSIENT):
-            self._here().spread.lines.rest(owner)
-        return results
+        # Only calls for the same partitions are joined: an owner that is away must not hold up other leases.
+        partitions = frozenset([lease["partition"] for lease in leases])
+        return await state.joiner.send((topic, join, partitions, line), attempt, leases)
 
     async def _attempt(
-        self, send: SendItems, read: Callable[[Any], object], items: list[Fields], line: Line | None = None
+        self, send: SendItems, read: Callable[[Any], object], line: Line | None, may_repeat: bool, items: list[Fields]
     ) -> list[Any]:
-        line = line or self._line
+        line = line or self._here().line
         if len(items) == 1 and size_bytes(items) > CALL_MAX_BYTES:  # it might end the connection
             return [NaradError("tooLarge", "the record is larger than a call may be", "split it")]
-        results = await line.attempt(lambda node: send(node, items), lambda answer: list(map(read, answer.results)))
+
+        results = await line.attempt(
+            lambda node: send(node, items), lambda answer: list(map(read, answer.results)), 0.0, may_repeat
+        )
         if not isinstance(results, NaradError):
             if len(results) == len(items):
-                if any_failed(results) and _errors_of(results, ELSEWHERE):
-                    line.drop()
+                # The error of a lease is its owner's, and says nothing about this node.
+                if read is not read_settled and any_failed(results):
+                    if refusal := next(filter(sends_elsewhere, _errors_of(results, TRANSIENT).values()), None):
+                        line.note_failure(refusal)
                 return results
             results = NaradError("internal", "the node did not answer every item", "see its log")
+        elif may_repeat and results.detail == ABANDONED:
+            return await self._repeat_early(send, read, items)
+
         results.whole_call = True
         return [results] * len(items)
 
-    async def _repeat(self, attempt: Attempt, repeated: Counter[str], items: list[Fields]) -> list[Any]:
+    async def _repeat_early(self, send: SendItems, read: Callable[[Any], object], items: list[Fields]) -> list[Any]:
+        """Also after `give_up_s`, since the abandoned attempt might still have succeeded."""
+        self.repeated["unknownOutcome"] += len(items)
+        results = await self._attempt(send, read, None, False, items)
+        for at, error in _errors_of(results, TRY_AGAIN).items():
+            results[at] = _in_doubt(error)
+        return results
+
+    async def _repeat(self, attempt: Retriable, repeated: Counter[str], items: list[Fields]) -> list[Any]:
         """Sends `items`, and again those whose error allows it, until the time is over."""
         backoff = _Backoff(self._give_up_s)
-        results = await attempt(items)
+        results = await attempt(items, 0)
         if not any_failed(results):
             return results
+
+        failures = 0
         in_doubt: set[int] = set()
         while left := _errors_of(results, TRANSIENT):
             in_doubt.update(at for at, error in left.items() if error.code in UNKNOWN)
             if not await backoff.wait(max(error.retry_after_ms for error in left.values())):
-                # The last attempt's "not done" says nothing about an earlier one whose answer was lost.
                 for at in in_doubt.intersection(left):
-                    results[at] = copy.copy(results[at])
-                    results[at].code = "unknownOutcome"
+                    results[at] = _in_doubt(results[at])
                 break
+
+            failures += 1
             repeated.update(error.code for error in left.values())
-            for at, result in zip(left, await attempt([items[at] for at in left])):
+            for at, result in zip(left, await attempt([items[at] for at in left], failures)):
                 results[at] = result
         return results
 
@@ -278,7 +278,7 @@ def _start_anew() -> None:
     """An inherited client makes a connection of its own, and sends nothing that the parent had queued."""
     for client in _clients:
         fork.inherited.append(copy.copy(client))
-        client._start_with(client._state.line.unconnected())
+        client._start_with(client._state.line.again())
 
 
 async def _each(parts: Iterable[list[Fields]], store: Attempt) -> list[Any]:
@@ -289,6 +289,13 @@ async def _each(parts: Iterable[list[Fields]], store: Attempt) -> list[Any]:
         else:
             results += await store(part)
     return results
+
+
+def _in_doubt(error: NaradError) -> NaradError:
+    """The last attempt's "not done" says nothing about an earlier one whose answer was lost."""
+    error = copy.copy(error)
+    error.code = "unknownOutcome"
+    return error
 
 
 def _errors_of(results: list[Any], codes: frozenset[str]) -> dict[int, NaradError]:

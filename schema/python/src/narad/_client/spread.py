@@ -7,124 +7,141 @@ producers that send little. The client's own line takes the share of every owner
 from __future__ import annotations
 
 import asyncio
-import math
 import random
 import time
 from collections import defaultdict
 from dataclasses import dataclass, field
-from typing import Optional
 
 from .._connection.line import Line
-from .._connection.roster import Known
 from .._connection.waiting import to_event_loop
+from .._extras import random_id
 from .._records import Fields
 from .batching import size_bytes
-from .owners import OwnerLines, Owners, look_up, partition_for_key
+from .owners import Layout, OwnerLines, look_up, partition_for_key
 
 #: What an owner gets for each of its partitions in one round: enough for large writes.
 _TURN_BYTES = 1 << 20
 #: The owners are looked up again after this long, since no answer of an old owner tells of a new one.
 _MAX_AGE_S = 1.0
-#: The same for records with a key, while no answer shows that they took a detour.
+#: The same for records with a key, while no owner is avoided and no answer shows a detour.
 _KEYED_MAX_AGE_S = 30.0
-#: How long a call waits for a new connection.
-_REACH_S = 0.5
 #: To hash a longer key here takes more time than the detour does.
 _KEY_MAX_BYTES = 256
 #: Beyond so many topics the turns start anew, which forgets the deleted ones.
 _TOPICS_MAX = 4_096
-
-#: An owner's address and line. None stands for the client's own line.
-Route = Optional[tuple[str, Line]]
+#: With a tenth of the partitions left, one id in a thousand still finds none of them.
+_ID_DRAWS_MAX = 64
 
 
 @dataclass
-class _Turns:
-    #: The partition whose owner is next.
+class Routes:
+    """Where the records of one topic go."""
+
+    layout: Layout = field(default_factory=Layout)
+    #: Counts the changes of the layout.
+    version: int = 0
+    owner_ids: frozenset[str] = frozenset()
+    #: The ids of the owners that live, by partition; none if there is only one.
+    turns: list[str] = field(default_factory=list)
+    #: The turn that is next.
     at: int = field(default_factory=lambda: random.getrandbits(16))
     taken_bytes: int = 0
-    owners: Owners = field(default_factory=list)
-    #: The addresses of the owners that live, by partition; none if there is only one.
-    addresses: list[str] = field(default_factory=list)
     asked: float | None = None
     #: A record with a key was not stored by the node that it was sent to.
     is_stale: bool = False
     #: Calls wait for the first lookup in their order.
     first_lookup: asyncio.Lock | None = None
 
-
-class Spread:
-    def __init__(self, own: Line) -> None:
-        self._own = own
-        self._topics: dict[str, _Turns] = {}
-        self.lines = OwnerLines(own, math.inf)
-
-    async def owner_for(self, topic: str, items: list[Fields]) -> Route:
-        """For records without key and id."""
-        turns = self._turns(topic)
-        is_over = turns.taken_bytes >= _TURN_BYTES
-        turns.taken_bytes = size_bytes(items) + (0 if is_over else turns.taken_bytes)
-        turns.at += is_over
-        at = turns.at
-
-        if turns.asked is None or is_over:
-            await self._refresh(topic, turns, _MAX_AGE_S)
-        return await self._reach(turns.addresses[at % len(turns.addresses)]) if turns.addresses else None
-
-    async def by_owner(self, topic: str, items: list[Fields]) -> dict[Route, list[int]]:
-        """The indexes of the records that take each route, in their order."""
-        turns = self._turns(topic)
-        await self._refresh(topic, turns, _MAX_AGE_S if turns.is_stale else _KEYED_MAX_AGE_S)
-
-        owners = turns.owners
-        first = owners[0] if owners else None
-        if not turns.addresses and (first is None or self._own.leads_to(first.id)):
-            return {None: list(range(len(items)))}
-
-        routes: dict[Known | None, Route] = {None: None}
-        groups = defaultdict(list)
-        for index, item in enumerate(items):
-            key = item.get("key", item.get("dedupId"))
-            owner = None
-            if key is not None and len(key) <= _KEY_MAX_BYTES:
-                owner = owners[partition_for_key(key, len(owners))]
-
-            if owner and owner not in routes:
-                routes[owner] = None if self._own.leads_to(owner.id) else await self._reach(owner.addr)
-            groups[routes[owner]].append(index)
-        return groups
-
-    def note_detour(self, topic: str) -> None:
-        self._turns(topic).is_stale = True
-
-    async def _reach(self, owner: str) -> Route:
-        line = await self.lines.reach(owner, _REACH_S)
-        return (owner, line) if line else None
-
-    def _turns(self, topic: str) -> _Turns:
-        if len(self._topics) > _TOPICS_MAX:
-            self._topics.clear()
-        return self._topics.get(topic) or self._topics.setdefault(topic, _Turns())
-
-    async def _refresh(self, topic: str, turns: _Turns, max_age_s: float) -> None:
-        if turns.asked is None:
-            if self._own.is_lent:
-                await to_event_loop()
-            turns.first_lookup = turns.first_lookup or asyncio.Lock()
-            async with turns.first_lookup:
-                if turns.asked is None:
-                    await self._look_up(topic, turns)
-                    turns.asked = time.monotonic()
-        elif time.monotonic() - turns.asked >= max_age_s:
-            turns.asked = time.monotonic()
-            await self._look_up(topic, turns)
-
-    async def _look_up(self, topic: str, turns: _Turns) -> None:
-        if (owners := await look_up(self._own, topic)) is None:
-            return
-        turns.owners = owners
-        turns.is_stale = False
+    def adopt(self, layout: Layout) -> None:
+        self.layout = layout
+        self.version += 1
+        self.owner_ids = frozenset(owner.id for owner in layout.owners)
 
         # With one owner there is nothing to spread, and a change of route would let records overtake others.
-        addresses = [owner.addr for owner in owners if owner]
-        turns.addresses = addresses if len(set(addresses)) > 1 else []
+        living = [owner.id for owner in layout.owners if not owner.is_dead]
+        self.turns = living if len(set(living)) > 1 else []
+
+    def by_owner(self, items: list[Fields], avoided: frozenset[str]) -> dict[str, list[int]]:
+        """The indexes of each owner's records, in their order. Those under "" can go to any node."""
+        owners = self.layout.owners
+        groups = defaultdict(list)
+        may_wait = self.layout.is_ordered or avoided
+
+        for index, item in enumerate(items):
+            key = item.get("key", item.get("dedupId"))
+            if key is not None and (len(key) <= _KEY_MAX_BYTES or may_wait):
+                groups[owners[partition_for_key(key, len(owners))].id].append(index)
+            else:
+                groups[""].append(index)
+        return groups
+
+    def redraw_id(self, item: Fields, avoided: frozenset[str]) -> None:
+        """An id pins its record to a partition, so only one that was never sent may change."""
+        owners = self.layout.owners
+        for _ in range(_ID_DRAWS_MAX):
+            if owners[partition_for_key(item["dedupId"], len(owners))].id not in avoided:
+                return
+            item["dedupId"] = random_id()
+
+
+class Spread:
+    def __init__(self, own: Line, lines: OwnerLines) -> None:
+        self._own = own
+        self._lines = lines
+        self._topics: dict[str, Routes] = {}
+
+    def routes(self, topic: str) -> Routes:
+        if len(self._topics) > _TOPICS_MAX:
+            self._topics.clear()
+        return self._topics.get(topic) or self._topics.setdefault(topic, Routes())
+
+    def avoided(self, routes: Routes) -> frozenset[str]:
+        """The owners that this client or its node steers around."""
+        if not self._own.suspects.by_address:
+            return routes.layout.avoided
+        return routes.layout.avoided.union(filter(self._lines.is_suspect, routes.owner_ids))
+
+    async def owner_for(self, topic: str, items: list[Fields]) -> Line | None:
+        """For records without key and id. None stands for the client's own line."""
+        routes = self.routes(topic)
+        is_over = routes.taken_bytes >= _TURN_BYTES
+        routes.taken_bytes = size_bytes(items) + (0 if is_over else routes.taken_bytes)
+        routes.at += is_over
+        at = routes.at
+
+        if routes.asked is None or is_over or routes.layout.avoided:
+            await self._refresh(topic, routes, _MAX_AGE_S)
+        if not routes.turns:
+            return None
+
+        owner = routes.turns[at % len(routes.turns)]
+        return None if owner in routes.layout.avoided else await self._lines.reach(owner)
+
+    async def line_to(self, topic: str, routes: Routes, owner: str) -> Line | None:
+        """For records with a key or an id. It also keeps `routes` fresh."""
+        await self._refresh(topic, routes, _MAX_AGE_S if routes.is_stale or routes.layout.avoided else _KEYED_MAX_AGE_S)
+        if not owner:
+            return None
+
+        # It may be the client's own node that is cut off, so an avoided owner is used if it answers.
+        is_avoided = owner in routes.layout.avoided
+        return await self._lines.reach(owner, waits=not is_avoided or routes.layout.is_ordered, is_doubted=is_avoided)
+
+    async def _refresh(self, topic: str, routes: Routes, max_age_s: float) -> None:
+        if routes.asked is None:
+            if self._own.is_lent:
+                await to_event_loop()
+            routes.first_lookup = routes.first_lookup or asyncio.Lock()
+            async with routes.first_lookup:
+                if routes.asked is None:
+                    await self._look_up(topic, routes)
+        elif time.monotonic() - routes.asked >= max_age_s:
+            routes.asked = time.monotonic()
+            await self._look_up(topic, routes)
+
+    async def _look_up(self, topic: str, routes: Routes) -> None:
+        layout = await look_up(self._own, topic)
+        routes.asked = time.monotonic()
+        routes.is_stale = layout is None
+        if layout is not None and layout != routes.layout:
+            routes.adopt(layout)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 
 from .._connection.line import Line
@@ -16,6 +17,7 @@ from .batching import Joiner
 from .floor import Floor
 from .follow import Follower
 from .order import Order
+from .owners import OwnerLines
 from .spread import Spread
 
 
@@ -24,14 +26,18 @@ class State:
 
     def __init__(self, line: Line, floor: Floor | None = None) -> None:
         self.line = line
-        self.spread = Spread(line)
-        self.follower = Follower(line)
+        self.owner_lines = OwnerLines(line, math.inf)
+        self.spread = Spread(line, self.owner_lines)
+        self.follower = Follower(line, self.owner_lines)
         self.joiner = Joiner(line)
         self.order = Order()
         self.floor = floor or Floor()
 
+        line.on_abandon = self.joiner.bypass_open_calls
+        line.has_workers = lambda: bool(self.floor.workers)
+
     def _lines(self) -> list[Line]:
-        return [self.line, *self.spread.lines.by_address.values(), *self.follower.lines.by_address.values()]
+        return [self.line, *self.line.sides]
 
     def close(self) -> None:
         for line in self._lines():

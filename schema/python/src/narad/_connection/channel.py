@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from .._process.green import POLLIN, native_poll
 from .._protocol.session import Failure, Question, Session
-from .stream import CLOSED, READ_BYTES, Tls
+from .stream import CLOSED, READ_BYTES, Tls, unacknowledged_bytes
 from .waiting import spawn
 
 #: How long a borrower waits for an answer before it leaves its call to the event loop. Other callers wait meanwhile,
@@ -18,6 +18,10 @@ from .waiting import spawn
 BORROWED_WAIT_S = 0.01
 #: Reads for one turn of the event loop, so that a large answer takes few turns and a flood stalls no other task.
 _READS_MAX = 16
+#: A backlog is written in such pieces, so that its progress shows.
+_PIECE_BYTES = 128 << 10
+#: Less than this in the kernel's queue is no upload. A paused node's kernel takes small calls too.
+_UPLOAD_MIN_BYTES = 4 << 10
 
 
 class Channel:
@@ -29,6 +33,8 @@ class Channel:
         self.is_lent = False
         #: How often bytes have come.
         self.arrivals = 0
+        self._upload_steps = 0
+        self._queued_bytes = 0
         self._socket = connection
         self._number = connection.fileno()
         self._tls = tls
@@ -106,6 +112,14 @@ class Channel:
             self.read()
             left_s = end - time.monotonic()
 
+    def signs_of_life(self) -> int:
+        """A count that grows when bytes come, or an upload gets on. A probe waits behind that."""
+        queued_bytes = unacknowledged_bytes(self._socket)
+        if self._queued_bytes > max(queued_bytes, _UPLOAD_MIN_BYTES):
+            self._upload_steps += 1
+        self._queued_bytes = queued_bytes
+        return self.arrivals + self._upload_steps
+
     def has_backlog(self) -> bool:
         return bool(self._backlog)
 
@@ -161,9 +175,11 @@ class Channel:
     async def _write_backlog(self) -> None:
         try:
             while self._backlog:
-                data = b"".join(self._backlog)
+                data = memoryview(b"".join(self._backlog))
                 self._backlog = []
-                await self.loop.sock_sendall(self._socket, data)
+                for at in range(0, len(data), _PIECE_BYTES):
+                    await self.loop.sock_sendall(self._socket, data[at : at + _PIECE_BYTES])
+                    self._upload_steps += 1
         except OSError as cause:
             self._break(str(cause))
         except asyncio.CancelledError:  # a part of a message may have left

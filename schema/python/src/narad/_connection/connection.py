@@ -15,10 +15,12 @@ import capnp
 
 from .._errors import NaradError, raise_if_foreign
 from .._protocol.session import MALFORMED, Failure, Goodbye, Question, Unimplemented, words
+from .._views import enumerant
 from .channel import Channel
 from .guest import Guest
-from .roster import Address, Roster, read_members
+from .roster import Address, Roster, address_text, read_members
 from .stream import CLOSED
+from .suspects import CONDITIONS, Cause
 from .waiting import NO_ANSWER, spawn, to_event_loop, within
 
 T = TypeVar("T")
@@ -31,10 +33,32 @@ TOO_OLD = "the node is too old for this call"
 _MEMBERS_S = 2.0
 #: The same after a failure, and at a node before 0.10.0, which asks the leader.
 _MEMBERS_SLOW_S = 10.0
-#: A node that sends nothing for so long after that question is left, as by the Rust client.
+#: A node that sends nothing for so long after that question is left even without a stand-in,
+#: since a proxy may lead the next connection elsewhere.
 _SILENT_S = 5.0
 #: A connection that was read so lately is as fresh as one whose end is still on its way.
 _FRESH_S = 0.001
+#: A call that is open for so long has its node probed, and again after the same time.
+PROBE_AFTER_S = 0.2
+#: So much of a long poll's wait comes on top. A worker waits no longer, and so sends no probes.
+_QUIET_WAIT_S = 1.0
+#: A longer round trip was measured while one of the two ends stood still.
+_ROUND_TRIP_MAX_S = 0.5
+#: How long an abandoned connection stays open, to give back what its polls bring. After that, its
+#: farewell tells the node the same.
+_LINGER_S = 10.0
+#: The methods that do no harm if they arrive after their repeat: polls, lookups, and those that
+#: name a lease.
+_REPEATABLE = frozenset(
+    {"consume", "ack", "nack", "extend", "postpone", "reject"}
+    | {"info", "locate", "members", "moves", "describeTopic", "replay", "listConsumers", "listJobs", "findJobs"}
+)
+#: The `detail` of a call that no longer waits for a suspect, and is to be repeated elsewhere.
+ABANDONED = "abandoned"
+
+
+class _Abandoned(Failure):
+    pass
 
 
 class _Node:
@@ -58,19 +82,31 @@ class Watch(NamedTuple):
 
 
 class Connection:
-    def __init__(self, channel: Channel) -> None:
+    def __init__(self, channel: Channel, place: Address, login: tuple[str, str] | None) -> None:
         self.channel = channel
+        self.place = place
+        #: These three are from the greeting.
         self.node_id = ""
+        self.first_condition = ""
+        self.round_trip_s = 0.0
+        #: Its line sets these. The second gets what an empty poll has said against the node.
+        self.on_late: Callable[[Connection], object] = lambda _: None
+        self.on_sick: Callable[[Connection, Cause], object] = lambda _, __: None
         self._session = channel.session
         self._node = _Node(self._call)
-        #: Of the attempts under way. They share one timer, which is set anew only when it fires or is too late.
-        self._deadlines: dict[object, float] = {}
+        #: For each attempt under way: its deadline, its beginning, the time after which it is
+        #: late, and whether its caller lets it be repeated. A named tuple would slow every call.
+        self._open: dict[Question, tuple[float, float, float, bool]] = {}
+        self._probed_at = -math.inf
+        self._is_abandoned = False
+        self._lingering: asyncio.TimerHandle | None = None
+        #: The attempts share it. It is set anew only when it fires or is too late.
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
         self._used = 0.0
         self._retired = False
         self._watching: asyncio.Task[None] | asyncio.TimerHandle | None = None
-        self._login: tuple[str, str] | None = None
+        self._login = login
         self._guest: Guest | None = None
         channel.on_close(self._cancel_helpers)
 
@@ -80,25 +116,49 @@ class Connection:
             self._guest.close()
 
     def _cancel_helpers(self) -> None:
-        for helper in self._timer, self._watching:
+        for helper in self._timer, self._watching, self._lingering:
             if helper:
                 helper.cancel()
 
     def retire(self) -> None:
         """Closes after the calls under way have their answers. Closing at once would leave their outcome unknown."""
         self._retired = True
-        if not self._deadlines:
+        if not self._open and not self._lingering:
             self.close()
+
+    def abandon(self) -> bool:
+        """Retires, and ends the waits of the calls that may be repeated. Returns whether any was open."""
+        if self._is_abandoned or self._session.ended:
+            return False
+        self._is_abandoned = True
+
+        for question, (_, _, _, may_repeat) in self._open.items():
+            if question.outcome is None and question.on_outcome and (may_repeat or question.method in _REPEATABLE):
+                self._session.cancel(question)
+                question.on_outcome()
+        self.channel.flush()
+
+        if not self._session.is_at_rest():
+            self._lingering = self.channel.loop.call_later(_LINGER_S, self._stop_lingering)
+        self.retire()
+        return bool(self._open)
+
+    def _stop_lingering(self) -> None:
+        self._lingering = None
+        self.retire()
+
+    def has_open_calls(self) -> bool:
+        return bool(self._open)
 
     def takes_calls(self) -> bool:
         return not self._session.ended and not self._retired
 
     def is_at_rest(self) -> bool:
-        return not self._deadlines and self.channel.can_be_lent()
+        return not self._open and self.channel.can_be_lent()
 
     def catch_up(self) -> None:
         """Reads an end that came while nobody looked. A call that was sent after it would have an unknown outcome."""
-        if not self._deadlines and time.monotonic() - self._used > _FRESH_S:
+        if not self._open and time.monotonic() - self._used > _FRESH_S:
             self.channel.read()
 
     def watch_members(self, watch: Watch) -> None:
@@ -120,6 +180,7 @@ class Connection:
     async def _learn_members(self, watch: Watch) -> bool:
         """Whether the node has answered from its own metadata."""
         arrivals = self.channel.arrivals
+        late = self.channel.loop.call_later(PROBE_AFTER_S, self._report_late)
         try:
             answer = await within(_SILENT_S, self._answer(self._node.members(local=True)))
         except asyncio.TimeoutError:
@@ -127,22 +188,43 @@ class Connection:
             if self.channel.arrivals == arrivals and self.takes_calls():
                 watch.on_silence()
             return False
+        finally:
+            late.cancel()
 
         watch.roster.learn(read_members(answer.members), is_whole=True)
         return bool(answer.local)
 
-    async def greet(self, place: Address, roster: Roster, login: tuple[str, str] | None) -> NaradError | None:
+    async def greet(self, roster: Roster) -> NaradError | None:
         # In TLS 1.3 a client learns only from its first read that its certificate was refused.
+        began = time.monotonic()
         await self._answer(self._session.bootstrap())
+        halfway = time.monotonic()
         answer = await self._answer(self._node.info())
+
+        self.round_trip_s = min(halfway - began, time.monotonic() - halfway, _ROUND_TRIP_MAX_S)
         self.node_id = answer.info.id
-        if not roster.admits(place, answer.info.id, answer.info.incarnation, answer.cluster):
-            why = f"node {answer.info.id} answers there, and is no known member of this cluster"
-            return NaradError("unavailable", f"{place[0]}:{place[1]}: {why}")
-        if login is None:
+        self.first_condition = enumerant(answer.condition)
+        if roster.admits(self.place, answer.info.id, answer.info.incarnation, answer.cluster):
             return None
-        answer = await self._answer(self._node.login(*login))
-        self._login = login
+
+        why = f"node {answer.info.id} answers there, and is no known member of this cluster"
+        return NaradError("unavailable", f"{address_text(self.place)}: {why}")
+
+    def ask_for_info(self) -> asyncio.Future[Any]:
+        """The result is the answer or a `Failure`. There is no deadline."""
+        answer = self.channel.loop.create_future()
+        question = self._node.info()
+        question.on_outcome = lambda: answer.set_result(question.outcome)
+        if question.outcome is not None:
+            question.on_outcome()
+
+        self.channel.flush()
+        return answer
+
+    async def log_in(self) -> NaradError | None:
+        if self._login is None:
+            return None
+        answer = await self._answer(self._node.login(*self._login))
         return NaradError.read(answer.error) if answer._has("error") else None
 
     async def guest_node(self, limit_s: float) -> Any:
@@ -157,7 +239,9 @@ class Connection:
             self.retire()
         return node
 
-    async def ask(self, send: Send, read: Callable[[Any], T], limit_s: float) -> T | NaradError:
+    async def ask(
+        self, send: Send, read: Callable[[Any], T], call_s: float, wait_s: float, may_repeat: bool
+    ) -> T | NaradError:
         if self._session.ended:
             return NaradError("unavailable", CLOSED, "try again")
         try:
@@ -168,19 +252,25 @@ class Connection:
         if not isinstance(question, Question):  # the released example makes its own answers
             return read(await question)
 
-        deadline = self._deadlines[question] = time.monotonic() + limit_s
-        if deadline < self._timer_at and not self.channel.is_lent:
-            self._set_timer(deadline)
+        now = time.monotonic()
+        limit_s = call_s + wait_s
+        late_s = PROBE_AFTER_S + min(wait_s, _QUIET_WAIT_S) if wait_s else PROBE_AFTER_S
+        self._open[question] = now + limit_s, now, late_s, may_repeat
+        if not self.channel.is_lent and (due := now + (late_s if late_s < limit_s else limit_s)) < self._timer_at:
+            self._set_timer(due)
+
         try:
             answer = await self._answer(question)
             result = NaradError.read(answer.error) if _has_error(answer) else read(answer)
             if question.topic is not None:
                 await self._confirm(question)
+                if not result and (sickness := CONDITIONS.get(enumerant(answer.condition))):
+                    self.on_sick(self, sickness)
             return result
         except (Failure, *MALFORMED) as cause:
             return self._lost(cause)
         finally:
-            del self._deadlines[question]
+            del self._open[question]
             self._used = time.monotonic()
             if self._retired:
                 self.retire()
@@ -208,6 +298,8 @@ class Connection:
                 answered = channel.loop.create_future()
                 question.on_outcome = lambda: None if answered.done() else answered.set_result(None)
                 await answered
+                if question.is_cancelled:
+                    raise _Abandoned
         except asyncio.CancelledError:
             self._session.cancel(question)
             channel.flush()
@@ -227,21 +319,39 @@ class Connection:
             self._timer = self.channel.loop.call_later(deadline - time.monotonic(), self._check_deadlines)
 
     def _check_deadlines(self) -> None:
-        deadline = math.inf if self.channel.is_lent else min(self._deadlines.values(), default=math.inf)
-        if deadline <= time.monotonic():
+        if self.channel.is_lent or not self._open:
+            return self._set_timer(math.inf)
+
+        now = time.monotonic()
+        deadline = min(deadline for deadline, _, _, _ in self._open.values())
+        if deadline <= now:
             # The event loop may have been blocked, so the calls first get the answers that have come.
             self.channel.read()
             self.channel.loop.call_soon(self._expire, deadline)
-        else:
-            self._set_timer(deadline)
+            return
+
+        if self._next_probe_at() <= now:
+            self._report_late()
+        self._set_timer(min(deadline, self._next_probe_at()))
+
+    def _next_probe_at(self) -> float:
+        unanswered = (times for question, times in self._open.items() if question.outcome is None)
+        return min((max(began, self._probed_at) + late_s for _, began, late_s, _ in unanswered), default=math.inf)
+
+    def _report_late(self) -> None:
+        self._probed_at = time.monotonic()
+        if not self._is_abandoned and not self._session.is_at_rest():
+            self.on_late(self)
 
     def _expire(self, deadline: float) -> None:
-        if not self.channel.is_lent and deadline in self._deadlines.values():
+        if not self.channel.is_lent and any(times[0] == deadline for times in self._open.values()):
             self.channel.close(NO_ANSWER)
         else:
             self._check_deadlines()
 
     def _lost(self, cause: Exception) -> NaradError:
+        if isinstance(cause, _Abandoned):
+            return NaradError("unknownOutcome", f"node {self.node_id}: {NO_ANSWER}", "try again", detail=ABANDONED)
         if isinstance(cause, Unimplemented):
             return NaradError("unsupported", TOO_OLD, "upgrade it")
         if isinstance(cause, Goodbye):

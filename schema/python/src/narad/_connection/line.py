@@ -1,4 +1,10 @@
-"""One connection at a time, to whichever server answers."""
+"""One connection at a time, to whichever server answers.
+
+A client has one main line, and side lines to single nodes. The main line is the stand-in for every
+suspect. If its own node is one, it keeps that connection until a healthy node has answered. Only
+then are open calls abandoned. So with one node, behind a proxy, or when all nodes are sick, a
+suspicion changes nothing.
+"""
 
 from __future__ import annotations
 
@@ -6,28 +12,33 @@ import asyncio
 import contextlib
 import copy
 import logging
+import time
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any, TypeVar
 
-from .._credentials import Credentials, certificate_error, explain_no_login, load
-from .._errors import ELSEWHERE, TRANSIENT, NaradError
+from .._credentials import Credentials, explain_no_login
+from .._errors import TRANSIENT, NaradError
 from .._process.green import log
-from .._protocol.session import MALFORMED, Failure, Unimplemented, words
-from .channel import Channel
-from .connection import Connection, Send, Watch
-from .roster import Address, Roster, address
-from .stream import CLOSED, open_stream
-from .waiting import NO_ANSWER, spawn, to_event_loop, within
+from .connection import ABANDONED, Connection, Send, Watch
+from .dialler import CONNECT_S, Dialler
+from .probes import PROBE_TIMEOUT_S, ROUND_TRIPS, Probes
+from .roster import Address, Roster, address, address_text
+from .suspects import EXPLANATIONS, PROBE_INTERVAL_S, SLOW_PROBE_INTERVAL_S, Cause, Suspects
+from .waiting import NO_ANSWER, spawn, to_event_loop
 
 T = TypeVar("T")
 
-#: For TCP and TLS together; allows for two lost SYNs.
-_CONNECT_S = 5.0
-#: Learned addresses that a round of dials tries, and the time of each. Behind a proxy none of them answers.
+#: Learned addresses that a round of dials tries. Behind a proxy none of them answers.
 _LEARNED_DIALS = 2
-_LEARNED_CONNECT_S = 1.5
+#: The codes and details with which a node says that it cannot store.
+_REFUSALS: dict[str, Cause] = {"diskFull": "disk_full", "shuttingDown": "not_serving", "disk_hangs": "disk_stalled"}
+
+
+def sends_elsewhere(error: NaradError) -> bool:
+    """Whether another node may do better than the one that has answered so."""
+    return error.code in _REFUSALS or error.detail in _REFUSALS or error.code == "internal"
 
 
 class Line:
@@ -39,46 +50,54 @@ class Line:
         self._servers = [address(server) for server in servers]
         if not self._servers:
             raise ValueError("a client needs the address of at least one node")
+
         self.roster = Roster(self._servers)
+        self.suspects = Suspects()
+        self.call_s = call_s
+        self.is_closed = False
+        #: Surrounds what a connection does by itself on the event loop.
+        self.access: Callable[[], AbstractAsyncContextManager[object]] = contextlib.AsyncExitStack
         self._credentials = credentials
-        self._call_s = call_s
+        self._dialler = Dialler(self.roster, self.suspects, credentials, call_s)
+        self._start_anew()
+
+    def _start_anew(self) -> None:
+        #: That of the latest connection.
+        self.node_id = ""
+        #: A blocking caller uses the line on its own thread.
+        self.is_lent = False
+        #: Since when its node owes an answer to `dial_or_probe`.
+        self.asked_at = 0.0
+        self.sides: list[Line] = []
+        self.probes = Probes(self._dialler, self._on_verdict)
+        #: Called when calls are left behind at a suspect.
+        self.on_abandon: Callable[[], object] = lambda: None
+        self.has_workers: Callable[[], bool] = lambda: False
+
+        self._main = self
         self._connection: Connection | None = None
         self._retiring: weakref.WeakSet[Connection] = weakref.WeakSet()
         self._dialling: asyncio.Task[Connection | NaradError] | None = None
-        #: Where the latest dial went.
-        self._dialled = self._servers[0]
-        self.is_closed = False
-        self._is_main = True
+        #: The search for a stand-in, and until when calls wait for it.
+        self._leaving: asyncio.Task[None] | None = None
+        self._leaving_until = 0.0
         self._outage_logged = False
-        #: A blocking caller uses the line on its own thread.
-        self.is_lent = False
-        #: Surrounds what a connection does by itself on the event loop.
-        self.access: Callable[[], AbstractAsyncContextManager[object]] = contextlib.AsyncExitStack
-
-    def unconnected(self) -> Line:
-        """A line with the same settings."""
-        line = copy.copy(self)
-        line._connection = line._dialling = None
-        line._retiring = weakref.WeakSet()
-        line._outage_logged = line.is_lent = False
-        return line
 
     def again(self) -> Line:
         """A line with the same settings that dials the same server first, so that no record overtakes another."""
-        line = self.unconnected()
-        line._servers = self._servers[-1:] + self._servers[:-1] if self._connection else self._servers
+        line = copy.copy(self)
+        line._start_anew()
         return line
 
-    def beside(self, server: str, call_max_s: float) -> Line:
-        """A line with the same settings to one other node. Its outages are not logged, since this line takes over."""
-        line = self.unconnected()
-        line._servers = [address(server)]
-        line._is_main = False
-        line._call_s = min(self._call_s, call_max_s)
+    def beside(self, place: Address, call_max_s: float) -> Line:
+        """A side line to one other node. This line takes over whenever that one has no connection."""
+        line = self.again()
+        line._servers = [place]
+        line._main = self
+        line.probes = self.probes
+        line.call_s = min(self.call_s, call_max_s)
+        self.sides.append(line)
         return line
-
-    def leads_to(self, node_id: str) -> bool:
-        return self._connection is not None and self._connection.node_id == node_id
 
     def open_connection(self) -> Connection | None:
         if connection := self._connection:
@@ -89,7 +108,7 @@ class Line:
 
     def is_at_rest(self) -> bool:
         """No call, dial or write is under way, so the line can be lent."""
-        is_dialling = self._dialling is not None and not self._dialling.done()
+        is_dialling = _runs(self._dialling) or _runs(self._leaving)
         return not is_dialling and (self._connection is None or self._connection.is_at_rest())
 
     def lend(self) -> None:
@@ -107,32 +126,69 @@ class Line:
         for connection in [self._connection, *self._retiring]:
             if connection:
                 connection.close()
-        if self._dialling and not self._dialling.done():
-            self._dialling.cancel()
 
-    def drop(self) -> None:
-        """Makes the next call dial anew."""
-        if self._connection:
-            self._retire(self._connection)
+        for task in self._dialling, self._leaving:
+            if task and not task.done():
+                task.cancel()
+        self.probes.close()
 
     def _retire(self, connection: Connection) -> None:
         self._retiring.add(connection)
         connection.retire()
 
-    async def attempt(self, send: Send, read: Callable[[Any], T], wait_s: float = 0.0) -> T | NaradError:
+    async def attempt(
+        self, send: Send, read: Callable[[Any], T], wait_s: float = 0.0, may_repeat: bool = False
+    ) -> T | NaradError:
+        """A poll, lookup or ack that is abandoned at a suspect is repeated here.
+
+        With `may_repeat` any call can be abandoned, and its caller has to repeat it.
+        """
+        main = self._main
         for _ in range(2):
-            connection = self.open_connection() or await self.connected()
+            if self.suspects.by_address and self.suspects.of_node(self.node_id):
+                if self is not main:
+                    return await main.attempt(send, read, wait_s, may_repeat)
+                await self._await_stand_in()
+
+            connection: Connection | NaradError | None = self.open_connection()
+            if connection is None and self is not main:
+                return await main.attempt(send, read, wait_s, may_repeat)
+            connection = connection or await self.connected()
             if isinstance(connection, NaradError):
                 return connection
-            result = await connection.ask(send, read, self._call_s + wait_s)
+
+            result = await connection.ask(send, read, self.call_s, wait_s, may_repeat)
             if not isinstance(result, NaradError):
                 return result
+
             error = explain_no_login(result, self._credentials)
-            if error.code in ELSEWHERE or error.detail == "login_ended":
+            if error.detail == "login_ended":  # once more: the file may have the new secret
                 self._retire(connection)
-            if error.detail != "login_ended":  # else once more: the file may have the new secret
+            elif error.detail != ABANDONED or may_repeat:
+                self.note_failure(error, connection)
                 break
         return error
+
+    def note_failure(self, error: NaradError, connection: Connection | None = None) -> None:
+        """After a refusal the next call dials anew, and begins at the next address.
+
+        A node may only have passed an owner's refusal on, so a probe decides whether it is suspect.
+        A node before 0.18.0 tells a probe nothing. Its refusals and timeouts count by themselves.
+        """
+        connection = connection or self._connection
+        if connection is None or error.detail == ABANDONED:
+            return
+
+        if sends_elsewhere(error):
+            self._retire(connection)
+        elif not connection.channel.session.ended:
+            return
+
+        cause = "silent" if error.message.endswith(NO_ANSWER) else _REFUSALS.get(error.code)
+        if cause and connection.first_condition == "unreported":
+            self.suspects.add(connection.place, connection.node_id, cause, SLOW_PROBE_INTERVAL_S)
+        else:
+            self.probes.probe_if_due(connection.place)
 
     async def connected(self) -> Connection | NaradError:
         while not self.is_closed:
@@ -144,9 +200,9 @@ class Line:
 
             # The dial goes on for later calls, since it may take longer than an attempt.
             dialling = self.begin_dial()
-            await asyncio.wait([dialling], timeout=self._call_s)
+            await asyncio.wait([dialling], timeout=self.call_s)
             if not dialling.done():
-                return self._no_node([NaradError("unavailable", f"{_name(self._dialled)}: {NO_ANSWER}")])
+                return self._no_node([NaradError("unavailable", f"{address_text(self._servers[0])}: {NO_ANSWER}")])
             if not dialling.cancelled():
                 return dialling.result()
         raise RuntimeError("the client is closed")
@@ -154,92 +210,177 @@ class Line:
     async def guest_node(self) -> Any:
         """pycapnp's `Node` on this line's connection, or a `NaradError`."""
         connection = await self.connected()
-        return connection if isinstance(connection, NaradError) else await connection.guest_node(self._call_s)
+        return connection if isinstance(connection, NaradError) else await connection.guest_node(self.call_s)
 
     def begin_dial(self) -> asyncio.Task[Connection | NaradError]:
         """Calls share it, so that a wrong password is tried once and not by each of them."""
         if self._dialling is None or self._dialling.done():
+            if self._leaving:
+                self._leaving.cancel()
             self._dialling = spawn(self._dial_any())
         return self._dialling
 
-    async def wait_for_dial(self, most_s: float) -> None:
-        if self._dialling and not self._dialling.done():
-            await asyncio.wait([self._dialling], timeout=most_s)
+    def dial_or_probe(self) -> asyncio.Task[Any] | None:
+        """For a side line. The task ends when its node has answered, or is suspect."""
+        if self.is_closed:
+            return None
+        if not _runs(self._dialling):
+            self.asked_at = self.suspects.note_question(self._servers[0])
 
-    def _leave_silent_node(self) -> None:
-        """Dials another node now, so that the next call does not have to wait for this one."""
-        self.roster.dead |= {self._dialled}
-        self.begin_dial()
-        self.drop()
+        connection = self.open_connection()
+        return self._main._probe(connection) if connection else self.begin_dial()
 
-    def _places(self) -> Iterator[tuple[Address, bool]]:
-        """Where a round of dials goes, and whether the user has given that address."""
-        dead = []
-        for _ in range(len(self._servers)):
-            self._servers = self._servers[1:] + self._servers[:1]
-            if self._servers[-1] in self.roster.dead:
-                dead.append(self._servers[-1])
-            else:
-                yield self._servers[-1], True
+    def _places(self) -> list[Address]:
+        """Where a round of dials goes, in order. The server of a connection that has ended comes late."""
+        if self is not self._main:
+            return self._servers
 
-        for place in self.roster.others(_LEARNED_DIALS) if self._is_main else []:
-            yield place, False
-        for place in dead:
-            yield place, True
+        given = self._servers
+        if self._connection and self._connection.place == given[0]:
+            given = given[1:] + given[:1]
+
+        is_suspect = self._dialler.is_suspect
+        places = dict.fromkeys(given + self.roster.others(_LEARNED_DIALS, is_suspect))
+        return sorted(places, key=lambda place: is_suspect(place) or place in self.roster.dead)
 
     async def _dial_any(self) -> Connection | NaradError:
+        if self is self._main:
+            # Now, since an event loop that serves one request would end before a later probe.
+            self.probes.loop = asyncio.get_running_loop()
+            self.probes.probe_suspects()
+
         # The first round leaves a silent address within an attempt. Later ones wait for a slow one.
-        most_s = _CONNECT_S if self._outage_logged else self._call_s
+        connect_s = CONNECT_S if self._outage_logged else min(CONNECT_S, self.call_s)
+        result = await self._dialler.connect(self._places(), connect_s, takes_sick=True)
+        if isinstance(result, Connection):
+            self._adopt(result)
+            return result
+        if self is not self._main:
+            self._main._steer()
 
-        errors = []
-        for place, is_given in self._places():
-            self._dialled = place
-            result = await self._dial(place, min(_CONNECT_S if is_given else _LEARNED_CONNECT_S, most_s))
-            if isinstance(result, Connection) or (is_given and result.detail == "wrong_secret"):
-                self._outage_logged = False
-                return result
-            if is_given:  # what is wrong with the others is not told: the user has not chosen them
-                errors.append(result)
-
+        # What is wrong with the others is not told: the user has not chosen them.
+        errors = [result[place] for place in self._servers if place in result]
         # One node's bad certificate is no reason to give up while another may come back.
         return self._no_node(errors) if any(error.code in TRANSIENT for error in errors) else errors[0]
+
+    def _adopt(self, connection: Connection) -> None:
+        if self._connection:
+            self._retire(self._connection)
+        self._connection = connection
+        self.node_id = connection.node_id
+        self._outage_logged = False
+        connection.on_late = self._main._probe
+        connection.on_sick = self._note_sickness
+
+        if connection.place in self._servers:
+            at = self._servers.index(connection.place)
+            self._servers = self._servers[at:] + self._servers[:at]
+
+        if self is self._main and connection.takes_calls():
+            self.probes.allowance_s = ROUND_TRIPS * connection.round_trip_s
+            connection.watch_members(Watch(self.roster, self.access, self._redial))
+        self._main._steer()
+
+    def _redial(self) -> None:
+        """Dials now, so that the next call does not have to wait for a silent node."""
+        self.begin_dial()
+        if self._connection:
+            self._retire(self._connection)
 
     def _no_node(self, errors: list[NaradError]) -> NaradError:
         message = "no node answers: " + "; ".join(error.message for error in errors)
 
         # Once for each outage: calls are retried for a minute, and would be silent until then.
-        if self._is_main and not self._outage_logged:
+        if self is self._main and not self._outage_logged:
             log(logging.WARNING, "%s", message)
             self._outage_logged = True
 
         advice_ms = max(error.retry_after_ms for error in errors)
         return NaradError("unavailable", message, "are the addresses and the TLS settings right?", advice_ms)
 
-    async def _dial(self, place: Address, connect_s: float) -> Connection | NaradError:
-        host, port = place
-        connection = None
-        tls = None
-        try:
-            tls, login = load(self._credentials)
-            connection = Connection(Channel(*await within(connect_s, open_stream(host, port, tls))))
-            if error := await within(self._call_s, connection.greet(place, self.roster, login)):
-                return error
-            self._connection = connection
-            if self._is_main and connection.takes_calls():
-                connection.watch_members(Watch(self.roster, self.access, self._leave_silent_node))
-            return connection
-        except NaradError as unreadable:
-            return unreadable
-        except (OSError, asyncio.TimeoutError, Failure, *MALFORMED) as cause:
-            server = _name(place)
-            why = words(cause) or (NO_ANSWER if isinstance(cause, asyncio.TimeoutError) else CLOSED)
-            if isinstance(cause, Unimplemented):
-                return NaradError("unsupported", f"{server} is too old for logins", "upgrade it")
-            return certificate_error(server, why, tls) or NaradError("unavailable", f"{server}: {why}")
-        finally:
-            if connection and connection is not self._connection:
-                connection.close()
+    def _connections(self) -> list[Connection]:
+        """Also those of the side lines."""
+        return [one for line in (self, *self.sides) for one in {line._connection, *line._retiring} if one]
+
+    def _probe(self, connection: Connection) -> asyncio.Task[None] | None:
+        siblings = [one for one in self._connections() if one.node_id == connection.node_id]
+        probe = self.probes.probe(connection, siblings)
+        if self.suspects.of_node(self.node_id):
+            self.probes.probe_suspects()  # one of them may have become fit to stand in
+        return probe
+
+    def _note_sickness(self, connection: Connection, cause: Cause) -> None:
+        self.suspects.add(connection.place, connection.node_id, cause, PROBE_INTERVAL_S)
+
+    async def _on_verdict(self) -> None:
+        async with self.access():
+            if not self.is_lent:  # else a borrower is stuck with it
+                self._steer()
+
+    async def _await_stand_in(self) -> None:
+        """Comes before a call that would go to a suspect."""
+        if not self.roster.has_several_nodes():
+            return
+        if self.is_lent:
+            await to_event_loop()
+
+        self.probes.probe_suspects()
+        self._steer()
+        left_s = self._leaving_until - time.monotonic()
+        if self._leaving and not self._leaving.done() and left_s > 0:
+            await asyncio.wait([self._leaving], timeout=left_s)
+
+    def _steer(self) -> None:
+        """Leaves the suspects if this line can stand in for them, or else looks for a node that can."""
+        if self.is_closed or not self.suspects.by_address:
+            return
+
+        if not self.open_connection():
+            if any(connection.has_open_calls() for connection in self._connections()):
+                self.begin_dial()
+        elif self.suspects.of_node(self.node_id):
+            self._begin_leaving()
+        else:
+            for line in self, *self.sides:
+                line._abandon_suspects()
+            if self.has_workers():
+                self._log_suspects()
+
+    def _begin_leaving(self) -> None:
+        """An address that fails becomes suspect, so this is not repeated until a probe is answered."""
+
+        async def leave(places: list[Address]) -> None:
+            result = await self._dialler.connect(places, CONNECT_S, takes_sick=False)
+            if isinstance(result, Connection):
+                self._adopt(result)
+
+        if _runs(self._leaving):
+            return
+        if places := [place for place in self._places() if not self._dialler.is_suspect(place)]:
+            self._leaving = spawn(leave(places))
+            self._leaving_until = time.monotonic() + min(PROBE_TIMEOUT_S + self.probes.allowance_s, self.call_s)
+
+    def _abandon_suspects(self) -> None:
+        # A connection that only waits for a suspect stays on the event loop, so the line can be lent.
+        if self._connection and self.suspects.of_node(self.node_id):
+            self._retiring.add(self._connection)
+            self._connection = None
+            self.node_id = ""
+
+        for connection in list(self._retiring):
+            suspicion = self.suspects.of_node(connection.node_id)
+            if suspicion and suspicion.cause == "disk_full":  # it still answers
+                connection.retire()
+            elif suspicion and connection.abandon():
+                self._main.on_abandon()
+
+    def _log_suspects(self) -> None:
+        for place, suspicion in self.suspects.by_address.items():
+            if not suspicion.is_logged and not self._dialler.is_hearsay(place):
+                suspicion.is_logged = True
+                name = suspicion.node_id or self.roster.node_at(place) or address_text(place)
+                log(logging.WARNING, "avoiding %s: %s", name, EXPLANATIONS[suspicion.cause])
 
 
-def _name(place: Address) -> str:
-    return f"{place[0]}:{place[1]}"
+def _runs(task: asyncio.Task[Any] | None) -> bool:
+    return task is not None and not task.done()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import re
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from .._views import enumerant
@@ -24,6 +25,10 @@ def address(server: str) -> Address:
     if not found or not 0 < (port := int(found[3] or _DEFAULT_PORT)) < 1 << 16:
         raise ValueError(f"{server!r} is not HOST:PORT")
     return found[1] or found[2], port
+
+
+def address_text(place: Address) -> str:
+    return f"{place[0]}:{place[1]}"
 
 
 class Known(NamedTuple):
@@ -48,8 +53,7 @@ class Roster:
         self._is_whole = False
         self._cluster = 0
         self._turn = 0
-        #: Where a call would only wait for its deadline: at members that are dead, or have fallen
-        #: silent.
+        #: Where a call would only wait for its deadline.
         self.dead: frozenset[Address] = frozenset()
 
     def learn(self, members: list[Known], is_whole: bool) -> None:
@@ -69,12 +73,29 @@ class Roster:
         self._is_whole |= is_whole
         self.dead = frozenset(dead - alive)
 
-    def others(self, most: int) -> list[Address]:
-        """The next few of the learned addresses, the dead ones last."""
+    def is_given(self, place: Address) -> bool:
+        return place in self._given
+
+    def has_several_nodes(self) -> bool:
+        return len(self._members) > 1 or len({node_id or place for place, node_id in self._given.items()}) > 1
+
+    def ids(self) -> list[str]:
+        return list(self._members)
+
+    def address_of(self, node_id: str) -> Address | None:
+        member = self._members.get(node_id)
+        return member[0] if member else None
+
+    def node_at(self, place: Address) -> str | None:
+        members_there = (node_id for node_id, (at, _) in self._members.items() if at == place)
+        return self._given.get(place) or next(members_there, None)
+
+    def others(self, most: int, is_suspect: Callable[[Address], bool] = lambda _: False) -> list[Address]:
+        """The next few of the learned addresses, the dead and the suspect ones last."""
         learned = [place for place, _ in self._members.values() if place not in self._given]
         at = self._turn % (len(learned) or 1)
         self._turn += most
-        return sorted(learned[at:] + learned[:at], key=self.dead.__contains__)[:most]
+        return sorted(learned[at:] + learned[:at], key=lambda place: (is_suspect(place), place in self.dead))[:most]
 
     def admits(self, place: Address, node_id: str, incarnation: int, cluster: int) -> bool:
         """Whether the node that has answered there may be used. `cluster` is what it has told, or 0."""

@@ -6,12 +6,17 @@ import asyncio
 import contextlib
 import socket
 import ssl
+import sys
 from typing import Any
 
 from .._credentials import NODE_NAME
 from .._process import fork, green
 from .._process.green import NativeSocket, native_getaddrinfo
 from .waiting import resolve
+
+if sys.platform == "linux":
+    import fcntl
+    import termios
 
 #: Below the size from which an allocation maps pages of its own.
 READ_BYTES = 120 << 10
@@ -62,6 +67,14 @@ class Tls:
         except ssl.SSLError as cause:
             end = CLOSED if isinstance(cause, ssl.SSLZeroReturnError) else str(cause)
         return b"".join(pieces), end
+
+
+def unacknowledged_bytes(connection: socket.socket) -> int:
+    """What the kernel has taken and not yet delivered, or 0 where it does not tell."""
+    if sys.platform == "linux" and (number := connection.fileno()) >= 0:
+        with contextlib.suppress(OSError):
+            return int.from_bytes(fcntl.ioctl(number, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
+    return 0
 
 
 async def open_stream(host: str, port: int, context: ssl.SSLContext | None) -> tuple[socket.socket, Tls | None]:

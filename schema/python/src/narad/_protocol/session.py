@@ -38,6 +38,8 @@ _GOODBYE = "narad:goodbye"
 #: The reason with which a closing client says that it has read none of the answers that it has not
 #: confirmed.
 _UNREAD = "narad:unread"
+#: Their answers have the `Node` for later calls, so they are never finished.
+_GRANTS_NODE = frozenset({"bootstrap", "login"})
 
 # Fields that are looked up once take a fifth of the time of pycapnp's attributes.
 _CALL, _RETURN, _ABORT = map(rpc.Message.schema.fields.get, ("call", "return", "abort"))
@@ -86,13 +88,12 @@ def _method(name: str) -> _Method:
 class Question:
     """`outcome` is None until it is the results or a `Failure`. Then `on_outcome` is called."""
 
-    __slots__ = ("grants_node", "id", "is_cancelled", "on_outcome", "outcome", "payload", "results_type", "topic")
+    __slots__ = ("id", "is_cancelled", "method", "on_outcome", "outcome", "payload", "results_type", "topic")
 
-    def __init__(self, number: int, results_type: Any, grants_node: bool) -> None:
+    def __init__(self, number: int, results_type: Any, method: str) -> None:
         self.id = number
         self.results_type = results_type
-        #: The answer has the `Node` for later calls, so it is never finished.
-        self.grants_node = grants_node
+        self.method = method
         #: Of a consume, whose answer has to be confirmed or cancelled. None for other calls.
         self.topic: object = None
         self.is_cancelled = False
@@ -137,7 +138,7 @@ class Session:
 
     def bootstrap(self) -> Question:
         message = rpc.Message.new_message(bootstrap={"questionId": self._next_id})
-        return self._ask(message, None, grants_node=True)
+        return self._ask(message, None, "bootstrap")
 
     def call(self, name: str, args: Sequence[object], named: Mapping[str, object]) -> Question:
         """Calls a method of `Node`. If pycapnp refuses an argument, nothing is sent."""
@@ -152,7 +153,7 @@ class Session:
             put(field, value)
 
         self._latest_method = name
-        question = self._ask(message, method.results, grants_node=name == "login")
+        question = self._ask(message, method.results, name)
         if name == "consume":
             question.topic = named.get("topic", "")
         return question
@@ -168,8 +169,8 @@ class Session:
         self._blanks[name] = method, rpc.Message.new_message(call=call)
         return self._blanks[name]
 
-    def _ask(self, message: Any, results_type: Any, *, grants_node: bool) -> Question:
-        question = Question(self._next_id, results_type, grants_node)
+    def _ask(self, message: Any, results_type: Any, method: str) -> Question:
+        question = Question(self._next_id, results_type, method)
         if self.ended:
             question.outcome = self.ended
             return question
@@ -286,7 +287,7 @@ class Session:
         self._questions.pop(number, None)
 
     def _finish_answered(self, question: Question, answer: Any) -> None:
-        if question.grants_node:
+        if question.method in _GRANTS_NODE:
             self._granting.add(question.id)
         elif answer._get_by_field(_NO_FINISH):
             pass
@@ -301,7 +302,7 @@ class Session:
                 raise ProtocolError("an answer has neither results nor an exception")
             return _failure(answer.exception)
         payload = answer._get_by_field(_RESULTS)
-        if question.grants_node and len(table := payload.capTable) and table[0]._has("senderHosted"):
+        if question.method in _GRANTS_NODE and len(table := payload.capTable) and table[0]._has("senderHosted"):
             self._node = table[0].senderHosted
             self._blanks = {}
         if self._node is None:

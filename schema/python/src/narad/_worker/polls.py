@@ -17,6 +17,7 @@ import time
 from typing import Protocol
 
 from .._client.calls import Calls
+from .._client.follow import BRIEF_MS
 from .._connection.waiting import spawn
 from .._errors import TRANSIENT, NaradError
 from .._process.green import log
@@ -28,11 +29,7 @@ from .settling import Task
 from .topics import Schedule
 from .window import Window
 
-#: The long poll of a worker of one topic: short enough to notice a silent node soon.
-_LONE_POLL_MS = 10_000
-#: A poll with acks waits so long. With no wait at all, a hanging owner would hold the answer up.
-BRIEF_MS = 1
-#: A parked poll keeps its slot from the other topics for this long.
+#: A longer poll would have its node probed. A parked one keeps its slot from other topics so long.
 _POLL_MS = 1_000
 #: The interval of probes at topics without a parked poll. It grows with the topics, to about 50 calls a second.
 _PROBE_MS = 200
@@ -125,7 +122,7 @@ class Polls:
             got = await self._acks.carry(acks, poll)
         else:
             self._acks.close()
-            got = await self._client._lease(topic, room, _LONE_POLL_MS, self._visibility_ms, TRANSIENT, ahead=ahead)
+            got = await self._client._lease(topic, room, _POLL_MS, self._visibility_ms, TRANSIENT, ahead=ahead)
             self.report_outage(topic, None)
 
         if got:

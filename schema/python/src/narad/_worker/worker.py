@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, Union
 
 from .._client.batching import CALL_MAX_ITEMS
 from .._client.calls import Calls, Polled
+from .._client.follow import BRIEF_MS
 from .._connection.waiting import spawn, within
 from .._errors import TRANSIENT, NaradError
 from .._numbers import Millis, count, millis
@@ -23,7 +24,7 @@ from .handlers import ungrouped
 from .jobs import Jobs
 from .leases import Keeper
 from .outcomes import Outcomes
-from .polls import BRIEF_MS, Polls
+from .polls import Polls
 from .rules import TopicRules
 from .runner import Link, Runner
 from .settling import Settling, Task

@@ -1,0 +1,146 @@
+"""Takes the records of one `produce` through their owners' queues.
+
+Each owner has a queue of its own, also behind a proxy, so that one which is away holds up only its
+own records. The line is chosen when a call leaves the queue. If the owners have changed by then,
+nothing is sent, and the records are routed again. That is also when automatic ids leave an owner
+that has become suspect while they waited.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Hashable
+from functools import partial
+from typing import Any, Optional
+
+from .._connection.line import Line
+from .._connection.waiting import to_event_loop
+from .._records import Fields, Placed
+from .batching import Attempt
+from .spread import Routes
+from .state import State
+
+#: Sends records on a line, or on the client's own. The flag lets them be repeated early.
+SendRecords = Callable[[Optional[Line], bool, list[Fields]], Awaitable[list[Any]]]
+
+#: The result of a record that was sent to another node than its owner.
+_ON_ITS_WAY = Placed()
+
+
+class Producing:
+    __slots__ = ("_drawn", "_method", "_partition", "_send", "_state", "_topic")
+
+    def __init__(
+        self, state: State, topic: str, partition: int, method: str, send: SendRecords, drawn: list[Fields]
+    ) -> None:
+        self._state = state
+        self._topic = topic
+        self._partition = partition
+        #: Each is joined apart, so that a node without `produceFull` fails nobody else's plain records.
+        self._method = method
+        self._send = send
+        #: The records whose ids the client has drawn.
+        self._drawn = drawn
+
+    def attempt(self, items: list[Fields], failures: int) -> Awaitable[list[Any]]:
+        """After a failure, the client's own node and the owner take turns."""
+        joiner = self._state.joiner
+        if self._partition >= 0:
+            key = self._topic, self._method, self._partition, not failures
+            return joiner.send(key, partial(self._to_partition, not failures), items)
+
+        for item in items:
+            if "key" in item or "dedupId" in item:
+                return self._by_owner(items, failures)
+
+        if failures % 2:
+            return joiner.send((self._topic, self._method, "own"), partial(self._send, None, False), items)
+        return joiner.send((self._topic, self._method), self._in_turn, items)
+
+    async def _in_turn(self, items: list[Fields]) -> list[Any]:
+        return await self._send(await self._state.spread.owner_for(self._topic, items), False, items)
+
+    async def _to_partition(self, is_first: bool, items: list[Fields]) -> list[Any]:
+        if not is_first or "dedupId" not in items[0]:
+            return await self._send(None, False, items)
+
+        routes = self._state.spread.routes(self._topic)
+        await self._state.spread.line_to(self._topic, routes, "")
+        return await self._send(None, self._may_repeat(routes, items), items)
+
+    async def _by_owner(self, items: list[Fields], failures: int) -> list[Any]:
+        state = self._state
+        routes = state.spread.routes(self._topic)
+        avoided = state.spread.avoided(routes)
+        if avoided and self._drawn and not failures and avoided != routes.owner_ids:
+            self._redraw_ids(routes, avoided, items)
+
+        groups = routes.by_owner(items, avoided) if len(routes.owner_ids) > 1 else {}
+        if len(groups) > 1:
+            results = await self._to_several(routes, avoided, groups, items, failures)
+        else:
+            owner = next(iter(groups or routes.owner_ids), "")
+            key, attempt = self._queue(routes, owner, avoided, failures)
+            results = await state.joiner.send(key, attempt, items)
+
+        # Each further round needs another change of the owners, and those are a second apart.
+        if None in results:
+            unsent = [item for item, result in zip(items, results) if result is None]
+            rerouted = iter(await self._by_owner(unsent, failures))
+            return [next(rerouted) if result is None else result for result in results]
+        return results
+
+    async def _to_several(
+        self, routes: Routes, avoided: frozenset[str], groups: dict[str, list[int]], items: list[Fields], failures: int
+    ) -> list[Any]:
+        if self._state.line.is_lent:
+            await to_event_loop()
+
+        calls = []
+        for owner, indexes in groups.items():
+            key, attempt = self._queue(routes, owner, avoided, failures)
+            calls.append(self._state.joiner.submit(key, attempt, [items[at] for at in indexes]))
+
+        results = [None] * len(items)
+        for indexes, answers in zip(groups.values(), await asyncio.gather(*calls)):
+            for at, answer in zip(indexes, answers):
+                results[at] = answer
+        return results
+
+    def _redraw_ids(self, routes: Routes, avoided: frozenset[str], items: list[Fields]) -> None:
+        drawn = set(map(id, self._drawn))
+        for item in items:
+            if id(item) in drawn and "key" not in item:
+                routes.redraw_id(item, avoided)
+
+    def _queue(self, routes: Routes, owner: str, avoided: frozenset[str], failures: int) -> tuple[Hashable, Attempt]:
+        """Callers share a queue only if each would send its call in the same way."""
+        way = owner, routes.version, owner in avoided, not failures, failures % 2 == 0
+        return (self._topic, self._method, way), partial(self._to_owner, routes, *way)
+
+    async def _to_owner(
+        self,
+        routes: Routes,
+        owner: str,
+        version: int,
+        was_avoided: bool,
+        is_first: bool,
+        is_direct: bool,
+        items: list[Fields],
+    ) -> list[Any]:
+        """The results are None if the records have to be routed again."""
+        spread = self._state.spread
+        line = await spread.line_to(self._topic, routes, owner if is_direct else "")
+        if routes.version != version or (not was_avoided and owner in spread.avoided(routes)):
+            return [None] * len(items)
+
+        results = await self._send(line, is_first and self._may_repeat(routes, items), items)
+        if _ON_ITS_WAY in results:
+            routes.is_stale = True
+        return results
+
+    def _may_repeat(self, routes: Routes, items: list[Fields]) -> bool:
+        for item in items:
+            if "dedupId" not in item:
+                return False
+        return routes.layout.repeat_window_s > self._state.line.call_s
