@@ -10,6 +10,7 @@
 // are parked until it has ended. After each of these rare events all waiting jobs are placed anew.
 
 import type { Trail } from "./cluster.js";
+import type { Endpoint } from "./endpoint.js";
 import type { Line } from "./outbox.js";
 import type { Owners } from "./owners.js";
 
@@ -30,6 +31,8 @@ export interface Batch {
   lane: Lane;
   lines: Line[];
   holdsKeys: boolean;
+  /** Its owner's address, if it goes straight there. */
+  to?: Endpoint | undefined;
 }
 
 export class Lanes {

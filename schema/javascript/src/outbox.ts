@@ -129,6 +129,13 @@ export class Outbox {
 
   async #run(batch: Batch): Promise<void> {
     const { lane, lines } = batch;
+    const { roster } = this.#cluster;
+
+    // An ordered batch cannot be repeated early, so it should depend on no node but its owner.
+    if (lane.owner && !lane.failedAt && this.#owners.layout?.ordered) {
+      batch.to = roster.connected(lane.owner) ?? (await roster.reach([lane.owner]));
+    }
+
     if (this.#lanes.needsOwners) this.#redrawIds(lines);
     await this.#send(batch, lines);
 
@@ -170,7 +177,7 @@ export class Outbox {
       this.#lanes.bypass(batch);
       this.#schedule();
     };
-    return { atSuspect: "wait", trail: batch.lane, onSuspect };
+    return { atSuspect: "wait", trail: batch.lane, to: batch.to, onSuspect };
   }
 
   /** Leaves the lines that are to be sent again without a result. */

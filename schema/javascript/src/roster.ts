@@ -84,6 +84,14 @@ export class Roster {
     else this.#onStandIn();
   }
 
+  /** An address of this node that is in use and no suspect, and so needs no probe. */
+  connected(id: string): Endpoint | undefined {
+    const sinceMs = performance.now() - IDLE_MS;
+    return this.#endpoints.find(
+      (other) => other.id === id && other.heardMs > sinceMs && !this.suspects.causeOf(other),
+    );
+  }
+
   /** An address of one of these nodes, if it is no suspect and has just answered a probe. */
   async reach(ids: string[]): Promise<Endpoint | undefined> {
     for (const id of ids) {
