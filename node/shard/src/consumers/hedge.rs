@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 
 /// Returns the first non-empty answer. The next request starts when an answer is empty, or after
 /// `hedge_delay` without an answer. Once all have started, they get `timeout` to finish. Unfinished
-/// requests are dropped on return.
+/// requests are dropped on return. The first request goes alone for `head_start` longer.
 pub(crate) async fn first_nonempty_response<T, Q: Future<Output = Option<T>>>(
     requests: impl IntoIterator<Item = Q>,
+    mut head_start: Duration,
     hedge_delay: Duration,
     timeout: Duration,
 ) -> Option<T> {
@@ -21,7 +22,7 @@ pub(crate) async fn first_nonempty_response<T, Q: Future<Output = Option<T>>>(
         let pause = match requests.next() {
             Some(request) => {
                 in_flight.push(request);
-                hedge_delay
+                hedge_delay + std::mem::take(&mut head_start)
             }
             None => {
                 let deadline = *deadline.get_or_insert_with(|| Instant::now() + timeout);
@@ -69,7 +70,12 @@ mod tests {
             }
         });
         // No timer fires, so only empty answers start further requests.
-        let found = run(first_nonempty_response(requests, NEVER, NEVER));
+        let found = run(first_nonempty_response(
+            requests,
+            Duration::ZERO,
+            NEVER,
+            NEVER,
+        ));
         assert_eq!((found, started.get()), (Some("found"), 3));
     }
 
@@ -78,19 +84,38 @@ mod tests {
         let hangs = || -> LocalBoxFuture<'_, Option<u8>> { Box::pin(std::future::pending()) };
         let says = |answer| -> LocalBoxFuture<'_, Option<u8>> { Box::pin(async move { answer }) };
         let requests = [hangs(), says(None), hangs(), says(Some(7))];
-        assert_eq!(run(first_nonempty_response(requests, SOON, NEVER)), Some(7));
+        assert_eq!(
+            run(first_nonempty_response(
+                requests,
+                Duration::ZERO,
+                SOON,
+                NEVER
+            )),
+            Some(7)
+        );
         // Requests that hang are abandoned at the timeout.
         assert_eq!(
-            run(first_nonempty_response([hangs(), says(None)], SOON, SOON)),
+            run(first_nonempty_response(
+                [hangs(), says(None)],
+                Duration::ZERO,
+                SOON,
+                SOON
+            )),
             None
         );
         assert_eq!(
-            run(first_nonempty_response([says(None)], SOON, NEVER)),
+            run(first_nonempty_response(
+                [says(None)],
+                Duration::ZERO,
+                SOON,
+                NEVER
+            )),
             None
         );
         assert_eq!(
             run(first_nonempty_response(
                 Vec::<LocalBoxFuture<'_, Option<u8>>>::new(),
+                Duration::ZERO,
                 SOON,
                 NEVER
             )),

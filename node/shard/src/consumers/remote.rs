@@ -141,6 +141,7 @@ impl ConsumeRouter {
         let shard = self.shard.clone();
         let request = *request;
         let late_polls = self.late_polls.clone();
+        let turns = self.turns.clone();
         task::spawn_unboxed("a poll of another node", async move {
             let topic = shard.applied_metadata().topics.get(&request.topic).cloned();
             let Some(topic) = topic.filter(|_| !shard.pool.suspects().is_silent(&member.id)) else {
@@ -153,6 +154,10 @@ impl ConsumeRouter {
                 let (records, receipt) =
                     peers::forward_consume(&shard.pool, &member, name, &request, wait_ms, timeout)
                         .await?;
+                if wait_ms == 0 {
+                    let elapsed_ms = began.elapsed().as_millis() as u64;
+                    turns.borrow_mut().note_round_trip(&member.id, elapsed_ms);
+                }
 
                 Ok::<_, WireError>(LeasedRecords {
                     topic: request.topic,
@@ -233,12 +238,18 @@ impl ConsumeRouter {
         let is_due = || {
             self.turns
                 .borrow_mut()
-                .count_and_check_due(request.topic, mono_ms)
+                .count_and_check_due(request.topic, mono_ms())
         };
         if request.local_only || request.partition.is_some() || !is_due() {
             return None;
         }
+
+        let began = mono_ms();
         let got = Box::pin(self.short_poll(request, true, |_| false)).await;
+        self.turns
+            .borrow_mut()
+            .end_turn(request.topic, began, mono_ms());
+
         if got.is_none() {
             let state = self.shard.applied_metadata();
             let has_rate = state
@@ -298,28 +309,27 @@ impl ConsumeRouter {
 
         let suspects = self.shard.pool.suspects();
         owners.retain(|owner| !suspects.is_silent(&owner.id) && !is_idle(owner));
-        if owners.is_empty() {
-            return None;
+
+        let mut timeout_ms = REMOTE_SHORT_POLL_TIMEOUT_MS;
+        let round_trip_ms = |owner: &Arc<Member>| self.turns.borrow().round_trip_ms(&owner.id);
+        if will_long_poll {
+            owners.retain(|owner| {
+                !self
+                    .polls
+                    .has_unclaimed_poll(&key(owner, request_without_ahead))
+            });
+            owners.truncate(REMOTE_SHORT_POLLS_MAX);
+            timeout_ms = REMOTE_POLL_HEDGE_MS + owners.iter().map(round_trip_ms).max()?;
         }
 
+        // Without a head start, a distant owner would lose every race against a near one.
+        let head_start = Duration::from_millis(round_trip_ms(owners.first()?));
         let hedge_delay = Duration::from_millis(REMOTE_POLL_HEDGE_MS);
-        let (max_polls, timeout) = match will_long_poll {
-            true => (REMOTE_SHORT_POLLS_MAX, hedge_delay),
-            false => (
-                usize::MAX,
-                Duration::from_millis(REMOTE_SHORT_POLL_TIMEOUT_MS),
-            ),
-        };
-        let has_standby_poll = |member: &Arc<Member>| {
-            self.polls
-                .has_unclaimed_poll(&key(member, request_without_ahead))
-        };
+        let timeout = Duration::from_millis(timeout_ms);
         let polls = owners
             .into_iter()
-            .filter(|member| !(will_long_poll && has_standby_poll(member)))
-            .take(max_polls)
             .map(|member| self.short_poll_one(member, request));
-        first_nonempty_response(polls, hedge_delay, timeout).await
+        first_nonempty_response(polls, head_start, hedge_delay, timeout).await
     }
 
     /// An owner whose disk has stalled gets only the time to deliver from its memory.

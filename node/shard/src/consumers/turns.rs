@@ -1,7 +1,8 @@
 //! Schedules periodic polls of remote partition owners, so that a local backlog does not starve
 //! records on other nodes.
 
-use narad_core::ids::{MonoMs, TopicId};
+use crate::limits::REMOTE_POLL_HEDGE_MS;
+use narad_core::ids::{MonoMs, NodeId, TopicId};
 use std::collections::BTreeMap;
 
 /// One in this many consume requests tries other owners first, and as many try another shard first.
@@ -13,39 +14,93 @@ const REST_MS: u64 = 1_000;
 /// That pause for a topic with a `max_rate`. Its owners are empty between any two tokens, and lose
 /// the tokens that exceed their burst.
 const REST_WITH_RATE_MS: u64 = narad_core::defaults::RATE_BURST_MS / 5;
-/// Most topics whose consume requests a shard counts. Beyond that, all counts are cleared, which
-/// drops deleted topics.
-const TOPICS_MAX: usize = 4_096;
+/// Most topics and owners that a shard keeps track of. Beyond that, all are cleared, which drops
+/// those that are gone.
+const ENTRIES_MAX: usize = 4_096;
+/// A consume that comes this long after the last one is from a distant or slow consumer. Eight of
+/// those would take seconds, and an extra hop hardly counts, so every second one is a turn.
+const SPARSE_GAP_MS: u64 = 100;
+/// After a slow turn, quick consumers have this many times as long for the local records.
+const LOCAL_TIME_PER_TURN_TIME: u64 = 7;
+/// The longest round trip that a consumer waits for. A slower owner is sick rather than distant.
+const ROUND_TRIP_MAX_MS: u64 = 400;
 
-/// Per topic: the consume requests since other owners were last polled, and the earliest time of
-/// their next turn.
 #[derive(Default)]
-pub(super) struct RemotePollSchedule(BTreeMap<TopicId, (u32, MonoMs)>);
+struct Turns {
+    /// The consumes since the other owners were last polled. A sparse one counts as several.
+    count: u32,
+    /// When the latest consume began, or its turn ended.
+    latest: Option<MonoMs>,
+    rest_until: MonoMs,
+    /// Until then, only sparse consumes give the other owners a turn.
+    sparse_only_until: MonoMs,
+}
+
+/// When each topic's other owners go first, and how long they take to answer.
+#[derive(Default)]
+pub(super) struct RemotePollSchedule {
+    topics: BTreeMap<TopicId, Turns>,
+    /// The times of each owner's last two polls that did not wait for records.
+    round_trips_ms: BTreeMap<NodeId, [u64; 2]>,
+}
 
 impl RemotePollSchedule {
     /// Counts a consume request, and returns whether it should try the other owners first.
-    pub(super) fn count_and_check_due(
-        &mut self,
-        topic: TopicId,
-        now: impl FnOnce() -> MonoMs,
-    ) -> bool {
-        if self.0.len() > TOPICS_MAX {
-            self.0.clear();
+    pub(super) fn count_and_check_due(&mut self, topic: TopicId, now: MonoMs) -> bool {
+        if self.topics.len() + self.round_trips_ms.len() > ENTRIES_MAX {
+            *self = Self::default();
         }
-        let (calls, rest_until) = self.0.entry(topic).or_default();
-        *calls = (*calls + 1) % CONSUMES_PER_REMOTE_POLL;
-        *calls == 0 && now() >= *rest_until
+
+        let turns = self.topics.entry(topic).or_default();
+        let previous = turns.latest.replace(now);
+        let is_sparse = previous.is_some_and(|previous| now.since(previous) >= SPARSE_GAP_MS);
+        turns.count += if is_sparse {
+            CONSUMES_PER_REMOTE_POLL / 2
+        } else {
+            1
+        };
+        if turns.count < CONSUMES_PER_REMOTE_POLL {
+            return false;
+        }
+
+        turns.count = 0;
+        now >= turns.rest_until && (is_sparse || now >= turns.sparse_only_until)
+    }
+
+    /// Ends a turn of the other owners. A slow one must not set the pace of a local backlog.
+    pub(super) fn end_turn(&mut self, topic: TopicId, began: MonoMs, now: MonoMs) {
+        let turns = self.topics.entry(topic).or_default();
+        turns.latest = Some(now);
+
+        let turn_ms = now.since(began).min(ROUND_TRIP_MAX_MS);
+        if turn_ms >= REMOTE_POLL_HEDGE_MS {
+            turns.sparse_only_until = now.plus_ms(LOCAL_TIME_PER_TURN_TIME * turn_ms);
+        }
     }
 
     /// Suspends polling remote owners first, because the last such poll returned no records.
     pub(super) fn pause_remote_first_polls(&mut self, topic: TopicId, has_rate: bool, now: MonoMs) {
         let rest_ms = if has_rate { REST_WITH_RATE_MS } else { REST_MS };
-        self.0.insert(topic, (0, now.plus_ms(rest_ms)));
+        self.topics.entry(topic).or_default().rest_until = now.plus_ms(rest_ms);
     }
 
     /// Resets the topic's count, because the other owners are being polled now.
     pub(super) fn reset(&mut self, topic: TopicId) {
-        self.0.remove(&topic);
+        if let Some(turns) = self.topics.get_mut(&topic) {
+            turns.count = 0;
+            turns.rest_until = MonoMs::default();
+        }
+    }
+
+    pub(super) fn note_round_trip(&mut self, owner: &NodeId, elapsed_ms: u64) {
+        let times_ms = self.round_trips_ms.entry(owner.clone()).or_default();
+        *times_ms = [times_ms[1], elapsed_ms.min(ROUND_TRIP_MAX_MS)];
+    }
+
+    /// The shorter of the last two counts, since one poll may have met a lost packet or a cold read.
+    pub(super) fn round_trip_ms(&self, owner: &NodeId) -> u64 {
+        let times_ms = self.round_trips_ms.get(owner);
+        times_ms.map_or(0, |[older_ms, newer_ms]| *older_ms.min(newer_ms))
     }
 }
 
@@ -60,7 +115,7 @@ mod tests {
             let mut due = [0; 2];
             for call in 0..6 * CONSUMES_PER_REMOTE_POLL as usize {
                 due[call % 2] +=
-                    u32::from(turns.count_and_check_due(TopicId(call as u64 % 2), || MonoMs(now)));
+                    u32::from(turns.count_and_check_due(TopicId(call as u64 % 2), MonoMs(now)));
             }
             due
         };
@@ -69,5 +124,27 @@ mod tests {
         turns.pause_remote_first_polls(TopicId(1), true, MonoMs(0));
         assert_eq!(count(&mut turns, REST_MS - 1), [0, 3]);
         assert_eq!(count(&mut turns, REST_MS), [3, 3]);
+    }
+
+    #[test]
+    fn slow_owners_get_every_second_sparse_consume_but_few_of_the_quick_ones() {
+        let turns_among_800 = |gap_ms| {
+            let mut schedule = RemotePollSchedule::default();
+            let mut now = MonoMs(0);
+            let mut turns = 0;
+
+            for _ in 0..=800 {
+                now = now.plus_ms(gap_ms);
+                if schedule.count_and_check_due(TopicId(0), now) {
+                    schedule.end_turn(TopicId(0), now, now.plus_ms(150));
+                    now = now.plus_ms(150);
+                    turns += 1;
+                }
+            }
+            turns
+        };
+
+        assert_eq!(turns_among_800(150), 400);
+        assert_eq!(turns_among_800(2), 2);
     }
 }
