@@ -27,9 +27,12 @@
 //! `wire/examples/work_queue.rs` is a whole program: produce, work, give back, replay.
 
 mod admin;
+mod attempts;
 pub mod calls;
 mod children;
 mod consumer;
+mod dedup_ids;
+mod failover;
 mod handle;
 mod locator;
 mod maintenance;
@@ -37,6 +40,7 @@ mod members;
 mod model;
 mod name;
 mod previews;
+mod probes;
 mod producer;
 mod queues;
 mod records;
@@ -44,6 +48,7 @@ mod replayer;
 mod settings_check;
 mod settling;
 mod spreader;
+mod suspects;
 mod users;
 
 pub use crate::credentials::Credentials;
@@ -58,12 +63,13 @@ pub use crate::view::{
 };
 pub use consumer::worker::{Failure, SlotGuard, Task, Topics, Worker, WorkerOptions, WorkerStats};
 pub use consumer::{Consumer, ConsumerOptions, Settled};
+pub use dedup_ids::random_dedup_id;
 pub use handle::{Client, ClientOptions};
 pub use maintenance::{Backup, BackupView};
 pub use model::{Delivery, Lease, Produced, ReplayBatch, Replayed, Stored};
 pub use name::{default_consumer_name, set_consumer_name};
 pub use narad_core::ids::WallMs;
-pub use producer::{Producer, ProducerOptions, Receipt, random_dedup_id};
+pub use producer::{Producer, ProducerOptions, Receipt};
 pub use replayer::Replay;
 pub use spreader::RoundRobinProducer;
 pub use users::{AccessKey, NewSecret};

@@ -199,6 +199,9 @@ impl WireFault {
     }
 }
 
+/// The `detail` with which a node refuses records because its disk hangs.
+pub const DISK_HANGS_DETAIL: &str = "disk_hangs";
+
 /// Why a call gave no result.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum WireError {

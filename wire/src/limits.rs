@@ -267,12 +267,23 @@ pub const LOCATE_MAX_AGE_MS: u64 = 30_000;
 /// The maximum age of cached owners while keyless records are spread, in ms. It is shorter, because
 /// no produce response reveals a new owner.
 pub const KEYLESS_OWNER_REFRESH_MS: u64 = 1_000;
-/// How long a [`RoundRobinProducer`](crate::client::RoundRobinProducer) waits to connect to an
-/// owner, in ms, before it sends the batch to the client's preferred node.
-pub const OWNER_CONNECT_TIMEOUT_MS: u64 = 500;
-/// How long batches avoid an owner after a failure, in ms, so that an unreachable address costs
-/// little.
+/// A call that is open for this many ms has its node probed. That is far beyond a sync.
+pub(crate) const PROBE_AFTER_MS: u64 = narad_core::suspicion::CALL_LATE_MS;
+/// A node is silent if a probe hears nothing for this many ms and four round trips. That allows for
+/// a lost packet.
+pub(crate) const PROBE_TIMEOUT_MS: u64 = 600;
+/// The least time between two probes of a suspect, or of a node that holds a long poll, in ms.
+pub(crate) const PROBE_INTERVAL_MS: u64 = 1_000;
+/// That time for a learned address that has never answered. Behind a proxy, none ever will.
 pub const FAILED_OWNER_COOLDOWN_MS: u64 = 10_000;
+/// How many other nodes are probed at a time to stand in for a suspect. One may be sick too.
+pub(crate) const STAND_IN_PROBES: usize = 2;
+/// How long a dial goes alone before the next address is dialled too, in ms, as RFC 8305 advises.
+pub(crate) const NEXT_DIAL_MS: u64 = 250;
+/// The long poll of a worker that alternates between nodes, in ms. Jobs at the others wait so long.
+pub(crate) const VISIT_WAIT_MS: u32 = 250;
+/// The most draws of a random dedup id. If a tenth of the partitions is fit, one id in 850 misses.
+pub(crate) const ID_DRAWS_MAX: usize = 64;
 
 const _: () = {
     assert!(PRODUCER_BATCH_RECORDS <= BATCH_MAX_RECORDS);
@@ -402,6 +413,8 @@ pub const WORKER_SKIP_SLOW_OWNERS_MS: u64 = 10_000;
 pub const WORKER_TIME_LIMIT_MAX_MS: u64 = 3_650 * 86_400_000;
 
 // Programs written against earlier releases use these names.
+#[doc(hidden)]
+pub const OWNER_CONNECT_TIMEOUT_MS: u64 = 500;
 #[doc(hidden)]
 pub use self::{
     BACKGROUND_SETTLE_CALLS_MAX as SETTLES_REPEATED_MAX, BULK_OVERSLEEP_CREDIT_US as BULK_LATE_US,

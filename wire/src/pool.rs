@@ -9,6 +9,7 @@ mod roster;
 mod slots;
 
 pub use connection::PoolOptions;
+pub(crate) use connection::{PooledConnection, ProbeAnswer};
 pub(crate) use roster::KnownNodes;
 pub use slots::NodePool;
 
@@ -16,7 +17,6 @@ use crate::convert::check;
 use crate::error::{ErrorCode, WireError, WireFault};
 use crate::rpc::Endpoint;
 use crate::runtime::{DefaultRuntime, Runtime, within};
-use connection::PooledConnection;
 use narad_core::ids::{ClusterId, NodeId, NodeIncarnation};
 use narad_schema::client_capnp::node;
 use narad_schema::peer_capnp::peer;

@@ -10,6 +10,7 @@
 mod buffer_pool;
 mod caller;
 mod capacity_hint;
+mod client_stream;
 mod connection_state;
 mod endpoint;
 mod incoming;

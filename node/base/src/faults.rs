@@ -282,7 +282,7 @@ pub fn append_failed(partition: &PartitionLabel, error: &AppendError) -> WireFau
 /// The error for records that are sent to a node whose disk hangs.
 pub fn disk_hangs() -> WireFault {
     WireFault::new(ErrorCode::Unavailable, "this node's disk hangs")
-        .detail("disk_hangs")
+        .detail(narad_wire::error::DISK_HANGS_DETAIL)
         .hint("send the records to another node")
         .retry_after_ms(100)
 }

@@ -11,7 +11,7 @@ use narad_wire::client::{Client, ClientOptions, MemberView};
 use narad_wire::error::WireError;
 use narad_wire::runtime::Tokio;
 use std::ops::Deref;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How long a call may take without `--timeout`.
 const TIMEOUT: Duration = Duration::from_secs(15);
@@ -49,33 +49,20 @@ impl CliSession {
         let has_tls = credentials.tls.is_some();
         let client = Client::secure(Tokio, options, credentials);
 
-        let mut last_error = None;
-        let until = Instant::now() + deadline;
-        for (index, server) in servers.iter().enumerate() {
-            // The connect timeout leaves time to try the other servers if one hangs.
-            let time_left = until.saturating_duration_since(Instant::now());
-            let is_last_server = index + 1 == servers.len();
-            let connect_timeout = if is_last_server {
-                time_left
-            } else {
-                time_left / 2
-            };
-            match client.connect(server, connect_timeout).await {
-                Ok(_) => {
-                    return Ok(Self {
-                        client,
-                        json: global.json,
-                        timeout: global.timeout,
-                        has_tls,
-                    });
-                }
-                // A fault is a refusal and not an unreachable server, so no other is tried.
-                Err(error) if error.fault().is_some() => return Err(error.into()),
-                Err(error) => last_error = Some(error),
-            }
+        let Err(error) = client.connect_any(deadline).await else {
+            return Ok(Self {
+                client,
+                json: global.json,
+                timeout: global.timeout,
+                has_tls,
+            });
+        };
+        // A fault is a refusal, and not an unreachable server.
+        if error.fault().is_some() {
+            return Err(error.into());
         }
 
-        let mut error = CliError::from(last_error.expect("a server is named"));
+        let mut error = CliError::from(error);
         if servers.len() > 1 {
             error.message = format!(
                 "none of {} can be reached; the last: {}",

@@ -79,10 +79,11 @@ pub(crate) async fn run_produce_command(
         _ => ProduceInput::Stdin,
     };
 
-    // Detect an unknown topic before reading any input.
+    // Detect an unknown topic before reading any input. A description would wait for sick owners.
     let topic = interrupt
-        .run_abortable_query(session.describe_topic(&args.topic))
-        .await?;
+        .run_abortable_query(session.locate(&args.topic))
+        .await?
+        .topic;
     crate::topic::check_partition_exists(&topic, args.partition)?;
 
     let info = interrupt.run_abortable_query(session.info()).await?;
@@ -311,13 +312,8 @@ async fn send(
     let mut maybe_stored = BTreeSet::new();
 
     loop {
-        let batch: Vec<Record> = records.iter().map(|(_, record)| record.clone()).collect();
-        let call = match args.partition.map(PartitionIndex) {
-            None => round_robin.produce_once(&batch).left_future(),
-            partition => session
-                .produce_once_full(&args.topic, &batch, partition)
-                .right_future(),
-        };
+        let is_first = previous_error.is_none();
+        let call = attempt(session, round_robin, args, &mut records, is_first);
         let deadline = began + patience + LAST_ANSWER;
         let call = tokio::time::timeout_at(deadline.into(), call);
         let Some(response) = interrupt.run_with_grace_period(call).await else {
@@ -373,6 +369,32 @@ async fn send(
     // Only a signal breaks the loop.
     sent.unconfirmed.in_doubt_from = Some(records[0].0);
     sent
+}
+
+/// Sends a batch once. Before that, the first attempt draws the ids of `--auto-dedup`.
+async fn attempt(
+    session: &CliSession,
+    round_robin: &RoundRobinProducer<Tokio>,
+    args: &ProduceArgs,
+    records: &mut [(u64, Record)],
+    is_first: bool,
+) -> Result<Vec<Result<Stored, WireFault>>, WireError> {
+    let mut batch: Vec<Record> = records.iter().map(|(_, record)| record.clone()).collect();
+    if let Some(partition) = args.partition.map(PartitionIndex) {
+        return session
+            .produce_once_full(&args.topic, &batch, Some(partition))
+            .await;
+    }
+    if !args.auto_dedup || !is_first {
+        return round_robin.produce_once(&batch).await;
+    }
+
+    // Retries must have the same ids. None follows if this future is dropped.
+    let response = round_robin.produce_with_dedup_ids(&mut batch).await;
+    for ((_, record), with_id) in records.iter_mut().zip(batch) {
+        *record = with_id;
+    }
+    response
 }
 
 /// The error for a call aborted at the deadline. `before` is the previous attempt's error, which

@@ -260,7 +260,8 @@ impl PeerHealth {
             .is_some_and(|silent_ms| CALL_LATE_MS + silent_ms >= limit_ms)
     }
 
-    fn round_trip_ms(&self) -> u64 {
+    /// How long the peer takes to answer a probe.
+    pub fn round_trip_ms(&self) -> u64 {
         self.round_trips_ms[0].min(self.round_trips_ms[1])
     }
 }

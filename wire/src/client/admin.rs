@@ -474,12 +474,19 @@ impl<R: Runtime> Client<R> {
 
     /// Where a topic's partitions are, from the asked node's metadata.
     pub async fn locate(&self, topic: &str) -> Result<LocationView, WireError> {
-        let view = self
+        Ok(self.locate_with_avoided(topic).await?.0)
+    }
+
+    pub(super) async fn locate_with_avoided(
+        &self,
+        topic: &str,
+    ) -> Result<(LocationView, Vec<String>), WireError> {
+        let (view, avoided) = self
             .call_idempotent(async |node, _, time| {
-                super::calls::locate(self.runtime(), &node, time, topic).await
+                super::calls::locate_with_avoided(self.runtime(), &node, time, topic).await
             })
             .await?;
         self.known_nodes().update_members(&view.nodes, false);
-        Ok(view)
+        Ok((view, avoided))
     }
 }

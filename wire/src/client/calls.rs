@@ -8,13 +8,14 @@
 use super::model::{self, Delivery, Explanation, Lease, Produced, ReplayBatch, Replayed, Stored};
 use crate::convert::{
     FullRecord, FullRecordRef, Record, RecordRef, check, list_len, read_fault, read_full_record,
-    read_topic, write_records,
+    read_topic, trouble_of, write_records,
 };
 use crate::error::{WireError, WireFault};
 use crate::rpc::{call_on, records_message_bytes, with_message_capacity};
 use crate::runtime::Runtime;
 use narad_core::ids::{Nonce, Offset, PartitionIndex, TopicId, WallMs};
 use narad_core::plural::count_with_noun;
+use narad_core::suspicion::Suspicion;
 use narad_schema::client_capnp::{lease_result, node, produce_result};
 use std::rc::Rc;
 use std::time::Duration;
@@ -192,6 +193,10 @@ pub(super) struct ConsumeResponse {
     pub(super) alone: bool,
     /// One result for each ack of the call; none from a node before 0.9.0.
     pub(super) acked: Vec<Result<(), WireFault>>,
+    /// The ids of the owners that the node could not ask.
+    pub(super) unreached: Vec<String>,
+    /// Why the node cannot store records.
+    pub(super) trouble: Option<Suspicion>,
 }
 
 /// As [`consume`]. The node first applies the `acks` for partitions that it owns.
@@ -283,9 +288,15 @@ pub(super) async fn consume_for<R: Runtime>(
             records,
             alone: runs_alone,
             acked,
+            unreached: read_node_ids(response.get_unreached()?)?,
+            trouble: response.get_condition().ok().and_then(trouble_of),
         })
     })
     .await
+}
+
+fn read_node_ids(ids: capnp::text_list::Reader<'_>) -> capnp::Result<Vec<String>> {
+    ids.iter().map(|id| Ok(id?.to_string()?)).collect()
 }
 
 fn write_leases(
@@ -499,15 +510,26 @@ pub async fn locate<R: Runtime>(
     deadline: Duration,
     topic: &str,
 ) -> Result<crate::view::LocationView, WireError> {
+    Ok(locate_with_avoided(runtime, node, deadline, topic).await?.0)
+}
+
+/// As [`locate`], with the ids of the nodes that the asked one routes around.
+pub(super) async fn locate_with_avoided<R: Runtime>(
+    runtime: &R,
+    node: &node::Client,
+    deadline: Duration,
+    topic: &str,
+) -> Result<(crate::view::LocationView, Vec<String>), WireError> {
     let mut request = node.locate_request();
     request.get().set_topic(topic);
     call_on(runtime, deadline, request.send(), |r| {
         check(r.has_error(), r.get_error())?;
         let nodes = r.get_nodes()?.iter().map(crate::convert::read_member);
-        Ok(crate::view::LocationView {
+        let location = crate::view::LocationView {
             topic: read_topic(r.get_topic()?)?,
             nodes: nodes.collect::<Result<_, _>>()?,
-        })
+        };
+        Ok((location, read_node_ids(r.get_avoided()?)?))
     })
     .await
 }

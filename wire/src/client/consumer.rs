@@ -12,6 +12,7 @@ mod prefetch;
 pub(super) mod worker;
 
 use super::calls::Settle;
+use super::failover::CallKind;
 use super::handle::Client;
 use super::locator::PartitionOwnerCache;
 use super::model::{self, Delivery, Lease};
@@ -503,13 +504,11 @@ async fn settle_at<R: Runtime>(
 ) -> Vec<Settled> {
     let client = shared.locator.client();
     let topic = shared.locator.topic();
-    let direct_call = async {
-        let node = client.pool().node(addr).await?;
-        let timeout = client.options().attempt;
+    let direct_call = client.call_at(addr, CallKind::Settle, async |node, timeout| {
         action
             .send_to_node(client.runtime(), &node, timeout, topic, leases)
             .await
-    };
+    });
 
     let (mut outcomes, retry_indexes): (_, Vec<usize>) = match direct_call.await {
         Ok(results) => {
@@ -518,15 +517,10 @@ async fn settle_at<R: Runtime>(
                 .collect();
             (results.into_iter().map(settled).collect(), retry_indexes)
         }
-        Err(error) => {
-            if error.connection_lost() {
-                client.pool().failed(addr);
-            }
-            (
-                vec![Settled::Unknown; leases.len()],
-                (0..leases.len()).collect(),
-            )
-        }
+        Err(_) => (
+            vec![Settled::Unknown; leases.len()],
+            (0..leases.len()).collect(),
+        ),
     };
 
     if !retry_indexes.is_empty() {

@@ -1,15 +1,13 @@
-//! The client handle, with its choice of node and its failover.
-//!
-//! Invariants: a query is retried on one node after another until one responds or the deadline
-//! passes; a command is retried only if it certainly had no effect. Time spent connecting counts
-//! towards the deadline.
+//! The client handle, through which every call goes.
 
+use super::attempts::Attempts;
+use super::failover::{CallKind, Route};
+use super::probes::WatchedNodes;
 use crate::credentials::Credentials;
-use crate::error::{ErrorCode, WireError};
+use crate::error::WireError;
 use crate::limits;
 use crate::pool::{KnownNodes, NodePool, PoolOptions};
 use crate::runtime::{DefaultRuntime, Runtime};
-use futures::future::{Either, select};
 use narad_schema::client_capnp::node;
 use std::cell::{Cell, RefCell, RefMut};
 use std::pin::pin;
@@ -44,7 +42,7 @@ impl ClientOptions {
 pub(super) struct ClientState<R: Runtime> {
     pool: NodePool<R>,
     options: ClientOptions,
-    roster: Rc<RefCell<KnownNodes>>,
+    nodes: Rc<WatchedNodes>,
     /// Whether the background task that refreshes the member list is running.
     pub(super) is_watching: Cell<bool>,
     /// The number of ack and nack calls that are being retried in the background.
@@ -71,13 +69,6 @@ impl Client<DefaultRuntime> {
     }
 }
 
-/// Whether a call is safe to repeat, which decides if it is retried after an unknown outcome.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum CallIdempotency {
-    Query,
-    Command,
-}
-
 impl<R: Runtime> Client<R> {
     /// Creates a client that runs on the given async runtime.
     pub fn with(runtime: R, options: ClientOptions) -> Self {
@@ -87,16 +78,18 @@ impl<R: Runtime> Client<R> {
     /// A client that uses TLS or a login; see [`Credentials::from_env`].
     pub fn secure(runtime: R, options: ClientOptions, credentials: Credentials) -> Self {
         let roster = Rc::new(RefCell::new(KnownNodes::new(&options.servers)));
+        let pool = NodePool::with_membership_check(
+            runtime,
+            options.pool,
+            credentials,
+            Some(roster.clone()),
+        );
+
         Self {
             inner: Rc::new(ClientState {
-                pool: NodePool::with_membership_check(
-                    runtime,
-                    options.pool,
-                    credentials,
-                    Some(roster.clone()),
-                ),
+                nodes: WatchedNodes::new(pool.erased(), roster),
+                pool,
                 options,
-                roster,
                 is_watching: Cell::new(false),
                 repeating: Cell::new(0),
             }),
@@ -108,7 +101,7 @@ impl<R: Runtime> Client<R> {
     /// one second for unresponsive nodes.
     ///
     /// It closes every clone, and closing again does no harm. Later calls fail with
-    /// [`ErrorCode::Invalid`]. Calls in flight are not waited for: they may fail with an unknown
+    /// `invalid`. Calls in flight are not waited for: they may fail with an unknown
     /// outcome, and what they lease is given back. So flush producers, close consumers and stop
     /// workers first.
     pub async fn close(&self) {
@@ -135,12 +128,8 @@ impl<R: Runtime> Client<R> {
         self.known_nodes().addresses().to_vec()
     }
 
-    /// Makes the next call start at the next node in the list.
-    pub(super) fn prefer_next_node(&self) {
-        let mut roster = self.known_nodes();
-        if let Some(next) = roster.nth_failover_address(1) {
-            roster.set_preferred_address(&next);
-        }
+    pub(super) fn nodes(&self) -> &Rc<WatchedNodes> {
+        &self.inner.nodes
     }
 
     pub(super) fn background_settle_retry_count(&self) -> &Cell<usize> {
@@ -148,7 +137,7 @@ impl<R: Runtime> Client<R> {
     }
 
     pub(super) fn known_nodes(&self) -> RefMut<'_, KnownNodes> {
-        self.inner.roster.borrow_mut()
+        self.inner.nodes.roster.borrow_mut()
     }
 
     /// Connects to the node at `addr`, waiting at most `time`. After a timeout the attempt
@@ -157,16 +146,30 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// [`WireError::Connect`], or the refusal of the login.
     pub async fn connect(&self, addr: &str, time: Duration) -> Result<node::Client, WireError> {
-        // The timer is created lazily, so an existing connection needs none.
-        let over = async { self.runtime().sleep(time).await };
-        match select(pin!(self.inner.pool.node(addr)), pin!(over)).await {
-            Either::Left((node, _)) => node,
-            Either::Right(_) => Err(WireError::Connect {
-                addr: addr.to_owned(),
-                message: format!("no answer within {} ms", time.as_millis()),
-                retry_after_ms: 0,
-            }),
+        let nodes = self.nodes();
+        nodes
+            .connect_within(addr, time, Box::pin(nodes.pool.node(addr)))
+            .await
+    }
+
+    /// Connects to the first server that answers within `time`. Unlike a call, it tries each only
+    /// once, so a wrong address is reported at once.
+    ///
+    /// # Errors
+    /// As [`Self::connect`].
+    pub async fn connect_any(&self, time: Duration) -> Result<(), WireError> {
+        let until = Instant::now() + time;
+        let mut route = Route::new(CallKind::Query, None);
+        let mut outcome = self.nodes().connect(&mut route, time).await;
+
+        // A node can answer, and then fail to check the login.
+        while matches!(outcome, Err(WireError::Connect { .. }))
+            && !self.nodes().candidates(&route).is_empty()
+            && let Some(time_left) = until.checked_duration_since(Instant::now())
+        {
+            outcome = self.nodes().connect(&mut route, time_left).await;
         }
+        outcome.map(drop)
     }
 
     /// Runs a query with failover from node to node. `op` gets the node, its address and the
@@ -175,7 +178,8 @@ impl<R: Runtime> Client<R> {
         &self,
         op: impl AsyncFn(node::Client, Rc<str>, Duration) -> Result<T, WireError>,
     ) -> Result<T, WireError> {
-        self.call_with_failover(CallIdempotency::Query, self.inner.options.deadline, op)
+        let mut route = Route::new(CallKind::Query, None);
+        self.call_with_failover(&mut route, self.inner.options.deadline, op)
             .await
     }
 
@@ -185,143 +189,47 @@ impl<R: Runtime> Client<R> {
         &self,
         op: impl AsyncFn(node::Client, Rc<str>, Duration) -> Result<T, WireError>,
     ) -> Result<T, WireError> {
-        self.call_with_failover(CallIdempotency::Command, self.inner.options.deadline, op)
+        let mut route = Route::new(CallKind::Command, None);
+        self.call_with_failover(&mut route, self.inner.options.deadline, op)
             .await
+    }
+
+    /// Makes one attempt of a repeatable call that is meant for the node at `addr`.
+    pub(super) async fn call_at<T>(
+        &self,
+        addr: &Rc<str>,
+        kind: CallKind,
+        op: impl AsyncFnOnce(node::Client, Duration) -> Result<T, WireError>,
+    ) -> Result<T, WireError> {
+        let node = self.nodes().connect_to(addr, kind).await?;
+        let attempt = pin!(op(node, self.options().attempt));
+        self.nodes().watch(addr, kind, attempt).await
     }
 
     /// Calls one node after another until a call succeeds, an error is final, or `deadline` has
     /// passed.
     pub(super) async fn call_with_failover<T>(
         &self,
-        kind: CallIdempotency,
+        route: &mut Route,
         deadline: Duration,
         op: impl AsyncFn(node::Client, Rc<str>, Duration) -> Result<T, WireError>,
     ) -> Result<T, WireError> {
-        let until = Instant::now() + deadline;
-        let mut redirect: Option<Rc<str>> = None;
-        let mut nodes_tried = 0usize;
-        let mut last_error: Option<WireError> = None;
+        let kind = route.kind;
+        let mut attempts = Attempts::new(self.nodes(), route, deadline, self.options().attempt);
+
         loop {
-            let time_left = until.saturating_duration_since(Instant::now());
-            let min_attempt = Duration::from_millis(limits::CLIENT_LEAST_ATTEMPT_MS);
-            if time_left.is_zero() || (time_left < min_attempt && last_error.is_some()) {
-                return Err(last_error.unwrap_or_else(|| WireError::timeout(deadline)));
-            }
+            let ((node, addr), timeout) = attempts.next().await?;
+            let attempt = pin!(op(node, addr.clone(), timeout));
 
-            let (addr, is_in_turn) = match redirect.take() {
-                Some(addr) => (addr, false),
-                None => (self.nth(nodes_tried)?, true),
-            };
-            let timeout = match kind {
-                CallIdempotency::Query => time_left.min(self.inner.options.attempt),
-                CallIdempotency::Command => time_left,
-            };
-
-            let error = match self.attempt(&addr, timeout, &op).await {
+            match self.nodes().watch(&addr, kind, attempt).await {
                 Ok(value) => {
-                    // Switch the preferred node only after a failover, or a finished long poll
-                    // would switch back to a node that other calls have abandoned.
-                    if is_in_turn && nodes_tried > 0 {
-                        self.known_nodes().set_preferred_address(&addr);
-                    }
+                    attempts.succeed(&addr);
                     self.spawn_member_list_refresh();
                     return Ok(value);
                 }
-                Err(error) => error,
-            };
-
-            let may_retry = error.is_transient()
-                && !self.pool().is_closed()
-                && (kind == CallIdempotency::Query || !error.outcome_unknown())
-                && error.code() != Some(ErrorCode::Refused);
-            if !may_retry {
-                return Err(whole(error, until, deadline));
+                Err(error) => attempts.fail(Some(addr), error).await?,
             }
-
-            // Follow a fault that names another node, but not twice in a row.
-            if let Some(fault) = error.fault()
-                && !fault.node.is_empty()
-                && *fault.node != *addr
-                && is_in_turn
-            {
-                redirect = Some(Rc::from(fault.node.as_str()));
-            } else {
-                nodes_tried += usize::from(is_in_turn);
-                self.pause(nodes_tried, &error, until).await;
-            }
-
-            last_error = Some(match (error, last_error) {
-                // Keep the earlier error, which is more informative than a timeout.
-                (WireError::Timeout { .. }, Some(earlier_error)) => earlier_error,
-                // Behind a proxy, members' advertised addresses are always unreachable, so keep the
-                // earlier error.
-                (WireError::Connect { .. }, Some(earlier_error))
-                    if !self.known_nodes().is_bootstrap_address(&addr) =>
-                {
-                    earlier_error
-                }
-                (error, _) => whole(error, until, deadline),
-            });
         }
-    }
-
-    /// Backs off after every known node has been tried without success.
-    async fn pause(&self, tried: usize, error: &WireError, until: Instant) {
-        if !tried.is_multiple_of(self.known_nodes().addresses().len().max(1)) {
-            return;
-        }
-        let advised = match error {
-            WireError::Connect { retry_after_ms, .. } => *retry_after_ms,
-            WireError::Fault(fault) => fault.retry_after_ms,
-            _ => 0,
-        };
-        let pause = u64::from(advised).clamp(limits::CLIENT_PAUSE_MS, limits::CLIENT_PAUSE_MAX_MS);
-        let left = until.saturating_duration_since(Instant::now());
-        let pause = Duration::from_millis(pause).min(left);
-        self.runtime().sleep(pause).await;
-    }
-
-    fn nth(&self, tried: usize) -> Result<Rc<str>, WireError> {
-        self.known_nodes()
-            .nth_failover_address(tried)
-            .ok_or_else(|| WireError::Connect {
-                addr: String::new(),
-                message: "no server was named".into(),
-                retry_after_ms: 0,
-            })
-    }
-
-    async fn attempt<T>(
-        &self,
-        addr: &Rc<str>,
-        time: Duration,
-        op: impl AsyncFn(node::Client, Rc<str>, Duration) -> Result<T, WireError>,
-    ) -> Result<T, WireError> {
-        let started = Instant::now();
-        let patience = match self.known_nodes().is_bootstrap_address(addr) {
-            true => time,
-            false => time.min(Duration::from_millis(limits::DISCOVERED_NODE_CONNECT_MS)),
-        };
-        let node = self.connect(addr, patience).await?;
-        let left = time.saturating_sub(started.elapsed());
-        let result = op(node, addr.clone(), left.max(Duration::from_millis(1))).await;
-        if let Err(error) = &result
-            && error.connection_lost()
-        {
-            self.inner.pool.failed(addr);
-        }
-        result
-    }
-}
-
-/// Makes a timeout error report the time of all attempts, not only of the last one.
-fn whole(error: WireError, until: Instant, deadline: Duration) -> WireError {
-    match error {
-        WireError::Timeout { .. } => {
-            let left = until.saturating_duration_since(Instant::now());
-            WireError::timeout(deadline.saturating_sub(left))
-        }
-        other => other,
     }
 }
 

@@ -24,6 +24,12 @@ pub(super) struct TopicRoutingTable {
     owners: Vec<Option<Rc<str>>>,
     /// The owners' addresses without duplicates, ordered by each owner's lowest partition.
     distinct: Vec<Rc<str>>,
+    /// The owners' ids by partition, also of the dead.
+    pub(super) owner_ids: Vec<String>,
+    /// The ids of the nodes that the asked node routes around.
+    pub(super) avoided: Vec<String>,
+    /// For how long a dedup id is sure to count; zero if it ends with its job.
+    pub(super) dedup_window: Duration,
     visibility_ms: u64,
     pub(super) is_ordered: bool,
     pub(super) is_paused: bool,
@@ -148,12 +154,26 @@ impl<R: Runtime> PartitionOwnerCache<R> {
         owners[*turn].clone()
     }
 
+    /// Passes the turn for keyless records on to the next partition that `owner` does not have.
+    pub(super) fn end_turn_of(&self, owner: &Rc<str>) {
+        let state = &mut *self.state.borrow_mut();
+        let owners = &state.placement.owners;
+        let mut round = (state.turn..state.turn + owners.len()).map(|at| at % owners.len());
+
+        let next = round.find(|at| owners[*at].as_ref().is_some_and(|other| other != owner));
+        state.turn = next.unwrap_or(state.turn);
+    }
+
     /// Whether the cached owners should be refreshed now.
     fn due(&self) -> bool {
         let state = self.state.borrow();
         let age = state.asked.map(|asked| asked.elapsed());
         let pause = Duration::from_millis(limits::LOCATE_PAUSE_MS);
-        let max = Duration::from_millis(limits::LOCATE_MAX_AGE_MS);
+        let max = Duration::from_millis(match state.placement.avoided.is_empty() {
+            true => limits::LOCATE_MAX_AGE_MS,
+            // Nothing else tells that an owner is back.
+            false => limits::PROBE_INTERVAL_MS,
+        });
         age.is_none_or(|age| age >= max || (age >= pause && (state.stale || self.has_dead_owner())))
     }
 
@@ -177,10 +197,10 @@ impl<R: Runtime> PartitionOwnerCache<R> {
             return Ok(self.cached_routing_table());
         }
 
-        let result = self.client.locate(&self.topic).await;
+        let result = self.client.locate_with_avoided(&self.topic).await;
         let mut state = self.state.borrow_mut();
         state.asked = Some(Instant::now());
-        let view = result?;
+        let (view, avoided) = result?;
 
         let live_addresses: HashMap<&str, &str> = view
             .nodes
@@ -190,6 +210,11 @@ impl<R: Runtime> PartitionOwnerCache<R> {
             .collect();
         let mut placement = TopicRoutingTable {
             topic: view.topic.id,
+            avoided,
+            dedup_window: match view.topic.all_settings.dedup_until_done {
+                true => Duration::ZERO,
+                false => Duration::from_millis(view.topic.all_settings.dedup_window_ms),
+            },
             visibility_ms: view.topic.settings.visibility_ms,
             is_ordered: view.topic.all_settings.ordered,
             is_paused: view.topic.all_settings.paused,
@@ -215,6 +240,7 @@ impl<R: Runtime> PartitionOwnerCache<R> {
                 owner
             });
             placement.owners.push(owner);
+            placement.owner_ids.push(partition.owner.clone());
         }
 
         state.placement = Rc::new(placement);

@@ -1,7 +1,7 @@
 //! Refreshes a client's list of cluster members, so that the client keeps working after its
 //! bootstrap nodes are gone.
 
-use super::handle::{CallIdempotency, Client, answer};
+use super::handle::{Client, answer};
 use crate::convert::read_member;
 use crate::error::WireError;
 use crate::limits;
@@ -49,11 +49,10 @@ impl<R: Runtime> Client<R> {
                 Ok((members.collect::<Result<Vec<_>, _>>()?, r.get_local()))
             })
         };
-        let deadline = self.options().deadline;
-        let (members, is_local) = self
-            .call_with_failover(CallIdempotency::Query, deadline, ask)
-            .await?;
+        let (members, is_local) = self.call_idempotent(ask).await?;
+
         self.known_nodes().update_members(&members, true);
+        self.nodes().review();
         Ok(is_local)
     }
 }

@@ -7,6 +7,8 @@
 
 mod deliver;
 
+use super::dedup_ids::random_dedup_id;
+use super::failover::CallKind;
 use super::handle::Client;
 use super::locator::PartitionOwnerCache;
 use super::model::{Produced, Stored};
@@ -28,7 +30,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 /// The batching, buffering and timeout options of a [`Producer`].
 #[derive(Clone, Copy, Debug)]
@@ -41,7 +43,7 @@ pub struct ProducerOptions {
     /// How long a partial batch waits for more records. With zero, the default, the producer only
     /// yields to ready tasks, whose records then share the batch.
     pub linger: Duration,
-    /// Maximum batches in flight.
+    /// Maximum batches in flight for each owner, so that a sick one holds up no other.
     pub in_flight: usize,
     /// Maximum bytes queued or in flight; beyond that, [`Producer::send`] waits.
     pub pending_bytes: usize,
@@ -119,12 +121,53 @@ struct Shared<R: Runtime> {
     options: ProducerOptions,
     queues: RefCell<HashMap<Route, Queue>>,
     room: Arc<Semaphore>,
-    flights: Arc<Semaphore>,
+    /// The permits for batches in flight, by owner.
+    flights: RefCell<HashMap<Option<Rc<str>>, Arc<Semaphore>>>,
     /// The number of records that are queued or in flight.
     pending: Cell<usize>,
     settled: Notify,
     /// The number of running flushes. During a flush, batches are sent without lingering.
     flushing: Cell<usize>,
+}
+
+impl<R: Runtime> Shared<R> {
+    /// Waits until another batch for `owner` may be in flight.
+    async fn permit(&self, owner: Option<Rc<str>>) -> OwnedSemaphorePermit {
+        let permits = {
+            let mut flights = self.flights.borrow_mut();
+            if flights.len() > limits::CLIENT_MAX_SERVERS {
+                flights.retain(|_, permits| Arc::strong_count(permits) > 1);
+            }
+            let new = || Arc::new(Semaphore::new(self.options.in_flight));
+            flights.entry(owner).or_insert_with(new).clone()
+        };
+        permits
+            .acquire_owned()
+            .await
+            .expect("the semaphore is never closed")
+    }
+
+    /// Batches that are stuck at a sick owner keep its permits, so later ones take those of no
+    /// owner.
+    async fn permit_or_detour(&self, owner: &Rc<str>) -> OwnedSemaphorePermit {
+        let nodes = self.locator.client().nodes();
+        let kind = CallKind::Produce {
+            is_repeatable: false,
+        };
+        let detour = async {
+            nodes
+                .until(&|| nodes.avoids(owner, kind) && nodes.is_expected_to_answer(owner))
+                .await;
+            self.permit(None).await
+        };
+
+        // With one batch in flight, a program counts on each key's order.
+        let own = pin!(self.permit(Some(owner.clone())));
+        if self.options.in_flight == 1 {
+            return own.await;
+        }
+        select(own, pin!(detour)).await.factor_first().0
+    }
 }
 
 /// Produces records of one topic. Clones share batches. Not `Send`.
@@ -160,7 +203,7 @@ impl<R: Runtime> Client<R> {
                 options,
                 queues: RefCell::default(),
                 room: Arc::new(Semaphore::new(options.pending_bytes)),
-                flights: Arc::new(Semaphore::new(options.in_flight)),
+                flights: RefCell::default(),
                 pending: Cell::new(0),
                 settled: Notify::new(),
                 flushing: Cell::new(0),
@@ -171,7 +214,7 @@ impl<R: Runtime> Client<R> {
 
 impl<R: Runtime> Producer<R> {
     /// Gives each record that has no dedup id a random one, so that this producer's own retries
-    /// store nothing twice.
+    /// store nothing twice. The id of a keyless record is chosen to lead to a healthy owner.
     #[must_use]
     pub fn with_dedup_ids(self) -> Self {
         Self {
@@ -203,6 +246,8 @@ impl<R: Runtime> Producer<R> {
         mut record: FullRecord,
         partition: Option<PartitionIndex>,
     ) -> Result<Receipt<Stored>, WireError> {
+        let may_redraw_id =
+            self.gives_ids && partition.is_none() && record.as_ref().routing_key().is_none();
         if self.gives_ids && record.extras.dedup_id().is_none() {
             record = record.dedup_id(random_dedup_id());
         }
@@ -259,6 +304,7 @@ impl<R: Runtime> Producer<R> {
         shared.pending.set(shared.pending.get() + 1);
         let pending = PendingRecord {
             record,
+            may_redraw_id,
             done,
             _room: memory_permit,
         };
@@ -335,11 +381,6 @@ impl<R: Runtime> Producer<R> {
     }
 }
 
-/// A dedup id that no other record has.
-pub fn random_dedup_id() -> String {
-    format!("{:032x}", rand::random::<u128>())
-}
-
 /// Decrements a counter on drop, so also when the owning future is cancelled.
 struct Countdown<'a>(&'a Cell<usize>);
 
@@ -377,14 +418,6 @@ async fn pump<R: Runtime>(shared: Rc<Shared<R>>, route: Route) {
             let _ = select(pin!(full_signal.notified()), linger).await;
         }
 
-        // The batch keeps growing while it waits for an in-flight permit.
-        let flight_permit = shared.flights.clone().acquire_owned().await;
-        let flight_permit = flight_permit.expect("the semaphore is never closed");
-        let records = take_batch(&shared, &route);
-        if records.is_empty() {
-            continue;
-        }
-
         let owner = match route.partition {
             Some(index) if route.is_serial => shared
                 .locator
@@ -393,6 +426,17 @@ async fn pump<R: Runtime>(shared: Rc<Shared<R>>, route: Route) {
                 .cloned(),
             _ => route.owner.clone(),
         };
+
+        // The batch keeps growing while it waits for an in-flight permit.
+        let flight_permit = match &route.owner {
+            Some(addr) => shared.permit_or_detour(addr).await,
+            None => shared.permit(owner.clone()).await,
+        };
+        let records = take_batch(&shared, &route);
+        if records.is_empty() {
+            continue;
+        }
+
         let batch = ProduceBatch {
             records,
             owner,

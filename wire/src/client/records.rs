@@ -2,7 +2,8 @@
 //! for records with headers and due times.
 
 use super::calls::{self, ConsumeRequest, ReplayRequest};
-use super::handle::{CallIdempotency, Client};
+use super::failover::{CallKind, Route};
+use super::handle::Client;
 use super::model::{self, Delivery, Produced, ReplayBatch, Stored};
 use crate::convert::{FullRecord, FullRecordRef, Record};
 use crate::error::{WireError, WireFault};
@@ -84,19 +85,42 @@ impl<R: Runtime> Client<R> {
         partition: Option<PartitionIndex>,
         hops: u8,
     ) -> ProduceResults<Stored> {
-        self.call_non_idempotent(async |node, _, time| {
-            calls::produce_with_hops(
+        let route = Route::new(
+            CallKind::Produce {
+                is_repeatable: false,
+            },
+            None,
+        );
+        self.produce_by(route, topic, records, partition, hops)
+            .await
+    }
+
+    pub(super) async fn produce_by<'a>(
+        &self,
+        mut route: Route,
+        topic: &str,
+        records: impl ExactSizeIterator<Item = FullRecordRef<'a>> + Clone,
+        partition: Option<PartitionIndex>,
+        hops: u8,
+    ) -> ProduceResults<Stored> {
+        let attempt = async |node, addr, time| {
+            let records = records.clone();
+            let results = calls::produce_with_hops(
                 self.runtime(),
                 &node,
                 time,
                 topic,
-                records.clone(),
+                records,
                 partition,
                 hops,
             )
+            .await?;
+
+            self.nodes().note_results(&addr, &results);
+            Ok(results)
+        };
+        self.call_with_failover(&mut route, self.options().deadline, attempt)
             .await
-        })
-        .await
     }
 
     /// Leases one batch of records through any node, which fetches them from the partition owners.
@@ -128,22 +152,24 @@ impl<R: Runtime> Client<R> {
         ask: ConsumeRequest,
     ) -> Result<Vec<Delivery<FullRecord>>, WireError> {
         let deadline = self.options().deadline + Duration::from_millis(ask.wait_ms.into());
-        let leased = self.call_with_failover(
-            CallIdempotency::Query,
-            deadline,
-            async |node, addr, time| {
-                calls::consume_for(
-                    self.runtime(),
-                    &node,
-                    &addr,
-                    time,
-                    topic,
-                    ask,
-                    calls::Purpose::Redrive,
-                )
-                .await
+        let mut route = Route::new(
+            CallKind::Poll {
+                wait_ms: ask.wait_ms,
             },
+            None,
         );
+        let leased = self.call_with_failover(&mut route, deadline, async |node, addr, time| {
+            calls::consume_for(
+                self.runtime(),
+                &node,
+                &addr,
+                time,
+                topic,
+                ask,
+                calls::Purpose::Redrive,
+            )
+            .await
+        });
         Ok(leased.await?.records)
     }
 
@@ -154,13 +180,15 @@ impl<R: Runtime> Client<R> {
     ) -> Result<calls::ConsumeResponse, WireError> {
         let wait = Duration::from_millis(ask.wait_ms.into());
         let deadline = self.options().deadline + wait;
-        self.call_with_failover(
-            CallIdempotency::Query,
-            deadline,
-            async |node, addr, time| {
-                calls::consume_with_acks(self.runtime(), &node, &addr, time, topic, ask, &[]).await
+        let mut route = Route::new(
+            CallKind::Poll {
+                wait_ms: ask.wait_ms,
             },
-        )
+            None,
+        );
+        self.call_with_failover(&mut route, deadline, async |node, addr, time| {
+            calls::consume_with_acks(self.runtime(), &node, &addr, time, topic, ask, &[]).await
+        })
         .await
     }
 

@@ -4,6 +4,7 @@
 //! owner cannot read, and both cases are reported. A partition move during a replay is transparent.
 
 use super::calls::{self, ReplayRequest};
+use super::failover::CallKind;
 use super::handle::Client;
 use super::locator::PartitionOwnerCache;
 use super::model::ReplayBatch;
@@ -118,21 +119,10 @@ impl<R: Runtime> Replay<R> {
         let placement = self.locator.get_or_refresh().await.ok()?;
         let addr = placement.owner_of_partition(self.ask.partition)?;
         let client = self.locator.client();
-        let asked = async {
-            let node = client.pool().node(addr).await?;
-            let deadline = client.options().attempt;
+        let asked = client.call_at(addr, CallKind::Query, async |node, timeout| {
             let topic = self.locator.topic();
-            calls::replay_or_peek(client.runtime(), &node, deadline, topic, self.ask, false).await
-        };
-        match asked.await {
-            Ok(batch) => Some(batch),
-            Err(error) => {
-                if error.connection_lost() {
-                    client.pool().failed(addr);
-                }
-                self.locator.mark_stale();
-                None
-            }
-        }
+            calls::replay_or_peek(client.runtime(), &node, timeout, topic, self.ask, false).await
+        });
+        asked.await.inspect_err(|_| self.locator.mark_stale()).ok()
     }
 }

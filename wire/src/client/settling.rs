@@ -5,13 +5,15 @@
 //! twice is harmless, because the second call finds the lease stale.
 
 use super::calls::{self, Settle};
-use super::handle::{CallIdempotency, Client};
+use super::failover::{CallKind, Route};
+use super::handle::Client;
 use super::model::{Explanation, Lease};
 use crate::error::{WireError, WireFault, code_is_transient};
 use crate::limits;
 use crate::runtime::Runtime;
 use futures::FutureExt;
 use narad_schema::client_capnp::node;
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 /// One result per lease, in order.
@@ -176,7 +178,7 @@ impl<R: Runtime> Client<R> {
         };
 
         let answer = self
-            .settle_with_timeout(topic, leases, &verdict, patience)
+            .settle_with_timeout(topic, leases, &verdict, patience, None)
             .await;
 
         let unsettled: Vec<Lease> = match &answer {
@@ -203,7 +205,7 @@ impl<R: Runtime> Client<R> {
                 let patience = Duration::from_millis(limits::SETTLE_RETRY_TIMEOUT_MS);
                 // If the background retries fail too, the records are redelivered.
                 let _ = client
-                    .settle_with_timeout(&topic, &unsettled, &verdict, patience)
+                    .settle_with_timeout(&topic, &unsettled, &verdict, patience, None)
                     .await;
                 client
                     .background_settle_retry_count()
@@ -215,28 +217,34 @@ impl<R: Runtime> Client<R> {
     }
 
     /// Settles leases, and repeats those with a transient failure until `patience` has run out.
+    /// The first attempt goes to `first`, unless that is sick.
     pub(super) async fn settle_with_timeout(
         &self,
         topic: &str,
         leases: &[Lease],
         verdict: &SettleAction,
         patience: Duration,
+        first: Option<Rc<str>>,
     ) -> Result<Results, WireError> {
         let give_up_at = Instant::now() + patience;
-        let send = async |leases: &[Lease]| {
+        let mut route = Route::new(CallKind::Settle, first);
+        let mut send = async |leases: &[Lease]| {
             let options = self.options();
             let time_left = give_up_at.saturating_duration_since(Instant::now());
             let deadline = time_left.max(options.attempt.min(options.deadline));
-            self.call_with_failover(
-                CallIdempotency::Query,
-                deadline,
-                async |node, _, timeout| {
-                    verdict
-                        .send_to_node(self.runtime(), &node, timeout, topic, leases)
-                        .await
-                },
-            )
-            .await
+            let attempt = async |node, addr, timeout| {
+                let results = verdict
+                    .send_to_node(self.runtime(), &node, timeout, topic, leases)
+                    .await?;
+                Ok((results, addr))
+            };
+            let (results, addr) = self
+                .call_with_failover(&mut route, deadline, attempt)
+                .await?;
+
+            // A retry goes through another node, since only this one may be cut off from the owner.
+            route.tried.push(addr);
+            Ok::<_, WireError>(results)
         };
 
         let mut results = send(leases).await?;
@@ -250,9 +258,6 @@ impl<R: Runtime> Client<R> {
             }
 
             self.runtime().sleep(pause).await;
-            // Retry through another node, since only this node may be cut off from the partition's
-            // owner.
-            self.prefer_next_node();
             pause = (2 * pause).min(Duration::from_millis(limits::CLIENT_PAUSE_MAX_MS));
 
             let retry_leases: Vec<Lease> =

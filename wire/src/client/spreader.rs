@@ -4,26 +4,20 @@
 //! Invariants: a batch falls back to the client's preferred node only if the owner has certainly
 //! not stored it.
 
-use super::calls;
+use super::dedup_ids::random_dedup_id;
+use super::failover::{CallKind, Route};
 use super::handle::Client;
 use super::locator::PartitionOwnerCache;
-use super::model::Stored;
+use super::model::{Produced, Stored};
 use super::records::ProduceResults;
 use crate::convert::FullRecord;
-use crate::error::{WireError, code_is_transient};
-use crate::limits::{FAILED_OWNER_COOLDOWN_MS, OWNER_CONNECT_TIMEOUT_MS, PRODUCER_BATCH_BYTES};
+use crate::limits::PRODUCER_BATCH_BYTES;
 use crate::runtime::Runtime;
-use narad_schema::client_capnp::node;
-use std::cell::RefCell;
-use std::collections::HashMap;
 use std::rc::Rc;
-use std::time::{Duration, Instant};
 
 /// Produces batches of one topic, each in one call. Not `Send`.
 pub struct RoundRobinProducer<R: Runtime> {
     locator: PartitionOwnerCache<R>,
-    /// Owners that are skipped after a failure, each with the end of its cooldown.
-    resting: RefCell<HashMap<Rc<str>, Instant>>,
 }
 
 impl<R: Runtime> Client<R> {
@@ -31,7 +25,6 @@ impl<R: Runtime> Client<R> {
     pub fn round_robin_producer(&self, topic: &str) -> RoundRobinProducer<R> {
         RoundRobinProducer {
             locator: PartitionOwnerCache::new(self.clone(), topic),
-            resting: RefCell::default(),
         }
     }
 }
@@ -43,48 +36,70 @@ impl<R: Runtime> RoundRobinProducer<R> {
     /// # Errors
     /// As [`Client::produce_once`].
     pub async fn produce_once(&self, records: &[FullRecord]) -> ProduceResults<Stored> {
-        let client = self.locator.client();
-        let topic = self.locator.topic();
-        if let Some(addr) = self.owner_for(records).await
-            && let Some(node) = self.reach(&addr).await
+        let owner = self.owner_for(records).await;
+        let kind = CallKind::Produce {
+            is_repeatable: false,
+        };
+        let response = self.send(Route::new(kind, owner.clone()), records).await;
+
+        // The caller's retry should meet another owner.
+        let is_stored = response
+            .as_ref()
+            .is_ok_and(|results| results.iter().all(Result::is_ok));
+        if let Some(owner) = owner
+            && !is_stored
         {
-            let timeout = client.options().deadline;
-            let record_refs = records.iter().map(FullRecord::as_ref);
-            let response = calls::produce_with_hops(
-                client.runtime(),
-                &node,
-                timeout,
-                topic,
-                record_refs,
-                None,
-                0,
-            )
-            .await;
+            self.locator.end_turn_of(&owner);
+        }
+        response
+    }
 
-            let is_troubled = |outcomes: &Vec<_>| {
-                let mut faults = outcomes
-                    .iter()
-                    .filter_map(|outcome| Result::as_ref(outcome).err());
-                faults.any(|fault: &crate::error::WireFault| code_is_transient(fault.code))
-            };
-            if response.as_ref().map_or(true, is_troubled) {
-                self.rest(&addr);
+    /// Gives a random dedup id to each record that has none, and makes the batch's first attempt.
+    /// The id of a keyless record is chosen to lead to a healthy owner.
+    ///
+    /// # Errors
+    /// As [`Client::produce_once`], but if the node falls sick, the timeout can come after about a
+    /// second. Send the same records again with [`Self::produce_once`].
+    pub async fn produce_with_dedup_ids(
+        &self,
+        records: &mut [FullRecord],
+    ) -> ProduceResults<Stored> {
+        let mut keyless = Vec::new();
+        for record in records.iter_mut() {
+            let is_keyless = record.as_ref().routing_key().is_none();
+            if record.extras.dedup_id().is_none() {
+                *record = std::mem::take(record).dedup_id(random_dedup_id());
             }
-            if response.as_ref().is_err_and(WireError::connection_lost) {
-                client.pool().failed(&addr);
-            }
-
-            // The batch goes to another node only if this one certainly has not stored it.
-            if response
-                .as_ref()
-                .err()
-                .is_none_or(WireError::outcome_unknown)
-            {
-                return response;
+            if is_keyless {
+                keyless.push(record);
             }
         }
 
-        client.produce_once_full(topic, records, None).await
+        let client = self.locator.client();
+        let table = self.locator.get_or_refresh().await.unwrap_or_default();
+        table.redraw_ids(client.nodes(), &mut keyless.into_iter());
+
+        let is_repeatable = table.allows_early_repeat(client.options().deadline);
+        let route = Route::new(CallKind::Produce { is_repeatable }, None);
+        let results = self.send(route, records).await?;
+
+        // A record in an ingress WAL shows that the node may know of a sick owner by now.
+        if results
+            .iter()
+            .flatten()
+            .any(|stored| stored.place == Produced::Accepted)
+        {
+            self.locator.mark_stale();
+        }
+        Ok(results)
+    }
+
+    async fn send(&self, route: Route, records: &[FullRecord]) -> ProduceResults<Stored> {
+        let client = self.locator.client();
+        let records = records.iter().map(FullRecord::as_ref);
+        client
+            .produce_by(route, self.locator.topic(), records, None, 0)
+            .await
     }
 
     async fn owner_for(&self, records: &[FullRecord]) -> Option<Rc<str>> {
@@ -105,22 +120,5 @@ impl<R: Runtime> RoundRobinProducer<R> {
         // With one owner there is nothing to spread, and a change of route would let records
         // overtake others.
         owner.filter(|_| placement.distinct_owner_addresses().len() > 1)
-    }
-
-    async fn reach(&self, addr: &Rc<str>) -> Option<node::Client> {
-        let now = Instant::now();
-        self.resting.borrow_mut().retain(|_, until| now < *until);
-        if self.resting.borrow().contains_key(addr) {
-            return None;
-        }
-        let client = self.locator.client();
-        let time = Duration::from_millis(OWNER_CONNECT_TIMEOUT_MS);
-        let node = client.connect(addr, time).await;
-        node.inspect_err(|_| self.rest(addr)).ok()
-    }
-
-    fn rest(&self, addr: &Rc<str>) {
-        let until = Instant::now() + Duration::from_millis(FAILED_OWNER_COOLDOWN_MS);
-        self.resting.borrow_mut().insert(addr.clone(), until);
     }
 }

@@ -1,7 +1,7 @@
 //! One connection of a pool, and how it is made: the dial, the check of who answers, and the login.
 
 use super::KnownNodes;
-use crate::convert::read_node;
+use crate::convert::{read_node, trouble_of};
 use crate::credentials::Credentials;
 use crate::error::{ErrorCode, WireError};
 use crate::limits;
@@ -9,8 +9,10 @@ use crate::rpc::{Endpoint, Link, MessageLoopKind, call_on, connect_and_identify_
 use crate::runtime::{AnyRuntime, within};
 use crate::tls::{Tls, TlsMode};
 use crate::view::NodeView;
+use futures::future::{FutureExt, LocalBoxFuture, Shared};
 use narad_core::access::Principal;
 use narad_core::ids::ClusterId;
+use narad_core::suspicion::Suspicion;
 use narad_schema::client_capnp::node;
 use narad_schema::peer_capnp::peer;
 use std::cell::{Cell, RefCell};
@@ -42,12 +44,32 @@ impl Default for PoolOptions {
     }
 }
 
+/// What a node's answer to `info` says about its health.
+#[derive(Clone, Copy)]
+pub(crate) struct ProbeAnswer {
+    pub(crate) trouble: Option<Suspicion>,
+    pub(crate) round_trip: Duration,
+}
+
+impl ProbeAnswer {
+    pub(crate) fn read(results: node::info_results::Reader<'_>, asked: Instant) -> Self {
+        Self {
+            trouble: results.get_condition().ok().and_then(trouble_of),
+            round_trip: asked.elapsed(),
+        }
+    }
+}
+
+type Login = LocalBoxFuture<'static, Result<node::Client, WireError>>;
+
 /// A pooled connection, with the identity and limits of the node at its other end.
 pub(crate) struct PooledConnection {
-    pub(super) link: Link,
-    /// The RPC interface for calls to the node: the logged-in session, or without a login the
-    /// bootstrap capability.
-    node: node::Client,
+    pub(crate) link: Link,
+    /// The login, which begins when it is first awaited. Of several dials only the one that is used
+    /// logs in, so a wrong password is tried once.
+    pub(super) session: Shared<Login>,
+    /// The node's first answer, until a client has taken note of it.
+    pub(crate) greeting: Cell<Option<ProbeAnswer>>,
     info: Option<NodeView>,
     /// The node-to-node interface, with the cluster that was named to get it.
     peer: RefCell<Option<(Option<ClusterId>, peer::Client)>>,
@@ -57,9 +79,18 @@ pub(crate) struct PooledConnection {
 }
 
 impl PooledConnection {
-    /// The RPC interface of the connected node.
+    /// The RPC interface of the connected node: the session, or before a login the bootstrap
+    /// capability.
     pub(crate) fn node_rpc_client(&self) -> &node::Client {
-        &self.node
+        match self.session.peek() {
+            Some(Ok(session)) => session,
+            Some(Err(_)) | None => self.link.node(),
+        }
+    }
+
+    /// Whether the login has succeeded, or was found to be needless.
+    pub(crate) fn takes_calls(&self) -> bool {
+        matches!(self.session.peek(), Some(Ok(_)))
     }
 
     /// The id, version and limits that the node reported when the connection was made.
@@ -130,11 +161,7 @@ pub(super) async fn establish(dialler: &Dialler, addr: &str) -> Outcome {
     }
 }
 
-async fn login(
-    dialler: &Dialler,
-    node: &node::Client,
-    encrypted: bool,
-) -> Result<node::Client, WireError> {
+fn login(dialler: &Dialler, node: &node::Client, encrypted: bool) -> Login {
     // Never send the password or token over a connection that fell back from TLS to clear text.
     let login = dialler
         .credentials
@@ -142,7 +169,7 @@ async fn login(
         .as_ref()
         .filter(|_| encrypted || dialler.credentials.tls.is_none());
     let Some((user, secret)) = login else {
-        return Ok(node.clone());
+        return std::future::ready(Ok(node.clone())).boxed_local();
     };
 
     let mut request = node.login_request();
@@ -151,15 +178,18 @@ async fn login(
     // A login can be slow: the node may ask the Raft leader about a new user, and hashes one
     // password at a time.
     let deadline = Duration::from_millis(limits::CLIENT_DEADLINE_MS);
-    call_on(&dialler.runtime, deadline, request.send(), |answer| {
-        crate::convert::check(answer.has_error(), answer.get_error())?;
-        Ok(answer.get_session()?)
+    let runtime = dialler.runtime.clone();
+
+    Box::pin(async move {
+        call_on(&runtime, deadline, request.send(), |answer| {
+            crate::convert::check(answer.has_error(), answer.get_error())?;
+            Ok(answer.get_session()?)
+        })
+        .await
     })
-    .await
 }
 
-/// Connects to one endpoint, checks the node against its certificate and the known members, and
-/// logs in.
+/// Connects to one endpoint, and checks the node against its certificate and the known members.
 async fn establish_at(
     dialler: &Dialler,
     addr: &str,
@@ -178,10 +208,13 @@ async fn establish_at(
     )
     .await?;
 
+    let asked = Instant::now();
+    let mut greeting = None;
     let info_call = within(runtime, deadline, link.node().info_request().send().promise);
     let (info, cluster) = match info_call.await {
         Ok(response) => {
             let results = response.get()?;
+            greeting = Some(ProbeAnswer::read(results, asked));
             (Some(read_node(results.get_info()?)?), results.get_cluster())
         }
         Err(error) if error.code() == Some(ErrorCode::Unsupported) => (None, 0),
@@ -211,7 +244,8 @@ async fn establish_at(
     }
 
     Ok(Rc::new(PooledConnection {
-        node: login(dialler, link.node(), tls.is_some()).await?,
+        session: login(dialler, link.node(), tls.is_some()).shared(),
+        greeting: Cell::new(greeting),
         link,
         info,
         peer: RefCell::new(None),

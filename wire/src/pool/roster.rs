@@ -78,6 +78,21 @@ impl KnownNodes {
         there.peek().is_some() && there.all(|member| member.is_dead)
     }
 
+    /// The address that the member with this id advertises.
+    pub(crate) fn address_of(&self, id: &str) -> Option<Rc<str>> {
+        let member = self.members.iter().find(|member| member.id == id)?;
+        Some(member.addr.clone()).filter(|addr| !addr.is_empty())
+    }
+
+    /// The id of the node that has last answered at `addr`, or else advertises it.
+    pub(crate) fn node_at(&self, addr: &str) -> Option<&str> {
+        let given = self.given.iter().find(|given| *given.addr == *addr);
+        let member = self.members.iter().find(|member| *member.addr == *addr);
+        given
+            .and_then(|given| given.node.as_deref())
+            .or(member.map(|member| member.id.as_str()))
+    }
+
     /// The server `places` positions after the preferred one, wrapping around.
     pub(crate) fn nth_failover_address(&self, places: usize) -> Option<Rc<str>> {
         let at = (self.current + places).checked_rem(self.servers.len())?;

@@ -21,8 +21,14 @@ use std::time::{Duration, Instant};
 
 enum State {
     Live(Rc<PooledConnection>),
-    Connecting(Shared<oneshot::Receiver<Outcome>>),
-    Waiting { until: Instant, message: String },
+    Connecting {
+        attempt: Shared<oneshot::Receiver<Outcome>>,
+        began: Instant,
+    },
+    Waiting {
+        until: Instant,
+        message: String,
+    },
     Idle,
 }
 
@@ -143,55 +149,41 @@ impl<R: Runtime> NodePool<R> {
         Ok(self.get_or_connect(addr).await?.remote_node_info().cloned())
     }
 
-    /// The live connection to `addr`, or the outcome of an attempt that concurrent callers share.
-    /// Fails at once during the backoff after a failed attempt.
+    /// A connection to `addr` that has logged in.
     pub(crate) async fn get_or_connect(&self, addr: &str) -> Outcome {
-        self.check_open()?;
-        if addr.is_empty() {
-            return Err(WireError::Connect {
-                addr: "a member without an address".into(),
-                message: "it has not been started since the cluster was restored".into(),
-                retry_after_ms: 0,
-            });
+        let conn = self.inner.greet(addr).await?;
+        if !conn.takes_calls() {
+            self.inner.log_in(addr, &conn).await?;
         }
+        Ok(conn)
+    }
 
-        let attempt = {
-            let mut slots = self.inner.slots.borrow_mut();
-            match slots.get(addr).map(|slot| &slot.state) {
-                Some(State::Live(conn)) if !conn.link.is_closed() => return Ok(conn.clone()),
-                Some(State::Connecting(attempt)) => attempt.clone(),
-                Some(State::Waiting { until, message }) if Instant::now() < *until => {
-                    let time_left = until.saturating_duration_since(Instant::now());
-                    return Err(WireError::Connect {
-                        addr: addr.to_owned(),
-                        message: message.clone(),
-                        retry_after_ms: u32::try_from(time_left.as_millis()).unwrap_or(u32::MAX)
-                            + 1,
-                    });
-                }
-                Some(State::Live(_) | State::Waiting { .. } | State::Idle) | None => {
-                    make_room(&mut slots);
-                    let slot = slots.entry(addr.to_owned()).or_insert(Slot {
-                        state: State::Idle,
-                        failures: 0,
-                    });
-                    let (sender, attempt) = oneshot::channel();
-                    let attempt = attempt.shared();
-                    slot.state = State::Connecting(attempt.clone());
-                    drop(slots);
-                    self.inner.attempt(addr.to_owned(), sender);
-                    attempt
-                }
-            }
-        };
+    /// A connection to `addr` whose node has answered. It begins no login.
+    pub(crate) async fn greet(&self, addr: &str) -> Outcome {
+        self.inner.greet(addr).await
+    }
 
-        match attempt.await {
-            Ok(outcome) => self.check_open().and(outcome),
-            Err(oneshot::Canceled) => Err(WireError::Connect {
-                addr: addr.to_owned(),
-                message: "the connection pool was taken down".into(),
-                retry_after_ms: 0,
-            }),
+    /// The connection to `addr`, if there is one already.
+    pub(crate) fn open_connection(&self, addr: &str) -> Option<Rc<PooledConnection>> {
+        match &self.inner.slots.borrow().get(addr)?.state {
+            State::Live(conn) if !conn.link.is_closed() && !self.is_closed() => Some(conn.clone()),
+            _ => None,
+        }
+    }
+
+    /// For how long `addr` has been dialled; zero if no dial is under way.
+    pub(crate) fn dial_age(&self, addr: &str) -> Duration {
+        match self.inner.slots.borrow().get(addr).map(|slot| &slot.state) {
+            Some(State::Connecting { began, .. }) => began.elapsed(),
+            _ => Duration::ZERO,
+        }
+    }
+
+    /// The same pool, for code that is compiled once for all runtimes.
+    pub(crate) fn erased(&self) -> NodePool<AnyRuntime> {
+        NodePool {
+            runtime: Rc::new(self.inner.dialler.runtime.clone()),
+            inner: self.inner.clone(),
         }
     }
 
@@ -286,17 +278,122 @@ impl<R: Runtime> NodePool<R> {
     pub(crate) fn is_closed(&self) -> bool {
         self.inner.is_closed.get()
     }
+}
 
+impl Inner {
     fn check_open(&self) -> Result<(), WireError> {
-        if self.is_closed() {
+        if self.is_closed.get() {
             let fault = WireFault::new(ErrorCode::Invalid, "the client is closed");
             return Err(fault.hint("make a new client").into());
         }
         Ok(())
     }
-}
 
-impl Inner {
+    /// The live connection to `addr`, or the outcome of an attempt that concurrent callers share.
+    /// Fails at once during the backoff after a failed attempt.
+    async fn greet(self: &Rc<Self>, addr: &str) -> Outcome {
+        self.check_open()?;
+        if addr.is_empty() {
+            return Err(WireError::Connect {
+                addr: "a member without an address".into(),
+                message: "it has not been started since the cluster was restored".into(),
+                retry_after_ms: 0,
+            });
+        }
+
+        let attempt = {
+            let mut slots = self.slots.borrow_mut();
+            match slots.get(addr).map(|slot| &slot.state) {
+                Some(State::Live(conn)) if !conn.link.is_closed() => return Ok(conn.clone()),
+                Some(State::Connecting { attempt, .. }) => attempt.clone(),
+                Some(State::Waiting { until, message }) if Instant::now() < *until => {
+                    let time_left = until.saturating_duration_since(Instant::now());
+                    return Err(WireError::Connect {
+                        addr: addr.to_owned(),
+                        message: message.clone(),
+                        retry_after_ms: u32::try_from(time_left.as_millis()).unwrap_or(u32::MAX)
+                            + 1,
+                    });
+                }
+                Some(State::Live(_) | State::Waiting { .. } | State::Idle) | None => {
+                    make_room(&mut slots);
+                    let slot = slots.entry(addr.to_owned()).or_insert(Slot {
+                        state: State::Idle,
+                        failures: 0,
+                    });
+                    let (sender, attempt) = oneshot::channel();
+                    let attempt = attempt.shared();
+                    slot.state = State::Connecting {
+                        attempt: attempt.clone(),
+                        began: Instant::now(),
+                    };
+                    drop(slots);
+                    self.attempt(addr.to_owned(), sender);
+                    attempt
+                }
+            }
+        };
+
+        match attempt.await {
+            Ok(outcome) => self.check_open().and(outcome),
+            Err(oneshot::Canceled) => Err(WireError::Connect {
+                addr: addr.to_owned(),
+                message: "the connection pool was taken down".into(),
+                retry_after_ms: 0,
+            }),
+        }
+    }
+
+    /// Logs in on a new connection, or discards it.
+    async fn log_in(&self, addr: &str, conn: &Rc<PooledConnection>) -> Result<(), WireError> {
+        let session = conn.session.clone().await;
+        self.check_open()?;
+
+        // Callers share the login, and only the first of them still finds a failed connection here.
+        let mut slots = self.slots.borrow_mut();
+        let slot = slots
+            .get_mut(addr)
+            .filter(|slot| matches!(&slot.state, State::Live(live) if Rc::ptr_eq(live, conn)));
+        if let Err(error) = session {
+            return Err(self.note_failure(addr, slot, error));
+        }
+
+        if let Some(slot) = slot {
+            slot.failures = 0;
+        }
+        Ok(())
+    }
+
+    /// Begins the backoff after a failed dial or login, and returns the error for the callers.
+    fn note_failure(&self, addr: &str, slot: Option<&mut Slot>, error: WireError) -> WireError {
+        // Every node would refuse this login, so it must not be reported as a transient connect
+        // error.
+        if error.code() == Some(ErrorCode::Refused) {
+            if let Some(slot) = slot {
+                slot.state = State::Idle;
+            }
+            return error;
+        }
+
+        let mut wait = Duration::ZERO;
+        if let Some(slot) = slot {
+            slot.failures = slot.failures.saturating_add(1);
+            self.draws.set(self.draws.get() + 1);
+            let jitter = self.hasher.hash_one((addr, self.draws.get()));
+            wait = backoff(&self.dialler.options, slot.failures, jitter);
+            slot.state = State::Waiting {
+                until: Instant::now() + wait,
+                message: message_of(&error),
+            };
+        }
+
+        WireError::Connect {
+            addr: addr.to_owned(),
+            message: message_of(&error),
+            retry_after_ms: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX),
+        }
+    }
+
     /// Connects in a separate task, so that no caller's cancellation aborts the shared attempt.
     fn attempt(self: &Rc<Self>, addr: String, sender: oneshot::Sender<Outcome>) {
         let inner = self.clone();
@@ -307,33 +404,11 @@ impl Inner {
                 match (result, slots.get_mut(&addr)) {
                     (Ok(conn), slot) => {
                         if let Some(slot) = slot {
-                            slot.failures = 0;
                             slot.state = State::Live(conn.clone());
                         }
                         Ok(conn)
                     }
-                    // Every node would refuse this login, so it must not be reported as a transient
-                    // connect error.
-                    (Err(error), Some(slot)) if error.code() == Some(ErrorCode::Refused) => {
-                        slot.state = State::Idle;
-                        Err(error)
-                    }
-                    (Err(error), Some(slot)) => {
-                        slot.failures = slot.failures.saturating_add(1);
-                        inner.draws.set(inner.draws.get() + 1);
-                        let jitter = inner.hasher.hash_one((&addr, inner.draws.get()));
-                        let wait = backoff(&inner.dialler.options, slot.failures, jitter);
-                        slot.state = State::Waiting {
-                            until: Instant::now() + wait,
-                            message: message_of(&error),
-                        };
-                        Err(WireError::Connect {
-                            addr: addr.clone(),
-                            message: message_of(&error),
-                            retry_after_ms: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX),
-                        })
-                    }
-                    (Err(error), None) => Err(error),
+                    (Err(error), slot) => Err(inner.note_failure(&addr, slot, error)),
                 }
             };
 
@@ -374,7 +449,7 @@ fn make_room(slots: &mut HashMap<String, Slot>) {
 
     slots.retain(|_, slot| match &slot.state {
         State::Live(conn) => !conn.link.is_closed(),
-        State::Connecting(_) => true,
+        State::Connecting { .. } => true,
         State::Waiting { .. } | State::Idle => false,
     });
 

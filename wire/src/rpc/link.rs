@@ -1,6 +1,7 @@
 //! Runs the client's side of one connection, and tracks when it has ended.
 
 use super::caller::ClientMessageLoop;
+use super::client_stream::ClientStream;
 use super::connection_state::ConnectionState;
 use super::network::CapnpRpcTransport;
 use super::panic_isolation::CatchCapnpRpcPanic;
@@ -16,61 +17,8 @@ use narad_schema::client_capnp::node;
 use std::cell::Cell;
 use std::fmt::Debug;
 use std::future::Future;
-use std::io::{self, IoSlice};
-use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll};
 use std::time::Duration;
-
-/// A client stream that ignores writes to a closed socket. The next read then returns the node's
-/// shutdown notice if there is one, and fails otherwise.
-struct ReaderReports<W>(W);
-
-impl<W: AsyncRead + Unpin> AsyncRead for ReaderReports<W> {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        into: &mut [u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_read(cx, into)
-    }
-}
-
-impl<W: AsyncWrite + Unpin> AsyncWrite for ReaderReports<W> {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        from: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.0).poll_write(cx, from);
-        written.map(|result| unless_closed(result, from.len()))
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        from: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.0).poll_write_vectored(cx, from);
-        written.map(|result| unless_closed(result, from.iter().map(|piece| piece.len()).sum()))
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let flushed = Pin::new(&mut self.0).poll_flush(cx);
-        flushed.map(|result| unless_closed(result, ()))
-    }
-
-    fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_close(cx)
-    }
-}
-
-fn unless_closed<T>(result: io::Result<T>, as_if: T) -> io::Result<T> {
-    result.or_else(|error| match error.kind() {
-        io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset => Ok(as_if),
-        _ => Err(error),
-    })
-}
 
 /// Marks the connection as closed when its I/O task ends, or is dropped by an executor that shuts
 /// down.
@@ -87,6 +35,7 @@ impl Drop for ClosedFlag {
 pub struct Link {
     node: node::Client,
     line: ConnectionState,
+    signs_of_life: Rc<Cell<u64>>,
     closed: Rc<Cell<bool>>,
     close: Option<oneshot::Sender<Closing>>,
 }
@@ -105,9 +54,17 @@ impl Link {
         R: Runtime,
         S: AsyncRead + AsyncWrite + Unpin + 'static,
     {
+        let (stream, signs_of_life) = ClientStream::new(stream);
         let line = ConnectionState::default();
-        let (caller, node) = ClientMessageLoop::new(ReaderReports(stream), line.clone());
-        Self::driven(runtime, node, line, caller, ClientMessageLoop::close)
+        let (caller, node) = ClientMessageLoop::new(stream, line.clone());
+        Self::driven(
+            runtime,
+            node,
+            line,
+            signs_of_life,
+            caller,
+            ClientMessageLoop::close,
+        )
     }
 
     /// As [`Self::over`], with capnp-rpc's message loop. Nodes call each other this way.
@@ -116,11 +73,8 @@ impl Link {
         R: Runtime,
         S: AsyncRead + AsyncWrite + Unpin + 'static,
     {
-        let network = CapnpRpcTransport::new(
-            ReaderReports(stream),
-            Side::Client,
-            ConnectionState::default(),
-        );
+        let (stream, signs_of_life) = ClientStream::new(stream);
+        let network = CapnpRpcTransport::new(stream, Side::Client, ConnectionState::default());
         let mut system = RpcSystem::new(Box::new(network), None);
         let node: node::Client = system.bootstrap(Side::Server);
         let disconnector = system.get_disconnector();
@@ -135,6 +89,7 @@ impl Link {
             runtime,
             node,
             ConnectionState::default(),
+            signs_of_life,
             system,
             |system| select(Box::pin(disconnector), system),
         )
@@ -146,6 +101,7 @@ impl Link {
         runtime: impl Runtime,
         node: node::Client,
         line: ConnectionState,
+        signs_of_life: Rc<Cell<u64>>,
         message_loop: L,
         end: impl FnOnce(L) -> F + 'static,
     ) -> (Self, impl Future<Output = ()> + 'static) {
@@ -171,6 +127,7 @@ impl Link {
         let link = Self {
             node,
             line,
+            signs_of_life,
             closed,
             close: Some(close),
         };
@@ -185,6 +142,11 @@ impl Link {
     /// Whether the connection has ended, as far as this process knows.
     pub fn is_closed(&self) -> bool {
         self.closed.get()
+    }
+
+    /// A count that grows whenever the node sends bytes, or takes more of a large upload.
+    pub(crate) fn signs_of_life(&self) -> u64 {
+        self.signs_of_life.get()
     }
 
     /// Stops sending, except for messages already queued. Even the final `Abort` is suppressed,

@@ -97,8 +97,8 @@ impl ProduceArgs {
         Ok(extras)
     }
 
-    /// Gives the records random dedup ids, or ensures that only one record gets `--dedup-id`.
-    /// `used` tracks whether one has.
+    /// Gives random dedup ids to the records for a named partition, or ensures that only one record
+    /// gets `--dedup-id`. `used` tracks whether one has.
     pub(super) fn apply_dedup_ids(
         &self,
         records: &mut Vec<(u64, Record)>,
@@ -106,7 +106,7 @@ impl ProduceArgs {
     ) -> CliResult {
         for (at, (number, record)) in records.iter_mut().enumerate() {
             let id = record.extras.dedup_id();
-            if self.auto_dedup && id.is_none() {
+            if self.auto_dedup && id.is_none() && self.partition.is_some() {
                 *record = std::mem::take(record).dedup_id(narad_wire::client::random_dedup_id());
             } else if id.is_some()
                 && id == self.dedup_id.as_deref().map(str::as_bytes)

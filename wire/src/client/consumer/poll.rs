@@ -6,6 +6,7 @@
 
 use super::{PollSize, Shared, Waiting, held, settle_all};
 use crate::client::calls::{self, ConsumeRequest, ConsumeResponse};
+use crate::client::failover::CallKind;
 use crate::client::settling::SettleAction;
 use crate::error::WireError;
 use crate::limits;
@@ -274,23 +275,19 @@ async fn fetch<R: Runtime>(
         return client.consume_via_any_node(topic, request).await;
     }
 
-    let call = async {
-        let connection = client.pool().node(node).await?;
-        let deadline = client.options().attempt;
+    let attempt = async |connection, timeout| {
         calls::consume_with_acks(
             client.runtime(),
             &connection,
             node,
-            deadline,
+            timeout,
             topic,
             request,
             &[],
         )
         .await
     };
-    let result = call.await;
-    if result.as_ref().is_err_and(WireError::connection_lost) {
-        client.pool().failed(node);
-    }
-    result
+    client
+        .call_at(node, CallKind::Poll { wait_ms }, attempt)
+        .await
 }

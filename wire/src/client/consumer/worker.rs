@@ -152,6 +152,10 @@ struct Source<R: Runtime> {
     is_cut_off: Cell<bool>,
     /// A node has refused an ack of this topic, so calls go to its owners.
     is_followed: Cell<bool>,
+    /// The node of the last poll, if it could not reach some owners, with their ids.
+    unreached: Cell<Option<(Rc<str>, Vec<String>)>>,
+    /// When the worker last polled such an owner itself.
+    visited: Cell<Option<Instant>>,
     /// Until this time, polls of the topic do not wait for slow owners.
     hurry_until: Cell<Option<Instant>>,
 }
@@ -186,8 +190,6 @@ pub struct Worker<R: Runtime> {
     window: RefCell<window::Window>,
     /// The origin of the window's times.
     created: Instant,
-    /// Owners that are left alone after a failure, each with the end of that time.
-    resting: RefCell<BTreeMap<Rc<str>, Instant>>,
     starts: start_failures::JobStartFailures,
     postponements: RefCell<empty_check::RepeatedPostponements>,
     /// Why the worker has stopped itself.
@@ -217,6 +219,8 @@ impl<R: Runtime> Client<R> {
             is_paused: Cell::new(false),
             is_cut_off: Cell::new(false),
             is_followed: Cell::new(false),
+            unreached: Cell::new(None),
+            visited: Cell::new(None),
             hurry_until: Cell::new(None),
         };
         let sources = topics
@@ -238,7 +242,6 @@ impl<R: Runtime> Client<R> {
             acks: acks::PiggybackAcks::new(),
             window: RefCell::new(window::Window::new(options.concurrency, options.ahead)),
             created: Instant::now(),
-            resting: RefCell::default(),
             starts: start_failures::JobStartFailures::default(),
             postponements: RefCell::default(),
             obstacle: RefCell::default(),
@@ -304,7 +307,7 @@ impl<R: Runtime> Worker<R> {
         };
 
         let tasks = Box::pin(join3(fetching, working, self.run_long_polls()));
-        let sending = Box::pin(self.send_acks());
+        let sending = Box::pin(until(self.send_acks(), self.report_suspects()));
         let tasks = until(tasks, sending).map(|tasks| tasks.expect("sending acks never ends"));
         // Poll the stop signal first, so that no handler starts after it.
         let result = match select(pin!(stopping), pin!(tasks)).await {

@@ -6,6 +6,7 @@
 
 use super::ProducerOptions;
 use crate::client::calls;
+use crate::client::failover::{CallKind, Route};
 use crate::client::handle::Client;
 use crate::client::locator::PartitionOwnerCache;
 use crate::client::model::{Produced, Stored};
@@ -15,7 +16,7 @@ use crate::limits;
 use crate::runtime::Runtime;
 use futures::channel::oneshot;
 use narad_core::ids::PartitionIndex;
-use std::ops::RangeFrom;
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 use tokio::sync::OwnedSemaphorePermit;
@@ -23,6 +24,8 @@ use tokio::sync::OwnedSemaphorePermit;
 /// A produced record that has no result yet.
 pub(in crate::client) struct PendingRecord {
     pub(in crate::client) record: FullRecord,
+    /// Its id is random, chooses its partition, and has never been sent.
+    pub(in crate::client) may_redraw_id: bool,
     pub(in crate::client) done: oneshot::Sender<Result<Stored, WireError>>,
     /// The record's share of the producer's buffer, released with its result.
     pub(in crate::client) _room: OwnedSemaphorePermit,
@@ -44,29 +47,24 @@ pub(in crate::client) async fn send_batch_with_retries<R: Runtime>(
 ) {
     let ProduceBatch {
         records: mut left,
-        mut owner,
+        owner,
         partition,
     } = batch;
     let client = locator.client();
     let deadline = Instant::now() + options.give_up;
     let mut attempt = 0usize;
-    let mut turns = 0..;
-    let mut failed_node = None;
     let mut uncertain_error = None;
 
-    loop {
-        let addr = owner
-            .take()
-            .or_else(|| any_node(client, &mut turns, failed_node.as_ref()));
-        let response = match &addr {
-            Some(addr) => send(locator, options, addr, &left, partition).await,
-            None => Err(WireError::Connect {
-                addr: String::new(),
-                message: "no node is known".into(),
-                retry_after_ms: 0,
-            }),
-        };
+    let is_repeatable = locator
+        .cached_routing_table()
+        .allows_early_repeat(options.attempt)
+        && left
+            .iter()
+            .all(|pending| pending.record.extras.dedup_id().is_some());
+    let mut route = Route::new(CallKind::Produce { is_repeatable }, owner);
 
+    loop {
+        let response = send(locator, options, &mut route, &mut left, partition).await;
         let error = match response {
             Ok(outcomes) => match report_final_results(&mut left, outcomes, locator, &report) {
                 Some(error) => error,
@@ -90,7 +88,7 @@ pub(in crate::client) async fn send_batch_with_retries<R: Runtime>(
                 has_failed_any = true;
             }
             if has_failed_any && !left.is_empty() {
-                owner = addr;
+                route.first = route.tried.pop();
                 continue;
             }
         }
@@ -100,13 +98,14 @@ pub(in crate::client) async fn send_batch_with_retries<R: Runtime>(
         let is_permanent = !error.is_transient() && !matches!(error, WireError::Protocol { .. });
         if error.outcome_unknown() {
             uncertain_error = Some(error.clone());
+            // On a congested link, each further early repeat would slow the others down.
+            route.kind = CallKind::Produce {
+                is_repeatable: false,
+            };
         }
         if is_permanent || Instant::now() >= deadline {
-            // If the client was closed after an attempt with an unknown outcome, report that
-            // attempt: it may have stored the records.
-            let error = uncertain_error
-                .filter(|_| client.pool().is_closed())
-                .unwrap_or(error);
+            // A later refusal says nothing about an attempt that may have stored the records.
+            let error = uncertain_error.unwrap_or(error);
             for pending in left {
                 report(pending, Err(error.clone()));
             }
@@ -116,11 +115,10 @@ pub(in crate::client) async fn send_batch_with_retries<R: Runtime>(
         tracing::debug!(%error, attempt, records = left.len(), "a batch is sent again");
         locator.mark_stale();
         attempt += 1;
-        failed_node = addr;
         pause(client, &error, attempt).await;
         // Only the first retry looks for the owner; later ones go to any node.
         if attempt == 1 {
-            owner = relocate(locator, &left, partition).await;
+            route.first = relocate(locator, &left, partition).await;
         }
     }
 }
@@ -128,17 +126,31 @@ pub(in crate::client) async fn send_batch_with_retries<R: Runtime>(
 async fn send<R: Runtime>(
     locator: &PartitionOwnerCache<R>,
     options: &ProducerOptions,
-    addr: &Rc<str>,
-    batch: &[PendingRecord],
+    route: &mut Route,
+    batch: &mut [PendingRecord],
     partition: Option<PartitionIndex>,
 ) -> Result<Vec<Result<Stored, crate::error::WireFault>>, WireError> {
     let client = locator.client();
-    let node = client.pool().node(addr).await?;
+    let nodes = client.nodes();
+    let (node, addr) = nodes.connect(route, options.attempt).await?;
+    route.tried.push(addr.clone());
+
+    let mut unsent = batch
+        .iter_mut()
+        .filter(|pending| pending.may_redraw_id)
+        .map(|pending| &mut pending.record);
+    locator
+        .cached_routing_table()
+        .redraw_ids(nodes, &mut unsent);
+    for pending in batch.iter_mut() {
+        pending.may_redraw_id = false;
+    }
+
     let records = batch.iter().map(|pending| pending.record.as_ref());
     let runtime = client.runtime();
     let topic = locator.topic();
     let hops = 0;
-    let response = calls::produce_with_hops(
+    let call = calls::produce_with_hops(
         runtime,
         &node,
         options.attempt,
@@ -146,12 +158,11 @@ async fn send<R: Runtime>(
         records,
         partition,
         hops,
-    )
-    .await;
-    if response.as_ref().is_err_and(WireError::connection_lost) {
-        client.pool().failed(addr);
-    }
-    response
+    );
+
+    let results = nodes.watch(&addr, route.kind, pin!(call)).await?;
+    nodes.note_results(&addr, &results);
+    Ok(results)
 }
 
 /// Reports final results and keeps retryable records in `left`. Returns one of their errors.
@@ -205,25 +216,6 @@ async fn relocate<R: Runtime>(
     owners
         .all(|owner| owner == Some(first))
         .then(|| first.clone())
-}
-
-/// The next node in round-robin order from the client's preferred node. It skips the one that has
-/// just `failed` and the dead ones, if there is another.
-fn any_node<R: Runtime>(
-    client: &Client<R>,
-    turns: &mut RangeFrom<usize>,
-    failed: Option<&Rc<str>>,
-) -> Option<Rc<str>> {
-    let nodes = client.known_nodes();
-    let mut next = || nodes.nth_failover_address(turns.next()?);
-
-    for _ in 0..nodes.addresses().len() {
-        let addr = next()?;
-        if Some(&addr) != failed && !nodes.is_dead(&addr) {
-            return Some(addr);
-        }
-    }
-    next()
 }
 
 async fn pause<R: Runtime>(client: &Client<R>, error: &WireError, attempt: usize) {

@@ -5,11 +5,11 @@
 //! it gets no final result, its job sends it again.
 
 use super::{JobId, Source, Worker};
-use crate::client::calls::{self, Settle};
+use crate::client::calls::Settle;
 use crate::client::model::Lease;
 use crate::client::settling::SettleAction;
 use crate::error::{ErrorCode, WireFault};
-use crate::limits::{WORKER_ACK_WAIT_MS, WORKER_ACKS_WITHOUT_PIGGYBACK, WORKER_OWNER_CALL_MS};
+use crate::limits::{WORKER_ACK_WAIT_MS, WORKER_ACKS_WITHOUT_PIGGYBACK};
 use crate::runtime::Runtime;
 use futures::channel::{mpsc, oneshot};
 use futures::{StreamExt, future};
@@ -214,20 +214,13 @@ impl<R: Runtime> Worker<R> {
         let JobId { source, lease, .. } = acks[0].id;
         let source = &self.sources[source];
         let leases = leases_of(&acks);
-        let how = Settle::Ack;
+        let owner = self.owner_of(source, lease.partition);
 
-        let results = if let Some(owner) = self.owner_of(source, lease.partition) {
-            let runtime = self.client.runtime();
-            let time = Duration::from_millis(WORKER_OWNER_CALL_MS);
-            let sent = calls::settle(runtime, &owner.node, time, &source.topic, &leases, how);
-            sent.await
-                .inspect_err(|error| self.leave_owner(&owner.addr, error))
-        } else {
-            let verdict = SettleAction::Settle(how);
-            self.client
-                .settle_with_timeout(&source.topic, &leases, &verdict, Duration::ZERO)
-                .await
-        };
+        let verdict = SettleAction::Settle(Settle::Ack);
+        let results = self
+            .client
+            .settle_with_timeout(&source.topic, &leases, &verdict, Duration::ZERO, owner)
+            .await;
         answer(acks, results.unwrap_or_default());
     }
 }

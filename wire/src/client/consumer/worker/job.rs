@@ -383,8 +383,11 @@ impl<R: Runtime> Worker<R> {
             {
                 return Ok(vec![acked]);
             }
+
+            let source = &self.sources[source];
+            let owner = self.owner_of(source, lease.partition);
             self.client
-                .settle_with_timeout(&self.sources[source].topic, &leases, verdict, patience)
+                .settle_with_timeout(&source.topic, &leases, verdict, patience, owner)
                 .await
         };
 

@@ -1,55 +1,124 @@
-//! Finds the owner of a worker's last records, so that its acks and next poll take no second hop.
+//! Chooses the nodes that a worker calls, and reports those that it leaves.
 //!
-//! Invariants: a worker follows only after a node has refused an ack, and never waits for a
-//! connection to an owner. Behind a proxy it so stays at the address that it was given.
+//! A worker *follows* the owner of its last records, so that its acks and next poll take no second
+//! hop. It *visits* an owner that the polled node cannot reach. That owner names the first node in
+//! turn, so the worker alternates between both sides of a split cluster.
+//!
+//! Invariants: a worker follows only after a refused ack or a visit, and waits for no connection to
+//! do so. Behind a proxy it stays at the address that it was given.
 
 use super::{Source, Worker};
-use crate::error::WireError;
-use crate::limits::FAILED_OWNER_COOLDOWN_MS;
+use crate::client::calls::ConsumeResponse;
+use crate::client::failover::CallKind;
 use crate::runtime::Runtime;
-use futures::FutureExt;
 use narad_core::ids::PartitionIndex;
-use narad_schema::client_capnp::node;
+use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-/// An owner to which a connection is open.
-pub(super) struct Owner {
-    pub(super) node: node::Client,
-    pub(super) addr: Rc<str>,
+/// A split counts as healed when the worker has made no visit for this long: many rounds of polls.
+const SPLIT_MAX_AGE: Duration = Duration::from_secs(5);
+
+impl<R: Runtime> Source<R> {
+    /// Whether the worker alternates between nodes that cannot reach each other.
+    pub(super) fn is_split(&self) -> bool {
+        self.visited.get().is_some()
+    }
 }
 
 impl<R: Runtime> Worker<R> {
-    pub(super) fn owner_of(&self, source: &Source<R>, partition: PartitionIndex) -> Option<Owner> {
+    /// The address of a partition's owner, if the worker follows it and can call it at once.
+    pub(super) fn owner_of(
+        &self,
+        source: &Source<R>,
+        partition: PartitionIndex,
+    ) -> Option<Rc<str>> {
         if !source.is_followed.get() {
             return None;
         }
-        let table = source.locator().cached_routing_table();
-        let addr = table.owner_of_partition(partition)?.clone();
 
-        let now = Instant::now();
-        self.resting.borrow_mut().retain(|_, until| now < *until);
-        if self.resting.borrow().contains_key(&addr) {
-            return None;
+        // An owner that is cut off still serves its clients after the others have marked it dead.
+        let table = source.locator().cached_routing_table();
+        let addr = if source.is_split() {
+            let id = table.owner_ids.get(partition.0 as usize)?;
+            self.client.known_nodes().address_of(id)?
+        } else {
+            table.owner_of_partition(partition)?.clone()
+        };
+        self.client
+            .nodes()
+            .is_ready(&addr, CallKind::Settle)
+            .then_some(addr)
+    }
+
+    /// Takes what a poll's answer says about its node, and about the other owners.
+    pub(super) fn note_poll(
+        &self,
+        source: &Source<R>,
+        addr: &Rc<str>,
+        answer: &mut ConsumeResponse,
+    ) {
+        if let Some(cause) = answer.trouble {
+            self.client.nodes().suspect(addr, cause);
         }
 
-        // The pool goes on dialling when this future is dropped.
-        match self.client.pool().node(&addr).now_or_never()? {
-            Ok(node) => Some(Owner { node, addr }),
-            Err(error) => {
-                self.leave_owner(&addr, &error);
-                None
-            }
+        let owners = std::mem::take(&mut answer.unreached);
+        if !owners.is_empty() {
+            source.unreached.set(Some((addr.clone(), owners)));
         }
     }
 
-    /// Leaves an owner alone for a while, after a call to it has failed.
-    pub(super) fn leave_owner(&self, addr: &Rc<str>, error: &WireError) {
-        if error.connection_lost() {
-            self.client.pool().failed(addr);
+    /// An owner that the last poll has missed, and that answers this worker.
+    pub(super) async fn owner_to_visit(&self, source: &Source<R>) -> Option<Rc<str>> {
+        let nodes = self.client.nodes();
+
+        if let Some((polled, mut owners)) = source.unreached.take() {
+            let first = rand::random_range(0..owners.len());
+            owners.rotate_left(first);
+
+            for id in owners {
+                let addr = self.client.known_nodes().address_of(&id);
+                let Some(addr) = addr else { continue };
+                if !nodes.answers_now(&addr).await {
+                    continue;
+                }
+
+                source.is_followed.set(true);
+                if source.visited.replace(Some(Instant::now())).is_none() {
+                    let polled = nodes.name(&polled);
+                    (self.warn)(&format!(
+                        "{polled} cannot reach {id}, so this worker polls both"
+                    ));
+                }
+                return Some(addr);
+            }
         }
 
-        let until = Instant::now() + Duration::from_millis(FAILED_OWNER_COOLDOWN_MS);
-        self.resting.borrow_mut().insert(addr.clone(), until);
+        source
+            .visited
+            .update(|time| time.filter(|time| time.elapsed() < SPLIT_MAX_AGE));
+        None
+    }
+
+    /// Warns once whenever the client leaves a node.
+    pub(super) async fn report_suspects(&self) -> Infallible {
+        let nodes = self.client.nodes();
+        let mut reported: Vec<Rc<str>> = Vec::new();
+
+        loop {
+            reported.retain(|addr| nodes.cause(addr).is_some());
+            for (addr, cause) in nodes.suspects() {
+                let name = nodes.name(&addr);
+                if reported.contains(&addr) || !nodes.has_stand_in(&addr) {
+                    continue;
+                }
+
+                if reported.iter().all(|alias| nodes.name(alias) != name) {
+                    (self.warn)(&format!("avoiding {name}: {}", cause.reason()));
+                }
+                reported.push(addr);
+            }
+            nodes.changed.notified().await;
+        }
     }
 }

@@ -9,7 +9,7 @@ use super::acks::{last_partition, leases_of};
 use super::topics::TopicPollScheduler;
 use super::{Phase, Source, Worker, until};
 use crate::client::calls::{self, ConsumeRequest, ConsumeResponse, Purpose};
-use crate::client::handle::CallIdempotency;
+use crate::client::failover::{CallKind, Route};
 use crate::error::{ErrorCode, WireError};
 use crate::limits;
 use crate::runtime::Runtime;
@@ -205,15 +205,21 @@ impl<R: Runtime> Worker<R> {
         }
     }
 
-    /// Polls the owner of the queued acks, or else any node. Only the first attempt carries the
-    /// acks. The call is not repeated after an error that `is_final`.
+    /// Polls an owner that the last poll has missed, the owner of the queued acks, or any node. Only
+    /// the first attempt carries the acks. The call is not repeated after an error that `is_final`.
     async fn lease(
         &self,
         source: &Source<R>,
-        request: ConsumeRequest,
+        mut request: ConsumeRequest,
         ahead: u32,
         is_final: impl Fn(&WireError) -> bool,
     ) -> Result<Option<LeasedBatch>, WireError> {
+        let visited = self.owner_to_visit(source).await;
+        if source.is_split() {
+            request.wait_ms = request.wait_ms.min(limits::VISIT_WAIT_MS);
+            self.acks.send_queued();
+        }
+
         // A long poll of one of several topics can begin just after the worker has found work.
         let acks = match request.wait_ms {
             0 | 1 => self.acks.take_for_poll(source.index),
@@ -242,14 +248,18 @@ impl<R: Runtime> Worker<R> {
 
             let mut leased = call.await.inspect_err(|_| self.acks.disable())?;
             self.answer_acks(source, acks, std::mem::take(&mut leased.acked));
+            self.note_poll(source, &addr, &mut leased);
             Ok(source.batch(request, leased))
         };
 
-        if let Some(owner) = owner {
+        let kind = CallKind::Poll {
+            wait_ms: request.wait_ms,
+        };
+        if let Some(addr) = visited.or(owner) {
             let timeout = Duration::from_millis(limits::WORKER_OWNER_CALL_MS);
-            match poll(owner.node, owner.addr.clone(), timeout).await {
-                Ok(batch) => return Ok(batch),
-                Err(error) => self.leave_owner(&owner.addr, &error),
+            let attempt = async |node, _| poll(node, addr.clone(), timeout).await;
+            if let Ok(batch) = self.client.call_at(&addr, kind, attempt).await {
+                return Ok(batch);
             }
         }
 
@@ -261,7 +271,7 @@ impl<R: Runtime> Worker<R> {
         let deadline =
             self.client.options().deadline + Duration::from_millis(request.wait_ms.into());
         self.client
-            .call_with_failover(CallIdempotency::Query, deadline, attempt)
+            .call_with_failover(&mut Route::new(kind, None), deadline, attempt)
             .await?
     }
 
