@@ -37,7 +37,7 @@ other_clients() {
   export NARAD_NODE_MODULES="$VENV/javascript/node_modules"
 }
 
-ensure_packages nginx=nginx
+ensure_packages nginx=nginx haproxy=haproxy
 prepare_pytest sqs
 for protocol in ${NARAD_SQS_PROTOCOL:-json query}; do
   case "$protocol" in

@@ -24,6 +24,8 @@ from queues import PROTOCOL, connect  # noqa: E402
 collect_ignore = ["test_celery.py", "test_cli.py", "test_javascript.py"] if PROTOCOL == "query" else []
 # Moves and restarts happen below the protocol.
 collect_ignore += ["test_cluster.py"] if PROTOCOL == "query" and not IS_LONG else []
+# A load balancer treats both protocols alike.
+collect_ignore += ["test_balancer.py"] if PROTOCOL == "query" else []
 
 
 @pytest.fixture(scope="session")
