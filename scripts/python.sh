@@ -16,7 +16,12 @@ usage: scripts/python.sh [--bench [SECONDS] | --jobs | -k PATTERN]
 The wheel and the sdist are left in target/python/dist.
   NARAD=FILE          the program to start the nodes with (default: it is built)
   NARAD_CASE_WORKER=FILE
-                      the Rust worker for the table of the workers' rules (default: it is built)
+                      the Rust worker for the table of the workers' rules, with outage_client in the same
+                      directory (default: they are built)
+  NARAD_OUTAGE_RULE=PATTERN, NARAD_OUTAGE_CLIENTS=rust,asyncio,blocking,node
+                      a part of the table of outages (-k OutageTable)
+  NARAD_OUTAGE_PATIENCE_S=N
+                      how long one of its steps waits before it fails (default: 60)
   NARAD_PYTHON=FILE   the interpreter, 3.9 or newer (default: python3)
   NARAD_TEST_EAGER=1  run the tests on event loops with eager tasks; needs Python 3.12
   NARAD_LONG=1        install the wheel with pip instead of uv
@@ -90,7 +95,7 @@ if [[ "${1:-}" == --jobs ]]; then
 fi
 
 if [[ "${JOB[0]}" != bench* ]]; then
-  began "installing the worker for Node.js, which has the same table of cases"
+  began "installing the package for Node.js, which has the same tables of cases"
   export NARAD_TEST_NODE_PROJECT="$RUN/node"
   javascript_package "$MADE/javascript" "$NARAD_TEST_NODE_PROJECT"
 fi

@@ -21,7 +21,15 @@ from nodes import CLUSTER, unexpected_exits
 
 CLUSTERS = 3
 #: These take longest. If one of them began last, the other clusters would idle until its end.
-FIRST = ["test_worker_cases", "test_guide", "test_outages", "test_applications", "test_web_guide", "test_worker"]
+FIRST = [
+    "test_outage_cases",
+    "test_worker_cases",
+    "test_guide",
+    "test_outages",
+    "test_applications",
+    "test_web_guide",
+    "test_worker",
+]
 #: Each test has a deadline of its own. This one is for an interpreter that cannot end.
 HANG_S = 900
 #: The time that a test gets to clean up after an alarm, before the next one interrupts that too.

@@ -1,0 +1,1 @@
+"""What test_outage_cases.py needs to run its table."""
