@@ -46,6 +46,10 @@ def check_nodes() -> None:
     assert not exits, exits
 
 
+def counting(kind, name):
+    return mock.patch.object(kind, name, autospec=True, side_effect=getattr(kind, name))
+
+
 def numbered(count: int) -> list[narad.Record]:
     return [narad.Record(b"%d" % number) for number in range(count)]
 

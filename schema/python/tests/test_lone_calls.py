@@ -11,17 +11,13 @@ import warnings
 from datetime import timedelta
 from unittest import mock
 
-from support import Case, interrupted, numbered, until
+from support import Case, counting, interrupted, numbered, until
 
 import narad
 from narad._blocking.background import Background
 from narad._blocking.handler_threads import HandlerThreads
 from narad._connection.channel import Channel
 from narad._protocol.session import Session
-
-
-def counting(kind, name):
-    return mock.patch.object(kind, name, autospec=True, side_effect=getattr(kind, name))
 
 
 def in_write(frame):

@@ -129,7 +129,7 @@ def give_id(items: list[dict[str, Any]], dedup_id: object) -> None:
 
 
 def give_random_ids(items: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Returns the records that had none. The ids come from the system, since `random` may be seeded."""
+    """Returns the records that had none. The system draws, since `random` may be seeded."""
     drawn = []
     digits = os.urandom(len(items) * _RANDOM_ID_BYTES // 2).hex().encode()
     for at, item in zip(range(0, len(digits), _RANDOM_ID_BYTES), items):

@@ -197,6 +197,8 @@ _VALUE, _KEY, _TIME_MS = map(_RECORD.schema.fields.get, ("value", "key", "timeMs
 _HEADERS, _AT_MS, _DEDUP_ID = map(_RECORD.schema.fields.get, ("headers", "atMs", "dedupId"))
 _COMMITTED = schema.ProduceResult.schema.fields["committed"]
 _IN_PARTITION, _AT_OFFSET, _DUPLICATE = map(_COMMITTED.schema.fields.get, ("partition", "offset", "duplicate"))
+_POLLED = schema.Node.schema.methods["consume"].result_type
+_RECORDS, _ACKED, _UNREACHED = map(_POLLED.fields.get, ("records", "acked", "unreached"))
 _LEASE_ERROR = schema.LeaseResult.schema.fields["error"]
 
 
@@ -221,11 +223,19 @@ def _read_delivery(delivery: Any) -> Delivery:
 
 
 def read_deliveries(answer: Any) -> list[Delivery]:
-    records = answer._get("records")
+    records = answer._get_by_field(_RECORDS)
     deliveries = [_read_delivery(delivery) for delivery in records]
     if len(deliveries) == 1 and records[0]._get_by_field(_ALONE):  # such a record comes without others
         deliveries[0].alone = True
     return deliveries
+
+
+def read_acked_and_deliveries(answer: Any) -> tuple[list[NaradError | None], list[Delivery]]:
+    return list(map(read_settled, answer._get_by_field(_ACKED))), read_deliveries(answer)
+
+
+def read_unreached_owners(answer: Any) -> list[str]:
+    return list(answer.unreached) if answer._has_by_field(_UNREACHED) else []
 
 
 def read_placed(result: Any) -> Placed | NaradError:

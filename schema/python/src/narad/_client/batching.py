@@ -45,7 +45,7 @@ def split(items: list[Fields]) -> Iterator[list[Fields]]:
 
 
 class _Queue(deque[tuple[list[Fields], int, "asyncio.Future[list[Any]]"]]):
-    """The batches that wait behind one call, each with its size in bytes and its caller's future."""
+    """The batches that wait behind one call, with their bytes and their callers' futures."""
 
     __slots__ = ("attempt", "has_task")
     attempt: Attempt
@@ -98,7 +98,7 @@ class Joiner:
         return await answer
 
     def submit(self, key: Hashable, attempt: Attempt, items: list[Fields]) -> asyncio.Future[list[Any]]:
-        """As `send`, for a caller with several batches. Each takes its place in its queue at once."""
+        """As `send`, for a caller with several batches. Each is queued at once."""
         if len(items) >= _LARGE_ITEMS or (size := size_bytes(items)) >= _LARGE_BYTES:
             return spawn(self.send(key, attempt, items))
         self._join_first()

@@ -22,6 +22,7 @@ from .._records import (
     Replayed,
     as_bytes,
     lease_fields,
+    read_acked_and_deliveries,
     read_deliveries,
     read_placed,
     read_placed_full,
@@ -458,7 +459,7 @@ class Calls(Sender):
                 consumer=self.name,
                 acks=list(map(lease_fields, done)),
             ),
-            lambda answer: (list(map(read_settled, answer._get("acked"))), read_deliveries(answer)),
+            read_acked_and_deliveries,
         )
         if answer is None:
             return [], None

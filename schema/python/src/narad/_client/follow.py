@@ -23,7 +23,7 @@ from .._connection.connection import Send
 from .._connection.line import Line
 from .._errors import NaradError
 from .._process.green import log
-from .._records import Delivery, read_deliveries, schema
+from .._records import Delivery, read_deliveries, read_unreached_owners
 from .owners import Layout, OwnerLines, look_up
 
 T = TypeVar("T")
@@ -39,8 +39,6 @@ _CALL_MAX_S = 2.0
 _LOOKUP_PAUSE_S = 0.1
 #: During a cut no poll carries acks, so no refusal tells of a move. The owners are trusted so long.
 _CUT_MAX_AGE_S = 1.0
-
-_UNREACHED = schema.Node.schema.methods["consume"].result_type.fields["unreached"]
 
 
 @dataclass
@@ -84,7 +82,7 @@ class Follower:
         if visited and visited is not self._own and not known.is_cut:
             known.is_cut = True
             log(logging.WARNING, "%s cannot reach %s, so this worker polls both", known.named_by, visited.node_id)
-            await self._owner(topic, 0, _CUT_MAX_AGE_S)  # the first acks must find the owners known
+            await self._refresh(topic, known)  # the first acks must find the owners known
 
         # An idle side must not slow down the jobs of a busy one.
         if visited or known.was_visit:
@@ -111,7 +109,7 @@ class Follower:
         return None if isinstance(result, NaradError) else result
 
     async def line_to_follow(self, topic: str, partition: int) -> Line:
-        """To the partition's owner if that can be reached at once, or else to the client's own node."""
+        """To the partition's owner if that can be reached at once, or else the own line."""
         owner = await self._owner(topic, partition, math.inf)
         return await self.lines.reach(owner, waits=False) or self._own
 
@@ -126,7 +124,7 @@ class Follower:
         return None
 
     def _read(self, known: _Topic, line: Line, read: Callable[[Any], T], answer: Any) -> T:
-        known.unreached = list(answer.unreached) if answer._has_by_field(_UNREACHED) else []
+        known.unreached = read_unreached_owners(answer)
         if known.unreached:
             known.named_by = line.node_id or self._own.node_id
         elif line is self._own:
@@ -137,9 +135,12 @@ class Follower:
         """Its id, or "" if that is not known."""
         known = self._topics[topic]
         if time.monotonic() - known.asked >= (_LOOKUP_PAUSE_S if known.is_stale else max_age_s):
-            known.is_stale = False
-            known.asked = time.monotonic()
-            known.layout = await look_up(self._own, topic) or known.layout
+            await self._refresh(topic, known)
 
         owners = known.layout.owners
         return owners[partition].id if partition < len(owners) else ""
+
+    async def _refresh(self, topic: str, known: _Topic) -> None:
+        known.is_stale = False
+        known.asked = time.monotonic()
+        known.layout = await look_up(self._own, topic) or known.layout

@@ -96,7 +96,9 @@ class OwnerLines:
         if place is None or (place in own.roster.dead and not is_doubted) or self._steers_around(place, node_id):
             return None
 
-        line = self.by_address.get(place) or self.by_address.setdefault(place, own.beside(place, self._call_max_s))
+        if place not in self.by_address:
+            self.by_address[place] = own.beside(place, self._call_max_s)
+        line = self.by_address[place]
         if self._is_ready(line, place, is_doubted):
             return line
         if own.is_lent:
@@ -110,7 +112,7 @@ class OwnerLines:
         return line if self._is_ready(line, place, is_doubted) and not self._steers_around(place, node_id) else None
 
     async def detour(self, turn: int) -> Line | None:
-        """For a call that has failed `turn` times: each other node in turn, and then the own one."""
+        """After `turn` failures of a call: each other node in turn, and then the own one."""
         own = self._own
         others = [node_id for node_id in own.roster.ids() if node_id != own.node_id and not self.is_suspect(node_id)]
         at = turn % (len(others) + 1)

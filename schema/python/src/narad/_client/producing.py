@@ -36,7 +36,7 @@ class Producing:
         self._state = state
         self._topic = topic
         self._partition = partition
-        #: Each is joined apart, so that a node without `produceFull` fails nobody else's plain records.
+        #: Each is joined apart, so that a node without `produceFull` fails no plain records.
         self._method = method
         self._send = send
         #: The records whose ids the client has drawn.
@@ -83,7 +83,7 @@ class Producing:
             key, attempt = self._queue(routes, owner, avoided, failures)
             results = await state.joiner.send(key, attempt, items)
 
-        # Each further round needs another change of the owners, and those are a second apart.
+        # Each further round needs a new suspect or a new lookup, and those are a second apart.
         if None in results:
             unsent = [item for item, result in zip(items, results) if result is None]
             rerouted = iter(await self._by_owner(unsent, failures))

@@ -199,7 +199,7 @@ class Sender:
     async def _settle_once(
         self, send: SendItems, topic: str, join: Hashable, leases: list[Fields], failures: int
     ) -> list[Any]:
-        """The client's own node may be the only one that cannot reach the owner, so retries try others."""
+        """Retries try other nodes, which may reach an owner that the client's own cannot."""
         state = self._here()
         line = None
         if failures:
@@ -211,7 +211,8 @@ class Sender:
         if not join:
             return await attempt(leases)
 
-        # Only calls for the same partitions are joined: an owner that is away must not hold up other leases.
+        # Only calls for the same partitions are joined: an owner that is away must not hold up
+        # other leases.
         partitions = frozenset([lease["partition"] for lease in leases])
         return await state.joiner.send((topic, join, partitions, line), attempt, leases)
 

@@ -57,12 +57,13 @@ class Routes:
         self.version += 1
         self.owner_ids = frozenset(owner.id for owner in layout.owners)
 
-        # With one owner there is nothing to spread, and a change of route would let records overtake others.
+        # With one owner there is nothing to spread, and a change of route would let records
+        # overtake others.
         living = [owner.id for owner in layout.owners if not owner.is_dead]
         self.turns = living if len(set(living)) > 1 else []
 
     def by_owner(self, items: list[Fields], avoided: frozenset[str]) -> dict[str, list[int]]:
-        """The indexes of each owner's records, in their order. Those under "" can go to any node."""
+        """The indexes of each owner's records, in order. Those under "" can go to any node."""
         owners = self.layout.owners
         groups = defaultdict(list)
         may_wait = self.layout.is_ordered or avoided
@@ -123,7 +124,7 @@ class Spread:
         if not owner:
             return None
 
-        # It may be the client's own node that is cut off, so an avoided owner is used if it answers.
+        # The client's own node may be cut off, so an avoided owner is used if it answers.
         is_avoided = owner in routes.layout.avoided
         return await self._lines.reach(owner, waits=not is_avoided or routes.layout.is_ordered, is_doubted=is_avoided)
 

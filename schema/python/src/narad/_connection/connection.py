@@ -58,7 +58,7 @@ ABANDONED = "abandoned"
 
 
 class _Abandoned(Failure):
-    pass
+    """The call was cancelled, because its node is suspect."""
 
 
 class _Node:
@@ -127,7 +127,7 @@ class Connection:
             self.close()
 
     def abandon(self) -> bool:
-        """Retires, and ends the waits of the calls that may be repeated. Returns whether any was open."""
+        """Retires, and ends the calls that may be repeated. Returns whether any call was open."""
         if self._is_abandoned or self._session.ended:
             return False
         self._is_abandoned = True

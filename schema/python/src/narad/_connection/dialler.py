@@ -48,7 +48,7 @@ class Dialler:
         return SLOW_PROBE_INTERVAL_S if self.is_hearsay(place) else PROBE_INTERVAL_S
 
     async def connect(self, places: Sequence[Address], connect_s: float, *, takes_sick: bool) -> Connection | Errors:
-        """Logs in at the first healthy node that answers. With `takes_sick`, any will do if none does."""
+        """Logs in at the first healthy node that answers. With `takes_sick`, else at a sick one."""
         errors: Errors = {}
         while left := [place for place in places if place not in errors]:
             connection = await self._race(left, connect_s, takes_sick, errors)

@@ -90,7 +90,7 @@ class Line:
         return line
 
     def beside(self, place: Address, call_max_s: float) -> Line:
-        """A side line to one other node. This line takes over whenever that one has no connection."""
+        """A side line to one other node. This line takes over while that has no connection."""
         line = self.again()
         line._servers = [place]
         line._main = self
@@ -231,7 +231,7 @@ class Line:
         return self._main._probe(connection) if connection else self.begin_dial()
 
     def _places(self) -> list[Address]:
-        """Where a round of dials goes, in order. The server of a connection that has ended comes late."""
+        """Where a round of dials goes, in order. The last connection's server comes late."""
         if self is not self._main:
             return self._servers
 
@@ -331,7 +331,7 @@ class Line:
             await asyncio.wait([self._leaving], timeout=left_s)
 
     def _steer(self) -> None:
-        """Leaves the suspects if this line can stand in for them, or else looks for a node that can."""
+        """Leaves the suspects if this line can stand in for them, or else seeks a stand-in."""
         if self.is_closed or not self.suspects.by_address:
             return
 
@@ -347,7 +347,7 @@ class Line:
                 self._log_suspects()
 
     def _begin_leaving(self) -> None:
-        """An address that fails becomes suspect, so this is not repeated until a probe is answered."""
+        """An address that fails becomes suspect, so only an answered probe brings a new try."""
 
         async def leave(places: list[Address]) -> None:
             result = await self._dialler.connect(places, CONNECT_S, takes_sick=False)
@@ -361,7 +361,7 @@ class Line:
             self._leaving_until = time.monotonic() + min(PROBE_TIMEOUT_S + self.probes.allowance_s, self.call_s)
 
     def _abandon_suspects(self) -> None:
-        # A connection that only waits for a suspect stays on the event loop, so the line can be lent.
+        # The connection stays on the event loop without its line, so that the line can be lent.
         if self._connection and self.suspects.of_node(self.node_id):
             self._retiring.add(self._connection)
             self._connection = None

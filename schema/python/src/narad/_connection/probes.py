@@ -96,7 +96,7 @@ class Probes:
         while quiet_sleeps < _SLEEPS and not answer.done():
             await asyncio.wait([answer], timeout=sleep_s)
             if not answer.done():
-                connection.channel.read()  # the event loop may have been blocked since it last looked
+                connection.channel.read()  # the event loop may have been blocked
 
             signs_before = signs
             signs = _signs_of_life(siblings)

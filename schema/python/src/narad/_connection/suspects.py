@@ -54,7 +54,7 @@ class Contact:
 
 
 class Suspects:
-    """A client's event loops share it, and forked children inherit it. So it holds no task or lock."""
+    """A client's event loops share it, and forks inherit it. So it holds no task or lock."""
 
     def __init__(self) -> None:
         #: It is replaced, and never changes its size in place.

@@ -1,0 +1,124 @@
+"""What is particular to Python when a client leaves a node. outage_cases.toml has the rest."""
+
+import asyncio
+from unittest import mock
+
+from support import CLUSTER, HOSTED, PROGRAMS, Case, counting, numbered, run, until
+
+import narad
+from narad._client.owners import partition_for_key
+from narad._connection.connection import Connection
+from narad._connection.roster import address
+
+
+class SilentFirstAddress(Case):
+    async def asyncSetUp(self):
+        await super().asyncSetUp()
+        ids = {member.addr: member.id for member in await self.client.members()}
+        self.first = ids[self.servers[0]]
+        self.second = ids[self.servers[1]]
+        self.relay = await self.start_relay()
+        self.addresses = [self.relay.address, self.servers[1]]
+
+    def dial_in_sequence(self):
+        """A busy machine must not let the second address win."""
+        self.patch("narad._connection.dialler.NEXT_DIAL_S", 600)
+
+    async def test_only_the_dial_that_wins_logs_in(self):
+        async def greet_together(connection, roster):
+            error = await greet(connection, roster)
+            greeted.append(connection)
+            if len(greeted) == 2:
+                both.set()
+            await both.wait()
+            return error
+
+        greet, greeted, both = Connection.greet, [], asyncio.Event()
+        with mock.patch.object(Connection, "greet", greet_together), counting(Connection, "log_in") as logins:
+            await self.connect(self.addresses, call_s=600).describe_topic(self.topic)
+
+        still_open = [connection for connection in greeted if connection.takes_calls()]
+        self.assertEqual(len(still_open), 1)
+        self.assertEqual(logins.call_args_list, [mock.call(*still_open)])
+
+    async def test_a_borrowers_call_is_repeated_and_the_stand_in_is_lent(self):
+        self.dial_in_sequence()
+        self.patch("narad._connection.connection._LINGER_S", 600)
+        self.patch("narad._blocking.lender._CROWDED_S", 0)
+        client = narad.BlockingClient(self.addresses, call_s=600, give_up_s=0)
+        self.addCleanup(client.close)
+        line = client._lender.client._line
+
+        async def ask_until_lent():
+            while not line.is_lent:
+                await asyncio.to_thread(client.info)
+
+        await ask_until_lent()
+        abandoned = line._connection
+        self.relay.silence()
+        self.assertEqual((await asyncio.to_thread(client.info)).id, self.second)
+
+        await ask_until_lent()
+        self.assertIsNone(abandoned.channel.session.ended)
+
+    async def test_event_loops_of_one_call_each_avoid_a_suspect_and_probe_it(self):
+        async def ask():
+            return (await asyncio.to_thread(asyncio.run, client.info())).id
+
+        self.dial_in_sequence()
+        client = self.connect(self.addresses, call_s=600)
+        self.assertEqual((await client.info()).id, self.first)
+        self.relay.silence()
+        self.assertEqual([(await client.info()).id, await ask()], [self.second] * 2)
+
+        suspects = client._line.suspects
+        self.assertIn(address(self.relay.address), suspects.by_address)
+        client._here().close()  # this event loop sends no more probes
+        self.relay.cut()
+        while suspects.by_address:
+            self.assertEqual(await ask(), self.second)
+
+    async def test_a_forked_child_avoids_its_parents_suspect_and_probes_it(self):
+        for kind in "plain", "gevent":
+            program = await self.start(PROGRAMS / "suspects.py", kind, NARAD_SERVER=",".join(self.addresses), **HOSTED)
+            self.assertEqual(await program.line(), self.first)
+
+            self.relay.silence()
+            program.say("silent")
+            self.assertEqual([await program.line(), await program.line()], [self.second] * 2)
+
+            self.relay.cut()
+            program.say("back")
+            await program.ended(0)
+
+
+class Queues(Case):
+    partitions = 3
+    settings = {"dedup_until_done": True}  # so the open call stays open
+
+    async def test_queued_records_draw_new_ids_and_pass_a_stuck_call(self):
+        owners = [one.owner for one in (await self.client.describe_topic(self.topic)).partitions]
+        leader = next(member.id for member in await self.client.members() if member.role == "leader")
+        away = next(owner for owner in owners[1:] if owner != leader)
+        key = next(one.value for one in numbered(100) if owners[partition_for_key(one.value, 3)] == away)
+
+        self.patch("narad._client.owners._REACH_S", 60)  # a busy machine is no outage
+        client = self.connect(self.servers, call_s=600, dedup_ids=True)
+        await client.produce(self.topic, numbered(60))
+        await self.until_stored(self.topic, 60)
+        before = (await self.client.describe_topic(self.topic)).partitions[owners.index(away)].hwm
+
+        await run(CLUSTER, "pause", away)
+        try:
+            with mock.patch.object(client, "_attempt", wraps=client._attempt) as calls:
+                stuck = asyncio.create_task(client.produce(self.topic, [narad.Record(b"stuck", key)]))
+                await until(lambda: calls.called)
+            await asyncio.gather(*(client.produce(self.topic, [one]) for one in numbered(60)))
+            self.assertFalse(stuck.done())
+        finally:
+            await run(CLUSTER, "resume", away)
+
+        await stuck
+        await self.until_stored(self.topic, 121)
+        stored = [one.record.value async for one in self.client.replay(self.topic, owners.index(away))]
+        self.assertEqual(stored[before:], [b"stuck"])
