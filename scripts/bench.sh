@@ -36,7 +36,7 @@ while (($#)); do
     case "$1" in
     --only) ONLY="$2" ;;
     --dir) DIR="$(readlink -f -- "$2")" ;;
-    --out) OUT="$2" ;;
+    --out) OUT="$(readlink -m -- "$2")" ;;
     esac
     shift
     ;;

@@ -1,14 +1,18 @@
-// The Node.js client of `narad-bench outage`. bench/src/outage/clients.rs explains its input and
+// The Node.js client of `narad-bench outage`. bench/src/outage/process.rs explains its input and
 // output.
 import { createInterface } from "node:readline";
+import { setTimeout as sleep } from "node:timers/promises";
 import { Queue, Worker } from "narad";
 
 const topic = process.env.TOPIC;
-const queue = new Queue(topic);
+const hasIds = process.env.WORKLOAD === "ids";
+const jobMs = Number(process.env.JOB_MS);
+let queue;
 
 async function produce(number) {
+  queue ??= new Queue(topic, { dedupIds: hasIds });
   try {
-    await queue.add(Number(number), { key: number });
+    await queue.add(Number(number), hasIds ? {} : { key: number });
     console.log(`confirmed ${number}`);
   } catch (error) {
     console.error(`job ${number}: ${error}`);
@@ -18,9 +22,13 @@ async function produce(number) {
 
 async function handle(job) {
   console.log(`started ${job.data} ${job.partition}`);
+  if (jobMs) await sleep(jobMs);
 }
 
-new Worker(topic, handle, { concurrency: Number(process.env.SLOTS) });
+if (process.env.WORKLOAD !== "first") {
+  const concurrency = Number(process.env.SLOTS);
+  new Worker(topic, handle, { concurrency, visibilityMs: Number(process.env.LEASE_MS) });
+}
 
 const input = createInterface({ input: process.stdin });
 input.on("line", produce);

@@ -1,15 +1,17 @@
 //! `narad-bench outage`: how long new jobs wait while a node is sick.
 //!
-//! Invariants: each case has a network and a cluster of its own; clients reach only a healthy node;
-//! a case that cannot be measured fails the run, but does not cost it the other cases' figures.
+//! Invariants: each case has a network and a cluster of its own; a case that cannot be measured
+//! fails the run, but does not cost it the other cases' figures.
 
 mod cases;
 mod clients;
 mod disk;
+mod failover;
 mod faults;
 mod load;
 mod measure;
 mod outcome;
+mod process;
 pub mod rust_client;
 mod tally;
 mod testbed;
@@ -20,7 +22,7 @@ use crate::error::RigError;
 use crate::report::machine::Machine;
 use crate::rig::bench_cluster::ClusterArgs;
 use crate::stop::Stop;
-use cases::{Case, Fault, Role};
+use cases::{Case, Fault, Role, Route};
 use clap::ValueEnum;
 use clients::Language;
 use outcome::CaseResult;
@@ -35,13 +37,16 @@ const PARTITIONS: u32 = 3;
 pub struct OutageArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
+    /// How the clients reach the nodes (default: both)
+    #[arg(long, value_delimiter = ',', value_name = "ROUTE,…")]
+    routes: Vec<Route>,
     /// The faults and false alarms (default: all)
     #[arg(long, value_delimiter = ',', value_name = "CASE,…")]
     cases: Vec<Fault>,
     /// What the victim is when the fault begins (default: both)
     #[arg(long, value_delimiter = ',', value_name = "ROLE,…")]
     roles: Vec<Role>,
-    /// The clients, which run at once, each on its own topic (default: all)
+    /// The clients, which run at once, each on its own topics (default: all)
     #[arg(long, value_delimiter = ',', value_name = "CLIENT,…")]
     clients: Vec<Language>,
     /// How long a fault lasts, except short-pause and disk-stall; a node is dead after 15
@@ -89,8 +94,14 @@ pub fn run(args: &OutageArgs, stop: &Stop) -> Result<Outcome, RigError> {
     args.cluster.own_only()?;
     let machine = Machine::of(&args.cluster.dir);
 
+    let on_route = |route| Case::combine(route, &chosen(&args.cases), &chosen(&args.roles));
+    let cases = Vec::from_iter(chosen(&args.routes).into_iter().flat_map(on_route));
+    if cases.is_empty() {
+        let why = "that route has none of these cases; --help lists its own";
+        return Err(RigError::Failed(why.into()));
+    }
+
     // A full load takes the processors and the disk from every cluster on the machine.
-    let cases = Case::combine(&chosen(&args.cases), &chosen(&args.roles));
     let is_loud = |case: &Case| case.fault == Fault::FullLoad;
     let (loud, quiet) = cases.into_iter().partition(is_loud);
     let mut results = side_by_side(args, quiet, args.parallel, stop);
@@ -110,9 +121,9 @@ fn side_by_side(args: &OutageArgs, cases: Vec<Case>, threads: u8, stop: &Stop) -
     let run_cases = || {
         while let Some(case) = next_case().filter(|_| !stop.wanted()) {
             eprintln!("outage: {case}");
-            let tallies = measure::run(args, case, stop);
+            let clients = measure::run(args, case, stop);
             let mut results = results.lock().expect("no holder panics");
-            results.push(CaseResult { case, tallies });
+            results.push(CaseResult { case, clients });
         }
     };
     std::thread::scope(|scope| {

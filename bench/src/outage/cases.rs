@@ -1,5 +1,6 @@
 //! The cases: what goes wrong, with which node, and how long a job may then wait.
 
+use super::clients::Workload;
 use super::name;
 use std::fmt;
 use std::time::Duration;
@@ -12,6 +13,8 @@ pub(super) enum Fault {
     Killed,
     /// All packets to and from the victim are dropped
     Cable,
+    /// The victim loses the other nodes, while clients still reach it
+    CutOff,
     /// The victim gets SIGSTOP
     Paused,
     /// The victim's file system is frozen
@@ -32,7 +35,7 @@ pub(super) enum Fault {
     DiskStall,
     /// False alarm: other producers send the victim all they can
     FullLoad,
-    /// False alarm: all links between nodes have a round trip of 150 ms, and lose 1 %
+    /// False alarm: the links of nodes and direct clients have a round trip of 150 ms, and lose 1 %
     SlowLink,
 }
 
@@ -60,6 +63,43 @@ impl Fault {
     pub(super) fn target(self) -> Duration {
         Duration::from_secs(if self.is_of_disk() { 3 } else { 2 })
     }
+
+    /// For so long after its first job for the victim, a producer may send it more. It notices
+    /// silence by itself, in 0.8 s. Of a stalled disk or lost peers it hears from the victim, which
+    /// needs up to 2 s.
+    pub(super) fn time_to_notice(self) -> Duration {
+        match self {
+            Self::HungDisk | Self::CutOff => Duration::from_millis(2_500),
+            _ => Duration::from_secs(1),
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
+pub(super) enum Route {
+    /// Clients reach only one healthy node; for all cases but cut-off
+    Proxy,
+    /// Clients know all nodes, and name the victim first; for cable, cut-off, paused, hung-disk,
+    /// healthy, short-pause and slow-link
+    Direct,
+}
+
+impl Route {
+    fn has(self, fault: Fault) -> bool {
+        match fault {
+            Fault::CutOff => self == Self::Direct,
+            Fault::Cable | Fault::Paused | Fault::HungDisk => true,
+            Fault::Healthy | Fault::ShortPause | Fault::SlowLink => true,
+            _ => self == Self::Proxy,
+        }
+    }
+
+    pub(super) fn workloads(self) -> &'static [Workload] {
+        match self {
+            Self::Proxy => &[Workload::Keyed],
+            Self::Direct => &Workload::STEADY,
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
@@ -70,20 +110,25 @@ pub(super) enum Role {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Case {
+    pub(super) route: Route,
     pub(super) fault: Fault,
     /// The victim's, if the fault has one.
     pub(super) role: Option<Role>,
 }
 
 impl Case {
-    pub(super) fn combine(faults: &[Fault], roles: &[Role]) -> Vec<Self> {
+    pub(super) fn combine(route: Route, faults: &[Fault], roles: &[Role]) -> Vec<Self> {
         let mut cases = Vec::new();
-        for &fault in faults {
+        for &fault in faults.iter().filter(|&&fault| route.has(fault)) {
             if matches!(fault, Fault::Healthy | Fault::SlowLink) {
-                cases.push(Self { fault, role: None });
+                cases.push(Self {
+                    route,
+                    fault,
+                    role: None,
+                });
             } else {
                 let roles = roles.iter().copied().map(Some);
-                cases.extend(roles.map(|role| Self { fault, role }));
+                cases.extend(roles.map(|role| Self { route, fault, role }));
             }
         }
         cases
@@ -109,6 +154,9 @@ impl Case {
 
 impl fmt::Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.route == Route::Direct {
+            f.write_str("direct, ")?;
+        }
         match self.role {
             Some(role) => write!(f, "{}, {}", name(&self.fault), name(&role)),
             None => f.write_str(&name(&self.fault)),
@@ -120,7 +168,7 @@ impl fmt::Display for Case {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Hosts {
     pub(super) victim: usize,
-    /// The node that the clients call.
+    /// The node that the clients call, or name second on the direct route.
     pub(super) healthy: usize,
     pub(super) third: usize,
 }

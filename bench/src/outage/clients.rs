@@ -1,27 +1,20 @@
-//! The clients: a process for each language, with a producer and a worker.
-//!
-//! A client gets `TOPIC`, `SLOTS` and the usual `NARAD_` variables. For each number on its input it
-//! produces a job with that key and value, without waiting for earlier ones. It prints
-//! `confirmed N` or `failed N`, and its worker `started N PARTITION`. It ends with its input. So
-//! the pace and the clock are here, and the same for all languages.
+//! The clients: each has a language, a workload and a topic, and keeps the list of its jobs.
 
-use super::tally::Job;
-use super::testbed::{Testbed, USER, forget_user_settings};
-use super::{OutageArgs, PARTITIONS, name};
-use crate::error::{RigError, cannot};
+use super::cases::Route;
+use super::process::{Process, Setup};
+use super::tally::{Job, NEW_FROM};
+use super::testbed::{ACCEPTED, producer};
+use super::{PARTITIONS, name};
+use crate::error::RigError;
 use narad_core::routing::partition_for_key;
-use std::fs::File;
-use std::io::{self, BufRead, BufReader, Write};
-use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-/// Jobs take no time, so a healthy worker always has a free slot.
-const SLOTS: usize = 8;
 /// The numbers from which a job takes its key. Among so many, every partition has one.
 const KEYS_PER_JOB: usize = 100;
+/// So far into a fault, the nodes have noticed it, but are far from calling the victim dead.
+const FIRST_PRODUCE_FROM: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Language {
@@ -30,130 +23,130 @@ pub(super) enum Language {
     Nodejs,
 }
 
-impl Language {
-    fn command(self, args: &OutageArgs, testbed: &Testbed, host: usize) -> io::Result<Command> {
-        let own = std::env::current_exe()?;
-        let packages = args
-            .packages
-            .clone()
-            .unwrap_or_else(|| own.with_file_name("../outage"));
-        let node = &testbed.cluster.nodes[host];
-        let mut server = node.addr();
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum Workload {
+    /// Jobs with keys and without ids.
+    Keyed,
+    /// Jobs without keys and with automatic ids.
+    Ids,
+    /// A worker that has had nothing to do when the fault begins.
+    Idle,
+    /// A worker with long jobs, which owes extensions and acks to all nodes.
+    Busy,
+    /// One job among the keyed ones, from a process that has made no call before.
+    First,
+}
 
-        let mut command;
-        match self {
-            Self::Rust => {
-                // Unlike this program's path, the link outlasts a build during the run.
-                command = Command::new("/proc/self/exe");
-                command.arg("outage-client");
-            }
-            Self::Python => {
-                command = Command::new(packages.join("python/bin/python"));
-                command.args(["-I", "-c", include_str!("../../outage/client.py")]);
-            }
-            Self::Nodejs => {
-                command = Command::new("node");
-                command.current_dir(packages.join("project"));
-                command.args([
-                    "--input-type=module",
-                    "-e",
-                    include_str!("../../outage/client.mjs"),
-                ]);
-                // Given a URL, it does not look for the other nodes.
-                let scheme = if args.tls { "https" } else { "http" };
-                server = format!("{scheme}://{}", node.http_addr());
-            }
-        }
+impl Workload {
+    /// Those with a topic of their own.
+    pub(super) const STEADY: [Self; 4] = [Self::Keyed, Self::Ids, Self::Idle, Self::Busy];
 
-        forget_user_settings(&mut command, &testbed.cluster.dir);
-        command.env("NARAD_SERVER", server);
-        command
-            .env("TOPIC", name(&self))
-            .env("SLOTS", SLOTS.to_string());
-        if let Some(dir) = &testbed.certs_dir {
-            command.env("NARAD_CERTS_DIR", dir).env("NARAD_USER", USER);
-        }
-        Ok(command)
+    pub(super) fn label(self, language: Language) -> String {
+        format!("{}-{}", name(&language), name(&self))
     }
 }
 
-/// A running client, and what it has told of its jobs.
-pub(super) struct ClientProcess {
+/// Produces over HTTP, given a query and a body.
+type Post = dyn Fn(&str, &str) -> io::Result<(u16, String)> + Send + Sync;
+
+pub(super) struct Client {
     pub(super) language: Language,
-    child: Child,
-    log_file: PathBuf,
+    workload: Workload,
+    victims_partition: u32,
+    process: Process,
+    /// The process for [`Workload::First`].
+    newcomer: Option<Process>,
+    post_to_healthy: Arc<Post>,
     jobs: Arc<Mutex<Vec<Job>>>,
 }
 
-impl ClientProcess {
-    /// Starts a client of the node on `host`, for the topic that is named after its language.
+impl Client {
     pub(super) fn start(
-        args: &OutageArgs,
-        testbed: &Testbed,
-        host: usize,
-        language: Language,
+        setup: &Setup<'_>,
+        workload: Workload,
+        victims_partition: u32,
     ) -> Result<Self, RigError> {
-        let log_file = testbed.cluster.dir.join(name(&language) + ".log");
-        let mut command = language.command(args, testbed, host)?;
-        command.stdin(Stdio::piped()).stdout(Stdio::piped());
-        command.stderr(File::create(&log_file)?).process_group(0);
-        let mut child = command.spawn().map_err(cannot(
-            format!("start the {} client", name(&language)),
-            "scripts/bench.sh --only outage installs it",
-        ))?;
-
-        let output = BufReader::new(child.stdout.take().expect("it is piped"));
-        let client = Self {
-            language,
-            child,
-            log_file,
-            jobs: Arc::default(),
+        let jobs: Arc<Mutex<Vec<Job>>> = Arc::default();
+        let start = |workload| {
+            let jobs = jobs.clone();
+            Process::start(setup, workload, move |line| {
+                note(&mut lock(&jobs), victims_partition, line)
+            })
         };
 
-        let jobs = client.jobs.clone();
-        std::thread::spawn(move || {
-            for line in output.lines().map_while(Result::ok) {
-                if note(&mut jobs.lock().expect("no holder panics"), &line).is_none() {
-                    eprintln!("outage: the {} client says: {line}", name(&language));
-                }
-            }
-        });
-        Ok(client)
+        let has_newcomer = setup.route == Route::Direct && workload == Workload::Keyed;
+        let healthy = &setup.testbed.cluster.nodes[setup.hosts.healthy];
+        Ok(Self {
+            language: setup.language,
+            workload,
+            victims_partition,
+            process: start(workload)?,
+            newcomer: has_newcomer.then(|| start(Workload::First)).transpose()?,
+            post_to_healthy: Arc::new(producer(healthy, setup.topic)),
+            jobs,
+        })
     }
 
     /// Its jobs, in order.
     pub(super) fn jobs(&self) -> MutexGuard<'_, Vec<Job>> {
-        self.jobs.lock().expect("no holder panics")
+        lock(&self.jobs)
     }
 
-    /// Has it produce the next job.
-    pub(super) fn produce(&self) {
-        let number = key_of(self.jobs().len());
-        self.jobs().push(Job::new(Instant::now()));
-
-        // A client that has ended is reported by `check`, with its last words.
-        let mut input = self.child.stdin.as_ref().expect("it is piped");
-        let _ = input.write_all(format!("{number}\n").as_bytes());
-    }
-
-    /// Fails if it has ended, so that its jobs do not count as lost by the nodes.
-    pub(super) fn check(&mut self) -> Result<(), RigError> {
-        if matches!(self.child.try_wait(), Ok(None)) {
-            return Ok(());
+    /// Does what is due so long after the fault began. Before the fault, `fault_age` is zero.
+    pub(super) fn take_turn(&self, fault_age: Duration) {
+        if let Some(newcomer) = &self.newcomer
+            && fault_age >= FIRST_PRODUCE_FROM
+            && self.is_newcomers_turn()
+        {
+            newcomer.produce(self.add_job(Workload::First));
+        } else if self.workload != Workload::Idle || fault_age >= NEW_FROM {
+            self.produce();
         }
-        let log = std::fs::read_to_string(&self.log_file)?;
-        let language = name(&self.language);
-        Err(RigError::Failed(format!(
-            "the {language} client has ended: {log}"
-        )))
+    }
+
+    /// It gets the hardest job: one whose key leads to the victim, as its first address does.
+    fn is_newcomers_turn(&self) -> bool {
+        let jobs = self.jobs();
+        let is_unused = jobs.iter().all(|job| job.workload != Workload::First);
+        is_unused && jobs.len() as u32 % PARTITIONS == self.victims_partition
+    }
+
+    pub(super) fn produce(&self) {
+        let number = self.add_job(self.workload);
+        match self.workload {
+            Workload::Idle | Workload::Busy => self.feed(number),
+            _ => self.process.produce(number),
+        }
+    }
+
+    /// Returns its number.
+    fn add_job(&self, workload: Workload) -> usize {
+        let mut jobs = self.jobs();
+        jobs.push(Job::new(workload, Instant::now()));
+        key_of(jobs.len() - 1)
+    }
+
+    /// Produces in the client's place, so that a job's wait is its worker's doing alone.
+    fn feed(&self, number: usize) {
+        let post = self.post_to_healthy.clone();
+        let jobs = self.jobs.clone();
+        std::thread::spawn(move || {
+            let answer = post(&format!("key={number}"), &number.to_string());
+            let job = &mut lock(&jobs)[number / KEYS_PER_JOB];
+            job.answered = Some(Instant::now());
+            job.is_confirmed = matches!(answer, Ok((ACCEPTED, _)));
+        });
+    }
+
+    /// Fails if one of its processes has ended.
+    pub(super) fn check(&mut self) -> Result<(), RigError> {
+        self.process.check()?;
+        self.newcomer.as_mut().map_or(Ok(()), Process::check)
     }
 }
 
-impl Drop for ClientProcess {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
+fn lock(jobs: &Mutex<Vec<Job>>) -> MutexGuard<'_, Vec<Job>> {
+    jobs.lock().expect("no holder panics")
 }
 
 /// Jobs take the partitions in turn. After a chance gap, the first job that a node sends to the
@@ -167,7 +160,7 @@ fn key_of(index: usize) -> usize {
 }
 
 /// Notes a line of a client's output, if it is about a job.
-fn note(jobs: &mut [Job], line: &str) -> Option<()> {
+fn note(jobs: &mut [Job], victims_partition: u32, line: &str) -> Option<()> {
     let mut words = line.split(' ');
     let event = words.next()?;
     let key = words.next()?;
@@ -180,7 +173,12 @@ fn note(jobs: &mut [Job], line: &str) -> Option<()> {
         }
         "started" => {
             let partition: u32 = words.next()?.parse().ok()?;
-            job.is_rerouted |= partition != partition_for_key(key.as_bytes(), PARTITIONS).0;
+            let home = match job.workload {
+                Workload::Ids => partition,
+                _ => partition_for_key(key.as_bytes(), PARTITIONS).0,
+            };
+            job.is_rerouted |= partition != home;
+            job.belongs_to_victim = home == victims_partition;
             job.starts.push(Instant::now());
         }
         _ => return None,

@@ -2,7 +2,7 @@
 
 use super::cases::{Fault, Hosts};
 use super::load::{FullLoad, use_up_reserved_space};
-use super::testbed::Testbed;
+use super::testbed::{DIRECT_HOST, Testbed};
 use narad_launch::network::{Link, Shape};
 use nix::sys::signal::Signal;
 use std::io::Result;
@@ -35,7 +35,11 @@ impl ActiveFault {
                 testbed.disks[hosts.victim].fill()?;
                 use_up_reserved_space(testbed, hosts.victim)?;
             }
-            Fault::Cable => network.set_both(hosts.victim, others, Link::Cut),
+            Fault::Cable => {
+                network.set_both(hosts.victim, others, Link::Cut);
+                network.set_both(hosts.victim, [DIRECT_HOST], Link::Cut);
+            }
+            Fault::CutOff => network.set_both(hosts.victim, others, Link::Cut),
             Fault::OneWay => network.set(hosts.healthy, hosts.victim, Link::Cut),
             Fault::Firewall => {
                 for other in others {
@@ -66,7 +70,9 @@ impl ActiveFault {
             }
             Fault::HungDisk | Fault::DiskStall => testbed.disks[victim].set_frozen(false)?,
             Fault::FullDisk => testbed.disks[victim].make_room()?,
-            Fault::Cable | Fault::OneWay | Fault::Firewall => testbed.network.heal(),
+            Fault::Cable | Fault::CutOff | Fault::OneWay | Fault::Firewall => {
+                testbed.network.heal()
+            }
             Fault::SlowLink => testbed.network.shape(Shape::default()),
             Fault::FullLoad | Fault::Healthy => {}
         }

@@ -1,14 +1,18 @@
 //! The course of one case: warm-up, steady jobs through the fault, and the wait for the last ones.
 
-use super::cases::{Case, Hosts};
-use super::clients::{ClientProcess, Language};
+use super::cases::{Case, Hosts, Route};
+use super::clients::{Client, Language};
+use super::failover::Failover;
 use super::faults::ActiveFault;
+use super::outcome::Figures;
+use super::process::Setup;
 use super::tally::{Job, Tally, Timeline};
 use super::testbed::Testbed;
-use super::{OutageArgs, chosen, name};
+use super::{OutageArgs, chosen};
 use crate::error::RigError;
 use crate::stop::Stop;
 use narad_launch::LOOK_EVERY;
+use std::sync::OnceLock;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
@@ -24,11 +28,7 @@ const QUIET: Duration = Duration::from_secs(3);
 /// Beyond a lease, and the 60 s for which a client repeats a produce.
 const PATIENCE: Duration = Duration::from_secs(70);
 
-pub(super) fn run(
-    args: &OutageArgs,
-    case: Case,
-    stop: &Stop,
-) -> Result<Vec<(Language, Tally)>, RigError> {
+pub(super) fn run(args: &OutageArgs, case: Case, stop: &Stop) -> Result<Vec<Figures>, RigError> {
     let mut testbed = Testbed::start(args, case)?;
     let leader = wait_for(stop, PATIENCE, || testbed.leader())?;
     let leader = leader.ok_or_else(|| RigError::Failed("the cluster has not formed".into()))?;
@@ -36,14 +36,14 @@ pub(super) fn run(
     if args.cluster.keep {
         let ids = testbed.cluster.ids();
         eprintln!(
-            "outage: {case}: the victim is {}, clients call {}, and the logs are in {}",
+            "outage: {case}: the victim is {}, the healthy node {}, and the logs are in {}",
             ids[hosts.victim],
             ids[hosts.healthy],
             testbed.cluster.dir.display()
         );
     }
 
-    let mut clients = start_clients(args, &mut testbed, hosts, stop)?;
+    let mut clients = start_clients(args, &mut testbed, case.route, hosts, stop)?;
     if testbed.leader()? != Some(leader) {
         return Err(RigError::Failed(
             "the leader changed before the fault; lower --parallel".into(),
@@ -51,13 +51,15 @@ pub(super) fn run(
     }
 
     // The pace has a thread of its own, because it takes time to begin or end a fault.
+    let jobs_per_s = args.rate * chosen(&args.clients).len() as u32;
+    let fault_start = OnceLock::new();
     let fault_time = std::thread::scope(|scope| {
         let (_producing, ended) = mpsc::channel();
-        scope.spawn(|| produce_steadily(&clients, args.rate, ended));
+        scope.spawn(|| produce_steadily(&clients, jobs_per_s, &fault_start, ended));
         sleep(stop, BEFORE)?;
 
         // The clock starts first, or a fault that sets in slowly would exempt the jobs it hits.
-        let began = Instant::now();
+        let began = *fault_start.get_or_init(Instant::now);
         let fault = ActiveFault::begin(&testbed, case.fault, hosts).map_err(RigError::Node)?;
         sleep(stop, case.fault.length(Duration::from_secs(args.seconds)))?;
 
@@ -77,24 +79,32 @@ pub(super) fn run(
         fault: fault_time,
         end: Instant::now(),
     };
-    let tallies = clients.iter().map(|client| {
-        let jobs = &client.jobs()[WARM_UP_JOBS..];
-        (
-            client.language,
-            Tally::of(jobs, &timeline, case.fault.target()),
-        )
-    });
-    Ok(tallies.collect())
+    let of_language = |language| figures(case, language, &clients, &timeline);
+    Ok(chosen(&args.clients).into_iter().map(of_language).collect())
+}
+
+fn figures(case: Case, language: Language, clients: &[Client], timeline: &Timeline) -> Figures {
+    let mut jobs = Vec::new();
+    for client in clients.iter().filter(|client| client.language == language) {
+        jobs.extend_from_slice(&client.jobs()[WARM_UP_JOBS..]);
+    }
+
+    Figures {
+        language,
+        tally: Tally::of(&jobs, timeline, case.fault.target()),
+        failover: (case.route == Route::Direct).then(|| Failover::of(&jobs, timeline, case.fault)),
+    }
 }
 
 /// Starts the clients, and warms their topics up.
 fn start_clients(
     args: &OutageArgs,
     testbed: &mut Testbed,
+    route: Route,
     hosts: Hosts,
     stop: &Stop,
-) -> Result<Vec<ClientProcess>, RigError> {
-    // The Rust and Python clients would go to the owners by themselves.
+) -> Result<Vec<Client>, RigError> {
+    // On the proxy route, the Rust and Python clients would go to the owners by themselves.
     for host in [hosts.victim, hosts.third] {
         testbed
             .network
@@ -104,15 +114,25 @@ fn start_clients(
 
     let mut clients = Vec::new();
     for language in chosen(&args.clients) {
-        let topic = name(&language);
-        let partition = testbed.create_topic(&topic, hosts.victim)?;
-        testbed.topics.push((topic, partition));
-
-        let client = ClientProcess::start(args, testbed, hosts.healthy, language)?;
-        (0..WARM_UP_JOBS).for_each(|_| client.produce());
-        clients.push(client);
+        for &workload in route.workloads() {
+            let topic = workload.label(language);
+            let partition = testbed.create_topic(&topic, hosts.victim)?;
+            let setup = Setup {
+                args,
+                testbed,
+                hosts,
+                route,
+                language,
+                topic: &topic,
+            };
+            clients.push(Client::start(&setup, workload, partition as u32)?);
+            testbed.topics.push((topic, partition));
+        }
     }
 
+    for _ in 0..WARM_UP_JOBS {
+        clients.iter().for_each(Client::produce);
+    }
     match wait_for_jobs(&mut clients, stop, |job| !job.starts.is_empty())? {
         true => Ok(clients),
         false => Err(RigError::Failed(
@@ -121,12 +141,17 @@ fn start_clients(
     }
 }
 
-/// Keeps the rate whatever becomes of the jobs, until the channel is closed.
-fn produce_steadily(clients: &[ClientProcess], rate: u32, ended: Receiver<()>) {
-    let interval = Duration::from_secs(1) / rate / clients.len() as u32;
+/// The clients share the rate. It is kept whatever becomes of the jobs, until the channel is closed.
+fn produce_steadily(
+    clients: &[Client],
+    jobs_per_s: u32,
+    fault_start: &OnceLock<Instant>,
+    ended: Receiver<()>,
+) {
+    let interval = Duration::from_secs(1) / jobs_per_s;
     let mut due = Instant::now();
     for client in clients.iter().cycle() {
-        client.produce();
+        client.take_turn(fault_start.get().map_or(Duration::ZERO, Instant::elapsed));
 
         due += interval;
         let pause = due.saturating_duration_since(Instant::now());
@@ -138,12 +163,12 @@ fn produce_steadily(clients: &[ClientProcess], rate: u32, ended: Receiver<()>) {
 
 /// Returns whether all jobs were done in time.
 fn wait_for_jobs(
-    clients: &mut [ClientProcess],
+    clients: &mut [Client],
     stop: &Stop,
     is_done: fn(&Job) -> bool,
 ) -> Result<bool, RigError> {
     let found = wait_for(stop, PATIENCE, || {
-        clients.iter_mut().try_for_each(ClientProcess::check)?;
+        clients.iter_mut().try_for_each(Client::check)?;
         let are_done = clients
             .iter()
             .all(|client| client.jobs().iter().all(is_done));

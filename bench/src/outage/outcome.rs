@@ -1,7 +1,8 @@
-//! The table and the bars of `outage`.
+//! The tables and the bars of `outage`.
 
-use super::cases::{Case, Fault};
+use super::cases::{Case, Fault, Route};
 use super::clients::Language;
+use super::failover::{self, Count, Failover};
 use super::tally::{NEW_FROM, Tally};
 use super::{OutageArgs, name};
 use crate::error::RigError;
@@ -12,7 +13,7 @@ use crate::report::{self, render, table};
 use crate::rig::place::program;
 use serde_json::json;
 
-const HEADS: [&str; 15] = [
+const PROXY_HEADS: [&str; 15] = [
     "case",
     "client",
     ">jobs",
@@ -30,9 +31,34 @@ const HEADS: [&str; 15] = [
     ">rerouted",
 ];
 
+const DIRECT_HEADS: [&str; 14] = [
+    "case",
+    "client",
+    ">jobs",
+    ">failed",
+    ">ids: produce\nmax",
+    ">slow\nproduces",
+    ">first\nproduce",
+    ">idle:\nresumes",
+    ">busy:\nresumes",
+    ">idle: wait\nmax",
+    ">ids:\nstranded",
+    ">later\nstalls",
+    ">healthy:\nrepeated",
+    ">lost",
+];
+
+/// Of one language in one case.
+pub(super) struct Figures {
+    pub(super) language: Language,
+    pub(super) tally: Tally,
+    /// Only on the direct route.
+    pub(super) failover: Option<Failover>,
+}
+
 pub(super) struct CaseResult {
     pub(super) case: Case,
-    pub(super) tallies: Result<Vec<(Language, Tally)>, RigError>,
+    pub(super) clients: Result<Vec<Figures>, RigError>,
 }
 
 /// The figures of all cases.
@@ -46,27 +72,28 @@ pub struct Outcome {
 
 impl Outcome {
     pub(super) fn new(args: &OutageArgs, machine: Machine, results: Vec<CaseResult>) -> Self {
-        let mut rows = table(&HEADS);
+        let tables = tables(&results);
         let mut figures = Vec::new();
         let mut bars = Vec::new();
         let mut errors = Vec::new();
         let mut failed = 0;
         let mut lost = 0;
 
-        for CaseResult { case, tallies } in results {
-            match &tallies {
-                Ok(tallies) => bars.extend(case_bars(case, tallies)),
+        for CaseResult { case, clients } in results {
+            match &clients {
+                Ok(clients) => bars.extend(case_bars(case, clients)),
                 Err(error) => errors.push(format!("NOT MEASURED: {case}: {error}")),
             }
-            for (language, tally) in tallies.unwrap_or_default() {
-                failed += tally.failed;
-                lost += tally.lost;
-                rows.add_row(row(case, language, &tally));
+            for client in clients.unwrap_or_default() {
+                failed += client.tally.failed;
+                lost += client.tally.lost;
                 figures.push(json!({
+                    "route": name(&case.route),
                     "case": name(&case.fault),
                     "role": case.role.as_ref().map(name),
-                    "client": name(&language),
-                    "tally": tally,
+                    "client": name(&client.language),
+                    "tally": client.tally,
+                    "failover": client.failover,
                 }));
             }
         }
@@ -84,10 +111,8 @@ impl Outcome {
             "shards": args.shards,
             "parallel": args.parallel,
         });
-        let legend =
-            format!("Times are in s. New jobs are those from {NEW_FROM:?} into the fault on.");
         Self {
-            table: format!("{setup}\n{legend}\n\n{}", render(&rows)),
+            table: format!("{setup}\n{tables}"),
             report: BarReport {
                 command: "outage",
                 machine,
@@ -110,17 +135,21 @@ fn none_allowed(name: impl Into<String>, count: u64) -> Bar {
 }
 
 /// A case is as good as its worst client.
-fn case_bars(case: Case, tallies: &[(Language, Tally)]) -> Vec<Bar> {
+fn case_bars(case: Case, clients: &[Figures]) -> Vec<Bar> {
     let worst = |figure: fn(&Tally) -> u64| {
-        let figures = tallies.iter().map(|(_, tally)| figure(tally));
+        let figures = clients.iter().map(|client| figure(&client.tally));
         figures.max().unwrap_or(0)
     };
     let none = |label, figure| none_allowed(format!("{case}: {label}"), worst(figure));
 
     let mut bars = Vec::new();
+    if case.route == Route::Direct {
+        let failovers = clients.iter().flat_map(|client| &client.failover);
+        bars = failover::bars(case, &Vec::from_iter(failovers));
+    }
     if case.fault.is_false_alarm() {
         bars.push(none("jobs repeated", |tally| tally.repeated));
-    } else {
+    } else if case.route == Route::Proxy {
         let name = format!("{case}: longest wait of a new job");
         let wait_s = worst(|tally| tally.new_wait_max_ms) as f64 / 1e3;
         let target = Bound::AtMost(case.fault.target().as_secs_f64());
@@ -133,8 +162,55 @@ fn case_bars(case: Case, tallies: &[(Language, Tally)]) -> Vec<Bar> {
     bars
 }
 
-fn row(case: Case, language: Language, tally: &Tally) -> [String; HEADS.len()] {
-    let seconds = |ms: u64| format!("{:.2}", ms as f64 / 1e3);
+/// A table for each route that has figures.
+fn tables(results: &[CaseResult]) -> String {
+    let mut proxy = table(&PROXY_HEADS);
+    let mut direct = table(&DIRECT_HEADS);
+    for CaseResult { case, clients } in results {
+        for client in clients.iter().flatten() {
+            match &client.failover {
+                None => proxy.add_row(proxy_row(*case, client.language, &client.tally)),
+                Some(failover) => direct.add_row(direct_row(*case, client, failover)),
+            };
+        }
+    }
+
+    let new = format!("New jobs are those from {NEW_FROM:?} into the fault on.");
+    let unsent = "In brackets are the jobs that came after their producer could know.";
+    let mut texts = Vec::new();
+    for (legend, rows) in [(new.as_str(), proxy), (unsent, direct)] {
+        if !rows.is_empty() {
+            texts.push(format!("Times are in s. {legend}\n\n{}", render(&rows)));
+        }
+    }
+    texts.join("\n\n")
+}
+
+fn seconds(ms: u64) -> String {
+    format!("{:.2}", ms as f64 / 1e3)
+}
+
+fn direct_row(case: Case, client: &Figures, failover: &Failover) -> [String; DIRECT_HEADS.len()] {
+    let count = |count: &Count| format!("{} ({})", count.all, count.unsent);
+    [
+        case.to_string(),
+        name(&client.language),
+        client.tally.jobs.to_string(),
+        client.tally.failed.to_string(),
+        seconds(failover.ids_produce_max_ms),
+        count(&failover.slow_produces),
+        seconds(failover.first_produce_ms),
+        seconds(failover.idle_resumed_ms),
+        seconds(failover.busy_resumed_ms),
+        seconds(failover.idle_wait_max_ms),
+        count(&failover.ids_stranded),
+        failover.later_stalls.to_string(),
+        failover.healthy_repeated.to_string(),
+        client.tally.lost.to_string(),
+    ]
+}
+
+fn proxy_row(case: Case, language: Language, tally: &Tally) -> [String; PROXY_HEADS.len()] {
     [
         case.to_string(),
         name(&language),

@@ -1,9 +1,13 @@
-//! The Rust client of `outage`. The module `clients` explains its input and output.
+//! The Rust client of `outage`. The module `process` explains its input and output.
 
-use narad_wire::client::{Client, ClientOptions, Credentials, Record, Task, WorkerOptions};
+use narad_wire::client::{
+    Client, ClientOptions, Credentials, Producer, ProducerOptions, Record, Task, WorkerOptions,
+};
+use narad_wire::error::WireError;
 use narad_wire::runtime::Tokio;
 use std::env::var;
 use std::error::Error;
+use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::{LocalSet, spawn_local};
 
@@ -23,46 +27,96 @@ pub fn run() -> Result<(), Box<dyn Error>> {
         .build()?;
     LocalSet::new().block_on(&runtime, async {
         let topic = var("TOPIC")?;
-        spawn_local(produce_all(connect()?, topic.clone(), numbers));
-        work(&topic).await
+        let producing = produce_all(&topic, numbers);
+        match var("WORKLOAD")?.as_str() {
+            "first" => producing.await,
+            _ => futures::try_join!(producing, work(&topic)).map(drop),
+        }
     })
 }
 
 fn connect() -> Result<Client<Tokio>, Box<dyn Error>> {
-    let options = ClientOptions::new(vec![var("NARAD_SERVER")?]);
+    let servers = var("NARAD_SERVER")?.split(',').map(String::from).collect();
+    let options = ClientOptions::new(servers);
     Ok(Client::secure(Tokio, options, Credentials::from_env()?))
 }
 
-async fn produce_all(client: Client<Tokio>, topic: String, mut numbers: mpsc::Receiver<String>) {
-    while let Some(number) = numbers.recv().await {
-        spawn_local(produce(client.clone(), topic.clone(), number));
+#[derive(Clone)]
+enum Sender {
+    /// Calls the client's own node for this topic, whereas a `Producer` first tries the owner.
+    Proxy(Client<Tokio>, String),
+    Keyed(Producer<Tokio>),
+    Ids(Producer<Tokio>),
+}
+
+impl Sender {
+    fn new(topic: &str) -> Result<Self, Box<dyn Error>> {
+        let client = connect()?;
+        if var("ROUTE")? == "proxy" {
+            return Ok(Self::Proxy(client, topic.to_owned()));
+        }
+
+        let producer = client.producer(topic, ProducerOptions::default());
+        Ok(match var("WORKLOAD")?.as_str() {
+            "ids" => Self::Ids(producer.with_dedup_ids()),
+            _ => Self::Keyed(producer),
+        })
+    }
+
+    async fn send(&self, number: &str) -> Result<(), WireError> {
+        let record = Record::new(number);
+        match self {
+            Self::Proxy(client, topic) => {
+                let records = [record.key(number)];
+                client
+                    .produce_once(topic, &records, None)
+                    .await?
+                    .remove(0)?
+            }
+            Self::Keyed(producer) => producer.send(record.key(number), None).await?.await?,
+            Self::Ids(producer) => producer.send(record, None).await?.await?,
+        };
+        Ok(())
     }
 }
 
-/// Calls the client's own node, whereas a `Producer` would first try the key's owner.
-async fn produce(client: Client<Tokio>, topic: String, number: String) {
-    let record = Record::new(number.as_str()).key(number.as_str());
-    match client
-        .produce_once(&topic, &[record], None)
-        .await
-        .as_deref()
-    {
-        Ok([Ok(_)]) => println!("confirmed {number}"),
-        failure => {
-            eprintln!("job {number}: {failure:?}");
+async fn produce_all(
+    topic: &str,
+    mut numbers: mpsc::Receiver<String>,
+) -> Result<(), Box<dyn Error>> {
+    let mut next = numbers.recv().await;
+    let sender = Sender::new(topic)?;
+    while let Some(number) = next {
+        spawn_local(produce(sender.clone(), number));
+        next = numbers.recv().await;
+    }
+    Ok(())
+}
+
+async fn produce(sender: Sender, number: String) {
+    match sender.send(&number).await {
+        Ok(()) => println!("confirmed {number}"),
+        Err(error) => {
+            eprintln!("job {number}: {error}");
             println!("failed {number}");
         }
     }
 }
 
 async fn work(topic: &str) -> Result<(), Box<dyn Error>> {
-    let handle = async |task: Task| {
+    let job_time = Duration::from_millis(var("JOB_MS")?.parse()?);
+    let handle = async move |task: Task| {
         let number = String::from_utf8_lossy(&task.record.value);
         println!("started {number} {}", task.lease.partition.0);
+        if !job_time.is_zero() {
+            tokio::time::sleep(job_time).await;
+        }
         Ok(())
     };
 
-    let worker = connect()?.worker(topic, WorkerOptions::new(var("SLOTS")?.parse()?));
+    let mut options = WorkerOptions::new(var("SLOTS")?.parse()?);
+    options.visibility_ms = var("LEASE_MS")?.parse()?;
+    let worker = connect()?.worker(topic, options);
     let (_, result) = worker.run(handle, std::future::pending()).await;
     Ok(result?)
 }

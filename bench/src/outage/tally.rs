@@ -3,6 +3,7 @@
 //! Invariants: a call without an answer, and a confirmed job without a start, have waited until the
 //! end of the case; so neither flatters a figure.
 
+use super::clients::Workload;
 use crate::report::Spread;
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -11,24 +12,30 @@ use std::time::{Duration, Instant};
 /// been sent to the victim or stored there, and must then wait for it.
 pub(super) const NEW_FROM: Duration = Duration::from_millis(500);
 
+#[derive(Clone)]
 pub(super) struct Job {
-    produced: Instant,
+    pub(super) workload: Workload,
+    pub(super) produced: Instant,
     /// When its produce returned, with or without success.
     pub(super) answered: Option<Instant>,
     pub(super) is_confirmed: bool,
     pub(super) starts: Vec<Instant>,
     /// Whether any start was in another partition than its key's.
     pub(super) is_rerouted: bool,
+    /// Whether its key or id leads to the victim's partition. That is noted when it starts.
+    pub(super) belongs_to_victim: bool,
 }
 
 impl Job {
-    pub(super) fn new(produced: Instant) -> Self {
+    pub(super) fn new(workload: Workload, produced: Instant) -> Self {
         Self {
+            workload,
             produced,
             answered: None,
             is_confirmed: false,
             starts: Vec::new(),
             is_rerouted: false,
+            belongs_to_victim: false,
         }
     }
 
@@ -36,8 +43,24 @@ impl Job {
         self.is_confirmed && self.starts.is_empty()
     }
 
-    fn was_waiting_at(&self, time: Instant) -> bool {
-        let was_answered = self.answered.is_some_and(|answered| answered <= time);
+    pub(super) fn produce_time(&self, timeline: &Timeline) -> Duration {
+        self.answered.unwrap_or(timeline.end) - self.produced
+    }
+
+    /// From the produce to the first start. A job that was never stored has none.
+    pub(super) fn wait(&self, timeline: &Timeline) -> Option<Duration> {
+        match self.starts.first() {
+            Some(start) => Some(*start - self.produced),
+            None => self.is_confirmed.then(|| timeline.end - self.produced),
+        }
+    }
+
+    pub(super) fn was_answered_at(&self, time: Instant) -> bool {
+        self.answered.is_some_and(|answered| answered <= time)
+    }
+
+    pub(super) fn was_waiting_at(&self, time: Instant) -> bool {
+        let was_answered = self.was_answered_at(time);
         self.is_confirmed && was_answered && self.starts.iter().all(|start| *start > time)
     }
 }
@@ -82,13 +105,11 @@ impl Tally {
             tally.lost += u64::from(job.is_missing());
             tally.rerouted += u64::from(job.is_rerouted);
 
-            let produce = job.answered.unwrap_or(timeline.end) - job.produced;
+            let produce = job.produce_time(timeline);
             tally.produce_max_ms = tally.produce_max_ms.max(produce.as_millis() as u64);
 
-            let wait = match job.starts.first() {
-                Some(start) => *start - job.produced,
-                None if job.is_confirmed => timeline.end - job.produced,
-                None => continue,
+            let Some(wait) = job.wait(timeline) else {
+                continue;
             };
             let wait_ms = wait.as_millis() as u64;
             waits_ms.push(wait_ms);
@@ -115,7 +136,7 @@ mod tests {
             answered: Some(at(confirmed_ms)),
             is_confirmed: true,
             starts: starts_ms.iter().copied().map(at).collect(),
-            ..Job::new(at(produced_ms))
+            ..Job::new(Workload::Keyed, at(produced_ms))
         };
 
         let prompt = job(0, 5, &[10]);
@@ -126,7 +147,7 @@ mod tests {
         };
         let lost = job(9_000, 9_005, &[]);
         let confirmed_after_fault = job(9_900, 10_100, &[10_200]);
-        let unanswered = Job::new(at(8_000));
+        let unanswered = Job::new(Workload::Keyed, at(8_000));
         let jobs = [
             prompt,
             held_by_victim,
