@@ -29,7 +29,7 @@ TABLE = tomllib.loads(Path(__file__).with_name("outage_cases.toml").read_text(en
 CASES = [case for case in TABLE["case"] if re.search(os.environ.get("NARAD_OUTAGE_RULE", ""), case["rule"])]
 CHOSEN_CLIENTS = os.environ.get("NARAD_OUTAGE_CLIENTS", ",".join(CLIENTS)).split(",")
 CLUSTER_STEPS = {"fault", "trap", "declared_dead", "sleep_ms", "heal"}
-#: How often a case is set up for a client that is not at n1. No other failure is tried again.
+#: How often a case is set up for a client that has `Missed` it. No other failure is tried again.
 SETUPS_MAX = 5
 #: What failing cases may wait in all, so that their report comes before runner.py ends the file.
 LOST_MAX_S = 420

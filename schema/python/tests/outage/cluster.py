@@ -23,6 +23,8 @@ NODES = ("n1", "n2", "n3")
 HEALTHY = NODES[1:]
 #: Only a failing case waits so long.
 PATIENCE_S = int(os.environ.get("NARAD_OUTAGE_PATIENCE_S", 60))
+#: A long wait looks less often, since the relays need the same thread.
+PAUSE_MAX_S = 0.5
 #: Without the login and the addresses of the other tests' cluster.
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("NARAD_")}
 #: Ends a process even if the test is killed.
@@ -40,7 +42,9 @@ async def until(what: str, look: Callable[[], Any], pause_s: float = 0.05) -> An
                 return result
         except OSError as error:
             refusal = f" ({error})"
+
         await asyncio.sleep(pause_s)
+        pause_s = min(pause_s * 1.2, PAUSE_MAX_S)
     raise AssertionError(f"waited in vain for {what}{refusal}")
 
 
@@ -50,6 +54,8 @@ class Cluster:
         self.network = Network()
         #: The nodes that answer the test.
         self.running = NODES
+        #: A key for each of three partitions.
+        self.keys: dict[int, str] = {}
         self._flags = flags
         self._processes: dict[str, subprocess.Popen] = {}
         self._ports = {node: self._claim_port() for node in NODES}
@@ -67,7 +73,6 @@ class Cluster:
 
         await until("a healthy cluster", self._is_healthy)
         await until("rebalancing to pause", lambda: self.request("n2", "POST /v1/cluster/pause"))
-        #: A key for each of three partitions.
         self.keys = await self._find_keys()
 
     async def _start_node(self, node: str) -> None:

@@ -40,6 +40,7 @@ class Network:
         #: The names that were last read together with each name.
         self.companions: dict[str, list[str]] = {}
         self._servers: dict[int, asyncio.AbstractServer] = {}
+        self._rpc_ports: set[int] = set()
         self._links: set[Link] = set()
         self.heal()
 
@@ -58,6 +59,7 @@ class Network:
         return all(read > moment for link in self._links for read in link.waiting)
 
     async def listen(self, target: str, port: int, node_port: int) -> None:
+        self._rpc_ports.add(node_port)
         for offset in 0, HTTP_PORT_OFFSET:
             serve = partial(self._serve, target, node_port + offset)
             self._servers[port + offset] = await asyncio.start_server(serve, HOST, port + offset)
@@ -67,7 +69,8 @@ class Network:
             self._servers[port + offset].close()
 
     async def _serve(self, target: str, port: int, calls: asyncio.StreamReader, caller: asyncio.StreamWriter) -> None:
-        link = Link(self, self._source_of(caller), target)
+        is_rpc = port in self._rpc_ports
+        link = Link(self, self._source_of(caller) if is_rpc else CLIENT, target)
         self._links.add(link)
 
         with contextlib.suppress(OSError, asyncio.CancelledError), contextlib.closing(caller):
@@ -153,7 +156,8 @@ class Link:
     async def _write(self, direction: str, chunks: asyncio.Queue, writer: asyncio.StreamWriter) -> None:
         while True:
             read, chunk = await chunks.get()
-            await asyncio.sleep(read + self._next_delay_s() - time.monotonic())
+            if delay_s := self._next_delay_s():
+                await asyncio.sleep(read + delay_s - time.monotonic())
             while direction in self.trapped or (self.source, self._target) in self._network.cuts:
                 await asyncio.sleep(0.05)
 

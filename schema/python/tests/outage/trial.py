@@ -38,7 +38,7 @@ def name_of(record: dict[str, Any]) -> str:
 
 
 class Missed(AssertionError):
-    """The client had left n1 before the fault, as it rightly may on a busy machine."""
+    """The client took another way than the case needs, as it may after a false alarm on a busy machine."""
 
 
 class Trial:
@@ -262,6 +262,14 @@ class Trial:
         await self._until("a call of its own", is_apart, ROUND_S)
 
     async def passed_n1(self, group: str) -> None:
+        if not await self._has_passed_n1(group):
+            raise Missed("no job has passed n1")
+
+    async def went_around(self, group: str) -> None:
+        if await self._has_passed_n1(group):
+            raise Missed("a job has passed n1")
+
+    async def _has_passed_n1(self, group: str) -> bool:
         names = self._groups[group]
         direction = "calls" if names[0] in self._added else "answers"
 
@@ -269,8 +277,7 @@ class Trial:
             return [any(self._seen(node, direction, name) for node in nodes) for name in names]
 
         await self._until("the jobs to pass a relay", lambda: any(passed(("n1",))) or all(passed(HEALTHY)))
-        if not any(passed(("n1",))):
-            raise Missed("the jobs have not passed n1")
+        return any(passed(("n1",)))
 
     async def _unfinished(self, owner: str) -> list[dict[str, Any]]:
         call = f"GET {self._path}/jobs?state=any&partition={self._partitions[owner]}"
