@@ -142,7 +142,10 @@ export class Balancer {
     const balancer = new Balancer();
     const server = createServer((incoming, outgoing) => balancer.#pass(incoming, outgoing, urls));
     await once(server.listen(0, "127.0.0.1"), "listening");
-    t.after(() => server.close().closeAllConnections());
+    t.after(() => {
+      server.close();
+      server.closeAllConnections();
+    });
 
     balancer.connection = { servers: [`http://127.0.0.1:${server.address().port}`] };
     return balancer;
