@@ -8,10 +8,16 @@ import { TLSSocket } from "node:tls";
 const CONNECT_MS = 3_000;
 /** Several times the largest answer of a node. */
 const ANSWER_MAX_BYTES = 64 << 20;
-/** A larger body is written in pieces, since Node.js reports no progress within one write. */
-const PIECE_BYTES = 64 << 10;
-/** A write that takes so long has waited for the peer. Quicker ones only fill a local buffer. */
-const BLOCKED_WRITE_MS = 20;
+/** A larger body may fill the socket, and then its progress shows that the peer lives. */
+const UPLOAD_MIN_CHARS = 64 << 10;
+/** Several looks fit into the time that a probe is given. */
+const UPLOAD_LOOK_MS = 100;
+
+interface Handle {
+  writeQueueSize?: number;
+  /** The TCP connection below TLS. */
+  _parent?: Handle;
+}
 
 export interface Reply {
   status: number;
@@ -51,13 +57,8 @@ export class Exchange {
       outgoing.on("close", () => this.#stopTimer());
     });
 
-    if (terms.body && terms.body.length > PIECE_BYTES) {
-      const bytes = Buffer.from(terms.body);
-      outgoing.setHeader("content-length", bytes.length);
-      this.#upload(bytes);
-    } else {
-      outgoing.end(terms.body);
-    }
+    outgoing.end(terms.body);
+    if (terms.body && terms.body.length > UPLOAD_MIN_CHARS) this.#watchUpload();
   }
 
   abort(why: string): void {
@@ -111,20 +112,23 @@ export class Exchange {
     this.#terms.onLife();
   }
 
-  #upload(rest: Buffer): void {
-    if (rest.length <= PIECE_BYTES) {
-      this.#outgoing.end(rest);
-      return;
-    }
+  /**
+   * Node.js shows the progress of a write only in an undocumented field. Without that field, a slow
+   * upload could cost a detour. Writing in pieces would be worse: a write that fails hides the
+   * answer of a proxy that has refused the body and closed.
+   */
+  #watchUpload(): void {
+    let queuedBeforeBytes = 0;
 
-    // The first piece waits for the connection, which a paused node's kernel accepts too.
-    const beganMs = this.isSent ? performance.now() : Infinity;
-    this.#outgoing.write(rest.subarray(0, PIECE_BYTES), (error) => {
-      if (error || this.#outgoing.destroyed) return;
+    const timer = setInterval(() => {
+      const handle = (this.#outgoing.socket as { _handle?: Handle } | null)?._handle;
+      const queuedBytes = (handle?._parent ?? handle)?.writeQueueSize ?? 0;
 
-      if (performance.now() > beganMs + BLOCKED_WRITE_MS) this.#noteLife();
-      this.#upload(rest.subarray(PIECE_BYTES));
-    });
+      if (handle && queuedBeforeBytes > 0 && queuedBytes !== queuedBeforeBytes) this.#noteLife();
+      queuedBeforeBytes = queuedBytes;
+    }, UPLOAD_LOOK_MS).unref();
+
+    this.#outgoing.on("close", () => clearInterval(timer));
   }
 
   #read(incoming: http.IncomingMessage, resolve: (reply: Reply) => void): void {
