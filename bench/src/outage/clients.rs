@@ -1,13 +1,11 @@
 //! The clients: each has a language, a workload and a topic, and keeps the list of its jobs.
 
+use super::PARTITIONS;
 use super::cases::Route;
 use super::process::{Process, Setup};
 use super::tally::{Job, NEW_FROM};
-use super::testbed::{ACCEPTED, producer};
-use super::{PARTITIONS, name};
 use crate::error::RigError;
 use narad_core::routing::partition_for_key;
-use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -40,14 +38,7 @@ pub(super) enum Workload {
 impl Workload {
     /// Those with a topic of their own.
     pub(super) const STEADY: [Self; 4] = [Self::Keyed, Self::Ids, Self::Idle, Self::Busy];
-
-    pub(super) fn label(self, language: Language) -> String {
-        format!("{}-{}", name(&language), name(&self))
-    }
 }
-
-/// Produces over HTTP, given a query and a body.
-type Post = dyn Fn(&str, &str) -> io::Result<(u16, String)> + Send + Sync;
 
 pub(super) struct Client {
     pub(super) language: Language,
@@ -56,7 +47,8 @@ pub(super) struct Client {
     process: Process,
     /// The process for [`Workload::First`].
     newcomer: Option<Process>,
-    post_to_healthy: Arc<Post>,
+    /// Produces at the healthy node in the client's place, so that a wait is its worker's doing.
+    feeder: Option<Process>,
     jobs: Arc<Mutex<Vec<Job>>>,
 }
 
@@ -67,7 +59,7 @@ impl Client {
         victims_partition: u32,
     ) -> Result<Self, RigError> {
         let jobs: Arc<Mutex<Vec<Job>>> = Arc::default();
-        let start = |workload| {
+        let start = |setup: &Setup<'_>, workload| {
             let jobs = jobs.clone();
             Process::start(setup, workload, move |line| {
                 note(&mut lock(&jobs), victims_partition, line)
@@ -75,14 +67,23 @@ impl Client {
         };
 
         let has_newcomer = setup.route == Route::Direct && workload == Workload::Keyed;
-        let healthy = &setup.testbed.cluster.nodes[setup.hosts.healthy];
+        let has_feeder = matches!(workload, Workload::Idle | Workload::Busy);
+        let feeder = Setup {
+            route: Route::Proxy,
+            language: Language::Rust,
+            ..*setup
+        };
         Ok(Self {
             language: setup.language,
             workload,
             victims_partition,
-            process: start(workload)?,
-            newcomer: has_newcomer.then(|| start(Workload::First)).transpose()?,
-            post_to_healthy: Arc::new(producer(healthy, setup.topic)),
+            process: start(setup, workload)?,
+            newcomer: has_newcomer
+                .then(|| start(setup, Workload::First))
+                .transpose()?,
+            feeder: has_feeder
+                .then(|| start(&feeder, Workload::First))
+                .transpose()?,
             jobs,
         })
     }
@@ -112,11 +113,8 @@ impl Client {
     }
 
     pub(super) fn produce(&self) {
-        let number = self.add_job(self.workload);
-        match self.workload {
-            Workload::Idle | Workload::Busy => self.feed(number),
-            _ => self.process.produce(number),
-        }
+        let producer = self.feeder.as_ref().unwrap_or(&self.process);
+        producer.produce(self.add_job(self.workload));
     }
 
     /// Returns its number.
@@ -126,22 +124,11 @@ impl Client {
         key_of(jobs.len() - 1)
     }
 
-    /// Produces in the client's place, so that a job's wait is its worker's doing alone.
-    fn feed(&self, number: usize) {
-        let post = self.post_to_healthy.clone();
-        let jobs = self.jobs.clone();
-        std::thread::spawn(move || {
-            let answer = post(&format!("key={number}"), &number.to_string());
-            let job = &mut lock(&jobs)[number / KEYS_PER_JOB];
-            job.answered = Some(Instant::now());
-            job.is_confirmed = matches!(answer, Ok((ACCEPTED, _)));
-        });
-    }
-
     /// Fails if one of its processes has ended.
     pub(super) fn check(&mut self) -> Result<(), RigError> {
         self.process.check()?;
-        self.newcomer.as_mut().map_or(Ok(()), Process::check)
+        let mut others = self.newcomer.iter_mut().chain(&mut self.feeder);
+        others.try_for_each(Process::check)
     }
 }
 

@@ -1,4 +1,4 @@
-//! What a sick node costs the clients of one language that call it themselves, and the bars on that.
+//! What a sick node costs the clients of one language that call it, and the bars on that.
 
 use super::cases::{Case, Fault};
 use super::clients::Workload;

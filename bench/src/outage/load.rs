@@ -1,7 +1,7 @@
 //! Records that are no jobs of the clients. They go straight to the victim, from its own machine.
 
-use super::testbed::{ACCEPTED, Testbed, producer};
-use narad_launch::Node;
+use super::testbed::Testbed;
+use narad_launch::{Node, http};
 use std::io::{Error, Result};
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -13,6 +13,7 @@ const RECORD_BYTES: usize = 16 << 10;
 const PADDING_BYTES: [usize; 5] = [256 << 10, 32 << 10, 4 << 10, 512, 1];
 /// Of each size. A node that takes more has found room somewhere.
 const PADDING_CALLS_MAX: usize = 200;
+const ACCEPTED: u16 = 202;
 
 /// Callers that produce as fast as the victim answers. HTTP costs them less than it costs the node.
 pub(super) struct FullLoad {
@@ -31,7 +32,7 @@ impl FullLoad {
 
         let start_caller = |_| {
             let running = Arc::downgrade(&running);
-            let produce = filler(node, "load", &format!("partition={partition}"));
+            let produce = producer(node, "load", &format!("partition={partition}"));
             std::thread::spawn(move || {
                 let mut stored = 0;
                 while running.strong_count() > 0 {
@@ -63,7 +64,7 @@ pub(super) fn use_up_reserved_space(testbed: &Testbed, victim: usize) -> Result<
     testbed.network.on_host(victim, || {
         for bytes in PADDING_BYTES {
             for (topic, partition) in &testbed.topics {
-                let produce = filler(node, topic, &format!("partition={partition}&delay=1d"));
+                let produce = producer(node, topic, &format!("partition={partition}&delay=1d"));
                 let mut answers = (0..PADDING_CALLS_MAX).map(|_| produce(bytes));
                 let refusal = answers.find(|answer| !matches!(answer, Ok((ACCEPTED, _))));
                 if !matches!(&refusal, Some(Ok((_, body))) if is_disk_full(body)) {
@@ -80,13 +81,14 @@ fn is_disk_full(body: &str) -> bool {
     answer["error"]["code"] == "diskFull"
 }
 
-/// A function that produces one record of so many bytes.
-fn filler(
+/// A function that produces one record of so many bytes, and returns the status and the body.
+fn producer(
     node: &Node,
     topic: &str,
     query: &str,
 ) -> impl Fn(usize) -> Result<(u16, String)> + use<> {
-    let produce = producer(node, topic);
-    let query = query.to_owned();
-    move |bytes| produce(&query, &"x".repeat(bytes))
+    let addr = node.http_addr();
+    let tls = node.tls.clone();
+    let call = format!("POST /v1/topics/{topic}/produce?{query}");
+    move |bytes| http::request(&addr, tls.clone(), &call, "", &"x".repeat(bytes))
 }

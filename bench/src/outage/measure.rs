@@ -8,7 +8,7 @@ use super::outcome::Figures;
 use super::process::Setup;
 use super::tally::{Job, Tally, Timeline};
 use super::testbed::Testbed;
-use super::{OutageArgs, chosen};
+use super::{OutageArgs, chosen, name};
 use crate::error::RigError;
 use crate::stop::Stop;
 use narad_launch::LOOK_EVERY;
@@ -115,7 +115,7 @@ fn start_clients(
     let mut clients = Vec::new();
     for language in chosen(&args.clients) {
         for &workload in route.workloads() {
-            let topic = workload.label(language);
+            let topic = format!("{}-{}", name(&language), name(&workload));
             let partition = testbed.create_topic(&topic, hosts.victim)?;
             let setup = Setup {
                 args,

@@ -31,7 +31,7 @@ const BUSY_JOB_MS: u32 = 10_000;
 /// The most that a worker can have. They hold all running jobs at the highest `--rate`.
 const BUSY_SLOTS: u32 = 10_000;
 
-/// What the processes of one topic have in common.
+/// Which program a process runs, and whom it calls.
 pub(super) struct Setup<'a> {
     pub(super) args: &'a OutageArgs,
     pub(super) testbed: &'a Testbed,
@@ -119,7 +119,10 @@ impl Process {
         note: impl Fn(&str) -> Option<()> + Send + 'static,
     ) -> Result<Self, RigError> {
         let testbed = setup.testbed;
-        let label = workload.label(setup.language);
+        let label = match workload {
+            Workload::First => format!("{}-producer", setup.topic),
+            _ => setup.topic.to_owned(),
+        };
         let log_file = testbed.cluster.dir.join(format!("{label}.log"));
         let mut command = setup.command(workload)?;
         command.stdin(Stdio::piped()).stdout(Stdio::piped());

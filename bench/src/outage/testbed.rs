@@ -8,8 +8,8 @@ use crate::node::{cannot_start, certificates};
 use crate::rig::place::{program, temp_dir_in};
 use narad_core::access::Principal;
 use narad_core::ids::NodeId;
+use narad_launch::Cluster;
 use narad_launch::network::{Network, ip};
-use narad_launch::{Cluster, Node, http};
 use narad_wire::tls::{Tls, TlsMode};
 use serde_json::Value;
 use std::io;
@@ -20,8 +20,6 @@ use std::sync::Arc;
 const NODES: usize = 3;
 /// The machine of the clients on the direct route. Its links are shaped like those of the nodes.
 pub(super) const DIRECT_HOST: usize = NODES;
-/// The status of a produce that succeeds.
-pub(super) const ACCEPTED: u16 = 202;
 /// Whom the clients log in as, with TLS.
 pub(super) const USER: &str = "bench";
 const NEEDS: &str = "outage needs root, /dev/net/tun, loop devices, ip, nsenter and mkfs.ext4";
@@ -45,17 +43,6 @@ pub(super) fn forget_user_settings(command: &mut Command, empty_dir: &Path) {
         }
     }
     command.env("XDG_CONFIG_HOME", empty_dir);
-}
-
-/// A function that produces over HTTP with a query and a value, and returns the status and the body.
-pub(super) fn producer(
-    node: &Node,
-    topic: &str,
-) -> impl Fn(&str, &str) -> io::Result<(u16, String)> + use<> {
-    let addr = node.http_addr();
-    let tls = node.tls.clone();
-    let call = format!("POST /v1/topics/{topic}/produce");
-    move |query, value| http::request(&addr, tls.clone(), &format!("{call}?{query}"), "", value)
 }
 
 impl Testbed {
