@@ -111,6 +111,8 @@ class Follower:
     async def line_to_follow(self, topic: str, partition: int) -> Line:
         """To the partition's owner if that can be reached at once, or else the own line."""
         owner = await self._owner(topic, partition, math.inf)
+        if owner == self._own.node_id:
+            return self._own
         return await self.lines.reach(owner, waits=False) or self._own
 
     async def line_across_cut(self, topic: str, partition: int) -> Line | None:

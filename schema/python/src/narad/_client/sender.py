@@ -45,8 +45,8 @@ _PAUSE_MAX_S = 1.0
 
 
 class _Backoff:
-    def __init__(self, give_up_s: float) -> None:
-        self._end = time.monotonic() + give_up_s
+    def __init__(self, end: float) -> None:
+        self._end = end
         self._pause_s = _PAUSE_S
 
     async def wait(self, advice_ms: int) -> bool:
@@ -139,7 +139,7 @@ class Sender:
         store = partial(self._repeat, producing.attempt, self.repeated)
         if state.order.is_ordered(topic) is not False and (keys := {item["key"] for item in items if "key" in item}):
             return await self._store_keyed(topic, keys, items, store)
-        return await _each(split(items), store)
+        return await _in_parts(items, store)
 
     async def _store_keyed(self, topic: str, keys: set[bytes], items: list[Fields], store: Attempt) -> list[Any]:
         # The turn is taken before anything is awaited, so it is that of the call of `produce`.
@@ -153,10 +153,10 @@ class Sender:
                 return [answer] * len(items)
             if answer:
                 await turn.come_first()
-                results = await _each(split(items), partial(turn.send, store))
+                results = await _in_parts(items, partial(turn.send, store))
                 turn.note(items, results)  # also the parts that were left out
                 return results
-        return await _each(split(items), store)
+        return await _in_parts(items, store)
 
     async def _ask_if_ordered(self, topic: str, callers: list[Fields]) -> list[Any]:
         answer = await self._line.attempt(lambda node: node.locate(topic), lambda got: got.topic.settings.ordered)
@@ -173,7 +173,7 @@ class Sender:
         return self._retry(partial(self._here().line.attempt, send, read, wait_s), again, wait_s)
 
     async def _retry(self, attempt: Callable[[], Awaitable[T | NaradError]], again: frozenset[str], wait_s: float) -> T:
-        backoff = _Backoff(self._give_up_s + wait_s)
+        backoff = _Backoff(time.monotonic() + self._give_up_s + wait_s)
         while True:
             result = await attempt()
             if not isinstance(result, NaradError):
@@ -188,7 +188,7 @@ class Sender:
         deliveries = list(deliveries)
         leases = [lease_fields(delivery) for delivery in deliveries]
         attempt = partial(self._settle_once, send, topic, join)
-        results = await _each(split(leases), partial(self._repeat, attempt, self.settled_again))
+        results = await _in_parts(leases, partial(self._repeat, attempt, self.settled_again))
         if not any(results):
             return []
         for error in results:
@@ -250,11 +250,12 @@ class Sender:
 
     async def _repeat(self, attempt: Retriable, repeated: Counter[str], items: list[Fields]) -> list[Any]:
         """Sends `items`, and again those whose error allows it, until the time is over."""
-        backoff = _Backoff(self._give_up_s)
+        began = time.monotonic()
         results = await attempt(items, 0)
         if not any_failed(results):
             return results
 
+        backoff = _Backoff(began + self._give_up_s)
         failures = 0
         in_doubt: set[int] = set()
         while left := _errors_of(results, TRANSIENT):
@@ -280,6 +281,11 @@ def _start_anew() -> None:
     for client in _clients:
         fork.inherited.append(copy.copy(client))
         client._start_with(client._state.line.again())
+
+
+def _in_parts(items: list[Fields], store: Attempt) -> Awaitable[list[Any]]:
+    """A single item skips the loop, which would show in the time of a lone call."""
+    return store(items) if len(items) == 1 else _each(split(items), store)
 
 
 async def _each(parts: Iterable[list[Fields]], store: Attempt) -> list[Any]:

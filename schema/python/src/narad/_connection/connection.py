@@ -263,7 +263,12 @@ class Connection:
             answer = await self._answer(question)
             result = NaradError.read(answer.error) if _has_error(answer) else read(answer)
             if question.topic is not None:
-                await self._confirm(question)
+                # On the event loop no wait, and so no cancellation, comes before the return.
+                self._session.confirm(question)
+                self.channel.flush()
+                if self.channel.is_lent and self.channel.has_backlog():
+                    await to_event_loop()
+
                 if not result and (sickness := CONDITIONS.get(enumerant(answer.condition))):
                     self.on_sick(self, sickness)
             return result
@@ -277,13 +282,6 @@ class Connection:
 
     def _call(self, name: str, /, *args: object, **named: object) -> Question:
         return self._session.call(name, args, named)
-
-    async def _confirm(self, question: Question) -> None:
-        """On the event loop it does not wait, so no cancellation comes between it and the caller."""
-        self._session.confirm(question)
-        self.channel.flush()
-        if self.channel.is_lent and self.channel.has_backlog():
-            await to_event_loop()
 
     async def _answer(self, question: Question) -> Any:
         channel = self.channel
