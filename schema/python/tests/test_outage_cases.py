@@ -69,6 +69,9 @@ async def take_steps(cluster: Cluster, case: dict[str, Any], trials: list[Trial]
 class OutageTable(unittest.IsolatedAsyncioTestCase):
     lost_s = 0
 
+    async def asyncSetUp(self) -> None:
+        asyncio.get_running_loop().set_debug(False)
+
     async def check(self, cluster: Cluster, case: dict[str, Any]) -> None:
         began = time.monotonic()
         waiting = list(itertools.product(CHOSEN_CLIENTS, case.get("ids", [False])))
@@ -95,7 +98,6 @@ class OutageTable(unittest.IsolatedAsyncioTestCase):
         self.assertLess(self.lost_s, LOST_MAX_S, "too many cases have failed to run the others")
 
     async def test_each_client(self) -> None:
-        asyncio.get_running_loop().set_debug(False)
         self.assertTrue(CASES)
 
         for kind, cases in itertools.groupby(CASES, lambda case: case.get("cluster", "patient")):
