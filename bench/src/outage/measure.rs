@@ -141,7 +141,7 @@ fn start_clients(
     }
 }
 
-/// The clients share the rate. It is kept whatever becomes of the jobs, until the channel is closed.
+/// Keeps the shared rate whatever becomes of the jobs, until the channel is closed.
 fn produce_steadily(
     clients: &[Client],
     jobs_per_s: u32,
