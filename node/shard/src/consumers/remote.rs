@@ -235,10 +235,11 @@ impl ConsumeRouter {
     /// Polls the other owners before the local shards if it is their turn, so their records are not
     /// starved.
     pub async fn poll_others_if_due(&self, request: &LeaseRequest) -> Option<LeasedRecords> {
+        let other_owner_count = || living_owners(&self.shard, request).len();
         let is_due = || {
             self.turns
                 .borrow_mut()
-                .count_and_check_due(request.topic, mono_ms())
+                .count_and_check_due(request.topic, mono_ms(), other_owner_count)
         };
         if request.local_only || request.partition.is_some() || !is_due() {
             return None;

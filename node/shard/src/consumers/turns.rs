@@ -18,7 +18,7 @@ const REST_WITH_RATE_MS: u64 = narad_core::defaults::RATE_BURST_MS / 5;
 /// those that are gone.
 const ENTRIES_MAX: usize = 4_096;
 /// A consume that comes this long after the last one is from a distant or slow consumer. Eight of
-/// those would take seconds, and an extra hop hardly counts, so every second one is a turn.
+/// those would take seconds, and an extra hop hardly counts, so each owner gets an equal share.
 const SPARSE_GAP_MS: u64 = 100;
 /// After a slow turn, quick consumers have this many times as long for the local records.
 const LOCAL_TIME_PER_TURN_TIME: u64 = 7;
@@ -27,10 +27,12 @@ const ROUND_TRIP_MAX_MS: u64 = 400;
 
 #[derive(Default)]
 struct Turns {
-    /// The consumes since the other owners were last polled. A sparse one counts as several.
+    /// The consumes since the other owners were last polled.
     count: u32,
     /// When the latest consume began, or its turn ended.
     latest: Option<MonoMs>,
+    /// The turns since a consume last began with the local records.
+    in_a_row: usize,
     rest_until: MonoMs,
     /// Until then, only sparse consumes give the other owners a turn.
     sparse_only_until: MonoMs,
@@ -46,7 +48,12 @@ pub(super) struct RemotePollSchedule {
 
 impl RemotePollSchedule {
     /// Counts a consume request, and returns whether it should try the other owners first.
-    pub(super) fn count_and_check_due(&mut self, topic: TopicId, now: MonoMs) -> bool {
+    pub(super) fn count_and_check_due(
+        &mut self,
+        topic: TopicId,
+        now: MonoMs,
+        other_owner_count: impl FnOnce() -> usize,
+    ) -> bool {
         if self.topics.len() + self.round_trips_ms.len() > ENTRIES_MAX {
             *self = Self::default();
         }
@@ -54,17 +61,15 @@ impl RemotePollSchedule {
         let turns = self.topics.entry(topic).or_default();
         let previous = turns.latest.replace(now);
         let is_sparse = previous.is_some_and(|previous| now.since(previous) >= SPARSE_GAP_MS);
-        turns.count += if is_sparse {
-            CONSUMES_PER_REMOTE_POLL / 2
-        } else {
-            1
-        };
-        if turns.count < CONSUMES_PER_REMOTE_POLL {
-            return false;
-        }
+        turns.count = (turns.count + 1) % CONSUMES_PER_REMOTE_POLL;
 
-        turns.count = 0;
-        now >= turns.rest_until && (is_sparse || now >= turns.sparse_only_until)
+        let is_due = now >= turns.rest_until
+            && match is_sparse {
+                true => turns.in_a_row < other_owner_count(),
+                false => turns.count == 0 && now >= turns.sparse_only_until,
+            };
+        turns.in_a_row = if is_due { turns.in_a_row + 1 } else { 0 };
+        is_due
     }
 
     /// Ends a turn of the other owners. A slow one must not set the pace of a local backlog.
@@ -84,10 +89,12 @@ impl RemotePollSchedule {
         self.topics.entry(topic).or_default().rest_until = now.plus_ms(rest_ms);
     }
 
-    /// Resets the topic's count, because the other owners are being polled now.
+    /// Resets the topic's count, because the other owners are being polled now. So the polls of an
+    /// idle worker, which all get this far, never begin a turn.
     pub(super) fn reset(&mut self, topic: TopicId) {
         if let Some(turns) = self.topics.get_mut(&topic) {
             turns.count = 0;
+            turns.latest = None;
             turns.rest_until = MonoMs::default();
         }
     }
@@ -97,7 +104,7 @@ impl RemotePollSchedule {
         *times_ms = [times_ms[1], elapsed_ms.min(ROUND_TRIP_MAX_MS)];
     }
 
-    /// The shorter of the last two counts, since one poll may have met a lost packet or a cold read.
+    /// The shorter of the last two counts, since one poll may have met a lost packet.
     pub(super) fn round_trip_ms(&self, owner: &NodeId) -> u64 {
         let times_ms = self.round_trips_ms.get(owner);
         times_ms.map_or(0, |[older_ms, newer_ms]| *older_ms.min(newer_ms))
@@ -114,20 +121,33 @@ mod tests {
         let count = |turns: &mut RemotePollSchedule, now| {
             let mut due = [0; 2];
             for call in 0..6 * CONSUMES_PER_REMOTE_POLL as usize {
-                due[call % 2] +=
-                    u32::from(turns.count_and_check_due(TopicId(call as u64 % 2), MonoMs(now)));
+                due[call % 2] += u32::from(turns.count_and_check_due(
+                    TopicId(call as u64 % 2),
+                    MonoMs(now),
+                    || 2,
+                ));
             }
             due
         };
         assert_eq!(count(&mut turns, 0), [3, 3]);
         turns.pause_remote_first_polls(TopicId(0), false, MonoMs(0));
         turns.pause_remote_first_polls(TopicId(1), true, MonoMs(0));
-        assert_eq!(count(&mut turns, REST_MS - 1), [0, 3]);
+        // The first consume after the gap is sparse, and so is a turn too.
+        assert_eq!(count(&mut turns, REST_MS - 1), [0, 4]);
         assert_eq!(count(&mut turns, REST_MS), [3, 3]);
     }
 
     #[test]
-    fn slow_owners_get_every_second_sparse_consume_but_few_of_the_quick_ones() {
+    fn an_idle_worker_begins_no_turn() {
+        let mut schedule = RemotePollSchedule::default();
+        for second in 0..20 {
+            assert!(!schedule.count_and_check_due(TopicId(0), MonoMs(1_000 * second), || 2));
+            schedule.reset(TopicId(0));
+        }
+    }
+
+    #[test]
+    fn slow_owners_get_their_share_of_sparse_consumes_but_few_of_the_quick_ones() {
         let turns_among_800 = |gap_ms| {
             let mut schedule = RemotePollSchedule::default();
             let mut now = MonoMs(0);
@@ -135,7 +155,7 @@ mod tests {
 
             for _ in 0..=800 {
                 now = now.plus_ms(gap_ms);
-                if schedule.count_and_check_due(TopicId(0), now) {
+                if schedule.count_and_check_due(TopicId(0), now, || 3) {
                     schedule.end_turn(TopicId(0), now, now.plus_ms(150));
                     now = now.plus_ms(150);
                     turns += 1;
@@ -144,7 +164,7 @@ mod tests {
             turns
         };
 
-        assert_eq!(turns_among_800(150), 400);
+        assert_eq!(turns_among_800(150), 600);
         assert_eq!(turns_among_800(2), 2);
     }
 }

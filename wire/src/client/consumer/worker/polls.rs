@@ -205,8 +205,8 @@ impl<R: Runtime> Worker<R> {
         }
     }
 
-    /// Polls an owner that the last poll has missed, the owner of the queued acks, or any node. Only
-    /// the first attempt carries the acks. The call is not repeated after an error that `is_final`.
+    /// Polls an owner that the last poll has missed, the owner of the queued acks, or any node.
+    /// Only the first attempt carries the acks. None follows an error that `is_final`.
     async fn lease(
         &self,
         source: &Source<R>,
