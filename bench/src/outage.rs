@@ -15,6 +15,7 @@ mod process;
 pub mod rust_client;
 mod tally;
 mod testbed;
+mod workloads;
 
 pub use outcome::Outcome;
 
@@ -24,10 +25,10 @@ use crate::rig::bench_cluster::ClusterArgs;
 use crate::stop::Stop;
 use cases::{Case, Fault, Role, Route};
 use clap::ValueEnum;
-use clients::Language;
 use outcome::CaseResult;
 use std::path::PathBuf;
 use std::sync::Mutex;
+use workloads::Language;
 
 /// A topic's default, which gives each node one.
 const PARTITIONS: u32 = 3;

@@ -1,7 +1,7 @@
 //! The cases: what goes wrong, with which node, and how long a job may then wait.
 
-use super::clients::Workload;
 use super::name;
+use super::workloads::Workload;
 use std::fmt;
 use std::time::Duration;
 

@@ -4,6 +4,7 @@ use super::PARTITIONS;
 use super::cases::Route;
 use super::process::{Process, Setup};
 use super::tally::{Job, NEW_FROM};
+use super::workloads::{Language, Workload};
 use crate::error::RigError;
 use narad_core::routing::partition_for_key;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -13,32 +14,6 @@ use std::time::{Duration, Instant};
 const KEYS_PER_JOB: usize = 100;
 /// So far into a fault, the nodes have noticed it, but are far from calling the victim dead.
 const FIRST_PRODUCE_FROM: Duration = Duration::from_secs(3);
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(super) enum Language {
-    Rust,
-    Python,
-    Nodejs,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(super) enum Workload {
-    /// Jobs with keys and without ids.
-    Keyed,
-    /// Jobs without keys and with automatic ids.
-    Ids,
-    /// A worker that has had nothing to do when the fault begins.
-    Idle,
-    /// A worker with long jobs, which owes extensions and acks to all nodes.
-    Busy,
-    /// One job among the keyed ones, from a process that has made no call before.
-    First,
-}
-
-impl Workload {
-    /// Those with a topic of their own.
-    pub(super) const STEADY: [Self; 4] = [Self::Keyed, Self::Ids, Self::Idle, Self::Busy];
-}
 
 pub(super) struct Client {
     pub(super) language: Language,

@@ -1,8 +1,8 @@
 //! What a sick node costs the clients of one language that call it, and the bars on that.
 
 use super::cases::{Case, Fault};
-use super::clients::Workload;
 use super::tally::{Job, NEW_FROM, Timeline};
+use super::workloads::Workload;
 use crate::report::bars::{Bar, Bound};
 use std::time::{Duration, Instant};
 

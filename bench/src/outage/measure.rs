@@ -1,13 +1,14 @@
 //! The course of one case: warm-up, steady jobs through the fault, and the wait for the last ones.
 
 use super::cases::{Case, Hosts, Route};
-use super::clients::{Client, Language};
+use super::clients::Client;
 use super::failover::Failover;
 use super::faults::ActiveFault;
 use super::outcome::Figures;
 use super::process::Setup;
 use super::tally::{Job, Tally, Timeline};
 use super::testbed::Testbed;
+use super::workloads::Language;
 use super::{OutageArgs, chosen, name};
 use crate::error::RigError;
 use crate::stop::Stop;

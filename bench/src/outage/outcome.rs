@@ -1,9 +1,9 @@
 //! The tables and the bars of `outage`.
 
 use super::cases::{Case, Fault, Route};
-use super::clients::Language;
 use super::failover::{self, Count, Failover};
 use super::tally::{NEW_FROM, Tally};
+use super::workloads::Language;
 use super::{OutageArgs, name};
 use crate::error::RigError;
 use crate::plot::Chart;

@@ -11,8 +11,8 @@
 //! * The worker's `SLOTS`, the `LEASE_MS` that it asks for, and the `JOB_MS` that a job takes.
 
 use super::cases::{Hosts, Route};
-use super::clients::{Language, Workload};
 use super::testbed::{DIRECT_HOST, Testbed, USER, forget_user_settings};
+use super::workloads::{Language, Workload};
 use super::{OutageArgs, name};
 use crate::error::{RigError, cannot};
 use std::fs::File;

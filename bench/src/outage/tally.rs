@@ -3,7 +3,7 @@
 //! Invariants: a call without an answer, and a confirmed job without a start, have waited until the
 //! end of the case; so neither flatters a figure.
 
-use super::clients::Workload;
+use super::workloads::Workload;
 use crate::report::Spread;
 use std::ops::Range;
 use std::time::{Duration, Instant};
