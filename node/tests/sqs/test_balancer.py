@@ -32,7 +32,9 @@ class Balancer:
 
     @contextmanager
     def running(self, config: str, nodes: list[Node]) -> Iterator[None]:
-        """Changes only the addresses, and adds a page of statistics."""
+        """Changes the addresses and the checks' patience, and adds a page of statistics."""
+        # A busy machine can stall a healthy node for a second or two.
+        config = config.replace("fall 2", "fall 8")
         ports = {9: self.port} | {number: node.http_port for number, node in enumerate(nodes, 1)}
         config, replaced = re.subn(r"10\.0\.0\.(\d):7422", lambda found: f"127.0.0.1:{ports[int(found[1])]}", config)
         assert replaced == len(re.findall(r"^ *(bind|server) ", config, re.MULTILINE))
@@ -41,21 +43,6 @@ class Balancer:
         with started("haproxy", "-f", str(self.file)):
             until(lambda: self.states("healthy") == ["UP", "UP", "UP"])
             yield
-
-    @contextmanager
-    def unless_stalled(self, backend: str, *names: str) -> Iterator[None]:
-        """A busy machine can stall healthy nodes too, and then their requests are rightly cut."""
-
-        def times_down() -> list[str]:
-            return [server["chkdown"] for server in self.servers(backend) if server["svname"] in names]
-
-        before = times_down()
-        try:
-            yield
-        except Exception:
-            if times_down() not in (before, []):
-                pytest.skip("this machine has stalled a healthy node")
-            raise
 
     def servers(self, backend: str) -> list[dict[str, str]]:
         try:
@@ -106,7 +93,7 @@ def balancer(nodes: list[Node], tmp_path: Path) -> Iterator[Balancer]:
 
 
 def test_a_paused_node_is_out_until_it_resumes(nodes: list[Node], balancer: Balancer) -> None:
-    with ThreadPoolExecutor(3) as pool, balancer.unless_stalled("healthy", "n1", "n2"):
+    with ThreadPoolExecutor(3) as pool:
         polls = [pool.submit(post, f"{balancer.url}/v1/topics/quiet/leases?max=1&wait=60s") for _ in nodes]
         until(lambda: balancer.counts(TOTAL) == [1, 1, 1])
 
@@ -128,7 +115,7 @@ def test_no_produce_is_replayed_and_the_last_survivor_stays(nodes: list[Node], b
     spread = first.create("spread", partitions=9)
 
     # A node dies with a produce unanswered, which only a replay could save.
-    with ThreadPoolExecutor(3) as pool, balancer.unless_stalled("healthy", "n1", "n2"):
+    with ThreadPoolExecutor(3) as pool:
         third.process.send_signal(signal.SIGSTOP)
         os.waitpid(third.process.pid, os.WUNTRACED)
         answers = [pool.submit(post, f"{balancer.url}/v1/topics/quiet/produce", "once") for _ in nodes]
@@ -144,8 +131,7 @@ def test_no_produce_is_replayed_and_the_last_survivor_stays(nodes: list[Node], b
     second.process.kill()
     until(are_all_out)
     until(lambda: balancer.states("last_resort") == ["UP", "DOWN", "DOWN"])
-    with balancer.unless_stalled("last_resort", "n1"):
-        check_all_interfaces(balancer.url)
+    check_all_interfaces(balancer.url)
 
 
 def check_all_interfaces(url: str) -> None:
