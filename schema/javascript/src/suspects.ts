@@ -4,7 +4,7 @@ import type { Endpoint } from "./endpoint.js";
 
 const REASONS = {
   silent: "it does not answer",
-  unreachable: "it refuses connections",
+  unreachable: "connections to it fail",
   not_serving: "it is starting or stopping",
   disk_full: "its disk is full",
   disk_stalled: "its disk has stalled",

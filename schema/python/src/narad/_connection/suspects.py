@@ -19,7 +19,7 @@ Cause = Literal["silent", "unreachable", "not_serving", "disk_full", "disk_stall
 CONDITIONS: dict[str, Cause] = {"notServing": "not_serving", "diskFull": "disk_full", "diskStalled": "disk_stalled"}
 EXPLANATIONS: dict[Cause, str] = {
     "silent": "it does not answer",
-    "unreachable": "it refuses connections",
+    "unreachable": "connections to it fail",
     "not_serving": "it is starting or stopping",
     "disk_full": "its disk is full",
     "disk_stalled": "its disk has stalled",
