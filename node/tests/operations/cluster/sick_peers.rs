@@ -1,5 +1,6 @@
 //! n1 routes around peers that are sick but not dead, and a false alarm costs only a detour.
 
+mod clients;
 mod jobs;
 
 use super::disk_kinds::on_small_disk;

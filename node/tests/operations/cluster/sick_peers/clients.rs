@@ -1,0 +1,90 @@
+//! What a node does for the clients of a sick or distant peer, and what the command line does. The
+//! client libraries share `schema/python/tests/outage_cases.toml`.
+
+use super::jobs::Jobs;
+use super::{three, three_machines, whole_response};
+use crate::support::wait_for;
+use crate::{run, says};
+use narad_launch::network::Shape;
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
+use std::time::Duration;
+
+#[test]
+fn a_node_names_the_owners_to_avoid_and_fails_the_strict_check_when_it_is_alone() {
+    let mut jobs = Jobs::in_use(three("sick-told"));
+    let server = jobs.healthy().addr();
+    let strict = || whole_response(&server, "GET /readyz?strict=true");
+
+    jobs.cluster.node("n3").stop();
+    jobs.wait_suspect("n3", "unreachable");
+    let owners = wait_for("only n3 is avoided", || {
+        jobs.healthy()
+            .get("/v1/topics/t/owners")
+            .filter(|owners| owners["avoided"] == json!(["n3"]))
+    });
+    assert_eq!(owners["owners"][jobs.partition_of("n3") as usize], "n3");
+    assert_eq!(owners["dedup_window_ms"], 300_000);
+    wait_for("n1 is fit", || strict().contains("200 ok").then_some(()));
+
+    jobs.cluster.node("n2").stop();
+    jobs.wait_suspect("n2", "unreachable");
+    says(&strict(), &["503", "cannot reach most of the members"]);
+    says(&whole_response(&server, "GET /readyz"), &["200 ok"]);
+    says(
+        &whole_response(&server, "GET /healthz"),
+        &["narad-node: n1", "narad-condition: ready"],
+    );
+}
+
+#[test]
+fn the_command_line_passes_a_paused_first_server_and_draws_ids_for_the_others() {
+    let mut jobs = Jobs::in_use(three("sick-command"));
+    let servers = ["n3", "n1"]
+        .map(|id| jobs.cluster.node(id).addr())
+        .join(",");
+    jobs.cluster.node("n3").signal(Signal::SIGSTOP);
+
+    run(
+        &servers,
+        "produce t --count 60 --size 8 --auto-dedup --timeout 10m",
+    );
+
+    let mut leased_count = 0;
+    wait_for("all jobs are at healthy owners", || {
+        let path = "/v1/topics/t/leases?max=100&visibility=1h";
+        leased_count += jobs.healthy().http("POST", path)?.1.lines().count();
+        (leased_count == 60).then_some(())
+    });
+}
+
+#[test]
+fn distant_owners_get_a_fair_share_beside_a_local_backlog_over_a_link() {
+    const POLLS: usize = 40;
+    let (cluster, network) = three_machines("sick-far-owners");
+    let jobs = Jobs::in_use(cluster);
+    let homes = ["n1", "n2", "n3"].map(|id| jobs.partition_of(id));
+    for home in homes {
+        let command = format!("produce t --count {POLLS} --size 8 --partition {home}");
+        run(&jobs.healthy().addr(), &command);
+    }
+    jobs.wait_undispatched(0);
+
+    let round_trip = Duration::from_millis(150);
+    network.shape(Shape::with_rtt(round_trip));
+    let mut distant_count = 0;
+    for _ in 0..POLLS {
+        // The pause stands for the way to a distant worker and back.
+        std::thread::sleep(round_trip);
+        let path = "/v1/topics/t/leases?max=1&wait=1ms&visibility=1h";
+        let (_, line) = jobs.healthy().http("POST", path).unwrap();
+        let job: Value = serde_json::from_str(&line).unwrap_or_default();
+        distant_count += usize::from(homes[1..].iter().any(|home| job["partition"] == *home));
+    }
+
+    // Two polls of three are their turn, but the first turns only measure the distance.
+    assert!(
+        (POLLS / 8 + 1..=2 * POLLS / 3 + 1).contains(&distant_count),
+        "{distant_count}"
+    );
+}
