@@ -41,7 +41,8 @@ function variable(option: string): string | undefined {
 export function readSettings(options: ConnectionOptions): Settings {
   checkNames("connection", options, ["servers", "certsDir", "tls", "callMs", ...SECRETS]);
 
-  const servers = options.servers ?? variable("server")?.split(",");
+  const listed = variable("server")?.split(",");
+  const servers = options.servers ?? listed?.filter((text) => text.trim() !== "");
   if (!servers && variable("context")) {
     throw new TypeError("saved contexts are not read; set NARAD_SERVER in place of NARAD_CONTEXT");
   }

@@ -12,9 +12,9 @@ test("no job is lost through a killed worker, a restart and a drain", async (t) 
   const nodes = await Nodes.start(t, "3", "--secure");
   await nodes.script(["add"]);
 
-  // Everybody knows only the node that is drained.
+  // Everybody knows only the node that is drained. A trailing comma names no other.
   const servers = nodes.connection.servers.slice(0, 1);
-  const env = { ...nodes.env, NARAD_SERVER: servers[0] };
+  const env = { ...nodes.env, NARAD_SERVER: `${servers[0]},` };
   const queue = new Queue("ledger", { connection: { ...nodes.connection, servers } });
   await queue.create({ partitions: 4, visibilityMs: 3_000 });
 
