@@ -255,7 +255,6 @@ impl<R: Runtime> Worker<R> {
         let interval_ms = u64::from(job.visibility_ms / limits::LEASE_EXTENSIONS_PER_TIMEOUT)
             .clamp(1, limits::LEASE_EXTENSION_INTERVAL_MAX_MS);
         let id = job.id;
-        let delivery = std::slice::from_ref(&job.delivery);
 
         let mut is_owner_away = false;
         loop {
@@ -265,11 +264,7 @@ impl<R: Runtime> Worker<R> {
             self.sleep(if is_owner_away { retry_ms } else { interval_ms })
                 .await;
 
-            match self.sources[id.source]
-                .consumer
-                .extend(delivery, job.visibility_ms)
-                .await[0]
-            {
+            match self.extend_at_owner(job).await {
                 Settled::Done => is_owner_away = false,
                 Settled::Unknown if is_owner_away => {}
                 Settled::Unknown => {
@@ -288,6 +283,23 @@ impl<R: Runtime> Worker<R> {
             id,
             "has lost its lease: it ran out, or an operator or a cancel has ended it",
         );
+    }
+
+    /// Asks the owner first. The node that handed the lease out may be cut off from it, and would
+    /// take seconds to say so.
+    async fn extend_at_owner(&self, job: &LeasedJob) -> Settled {
+        let source = &self.sources[job.id.source];
+        let owner = self.owner_address(source, job.id.lease.partition);
+        let extend = SettleAction::Settle(Settle::Extend {
+            visibility_ms: job.visibility_ms,
+        });
+        let patience = source.consumer.shared.patience();
+
+        let results = self
+            .client
+            .settle_with_timeout(&source.topic, &[job.id.lease], &extend, patience, owner)
+            .await;
+        results.map_or(Settled::Unknown, |mut results| settled(results.remove(0)))
     }
 
     /// Stands in for a refused postpone by keeping the lease and the slot, until the delay is over

@@ -27,6 +27,23 @@ impl<R: Runtime> Source<R> {
 }
 
 impl<R: Runtime> Worker<R> {
+    /// Also that of an owner which is marked dead. If it is only cut off, it still serves clients.
+    pub(super) fn owner_address(
+        &self,
+        source: &Source<R>,
+        partition: PartitionIndex,
+    ) -> Option<Rc<str>> {
+        let table = source.locator().cached_routing_table();
+        let id = table.owner_ids.get(partition.0 as usize)?;
+        let nodes = self.client.known_nodes();
+
+        // A node that the client calls already may have another address than it advertises.
+        let preferred = nodes.nth_failover_address(0);
+        preferred
+            .filter(|addr| nodes.node_at(addr) == Some(id))
+            .or_else(|| nodes.address_of(id))
+    }
+
     /// The address of a partition's owner, if the worker follows it and can call it at once.
     pub(super) fn owner_of(
         &self,
@@ -37,14 +54,7 @@ impl<R: Runtime> Worker<R> {
             return None;
         }
 
-        // An owner that is cut off still serves its clients after the others have marked it dead.
-        let table = source.locator().cached_routing_table();
-        let addr = if source.is_split() {
-            let id = table.owner_ids.get(partition.0 as usize)?;
-            self.client.known_nodes().address_of(id)?
-        } else {
-            table.owner_of_partition(partition)?.clone()
-        };
+        let addr = self.owner_address(source, partition)?;
         self.client
             .nodes()
             .is_ready(&addr, CallKind::Settle)
