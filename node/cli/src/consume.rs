@@ -4,6 +4,8 @@
 //! exits or the user interrupts, the remaining leases are released. Records left in the topic are
 //! reported. An interrupt counts as success only with --follow.
 
+mod acks;
+
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
 use crate::number::whole;
@@ -13,6 +15,7 @@ use crate::terminal::interrupt::Interrupt;
 use crate::terminal::output::{BufferedStdout, ProgressDisplay};
 use crate::terminal::pipe::{LineByLinePipe, reader_is_gone};
 use crate::terminal::totals::ThroughputTotals;
+use acks::Acks;
 use clap::Args;
 use narad_core::plural::count_with_noun;
 use narad_text::units;
@@ -53,8 +56,7 @@ const _: () = assert!(
 struct Tally {
     printed: u64,
     bytes: u64,
-    acked: u64,
-    again: u64,
+    acks: Acks,
 }
 
 /// The state of one run of `narad consume`.
@@ -139,7 +141,10 @@ pub(crate) async fn run_consume_command(
     };
 
     let result = interrupt
-        .run_with_grace_period(run.pump())
+        .run_with_grace_period(async {
+            let pumped = run.pump().await;
+            run.tally.acks.finish().await.and(pumped)
+        })
         .await
         .unwrap_or_else(|| run.interrupted());
 
@@ -200,8 +205,8 @@ fn report(
 
     if as_json {
         let extra_counts = [
-            ("acknowledged", tally.acked),
-            ("delivered_again", tally.again),
+            ("acknowledged", tally.acks.acked),
+            ("delivered_again", tally.acks.again),
         ];
         let mut totals = totals.to_json(&extra_counts);
         totals["remaining"] = serde_json::json!(remaining.and_then(Result::ok));
@@ -216,14 +221,14 @@ fn report(
     if !no_ack {
         text.push_str(&format!(
             ", {} acknowledged",
-            units::format_count(tally.acked)
+            units::format_count(tally.acks.acked)
         ));
     }
     text.push_str(&format!(" ({})", totals.format_throughput()));
-    if tally.again > 0 {
+    if tally.acks.again > 0 {
         text.push_str(&format!(
             "; {} will be delivered again: their lease had ended",
-            units::format_count(tally.again)
+            units::format_count(tally.acks.again)
         ));
     }
     stderr_line!("narad: {text}");
@@ -355,7 +360,10 @@ impl Run<'_> {
                 self.held.extend(leases);
                 self.held.drain(..self.held.len().saturating_sub(HELD_MAX));
             } else if printed_count > 0 {
-                ack(self.session, &self.args.topic, &leases, &mut self.tally).await?;
+                self.tally
+                    .acks
+                    .send(self.session, &self.args, leases)
+                    .await?;
             }
 
             // An error of the output waits until what was printed before it has been counted and
@@ -431,27 +439,4 @@ fn delivery_json(delivery: &Delivery) -> Value {
     line["partition"] = delivery.lease.partition.0.into();
     line["deliveries"] = delivery.deliveries.into();
     line
-}
-
-async fn ack(session: &CliSession, topic: &str, leases: &[Lease], tally: &mut Tally) -> CliResult {
-    let results = session.settle_once(topic, leases, Settle::Ack).await?;
-    let mut failure = None;
-    for result in results {
-        match result {
-            Ok(()) => tally.acked += 1,
-            Err(fault) => {
-                tally.again += 1;
-                // An expired lease is normal. Any other error is reported.
-                if fault.code != narad_wire::error::ErrorCode::StaleLease {
-                    failure = Some(fault);
-                }
-            }
-        }
-    }
-    match failure {
-        Some(fault) if !narad_wire::error::code_is_transient(fault.code) => {
-            Err(CliError::from(fault))
-        }
-        _ => Ok(()),
-    }
 }

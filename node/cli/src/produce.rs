@@ -151,9 +151,12 @@ async fn pump(
     let mut is_id_used = false;
 
     while is_reading || !requests.is_empty() {
-        let has_room = is_reading && requests.len() < in_flight;
+        let room = match is_reading {
+            true => until_room(&round_robin, requests.len(), in_flight).left_future(),
+            false => futures::future::pending().right_future(),
+        };
         let rate_pause = rate_limit_pause(args.rate, read_bytes, began);
-        match next_event(has_room, rate_pause, &mut batches, &mut requests, interrupt).await {
+        match next_event(room, rate_pause, &mut batches, &mut requests, interrupt).await {
             Event::Read(Ok(batch)) => {
                 read_bytes += batch.size_bytes(bounds.key_bytes) as u64;
                 let first_line = batch.values.first().filter(|_| batch.first == 1);
@@ -202,6 +205,18 @@ async fn pump(
     std::mem::take(&mut tally.unconfirmed).into_result(tally.last, failure)
 }
 
+/// Waits until another batch may be sent. All open ones may be stuck at a sick node, so as many
+/// again go around it, unless they must go one at a time.
+async fn until_room(round_robin: &RoundRobinProducer<Tokio>, open_count: usize, in_flight: usize) {
+    if open_count < in_flight {
+        return;
+    }
+    if in_flight == 1 || open_count >= 2 * in_flight {
+        return futures::future::pending().await;
+    }
+    round_robin.until_detour().await;
+}
+
 /// The batch size in bytes: at most a tenth of a second at the rate limit, so that a slow rate is
 /// steady.
 fn batch_bytes(rate: Option<u64>) -> usize {
@@ -240,16 +255,14 @@ enum Event {
 /// Waits for the next event of the produce loop. Blocked input or a rate-limit pause never delays
 /// the handling of finished requests.
 async fn next_event<F: Future<Output = Sent>>(
-    has_room: bool,
+    room: impl Future<Output = ()>,
     rate_pause: Duration,
     batches: &mut mpsc::Receiver<CliResult<InputLineBatch>>,
     requests: &mut FuturesUnordered<F>,
     interrupt: &mut Interrupt,
 ) -> Event {
     let input_event = async {
-        if !has_room {
-            return futures::future::pending().await;
-        }
+        room.await;
         let next_batch = async {
             if !rate_pause.is_zero() {
                 tokio::time::sleep(rate_pause).await;

@@ -152,8 +152,8 @@ impl<R: Runtime> Client<R> {
             .await
     }
 
-    /// Connects to the first server that answers within `time`. Unlike a call, it tries each only
-    /// once, so a wrong address is reported at once.
+    /// Connects to the first server that answers within `time`. Unlike a call, it makes only as
+    /// many attempts as there are servers, so a wrong address is reported at once.
     ///
     /// # Errors
     /// As [`Self::connect`].
@@ -162,11 +162,11 @@ impl<R: Runtime> Client<R> {
         let mut route = Route::new(CallKind::Query, None);
         let mut outcome = self.nodes().connect(&mut route, time).await;
 
-        // A node can answer, and then fail to check the login.
-        while matches!(outcome, Err(WireError::Connect { .. }))
-            && !self.nodes().candidates(&route).is_empty()
-            && let Some(time_left) = until.checked_duration_since(Instant::now())
-        {
+        for _ in 1..self.options().servers.len() {
+            let time_left = until.saturating_duration_since(Instant::now());
+            if time_left.is_zero() || !matches!(outcome, Err(WireError::Connect { .. })) {
+                break;
+            }
             outcome = self.nodes().connect(&mut route, time_left).await;
         }
         outcome.map(drop)

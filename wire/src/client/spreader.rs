@@ -94,6 +94,22 @@ impl<R: Runtime> RoundRobinProducer<R> {
         Ok(results)
     }
 
+    /// Completes while the client sends records around a sick node. Calls that were sent there stay
+    /// open, so a caller that limits its open calls should then allow some more.
+    pub async fn until_detour(&self) {
+        let nodes = self.locator.client().nodes();
+        let kind = CallKind::Produce {
+            is_repeatable: false,
+        };
+        let has_detour = || {
+            nodes
+                .suspects()
+                .iter()
+                .any(|(addr, _)| nodes.avoids(addr, kind))
+        };
+        nodes.until(&has_detour).await;
+    }
+
     async fn send(&self, route: Route, records: &[FullRecord]) -> ProduceResults<Stored> {
         let client = self.locator.client();
         let records = records.iter().map(FullRecord::as_ref);

@@ -8,6 +8,8 @@ use crate::{run, says};
 use narad_launch::network::Shape;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
+use std::io::{BufRead, BufReader, Write};
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 #[test]
@@ -56,6 +58,72 @@ fn the_command_line_passes_a_paused_first_server_and_draws_ids_for_the_others() 
         leased_count += jobs.healthy().http("POST", path)?.1.lines().count();
         (leased_count == 60).then_some(())
     });
+}
+
+/// A command on pipes that names n3 first, and whose timeout outlasts the test.
+struct Piped(Child);
+
+impl Piped {
+    fn start(jobs: &mut Jobs, command: &str) -> Self {
+        let servers = ["n3", "n1"].map(|id| jobs.cluster.node(id).addr());
+        let child = Command::new(&jobs.healthy().program)
+            .env_clear()
+            .env("HOME", &jobs.cluster.dir)
+            .args(command.split(' '))
+            .args(["--timeout", "10m", "--server", &servers.join(",")])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn();
+        Self(child.unwrap())
+    }
+}
+
+impl Drop for Piped {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[test]
+fn a_stream_of_lines_goes_on_beside_the_batches_that_wait_at_a_paused_node() {
+    let mut jobs = Jobs::in_use(three("sick-stream"));
+    let home = jobs.partition_of("n1");
+    let producer = Piped::start(&mut jobs, &format!("produce t --partition {home}"));
+    let mut input = producer.0.stdin.as_ref().unwrap();
+    writeln!(input, "100").unwrap();
+    jobs.wait_ran(&[100]);
+
+    jobs.cluster.node("n3").signal(Signal::SIGSTOP);
+    wait_for("a later line is stored", || {
+        for _ in 0..10 {
+            writeln!(input, "later").unwrap();
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        let (_, lines) = jobs.healthy().http("POST", "/v1/topics/t/leases")?;
+        lines.contains("later").then_some(())
+    });
+}
+
+#[test]
+fn a_following_consumer_goes_on_while_an_ack_waits_for_a_paused_owner() {
+    let mut jobs = Jobs::in_use(three("sick-follow"));
+    let sick = jobs.send(&format!("partition={}", jobs.partition_of("n3")));
+    let mut consumer = Piped::start(&mut jobs, "consume t --follow --visibility-ms 1h");
+
+    // A record is acked only when all of its line is read.
+    let mut output = BufReader::with_capacity(1, consumer.0.stdout.take().unwrap());
+    output.fill_buf().unwrap();
+    jobs.cluster.node("n3").signal(Signal::SIGSTOP);
+    let mut lines = output.lines().map(Result::unwrap);
+    assert_eq!(lines.next(), Some(sick.to_string()));
+
+    let reader = std::thread::spawn(move || lines.next());
+    wait_for("a healthy owner's record is printed", || {
+        jobs.send(&format!("partition={}", jobs.partition_of("n1")));
+        reader.is_finished().then_some(())
+    });
+    assert!(reader.join().unwrap().unwrap().parse::<u64>().unwrap() > sick);
 }
 
 #[test]
