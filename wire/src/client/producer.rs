@@ -276,6 +276,11 @@ impl<R: Runtime> Producer<R> {
             placement = shared.locator.get_or_refresh().await.unwrap_or(placement);
         }
 
+        if may_redraw_id && !placement.avoided.is_empty() {
+            let nodes = shared.locator.client().nodes();
+            placement.redraw_ids(nodes, &mut std::iter::once(&mut record));
+        }
+
         let key = record.as_ref().routing_key();
         let key_partition = key.and_then(|key| placement.partition_of_key(key));
         let route = |owner: Option<Rc<str>>| Route {

@@ -132,12 +132,15 @@ async fn send<R: Runtime>(
 ) -> Result<Vec<Result<Stored, crate::error::WireFault>>, WireError> {
     let client = locator.client();
     let nodes = client.nodes();
+    let owner = route.first.clone();
     let (node, addr) = nodes.connect(route, options.attempt).await?;
     route.tried.push(addr.clone());
 
+    // A batch that reaches its owner keeps its ids, since that node may be cut off from the others.
+    let is_detour = owner.as_ref() != Some(&addr);
     let mut unsent = batch
         .iter_mut()
-        .filter(|pending| pending.may_redraw_id)
+        .filter(|pending| is_detour && pending.may_redraw_id)
         .map(|pending| &mut pending.record);
     locator
         .cached_routing_table()
