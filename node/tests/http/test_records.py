@@ -31,6 +31,12 @@ def test_one_record(node: Node, topic: str, body: bytes, payload: Any, encoding:
         assert node.http.get(f"{topic}/consume?partition=0&offset={offset}").status_code == 204
 
 
+def test_the_owners_are_those_of_the_description(node: Node, topic: str) -> None:
+    found = node.get(f"{topic}/owners")
+    assert found["owners"] == [partition["owner"] for partition in node.get(topic)["partitions"]]
+    assert (found["avoided"], found["ordered"], found["dedup_window_ms"]) == ([], False, 300_000)
+
+
 def test_extend_and_give_back(node: Node, topic: str) -> None:
     def settle(message: Any, **query: str) -> int:
         return node.http.post(f"{topic}/ack", params={"receipt_handle": message["receipt_handle"], **query}).status_code
