@@ -91,9 +91,11 @@ impl WatchedNodes {
 
     /// Whether a record that is bound to this owner is likely to wait.
     pub(super) fn seems_sick(&self, addr: &str) -> bool {
+        let is_dial_late = self.pool.dial_age(addr) >= Duration::from_millis(NEXT_DIAL_MS);
+
         match self.cause(addr) {
             Some(_) => self.is_expected_to_answer(addr),
-            None => self.is_overdue(addr) || self.dial_wait(addr).is_zero(),
+            None => self.is_overdue(addr) || is_dial_late,
         }
     }
 
