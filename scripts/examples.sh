@@ -81,6 +81,7 @@ go_prepare() {
   ensure_packages go=golang-go
   local -x GOCACHE="$MADE/go-cache" GOPATH="$MADE/go-path" CGO_ENABLED=0
   (cd "$EXAMPLES/go" && gofmt -d . | (! grep .) && go vet ./... && go build -buildvcs=false -o "$MADE/go" ./example)
+  (cd "$EXAMPLES/go" && go test -vet=off .)
 }
 
 # Nothing listens at its first address.

@@ -77,10 +77,9 @@ func FromEnv() (*Client, error) {
 
 	scheme := "http://"
 	if dir := os.Getenv("NARAD_CERTS_DIR"); dir != "" {
-		roots := x509.NewCertPool()
-		pem, err := os.ReadFile(filepath.Join(dir, "ca.crt"))
-		if err != nil || !roots.AppendCertsFromPEM(bytes.TrimPrefix(pem, []byte("\ufeff"))) {
-			return nil, fmt.Errorf("no certificate: cannot read PEM from %s/ca.crt", dir)
+		roots, err := readAuthorities(filepath.Join(dir, "ca.crt"))
+		if err != nil {
+			return nil, fmt.Errorf("no certificate: %w; check NARAD_CERTS_DIR", err)
 		}
 		// Every node's certificate has this name, whatever its address.
 		transport.TLSClientConfig = &tls.Config{RootCAs: roots, ServerName: "node.narad.internal"}
@@ -97,6 +96,21 @@ func FromEnv() (*Client, error) {
 		}
 	}
 	return client, nil
+}
+
+func readAuthorities(path string) (*x509.CertPool, error) {
+	content, err := os.ReadFile(path)
+	if err != nil {
+		return nil, err
+	}
+
+	roots := x509.NewCertPool()
+	if authority, err := x509.ParseCertificate(content); err == nil {
+		roots.AddCert(authority)
+	} else if !roots.AppendCertsFromPEM(bytes.TrimPrefix(content, []byte("\ufeff"))) {
+		return nil, fmt.Errorf("cannot read PEM or DER from %s", path)
+	}
+	return roots, nil
 }
 
 func (c *Client) addServer(server, scheme string) error {
@@ -239,11 +253,21 @@ func (c *Client) run(worker context.Context, topic string, leased lease, handle 
 func callHandler(ctx context.Context, handle Handler, job Job) (stack []byte, err error) {
 	defer func() {
 		if cause := recover(); cause != nil {
-			err = fmt.Errorf("the handler panicked: %v", cause)
+			err = fmt.Errorf("the handler panicked: %s", describePanic(cause))
 			stack = debug.Stack()
 		}
 	}()
 	return nil, handle(ctx, job)
+}
+
+// describePanic leaves out the fields of a value, which may hold secrets.
+func describePanic(cause any) string {
+	switch cause.(type) {
+	case string, int, error, fmt.Stringer:
+		return fmt.Sprint(cause)
+	default:
+		return fmt.Sprintf("a value of type %T", cause)
+	}
 }
 
 func (c *Client) keepAlive(ctx context.Context, lose func(), topic, handle string) {
@@ -292,7 +316,7 @@ func (c *Client) attempt(ctx context.Context, topic, route string, query url.Val
 
 	at := c.current.Load()
 	path := "/v1/topics/" + url.PathEscape(topic) + "/" + route + "?" + query.Encode()
-	answer, err := c.post(ctx, c.URLs[at]+path, body)
+	answer, err := c.post(ctx, route, c.URLs[at]+path, body)
 
 	if err != nil && isTransient(err) {
 		c.current.CompareAndSwap(at, (at+1)%uint32(len(c.URLs)))
@@ -300,7 +324,7 @@ func (c *Client) attempt(ctx context.Context, topic, route string, query url.Val
 	return answer, err
 }
 
-func (c *Client) post(ctx context.Context, address string, body []byte) ([]byte, error) {
+func (c *Client) post(ctx context.Context, route, address string, body []byte) ([]byte, error) {
 	request, err := http.NewRequestWithContext(ctx, http.MethodPost, address, bytes.NewReader(body))
 	if err != nil {
 		return nil, &Error{Code: "invalid", Message: err.Error(), Hint: "check the URL"}
@@ -309,7 +333,11 @@ func (c *Client) post(ctx context.Context, address string, body []byte) ([]byte,
 		request.Header.Set("Authorization", "Bearer "+c.Token)
 	}
 
-	response, err := c.HTTP.Do(request)
+	// No node redirects. Following would drop the job, and could send the token in clear text.
+	direct := *c.HTTP
+	direct.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
+
+	response, err := direct.Do(request)
 	if err != nil && strings.Contains(err.Error(), "x509: ") {
 		return nil, &Error{Code: "refused", Message: err.Error(), Hint: "check NARAD_CERTS_DIR"}
 	} else if err != nil {
@@ -321,15 +349,41 @@ func (c *Client) post(ctx context.Context, address string, body []byte) ([]byte,
 	if err != nil {
 		return nil, err
 	}
-	if response.StatusCode < 300 {
-		return answer, nil
+	if !isSuccess(route, response, answer) {
+		return nil, parseError(response, answer)
+	}
+	return answer, nil
+}
+
+// isSuccess accepts only what a node sends, since a proxy's default page has the status 200 too.
+func isSuccess(route string, response *http.Response, answer []byte) bool {
+	switch route {
+	case "produce":
+		return response.StatusCode == http.StatusAccepted && len(answer) == 0
+	case "leases":
+		isLines := strings.HasPrefix(response.Header.Get("Content-Type"), "application/x-ndjson")
+		hasLease := bytes.Contains(answer, []byte(`"receipt_handle":`))
+		return response.StatusCode == http.StatusOK && (hasLease || (isLines && len(answer) == 0))
+	default:
+		return response.StatusCode == http.StatusNoContent
+	}
+}
+
+func parseError(response *http.Response, answer []byte) *Error {
+	var failure struct{ Error Error }
+	err := json.Unmarshal(answer, &failure)
+
+	// Many gateways' errors have a code and a message too, but no hint.
+	if err != nil || failure.Error.Code == "" || !bytes.Contains(answer, []byte(`"hint":`)) {
+		failure.Error = Error{
+			Code:    "proxy",
+			Message: fmt.Sprintf("the response %s is not a node's", response.Status),
+			Hint:    "check the address, and the proxy's settings",
+		}
 	}
 
-	// A proxy's answer is no JSON, and keeps these words.
-	failure := struct{ Error Error }{Error{Code: "proxy", Message: response.Status, Hint: "check it"}}
-	_ = json.Unmarshal(answer, &failure)
 	failure.Error.Status = response.StatusCode
-	return nil, &failure.Error
+	return &failure.Error
 }
 
 func isTransient(err error) bool {
