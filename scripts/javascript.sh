@@ -18,7 +18,7 @@ The package is left in target/javascript.
 USAGE
 }
 
-TESTS=(queue worker outages manual)
+TESTS=(queue worker proxies tls applications outages manual)
 OLD_TREE=""
 FAILED=()
 case "$#:${1:-}" in
@@ -39,7 +39,7 @@ source "$ROOT/scripts/clients-lib.sh"
 MADE="$(readlink -m "$TARGET_DIR/javascript")"
 NARAD="$(program)"
 RUN="$(scratch_dir narad-javascript)"
-export NARAD NARAD_ROOT="$ROOT" NARAD_TSC="$MADE/node_modules/.bin/tsc"
+export NARAD NARAD_ROOT="$ROOT" NARAD_TOOLS="$MADE/node_modules" NARAD_TSC="$MADE/node_modules/.bin/tsc"
 unset NARAD_SERVER NARAD_CONTEXT
 
 # run_tests APP NAME...: goes on after a failure, so that one run shows all of them.

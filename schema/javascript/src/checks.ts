@@ -1,5 +1,8 @@
 // Checks of arguments, which plain JavaScript does not get from the types.
 
+/** Longer timers of Node.js would fire at once. */
+export const TIMER_MAX_MS = 2 ** 31 - 1;
+
 /** A Map, since a plain object would also find `constructor`. */
 const OTHER_QUEUES = new Map([
   ["delay", "write delayMs"],
@@ -34,9 +37,8 @@ export function checkWhole(name: string, value: number, least: number, most: num
   throw new RangeError(`${name} must be a whole number from ${least} to ${most}, not ${given}`);
 }
 
-/** Longer timers of Node.js would fire at once. */
 export function checkTimer(name: string, ms: number): number {
-  return checkWhole(name, ms, 1, 2 ** 31 - 1);
+  return checkWhole(name, ms, 1, TIMER_MAX_MS);
 }
 
 /** A computed delay may have a fraction, or have passed already. */

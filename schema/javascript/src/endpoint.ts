@@ -1,26 +1,31 @@
 // Requests to one address, over connections that stay open.
 
-import * as http from "node:http";
-import * as net from "node:net";
-import * as tls from "node:tls";
+import http from "node:http";
+import https from "node:https";
+import net from "node:net";
+import tls from "node:tls";
 import { errorOf, NaradError, UnknownOutcomeError, UnsentError } from "./errors.js";
 import { Exchange, type Reply } from "./exchange.js";
+import { type Expected, isSuccess, parseLines, problemIn } from "./responses.js";
 import { type Address, type Credentials, loadCredentials, type Settings } from "./settings.js";
 
 /** The name in every node's certificate, whatever its address. */
 const NODE_NAME = "node.narad.internal";
 /** Below the minute after which load balancers close an idle connection. */
 export const IDLE_MS = 30_000;
-/** The long polls of a worker's 64 topics, and as many other calls. */
+/** For each pool: twice a worker's 64 topics, and far below a process's limit of open files. */
 const CONNECTIONS_MAX = 128;
 /** Beyond so many open requests, those that name a `pool` leave the common one to the others. */
 const CROWD = 32;
+/** A poll that may wait longer is idle, and carries no acks. */
+const BUSY_WAIT_MS = 1;
 /** A longer round trip is more likely a lost packet or a blocked event loop. */
 const ROUND_TRIP_MAX_MS = 500;
 
 export interface Request {
   method: "GET" | "POST";
   path: string;
+  expects: Expected;
   body?: string;
   /** How long the node may hold a long poll. */
   waitMs?: number;
@@ -50,11 +55,9 @@ export class Endpoint {
   /** Its probes tell only that it runs, as those of older nodes do. */
   hidesCondition = false;
   readonly #settings: Settings;
-  readonly #agent = new http.Agent({
-    keepAlive: true,
-    timeout: IDLE_MS,
-    maxSockets: CONNECTIONS_MAX,
-  });
+  readonly #host: string;
+  readonly #port: number;
+  readonly #agent: http.Agent;
   #credentials: Credentials | undefined;
   #hasReachedNode = false;
   #openRequests = 0;
@@ -65,11 +68,27 @@ export class Endpoint {
     this.isExpected = true;
   };
 
+  readonly #checkName = (_: string, certificate: tls.PeerCertificate): Error | undefined =>
+    tls.checkServerIdentity(NODE_NAME, certificate) &&
+    tls.checkServerIdentity(this.#host, certificate);
+
   constructor(address: Address, settings: Settings, isGiven: boolean) {
     this.address = address;
     this.isExpected = isGiven;
     this.#settings = settings;
-    Object.assign(this.#agent, { createConnection: () => this.#timeDial(this.#connect()) });
+
+    const { protocol, hostname, port } = address.url;
+    const isSecure = protocol === "https:";
+    this.#host = hostname.replace(/^\[|\]$/g, "");
+    this.#port = Number(port || (isSecure ? 443 : 80));
+
+    const { Agent } = isSecure ? https : http;
+    const agent = new Agent({ keepAlive: true, timeout: IDLE_MS, maxSockets: CONNECTIONS_MAX });
+    this.#agent = Object.assign(agent, {
+      createConnection: () => this.#timeDial(this.#connect().setNoDelay()),
+      // An agent keeps a pool for each name.
+      getName: (options?: { pool?: string }) => options?.pool ?? "(common)",
+    });
   }
 
   get name(): string {
@@ -83,9 +102,8 @@ export class Endpoint {
   /** Sends a probe, which waits for no free connection, carries no secret and keeps no process. */
   askHealth(): Exchange {
     // Without a call that fails here, nothing else would notice a rotated certificate.
-    if (!this.#credentials || this.#openRequests === 0) {
-      this.#credentials = loadCredentials(this.#settings);
-    }
+    if (!this.#credentials) this.#loadCredentials();
+    else if (this.#openRequests === 0) this.#refreshCredentials();
 
     const exchange = this.#open({ method: "GET", path: "/healthz", pool: "(probes)" }, undefined);
     exchange.unref();
@@ -94,39 +112,48 @@ export class Endpoint {
 
   /** Makes one attempt. It fails only with a `NaradError`. */
   async send(request: Request, onOpen?: OnOpen): Promise<Answer> {
-    this.#credentials ??= loadCredentials(this.#settings);
-    const { authorization } = this.#credentials;
+    const { authorization } = this.#credentials ?? this.#loadCredentials();
 
     try {
       return await this.#exchange(request, authorization, onOpen);
     } catch (error) {
       // A secret or a certificate may have been rotated.
-      this.#credentials = loadCredentials(this.#settings);
-      const isLoginOver = /^(wrongSecret|loginEnded)$/.test((error as NaradError).code);
-      if (!isLoginOver || authorization === this.#credentials.authorization) throw error;
+      const { code } = error as NaradError;
+      const isLoginOver = code === "wrongSecret" || code === "loginEnded";
+      if (isLoginOver || code === "refused") this.#loadCredentials();
+      else this.#refreshCredentials();
 
-      return await this.#exchange(request, this.#credentials.authorization, onOpen);
+      const renewed = this.#credentials?.authorization;
+      if (!isLoginOver || renewed === authorization) throw error;
+
+      return await this.#exchange(request, renewed, onOpen);
+    }
+  }
+
+  #loadCredentials(): Credentials {
+    this.#credentials = loadCredentials(this.#settings, this.address);
+    return this.#credentials;
+  }
+
+  #refreshCredentials(): void {
+    try {
+      this.#loadCredentials();
+    } catch {
+      // A rotation may be half done. The former credentials serve until they are refused.
     }
   }
 
   #connect(): net.Socket {
-    const { url, isNode } = this.address;
-    const host = url.hostname.replace(/^\[|\]$/g, "");
-    if (url.protocol === "http:") return net.connect(Number(url.port || 80), host).setNoDelay();
+    const host = this.#host;
+    if (this.address.url.protocol === "http:") return net.connect(this.#port, host);
 
-    // A load balancer may have a public certificate, for its own name.
-    const own = this.#credentials?.authorities;
-    const socket = tls.connect({
+    return tls.connect({
       host,
-      port: Number(url.port || 443),
+      port: this.#port,
       ...(net.isIP(host) ? {} : { servername: host }),
-      ...(own ? { ca: isNode ? own : [own, ...tls.rootCertificates] } : {}),
-      ...this.#credentials?.identity,
-      checkServerIdentity: (_, certificate) =>
-        tls.checkServerIdentity(NODE_NAME, certificate) &&
-        tls.checkServerIdentity(host, certificate),
+      ...this.#credentials?.tlsOptions,
+      checkServerIdentity: this.#checkName,
     });
-    return socket.setNoDelay();
   }
 
   #timeDial(socket: net.Socket): net.Socket {
@@ -140,17 +167,37 @@ export class Endpoint {
     });
   }
 
-  #open(request: Request, authorization: string | undefined): Exchange {
+  #open(request: Omit<Request, "expects">, authorization: string | undefined): Exchange {
     const { url } = this.address;
     const { method, body, waitMs = 0 } = request;
     const headers = authorization ? { host: url.host, authorization } : { host: url.host };
     const path = url.pathname.replace(/\/$/, "") + request.path;
     const callMs = Math.min(this.#settings.callMs, request.limitMs ?? Infinity);
 
-    // The agent keeps a pool for each `host`, which has no say in where it connects.
-    const host = this.#openRequests < CROWD ? undefined : request.pool;
-    const options = { agent: this.#agent, host, method, path, headers };
-    return new Exchange(options, { body, callMs, waitMs, onLife: this.#onLife });
+    const ownPool = waitMs > BUSY_WAIT_MS ? "(polls)" : request.pool;
+    const pool = this.#openRequests < CROWD ? undefined : ownPool;
+
+    // A library or the runtime may replace the agent, so the request itself says where and how.
+    const options = {
+      protocol: url.protocol,
+      host: this.#host,
+      port: this.#port,
+      method,
+      path,
+      headers,
+      agent: this.#agent,
+      pool,
+    };
+    const tlsOptions = this.#credentials?.tlsOptions;
+    if (tlsOptions) Object.assign(options, tlsOptions, { checkServerIdentity: this.#checkName });
+
+    try {
+      return new Exchange(options, { body, callMs, waitMs, onLife: this.#onLife });
+    } catch (cause) {
+      const message = `${url.origin}: ${(cause as Error).message}`;
+      const hint = "exempt this address from the library that replaces HTTP agents";
+      throw new NaradError("refused", message, hint, { cause });
+    }
   }
 
   #exchange(request: Request, authorization: string | undefined, onOpen?: OnOpen): Promise<Answer> {
@@ -170,21 +217,21 @@ export class Endpoint {
     );
   }
 
-  #parse(request: Request, { status, headers, text }: Reply): Answer {
+  #parse(request: Request, reply: Reply): Answer {
+    const { status, headers, text } = reply;
     const lines = parseLines(text);
-    const isJson = /^application\/(json|x-ndjson)/.test(headers["content-type"] ?? "");
-    if (status < 300 && isJson && lines) {
+    if (lines && isSuccess(request.expects, reply, lines)) {
       this.#hasReachedNode = true;
       return { endpoint: this, headers, lines };
     }
 
     const { origin } = this.address.url;
-    const problem = (lines?.[0] as { error?: NaradError } | undefined)?.error;
+    const problem = problemIn(lines?.[0]);
     if (problem?.code === "unknownPath") {
       const message = `${origin} is too old for ${request.path.split("?")[0]}`;
       throw new NaradError("tooOld", message, "upgrade the node, or check the path of its URL");
     }
-    if (typeof problem?.code === "string") throw errorOf(problem);
+    if (problem) throw errorOf(problem);
 
     // A proxy's answer does not tell whether a node has seen the request.
     const message = `${origin} answers with status ${status}, and not as a node does`;
@@ -215,13 +262,5 @@ export class Endpoint {
       ? "check that the node runs, with http two ports above listen; or name that port as a URL"
       : "check that the node runs, and its setting http";
     return new UnsentError("unavailable", message, hint, { cause });
-  }
-}
-
-function parseLines(text: string): unknown[] | undefined {
-  try {
-    return JSON.parse(`[${text.trimEnd().replaceAll("\n", ",")}]`);
-  } catch {
-    return undefined;
   }
 }

@@ -72,6 +72,23 @@ export class Reject extends Error {
   override name = "Reject";
 }
 
+/** Makes `instanceof` accept the same class of another copy of this package. */
+function shareAmongCopies(name: string, kind: { prototype: Error }): void {
+  const brand = Symbol.for(`narad.${name}`);
+  Object.defineProperty(kind.prototype, brand, { value: true });
+
+  function hasInstance(this: unknown, value: Record<symbol, unknown> | undefined): boolean {
+    // Subclasses inherit this function, and must not accept all that their parent does.
+    if (this !== kind) return Function.prototype[Symbol.hasInstance].call(this, value);
+    return value?.[brand] === true;
+  }
+  Object.defineProperty(kind, Symbol.hasInstance, { value: hasInstance });
+}
+
+// A minifier renames classes, but not these keys.
+const SHARED = { NaradError, UnknownOutcomeError, BulkError, Retry, Postpone, Reject };
+for (const [name, kind] of Object.entries(SHARED)) shareAmongCopies(name, kind);
+
 const NOT_DONE_YET = new Set([
   ...["busy", "unavailable", "frozen", "diskFull", "notOwner", "notLeader", "notReady"],
   ...["shuttingDown", "notMember", "dead", "tooManyLogins"],

@@ -1,8 +1,10 @@
 // One HTTP request and its response, with their time limits.
 
-import * as http from "node:http";
-import type { Socket } from "node:net";
+import http from "node:http";
+import https from "node:https";
+import { Socket } from "node:net";
 import { TLSSocket } from "node:tls";
+import { TIMER_MAX_MS } from "./checks.js";
 
 /** A machine that is gone refuses nothing. This allows for one lost packet and a handshake. */
 const CONNECT_MS = 3_000;
@@ -33,6 +35,12 @@ export interface Terms {
   onLife: () => void;
 }
 
+function isEncrypted(socket: object): boolean {
+  // Bun connects by itself, as the request's protocol says, and shows only a placeholder.
+  if (process.versions.bun && !(socket instanceof Socket)) return true;
+  return (socket as TLSSocket).encrypted === true;
+}
+
 export class Exchange {
   readonly reply: Promise<Reply>;
   /** Whether the peer may have seen the request. */
@@ -45,13 +53,14 @@ export class Exchange {
   #keepsProcess = true;
 
   constructor(options: http.RequestOptions, terms: Terms) {
-    const outgoing = http.request(options);
+    const isSecure = options.protocol === "https:";
+    const outgoing = (isSecure ? https : http).request(options);
     this.#outgoing = outgoing;
     this.#terms = terms;
 
     this.reply = new Promise((resolve, reject) => {
       this.#reject = reject;
-      outgoing.on("socket", (socket) => this.#onSocket(socket));
+      outgoing.on("socket", (socket) => this.#onSocket(socket, isSecure));
       outgoing.on("response", (incoming) => this.#read(incoming, resolve));
       outgoing.on("error", reject);
       outgoing.on("close", () => this.#stopTimer());
@@ -91,11 +100,17 @@ export class Exchange {
     clearTimeout(this.#timer);
   }
 
-  #onSocket(socket: Socket): void {
+  #onSocket(socket: Socket, isSecure: boolean): void {
+    // Nothing is written before this event, so a foreign agent gets no secret in clear text.
+    if (isSecure && !isEncrypted(socket)) {
+      this.abort("another library's HTTP agent has connected without TLS, so nothing was sent");
+      return;
+    }
+
     const { callMs, waitMs } = this.#terms;
     const onConnect = (): void => {
       this.isSent = true;
-      this.allowSilence(callMs + waitMs);
+      this.allowSilence(Math.min(callMs + waitMs, TIMER_MAX_MS));
     };
 
     if (socket.connecting) {

@@ -187,7 +187,8 @@ export class Outbox {
 
     for (const line of lines) line.isUnderWay = true;
     const body = lines.map((line) => line.text).join("\n");
-    const request = { method: "POST", path: this.#path, body, pool: batch.lane.owner } as const;
+    const pool = batch.lane.owner;
+    const request = { method: "POST", path: this.#path, expects: "outcomes", body, pool } as const;
     const answer = await this.#cluster.send(request, this.#plan(batch, lines)).catch(asValue);
 
     for (const line of lines) {

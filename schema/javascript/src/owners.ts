@@ -112,7 +112,8 @@ export class Owners {
   }
 
   async #lookUp(): Promise<void> {
-    const request = { method: "GET", path: this.#path, limitMs: LOOKUP_MS } as const;
+    const path = this.#path;
+    const request = { method: "GET", path, expects: "owners", limitMs: LOOKUP_MS } as const;
     const answer = await this.#cluster.send(request, { atSuspect: "repeat" }).catch(asValue);
     const hasFailed = answer instanceof NaradError;
     const layout = hasFailed ? undefined : (answer.lines[0] as Layout | undefined);
@@ -120,7 +121,7 @@ export class Owners {
     this.#lookup = undefined;
     this.#lookedUpMs = performance.now();
     this.#isUnsupported = hasFailed && answer.code === "tooOld";
-    if (layout?.owners) this.#adopt(layout);
+    if (layout) this.#adopt(layout);
 
     for (const [owner, untilMs] of this.#doubtedUntilMs) {
       if (untilMs < this.#lookedUpMs) this.#doubtedUntilMs.delete(owner);

@@ -2,7 +2,7 @@ import { randomUUID } from "node:crypto";
 import { checkNames, checkTimer, checkTopic } from "./checks.js";
 import { type Cluster, clusterOf } from "./cluster.js";
 import { checkDedupId, encodeJob } from "./codec.js";
-import type { Answer } from "./endpoint.js";
+import type { Answer, Request } from "./endpoint.js";
 import { asValue, BulkError, NaradError } from "./errors.js";
 import { type NewJob, Outbox } from "./outbox.js";
 import type { Added, BulkJob, JobOptions, QueueOptions, TopicSettings } from "./types.js";
@@ -46,13 +46,13 @@ export class Queue<Data = unknown> {
   async create(settings: TopicSettings = {}): Promise<void> {
     checkNames("create", settings, SETTINGS);
 
-    const found = await this.#call("GET", this.#path).catch(asValue);
+    const found = await this.#call({ method: "GET", path: this.#path, expects: "topic" });
     if (!(found instanceof NaradError)) return;
     if (found.code !== "unknownTopic") throw found;
 
     const fields = Object.entries(settings).map(([name, value]) => [snakeCase(name), value]);
     const body = JSON.stringify({ name: this.name, ...Object.fromEntries(fields) });
-    const made = await this.#call("POST", "/v1/topics", body).catch(asValue);
+    const made = await this.#call({ method: "POST", path: "/v1/topics", expects: "created", body });
     if (made instanceof NaradError && made.code !== "topicExists") throw made;
   }
 
@@ -96,9 +96,10 @@ export class Queue<Data = unknown> {
   ): Promise<"waiting" | "running" | undefined> {
     checkNames("cancel", options, ["key"]);
     const query = `dedup_id=${escaped(checkDedupId(dedupId))}&key=${escaped(options.key ?? "")}`;
+    const path = `${this.#path}/cancel?${query}`;
 
     // A repeat after a lost answer could end a later job with the same id.
-    const request = { method: "POST", path: `${this.#path}/cancel?${query}` } as const;
+    const request = { method: "POST", path, expects: "cancelled" } as const;
     const answer = await this.#cluster.call(request, this.#giveUpMs, false).catch(asValue);
 
     if (!(answer instanceof NaradError)) return (answer.lines[0] as { outcome: "waiting" }).outcome;
@@ -106,8 +107,8 @@ export class Queue<Data = unknown> {
     throw answer;
   }
 
-  #call(method: "GET" | "POST", path: string, body = ""): Promise<Answer> {
-    return this.#cluster.call({ method, path, body }, this.#giveUpMs, true);
+  #call(request: Request): Promise<Answer | NaradError> {
+    return this.#cluster.call(request, this.#giveUpMs, true).catch(asValue);
   }
 
   #encode(data: Data, options: JobOptions): NewJob {

@@ -123,8 +123,9 @@ export class Roster {
     if (!endpoint.address.isNode || endpoint.heardMs < this.#listedMs + MEMBERS_AGE_MS) return;
 
     this.#listedMs = performance.now();
+    const path = "/v1/cluster/members?local=true";
     endpoint
-      .send({ method: "GET", path: "/v1/cluster/members?local=true" }, (open) => open.unref())
+      .send({ method: "GET", path, expects: "members" }, (open) => open.unref())
       .then(({ lines }) => this.#setMembers((lines[0] as { members: Member[] }).members, endpoint))
       .catch(() => {
         // The known addresses stay.

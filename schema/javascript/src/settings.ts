@@ -1,10 +1,9 @@
 // Where the nodes are and who we are: the options, over the variables that all clients read.
 
-import { X509Certificate } from "node:crypto";
-import { readFileSync } from "node:fs";
-import { join } from "node:path";
+import { loadTlsOptions, type TlsOptions } from "./certificates.js";
 import { checkNames, checkTimer } from "./checks.js";
 import { NaradError } from "./errors.js";
+import { readFile, textOf, unreadable } from "./files.js";
 import type { ConnectionOptions } from "./types.js";
 
 /** `narad dev` and the packages open HTTP so far above the client port. */
@@ -30,8 +29,8 @@ export interface Settings extends ConnectionOptions {
 
 export interface Credentials {
   authorization: string | undefined;
-  authorities: string | undefined;
-  identity: { cert: string; key: string } | undefined;
+  /** Undefined for an address with http. */
+  tlsOptions: TlsOptions | undefined;
 }
 
 function variable(option: string): string | undefined {
@@ -93,7 +92,7 @@ function parseAddress(given: string, settings: Settings): Address {
 }
 
 /** Reads the files anew, since secrets and certificates are rotated. */
-export function loadCredentials(settings: Settings): Credentials {
+export function loadCredentials(settings: Settings, address: Address): Credentials {
   const { user, certsDir } = settings;
   const password = settings.passwordFile ? readSecret(settings.passwordFile) : settings.password;
   const token = (settings.tokenFile ? readSecret(settings.tokenFile) : settings.token)?.trim();
@@ -110,50 +109,17 @@ export function loadCredentials(settings: Settings): Credentials {
     throw new NaradError("invalid", `${user} has no password`, "set one, or NARAD_CERTS_DIR");
   }
 
-  if (!certsDir || settings.tls === false) {
-    return { authorization, authorities: undefined, identity: undefined };
-  }
+  if (address.url.protocol === "http:") return { authorization, tlsOptions: undefined };
 
-  const own = (ending: string): string => decode(read(join(certsDir, `user.${user}.${ending}`)));
-  return {
-    authorization,
-    authorities: readAuthorities(join(certsDir, "ca.crt")),
-    identity: user && !authorization ? { cert: own("crt"), key: own("key") } : undefined,
-  };
-}
-
-function unreadable(path: string, why: string): NaradError {
-  return new NaradError("invalid", `cannot read ${path}: ${why}`, "check the file and its owner");
-}
-
-function read(path: string): Buffer {
-  try {
-    return readFileSync(path);
-  } catch (error) {
-    throw unreadable(path, (error as Error).message);
-  }
-}
-
-/** Takes the byte order marks that editors add. */
-function decode(bytes: Buffer): string {
-  const isWide = bytes[0] === 0xff && bytes[1] === 0xfe;
-  return bytes.toString(isWide ? "utf16le" : "utf8").replaceAll("\ufeff", "");
+  // A URL may name a load balancer, which may have a public certificate.
+  const directory = settings.tls === false ? undefined : certsDir;
+  const holder = authorization ? undefined : user;
+  return { authorization, tlsOptions: loadTlsOptions(directory, holder, !address.isNode) };
 }
 
 function readSecret(path: string): string {
-  const line = decode(read(path)).replace(/^[\r\n]+|[\r\n]+$/g, "");
+  const line = textOf(readFile(path)).replace(/^[\r\n]+|[\r\n]+$/g, "");
   if (/^[^\n\0\ufffd]+$/.test(line)) return line;
 
   throw unreadable(path, "it must have one line of UTF-8 text");
-}
-
-function readAuthorities(path: string): string {
-  const bytes = read(path);
-  const blocks = decode(bytes).match(/-----BEGIN [^-]*CERTIFICATE-----[^-]*-----END [^-]*-----/g);
-
-  try {
-    return (blocks ?? [bytes]).map((block) => new X509Certificate(block).toString()).join("");
-  } catch {
-    throw unreadable(path, "it has no certificate in PEM or DER format");
-  }
 }

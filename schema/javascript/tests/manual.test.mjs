@@ -35,6 +35,7 @@ for (const [page, lines] of Object.entries(PAGES)) {
     const hasPrinted = () => lines.every((line) => program.output.includes(line));
     await until(() => program.errors || hasPrinted(), program);
     program.child.kill("SIGTERM");
-    assert.deepEqual([await program.ended, program.errors], [[0, null], ""]);
+    assert.deepEqual(await program.ended, [0, null], program.errors);
+    assert.match(program.errors, /^narad: stopping the worker of \w+ at SIGTERM; [\w ]+\n$/);
   });
 }

@@ -136,6 +136,8 @@ export class Balancer {
   /** The next request that matches is kept back, until `release` is called. */
   holds = undefined;
   release = undefined;
+  /** Sees each request first, and returns true to keep it from the nodes. */
+  intercept = undefined;
   #turn = 0;
 
   static async start(t, urls) {
@@ -157,6 +159,8 @@ export class Balancer {
 
   #pass(incoming, outgoing, urls) {
     const { method, headers, url: path } = incoming;
+    if (this.intercept?.(path, outgoing)) return;
+
     if (this.holds?.test(path)) {
       this.holds = undefined;
       this.release = () => this.#pass(incoming, outgoing, urls);

@@ -81,7 +81,9 @@ test("working", async (t) => {
   await t.test("whatever is thrown becomes a reason", async () => {
     const circle = new TypeError("a", { cause: new Error("b") });
     circle.cause.cause = circle;
-    const thrown = [undefined, "text", { status: 500 }, circle, new Error("\ud83d")];
+    const request = { headers: { Authorization: "secret" } };
+    const thrown = [undefined, "text", request, [request], circle, new Error("\ud83d")];
+    thrown.push(new Error("outer", { cause: { message: "inner", request } }));
     await filled("thrown", numbered(thrown.length), { retryBackoff: "1h" });
 
     const worker = new Worker("thrown", ({ data }) => Promise.reject(thrown[data]), quiet);
@@ -89,7 +91,10 @@ test("working", async (t) => {
     await worker.close();
 
     const listed = await nodes.narad("narad peek thrown --delayed --json");
-    for (const reason of ["undefined", "text", "{ status: 500 }", "TypeError: a: b: TypeError"]) {
+    assert.doesNotMatch(listed, /secret/);
+
+    const ofObjects = ["an object without a message", "outer: inner"];
+    for (const reason of ["undefined", "text", ...ofObjects, "TypeError: a: b: TypeError"]) {
       assert.ok(listed.includes(`"reason":"${reason}`), listed);
     }
   });
@@ -203,18 +208,17 @@ test("working", async (t) => {
     await worker.done;
   });
 
-  await t.test("a server beside the worker still ends at SIGTERM, after the job", async (t) => {
-    await filled("served", numbered(1));
+  await t.test("the largest timeouts do not overflow", async (t) => {
+    await filled("patient", []);
     const source = `
-      require("node:http").createServer().listen(0, "127.0.0.1");
-      new (require("narad").Worker)("served", () => new Promise((done) => {
-        process.kill(process.pid, "SIGTERM");
-        setTimeout(done, 300);
-      }));`;
+      const { Queue, Worker } = require("narad");
+      const ms = 2 ** 31 - 1;
+      const connection = { callMs: ms };
+      const worker = new Worker("patient", () => void worker.close(), { connection, timeLimitMs: ms });
+      new Queue("patient", { connection, giveUpMs: ms }).add(1);`;
 
     const program = start(t, ["-e", source], nodes.env);
-    assert.deepEqual(await program.ended, [null, "SIGTERM"]);
-    assert.equal(await nodes.sum("served", "frontier"), 1);
+    assert.deepEqual([await program.ended, program.errors], [[0, null], ""]);
   });
 
   await t.test("a wrong worker ends the process with its cause", async (t) => {

@@ -111,14 +111,15 @@ export class Leases {
   /** After trouble it goes straight to the owner, from which the usual node may be cut off. */
   async #post(route: Route, lease: Lease, body: string, trail: Trail): Promise<Answer> {
     const { cluster } = this.#setup;
-    const { path, owners, visits } = lease.source;
+    const { owners, visits } = lease.source;
     const owner = owners[lease.message.partition] ?? "(unknown)";
     if (trail.failedAt) visits.settleDirectly();
 
     const isDirect = visits.settlesDirectly && trail.failedAt?.id !== owner;
     const to = isDirect ? await cluster.roster.reach([owner]) : undefined;
 
-    const request = { method: "POST", path: `${path}/${route}`, body, pool: owner } as const;
+    const path = `${lease.source.path}/${route}`;
+    const request = { method: "POST", path, expects: "outcomes", body, pool: owner } as const;
     return await cluster.send(request, { atSuspect: "repeat", to, trail });
   }
 

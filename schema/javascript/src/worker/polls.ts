@@ -203,7 +203,8 @@ export class Polls {
 
     const acks = carried.map((lease) => lease.message.receipt_handle).join(",");
     const body = acks && JSON.stringify({ acks });
-    const answer = await cluster.send({ method: "POST", path, body, waitMs }, plan).catch(asValue);
+    const request = { method: "POST", path, expects: "leases", body, waitMs } as const;
+    const answer = await cluster.send(request, plan).catch(asValue);
 
     const hasFailed = answer instanceof NaradError;
     this.#acks.answer(carried, hasFailed ? "" : String(answer.headers["narad-acks"] ?? ""));

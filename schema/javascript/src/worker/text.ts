@@ -1,6 +1,5 @@
 // The words of reasons and of the log.
 
-import { inspect } from "node:util";
 import { Reject, Retry } from "../errors.js";
 import { membersOf } from "./thrown.js";
 
@@ -17,9 +16,16 @@ export function plainLine(text: string): string {
   return uncoloured.replace(/\p{Cc}/gu, " ").trim();
 }
 
+/** An object's other fields are left out: a failed request, for example, holds its secrets. */
+function describeValue(value: unknown): string {
+  if (Object(value) !== value) return String(value);
+
+  const { message } = value as { message?: unknown };
+  return typeof message === "string" ? message : "an object without a message; throw an Error";
+}
+
 function describe(error: unknown, depth: number): string {
-  if (typeof error === "string") return error;
-  if (!(error instanceof Error)) return inspect(error, { breakLength: Infinity });
+  if (!(error instanceof Error)) return describeValue(error);
 
   const isPlain = error.name === "Error" || error instanceof Retry || error instanceof Reject;
   const own = [isPlain ? "" : error.name, error.message].filter(Boolean).join(": ");

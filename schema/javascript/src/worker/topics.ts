@@ -24,7 +24,7 @@ interface Settings {
 
 interface Description {
   settings?: Settings;
-  partitions?: { owner: string }[];
+  partitions: { owner: string }[];
 }
 
 export class Source {
@@ -77,9 +77,10 @@ export class Source {
   async #readSettings({ cluster, log }: Setup): Promise<Settings> {
     this.describedMs = performance.now();
     const plan = { atSuspect: "repeat", trail: this.#describeTrail } as const;
-    const { lines } = await cluster.send({ method: "GET", path: this.path }, plan);
+    const request = { method: "GET", path: this.path, expects: "topic" } as const;
+    const { lines } = await cluster.send(request, plan);
 
-    const { settings, partitions = [] } = (lines[0] ?? {}) as Description;
+    const { settings, partitions } = lines[0] as Description;
     if (settings?.dedup_until_done === undefined) {
       throw new NaradError("tooOld", "the node is too old", "upgrade it to 0.12.0 or newer");
     }

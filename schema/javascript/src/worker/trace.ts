@@ -9,7 +9,7 @@ const DETAIL_MAX_BYTES = 4_096;
 const ERRORS_MAX = 5;
 /** The first frame of the code that calls handlers. A bundle hides the path, and keeps them. */
 const WORKER_FRAME =
-  /(?:\n {4}at .*runInAsyncScope.*)?\n {4}at .*[\\/]narad[\\/]dist[\\/]worker[\\/]/;
+  /(?:\n {4}at .*runInAsyncScope.*)?\n {4}at .*[\\/](?:narad|schema.javascript)[\\/]dist[\\/]worker[\\/]/;
 
 /** Undefined if there is no frame to show. */
 export function traceOf(thrown: unknown): string | undefined {

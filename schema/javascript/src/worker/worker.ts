@@ -85,12 +85,26 @@ export class Worker<Data = unknown> {
   }
 
   #listen(signal: AbortSignal | undefined): () => void {
-    if (!signal) return closeOnSignals((force) => this.#stop(force));
+    if (!signal) return closeOnSignals((name, force) => this.#stopAtSignal(name, force));
 
     const stop = (): void => this.#stop(false);
     signal.addEventListener("abort", stop);
     if (signal.aborted) stop();
     return () => signal.removeEventListener("abort", stop);
+  }
+
+  #stopAtSignal(name: string, force: boolean): void {
+    const { isStopping, isForced } = this.#state;
+    const { sources, log } = this.#setup;
+
+    if (!isStopping || (force && !isForced)) {
+      const topics = sources.map((source) => source.name).join(",");
+      const fate = force ? "go back" : "may finish";
+      const hint = name === "SIGHUP" ? "; to outlive SIGHUP, pass the option signal" : "";
+      log(`stopping the worker of ${topics} at ${name}; running jobs ${fate}${hint}`);
+    }
+
+    this.#stop(force);
   }
 
   #stop(force: boolean): void {

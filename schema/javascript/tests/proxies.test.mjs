@@ -1,0 +1,92 @@
+// What stands between the package and a node: a proxy's own responses, and the pool of connections.
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { Queue, Worker } from "narad";
+import { Balancer, Nodes, start, until } from "./support.mjs";
+
+const JSON_TYPE = { "content-type": "application/json" };
+const LINES_TYPE = { "content-type": "application/x-ndjson" };
+const PAGES = [
+  [200, { "content-type": "text/html" }, "<html>We are back soon.</html>"],
+  [200, JSON_TYPE, '{"ok":true}'],
+  [200, JSON_TYPE, ""],
+  [200, JSON_TYPE, "null"],
+  [200, LINES_TYPE, '{"status":"maintenance"}'],
+  [202, LINES_TYPE, '{"ok":true}'],
+  [302, { location: "/login" }, ""],
+  [404, JSON_TYPE, '{"error":{"code":"NotFound","message":"no backend"}}'],
+];
+
+function show([status, headers, body], outgoing) {
+  outgoing.writeHead(status, headers).end(body);
+  return true;
+}
+
+test("behind a proxy", async (t) => {
+  const nodes = await Nodes.start(t, "1");
+  const startBalancer = (t) => Balancer.start(t, [nodes.url("n1")]);
+
+  await t.test("no page counts as a node's success", async (t) => {
+    const balancer = await startBalancer(t);
+    const { connection } = balancer;
+    const queue = new Queue("t", { connection });
+    const refusal = { code: "refused", message: /not as a node does/ };
+
+    for (const page of PAGES) {
+      balancer.intercept = (path, outgoing) => path !== "/login" && show(page, outgoing);
+      await assert.rejects(queue.add(1), refusal);
+      await assert.rejects(queue.create(), refusal);
+      await assert.rejects(queue.cancel("a"), refusal);
+      await assert.rejects(new Worker("t", () => {}, { connection }).done, refusal);
+    }
+    assert.deepEqual(balancer.paths, []);
+  });
+
+  await t.test("polls and acks are repeated until a node answers", async (t) => {
+    const balancer = await startBalancer(t);
+    const { connection } = balancer;
+    const queue = new Queue("paged", { connection });
+    await queue.create({ partitions: 1 });
+    await queue.add("job");
+
+    const pagesLeft = { leases: [...PAGES], acks: [...PAGES] };
+    balancer.intercept = (path, outgoing) => {
+      const page = pagesLeft[/leases|acks/.exec(path)?.[0]]?.shift();
+      return page && show(page, outgoing);
+    };
+
+    const runs = [];
+    const handle = (job) => runs.push(job.data) && void worker.close();
+    const worker = new Worker("paged", handle, { connection, log: () => {} });
+    await worker.done;
+
+    assert.deepEqual([runs, pagesLeft], [["job"], { leases: [], acks: [] }]);
+    assert.equal(await nodes.sum("paged", "frontier"), 1);
+  });
+
+  await t.test("idle polls leave connections for adds and acks", async (t) => {
+    const balancer = await startBalancer(t);
+    await nodes.narad("narad topic create idle && narad topic create busy");
+    await nodes.narad("echo 1 | narad produce busy");
+
+    // These polls never end, so whatever waits behind them waits for ever.
+    let polls = 0;
+    balancer.intercept = (path) => path.includes("idle/leases") && ++polls > 0;
+
+    const source = `
+      const { Queue, Worker } = require("narad");
+      const connection = { callMs: 3_600_000 };
+      new Worker("busy", async ({ data }) => {
+        if (data === 2) return;
+        for (let count = 0; count < 200; count++) new Worker("idle", () => {}, { connection });
+        await require("node:events").once(process.stdin, "data");
+        await new Queue("busy", { connection }).add(2);
+      }, { connection });`;
+    const program = start(t, ["-e", source], { NARAD_SERVER: balancer.connection.servers[0] });
+
+    await until(() => polls >= 128, program);
+    program.child.stdin.write("go");
+    await until(async () => (await nodes.sum("busy", "hwm")) === 2, program);
+    await until(async () => (await nodes.sum("busy", "frontier")) > 0, program);
+  });
+});
