@@ -59,6 +59,17 @@ class Certificates(Case):
         (self.dir / "ca.crt").write_text("")
         self.assertIn("no certificate in PEM or DER", str(await self.refusal()))
 
+    async def test_a_context_lasts_until_a_file_changes(self) -> None:
+        self.openssl("ca", AUTHORITY)
+        self.openssl("user.web", "")
+        credentials = Credentials(self.dir, "web")
+
+        for name in "ca", "user.web":
+            context, _ = load(credentials)
+            self.assertIs(load(credentials)[0], context)
+            self.openssl(name, AUTHORITY)
+            self.assertIsNot(load(credentials)[0], context)
+
     async def test_intermediate_alone_as_authority(self) -> None:
         self.openssl("root", AUTHORITY)
         self.openssl("ca", f"{AUTHORITY} -CA root.crt -CAkey root.key")

@@ -109,7 +109,7 @@ class Client(Calls):
                 loop.call_soon_threadsafe(stopping.set)
 
         with working(on_signal if stop is None else None):
-            ending = await worker.run(stopping)
+            ending = await worker.run(stopping, lambda: worker.signalled)
         if ending is not None:
             raise ending
 

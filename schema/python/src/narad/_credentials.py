@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import codecs
+import functools
 import os
 import re
 import ssl
@@ -22,6 +23,8 @@ TLS_MODES = {"": None, "off": False, "optional": True, "required": True}
 _SECRET_MAX_CHARS = 1 << 16
 #: As for the command line. A system's whole trust store is a fifth of it.
 _AUTHORITIES_MAX_BYTES = 1 << 20
+#: Each rotation of certificates leaves a TLS context behind.
+_CONTEXTS_MAX = 32
 #: Makes every certificate of ca.crt an authority, not only the self-signed ones. Python 3.9 has no name for it.
 _PARTIAL_CHAIN = getattr(ssl, "VERIFY_X509_PARTIAL_CHAIN", 0x80000)
 _PEM_CERTIFICATE = re.compile(r"(?:^|[\r\n]|(?<=-----))-----BEGIN CERTIFICATE-----(.*?)-----END CERTIFICATE-----", re.S)
@@ -94,12 +97,28 @@ def load(credentials: Credentials) -> tuple[ssl.SSLContext | None, tuple[str, st
             raise _no_certificate("a login needs TLS and ca.crt")
         return None, login
 
+    directory = Path(credentials.certs_dir)
+    names = ["ca.crt", f"user.{holder}.crt", f"user.{holder}.key"] if holder else ["ca.crt"]
+    contents = tuple(_content(directory / name) for name in names)
+    return _context(directory, holder, contents), login
+
+
+def _content(path: Path) -> bytes:
+    try:
+        return _read(path)[0]
+    except OSError as cause:
+        raise _no_certificate(f"cannot read {path}: {cause.strerror}") from None
+
+
+@functools.lru_cache(_CONTEXTS_MAX)
+def _context(directory: Path, holder: str | None, _contents: tuple[bytes, ...]) -> ssl.SSLContext:
+    """Parsing blocks the event loop, so it is repeated only when the files' contents change."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.hostname_checks_common_name = False
     context.verify_flags = (context.verify_flags | _PARTIAL_CHAIN) & ~ssl.VERIFY_X509_STRICT
 
-    path = Path(credentials.certs_dir, "ca.crt")
+    path = directory / "ca.crt"
     what = str(path)
     try:
         _trust(context, path)
@@ -111,7 +130,7 @@ def load(credentials: Credentials) -> tuple[ssl.SSLContext | None, tuple[str, st
         raise _no_certificate(f"cannot read {what}: {cause.strerror}") from None
     except ValueError as cause:
         raise _no_certificate(f"cannot read {what}: {cause}") from None
-    return context, login
+    return context
 
 
 def _read(path: Path) -> tuple[bytes, str]:

@@ -69,4 +69,8 @@ def handle(delivery):
 client.produce(topic, [narad.Record(value) for value in (b"a", b"b", b"fails")])
 result(library.spawn(client.work, topic, handle, concurrency=3, retry_delay_ms=0))
 assert begun == [1, 1, 1, 2], begun
-assert [(type(record.exc_info[1]), thread) for record, thread in logged] == [(library.Timeout, os.getpid())], logged
+
+failure, stop = (record for record, _ in logged)
+assert type(failure.exc_info[1]) is library.Timeout, logged
+assert stop.getMessage().startswith("stopping the worker"), logged
+assert all(thread == os.getpid() for _, thread in logged), logged

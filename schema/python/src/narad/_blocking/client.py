@@ -51,10 +51,12 @@ class _Work:
         self._stop = stop
         self._pid = os.getpid()
         self._running = False
+        self._is_signalled = False
         #: Set by a signal or by the interpreter's exit. Not an event: a signal handler must take no lock.
         self.asked_to_stop = False
 
-    def ask_to_stop(self) -> None:
+    def on_signal(self) -> None:
+        self._is_signalled = True
         self.asked_to_stop = True
 
     async def run(self, options: Options) -> BaseException | None:
@@ -64,7 +66,7 @@ class _Work:
 
         self._running = True
         stopping = asyncio.Event()
-        task = spawn(worker.run(stopping))
+        task = spawn(worker.run(stopping, lambda: self._is_signalled))
         try:
             while not task.done():
                 if self.is_stopped():
@@ -82,7 +84,7 @@ class _Work:
 
     def finish(self) -> None:
         """At the interpreter's exit, which would cut running handlers off."""
-        self.ask_to_stop()
+        self.asked_to_stop = True
         while self._pid == os.getpid() and (self._running or self._threads.are_busy()):
             threading.Event().wait(_STOP_CHECK_S)  # a sleep that lets the handlers run if they are greenlets
 
@@ -265,7 +267,7 @@ class BlockingClient:
 
         thread = background()
         thread.check_caller()
-        with working(work.ask_to_stop if stop is None else None):
+        with working(work.on_signal if stop is None else None):
             atexit.register(work.finish)
             try:
                 ending = thread.run(work.run(options), wake_s=_STOP_CHECK_S)

@@ -131,7 +131,7 @@ class Worker:
         poll_here = self._poll_here if polls_here else None
         runner.attach(Link(self._jobs, self._may_start, self.look, self._take_over, check_time, poll_here))
 
-    async def run(self, stop: asyncio.Event) -> BaseException | None:
+    async def run(self, stop: asyncio.Event, is_signalled: Callable[[], bool]) -> BaseException | None:
         """Returns what a handler has ended the worker with. Raising a SystemExit would end the event loop too."""
         helpers: list[Task] = [spawn(keeper.run()) for keeper in self._keepers.values()]
         if limit := self._options.time_limit:
@@ -143,6 +143,10 @@ class Worker:
         try:
             ends: list[asyncio.Future[Any]] = [fetching, asked, self._stop.begun]
             await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+            if is_signalled():
+                topics = ",".join(self._keepers)
+                log(logging.WARNING, "stopping the worker of %s at a signal; running jobs may finish", topics)
+
             self._wind_down(STOP_GRACE_S)
             await self._await_handlers()
         finally:
