@@ -21,7 +21,7 @@ usage: scripts/bench.sh [--check] [--peers | --only "COMMAND…"] [--dir DIR] [-
                (default: the first three; each of the others takes some minutes more)
   --dir DIR    where data goes, on a real disk with 8 GiB of room (default: /var/tmp, or target)
   --out DIR    where results go (default: bench/results/TIME-COMMIT)
-  -- OPTION…   go to each benchmark, as in --only outage -- --narad /usr/bin/narad --tls
+  -- OPTION…   go to each benchmark, as in --only drain -- --live 4GiB
 
 The full versions, which take longer and say more: narad-bench COMMAND --help.
 USAGE

@@ -1,7 +1,9 @@
 //! `narad-bench drain`: how fast many small partitions leave a node, and how fast topics are
-//! created.
+//! created. `live.rs` has the drain of large partitions beside clients.
 //!
 //! Each size has a fresh cluster. Every partition's record is read back from its new owner.
+
+mod live;
 
 use crate::error::{RigError, call};
 use crate::limits::PAIRS_MIN;
@@ -15,6 +17,7 @@ use crate::rig::drive;
 use crate::rig::memory::MemoryDisk;
 use crate::rig::turns::{Turns, ratios};
 use crate::stop::Stop;
+use crate::units::parse_bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use narad_core::defaults::{ALL_PARTITIONS_MAX, PARTITIONS_MAX, TOPICS_MAX};
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
@@ -56,6 +59,7 @@ const LOOK_OVER_LINK_EVERY: Duration = Duration::from_millis(10);
 #[command(
     mut_arg("partitions", default_with_rtt(Some("200"))),
     mut_arg("topics", |arg| default_with_rtt(None)(arg).conflicts_with("rtt")),
+    group(clap::ArgGroup::new("repeated").args(["rtt", "live"])),
     after_help = "With --rtt, the default is --partitions 200, and no creation of topics is timed."
 )]
 pub struct DrainArgs {
@@ -69,8 +73,12 @@ pub struct DrainArgs {
     /// /dev/shm
     #[arg(long, conflicts_with = "keep")]
     pub in_memory: bool,
-    /// Drains of each number of partitions over that link
-    #[arg(long, requires = "rtt", default_value_t = 9, value_name = "N")]
+    /// Instead, drain so many bytes with TLS and producers on every node, in turns with the
+    /// adaptive throttle and without one
+    #[arg(long, value_parser = parse_bytes, value_name = "SIZE", conflicts_with_all = ["partitions", "per_topic", "topics"])]
+    pub live: Option<u64>,
+    /// Drains of each kind, with --rtt or --live
+    #[arg(long, requires = "repeated", default_value_t = 9, value_name = "N")]
     pub rounds: u32,
     /// Partitions of 4 KiB on the node that is drained, for each run
     #[arg(long, default_value = "1000,10000", value_delimiter = ',', num_args = 0.., value_name = "N,…", value_parser = clap::value_parser!(u32).range(1..=ALL_PARTITIONS_MAX as i64 - 4))]
@@ -81,13 +89,31 @@ pub struct DrainArgs {
     /// Topics that are created one after the other, for each run
     #[arg(long, default_value = "100,1000,10000", value_delimiter = ',', num_args = 0.., value_name = "N,…", value_parser = clap::value_parser!(u32).range(1..=TOPICS_MAX as i64))]
     pub topics: Vec<u32>,
-    /// An earlier program, from release 0.9.0 on, which drains the first number of partitions in
-    /// turns with ours
+    /// An earlier program, from release 0.9.0 on, which drains the first number of partitions, or
+    /// the bytes of --live, in turns with ours
     #[arg(long, value_name = "PATH")]
     pub baseline: Option<std::path::PathBuf>,
     /// Exit with 1 when a bar falls short
     #[arg(long)]
     pub check: bool,
+}
+
+impl DrainArgs {
+    fn baseline_cluster(&self) -> ClusterArgs {
+        ClusterArgs {
+            narad: self.baseline.clone(),
+            ..self.cluster.clone()
+        }
+    }
+
+    /// What the data and its copy may take.
+    fn room_bytes(&self) -> u64 {
+        let partitions = self.partitions.iter().copied().max().unwrap_or(0);
+        match self.live {
+            Some(bytes) => bytes.saturating_mul(2).saturating_add(4 << 30),
+            None => u64::from(partitions) * PARTITION_ROOM_BYTES + (1 << 30),
+        }
+    }
 }
 
 /// Runs everything.
@@ -99,12 +125,13 @@ pub async fn run(args: &DrainArgs, stop: &Stop) -> Result<BarReport, RigError> {
     let link = args.link.open(1 + RECEIVERS as usize)?;
 
     let mut args = args.clone();
-    let room_bytes = u64::from(args.partitions.iter().copied().max().unwrap_or(0))
-        * PARTITION_ROOM_BYTES
-        + (1 << 30);
+    let room_bytes = args.room_bytes();
     let _mounted = MemoryDisk::replace(&mut args.cluster.dir, args.in_memory, room_bytes)?;
     let args = &args;
     let machine = Machine::of(&args.cluster.dir);
+    if let Some(bytes) = args.live {
+        return live::run(args, bytes, machine, stop).await;
+    }
     if let Some(link) = link {
         return over_link(args, &link, machine, stop).await;
     }
@@ -206,10 +233,7 @@ async fn against_baseline(
             "--baseline needs a number of --partitions".into(),
         ));
     };
-    let baseline = ClusterArgs {
-        narad: args.baseline.clone(),
-        ..args.cluster.clone()
-    };
+    let baseline = args.baseline_cluster();
     let seconds = Turns::cold(PAIRS_MIN).of_two("against the baseline", async |side| {
         let cluster = [&args.cluster, &baseline][side];
         Ok(once(link, cluster, count, args.per_topic, stop)
@@ -244,6 +268,10 @@ fn bars(label: &str, runs: Vec<(u32, f64)>, each_max_ms: f64) -> Vec<Bar> {
 
 /// For people.
 pub fn text(report: &BarReport) -> String {
+    let Some(drains) = report.figures["drains"].as_array() else {
+        return report.text();
+    };
+
     let fields = ["partitions", "seconds", "p99_before_ms", "p99_beside_ms"];
     let mut rows = table(&[
         ">partitions",
@@ -251,7 +279,7 @@ pub fn text(report: &BarReport) -> String {
         ">others' p99 before, ms",
         ">meanwhile",
     ]);
-    for drain in report.figures["drains"].as_array().into_iter().flatten() {
+    for drain in drains {
         rows.add_row(fields.map(|field| Value::to_string(&drain[field])));
     }
     format!("{}\n\n{}", render(&rows), report.text())

@@ -78,7 +78,7 @@ enum Command {
     Flow(FlowArgs),
     /// What moves cost others while copies adapt to them, with bars
     Throttle(ThrottleArgs),
-    /// How fast many small partitions leave a node, and topics are created, with bars
+    /// How fast small or large partitions leave a node, and topics are created, with bars
     Drain(DrainArgs),
     /// What waiting records and dead letters cost, with bars
     Jobs(JobsArgs),

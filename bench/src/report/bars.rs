@@ -146,6 +146,23 @@ impl Bar {
             pairs,
         }
     }
+
+    /// Whether the bar is kept, or why that cannot be said.
+    fn verdict(&self) -> String {
+        let rounds = self.pairs.map_or(PAIRS_MIN, |pairs| pairs.count);
+
+        if self.bound == Bound::None {
+            String::new()
+        } else if self.ok {
+            "ok".into()
+        } else if self.value.is_none() {
+            "NOT MEASURED".into()
+        } else if rounds < PAIRS_MIN {
+            format!("TOO FEW ROUNDS: {rounds}, and a verdict needs {PAIRS_MIN}")
+        } else {
+            "MISSED".into()
+        }
+    }
 }
 
 /// What a benchmark prints: where it ran, its bars, and whatever else it has measured.
@@ -195,11 +212,7 @@ impl BarReport {
                 ),
                 bar.pairs
                     .map_or_else(|| "-".into(), |p| p.count.to_string()),
-                match (bar.bound, bar.ok) {
-                    (Bound::None, _) => String::new(),
-                    (_, true) => "ok".into(),
-                    (_, false) => "MISSED".into(),
-                },
+                bar.verdict(),
             ]);
         }
         format!("{}\n\n{}", self.machine.text(), render(&rows))
@@ -226,9 +239,15 @@ mod tests {
         assert_eq!((bar.value, bar.ok), (Some(0.85), true));
         let pairs = bar.pairs.unwrap();
         assert_eq!((pairs.count, pairs.lowest, pairs.highest), (9, 0.2, 1.0));
-        assert!(!Bar::paired("append", &ratios, Bound::AtMost(0.8)).ok);
+        let missed = Bar::paired("append", &ratios, Bound::AtMost(0.8));
+        assert!(!missed.ok && missed.verdict() == "MISSED");
         ratios.pop();
-        assert!(!Bar::paired("too few", &ratios, Bound::AtLeast(0.1)).ok);
+        let too_few = Bar::paired("too few", &ratios, Bound::AtLeast(0.1));
+        assert!(!too_few.ok);
+        assert_eq!(
+            too_few.verdict(),
+            "TOO FEW ROUNDS: 8, and a verdict needs 9"
+        );
         ratios.push(f64::NAN);
         let broken = Bar::paired("no number", &ratios, Bound::AtLeast(0.1));
         assert_eq!((broken.value, broken.ok), (None, false));

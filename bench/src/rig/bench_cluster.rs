@@ -88,19 +88,30 @@ impl Measured {
         args: &ClusterArgs,
         more: &[&str],
     ) -> Result<(TempDir, Self), RigError> {
+        Self::start_with_tls(args, 1, &[&["--access=required"], more].concat())
+    }
+
+    /// Nodes that call each other with TLS, and also take clear text. The client has the key of the
+    /// first.
+    pub(crate) fn start_with_tls(
+        args: &ClusterArgs,
+        count: usize,
+        more: &[&str],
+    ) -> Result<(TempDir, Self), RigError> {
         let mut dir = temp_dir_in(&args.dir)?;
         dir.disable_cleanup(args.keep);
         let program = super::place::program(args.narad.as_ref());
         let certs = dir.path().join("certs");
-        certificates(&program, &certs, &[&["node", "b1"]])?;
+        let ids: Vec<_> = (1..=count).map(|number| format!("b{number}")).collect();
+        let holders: Vec<_> = ids.iter().map(|id| ["node", id.as_str()]).collect();
+        certificates(
+            &program,
+            &certs,
+            &Vec::from_iter(holders.iter().map(|args| &args[..])),
+        )?;
 
-        let flags = [
-            "--certs-dir",
-            &certs.to_string_lossy(),
-            "--tls=optional",
-            "--access=required",
-        ];
-        let mut own = Cluster::start_with(&program, dir.path(), 1, &[&flags, more].concat())?;
+        let flags = ["--certs-dir", &certs.to_string_lossy(), "--tls=optional"];
+        let mut own = Cluster::start_with(&program, dir.path(), count, &[&flags, more].concat())?;
         own.keep = args.keep;
 
         let holder = Principal::Node(NodeId("b1".into()));
@@ -153,11 +164,17 @@ impl Measured {
         )?;
         own.keep = args.keep;
         let measured = Self::over(own.servers(), Cpu::of(own.pids()), Some(own));
+        measured.wait_for_members(count).await?;
+        Ok(measured)
+    }
+
+    /// Waits a while for the founders to register.
+    pub(crate) async fn wait_for_members(&self, count: usize) -> Result<(), RigError> {
         let until = Instant::now() + FOUND_WITHIN;
         loop {
-            let members = call("asking for the members", measured.client.members().await)?;
+            let members = call("asking for the members", self.client.members().await)?;
             if members.members.len() >= count || Instant::now() >= until {
-                return Ok(measured);
+                return Ok(());
             }
             glommio::timer::sleep(Duration::from_millis(100)).await;
         }

@@ -308,3 +308,21 @@ fn a_throttled_move_names_the_throttle_in_the_table_the_json_and_the_history() {
     names_throttle("cluster moves --history");
     crate::says(&cluster.nodes[1].log(), &["bottleneck=\"throttle\""]);
 }
+
+#[test]
+fn the_benchmark_drains_beside_producers_with_tls_and_says_that_one_round_is_too_few() {
+    let mut bench = crate::bench();
+    bench.args(["drain", "--live", "16MiB", "--rounds", "1", "--check"]);
+    let output = bench
+        .args(["--dir", env!("CARGO_TARGET_TMPDIR")])
+        .output()
+        .unwrap();
+
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    assert!(report.contains("clients' p99 meanwhile"), "{output:?}");
+    assert!(
+        report.contains("TOO FEW ROUNDS") && !report.contains("MISSED"),
+        "{report}"
+    );
+}
