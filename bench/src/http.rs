@@ -36,6 +36,17 @@ fn refusal(line: &Value) -> Result<(), WireFault> {
     })
 }
 
+/// A node answers with a line for each record or lease. Anything else confirms nothing.
+fn check_count(outcomes: &[Value], sent: usize) -> Result<(), WireError> {
+    if outcomes.len() == sent {
+        return Ok(());
+    }
+    Err(wrong(format!(
+        "{} results for {sent} lines",
+        outcomes.len()
+    )))
+}
+
 fn line(record: &FullRecord) -> Value {
     let mut line = json!({
         "key": record.key.as_ref().map(|key| BASE64_STANDARD.encode(key)),
@@ -219,6 +230,7 @@ impl Http {
         let outcomes = self
             .lines(format!("/v1/topics/{topic}/records"), lines)
             .await?;
+        check_count(&outcomes, records.len())?;
         Ok(outcomes
             .iter()
             .map(|line| refusal(line).map(|()| Produced::Accepted))
@@ -257,6 +269,7 @@ impl Http {
                 handles.map(|handle| json!({ "receipt_handle": handle })),
             )
             .await?;
+        check_count(&outcomes, leases.len())?;
         Ok(outcomes.iter().map(refusal).collect())
     }
 }

@@ -39,8 +39,10 @@ struct HttpCaller {
 
 impl Caller for HttpCaller {
     async fn call(&self, _: usize) -> Result<u64, WireError> {
-        match self.http.post(&self.path, self.body.clone()).await?.0 {
-            200 | 202 => Ok(self.records),
+        let (status, body) = self.http.post(&self.path, self.body.clone()).await?;
+        match status {
+            200 if body.starts_with(b"{") => Ok(self.records),
+            202 => Ok(self.records),
             status => Err(WireError::Protocol {
                 message: format!("status {status}: not every record was stored"),
             }),
