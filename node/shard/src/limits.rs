@@ -339,3 +339,7 @@ pub(crate) const RECONCILE_PAUSE_FACTOR: u32 = 200;
 /// Interval at which newly opened logs and deleted partition copies are reported to Raft together.
 /// Moving a partition back waits for two such intervals.
 pub(crate) const RAFT_PROPOSAL_BATCHING_MS: u64 = 100;
+
+/// Offsets that a consume reserves beyond those that are expected to fit. With ten, a receive of
+/// SQS is never shortened by the guess.
+pub(crate) const SPARE_RESERVATIONS: usize = 10;

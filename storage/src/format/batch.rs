@@ -84,10 +84,14 @@ impl Batch {
 
     /// Copies and indexes a frame's payload; stops at a malformed record.
     pub(crate) fn decode(payload: &[u8], encoding: Encoding, count: u32) -> Self {
+        Self::decode_owned(payload.to_vec(), encoding, count)
+    }
+
+    /// As [`Self::decode`], without the copy.
+    pub(crate) fn decode_owned(payload: Vec<u8>, encoding: Encoding, count: u32) -> Self {
         // A record has at least three bytes.
         let max_records = (count as usize).min(payload.len() / 3);
         let mut batch = Self {
-            bytes: Bytes::Heap(payload.to_vec()),
             payload_len: payload.len(),
             starts: Vec::with_capacity(max_records.saturating_sub(1)),
             encoding,
@@ -95,7 +99,7 @@ impl Batch {
             ..Self::default()
         };
 
-        let mut records = Records::new(payload, encoding, count);
+        let mut records = Records::new(&payload, encoding, count);
         loop {
             let start = payload.len() - records.rest_len();
             let Some(record) = records.next() else {
@@ -105,6 +109,7 @@ impl Batch {
                     .and_then(|stamp| stamp.try_into().ok())
                     .filter(|_| batch.count == count as usize);
                 batch.stored = stamp.map(u64::from_le_bytes).map(WallMs);
+                batch.bytes = Bytes::Heap(payload);
                 return batch;
             };
             batch.index_record(start, &record);

@@ -16,13 +16,14 @@ use crate::format::batch::{Batch, StoredRecord};
 use crate::format::frame::{FRAME_MAGIC, FrameHeader};
 use crate::format::{sparse, u32_at, u64_at};
 use crate::limits::{
-    FRAME_ALIGN_BYTES, FRAME_HEADER_BYTES, IO_DEPTH, NARROW_READ_BYTES, PAGE_BYTES, PIECE_BYTES,
-    READ_WINDOW_BYTES,
+    CRC_STEP_BYTES, FRAME_ALIGN_BYTES, FRAME_HEADER_BYTES, IO_DEPTH, NARROW_READ_BYTES, PAGE_BYTES,
+    PIECE_BYTES, READ_WINDOW_BYTES,
 };
 use glommio::io::ReadResult;
 use narad_core::ids::Offset;
 use narad_core::leases::OffsetRange;
 use narad_core::manifest::SegmentId;
+use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -36,6 +37,48 @@ struct Chunk {
     len: u64,
     read: glommio::Task<Result<ReadResult, StorageError>>,
     bytes: BudgetGuard,
+}
+
+/// A frame whose header is verified, and whose payload goes on in later chunks. The payload is
+/// gathered in the very memory that its batch keeps, so each byte is copied once.
+#[derive(Debug)]
+struct SplitFrame {
+    header: FrameHeader,
+    /// The bytes behind the header so far. The last ones are padding.
+    body: Vec<u8>,
+    /// The checksum of the payload so far.
+    crc: u32,
+}
+
+impl SplitFrame {
+    fn new(header: FrameHeader, seed: u32) -> Self {
+        Self {
+            body: Vec::with_capacity(header.total_len() as usize - FRAME_HEADER_BYTES),
+            header,
+            crc: seed,
+        }
+    }
+
+    fn len(&self) -> usize {
+        FRAME_HEADER_BYTES + self.body.len()
+    }
+
+    fn missing_bytes(&self) -> usize {
+        self.header.total_len() as usize - self.len()
+    }
+
+    /// Takes the bytes that belong to the frame, and returns the rest.
+    fn fill<'a>(&mut self, bytes: &'a [u8]) -> &'a [u8] {
+        let (own, rest) = bytes.split_at(self.missing_bytes().min(bytes.len()));
+
+        // The copy brings each step into the processor's cache, where the checksum then finds it.
+        for step in own.chunks(CRC_STEP_BYTES) {
+            let payload_left = (self.header.payload_len as usize).saturating_sub(self.body.len());
+            self.body.extend_from_slice(step);
+            self.crc = crc32c::crc32c_append(self.crc, &step[..step.len().min(payload_left)]);
+        }
+        rest
+    }
 }
 
 /// One reader's position in a segment: decoded records, then the bytes of an incomplete frame, then
@@ -60,9 +103,12 @@ pub(crate) struct ReadAhead {
     /// For a narrow reader: the position up to which it requests at once, and the least length of a
     /// request.
     narrow: Option<(u64, u64)>,
+    /// Bytes at `pos` that are too few to tell whether a frame begins there.
     partial: Vec<u8>,
     /// The length that `partial` must reach before it can be parsed.
     need: usize,
+    /// The frame at `pos`, once its header is known. `partial` is empty then.
+    split: Option<SplitFrame>,
     chunks: VecDeque<Chunk>,
     requested: u64,
     /// The bytes that may be in flight; grows while the reader continues.
@@ -86,6 +132,7 @@ impl ReadAhead {
             narrow: None,
             partial: Vec::new(),
             need: 0,
+            split: None,
             chunks: VecDeque::new(),
             requested: 0,
             window: 0,
@@ -103,8 +150,15 @@ impl ReadAhead {
     /// for that.
     pub(crate) fn rest(&mut self) -> bool {
         let records = self.records.capacity() * size_of::<(Offset, StoredRecord)>();
-        self.resting = BudgetGuard::new((self.bytes + records + self.partial.capacity()) as u64);
+        let split_bytes = self.split.as_ref().map_or(0, |frame| frame.body.capacity());
+        self.resting = BudgetGuard::new((self.bytes + records + split_bytes) as u64);
         REQUESTED_BYTES.get() <= limit_bytes() as u64
+    }
+
+    /// The position of the first byte that the reader has not seen.
+    fn read_position(&self) -> u64 {
+        let split_bytes = self.split.as_ref().map_or(0, SplitFrame::len);
+        self.pos + (self.partial.len() + split_bytes) as u64
     }
 
     /// Decodes the next chunk of a file whose durable length is `len` and whose records end at
@@ -117,7 +171,7 @@ impl ReadAhead {
         max_chunk_bytes: u64,
         skip_bad_blocks: bool,
     ) -> Result<usize, StorageError> {
-        let position = self.pos + self.partial.len() as u64;
+        let position = self.read_position();
         let is_sequential = self.window > 0 && self.narrow.is_none();
         // The last chunk may have been requested before the segment grew into it; request it again.
         let is_stale = |chunk: &mut Chunk| chunk.len < len.min(chunk.at + chunk.bytes.0);
@@ -169,7 +223,7 @@ impl ReadAhead {
 
         let is_last = chunk_start + usable_len as u64 >= len;
         self.decode(&bytes[skip..usable_len], is_last, end);
-        if self.pos + self.partial.len() as u64 >= len {
+        if self.read_position() >= len {
             self.stop_at(self.pos);
         }
         Ok(bytes.len())
@@ -188,10 +242,8 @@ impl ReadAhead {
         if let Some((until, min_bytes)) = self.narrow {
             // A narrow reader makes one request: to its expected end, and for the frame it has
             // begun.
-            let frame_end = match self.partial.is_empty() {
-                true => self.pos,
-                false => self.pos + self.need as u64,
-            };
+            let missing_bytes = self.split.as_ref().map_or(0, SplitFrame::missing_bytes);
+            let frame_end = at + missing_bytes as u64;
             let until = until
                 .max(frame_end)
                 .max(at + min_bytes)
@@ -244,11 +296,12 @@ impl ReadAhead {
         self.pos = pos;
         self.partial.clear();
         self.need = 0;
+        self.split = None;
         self.chunks.clear();
     }
 
     fn decode(&mut self, mut rest: &[u8], last: bool, end: Offset) {
-        // First complete the frame that began in an earlier chunk.
+        // First complete the header that began in an earlier chunk.
         while !self.partial.is_empty() {
             let take = self.need.saturating_sub(self.partial.len()).min(rest.len());
             self.partial.extend_from_slice(&rest[..take]);
@@ -260,25 +313,52 @@ impl ReadAhead {
             let used = self.frames(&partial, last && rest.is_empty(), end);
             self.partial = partial[used..].to_vec();
         }
+
+        if let Some(mut frame) = self.split.take() {
+            rest = frame.fill(rest);
+            if frame.missing_bytes() > 0 && !last {
+                self.split = Some(frame);
+                return;
+            }
+            self.end_split_frame(frame, end);
+        }
+
         let used = self.frames(rest, last, end);
         self.partial = rest[used..].to_vec();
     }
 
-    /// Decodes whole frames and returns the bytes consumed. If the next frame is incomplete, sets
-    /// `need` to its length.
+    /// Passes a split frame, and queues its records if it is whole and intact.
+    fn end_split_frame(&mut self, mut frame: SplitFrame, end: Offset) {
+        let pos = self.pos;
+        self.pos += frame.len() as u64;
+
+        if frame.missing_bytes() == 0 && frame.crc == frame.header.payload_crc {
+            frame.body.truncate(frame.header.payload_len as usize);
+            self.push_frame(&frame.header, pos, frame.body.into(), end);
+        }
+    }
+
+    /// Decodes whole frames and returns the bytes consumed. An incomplete frame at the end becomes
+    /// `split`, and an incomplete header sets `need`.
     fn frames(&mut self, bytes: &[u8], last: bool, end: Offset) -> usize {
         let mut at = 0;
         while at < bytes.len() {
             match frame_at(&bytes[at..], self.seed) {
                 Step::Skip(n) | Step::Bad(n) => at += n,
-                Step::More(_) if last => at = bytes.len(),
+                Step::More(_) | Step::Begun(_) if last => at = bytes.len(),
+                Step::Begun(header) => {
+                    let frame = self.split.insert(SplitFrame::new(header, self.seed));
+                    frame.fill(&bytes[at + FRAME_HEADER_BYTES..]);
+                    self.pos += at as u64;
+                    return bytes.len();
+                }
                 Step::More(n) => {
                     self.need = n;
                     break;
                 }
                 Step::Frame(header, body) => {
                     let payload = &bytes[at + body.start..at + body.end];
-                    self.push_frame(&header, self.pos + at as u64, payload, end);
+                    self.push_frame(&header, self.pos + at as u64, payload.into(), end);
                     at += header.total_len() as usize;
                 }
             }
@@ -288,15 +368,17 @@ impl ReadAhead {
     }
 
     /// Queues the records of a verified frame that lie between the next offset and `end`.
-    fn push_frame(&mut self, header: &FrameHeader, pos: u64, payload: &[u8], end: Offset) {
+    fn push_frame(&mut self, header: &FrameHeader, pos: u64, payload: Cow<'_, [u8]>, end: Offset) {
         if header.end() <= self.next {
             return;
         } else if header.sparse_end.is_some() {
-            return self.push_sparse_frame(header, payload, end);
+            return self.push_sparse_frame(header, &payload, end);
         }
 
-        let batch = Batch::decode(payload, header.encoding(), header.record_count);
+        let batch =
+            Batch::decode_owned(payload.into_owned(), header.encoding(), header.record_count);
         let batch = Arc::new(batch);
+        let payload = batch.payload();
         if self.narrow.is_some() && payload.len() > PIECE_BYTES {
             let stored = StoredRecord::new(&batch, 0).and_then(|first| first.stored());
             self.pieces
@@ -339,8 +421,10 @@ impl ReadAhead {
 enum Step {
     /// No frame starts in this many bytes.
     Skip(usize),
-    /// The frame needs this many bytes in all.
+    /// It takes this many bytes to tell.
     More(usize),
+    /// A frame that goes on beyond the bytes.
+    Begun(FrameHeader),
     /// A frame of this length whose records are damaged.
     Bad(usize),
     Frame(FrameHeader, std::ops::Range<usize>),
@@ -372,7 +456,7 @@ fn frame_at(bytes: &[u8], seed: u32) -> Step {
 
     let frame_bytes = header.total_len() as usize;
     if bytes.len() < frame_bytes {
-        return Step::More(frame_bytes);
+        return Step::Begun(header);
     }
     let body = FRAME_HEADER_BYTES..FRAME_HEADER_BYTES + header.payload_len as usize;
     if crc32c::crc32c_append(seed, &bytes[body.clone()]) != header.payload_crc {

@@ -87,3 +87,33 @@ fn damage_in_a_frame_that_was_verified_earlier_is_found() {
         assert_eq!(read.records[0].0, Offset(4_000));
     });
 }
+
+#[test]
+fn frames_are_read_wherever_a_request_ends_and_keep_only_their_own_memory() {
+    run("read-split-frames", |root| async move {
+        let options = Options {
+            segment_bytes: 64 << 20,
+            cache_bytes: 0,
+            io_chunk_bytes: 4_096,
+            ..options()
+        };
+        let log = Log::create(&root, copy(1), &options).await.unwrap();
+
+        // The frames of one group follow each other, so requests end in headers and in padding too.
+        let len_of = |n: u64| 20 + (n * 37 % 9_000) as usize;
+        let submit = |n| {
+            log.submit(Batch::from(records(n, 1, len_of(n))), None)
+                .unwrap()
+        };
+        for frame in (0..1_500).map(submit).collect::<Vec<_>>() {
+            frame.durable().await.unwrap();
+        }
+
+        let read = log.read(Offset(0), 2_000, 64 << 20).await.unwrap();
+        assert_eq!(read.records.len(), 1_500);
+        for (Offset(n), found) in read.records {
+            assert_eq!(found.to_record(), record(n, len_of(n)));
+            assert!(found.retained_bytes() < len_of(n) + 512);
+        }
+    });
+}

@@ -116,31 +116,9 @@ impl Partition {
             .log
             .hwm()
             .min(request.below.unwrap_or(Offset(u64::MAX)));
-        let is_response_empty = !request.has_records;
-        let max_records = request.max_records;
-        let reserve = if request.runs {
-            LeaseTable::reserve_same_key_batches
-        } else if request.redrive {
-            LeaseTable::reserve_for_redrive
-        } else {
-            LeaseTable::reserve_for_delivery
-        };
-        let mut runs = reserve(
-            &mut self.leases.borrow_mut(),
-            now,
-            hwm,
-            max_records,
-            is_response_empty,
-        );
-        if request.ahead > 0 {
-            self.leases
-                .borrow_mut()
-                .reserve_ahead(&mut runs, now, hwm, request.ahead);
-        }
-
         let mut reserved = ReservedRuns {
             partition: self,
-            runs,
+            runs: self.reserve(request, now, hwm),
         };
         let mut taken = Taken::default();
         let mut bytes = 0usize;
@@ -161,7 +139,36 @@ impl Partition {
                 }
             }
         }
+
+        let is_full = bytes >= request.max_bytes;
+        let mean_bytes = bytes.checked_div(taken.delivered.len());
+        self.delivery
+            .note_record_bytes(mean_bytes.filter(|_| is_full));
         taken
+    }
+
+    /// Reserves the offsets for a request, but not many more than its limit of bytes will hold.
+    /// Each one too many has to be given back, and is then reserved again by the next request.
+    fn reserve(&self, request: &LeaseRequest, now: MonoMs, hwm: Offset) -> Vec<OffsetRange> {
+        let fitting = self.delivery.records_fitting_in(request.max_bytes);
+        let max_records = request.max_records.min(fitting);
+        let ahead = request.ahead.min(fitting - max_records);
+
+        let reserve = if request.runs {
+            LeaseTable::reserve_same_key_batches
+        } else if request.redrive {
+            LeaseTable::reserve_for_redrive
+        } else {
+            LeaseTable::reserve_for_delivery
+        };
+        let is_response_empty = !request.has_records;
+        let mut leases = self.leases.borrow_mut();
+        let mut runs = reserve(&mut leases, now, hwm, max_records, is_response_empty);
+
+        if ahead > 0 {
+            leases.reserve_ahead(&mut runs, now, hwm, ahead);
+        }
+        runs
     }
 
     /// Leases the records read from the front of a reserved offset range, and returns their bytes.

@@ -4,6 +4,7 @@
 
 use super::Partition;
 use super::read_failures::LogReadFailures;
+use crate::limits::SPARE_RESERVATIONS;
 use narad_base::clock::mono_ms;
 use narad_core::ids::{Offset, WallMs};
 use narad_wire::error::WireFault;
@@ -25,6 +26,8 @@ pub(crate) struct Delivery {
     read_failures: RefCell<LogReadFailures>,
     /// Nacks, rejects and expired leases since the partition was opened.
     failures: Cell<u64>,
+    /// The mean size of the records last leased, if they reached their request's limit of bytes.
+    record_bytes: Cell<Option<usize>>,
 }
 
 impl Partition {
@@ -40,6 +43,19 @@ impl Delivery {
     /// Held while records are taken out of the lease table and read.
     pub(crate) async fn lock(&self) -> MutexGuard<'_, ()> {
         self.leasing.lock().await
+    }
+
+    pub(crate) fn note_record_bytes(&self, mean_bytes: Option<usize>) {
+        self.record_bytes.set(mean_bytes);
+    }
+
+    /// How many records are worth reserving for an answer of this size. If the next ones are much
+    /// smaller than the last, one answer is short, and the one after it is full again.
+    pub(crate) fn records_fitting_in(&self, max_bytes: usize) -> usize {
+        let fitting = max_bytes.checked_div(self.record_bytes.get().unwrap_or(0));
+        fitting.map_or(usize::MAX, |count| {
+            count.saturating_add(count / 4 + SPARE_RESERVATIONS)
+        })
     }
 
     pub(super) fn is_locked(&self) -> bool {

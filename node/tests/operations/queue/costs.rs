@@ -156,3 +156,36 @@ fn a_record_costs_the_same_however_many_consumers_wait() {
         assert!(allocations[1] < 2 * allocations[0], "{allocations:?}");
     });
 }
+
+#[test]
+fn a_consume_reserves_about_as_many_records_as_fit_and_learns_a_new_size_at_once() {
+    let (_cluster, addrs) = one_node("record-sizes", &[]);
+    with_client(addrs, async |client| {
+        topic(&client, "sizes", 1, Default::default()).await;
+        for (count, bytes) in [(20, 100_000), (500, 10)] {
+            let records = vec![text(&"x".repeat(bytes)); count];
+            let partition = Some(PartitionIndex(0));
+            client
+                .produce_once("sizes", &records, partition)
+                .await
+                .unwrap();
+        }
+        crate::client::eventually(async || {
+            let stored = crate::client::content(&client, "sizes", 0).await.len();
+            crate::client::only_if(stored, |stored| *stored == 520)
+        })
+        .await;
+
+        let request = calls::ConsumeRequest {
+            max_bytes: 1_000_000,
+            ..ask(1_000, 0)
+        };
+        let mut counts = Vec::new();
+        for _ in 0..4 {
+            counts.push(client.consume_once("sizes", request).await.unwrap().len());
+        }
+
+        // The third answer shows how few offsets were reserved after the large records.
+        assert_eq!(counts, [10, 10, 22, 478]);
+    });
+}
