@@ -101,6 +101,10 @@ interface Peer {
   # Waits until watched subjects may have records at this node, and names them. They are watched no longer then.
   # The caller draws `watch`, and numbers its calls from 0. Call 0 replaces this capability's watch, and each call
   # ends the one before. After a lost answer the caller begins a new watch. Since 0.17.0.
+
+  probeCopyRate @22 () -> (joins :Bool, error :Common.Error);
+  # The caller has lifted its adaptive throttle for about a second, to measure how fast its moves can be.
+  # joins: this node has done the same, and invites the peers of its own moves. Since 0.18.0.
 }
 
 struct WatchSubject {

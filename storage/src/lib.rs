@@ -51,10 +51,11 @@ pub use format::record::{Record, RecordRef};
 pub use layout::{FoundCopy, FoundStaging};
 pub use log::{Log, PendingAppend, Pin, SalvageBatch, SalvageReader, Saved};
 pub use options::Options;
-pub use removal::{removed_bytes, set_low_priority_removal};
+pub use removal::{RemovalPace, removed_bytes, set_removal_pace};
 pub use scan::{FrameScanner, ScanEvent};
 pub use staging::{
-    StageBuf, Staging, WriteGate, installed_manifest, rescue_staging, roll_back_install,
+    StageBuf, Staging, WriteGate, WritePriority, installed_manifest, rescue_staging,
+    roll_back_install,
 };
 pub use store::LogStats;
 pub use store::cache::{cached_bytes, limit_caches};

@@ -12,16 +12,17 @@ use crate::disk::{blocking, with_low_priority};
 use crate::error::StorageError;
 use crate::fault::{self, Op};
 use crate::limits::{
-    REMOVE_LOCK_POLL_INTERVAL, REMOVE_LOCK_POLLS, REMOVE_LOW_PRIORITY_PAUSE_FACTOR,
-    REMOVE_LOW_PRIORITY_PAUSE_MAX, REMOVE_LOW_PRIORITY_STEP_BYTES, REMOVE_LOW_PRIORITY_STEPS,
-    REMOVE_PAUSE_FACTOR, REMOVE_PAUSE_MAX, REMOVE_STEP_BYTES,
+    REMOVE_LEAVING_STEP_BYTES, REMOVE_LOCK_POLL_INTERVAL, REMOVE_LOCK_POLLS,
+    REMOVE_LOW_PRIORITY_PAUSE_FACTOR, REMOVE_LOW_PRIORITY_PAUSE_MAX,
+    REMOVE_LOW_PRIORITY_STEP_BYTES, REMOVE_LOW_PRIORITY_STEPS, REMOVE_PAUSE_FACTOR,
+    REMOVE_PAUSE_MAX, REMOVE_STEP_BYTES,
 };
 use futures::future::LocalBoxFuture;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 type Result<T> = std::result::Result<T, StorageError>;
@@ -40,35 +41,42 @@ pub fn removed_bytes() -> u64 {
     REMOVED_BYTES.load(Ordering::Relaxed)
 }
 
-static LOW_PRIORITY: AtomicBool = AtomicBool::new(false);
+static COPY_PACE: Mutex<RemovalPace> = Mutex::new(RemovalPace::Normal);
 
-/// Sets whether removals of whole copies run at low priority, from their next step on. At normal
-/// priority they take a fifth of the disk's time.
-pub fn set_low_priority_removal(enabled: bool) {
-    LOW_PRIORITY.store(enabled, Ordering::Relaxed);
+/// How much of the disk's time the removal of whole copies may take.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RemovalPace {
+    /// A sixteenth, in steps that yield to the clients' writes.
+    BesideClients,
+    /// A fifth.
+    Normal,
+    /// All of it: the node owns nothing, and its drain waits for the removals. They still go in
+    /// steps, between which the node's Raft log is synced.
+    Leaving,
 }
 
-/// The rate at which space is freed.
-struct Pace {
-    step_bytes: u64,
-    /// The pause, as a multiple of the step's duration.
-    pause_factor: u32,
-    pause_max: Duration,
+/// Sets the pace of removals of whole copies, from their next step on.
+pub fn set_removal_pace(pace: RemovalPace) {
+    *COPY_PACE.lock().unwrap_or_else(PoisonError::into_inner) = pace;
 }
 
-impl Pace {
-    fn of(low_priority: bool) -> Self {
-        match low_priority {
-            true => Self {
-                step_bytes: REMOVE_LOW_PRIORITY_STEP_BYTES,
-                pause_factor: REMOVE_LOW_PRIORITY_PAUSE_FACTOR,
-                pause_max: REMOVE_LOW_PRIORITY_PAUSE_MAX,
-            },
-            false => Self {
-                step_bytes: REMOVE_STEP_BYTES,
-                pause_factor: REMOVE_PAUSE_FACTOR,
-                pause_max: REMOVE_PAUSE_MAX,
-            },
+impl RemovalPace {
+    const fn step_bytes(self) -> u64 {
+        match self {
+            Self::BesideClients => REMOVE_LOW_PRIORITY_STEP_BYTES,
+            Self::Normal => REMOVE_STEP_BYTES,
+            Self::Leaving => REMOVE_LEAVING_STEP_BYTES,
+        }
+    }
+
+    /// The pause grows with the time that the disk needed for the step.
+    fn pause_after(self, step: Duration) -> Duration {
+        match self {
+            Self::BesideClients => {
+                (step * REMOVE_LOW_PRIORITY_PAUSE_FACTOR).min(REMOVE_LOW_PRIORITY_PAUSE_MAX)
+            }
+            Self::Normal => (step * REMOVE_PAUSE_FACTOR).min(REMOVE_PAUSE_MAX),
+            Self::Leaving => Duration::ZERO,
         }
     }
 }
@@ -133,8 +141,12 @@ async fn shrink(path: &Path, whole_copy: bool) -> Result<()> {
 /// next.
 fn free_step(file: &fs::File, mut len: u64, whole_copy: bool) -> io::Result<(u64, Duration)> {
     // Appends may wait for the space of single segments.
-    let low_priority = whole_copy && LOW_PRIORITY.load(Ordering::Relaxed);
-    let pace = Pace::of(low_priority);
+    let pace = if whole_copy {
+        *COPY_PACE.lock().unwrap_or_else(PoisonError::into_inner)
+    } else {
+        RemovalPace::Normal
+    };
+    let low_priority = pace == RemovalPace::BesideClients;
     let steps = if low_priority {
         REMOVE_LOW_PRIORITY_STEPS
     } else {
@@ -144,7 +156,7 @@ fn free_step(file: &fs::File, mut len: u64, whole_copy: bool) -> io::Result<(u64
     let mut pause = Duration::ZERO;
     for _ in 0..steps {
         std::thread::sleep(pause);
-        let step_bytes = len.min(pace.step_bytes);
+        let step_bytes = len.min(pace.step_bytes());
         len -= step_bytes;
         if whole_copy {
             REMOVED_BYTES.fetch_add(step_bytes, Ordering::Relaxed);
@@ -160,8 +172,7 @@ fn free_step(file: &fs::File, mut len: u64, whole_copy: bool) -> io::Result<(u64
             shorten()
         }?;
 
-        // The pause grows with the time that the disk needed for this step.
-        pause = (duration * pace.pause_factor).min(pace.pause_max);
+        pause = pace.pause_after(duration);
         if len == 0 {
             break;
         }
@@ -247,7 +258,6 @@ mod tests {
     use glommio::{LocalExecutorBuilder, Placement};
     use std::cell::Cell;
     use std::rc::Rc;
-    use std::sync::Mutex;
     use std::sync::atomic::AtomicUsize;
 
     /// Serialises the tests that take the process-wide removal lock.
@@ -286,11 +296,11 @@ mod tests {
     }
 
     #[test]
-    fn a_low_priority_removal_frees_a_copy_in_small_steps() {
+    fn a_copy_is_freed_in_small_steps_beside_clients_and_without_pauses_on_a_leaving_node() {
         let dir = crate::temp_dir();
         let file = fs::File::create(dir.path().join("segment")).unwrap();
         let len = 4 * REMOVE_STEP_BYTES;
-        set_low_priority_removal(true);
+        set_removal_pace(RemovalPace::BesideClients);
 
         for (whole_copy, steps, bytes) in [
             (
@@ -309,7 +319,12 @@ mod tests {
 
         // The last step frees the remainder.
         assert_eq!(free_step(&file, 5, true).unwrap().0, 0);
-        set_low_priority_removal(false);
+
+        set_removal_pace(RemovalPace::Leaving);
+        let step = free_step(&file, 3 * REMOVE_LEAVING_STEP_BYTES, true).unwrap();
+        assert_eq!(step, (2 * REMOVE_LEAVING_STEP_BYTES, Duration::ZERO));
+
+        set_removal_pace(RemovalPace::Normal);
         dir.close().unwrap();
     }
 

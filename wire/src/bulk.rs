@@ -13,11 +13,13 @@
 //!
 //! One stream alternates between disk and socket at the source; two or more overlap them.
 
+mod chunks;
 pub mod header;
 mod listener;
 mod low_water;
 mod pacer;
 mod piece;
+mod read_ahead;
 mod reads;
 mod requests;
 mod secure;

@@ -127,6 +127,10 @@ pub const BULK_BLOCK_MAX_BYTES: usize = 4 << 10;
 /// Bytes of one splice, and the size asked of a pipe: larger reads have hung on old kernels, and a
 /// pipe of 64 KiB halves the throughput.
 pub const BULK_CHUNK_BYTES: usize = 1 << 20;
+/// Chunks that a stream reads beside its own, on an array. Together they are a target's request.
+pub const BULK_READ_AHEAD_CHUNKS: usize = 3;
+/// Such chunks of all streams together: enough for four moves, in 24 MiB.
+pub const BULK_READ_AHEAD_CHUNKS_MAX: usize = 24;
 /// Short disk reads are coalesced into sends of this many bytes. Two loaded nodes that copied 280
 /// MiB/s used 0.9 CPUs when each 128 KiB was sent, received and written separately, and 0.6 with
 /// this size.

@@ -230,6 +230,11 @@ pub enum ControlPlaneRequest {
         /// Sent when the transfer has finished or is impossible.
         answer: ReplySender<()>,
     },
+    /// A peer invites this node to lift its adaptive throttle for a moment.
+    ProbeCopyRate {
+        /// Whether this node takes part.
+        answer: ReplySender<bool>,
+    },
     /// Transfer Raft leadership to the given node.
     TransferLeader {
         /// The new leader.

@@ -4,6 +4,7 @@
 //! Invariants: recording a call costs one atomic addition and no lock; readers subtract an earlier
 //! snapshot, so the counts are never reset.
 
+use narad_core::throttle::DiskMeter;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -91,6 +92,10 @@ pub struct SharedCopyThrottleState {
     pub setting_since: AtomicU64,
     /// The limit on bytes that inbound copies have in flight to the disk; 0 until first decided.
     pub in_flight_bytes: AtomicU64,
+    /// The disk writes under that limit.
+    pub writes: Arc<DiskMeter>,
+    /// Whether those writes give way to the clients'.
+    pub yields_to_clients: AtomicBool,
     /// Whether copy threads run at low CPU priority, except for a frozen partition.
     pub low_priority: AtomicBool,
     /// Serializes the disk I/O of all partition copies while the throttle protects the clients'

@@ -325,6 +325,18 @@ impl ControlCalls {
         Ok(())
     }
 
+    pub async fn probe_copy_rate_call(
+        &self,
+        _: peer::ProbeCopyRateParams,
+        results: &mut peer::ProbeCopyRateResults,
+    ) -> RpcResult {
+        self.check_cluster()?;
+        let request = |answer| ControlPlaneRequest::ProbeCopyRate { answer };
+        let joins = self.ctx.control.send_and_await_reply(request).await?;
+        results.get().set_joins(joins);
+        Ok(())
+    }
+
     pub async fn transfer_call(
         &self,
         params: peer::TransferLeaderParams,
@@ -350,6 +362,7 @@ macro_rules! control_methods {
             join => ControlCalls::join_call,
             restored => ControlCalls::restored_call,
             transfer_leader => ControlCalls::transfer_call,
+            probe_copy_rate => ControlCalls::probe_copy_rate_call,
         }
     };
 }

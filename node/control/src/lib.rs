@@ -421,6 +421,7 @@ struct ControlCore {
     leader_contact: Cell<LeaderContact>,
     /// Limits the status requests that are forwarded to the leader at once.
     forwarded: Semaphore,
+    copy_throttle: pacing::CopyThrottle,
     fatal: mpsc::Sender<FatalControlError>,
 }
 
@@ -463,6 +464,7 @@ impl ControlCore {
             skew_warned: Cell::default(),
             leader_contact: Cell::default(),
             forwarded: Semaphore::new(limits::FORWARDED_STATUS_QUERIES_MAX),
+            copy_throttle: Default::default(),
             fatal,
         });
         (core, fatal_receiver)

@@ -5,15 +5,23 @@
 //! costs only a few atomic loads.
 
 use crate::ControlCore;
+use futures::future::select;
+use narad_core::ids::NodeId;
 use narad_core::throttle::{
-    AdaptiveCopyThrottle, CopyThrottleLimits, THROTTLE_WINDOW_MS, ThrottleWindowStats,
+    AdaptiveCopyThrottle, CopyThrottleLimits, MovePattern, ProbeAnswer, THROTTLE_WINDOW_MS,
+    ThrottleSetting, ThrottleWindowStats,
 };
+use narad_storage::RemovalPace;
 use narad_wire::bulk::BulkServer;
+use narad_wire::error::ErrorCode;
 use narad_wire::runtime::cold;
+use std::cell::RefCell;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
+use tokio::sync::Notify;
 
 /// The rate in the metadata that means "no limit"; an absent rate means "adaptive".
 pub const UNLIMITED_COPY_RATE: u64 = u64::MAX;
@@ -21,61 +29,128 @@ pub const UNLIMITED_COPY_RATE: u64 = u64::MAX;
 /// Interval between checks for new client traffic that running copies could slow down.
 const LOOK: Duration = Duration::from_millis(100);
 
+#[derive(Default)]
+pub(super) struct CopyThrottle {
+    machine: RefCell<AdaptiveCopyThrottle>,
+    /// Wakes the task that applies the limits.
+    has_joined_probe: Notify,
+}
+
+impl ControlCore {
+    /// Answers a peer's invitation to a probe of the copy rate.
+    pub(super) fn join_copy_probe(&self) -> bool {
+        let moves = MovePattern::of(&self.state(), self.id());
+        let joins = self.copy_throttle.machine.borrow_mut().join_probe(moves);
+        if joins {
+            self.copy_throttle.has_joined_probe.notify_one();
+        }
+        joins
+    }
+}
+
 /// Spawns the task that updates the copy throttle until the node stops.
 pub(super) fn spawn_copy_throttle_updater(core: Rc<ControlCore>, bulk: Arc<BulkServer>) {
     cold::spawn(async move {
         let mut stop = core.ctx.stop.clone();
         let mut meta = core.ctx.meta.clone();
         let mut windows = Windows::new();
-        let mut adaptive_limits = CopyThrottleLimits::UNTHROTTLED;
-        let mut previous_limit = None;
+        let mut previous_setting = None;
 
         while !*stop.borrow_and_update() {
-            let (fixed_limit, applied) = {
-                let state = meta.borrow_and_update();
-                (state.throttle_bytes_per_s, state.applied)
+            let state = meta.borrow_and_update().clone();
+            let setting = match state.throttle_bytes_per_s {
+                None => ThrottleSetting::Adaptive,
+                Some(UNLIMITED_COPY_RATE) => ThrottleSetting::Unlimited,
+                Some(bytes_per_s) => ThrottleSetting::Fixed { bytes_per_s },
             };
-            // Until the node is confirmed, the limit counts as new every time: a starting node
-            // applies many entries at once, and would miss a limit that came and went.
-            if previous_limit != Some(fixed_limit) {
+
+            // Until the node is confirmed, the setting counts as new every time: a starting node
+            // applies many entries at once, and would miss one that came and went.
+            if previous_setting != Some(setting) {
                 let since = &core.ctx.pace.setting_since;
-                since.store(applied.0, Ordering::Relaxed);
-                previous_limit = core.ctx.confirmed.borrow().then_some(fixed_limit);
+                since.store(state.applied.0, Ordering::Relaxed);
+                previous_setting = core.ctx.confirmed.borrow().then_some(setting);
+            }
+            drop(state);
+
+            for peer in update(&core, &bulk, &mut windows, setting) {
+                cold::spawn(invite(core.clone(), peer)).detach();
             }
 
-            if windows.left().is_zero() || windows.should_end_early(&core, &bulk) {
-                // The adaptive throttle keeps measuring while a fixed limit is set.
-                adaptive_limits = windows.end(&core, &bulk, fixed_limit);
-            }
-            let limits = match fixed_limit {
-                Some(UNLIMITED_COPY_RATE) => CopyThrottleLimits::UNTHROTTLED,
-                Some(limit) => CopyThrottleLimits {
-                    bytes_per_s: Some(limit),
-                    ..CopyThrottleLimits::UNTHROTTLED
-                },
-                None => adaptive_limits,
-            };
-            apply(&core, &bulk, limits);
-
-            // File deletion follows the adaptive limit, even if copies have a fixed one.
-            narad_storage::set_low_priority_removal(CopyThrottleLimits::yields_to_client_io(
-                adaptive_limits.in_flight_max_bytes,
-            ));
-
-            // A new fixed limit applies at once, but does not end the measurement window: the
-            // metadata changes constantly during moves, and a window of a few milliseconds is too
-            // noisy.
-            let metadata_changed = std::pin::pin!(meta.changed());
-            let timer = std::pin::pin!(glommio::timer::sleep(windows.next_look()));
-            futures::future::select(metadata_changed, timer).await;
+            // A new setting applies at once, but does not end the measurement window: the metadata
+            // changes constantly during moves, and a window of a few milliseconds is too noisy.
+            let metadata_changed = pin!(meta.changed());
+            let probe_joined = pin!(core.copy_throttle.has_joined_probe.notified());
+            let timer = pin!(glommio::timer::sleep(windows.next_look()));
+            select(select(metadata_changed, probe_joined), timer).await;
         }
     })
     .detach();
 }
 
+/// Ends the window if that is due, and applies the limits. Returns the peers to invite to a probe.
+fn update(
+    core: &ControlCore,
+    bulk: &BulkServer,
+    windows: &mut Windows,
+    setting: ThrottleSetting,
+) -> Vec<NodeId> {
+    let state = core.state();
+    let mut machine = core.copy_throttle.machine.borrow_mut();
+    machine.set(setting);
+
+    let mut invitations = machine.take_invitations();
+    if invitations.is_some() {
+        // This node has joined a probe, so the throttled part of its window must not count.
+        windows.end(core, bulk);
+    } else if windows.left().is_zero() || windows.should_end_early(core, bulk, &machine) {
+        let window = windows.end(core, bulk);
+        machine.end_window(&window, MovePattern::of(&state, core.id()));
+        invitations = machine.take_invitations();
+
+        if window.copied_bytes > 0 {
+            let limits = machine.limits();
+            let baseline_us = machine.baseline_p99_us();
+            tracing::debug!(?window, ?limits, baseline_us, "copies and what others bear");
+        }
+    }
+    apply(core, bulk, machine.limits());
+
+    // Deletion spares clients even if copies do not.
+    narad_storage::set_removal_pace(if state.is_leaving(core.id()) {
+        RemovalPace::Leaving
+    } else if machine.has_clients() {
+        RemovalPace::BesideClients
+    } else {
+        RemovalPace::Normal
+    });
+    invitations.unwrap_or_default()
+}
+
+async fn invite(core: Rc<ControlCore>, peer: NodeId) {
+    let Some(member) = core.state().members.get(&peer).cloned() else {
+        return;
+    };
+    let addr = core.addr_of(peer.as_str(), &member.addr);
+
+    let began = Instant::now();
+    let joins = core.send_copy_probe(&peer, &addr).await;
+
+    // A peer that joins late still held back during this node's last window.
+    let is_in_time = began.elapsed() < Duration::from_millis(THROTTLE_WINDOW_MS);
+    let answer = match &joins {
+        Ok(true) if is_in_time => ProbeAnswer::Joined,
+        Err(error) if error.code() == Some(ErrorCode::Unsupported) => ProbeAnswer::OlderRelease,
+        Ok(_) | Err(_) => ProbeAnswer::Declined,
+    };
+
+    tracing::debug!(%peer, ?joins, ?answer, "invited to a probe of the copy rate");
+    let mut machine = core.copy_throttle.machine.borrow_mut();
+    machine.record_answer(peer, answer);
+}
+
 /// The consecutive measurement windows that feed the adaptive throttle.
 struct Windows {
-    machine: AdaptiveCopyThrottle,
     began: Instant,
     calls_before: Vec<u64>,
     /// Bytes sent and received before the current window.
@@ -96,7 +171,6 @@ fn copied(core: &ControlCore, bulk: &BulkServer) -> (u64, u64) {
 impl Windows {
     fn new() -> Self {
         Self {
-            machine: AdaptiveCopyThrottle::default(),
             began: Instant::now(),
             calls_before: Vec::new(),
             before: (0, 0),
@@ -124,22 +198,21 @@ impl Windows {
 
     /// Whether the window ends early, because client requests have begun to compete with the
     /// copies.
-    fn should_end_early(&self, core: &ControlCore, bulk: &BulkServer) -> bool {
+    fn should_end_early(
+        &self,
+        core: &ControlCore,
+        bulk: &BulkServer,
+        machine: &AdaptiveCopyThrottle,
+    ) -> bool {
         let copied_bytes = self.copied_bytes(copied(core, bulk));
         copied_bytes > 0 && {
             let calls = core.ctx.pace.foreground.calls_since(&self.calls_before);
-            self.machine.should_end_window_early(calls, copied_bytes)
+            machine.should_end_window_early(calls, copied_bytes)
         }
     }
 
-    /// Ends the current window and starts the next. `fixed_limit` is the metadata's; without one,
-    /// the adaptive limit applies.
-    fn end(
-        &mut self,
-        core: &ControlCore,
-        bulk: &BulkServer,
-        fixed_limit: Option<u64>,
-    ) -> CopyThrottleLimits {
+    /// Ends the current window and starts the next.
+    fn end(&mut self, core: &ControlCore, bulk: &BulkServer) -> ThrottleWindowStats {
         let pace = &core.ctx.pace;
         let (samples, p99_us) = pace.foreground.count_and_p99_since(&mut self.calls_before);
         let copied_totals = copied(core, bulk);
@@ -154,25 +227,14 @@ impl Windows {
                 .take_longest_range_bytes()
                 .max(pace.longest_range_bytes.swap(0, Ordering::Relaxed)),
             removing: removed_bytes != self.removed_before,
+            disk: bulk.take_disk_work().plus(pace.writes.take()),
         };
 
         self.began = Instant::now();
         self.before = copied_totals;
         self.removed_before = removed_bytes;
         self.copying = window.copied_bytes > 0;
-
-        let limits = match fixed_limit {
-            None => self.machine.compute_next_limits(window),
-            Some(limit) => self
-                .machine
-                .record_overridden_window(window, limit == UNLIMITED_COPY_RATE),
-        };
-
-        if window.copied_bytes > 0 {
-            let baseline_us = self.machine.baseline_p99_us();
-            tracing::debug!(?window, ?limits, baseline_us, "copies and what others bear");
-        }
-        limits
+        window
     }
 }
 
@@ -180,11 +242,15 @@ fn apply(core: &ControlCore, bulk: &BulkServer, limits: CopyThrottleLimits) {
     let pace = &core.ctx.pace;
     pace.in_flight_bytes
         .store(limits.in_flight_max_bytes, Ordering::Relaxed);
-    let spares = CopyThrottleLimits::yields_to_client_io(limits.in_flight_max_bytes);
-    bulk.set_read_limit(limits.in_flight_max_bytes, spares);
+    pace.yields_to_clients
+        .store(limits.yields_to_clients, Ordering::Relaxed);
+    bulk.set_read_limit(limits.in_flight_max_bytes, limits.yields_to_clients);
+    bulk.set_read_ahead(limits.reads_ahead());
+
     pace.low_priority
         .store(limits.low_priority, Ordering::Relaxed);
     bulk.set_low_priority(limits.low_priority);
+
     let limit = limits.bytes_per_s.unwrap_or(0);
     if pace.limit_bytes_per_s.swap(limit, Ordering::Relaxed) != limit {
         bulk.set_rate_bytes_per_s(limit);

@@ -130,6 +130,20 @@ impl ControlCore {
         noted(&self.peers, addr, answer.await)
     }
 
+    /// Invites a peer to a probe of the copy rate, and returns whether it takes part.
+    pub(super) async fn send_copy_probe(
+        &self,
+        node: &NodeId,
+        addr: &str,
+    ) -> Result<bool, WireError> {
+        let call = self.peer(node, addr).await?.probe_copy_rate_request();
+        let answer = rpc::call(deadline(), call.send(), |results| {
+            convert::check(results.has_error(), results.get_error())?;
+            Ok(results.get_joins())
+        });
+        noted(&self.peers, addr, answer.await)
+    }
+
     /// Registers this node through the node at `addr`. Returns the registration's log index and the
     /// cluster id.
     pub(super) async fn send_join_request(

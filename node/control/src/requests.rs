@@ -43,6 +43,7 @@ pub(super) fn spawn_control_request_dispatcher(
                 | ControlPlaneRequest::Plan { .. }
                 | ControlPlaneRequest::Loss { .. }
                 | ControlPlaneRequest::TransferLeader { .. }
+                | ControlPlaneRequest::ProbeCopyRate { .. }
                 | ControlPlaneRequest::Connection { .. } => &other_permits,
             };
 
@@ -114,6 +115,7 @@ fn refuse(request: ControlPlaneRequest, why: &str) {
         ControlPlaneRequest::Loss { answer, .. } => send(answer, Err(busy())),
         ControlPlaneRequest::HandOver { answer } => send(answer, ()),
         ControlPlaneRequest::TransferLeader { answer, .. } => send(answer, Err(busy())),
+        ControlPlaneRequest::ProbeCopyRate { answer } => send(answer, false),
         ControlPlaneRequest::Connection { .. } => {}
     }
 }
@@ -189,6 +191,7 @@ async fn answer(core: &Rc<ControlCore>, request: ControlPlaneRequest) {
         ControlPlaneRequest::TransferLeader { to, answer } => {
             reply(answer, transfer(core, &to)).await;
         }
+        ControlPlaneRequest::ProbeCopyRate { answer } => send(answer, core.join_copy_probe()),
         ControlPlaneRequest::Connection { socket } => {
             crate::calls::serve_control_connection(core.ctx.clone(), socket);
         }

@@ -79,6 +79,13 @@ pub struct SegmentState {
     pub sealed: bool,
 }
 
+/// Finds a segment among some that are in offset order. A partition can have thousands, and each is
+/// looked up several times during a freeze.
+pub fn find_segment(segments: &[SegmentState], id: SegmentId) -> Option<&SegmentState> {
+    let index = segments.binary_search_by_key(&id, |segment| segment.id);
+    index.ok().map(|index| &segments[index])
+}
+
 /// A partition as its owner describes it at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Manifest {

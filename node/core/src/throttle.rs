@@ -1,551 +1,398 @@
 //! The adaptive throttle: limits the copying of moving partitions so that clients keep their
-//! latency.
+//! latency, while copies keep at least half of their speed.
 //!
-//! Without client load, copies are unlimited. They slow down as the clients' p99 rises above its
-//! baseline (the p99 while nothing is copied) and speed up as it falls. The next copy starts at the
-//! last limit that client traffic tolerated. Copies keep at least half of their unthrottled rate,
-//! so a move always ends. They get less only while a shorter disk queue is being probed, or if the
-//! machine has become slower.
+//! Without clients, copies are unlimited. Beside clients they have three limits:
+//! - The rate is a share of the *peak*, the rate of unthrottled copies. The share falls to a
+//!   *floor* as the clients' p99 rises above its baseline, and rises while the p99 stays low.
+//! - The disk serves requests in order, so a client's sync waits behind the bytes that copies have
+//!   in flight. `queue.rs` finds the shortest queue that carries the rate.
+//! - Copy threads run at a lower priority, unless a saturated processor starves them.
 //!
-//! There are two limits:
-//! - In-flight bytes. The disk serves requests in order, so a client sync waits behind these bytes.
-//!   `queue.rs` probes for the shortest disk queue that sustains the copies on this disk.
-//! - The rate. If it is at its minimum and the p99 is still high, the disk queue shrinks step by
-//!   step for as long as copies reach that rate.
-//!
-//! Under client load, copy threads also run at a lower priority. A saturated CPU could starve them,
-//! so they return to normal priority for a while when copies fall far below their allowed rate.
+//! Both ends of a move have a throttle. If one measured its peak while the other held back, it
+//! would allow half of a half, and the other would then halve that again. So the peak is measured
+//! only in a *probe*, for which all nodes that copy with each other lift their limits at once
+//! (`probe.rs`), and it counts only for moves like those of that moment (`peak.rs`).
 
-use alloc::collections::VecDeque;
-use peak::{CopyRateConstraint, PeakCopyRate};
-use queue::CopyIoDepthTuner;
+use crate::ids::NodeId;
+use alloc::collections::BTreeSet;
+use alloc::vec::Vec;
+use latency::{ClientLatency, LatencyVerdict};
+use peak::PeakCopyRate;
+use probe::{Probe, ProbeBudget};
+use queue::{DiskQueue, QueueGoal};
+use starvation::Starvation;
+use width::DiskWidth;
 
+mod latency;
 mod limits;
+mod meter;
+mod pattern;
 mod peak;
+mod probe;
 mod queue;
+mod recent;
+mod starvation;
 mod wait_budget;
+mod width;
 
 pub use limits::{
-    BUSY_COPY_IN_FLIGHT_MAX_BYTES, COPY_IN_FLIGHT_MIN_BYTES, COPY_IN_FLIGHT_STEP_BYTES,
-    CopyThrottleLimits, IDLE_COPY_IN_FLIGHT_BYTES, THROTTLE_WINDOW_MS, ThrottleWindowStats,
-    disk_request_bytes,
+    COPY_IN_FLIGHT_MAX_BYTES, COPY_IN_FLIGHT_MIN_BYTES, COPY_IN_FLIGHT_STEP_BYTES,
+    CopyThrottleLimits, DISK_REQUEST_MAX_BYTES, IDLE_COPY_IN_FLIGHT_BYTES, LATENCY_SAMPLES_MIN,
+    THROTTLE_WINDOW_MS, ThrottleSetting, ThrottleWindowStats, disk_request_bytes,
 };
+pub use meter::{DiskMeter, DiskWork};
+pub use pattern::MovePattern;
+pub use probe::ProbeAnswer;
 pub use wait_budget::CopyWaitBudget;
 
-/// Fewest client calls in a window for its p99 to be meaningful.
-pub const LATENCY_SAMPLES_MIN: u64 = 20;
-/// How many measurement windows without partition copies make up the baseline latency.
-const BASELINE_WINDOWS: usize = 16;
-/// Measurement windows whose median p99 is compared with the baseline, so that a single outlier is
-/// ignored.
-const RECENT_WINDOWS: usize = 3;
-/// Measurement windows for which copies run at the minimum rate to measure a baseline, if client
-/// load started after the copy.
-const CALIBRATION_WINDOWS: u32 = 2;
-/// Copies slow down when p99 exceeds this percentage of the baseline. It is below the documented
-/// bound of 150.
-const DECREASE_PERCENT: u64 = 130;
-/// Copies speed up when p99 is below this percentage of the baseline.
-const INCREASE_PERCENT: u64 = 115;
-/// Bounds on the percentage of the copy rate that remains after a slowdown. Within them, the
-/// slowdown is proportional to the excess p99 latency.
-const STEP_DOWN_PERCENT: (u64, u64) = (50, 85);
-/// The copy rate limit after an increase, as a percentage of the rate before.
-const STEP_UP_PERCENT: u64 = 125;
-/// The guaranteed copy rate, or floor: the percentage of the peak rate that copies always keep,
-/// slightly above the promised half. Each extra percent is costly, since client traffic waits 1.5
-/// times as long on a disk that is 3/4 busy as on one that is 2/3 busy.
+/// The share of the peak that copies always keep, slightly above the promised half. Each extra
+/// percent is costly, since clients wait 1.5 times as long on a disk that is 3/4 busy as on one
+/// that is 2/3 busy.
 const FLOOR_PERCENT: u64 = 55;
-/// Measurement windows without copies after which the last copy rate limit is too stale to reuse.
+/// The share after an increase, in percent of the share before.
+const STEP_UP_PERCENT: u64 = 125;
+/// The disk queue grows for no more than this share. The rest would take a far longer queue.
+const QUEUE_SHARE_MAX_PERCENT: u64 = 90;
+/// The lowest rate limit.
+const RATE_MIN_BYTES_PER_S: u64 = 1 << 20;
+/// Windows for which copies run at the lowest rate to measure a baseline, if the first clients
+/// come during a copy.
+const CALIBRATION_WINDOWS: u32 = 2;
+/// Windows without clients after which those that come are new, unlike one that calls now and then.
+const IDLE_WINDOWS: u32 = 4;
+/// Windows without copies after which the last share and the disk's width are too old to reuse.
 const FORGET_WINDOWS: u32 = 120;
-/// Consecutive windows of low p99 needed before an increase. One window's p99 rests on its slowest
-/// call or two, and an excessive rate shows only after several windows.
-const CALM_WINDOWS: u32 = 8;
-/// Measurement windows for which copies run unlimited to measure the peak rate. A starting copy
-/// fills only part of the first.
-const PROBE_WINDOWS: u32 = 2;
-/// Fewest bytes in one window for an unfinished measurement of the peak copy rate to count. A peak
-/// taken from a smaller copy would throttle the next copy to almost nothing.
-const PROBE_MIN_BYTES: u64 = 32 << 20;
-/// Throttled windows between probes of the peak rate, which can fall over time. Probes hurt client
-/// traffic, so they are rare enough to stay out of its p99.
-const PROBE_EVERY_WINDOWS: u32 = 480;
-/// Consecutive windows below a quarter of the guaranteed copy rate after which low-priority copies
-/// count as starved.
-const STARVED_WINDOWS: u32 = 4;
-/// Measurement windows for which starved copies run at normal priority. Ten times the detection
-/// time, so that a move on a busy machine makes progress most of the time.
-const BOOST_WINDOWS: u32 = 40;
-/// The lowest rate limit that the throttle sets on partition copies.
-const FLOOR_BYTES_PER_S: u64 = 1 << 20;
-/// Copies reach their limit if the best recent window exceeds this percentage of it. The best is
-/// used because copies may have begun or ended in the others.
-const REACHED_PERCENT: u64 = 98;
-/// The copies' I/O depth is too low if their best recent rate is below this percentage of the rate
-/// limit. Between this and [`REACHED_PERCENT`] the depth is left alone.
-const MISSED_PERCENT: u64 = 97;
 
-const _: () = {
-    assert!(MISSED_PERCENT < REACHED_PERCENT && REACHED_PERCENT < 100);
-    assert!(
-        FLOOR_PERCENT * MISSED_PERCENT >= 50 * 100,
-        "half is promised"
-    );
-    assert!(PROBE_EVERY_WINDOWS > 200 * PROBE_WINDOWS);
-    assert!(
-        queue::DEPTH_DECREASE_BACKOFF_WINDOWS >= 4 * RECENT_WINDOWS as u32,
-        "a try costs some windows"
-    );
-    assert!(BOOST_WINDOWS >= 10 * STARVED_WINDOWS);
-    assert!(INCREASE_PERCENT < DECREASE_PERCENT && DECREASE_PERCENT < 150);
-    assert!(STEP_DOWN_PERCENT.0 <= STEP_DOWN_PERCENT.1 && STEP_DOWN_PERCENT.1 < 100);
-    assert!(STEP_UP_PERCENT > 100 && FLOOR_PERCENT >= 50);
-};
+const _: () = assert!(
+    FLOOR_PERCENT * queue::REACHED_PERCENT >= 50 * 100,
+    "half is promised"
+);
 
 /// The throttle's state machine. Each node has one.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub struct AdaptiveCopyThrottle {
-    /// The p99 of recent windows without copies.
-    baseline_p99s_us: VecDeque<u64>,
-    /// The p99 of recent windows with copies.
-    recent_p99s_us: VecDeque<u64>,
-    /// The copy rates of recent measurement windows.
-    recent_rates: VecDeque<u64>,
-    /// The current rate limit in bytes/s; `None` means unlimited.
-    limit: Option<u64>,
-    /// The limit on in-flight bytes.
-    queue: CopyIoDepthTuner,
-    /// The estimate of the unthrottled copy rate.
+    setting: ThrottleSetting,
+    moves: MovePattern,
+    latency: ClientLatency,
     peak: PeakCopyRate,
-    /// During a probe of the peak copy rate: the windows left, and the highest rate so far.
-    probing: Option<(u32, u64)>,
-    /// The peak copy rate has been measured at least once.
-    peak_known: bool,
-    /// A large partition was being copied in the previous measurement window.
-    had_long_range: bool,
-    /// Throttled windows since the peak copy rate was last measured.
-    since_probe: u32,
-    /// Measurement windows left at the minimum rate to measure a baseline.
-    calibrating_windows: u32,
-    /// Consecutive windows with p99 below [`INCREASE_PERCENT`] of the baseline.
-    calm_windows: u32,
-    /// The rate limit of the last copy, and the windows since it ended.
-    last_limit: Option<(u64, u32)>,
-    /// Consecutive windows in which low-priority copies were starved.
-    starved_windows: u32,
-    /// Measurement windows for which copy threads keep normal priority after CPU starvation.
-    boost_windows: u32,
-    /// Copies run at low priority in the current window.
-    low_priority: bool,
-    /// An operator's setting overrode the throttle in the previous window.
-    overridden: bool,
+    queue: DiskQueue,
+    width: DiskWidth,
+    starvation: Starvation,
+    probe: Option<Probe>,
+    probe_budget: ProbeBudget,
+    /// The share of the peak that copies may take. At 100 they have no rate limit.
+    share_percent: u64,
+    /// The peers whose release knows no joint probes, as of their last answer.
+    older_peers: BTreeSet<NodeId>,
+    /// The longest range that the last window with copies had.
+    range_bytes: u64,
+    calibration_windows_left: u32,
+    windows_without_clients: u32,
+    windows_without_copies: u32,
+}
+
+impl Default for AdaptiveCopyThrottle {
+    fn default() -> Self {
+        Self {
+            setting: ThrottleSetting::Adaptive,
+            moves: MovePattern::default(),
+            latency: ClientLatency::default(),
+            peak: PeakCopyRate::default(),
+            queue: DiskQueue::default(),
+            width: DiskWidth::default(),
+            starvation: Starvation::default(),
+            probe: None,
+            probe_budget: ProbeBudget::default(),
+            share_percent: 100,
+            older_peers: BTreeSet::new(),
+            range_bytes: 0,
+            calibration_windows_left: 0,
+            windows_without_clients: IDLE_WINDOWS,
+            windows_without_copies: 0,
+        }
+    }
 }
 
 impl AdaptiveCopyThrottle {
     /// The clients' p99 without copies, once measured.
     pub fn baseline_p99_us(&self) -> Option<u64> {
-        median(&self.baseline_p99s_us)
+        self.latency.baseline_p99_us()
+    }
+
+    /// Whether the last window had enough calls of clients to protect.
+    pub const fn has_clients(&self) -> bool {
+        self.windows_without_clients == 0
     }
 
     /// Whether to end the current window early, given its client calls and copied bytes so far.
-    /// Client load that starts during an unlimited copy should not suffer it for a whole window.
-    pub fn should_end_window_early(&self, samples: u64, copied_bytes: u64) -> bool {
-        self.queue.clients_are_idle()
-            && self.calibrating_windows == 0
+    /// Clients that come during an unlimited copy should not suffer it for a whole window.
+    pub const fn should_end_window_early(&self, samples: u64, copied_bytes: u64) -> bool {
+        self.windows_without_clients >= IDLE_WINDOWS
+            && self.probe.is_none()
             && samples >= LATENCY_SAMPLES_MIN
             && copied_bytes > 0
     }
 
-    /// Takes a finished window's measurements and returns the copy limits for the next window.
-    pub fn compute_next_limits(&mut self, window: ThrottleWindowStats) -> CopyThrottleLimits {
-        let protecting = CopyThrottleLimits::yields_to_client_io(self.in_flight_bytes());
-        // Copies that fall back to normal priority after starvation say nothing about the peak copy
-        // rate either.
-        let competing = !self.low_priority && self.boost_windows == 0;
-        let constraint = match self.limit {
-            Some(_) => CopyRateConstraint::Rate,
-            None if protecting || !competing => CopyRateConstraint::QueueOrCpu,
-            None => CopyRateConstraint::None,
-        };
-        if core::mem::take(&mut self.overridden) || window.elapsed_ms < THROTTLE_WINDOW_MS {
-            // The window was partly under an operator's setting, or is too short to measure a rate.
-            self.peak.skip_window();
-        } else {
-            self.peak.raise_from_window(window, constraint);
+    /// Takes the operator's setting, which applies at once.
+    pub fn set(&mut self, setting: ThrottleSetting) {
+        self.setting = setting;
+        if !self.may_probe() {
+            self.probe = None;
         }
-        self.doubt_low_peak(window);
-        let bytes_per_s = self.rate(window);
-        self.low_priority = self.decide_priority(window);
-        self.limits(bytes_per_s)
     }
 
-    /// Takes a finished window in which an operator's fixed limit applied, or no limit if
-    /// `unlimited`. Such a window updates the baseline and, if unlimited, the peak copy rate, but
-    /// not the disk queue or the rate.
-    ///
-    /// Returns the limits to use if the throttle becomes adaptive again: those for a copy that
-    /// starts after a pause.
-    pub fn record_overridden_window(
-        &mut self,
-        window: ThrottleWindowStats,
-        unlimited: bool,
-    ) -> CopyThrottleLimits {
-        if unlimited {
-            self.peak.update_from_unlimited_window(window);
-            if self.peak.has_enough_samples() {
-                self.peak_known = true;
-                self.since_probe = 0;
-            }
-        } else {
-            self.peak.skip_window();
-        }
-        self.overridden = true;
-        let has_foreground = self.record_baseline(window);
-        self.probing = None;
-        self.starved_windows = 0;
-        self.boost_windows = 0;
-        self.low_priority = has_foreground;
-        let bytes_per_s = self.between_copies(has_foreground);
-        self.limits(bytes_per_s)
-    }
-
-    fn limits(&self, bytes_per_s: Option<u64>) -> CopyThrottleLimits {
-        CopyThrottleLimits {
+    /// The limits that apply now.
+    pub fn limits(&self) -> CopyThrottleLimits {
+        let unthrottled = |bytes_per_s| CopyThrottleLimits {
             bytes_per_s,
-            in_flight_max_bytes: self.in_flight_bytes(),
-            low_priority: self.low_priority,
+            in_flight_max_bytes: self.width.in_flight_bytes(bytes_per_s),
+            ..CopyThrottleLimits::UNTHROTTLED
+        };
+
+        match self.setting {
+            ThrottleSetting::Fixed { bytes_per_s } => unthrottled(Some(bytes_per_s)),
+            ThrottleSetting::Unlimited => unthrottled(None),
+            ThrottleSetting::Adaptive if self.probe.is_some() => unthrottled(None),
+            ThrottleSetting::Adaptive if !self.has_clients() => unthrottled(self.rate_limit()),
+            ThrottleSetting::Adaptive => CopyThrottleLimits {
+                bytes_per_s: self.rate_limit(),
+                in_flight_max_bytes: self.yielding_in_flight_bytes(),
+                yields_to_clients: true,
+                low_priority: !self.starvation.is_boosted(),
+            },
         }
     }
 
-    /// Returns whether the window had enough client calls. If so, and nothing was copied or
-    /// removed, adds its p99 to the baseline.
-    fn record_baseline(&mut self, window: ThrottleWindowStats) -> bool {
-        let has_foreground = window.samples >= LATENCY_SAMPLES_MIN;
-        if has_foreground && window.copied_bytes == 0 && !window.removing {
-            push_bounded(&mut self.baseline_p99s_us, window.p99_us, BASELINE_WINDOWS);
-        }
-        has_foreground
-    }
-
-    fn in_flight_bytes(&self) -> u64 {
-        match self.probing {
-            // The peak copy rate can be measured only at the highest I/O depth.
-            Some(_) => IDLE_COPY_IN_FLIGHT_BYTES,
-            None => self.queue.bytes,
-        }
-    }
-
-    /// Decides whether copy threads run at low priority in the next window.
-    fn decide_priority(&mut self, window: ThrottleWindowStats) -> bool {
-        if self.boost_windows > 0 {
-            self.boost_windows -= 1;
-            return self.boost_windows == 0 && window.samples >= LATENCY_SAMPLES_MIN;
-        }
-        // The peak copy rate can be measured only at normal thread priority.
-        if window.samples < LATENCY_SAMPLES_MIN || self.probing.is_some() {
-            self.starved_windows = 0;
-            return false;
-        }
-        // A window without copied bytes may have had no copy, so it is no sign of starvation.
-        if window.copied_bytes > 0 {
-            let starved = window.copied_bytes_per_s() < self.floor() / 4;
-            self.starved_windows = if starved { self.starved_windows + 1 } else { 0 };
-        }
-        if self.starved_windows == STARVED_WINDOWS {
-            self.starved_windows = 0;
-            self.boost_windows = BOOST_WINDOWS;
-        }
-        self.boost_windows == 0
-    }
-
-    /// Takes a finished window, and returns the rate limit for the next in bytes/s; `None` is
-    /// unlimited.
-    fn rate(&mut self, window: ThrottleWindowStats) -> Option<u64> {
-        let has_foreground = self.record_baseline(window);
-        self.queue
-            .count_down_backoffs(has_foreground && window.copied_bytes > 0 && self.limit.is_some());
+    /// Takes a finished window, and the moves that run at its end.
+    pub fn end_window(&mut self, window: &ThrottleWindowStats, moves: MovePattern) {
+        let has_yielded = self.limits().yields_to_clients;
+        self.moves = moves;
+        self.probe_budget.earn();
+        self.note_clients(window);
 
         if window.copied_bytes == 0 {
-            // A copy that ended during a probe still gives the peak copy rate, if it was large
-            // enough.
-            let best_probe_rate = self
-                .probing
-                .take()
-                .map_or(0, |(_, best_probe_rate)| best_probe_rate);
-            let best_window_bytes = best_probe_rate / 1_000 * THROTTLE_WINDOW_MS;
-            self.peak_known |= best_window_bytes >= PROBE_MIN_BYTES;
-            return self.between_copies(has_foreground);
+            return self.rest(window);
         }
 
-        // A copy runs again, so the limit that was set aside for it applies.
-        if let Some((limit, _)) = self.last_limit.take() {
-            self.limit = Some(limit);
-        }
-        let copied_per_s = window.copied_bytes_per_s();
+        self.windows_without_copies = 0;
+        self.range_bytes = window.longest_range_bytes;
+        let has_widened = self.width.observe(window);
+        self.peak.observe(window);
 
-        if !has_foreground {
-            // Without client load, an unfinished measurement of the peak copy rate is abandoned and
-            // later starts over.
-            self.probing = None;
-            self.clear_recent();
-            self.queue.note_no_client_load();
-            self.increase();
-            return self.limit;
+        if self.probe.is_some() {
+            return self.step_probe(window, has_widened);
         }
 
-        if self.calibrating_windows > 0 {
-            self.calibrating_windows -= 1;
-            // Only the last window counts: the first still had bytes in flight from before.
-            if self.calibrating_windows == 0 {
-                push_bounded(&mut self.baseline_p99s_us, window.p99_us, BASELINE_WINDOWS);
-                self.limit = None;
-            }
-            return self.limit;
+        if !self.is_protecting() {
+            self.calibration_windows_left = 0;
+        } else if self.step_calibration(window) {
+            return;
+        } else if has_yielded {
+            self.steer(window);
         }
 
-        let Some(baseline_p99) = self.baseline_p99_us() else {
-            // The clients' latency without copies is unknown, so measure it with copies at their
-            // slowest.
-            self.calibrating_windows = CALIBRATION_WINDOWS;
-            self.queue.set_sufficient_depth(self.queue.sufficient_bytes);
-            self.clear_recent();
-            self.limit = Some(FLOOR_BYTES_PER_S);
-            return self.limit;
-        };
-
-        if self.queue.note_client_load() {
-            return self.foreground_started();
+        // Bytes that only follow a log's end, or end a freeze, pass no limit and show no peak.
+        if window.disk.bytes > 0 && self.is_probe_due() {
+            self.begin_probe();
         }
-        if self.step_probe(copied_per_s) {
-            return None;
+    }
+
+    /// Answers a peer that has begun a probe: whether this node has lifted its limits too.
+    pub fn join_probe(&mut self, moves: MovePattern) -> bool {
+        if let Some(probe) = &self.probe {
+            return probe.has_just_begun();
         }
 
-        push_bounded(&mut self.recent_p99s_us, window.p99_us, RECENT_WINDOWS);
-        push_bounded(&mut self.recent_rates, copied_per_s, RECENT_WINDOWS);
-        if let Some(best_rate) = self.best_rate() {
-            let is_far_below_floor = best_rate / 3 < self.floor() / 4;
-            if self.queue.evaluate_trial(best_rate, is_far_below_floor) {
-                self.clear_recent();
-                return self.limit;
-            }
+        let is_affordable = !self.is_protecting() || self.probe_budget.has_one();
+        if self.may_probe() && is_affordable {
+            self.moves = moves;
+            self.begin_probe();
         }
-        if self.shorten_queue() {
-            return self.limit;
+        self.probe.is_some()
+    }
+
+    /// The peers to invite, if a probe has begun since the last call. A new window must then begin.
+    pub fn take_invitations(&mut self) -> Option<Vec<NodeId>> {
+        self.probe.as_mut()?.take_invitations()
+    }
+
+    /// Takes a peer's answer to an invitation.
+    pub fn record_answer(&mut self, peer: NodeId, answer: ProbeAnswer) {
+        if answer == ProbeAnswer::OlderRelease {
+            self.older_peers.insert(peer);
+            return;
         }
 
-        // Slow down at once when clients suffer, but speed up only after several calm windows.
-        let recent_p99 = median(&self.recent_p99s_us).unwrap_or(window.p99_us);
-        let is_above =
-            |percent| recent_p99.saturating_mul(100) >= baseline_p99.saturating_mul(percent);
-        self.calm_windows = if is_above(INCREASE_PERCENT) {
-            0
+        self.older_peers.remove(&peer);
+        if let (Some(probe), ProbeAnswer::Joined) = (&mut self.probe, answer) {
+            probe.add_participant(peer);
+        }
+    }
+
+    fn is_protecting(&self) -> bool {
+        self.setting == ThrottleSetting::Adaptive && self.has_clients()
+    }
+
+    const fn may_probe(&self) -> bool {
+        !matches!(self.setting, ThrottleSetting::Fixed { .. })
+    }
+
+    /// An older peer measures its peak whenever it likes, and would allow only half of what this
+    /// node lets through. So the rate is left to that peer, and the disk queue is kept out of its
+    /// way.
+    fn has_older_peer(&self) -> bool {
+        let mut peers = self.moves.peers();
+        peers.any(|peer| self.older_peers.contains(peer))
+    }
+
+    /// The peak for the moves that run now. Without one, any limit could break the promise.
+    fn expected_peak(&self) -> Option<u64> {
+        let load = self.moves.load(self.range_bytes);
+        let peak = self.peak.expected_bytes_per_s(&load);
+        peak.filter(|_| !self.has_older_peer())
+    }
+
+    fn rate_limit(&self) -> Option<u64> {
+        if self.calibration_windows_left > 0 {
+            return Some(RATE_MIN_BYTES_PER_S);
+        }
+
+        let peak = self.expected_peak().filter(|_| self.share_percent < 100)?;
+        Some((peak / 100 * self.share_percent).max(RATE_MIN_BYTES_PER_S))
+    }
+
+    fn yielding_in_flight_bytes(&self) -> u64 {
+        if self.has_older_peer() {
+            self.width.useful_bytes()
         } else {
-            self.calm_windows + 1
-        };
+            self.queue.bytes()
+        }
+    }
 
-        if is_above(DECREASE_PERCENT) {
-            self.decrease(baseline_p99, recent_p99, copied_per_s);
-        } else if !self.lengthen_queue() && self.calm_windows >= CALM_WINDOWS {
-            self.calm_windows = 0;
-            if !self.double_queue() {
-                self.increase();
-            }
+    /// New clients get the floor at once, because a whole window passes before any correction.
+    fn note_clients(&mut self, window: &ThrottleWindowStats) {
+        if window.samples < LATENCY_SAMPLES_MIN {
+            self.windows_without_clients = self.windows_without_clients.saturating_add(1);
+            self.scale_share(STEP_UP_PERCENT);
+            self.latency.forget_recent();
+        } else if core::mem::take(&mut self.windows_without_clients) >= IDLE_WINDOWS {
+            self.slow_down(0);
+        }
+    }
+
+    /// Takes a window without copies.
+    fn rest(&mut self, window: &ThrottleWindowStats) {
+        self.end_probe();
+        self.calibration_windows_left = 0;
+        self.latency.forget_recent();
+
+        if self.has_clients() && !window.removing {
+            self.latency.add_to_baseline(window.p99_us);
         }
 
-        // The guaranteed copy rate may have risen.
-        let floor = self.floor();
-        self.limit = self.limit.map(|limit| limit.max(floor));
-        self.limit
-    }
-
-    /// Throttles copies harder, because the clients' p99 is `now` instead of `baseline`.
-    fn decrease(&mut self, baseline: u64, now: u64, copied_per_s: u64) {
-        if self.queue.revert_to_sufficient_depth() {
-            // The effect of the shorter disk queue shows in the next windows. If a rate limit is
-            // set, the longer disk queue served a rate that the shorter one cannot reach, so lower
-            // that too.
-            self.clear_recent();
-            if self.limit.is_none() {
-                return;
-            }
+        self.windows_without_copies = self.windows_without_copies.saturating_add(1);
+        if self.windows_without_copies == FORGET_WINDOWS {
+            self.width = DiskWidth::default();
+            self.older_peers.clear();
+            self.slow_down(0);
         }
-        let previous = self.limit.unwrap_or(copied_per_s);
-        let floor = self.floor();
-        if self.at_floor() {
-            self.lengthen_queue();
-        }
-        let keep = baseline.saturating_mul(DECREASE_PERCENT) / now.max(1);
-        let keep = keep.clamp(STEP_DOWN_PERCENT.0, STEP_DOWN_PERCENT.1);
-        self.limit = Some((previous / 100 * keep).max(floor));
     }
 
-    fn at_floor(&self) -> bool {
-        self.limit.is_some_and(|limit| limit <= self.floor())
-    }
-
-    /// Lowers the I/O depth if copies reach their guaranteed rate with it, and returns whether it
-    /// did. This ignores p99: client I/O always waits behind all in-flight bytes, and a few windows
-    /// of p99 are noisy.
-    fn shorten_queue(&mut self) -> bool {
-        let reached =
-            self.at_floor() && self.best_rate().is_some() && self.reaches(REACHED_PERCENT);
-        let shorter = reached && self.queue.try_decrease_depth();
-        if shorter {
-            self.clear_recent();
-        }
-        shorter
-    }
-
-    /// Whether the best recent window reached `percent` of the limit. Copies may have begun or
-    /// ended in the others.
-    fn reaches(&self, percent: u64) -> bool {
-        let reached = self.recent_rates.iter().copied().max().unwrap_or(u64::MAX);
-        let limit = self.limit.unwrap_or_else(|| self.floor());
-        reached >= limit / 100 * percent
-    }
-
-    /// The best rate of the recent windows, once there are enough of them.
-    fn best_rate(&self) -> Option<u64> {
-        let full = self.recent_rates.len() == RECENT_WINDOWS;
-        self.recent_rates.iter().copied().max().filter(|_| full)
-    }
-
-    /// Lengthens the disk queue if it may be keeping copies below their limit, and returns whether
-    /// it did.
-    fn lengthen_queue(&mut self) -> bool {
-        let Some(best_rate) = self.best_rate().filter(|_| !self.reaches(MISSED_PERCENT)) else {
+    /// Measures a missing baseline with copies at their slowest. Returns whether that goes on.
+    fn step_calibration(&mut self, window: &ThrottleWindowStats) -> bool {
+        if self.baseline_p99_us().is_some() {
             return false;
-        };
-        let below_floor = self.limit.is_none_or(|limit| limit <= self.floor());
-        let longer = self.queue.try_increase_depth(best_rate, below_floor);
-        if longer {
-            self.clear_recent();
         }
-        longer
+
+        // Only the last window counts: the first still had bytes in flight from before.
+        if self.calibration_windows_left == 1 {
+            self.latency.add_to_baseline(window.p99_us);
+        }
+        let windows_left = self.calibration_windows_left.checked_sub(1);
+        self.calibration_windows_left = windows_left.unwrap_or(CALIBRATION_WINDOWS);
+        self.calibration_windows_left > 0
     }
 
-    /// Doubles the disk queue if it is the only limit on copies, and returns whether it did. Called
-    /// while p99 is low.
-    fn double_queue(&mut self) -> bool {
-        let longer = self.limit.is_none()
-            && self
-                .best_rate()
-                .is_some_and(|best_rate| self.queue.try_double_depth(best_rate));
-        if longer {
-            self.clear_recent();
-        }
-        longer
-    }
+    /// Adjusts the three limits after a window in which they have applied.
+    fn steer(&mut self, window: &ThrottleWindowStats) {
+        let floor_bytes_per_s = self.peak.measured_bytes_per_s() / 100 * FLOOR_PERCENT;
+        self.starvation.observe(window, floor_bytes_per_s);
 
-    /// Drops to the guaranteed copy rate, if it is known, because client load has started during a
-    /// copy.
-    fn foreground_started(&mut self) -> Option<u64> {
-        self.clear_recent();
-        self.peak_known |= self.peak.has_enough_samples();
-        if self.peak_known {
-            let floor = self.floor();
-            self.limit = Some(self.limit.map_or(floor, |limit| limit.min(floor)));
+        if !self.has_older_peer() {
+            let peak = self.expected_peak().unwrap_or(u64::MAX);
+            let goal = QueueGoal {
+                wanted_bytes_per_s: peak / 100 * self.share_percent.min(QUEUE_SHARE_MAX_PERCENT),
+                floor_bytes_per_s,
+                useful_bytes: self.width.useful_bytes(),
+                max_bytes: self.width.in_flight_bytes(None),
+            };
+            self.queue.tune(window, goal);
         }
-        self.limit
-    }
 
-    /// Discards the recent windows, which were measured under other limits.
-    fn clear_recent(&mut self) {
-        self.recent_p99s_us.clear();
-        self.recent_rates.clear();
-    }
-
-    /// Sets the disk queue and the rate limit for the next copy. With client load, the disk queue
-    /// starts short, because a whole window passes before any correction. The last sufficient disk
-    /// queue length is kept.
-    fn between_copies(&mut self, has_foreground: bool) -> Option<u64> {
-        if has_foreground {
-            self.queue.set_sufficient_depth(self.queue.sufficient_bytes);
-        } else {
-            self.queue.note_no_client_load();
-        }
-        self.clear_recent();
-        if self.calibrating_windows > 0 {
-            self.calibrating_windows = 0;
-            // Drop the minimum rate limit, which served only to measure the baseline latency.
-            self.limit = None;
-        }
-        self.starting_limit(has_foreground)
-    }
-
-    /// The rate limit for the next copy: the last limit while that is fresh, then the guaranteed
-    /// copy rate if there is client load, because a whole window passes before any correction.
-    fn starting_limit(&mut self, has_foreground: bool) -> Option<u64> {
-        self.last_limit = match (self.limit.take(), self.last_limit) {
-            (Some(limit), _) => Some((limit, 0)),
-            (None, Some((limit, since))) if since < FORGET_WINDOWS => Some((limit, since + 1)),
-            (None, _) if has_foreground && self.peak.bytes_per_s() > 0 => {
-                Some((self.floor(), FORGET_WINDOWS))
+        match self.latency.judge(window.p99_us) {
+            LatencyVerdict::High { keep_percent } if self.share_percent > FLOOR_PERCENT => {
+                self.slow_down(keep_percent);
             }
-            (None, _) => None,
-        };
-        self.last_limit.map(|(limit, _)| limit)
-    }
-
-    /// Measures the peak copy rate again when a large copy begins under a low estimate. That
-    /// estimate may stem from small partitions or short tails, which wait for syncs and round
-    /// trips. Source and target see the same beginning, and their probes are long enough to
-    /// overlap.
-    fn doubt_low_peak(&mut self, window: ThrottleWindowStats) {
-        let is_long = window.longest_range_bytes >= crate::defaults::SMALL_PARTITION_BYTES;
-        let begins = !core::mem::replace(&mut self.had_long_range, is_long) && is_long;
-        let is_low = self.peak.bytes_per_s() / 1_000 * THROTTLE_WINDOW_MS < PROBE_MIN_BYTES;
-        if begins && is_low && self.peak_known {
-            self.probing = Some((PROBE_WINDOWS + 1, 0));
+            LatencyVerdict::Calm => self.scale_share(STEP_UP_PERCENT),
+            LatencyVerdict::High { .. } | LatencyVerdict::Undecided => {}
         }
     }
 
-    /// Advances the probe of the peak rate, and returns whether copies run unlimited in the next
-    /// window.
-    fn step_probe(&mut self, copied_per_s: u64) -> bool {
-        self.since_probe = match self.limit {
-            Some(_) => self.since_probe + 1,
-            None => 0,
-        };
-        let known = self.peak_known && self.since_probe < PROBE_EVERY_WINDOWS;
-        let (left, max) = match self.probing {
-            Some((left, max)) => (left - 1, max.max(copied_per_s)),
-            None if known => return false,
-            // The window just ended was throttled, or only partly filled.
-            None => (PROBE_WINDOWS - 1, copied_per_s),
-        };
-        self.probing = (left > 0).then_some((left, max));
-        if left == 0 {
-            self.peak.replace_estimate(max);
-            self.peak_known = true;
-            self.since_probe = 0;
-            self.queue.reset_trials();
+    fn scale_share(&mut self, percent: u64) {
+        self.share_percent = (self.share_percent * percent / 100).clamp(FLOOR_PERCENT, 100);
+    }
+
+    fn slow_down(&mut self, keep_percent: u64) {
+        self.scale_share(keep_percent);
+        self.queue.return_to_floor();
+    }
+
+    fn is_probe_due(&self) -> bool {
+        if !self.may_probe() || self.moves.is_empty() {
+            return false;
         }
-        left > 0
+
+        // Without clients, a node only keeps a peak ready for those that may come.
+        let need = if self.is_protecting() && !self.has_older_peer() {
+            let load = self.moves.load(self.range_bytes);
+            self.peak.probe_need(&load, self.queue.is_exhausted())
+        } else {
+            self.peak.routine_probe_need()
+        };
+        need.is_some_and(|need| self.probe_budget.allows(need))
     }
 
-    fn increase(&mut self) {
-        let Some(limit) = self.limit else { return };
-        let more = limit / 100 * STEP_UP_PERCENT;
-        self.limit = (more < self.peak.bytes_per_s() / 100 * STEP_UP_PERCENT).then_some(more);
+    fn begin_probe(&mut self) {
+        if self.is_protecting() {
+            self.probe_budget.spend();
+        }
+        self.calibration_windows_left = 0;
+        self.probe = Some(Probe::new(self.moves.clone()));
     }
 
-    fn floor(&self) -> u64 {
-        (self.peak.bytes_per_s() / 100 * FLOOR_PERCENT).max(FLOOR_BYTES_PER_S)
+    fn step_probe(&mut self, window: &ThrottleWindowStats, has_widened: bool) {
+        if let Some(probe) = &mut self.probe
+            && !probe.step(window, &self.moves, has_widened)
+        {
+            self.end_probe();
+        }
     }
-}
 
-fn push_bounded(values: &mut VecDeque<u64>, value: u64, max: usize) {
-    if values.len() == max {
-        values.pop_front();
+    fn end_probe(&mut self) {
+        let Some(probe) = self.probe.take() else {
+            return;
+        };
+        self.latency.forget_recent();
+
+        // Clients that have not noticed unlimited copies need no rate limit.
+        let outcome = probe.outcome();
+        if outcome.measurement.is_some() && self.latency.is_calm(outcome.worst_p99_us) {
+            self.share_percent = 100;
+        } else if self.share_percent == FLOOR_PERCENT {
+            self.queue.return_to_floor();
+        }
+        self.peak.record(outcome);
     }
-    values.push_back(value);
-}
-
-fn median(values: &VecDeque<u64>) -> Option<u64> {
-    let mut sorted: alloc::vec::Vec<u64> = values.iter().copied().collect();
-    sorted.sort_unstable();
-    sorted.get(sorted.len() / 2).copied()
 }
 
 #[cfg(test)]

@@ -105,7 +105,7 @@ const _: () = {
     assert!(STREAMS_PER_MOVE * COPY_PIPELINE_DEPTH <= narad_wire::limits::BULK_PIPELINE);
     assert!(COPY_REQUEST_MAX_BYTES.is_multiple_of(COPY_CHUNK_BYTES as u64));
     assert!(COPY_CHUNK_BYTES.is_multiple_of(COPY_CHUNK_MIN_BYTES));
-    assert!(COPY_CHUNK_BYTES as u64 == narad_core::throttle::BUSY_COPY_IN_FLIGHT_MAX_BYTES);
+    assert!(COPY_CHUNK_BYTES as u64 == narad_core::throttle::DISK_REQUEST_MAX_BYTES);
 };
 
 /// Timeout for a move's source to recheck a segment for corruption: enough for the largest one on a

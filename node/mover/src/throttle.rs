@@ -1,8 +1,8 @@
 //! Enforces the node's limits, fixed or adaptive, on all inbound copies together.
 //!
-//! Invariants: throttled copies stay within the limit on bytes in flight to the disk; over any
-//! second or more, they receive at most the rate limit, plus one chunk each and the bucket's burst;
-//! a drain in a freeze bypasses this module.
+//! Invariants: throttled copies stay within the limit on bytes in flight to the disk, rounded up to
+//! whole requests for each mover; over any second or more, they receive at most the rate limit,
+//! plus one chunk each and the bucket's burst; a drain in a freeze bypasses this module.
 //!
 //! Each source applies the same rate to its output, so this limit binds only with several sources.
 //! A reader that waits here slows its source through TCP backpressure.
@@ -11,8 +11,8 @@ use crate::limits::{
     COPY_CHUNK_BYTES, COPY_CHUNK_MIN_BYTES, THROTTLE_BURST_BYTES, THROTTLE_SLEEP_MAX_MS,
 };
 use narad_base::pace::SharedCopyThrottleState;
-use narad_core::throttle::CopyThrottleLimits;
-use narad_storage::WriteGate;
+use narad_core::throttle::{CopyThrottleLimits, DISK_REQUEST_MAX_BYTES};
+use narad_storage::{WriteGate, WritePriority};
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -78,6 +78,7 @@ impl InboundCopyThrottle {
         let gate = WriteGate::new(
             CopyThrottleLimits::UNTHROTTLED.in_flight_max_bytes,
             bucket.pace.disk_lock.clone(),
+            bucket.pace.writes.clone(),
         );
         Self { bucket, gate }
     }
@@ -85,13 +86,25 @@ impl InboundCopyThrottle {
     /// The limiter of this mover's disk writes in flight, updated to its share of the node's limit.
     pub(super) fn disk_write_limiter(&self) -> &Rc<WriteGate> {
         let max_bytes = self.in_flight_bytes();
-        let is_low = CopyThrottleLimits::yields_to_client_io(max_bytes);
-        // At low priority the mover threads write one at a time, so each may use the whole
-        // in-flight limit.
-        let busy = self.bucket.busy_movers.load(Ordering::Relaxed);
-        let sharers = if is_low { 1 } else { busy.max(1) };
-        self.gate.set_max_bytes(max_bytes / sharers);
-        self.gate.set_low_priority(is_low);
+        let priority = if !self.yields_to_clients() {
+            WritePriority::Normal
+        } else if max_bytes > DISK_REQUEST_MAX_BYTES {
+            WritePriority::Yielding
+        } else {
+            WritePriority::Exclusive
+        };
+
+        // Exclusive writes go one at a time, so each mover may use the whole limit. Otherwise its
+        // share is rounded to whole requests, since a part of one would go unused.
+        let share_bytes = if priority == WritePriority::Exclusive {
+            max_bytes
+        } else {
+            let movers = self.bucket.busy_movers.load(Ordering::Relaxed).max(1);
+            (max_bytes / movers).next_multiple_of(DISK_REQUEST_MAX_BYTES)
+        };
+
+        self.gate.set_max_bytes(share_bytes);
+        self.gate.set_priority(priority);
         &self.gate
     }
 
@@ -114,7 +127,7 @@ impl InboundCopyThrottle {
 
     /// Whether the copy's writes give way to those of clients.
     pub(super) fn yields_to_clients(&self) -> bool {
-        CopyThrottleLimits::yields_to_client_io(self.in_flight_bytes())
+        self.bucket.pace.yields_to_clients.load(Ordering::Relaxed)
     }
 
     /// Refills the bucket. If it is in debt, returns how long to wait before asking again.

@@ -10,7 +10,8 @@
 //! caller waits. A cancelled write stops after the current piece. A failed flush fails the write.
 
 use super::priority::with_flush_lock;
-use super::{DiskFile, Result, blocking, with_low_priority};
+use super::shared::member;
+use super::{DiskFile, Result, blocking, wait_for_priority_writes, with_low_priority};
 use crate::error::StorageError;
 use crate::fault::{self, Op};
 use glommio::io::DmaBuffer;
@@ -75,6 +76,28 @@ fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl DiskFile {
+    /// As [`Self::write`], once the priority writes in flight have had their turn.
+    pub(crate) async fn write_after_clients(&self, buffer: Rc<DmaBuffer>, pos: u64) -> Result<()> {
+        if member().is_busy() {
+            blocking("write", &self.path, || {
+                wait_for_priority_writes();
+                Ok(())
+            })
+            .await?;
+        }
+        self.write(buffer, pos).await
+    }
+
+    /// Empties the disk's cache through a [`flush_file`], so that no client's sync has to.
+    pub(crate) async fn flush_with(&self, flusher: Arc<File>) -> Result<()> {
+        let flush = Op::Sync { path: self.dir() };
+        fault::before(&flush).map_err(|e| StorageError::io("write", &self.path, e))?;
+
+        blocking("write", &self.path, move || flusher.sync_data()).await?;
+        fault::after(&flush);
+        Ok(())
+    }
+
     /// As [`Self::write`], at low priority. Dropping the future blocks for the piece in flight, a
     /// few milliseconds at most, and the rest is not written.
     pub(crate) async fn write_low_priority(

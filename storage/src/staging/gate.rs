@@ -2,15 +2,17 @@
 //! priority.
 //!
 //! Invariants: only a single write may exceed the limit. Waiters are served in arrival order, and a
-//! dropped waiter blocks no other. At low priority one piece is in flight at a time, and none while
-//! the node's copies read.
+//! dropped waiter blocks no other. With [`WritePriority::Exclusive`] one piece is in flight at a
+//! time, and none while the node's copies read.
 //!
 //! A small durable write waits for all requests queued before it. A rate limit does not bound that
 //! delay: eight copies with eight chunks in flight each put 64 chunks ahead of it. One or two
-//! chunks already reach the disk's bandwidth.
+//! chunks already reach the bandwidth of a single disk.
 
-use crate::disk::{LowPriority, flush_file};
-use narad_core::throttle::disk_request_bytes;
+use crate::disk::{DiskFile, LowPriority, flush_file};
+use crate::error::StorageError;
+use glommio::io::DmaBuffer;
+use narad_core::throttle::{DiskMeter, disk_request_bytes};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -20,9 +22,23 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
+use std::time::Instant;
 
 /// `None` if the file cannot be created.
 type FlushFile = Option<Arc<File>>;
+
+/// How the writes of copies treat those of clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WritePriority {
+    /// They take no notice.
+    Normal,
+    /// Several are in flight, for an array. Each lets the clients' writes go first, and the disk's
+    /// cache is flushed as they end.
+    Yielding,
+    /// They yield too, in pieces as large as the limit. Each piece is flushed and excludes the
+    /// node's other copies.
+    Exclusive,
+}
 
 /// A limit on bytes in flight, shared by the stagings of one executor; see
 /// [`Staging::set_gate`](super::Staging::set_gate).
@@ -32,7 +48,10 @@ pub struct WriteGate {
     in_flight_bytes: Cell<u64>,
     last_ticket: Cell<u64>,
     waiting: RefCell<BTreeMap<u64, Waker>>,
-    low_priority: Cell<bool>,
+    priority: Cell<WritePriority>,
+    meter: Arc<DiskMeter>,
+    /// Held during the flush of a yielding write, since each takes a blocking thread.
+    flush_turn: futures::lock::Mutex<()>,
     /// Serialises the disk requests of this node's copies.
     copy_lock: Arc<Mutex<()>>,
     /// Synced to flush the disk's cache; created on first use.
@@ -40,15 +59,17 @@ pub struct WriteGate {
 }
 
 impl WriteGate {
-    /// Allows `max_bytes` in flight, or one larger write. At low priority, the node's copies hold
-    /// `copy_lock` for each disk request.
-    pub fn new(max_bytes: u64, copy_lock: Arc<Mutex<()>>) -> Rc<Self> {
+    /// Allows `max_bytes` in flight, or one larger write. Exclusive writes hold `copy_lock`, and
+    /// all are counted in `meter`.
+    pub fn new(max_bytes: u64, copy_lock: Arc<Mutex<()>>, meter: Arc<DiskMeter>) -> Rc<Self> {
         Rc::new(Self {
             max_bytes: Cell::new(max_bytes),
             in_flight_bytes: Cell::new(0),
             last_ticket: Cell::new(0),
             waiting: RefCell::default(),
-            low_priority: Cell::new(false),
+            priority: Cell::new(WritePriority::Normal),
+            meter,
+            flush_turn: Default::default(),
             copy_lock,
             cache_flusher: RefCell::default(),
         })
@@ -61,10 +82,9 @@ impl WriteGate {
         }
     }
 
-    /// At low priority, writes are split into pieces sized by the limit. Each piece is flushed from
-    /// the disk's cache and excludes the node's other copies, which costs some copy speed.
-    pub fn set_low_priority(&self, low_priority: bool) {
-        if self.low_priority.replace(low_priority) && !low_priority {
+    /// Changes the priority of later writes.
+    pub fn set_priority(&self, priority: WritePriority) {
+        if self.priority.replace(priority) != priority {
             self.wake_first();
         }
     }
@@ -76,9 +96,9 @@ impl WriteGate {
 
     fn has_room(&self, bytes: u64) -> bool {
         let used = self.in_flight_bytes.get();
-        // At low priority a second write would only occupy a blocking thread while it waits for the
-        // lock.
-        let shares = !self.low_priority.get() && used.saturating_add(bytes) <= self.max_bytes.get();
+        // A second exclusive write would only occupy a blocking thread while it waits for the lock.
+        let is_exclusive = self.priority.get() == WritePriority::Exclusive;
+        let shares = !is_exclusive && used.saturating_add(bytes) <= self.max_bytes.get();
         used == 0 || shares
     }
 
@@ -122,17 +142,40 @@ pub(super) struct Permit {
 }
 
 impl Permit {
-    /// The settings for a write to a file in `dir`, if the gate is at low priority.
-    pub(super) async fn low_priority(&self, dir: &Path) -> Option<LowPriority> {
+    /// Writes at the gate's priority, and releases the bytes.
+    pub(super) async fn write(
+        self,
+        file: &DiskFile,
+        buffer: Rc<DmaBuffer>,
+        pos: u64,
+    ) -> Result<(), StorageError> {
         let gate = &self.gate;
-        if !gate.low_priority.get() {
-            return None;
+        let began = Instant::now();
+
+        match gate.priority.get() {
+            WritePriority::Normal => file.write(buffer, pos).await?,
+            WritePriority::Yielding => {
+                file.write_after_clients(buffer, pos).await?;
+
+                // A write that ends during a flush is left to the next one.
+                if let Some(_turn) = gate.flush_turn.try_lock()
+                    && let Some(flusher) = gate.cache_flusher(file.dir()).await
+                {
+                    file.flush_with(flusher).await?;
+                }
+            }
+            WritePriority::Exclusive => {
+                let settings = LowPriority {
+                    piece_bytes: disk_request_bytes(gate.max_bytes.get()),
+                    copy_lock: gate.copy_lock.clone(),
+                    flush_file: gate.cache_flusher(file.dir()).await,
+                };
+                file.write_low_priority(&buffer, pos, settings).await?;
+            }
         }
-        Some(LowPriority {
-            piece_bytes: disk_request_bytes(gate.max_bytes.get()),
-            copy_lock: gate.copy_lock.clone(),
-            flush_file: gate.cache_flusher(dir).await,
-        })
+
+        gate.meter.record(self.bytes, began.elapsed());
+        Ok(())
     }
 }
 
@@ -194,7 +237,7 @@ mod tests {
 
     #[test]
     fn no_more_than_the_bound_and_in_order() {
-        let gate = WriteGate::new(10, Arc::default());
+        let gate = WriteGate::new(10, Arc::default(), Arc::default());
         let first = gate.acquire(6).now_or_never().expect("there is room");
         let mut second = Box::pin(gate.acquire(6));
         let mut third = Box::pin(gate.acquire(1));
@@ -212,7 +255,7 @@ mod tests {
 
     #[test]
     fn one_write_may_be_larger_than_the_bound() {
-        let gate = WriteGate::new(10, Arc::default());
+        let gate = WriteGate::new(10, Arc::default(), Arc::default());
         let large = gate.acquire(100).now_or_never().expect("it is alone");
         assert!(gate.acquire(1).now_or_never().is_none());
         gate.set_max_bytes(101);
@@ -222,7 +265,7 @@ mod tests {
 
     #[test]
     fn a_dropped_waiter_blocks_no_other() {
-        let gate = WriteGate::new(10, Arc::default());
+        let gate = WriteGate::new(10, Arc::default(), Arc::default());
         let first = gate.acquire(6).now_or_never().expect("there is room");
         let mut second = Box::pin(gate.acquire(6));
         assert!(second.as_mut().now_or_never().is_none());

@@ -15,7 +15,7 @@ mod segment;
 mod writes;
 
 pub use buffer::StageBuf;
-pub use gate::WriteGate;
+pub use gate::{WriteGate, WritePriority};
 pub(crate) use rescue::RESCUED_EPOCH;
 pub use rescue::rescue_staging;
 pub use rollback::{installed_manifest, roll_back_install};
@@ -33,9 +33,9 @@ use checkpoint::Checkpoint;
 use finish::Prepared;
 use narad_core::ids::{MoveId, Offset, PartitionKey};
 use narad_core::leases::OffsetRange;
-use narad_core::manifest::{SegmentId, SegmentState};
+use narad_core::manifest::{SegmentId, SegmentState, find_segment};
 use segment::{StagedSegment, Verdict};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
@@ -399,14 +399,10 @@ impl Staging {
             None => Progress::default(),
         };
 
+        let saved_ids: BTreeSet<_> = progress.segments.iter().map(|saved| saved.id()).collect();
         for name in &names {
             // A list or meta file is left from an install that did not happen or was rolled back.
-            let is_saved = parse_file_name(name).is_some_and(|id| {
-                progress
-                    .segments
-                    .iter()
-                    .any(|saved_segment| saved_segment.id() == id)
-            });
+            let is_saved = parse_file_name(name).is_some_and(|id| saved_ids.contains(&id));
             let is_staging_file = parse_file_name(name).is_some()
                 || name == LIST_FILE
                 || name == META_FILE
@@ -449,14 +445,15 @@ impl Staging {
             .retain(|_, (_, at)| end.is_some_and(|end| *at <= end));
     }
 
-    /// Keeps only these segments, each cut to the given durable length. A prefix that was cut is
-    /// read again to know its digest.
+    /// Keeps only these segments, which are in offset order, each cut to the given durable length.
+    /// A prefix that was cut is read again to know its digest.
     pub async fn truncate_to(&mut self, keep: &[SegmentState]) -> Result<(), StageError> {
+        assert!(keep.is_sorted_by_key(|segment| segment.id));
         self.drain().await?;
         self.join_checkpoint().await?;
         self.check_usable()?;
         for segment in std::mem::take(&mut self.segments) {
-            match keep.iter().find(|k| k.id == segment.id()) {
+            match find_segment(keep, segment.id()) {
                 Some(k) if k.durable_len >= segment.len() => self.segments.push(segment),
                 Some(k) => self.segments.push(segment.cut(k.durable_len).await?),
                 None => self.remove_segment(&segment).await?,
@@ -468,6 +465,7 @@ impl Staging {
 
     /// Keeps only these segments.
     pub async fn keep(&mut self, ids: &[SegmentId]) -> Result<(), StageError> {
+        let ids: BTreeSet<_> = ids.iter().copied().collect();
         let states: Vec<_> = self
             .progress()
             .into_iter()

@@ -33,12 +33,8 @@ impl Staging {
         self.queued += 1;
         self.segments[index].last_write = self.queued;
         self.pending.push_back(glommio::spawn_local(async move {
-            let low_priority = match &permit {
-                Some(permit) => permit.low_priority(file.dir()).await,
-                None => None,
-            };
-            match low_priority {
-                Some(low_priority) => file.write_low_priority(&buffer, pos, low_priority).await,
+            match permit {
+                Some(permit) => permit.write(&file, buffer, pos).await,
                 None => file.write(buffer, pos).await,
             }
         }));

@@ -7,7 +7,7 @@ use narad_core::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
 use narad_storage::fault::{self, Op, Probe};
 use narad_storage::layout;
 use narad_storage::{
-    Log, StageBuf, StageError, Staging, StorageError, WriteGate, installed_manifest,
+    Log, StageBuf, StageError, Staging, StorageError, WriteGate, WritePriority, installed_manifest,
     roll_back_install,
 };
 use std::cell::Cell;
@@ -648,14 +648,20 @@ fn a_low_priority_copy_writes_in_pieces_under_the_copy_lock() {
 
         let piece = 128 << 10;
         let copy_lock = Arc::default();
-        let gate = WriteGate::new(piece, Arc::clone(&copy_lock));
+        let meter = Arc::default();
+        let gate = WriteGate::new(piece, Arc::clone(&copy_lock), Arc::clone(&meter));
 
-        for (low_priority, number) in [(false, 41), (true, 42)] {
+        let pieces = bytes / piece;
+        for (priority, number, least, most) in [
+            (WritePriority::Normal, 41, 0, 0),
+            (WritePriority::Yielding, 42, 1, pieces),
+            (WritePriority::Exclusive, 43, pieces, 2 * pieces + 8),
+        ] {
             let options = options();
             let staging = Staging::open_or_create(&b, key(), MoveId(number), &options);
             let mut staging = staging.await.unwrap();
             let staged = staging.dir().to_path_buf();
-            gate.set_low_priority(low_priority);
+            gate.set_priority(priority);
             staging.set_gate(Some(gate.clone()));
             let flushes = Rc::new(Cell::new(0));
             fault::set(Box::new(Flushes(staged.clone(), flushes.clone())));
@@ -665,7 +671,7 @@ fn a_low_priority_copy_writes_in_pieces_under_the_copy_lock() {
                 pass(&log, &mut staging, &manifest, 1 << 20).await;
                 staging.sync().await.unwrap();
             });
-            if low_priority {
+            if priority == WritePriority::Exclusive {
                 let some_time = std::pin::pin!(glommio::timer::sleep(Duration::from_millis(20)));
                 let waits = select(copied.as_mut(), some_time).await;
                 assert!(matches!(waits, Either::Right(_)), "the disk is another's");
@@ -678,8 +684,7 @@ fn a_low_priority_copy_writes_in_pieces_under_the_copy_lock() {
             }
             fault::clear();
 
-            let least = if low_priority { bytes / piece } else { 0 };
-            let most = if low_priority { 2 * least + 8 } else { 0 };
+            assert_eq!(meter.take().bytes, bytes);
             assert!(
                 (least..=most).contains(&flushes.get()),
                 "{flushes:?} of {bytes}"
@@ -707,8 +712,8 @@ fn a_copy_that_is_dropped_while_it_waits_for_the_disk_writes_nothing_more() {
         let staged = staging.dir().to_path_buf();
 
         let copy_lock = Arc::default();
-        let gate = WriteGate::new(64 << 10, Arc::clone(&copy_lock));
-        gate.set_low_priority(true);
+        let gate = WriteGate::new(64 << 10, Arc::clone(&copy_lock), Arc::default());
+        gate.set_priority(WritePriority::Exclusive);
         staging.set_gate(Some(gate));
 
         let end = hold_lock(&copy_lock);

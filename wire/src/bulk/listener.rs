@@ -11,13 +11,14 @@ use super::sender::{CopyPath, SplicePipePool, probe_splice};
 use super::session::SessionTable;
 use super::shared::BulkServerState;
 use crate::limits;
+use narad_core::throttle::DiskWork;
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
 use std::io;
 use std::net::{Shutdown, TcpListener};
 use std::os::fd::AsRawFd;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -128,6 +129,8 @@ impl BulkServer {
             interrupted: AtomicU64::new(0),
             stopping: AtomicBool::new(false),
             reads: DiskReadLimiter::new(options.disk_lock, options.schedule_read),
+            reads_ahead: AtomicBool::new(false),
+            spare_senders: AtomicUsize::new(0),
             low_priority: AtomicBool::new(false),
             streams: Mutex::default(),
             max_streams: options.max_streams.clamp(1, limits::BULK_MAX_STREAMS),
@@ -179,9 +182,20 @@ impl BulkServer {
 
     /// Limits the bytes that all streams read from disk at once; a single larger chunk is still
     /// admitted. There is no limit before the first call, and none for a frozen partition's tail.
-    /// With `protects_foreground`, each read also takes the [disk lock](BulkOptions::disk_lock).
+    /// With `protects_foreground`, each read lets more urgent I/O go first. Under a limit of one
+    /// chunk, it also takes the [disk lock](BulkOptions::disk_lock).
     pub fn set_read_limit(&self, max_bytes: u64, protects_foreground: bool) {
         self.shared.reads.set_limit(max_bytes, protects_foreground);
+    }
+
+    /// Sets whether each stream reads several chunks at once, within that limit.
+    pub fn set_read_ahead(&self, is_on: bool) {
+        self.shared.reads_ahead.store(is_on, Ordering::Relaxed);
+    }
+
+    /// The reads under that limit since the last call of this method.
+    pub fn take_disk_work(&self) -> DiskWork {
+        self.shared.reads.meter.take()
     }
 
     /// Sets whether serving threads run at low CPU priority. A frozen partition's tail is always

@@ -1,13 +1,14 @@
 //! Limits the bytes that all streams of a sending node read from disk at once.
 //!
 //! Invariants: only a single chunk may exceed the limit; no stream holds a permit while it sends;
-//! reads of a frozen partition's tail never wait; while client latency is being protected, no read
-//! overlaps a write of the node's copies or a sync of records.
+//! reads of a frozen partition's tail never wait; while client latency is being protected, reads
+//! let syncs of records go first, and under a limit of one request, no read overlaps a write of the
+//! node's copies.
 //!
 //! A disk with sixteen large reads queued serves them before a later small durable write, and some
-//! schedulers prefer reads outright. One or two reads keep the disk just as busy.
+//! schedulers prefer reads outright. One or two reads keep a single disk just as busy.
 
-use narad_core::throttle::disk_request_bytes;
+use narad_core::throttle::{DISK_REQUEST_MAX_BYTES, DiskMeter, disk_request_bytes};
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -27,6 +28,7 @@ pub(super) struct DiskReadLimiter {
     /// [`schedule_read`](super::listener::BulkOptions::schedule_read).
     schedule_read: ReadScheduler,
     state: Mutex<State>,
+    pub(super) meter: DiskMeter,
 }
 
 #[derive(Default)]
@@ -62,6 +64,7 @@ impl DiskReadLimiter {
             disk_lock,
             schedule_read,
             state: Mutex::default(),
+            meter: DiskMeter::default(),
         }
     }
 
@@ -85,8 +88,8 @@ impl DiskReadLimiter {
         }
     }
 
-    /// Sets the limit on bytes being read at once, effective immediately, and whether reads take
-    /// the disk lock.
+    /// Sets the limit on bytes being read at once, effective immediately, and whether reads yield
+    /// to clients.
     pub(super) fn set_limit(&self, max_bytes: u64, protects_foreground: bool) {
         self.protects_foreground
             .store(protects_foreground, Ordering::Relaxed);
@@ -95,16 +98,21 @@ impl DiskReadLimiter {
         }
     }
 
+    pub(super) fn protects_foreground(&self) -> bool {
+        self.protects_foreground.load(Ordering::Relaxed)
+    }
+
     /// The size of one read: at most `len`, and within the limit.
     pub(super) fn max_read_bytes(&self, len: usize) -> usize {
         len.min(disk_request_bytes(self.max_bytes.load(Ordering::Relaxed)))
     }
 
-    /// Waits for a read permit, and for the disk lock if client latency is being protected. A
+    /// Waits for a read permit, and for the disk lock if copies yield with a single request. A
     /// stopping server ends the wait.
     pub(super) fn acquire(&self, bytes: usize, stopping: &AtomicBool) -> DiskReadPermit<'_> {
         let mut permit = self.acquire_bytes(bytes as u64, stopping);
-        if self.protects_foreground.load(Ordering::Relaxed) && !stopping.load(Ordering::Relaxed) {
+        let is_single = self.max_bytes.load(Ordering::Relaxed) <= DISK_REQUEST_MAX_BYTES;
+        if self.protects_foreground() && is_single && !stopping.load(Ordering::Relaxed) {
             // The lock guards no data, so poisoning is harmless.
             permit.disk_guard = Some(
                 self.disk_lock
@@ -161,9 +169,13 @@ impl DiskReadLimiter {
 }
 
 impl DiskReadPermit<'_> {
-    /// Runs one read. Under the disk lock, the read first yields to more urgent I/O.
+    /// Runs one read. Beside clients, the read first yields to more urgent I/O.
     pub(super) fn run_read<T>(&self, read: impl FnOnce() -> T) -> T {
         if self.disk_guard.is_none() {
+            // The scheduler runs one read at a time, so one of several only waits there for a turn.
+            if self.gate.protects_foreground() {
+                (self.gate.schedule_read)(&mut || {});
+            }
             return read();
         }
         let mut read = Some(read);

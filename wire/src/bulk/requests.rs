@@ -2,44 +2,21 @@
 //!
 //! Invariants: a request gets one response header, or one for each piece; an `Ok` header is
 //! followed by exactly the bytes that it announces, or the connection ends; a refusal ends its
-//! request; the session is checked before each chunk, so closing it stops a range in progress.
+//! request.
 
-use super::CopyPath;
+use super::chunks::{Backlog, BulkStreamEndReason, ChunkSender};
 use super::header::{BulkStatus, HeaderError, REQUEST_BYTES, RangeRequest, RequestKind, Response};
 use super::piece::{Piece, encode_trailer};
 use super::secure::BulkConnection;
-use super::sender::{
-    DiskReadLimits, FileRangeSender, RangeSendError, SendTimes, open_direct, send_partial_block,
-    timed,
-};
+use super::sender::SendTimes;
 use super::session::{AuthorizedSegmentRange, LogPosition};
 use super::shared::BulkServerState;
 use crate::limits;
-use crate::runtime::{PriorityReduction, set_priority_reduction, thread_busy_time};
+use crate::runtime::thread_busy_time;
 use narad_core::moves::attribution::SourceTimes;
-use std::fs::File;
 use std::io::{self, Read, Write};
-use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
-
-/// Why a stream ended, for the log.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum BulkStreamEndReason {
-    #[error(transparent)]
-    Io(#[from] io::Error),
-    #[error("range broke off after {sent} of {len} bytes: {error}")]
-    Interrupted {
-        sent: u64,
-        len: u64,
-        error: RangeSendError,
-    },
-    #[error("the session was closed after {sent} of {len} bytes")]
-    Closed { sent: u64, len: u64 },
-    #[error("{0}")]
-    Header(HeaderError),
-}
 
 /// The next header, or `None` when the receiver has closed between two requests.
 fn next_header(mut stream: &BulkConnection) -> io::Result<Option<[u8; REQUEST_BYTES]>> {
@@ -88,31 +65,13 @@ pub(super) fn refuse_stream_as_busy(stream: &BulkConnection) {
     }
 }
 
-/// The segment that a stream read last, kept open because most requests continue in it.
-struct OpenSegment {
-    path: Arc<PathBuf>,
-    file: File,
-    block_bytes: usize,
-}
-
 /// One connection at the source.
 struct ServedStream<'a> {
     shared: &'a BulkServerState,
     stream: &'a BulkConnection,
-    opened: Option<OpenSegment>,
-    sender: Option<FileRangeSender>,
+    chunks: ChunkSender<'a>,
     /// The last piece has left durable bytes behind.
     is_behind: bool,
-}
-
-/// How far a stream is behind the log's end.
-#[derive(Clone, Copy, Default)]
-struct Backlog {
-    /// The bytes follow earlier ones without a pause.
-    continues: bool,
-    /// The request has had to wait for its bytes. Those are few, and a freeze may soon wait for
-    /// them, so they do not give way to clients. The rate limit still applies.
-    is_caught_up: bool,
 }
 
 /// A refusal with the segment's durable length, or 0.
@@ -130,8 +89,7 @@ pub(super) fn serve_range_requests(
     let mut served = ServedStream {
         shared,
         stream,
-        opened: None,
-        sender: None,
+        chunks: ChunkSender::new(shared, stream),
         is_behind: false,
     };
     let result = loop {
@@ -147,9 +105,7 @@ pub(super) fn serve_range_requests(
         }
     };
 
-    if let Some(sender) = served.sender {
-        sender.return_pipe(&shared.pipes);
-    }
+    served.chunks.return_pipe();
     result
 }
 
@@ -205,7 +161,7 @@ impl ServedStream<'_> {
     }
 
     fn refuse(&mut self, (status, durable_len): Refusal, crc: u32, from: u64) -> io::Result<()> {
-        self.opened = None;
+        self.chunks.close_segment();
         self.shared.refused.fetch_add(1, Ordering::Relaxed);
         respond(self.stream, &refusal(status, crc, from, durable_len))
     }
@@ -226,7 +182,8 @@ impl ServedStream<'_> {
         self.shared
             .longest_range_bytes
             .fetch_max(request.len, Ordering::Relaxed);
-        self.send(request, &grant, Backlog::default(), &SendTimes::default())
+        self.chunks
+            .send(request, &grant, Backlog::default(), &SendTimes::default())
             .map(Ok)
     }
 
@@ -356,7 +313,7 @@ impl ServedStream<'_> {
         let busy_before = thread_busy_time();
         let times = SendTimes::default();
         stream.write_all(&piece_header(crc, piece, grant.durable_len))?;
-        self.send(&range, &grant, backlog, &times)?;
+        self.chunks.send(&range, &grant, backlog, &times)?;
 
         let throttle_time = times.throttle.get();
         let disk_time = times.disk.get();
@@ -375,144 +332,10 @@ impl ServedStream<'_> {
             return Err((BulkStatus::Stopping, 0));
         }
         let grant = self.shared.sessions.authorize_range(range)?;
-        self.open(&grant.path).map_err(|error| {
+        self.chunks.open(&grant.path).map_err(|error| {
             tracing::warn!(%error, path = %grant.path.display(), "cannot serve a segment");
             (BulkStatus::Io, grant.durable_len)
         })?;
         Ok(grant)
-    }
-
-    /// Opens the file and creates the sender, or keeps those of the previous request.
-    fn open(&mut self, path: &Arc<PathBuf>) -> io::Result<()> {
-        if self.opened.as_ref().is_none_or(|open| open.path != *path) {
-            let file = open_direct(path)?;
-            self.opened = Some(OpenSegment {
-                path: path.clone(),
-                block_bytes: (self.shared.block_bytes)(&file)? as usize,
-                file,
-            });
-        }
-        if self.sender.is_none() {
-            // splice would bypass the encryption.
-            let way = match self.stream.is_encrypted() {
-                true => CopyPath::PreadSend,
-                false => self.shared.path,
-            };
-            self.sender = Some(FileRangeSender::new(way, &self.shared.pipes)?);
-        }
-        Ok(())
-    }
-
-    /// Sends the bytes of a prepared range.
-    fn send(
-        &mut self,
-        range: &RangeRequest,
-        grant: &AuthorizedSegmentRange,
-        backlog: Backlog,
-        times: &SendTimes,
-    ) -> Result<(), BulkStreamEndReason> {
-        let sent = self.send_chunks(range, grant, backlog, times);
-        // Restore normal CPU priority: the next bytes may be a move's last, for which appends wait.
-        set_priority_reduction(None);
-        if sent.is_err() {
-            self.shared.interrupted.fetch_add(1, Ordering::Relaxed);
-        }
-        sent
-    }
-
-    /// Sends a prepared range chunk by chunk. Unless it is urgent, it keeps to the rate limit.
-    fn send_chunks(
-        &mut self,
-        range: &RangeRequest,
-        grant: &AuthorizedSegmentRange,
-        backlog: Backlog,
-        times: &SendTimes,
-    ) -> Result<(), BulkStreamEndReason> {
-        let opened = self.opened.as_ref().expect("the range was prepared");
-        let sender = self.sender.as_mut().expect("the range was prepared");
-        let shared = self.shared;
-        let stream = self.stream;
-        let file = &opened.file;
-        let unreadable = grant.unreadable;
-
-        let block_bytes = if unreadable {
-            limits::BULK_BLOCK_MAX_BYTES
-        } else {
-            opened.block_bytes
-        };
-        let whole_blocks = |bytes: usize| (bytes - bytes % block_bytes).max(block_bytes);
-        let is_urgent = || range.drain || grant.signals.is_frozen();
-
-        let len = range.len;
-        let mut sent = 0;
-        while sent < len {
-            let bytes_left = usize::try_from(len - sent).unwrap_or(usize::MAX);
-            let from = range.from + sent;
-            // An unaligned start, and a segment with unreadable blocks, go one block at a time.
-            let mut chunk_bytes = match (from % block_bytes as u64) as usize {
-                0 if !unreadable => bytes_left.min(sender.max_chunk_bytes()),
-                block_offset => bytes_left.min(block_bytes - block_offset),
-            };
-
-            let mut read_bytes = chunk_bytes;
-            if !is_urgent() {
-                read_bytes = shared.max_read_bytes(chunk_bytes);
-                // Several short reads are sent together, because waking the receiver for each costs
-                // more than the bytes.
-                let gathered_bytes = chunk_bytes.min(read_bytes.max(limits::BULK_GATHER_BYTES));
-                let pacer = &shared.sessions.pacer;
-                chunk_bytes = pacer.chunk_bytes(sender.bytes_per_send(gathered_bytes, read_bytes));
-                let is_released = || shared.is_stopping() || is_urgent();
-                timed(&times.throttle, || {
-                    pacer.wait_for_rate_limit(
-                        chunk_bytes,
-                        backlog.continues || sent > 0,
-                        is_released,
-                    )
-                });
-            }
-
-            // The session may have closed since the last chunk.
-            if sent > 0 && (shared.is_stopping() || shared.sessions.authorize_range(range).is_err())
-            {
-                return Err(BulkStreamEndReason::Closed { sent, len });
-            }
-
-            let should_yield = !is_urgent() && !backlog.is_caught_up;
-            let reads = DiskReadLimits {
-                piece: whole_blocks(read_bytes),
-                gate: should_yield.then(|| shared.read_limiter()),
-                times,
-            };
-            set_priority_reduction(
-                (should_yield && shared.is_low_cpu_priority()).then_some(PriorityReduction::Much),
-            );
-
-            let outcome = if chunk_bytes < block_bytes || unreadable {
-                timed(&times.disk, || {
-                    send_partial_block(file, block_bytes, from, chunk_bytes, unreadable, stream)
-                })
-            } else {
-                let chunk_bytes = whole_blocks(chunk_bytes);
-                sender.send(
-                    file,
-                    from,
-                    chunk_bytes,
-                    chunk_bytes < bytes_left,
-                    stream,
-                    &reads,
-                )
-            };
-            let sent_now = outcome.map_err(|error| {
-                if matches!(error, RangeSendError::Read(_)) {
-                    tracing::warn!(%error, path = %opened.path.display(), at = from, "a range broke off");
-                }
-                BulkStreamEndReason::Interrupted { sent, len, error }
-            })? as u64;
-
-            sent += sent_now;
-            shared.sent_bytes.fetch_add(sent_now, Ordering::Relaxed);
-        }
-        Ok(())
     }
 }

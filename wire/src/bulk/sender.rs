@@ -133,7 +133,8 @@ pub(super) struct AlignedBuf {
 }
 
 impl AlignedBuf {
-    fn new() -> io::Result<Self> {
+    /// Maps a buffer, with this advice on huge pages.
+    fn new(advice: nix::libc::c_int) -> io::Result<Self> {
         use nix::libc;
         let prot = libc::PROT_READ | libc::PROT_WRITE;
         let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
@@ -146,10 +147,9 @@ impl AlignedBuf {
         // SAFETY: the aligned address is less than one huge page into the mapping, which is two
         // huge pages long.
         let at = unsafe { begin.add(begin.align_offset(HUGE_BYTES)) };
-        // Ask for a huge page before the memory is first touched. If it fails, the buffer just uses
-        // small pages.
+        // The advice must come before the memory is first touched. If it fails, any pages will do.
         // SAFETY: one huge page from `at` on is inside the mapping.
-        unsafe { libc::madvise(at.cast(), HUGE_BYTES, libc::MADV_HUGEPAGE) };
+        unsafe { libc::madvise(at.cast(), HUGE_BYTES, advice) };
         match (NonNull::new(map), NonNull::new(at)) {
             (Some(map), Some(at)) => Ok(Self { map, at }),
             _ => unreachable!("nothing is mapped at zero"),
@@ -209,7 +209,13 @@ impl DiskReadLimits<'_> {
     ) -> io::Result<usize> {
         let first_len = self.piece.min(len);
         let acquire = || self.gate.map(|(gate, stop)| gate.acquire(first_len, stop));
-        let permit = timed(&self.times.throttle, acquire);
+        // Unless copies yield, the limit only moves the disk's queue into this process.
+        let wait_time = match self.gate {
+            Some((gate, _)) if gate.protects_foreground() => &self.times.throttle,
+            _ => &self.times.disk,
+        };
+        let permit = timed(wait_time, acquire);
+        let began = Instant::now();
 
         let mut total = 0;
         while total < len {
@@ -224,6 +230,9 @@ impl DiskReadLimits<'_> {
             }
         }
 
+        if let Some((gate, _)) = self.gate {
+            gate.meter.record(total as u64, began.elapsed());
+        }
         match total {
             0 => Err(io::ErrorKind::UnexpectedEof.into()),
             total => Ok(total),
@@ -241,7 +250,15 @@ impl FileRangeSender {
     pub(super) fn new(path: CopyPath, pipes: &SplicePipePool) -> io::Result<Self> {
         Ok(match path {
             CopyPath::Splice => Self::Splice(pipes.take()?),
-            CopyPath::PreadSend => Self::Pread(AlignedBuf::new()?),
+            CopyPath::PreadSend => Self::Pread(AlignedBuf::new(nix::libc::MADV_HUGEPAGE)?),
+        })
+    }
+
+    /// Another sender of the same kind. A huge page would double the memory of its buffer.
+    pub(super) fn spare(&self, pipes: &SplicePipePool) -> io::Result<Self> {
+        Ok(match self {
+            Self::Splice(_) => Self::Splice(pipes.take()?),
+            Self::Pread(_) => Self::Pread(AlignedBuf::new(nix::libc::MADV_NOHUGEPAGE)?),
         })
     }
 
@@ -276,28 +293,42 @@ impl FileRangeSender {
         socket: &BulkConnection,
         reads: &DiskReadLimits<'_>,
     ) -> Result<usize, RangeSendError> {
+        let read_len = self.read(file, from, len, reads)?;
+        self.write(read_len, more, socket)?;
+        Ok(read_len)
+    }
+
+    /// The first half of [`Self::send`]. The sender then holds the bytes until [`Self::write`].
+    pub(super) fn read(
+        &mut self,
+        file: &File,
+        from: u64,
+        len: usize,
+        reads: &DiskReadLimits<'_>,
+    ) -> Result<usize, RangeSendError> {
         let len = len.min(self.max_chunk_bytes());
-        match self {
-            Self::Splice(pipe) => {
-                let read_len = fill(pipe, file, from, len, reads).map_err(RangeSendError::Read)?;
-                empty(pipe, read_len, more, &socket.socket).map_err(RangeSendError::Socket)?;
-                Ok(read_len)
-            }
-            Self::Pread(buf) => {
-                let bytes = &mut buf.bytes()[..len];
-                let read = |start: usize, piece_len: usize| {
-                    retry(|| {
-                        file.read_at(&mut bytes[start..start + piece_len], from + start as u64)
-                    })
-                };
-                let read_len = reads.each(len, read).map_err(RangeSendError::Read)?;
-                let mut writer = socket;
-                writer
-                    .write_all(&bytes[..read_len])
-                    .map_err(RangeSendError::Socket)?;
-                Ok(read_len)
-            }
-        }
+        let outcome = match self {
+            Self::Splice(pipe) => fill(pipe, file, from, len, reads),
+            Self::Pread(buf) => reads.each(len, |start, piece_len| {
+                let piece = &mut buf.bytes()[start..start + piece_len];
+                retry(|| file.read_at(piece, from + start as u64))
+            }),
+        };
+        outcome.map_err(RangeSendError::Read)
+    }
+
+    /// Sends all `len` bytes that were read.
+    pub(super) fn write(
+        &mut self,
+        len: usize,
+        more: bool,
+        mut socket: &BulkConnection,
+    ) -> Result<(), RangeSendError> {
+        let outcome = match self {
+            Self::Splice(pipe) => empty(pipe, len, more, &socket.socket),
+            Self::Pread(buf) => socket.write_all(&buf.bytes()[..len]),
+        };
+        outcome.map_err(RangeSendError::Socket)
     }
 
     /// Returns the splice pipe to the pool, after a connection that ended with no transfer in

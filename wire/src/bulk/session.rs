@@ -226,6 +226,20 @@ impl SessionTable {
         true
     }
 
+    /// Whether [`Self::publish`] would change nothing, given these segments with their durable
+    /// lengths, in order. That is far cheaper to tell than to make their paths.
+    pub fn has_published(
+        &self,
+        key: PartitionKey,
+        move_id: MoveId,
+        segments: impl Iterator<Item = (SegmentId, u64)>,
+    ) -> bool {
+        self.lock().get(&(key, move_id)).is_some_and(|session| {
+            let files = session.segments.iter();
+            files.map(|(id, file)| (*id, file.durable_len)).eq(segments)
+        })
+    }
+
     /// Publishes the new durable length of the log's last segment, after a group. `path` is asked
     /// for a new segment.
     pub fn extend(

@@ -7,7 +7,7 @@ use nix::sched::CpuSet;
 use std::collections::HashMap;
 use std::io;
 use std::net::TcpStream;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -26,6 +26,9 @@ pub(super) struct BulkServerState {
     pub(super) interrupted: AtomicU64,
     pub(super) stopping: AtomicBool,
     pub(super) reads: DiskReadLimiter,
+    pub(super) reads_ahead: AtomicBool,
+    /// The pipes or buffers that all streams hold for read-ahead.
+    pub(super) spare_senders: AtomicUsize,
     pub(super) low_priority: AtomicBool,
     pub(super) streams: Mutex<OpenBulkStreams>,
     pub(super) max_streams: usize,

@@ -83,6 +83,62 @@ fn pread_copies_exactly_without_the_page_cache() {
     copies_exactly_without_the_page_cache(CopyPath::PreadSend);
 }
 
+/// A read that goes on only once four have begun, which one stream alone can do only by read-ahead.
+fn read_with_three_others(read: &mut dyn FnMut()) {
+    use std::sync::{Condvar, Mutex};
+    static BEGUN: Mutex<u32> = Mutex::new(0);
+    static CHANGED: Condvar = Condvar::new();
+
+    let mut begun = BEGUN.lock().unwrap();
+    *begun += 1;
+    CHANGED.notify_all();
+    let waited = CHANGED.wait_timeout_while(begun, crate::common::PATIENCE, |begun| *begun < 4);
+    assert!(!waited.unwrap().1.timed_out(), "reads go one by one");
+    read();
+}
+
+#[test]
+fn a_stream_that_reads_ahead_has_several_reads_in_flight_and_copies_exactly() {
+    for path in [CopyPath::PreadSend, CopyPath::Splice] {
+        let source = Source::start(&format!("ahead-{}", path.as_str()), |options| {
+            options.path = Some(path);
+            options.schedule_read = read_with_three_others;
+        });
+        source.server.set_read_ahead(true);
+        let content = bytes((11 << 20) + 512 * 7, 5);
+        let file = source.offer(0, &content);
+        let len = content.len() as u64;
+
+        // Also with fewer permits than reads, and with ranges that begin and end inside blocks.
+        for (limit_bytes, range_bytes) in
+            [(8 << 20, 4 << 20), (2 << 20, (5 << 20) + 512), (1, 1 << 21)]
+        {
+            source.server.set_read_limit(limit_bytes, true);
+            assert!(run(copy(&source.addr, 0, len, range_bytes)) == content);
+            assert!(source.server.take_disk_work().bytes > 10 << 20);
+        }
+
+        // More streams than there are spare buffers for.
+        source.server.set_read_limit(28 << 20, false);
+        let copies = (0..10).map(|_| copy(&source.addr, 0, len, 4 << 20));
+        let copies = run(futures::future::join_all(copies));
+        assert!(copies.iter().all(|got| *got == content));
+
+        // A file that ends early breaks the range off at its last byte.
+        segment_file(&file, &content[..3 << 19]);
+        let outcome = run(async {
+            let mut stream = BulkStream::connect(&source.addr).await.unwrap();
+            stream.request(range(0, 0, 4 << 20)).await.unwrap();
+            stream.read_into(&mut vec![0; 4 << 20]).await
+        });
+        assert!(
+            matches!(outcome, Err(BulkError::Interrupted { received, .. }) if received == 3 << 19),
+            "{outcome:?}"
+        );
+        source.end();
+    }
+}
+
 #[test]
 fn the_probe_finds_splice_on_a_disk_and_says_so_where_it_cannot_look() {
     let source = Source::start("probe", |_| {});

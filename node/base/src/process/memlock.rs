@@ -30,6 +30,7 @@ const RUNTIME_MIN_BYTES: u64 = 512 << 10;
 /// container.
 const MAY_LOCK: u64 = 1 << 14;
 
+const _: () = assert!(COPIES_BYTES > narad_core::throttle::COPY_IN_FLIGHT_MAX_BYTES);
 const _: () = assert!(COPIES_BYTES >= narad_storage::limits::HUGE_PAGES_FROM_BYTES as u64);
 
 /// Why this process cannot create io_uring executors.

@@ -1,18 +1,23 @@
 //! The throttle's input for each window, and the limits that it returns for the next.
 //!
-//! Invariants: in-flight limits are multiples of every block size; the limit under client load is
-//! always below the limit without it.
+//! Invariants: in-flight limits are multiples of every block size.
+
+use super::meter::DiskWork;
 
 /// Length of the throttle's measurement window: long enough for a p99 at moderate load, short
 /// enough to react within a copy.
 pub const THROTTLE_WINDOW_MS: u64 = 500;
-/// In-flight limit for all copies without client load. Disks reach their bandwidth below it: on
-/// those measured, 1 MiB was as fast as 8 MiB and delayed other requests a twentieth as long. An
-/// array that takes 10 ms per request of 1 MiB still gets 400 MiB/s.
+/// Fewest client calls in a window for its p99 to be meaningful.
+pub const LATENCY_SAMPLES_MIN: u64 = 20;
+/// The largest disk request of a copy. A higher in-flight limit means several requests.
+pub const DISK_REQUEST_MAX_BYTES: u64 = 1 << 20;
+/// In-flight limit for all copies on a single disk without clients. Disks reach their bandwidth
+/// below it: on those measured, 1 MiB was as fast as 8 MiB and delayed other requests a twentieth
+/// as long.
 pub const IDLE_COPY_IN_FLIGHT_BYTES: u64 = 4 << 20;
-/// Highest in-flight limit under client load: one chunk, since no more goes to the disk at once. A
-/// disk whose overhead per request equals the time for 2 MiB still gets half of its speed.
-pub const BUSY_COPY_IN_FLIGHT_MAX_BYTES: u64 = 1 << 20;
+/// Highest in-flight limit, for arrays. With the chunks that four moves are receiving, it fills the
+/// 32 MiB of the movers' buffers.
+pub const COPY_IN_FLIGHT_MAX_BYTES: u64 = 28 << 20;
 /// Lowest in-flight limit, and the initial one. Below it, system calls dominate. With both nodes of
 /// a move on one disk and two cores, 64 KiB gave less than half of the speed, and the clients' p99
 /// was 1.6 ms at 128 KiB and 2.0 ms at 256 KiB.
@@ -22,8 +27,8 @@ pub const COPY_IN_FLIGHT_MIN_BYTES: u64 = 128 << 10;
 pub const COPY_IN_FLIGHT_STEP_BYTES: u64 = 64 << 10;
 
 const _: () = {
-    assert!(COPY_IN_FLIGHT_MIN_BYTES < BUSY_COPY_IN_FLIGHT_MAX_BYTES);
-    assert!(BUSY_COPY_IN_FLIGHT_MAX_BYTES < IDLE_COPY_IN_FLIGHT_BYTES);
+    assert!(COPY_IN_FLIGHT_MIN_BYTES < DISK_REQUEST_MAX_BYTES);
+    assert!(DISK_REQUEST_MAX_BYTES < IDLE_COPY_IN_FLIGHT_BYTES);
     assert!(COPY_IN_FLIGHT_MIN_BYTES.is_multiple_of(COPY_IN_FLIGHT_STEP_BYTES));
 };
 
@@ -31,6 +36,20 @@ const _: () = {
 pub fn disk_request_bytes(max_bytes: u64) -> usize {
     let steps = (max_bytes / COPY_IN_FLIGHT_STEP_BYTES).max(1);
     usize::try_from(steps * COPY_IN_FLIGHT_STEP_BYTES).unwrap_or(usize::MAX)
+}
+
+/// The operator's choice of a throttle.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ThrottleSetting {
+    /// The limits follow the clients' latency.
+    Adaptive,
+    /// Copies yield to nobody.
+    Unlimited,
+    /// Copies have a rate limit, and yield to nobody.
+    Fixed {
+        /// The limit in each direction.
+        bytes_per_s: u64,
+    },
 }
 
 /// A node's measurements over one window.
@@ -49,11 +68,22 @@ pub struct ThrottleWindowStats {
     pub longest_range_bytes: u64,
     /// Old copies were being deleted, which raises p99 even without a copy.
     pub removing: bool,
+    /// The reads and writes that were under the in-flight limit.
+    pub disk: DiskWork,
 }
 
 impl ThrottleWindowStats {
+    pub(super) fn per_s(&self, amount: u64) -> u64 {
+        amount.saturating_mul(1_000) / self.elapsed_ms.max(1)
+    }
+
     pub(super) fn copied_bytes_per_s(&self) -> u64 {
-        self.copied_bytes.saturating_mul(1_000) / self.elapsed_ms.max(1)
+        self.per_s(self.copied_bytes)
+    }
+
+    /// The copy rate without bytes that have only filled a queue between the disk and the socket.
+    pub(super) fn settled_bytes_per_s(&self) -> u64 {
+        self.per_s(self.copied_bytes.min(self.disk.bytes))
     }
 }
 
@@ -65,21 +95,28 @@ pub struct CopyThrottleLimits {
     /// The in-flight limit, for the disk writes of all inbound copies and for the disk reads of all
     /// outbound copies.
     pub in_flight_max_bytes: u64,
+    /// Whether copies leave gaps for the clients' writes, and flush their own from the disk's
+    /// cache.
+    pub yields_to_clients: bool,
     /// Whether copy threads run at low CPU priority, except for a frozen partition.
     pub low_priority: bool,
 }
 
 impl CopyThrottleLimits {
-    /// The limits without client load. A fixed rate uses the same in-flight limit and priority.
+    /// The limits on a single disk without clients.
     pub const UNTHROTTLED: Self = Self {
         bytes_per_s: None,
         in_flight_max_bytes: IDLE_COPY_IN_FLIGHT_BYTES,
+        yields_to_clients: false,
         low_priority: false,
     };
 
-    /// Whether copies under this in-flight limit leave gaps for client I/O: their reads and writes
-    /// are serialized, and each write is flushed.
-    pub const fn yields_to_client_io(in_flight_bytes: u64) -> bool {
-        in_flight_bytes < IDLE_COPY_IN_FLIGHT_BYTES
+    /// Whether the disk needs more requests than one from each stream.
+    pub const fn reads_ahead(&self) -> bool {
+        if self.yields_to_clients {
+            self.in_flight_max_bytes > DISK_REQUEST_MAX_BYTES
+        } else {
+            self.in_flight_max_bytes > IDLE_COPY_IN_FLIGHT_BYTES
+        }
     }
 }

@@ -1,105 +1,130 @@
-//! Estimates the peak rate: the rate of unthrottled copies.
+//! Estimates the peak, the rate of unthrottled copies, and says when to measure it again.
 //!
-//! Invariants: the estimate is never lowered by a throttled window, or by a window in which a copy
-//! or a limit began or ended. It rises to the median of unthrottled mid-copy windows. A single
-//! window raises it only if there are no such samples, or if copies exceeded the estimate despite a
-//! short disk queue or low priority.
+//! An estimate that is too high costs clients some latency, but one that is too low makes a drain
+//! crawl. So the estimate rises on any evidence, and is scaled up for a load beyond the measured
+//! one. It falls only after two low probes in a row, since a single one may have met a hiccup.
 
-use super::{ThrottleWindowStats, median, push_bounded};
-use alloc::collections::VecDeque;
+use super::limits::ThrottleWindowStats;
+use super::pattern::CopyLoad;
+use super::probe::{Measurement, ProbeNeed, ProbeOutcome};
+use super::recent::Recent;
 
-/// Unthrottled mid-copy windows whose median is the peak copy rate. Their maximum would
-/// overestimate it (half of that is more than half of a whole copy's rate), and windows in which a
-/// copy begins or ends underestimate it.
-const PEAK_SAMPLES: usize = 8;
+/// Windows with copies between routine probes.
+pub(super) const ROUTINE_PROBE_WINDOWS: u32 = 480;
+/// Windows until a first or a low result is checked, and until a peer that took no part is invited
+/// again.
+const REPEAT_PROBE_WINDOWS: u32 = 60;
+/// Fewest windows between two probes, so that moves which begin one after another share one.
+const PROBE_GAP_WINDOWS: u32 = 6;
+/// A result below this percentage of the estimate is low. Probes of one disk differ by less.
+const LOW_PERCENT: u64 = 85;
+/// A load has grown if copies could exceed this percentage of the estimate. Less is rounding.
+const GROWN_PERCENT: u64 = 110;
+/// The median of this many windows raises the estimate. One alone may only have filled a buffer.
+const RAISING_WINDOWS: usize = 5;
 
-/// How this node constrained copies during a window.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum CopyRateConstraint {
-    /// This node did not limit partition copies, although another node may have.
-    None,
-    /// A rate limit slowed the partition copies.
-    Rate,
-    /// A low I/O depth or competition for the CPU slowed the partition copies.
-    QueueOrCpu,
+#[derive(Clone, Debug)]
+pub(super) struct PeakCopyRate {
+    /// The highest rate, and the largest load, since the estimate last fell.
+    estimate: Option<Measurement>,
+    /// The last probe's result, if it was low.
+    low_result: Option<Measurement>,
+    is_confirmed: bool,
+    had_absent_peer: bool,
+    windows_since_probe: u32,
+    recent_bytes_per_s: Recent<RAISING_WINDOWS>,
 }
 
-#[derive(Clone, Debug, Default)]
-pub(super) struct PeakCopyRate {
-    /// The estimated peak copy rate; 0 until the first sample.
-    bytes_per_s: u64,
-    /// Rates of recent unthrottled mid-copy windows, in bytes/s.
-    samples: VecDeque<u64>,
-    /// The previous window had unthrottled copies.
-    copying: bool,
-    /// The previous window's rate, if that window and the one before had unthrottled copies. It
-    /// becomes a sample if the copy continues.
-    pending_sample: Option<u64>,
+impl Default for PeakCopyRate {
+    fn default() -> Self {
+        Self {
+            estimate: None,
+            low_result: None,
+            is_confirmed: false,
+            had_absent_peer: false,
+            windows_since_probe: ROUTINE_PROBE_WINDOWS,
+            recent_bytes_per_s: Recent::default(),
+        }
+    }
 }
 
 impl PeakCopyRate {
-    pub(super) const fn bytes_per_s(&self) -> u64 {
-        self.bytes_per_s
+    /// The rate that copies have really reached; 0 before the first probe.
+    pub(super) fn measured_bytes_per_s(&self) -> u64 {
+        self.estimate.as_ref().map_or(0, |peak| peak.bytes_per_s)
     }
 
-    /// Whether the estimated peak copy rate rests on a full set of samples.
-    pub(super) fn has_enough_samples(&self) -> bool {
-        self.samples.len() == PEAK_SAMPLES
-    }
-
-    /// Updates the estimated peak copy rate from a finished measurement window. The estimate can
-    /// only rise.
-    pub(super) fn raise_from_window(
-        &mut self,
-        window: ThrottleWindowStats,
-        constraint: CopyRateConstraint,
-    ) {
-        self.sample(window, constraint == CopyRateConstraint::None);
-        let median_rate = median(&self.samples).unwrap_or(0);
-        // An unthrottled window, or one limited to a share of the estimate, adds nothing to the
-        // median.
-        let single_window = match constraint {
-            CopyRateConstraint::None | CopyRateConstraint::Rate if !self.samples.is_empty() => 0,
-            CopyRateConstraint::None
-            | CopyRateConstraint::Rate
-            | CopyRateConstraint::QueueOrCpu => window.copied_bytes_per_s(),
-        };
-        self.bytes_per_s = self.bytes_per_s.max(median_rate).max(single_window);
-    }
-
-    /// Takes a finished window in which the operator had lifted all limits. The estimate becomes
-    /// the median of the samples, even if that is lower.
-    pub(super) fn update_from_unlimited_window(&mut self, window: ThrottleWindowStats) {
-        self.sample(window, true);
-        match median(&self.samples) {
-            Some(median_rate) => self.bytes_per_s = median_rate,
-            None => self.bytes_per_s = self.bytes_per_s.max(window.copied_bytes_per_s()),
+    /// The most that unthrottled copies would reach under this load, if that can be told.
+    pub(super) fn expected_bytes_per_s(&self, load: &CopyLoad) -> Option<u64> {
+        let peak = self.estimate_for(load)?;
+        match peak.load.growth_percent(load) {
+            ..GROWN_PERCENT => Some(peak.bytes_per_s),
+            percent => Some((peak.bytes_per_s / 100).saturating_mul(percent)),
         }
     }
 
-    /// Skips a window that is no valid sample, for example because an operator's limit applied
-    /// during part of it.
-    pub(super) fn skip_window(&mut self) {
-        self.pending_sample = None;
-        self.copying = false;
+    fn estimate_for(&self, load: &CopyLoad) -> Option<&Measurement> {
+        let estimate = self.estimate.as_ref();
+        estimate.filter(|peak| peak.load.has_ranges_like(load))
     }
 
-    /// Replaces the estimated peak copy rate with a directly measured one.
-    pub(super) fn replace_estimate(&mut self, bytes_per_s: u64) {
-        self.bytes_per_s = bytes_per_s;
-        self.samples.clear();
-    }
+    /// Takes any window with copies.
+    pub(super) fn observe(&mut self, window: &ThrottleWindowStats) {
+        self.windows_since_probe = self.windows_since_probe.saturating_add(1);
+        self.recent_bytes_per_s.push(window.settled_bytes_per_s());
 
-    fn sample(&mut self, window: ThrottleWindowStats, unthrottled: bool) {
-        let copying = window.copied_bytes > 0;
-        if let Some(reached) = self.pending_sample.take()
-            && copying
+        if let Some(peak) = &mut self.estimate
+            && self.recent_bytes_per_s.is_full()
         {
-            push_bounded(&mut self.samples, reached, PEAK_SAMPLES);
+            let reached = self.recent_bytes_per_s.median().unwrap_or(0);
+            peak.bytes_per_s = peak.bytes_per_s.max(reached);
         }
-        // The first window of a run was unthrottled for only part of its time.
-        self.pending_sample =
-            (unthrottled && copying && self.copying).then(|| window.copied_bytes_per_s());
-        self.copying = unthrottled && copying;
+    }
+
+    pub(super) fn record(&mut self, outcome: ProbeOutcome) {
+        self.windows_since_probe = 0;
+        self.had_absent_peer = outcome.has_absent_peer;
+
+        let Some(result) = outcome.measurement else {
+            return;
+        };
+        let Some(peak) = &mut self.estimate else {
+            self.estimate = Some(result);
+            return;
+        };
+
+        let is_low = result.bytes_per_s < peak.bytes_per_s / 100 * LOW_PERCENT;
+        self.is_confirmed = !is_low;
+        match self.low_result.take() {
+            Some(earlier) if is_low => *peak = earlier,
+            None if is_low => self.low_result = Some(result.clone()),
+            _ => {}
+        }
+
+        peak.bytes_per_s = peak.bytes_per_s.max(result.bytes_per_s);
+        peak.load.widen_to(result.load);
+    }
+
+    pub(super) fn routine_probe_need(&self) -> Option<ProbeNeed> {
+        (self.windows_since_probe >= ROUTINE_PROBE_WINDOWS).then_some(ProbeNeed::Essential)
+    }
+
+    /// Whether to probe under this load. `is_out_of_reach`: copies miss the floor even with the
+    /// longest disk queue, so the disk may have become slower.
+    pub(super) fn probe_need(&self, load: &CopyLoad, is_out_of_reach: bool) -> Option<ProbeNeed> {
+        let may_repeat = self.windows_since_probe >= REPEAT_PROBE_WINDOWS;
+        if self.windows_since_probe < PROBE_GAP_WINDOWS || (self.had_absent_peer && !may_repeat) {
+            return None;
+        }
+
+        let estimate = self.estimate_for(load);
+        let Some(peak) = estimate.filter(|peak| peak.load.has_peers_of(load)) else {
+            return Some(ProbeNeed::Essential);
+        };
+
+        let has_grown = peak.load.growth_percent(load) >= GROWN_PERCENT;
+        let is_doubted = has_grown || is_out_of_reach || (may_repeat && !self.is_confirmed);
+        self.routine_probe_need()
+            .or(is_doubted.then_some(ProbeNeed::Optional))
     }
 }

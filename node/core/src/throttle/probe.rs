@@ -1,0 +1,174 @@
+//! A probe: about a second in which copies run unthrottled at both ends, to measure their peak.
+//!
+//! A node that begins or joins a probe invites the peers of its moves. So the probe spreads to all
+//! nodes that copy with each other, and each learns which of its own peers take part. The result
+//! counts only for the moves with those peers.
+//!
+//! Invariants: a node with clients pays for every probe from its own budget, so no peer can keep
+//! its limits lifted.
+
+use super::limits::ThrottleWindowStats;
+use super::pattern::{CopyLoad, MovePattern};
+use crate::ids::NodeId;
+use alloc::collections::BTreeSet;
+use alloc::vec::Vec;
+
+/// The first window of a probe begins before the peers have lifted their limits.
+const PROBE_MIN_WINDOWS: u32 = 2;
+/// Enough for the disk queue to grow to its bound.
+const PROBE_MAX_WINDOWS: u32 = 5;
+/// A probe goes on while a window exceeds this percentage of those before. The peer's disk queue is
+/// probably still growing then.
+const RISING_PERCENT: u64 = 125;
+/// Windows that earn one probe. Probes hurt clients, and this keeps them out of the p99 of a long
+/// drain.
+pub(super) const WINDOWS_PER_PROBE: u32 = 240;
+/// Probes that can be saved up for the beginning of a drain, when its nodes first meet.
+pub(super) const SAVED_PROBES_MAX: u32 = 8;
+/// Probes that are kept for those on which the promise depends.
+const RESERVED_PROBES: u32 = 3;
+
+const _: () = assert!(WINDOWS_PER_PROBE > 100 * PROBE_MIN_WINDOWS);
+
+/// A peer's answer to the invitation to a probe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProbeAnswer {
+    /// The peer has lifted its limits.
+    Joined,
+    /// The peer keeps its limits.
+    Declined,
+    /// The peer's release does not know the call.
+    OlderRelease,
+}
+
+/// Why a node wants a probe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ProbeNeed {
+    /// The peak is unknown, or may be far too low.
+    Essential,
+    /// The peak would only become more exact.
+    Optional,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct ProbeBudget {
+    owed_windows: u32,
+}
+
+impl ProbeBudget {
+    pub(super) const fn earn(&mut self) {
+        self.owed_windows = self.owed_windows.saturating_sub(1);
+    }
+
+    pub(super) const fn spend(&mut self) {
+        self.owed_windows += WINDOWS_PER_PROBE;
+    }
+
+    pub(super) const fn has_one(&self) -> bool {
+        self.allows(ProbeNeed::Essential)
+    }
+
+    pub(super) const fn allows(&self, need: ProbeNeed) -> bool {
+        let spent = self.owed_windows.div_ceil(WINDOWS_PER_PROBE);
+        match need {
+            ProbeNeed::Essential => spent < SAVED_PROBES_MAX,
+            ProbeNeed::Optional => spent < SAVED_PROBES_MAX - RESERVED_PROBES,
+        }
+    }
+}
+
+/// The rate of unthrottled copies under some load.
+#[derive(Clone, Debug)]
+pub(super) struct Measurement {
+    pub(super) bytes_per_s: u64,
+    pub(super) load: CopyLoad,
+}
+
+pub(super) struct ProbeOutcome {
+    /// `None` if no peer took part, or the moves ended within the first window.
+    pub(super) measurement: Option<Measurement>,
+    pub(super) has_absent_peer: bool,
+    pub(super) worst_p99_us: u64,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Probe {
+    first_moves: MovePattern,
+    /// The moves at the end of the best window.
+    best_moves: MovePattern,
+    best_bytes_per_s: u64,
+    participants: BTreeSet<NodeId>,
+    has_invited: bool,
+    windows: u32,
+    range_bytes: u64,
+    worst_p99_us: u64,
+}
+
+impl Probe {
+    pub(super) fn new(first_moves: MovePattern) -> Self {
+        Self {
+            first_moves,
+            ..Self::default()
+        }
+    }
+
+    /// Whether the limits stay lifted for a whole window from now.
+    pub(super) const fn has_just_begun(&self) -> bool {
+        self.windows == 0
+    }
+
+    pub(super) fn take_invitations(&mut self) -> Option<Vec<NodeId>> {
+        if core::mem::replace(&mut self.has_invited, true) {
+            return None;
+        }
+
+        let mut peers = BTreeSet::new();
+        peers.extend(self.first_moves.peers().cloned());
+        Some(peers.into_iter().collect())
+    }
+
+    pub(super) fn add_participant(&mut self, peer: NodeId) {
+        self.participants.insert(peer);
+    }
+
+    /// Takes a window, and returns whether the probe goes on. The best window counts. Socket
+    /// buffers can raise it, but only up to the speed of this node's own disk, and the slower end
+    /// still measures the move's real speed.
+    pub(super) fn step(
+        &mut self,
+        window: &ThrottleWindowStats,
+        moves: &MovePattern,
+        has_widened: bool,
+    ) -> bool {
+        if moves.is_empty() {
+            return false;
+        }
+
+        self.windows += 1;
+        self.range_bytes = self.range_bytes.max(window.longest_range_bytes);
+        self.worst_p99_us = self.worst_p99_us.max(window.p99_us);
+
+        let bytes_per_s = window.settled_bytes_per_s();
+        let is_rising = bytes_per_s / RISING_PERCENT > self.best_bytes_per_s / 100;
+        if bytes_per_s > self.best_bytes_per_s {
+            self.best_bytes_per_s = bytes_per_s;
+            self.best_moves = moves.clone();
+        }
+
+        let may_gain = is_rising || has_widened;
+        self.windows < PROBE_MIN_WINDOWS || (may_gain && self.windows < PROBE_MAX_WINDOWS)
+    }
+
+    pub(super) fn outcome(self) -> ProbeOutcome {
+        let takes_part = |peer: &NodeId| self.participants.contains(peer);
+        let mut load = self.first_moves.load_with(self.range_bytes, &takes_part);
+        load.narrow_to(&self.best_moves.load_with(self.range_bytes, &takes_part));
+
+        let bytes_per_s = self.best_bytes_per_s;
+        ProbeOutcome {
+            measurement: (!load.is_empty()).then_some(Measurement { bytes_per_s, load }),
+            has_absent_peer: !self.first_moves.peers().all(takes_part),
+            worst_p99_us: self.worst_p99_us,
+        }
+    }
+}
