@@ -91,7 +91,8 @@ impl Staging {
             )
         });
         // A footer lies behind the blocks of the tail, so it need not wait for them.
-        let footers = self.segments.iter_mut().map(StagedSegment::complete);
+        let incomplete = self.segments.iter_mut().filter(|s| !s.is_complete());
+        let footers = incomplete.map(StagedSegment::complete);
         let (tail, footers, small_files) = join3(
             cold::join_all(&mut self.pending),
             cold::join_all(footers),

@@ -146,10 +146,12 @@ impl Staging {
         };
 
         let segment_writes = async {
-            let footers =
-                cold::join_all(self.segments.iter_mut().map(StagedSegment::complete)).await;
+            let incomplete = self.segments.iter_mut().filter(|s| !s.is_complete());
+            let footers = cold::join_all(incomplete.map(StagedSegment::complete)).await;
             footers.into_iter().collect::<Result<(), _>>()?;
-            let synced = cold::join_all(self.segments.iter_mut().map(StagedSegment::sync)).await;
+
+            let dirty = self.segments.iter_mut().filter(|s| s.is_dirty());
+            let synced = cold::join_all(dirty.map(StagedSegment::sync)).await;
             synced.into_iter().collect()
         };
 
@@ -332,70 +334,49 @@ impl Staging {
     }
 
     /// Fails unless the staged segments have exactly the captured bytes. Empty ones are ignored.
-    fn compare(&mut self, capture: &Manifest) -> Result<(), StageError> {
-        let mismatch = |key, what| Err(StageError::Mismatch { key, what });
-        for captured in &capture.segments {
-            let staged_state = self
-                .segments
-                .iter()
-                .find(|segment| segment.id() == captured.id);
-            let staged_state = staged_state.map(StagedSegment::state);
-            match staged_state {
-                Some(segment)
-                    if segment.durable_len == captured.durable_len
-                        && segment.digest == captured.digest => {}
-                Some(segment) => {
-                    return mismatch(
-                        self.key,
-                        format!(
-                            "segment {} of epoch {}: {} bytes with digest {:08x} staged, {} with {:08x} captured",
-                            captured.id.base,
-                            captured.id.epoch,
-                            segment.durable_len,
-                            segment.digest,
-                            captured.durable_len,
-                            captured.digest
-                        ),
-                    );
-                }
-                None if captured.durable_len == 0 => {}
-                None => {
-                    return mismatch(
-                        self.key,
-                        format!(
-                            "segment {} of epoch {} is not staged",
-                            captured.id.base, captured.id.epoch
-                        ),
-                    );
-                }
-            }
-        }
+    /// Both are in offset order, so one walk pairs them.
+    fn compare(&self, capture: &Manifest) -> Result<(), StageError> {
+        let has_bytes = |segment: &SegmentState| segment.durable_len > 0;
+        let states = self.segments.iter().map(StagedSegment::state);
+        let mut staged = states.filter(has_bytes);
+        let mut captured = capture.segments.iter().copied().filter(has_bytes);
 
-        for staged in &self.segments {
-            let is_captured = capture
-                .segments
-                .iter()
-                .any(|segment| segment.id == staged.id());
-            if !is_captured && staged.len() > 0 {
-                return mismatch(
-                    self.key,
-                    format!(
-                        "segment {} of epoch {} is staged but not captured",
-                        staged.id().base,
-                        staged.id().epoch
-                    ),
-                );
+        let (id, difference) = loop {
+            match (staged.next(), captured.next()) {
+                (None, None) => return Ok(()),
+                (Some(here), Some(there)) if here.id == there.id => {
+                    if here.durable_len != there.durable_len || here.digest != there.digest {
+                        let difference = format!(
+                            ": {} bytes with digest {:08x} staged, {} with {:08x} captured",
+                            here.durable_len, here.digest, there.durable_len, there.digest
+                        );
+                        break (here.id, difference);
+                    }
+                }
+                (Some(here), Some(there)) if there.id < here.id => {
+                    break (there.id, " is not staged".into());
+                }
+                (None, Some(there)) => break (there.id, " is not staged".into()),
+                (Some(here), _) => break (here.id, " is staged but not captured".into()),
             }
-        }
-        Ok(())
+        };
+
+        Err(StageError::Mismatch {
+            key: self.key,
+            what: format!("segment {} of epoch {}{difference}", id.base, id.epoch),
+        })
     }
 
     /// The list entries of the end state: the staged segments that cover any offset, all sealed.
+    /// They must have been compared with the capture.
     fn entries(&self, capture: &Manifest) -> Result<Vec<ListEntry>, StageError> {
-        let mut entries: Vec<ListEntry> = Vec::new();
+        let mut entries: Vec<ListEntry> = Vec::with_capacity(self.segments.len());
         let stored: std::collections::BTreeMap<_, _> = capture.stored.iter().copied().collect();
-        for segment in self.segments.iter().filter(|s| s.len() > 0) {
-            let captured = capture.segments.iter().find(|s| s.id == segment.id());
+        let staged = self.segments.iter().filter(|s| s.len() > 0);
+        let captured = capture.segments.iter().filter(|s| s.durable_len > 0);
+
+        for (segment, captured) in staged.zip(captured) {
+            assert!(segment.id() == captured.id, "they were compared");
             let mut totals = self.end_totals(segment, captured)?;
             totals.missing = self.lost_records(segment.id(), totals.missing);
 
@@ -428,11 +409,11 @@ impl Staging {
     fn end_totals(
         &self,
         segment: &StagedSegment,
-        want: Option<&SegmentState>,
+        captured: &SegmentState,
     ) -> Result<Totals, StageError> {
         let whole = segment.scanner.totals();
         // The source counts records that are lost at the end of a damaged segment.
-        let end = want.map_or(whole.end, |s| s.end);
+        let end = captured.end;
         if end < whole.end {
             return Err(StageError::Mismatch {
                 key: self.key,

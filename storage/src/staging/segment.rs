@@ -366,10 +366,14 @@ impl StagedSegment {
         Ok(())
     }
 
+    pub(super) const fn is_complete(&self) -> bool {
+        self.footer || self.completed
+    }
+
     /// Leaves only the staged bytes and their footer in the file; [`Self::sync`] makes that
     /// durable. Steps that are already done are skipped.
     pub(super) async fn complete(&mut self) -> Result<(), StorageError> {
-        if self.footer || self.completed {
+        if self.is_complete() {
             return Ok(());
         }
 

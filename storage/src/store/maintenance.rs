@@ -294,6 +294,7 @@ impl Store {
     }
 
     pub(super) fn detach(&self, gone: &[SegmentId]) -> Vec<DetachedSegment> {
+        let gone: std::collections::BTreeSet<_> = gone.iter().copied().collect();
         let mut state = self.state.borrow_mut();
         state.stored.retain(|id, _| !gone.contains(id));
         state.losses.retain(|id, _| !gone.contains(id));

@@ -122,13 +122,21 @@ impl Recovery<'_> {
         epoch: Epoch,
     ) -> Result<(), StorageError> {
         let start = meta.map_or(Offset(0), |meta| meta.start);
-        let (entries, marks) =
+        let (mut entries, marks): (Vec<ListEntry>, _) =
             list.map_or_else(Default::default, |list| (list.entries, list.marks));
         self.marks = marks;
         let mut replaced = Vec::new();
 
+        // A new owner opens its log inside the freeze, so entries and files are paired in one walk.
+        entries.sort_unstable_by_key(|entry| entry.id);
+        let mut unpaired = entries.iter().peekable();
+        let mut without_file = Vec::new();
+
         for (index, (id, len)) in files.iter().enumerate() {
-            let entry = entries.iter().find(|e| e.id == *id);
+            while let Some(entry) = unpaired.next_if(|entry| entry.id < *id) {
+                without_file.push(entry);
+            }
+            let entry = unpaired.next_if(|entry| entry.id == *id);
             let next = files.get(index + 1).map(|(next, _)| *next);
             if next.is_some_and(|next| next.replaces(next.base, *id)) || self.is_replaced(*id) {
                 replaced.push(*id);
@@ -163,7 +171,8 @@ impl Recovery<'_> {
             }
         }
 
-        self.report_missing_files(&entries, files, start);
+        without_file.extend(unpaired);
+        self.report_missing_files(&without_file, start);
         for id in replaced {
             // The name of its replacement may not be durable yet.
             disk::sync_dir(self.dir).await?;
@@ -187,17 +196,9 @@ impl Recovery<'_> {
         matches!(self.owner, Owner::Partition(_))
     }
 
-    fn report_missing_files(
-        &mut self,
-        entries: &[ListEntry],
-        files: &[(SegmentId, u64)],
-        start: Offset,
-    ) {
+    fn report_missing_files(&mut self, entries: &[&ListEntry], start: Offset) {
         for entry in entries {
-            if entry.totals.end > start
-                && self.owner_is_partition()
-                && !files.iter().any(|(id, _)| *id == entry.id)
-                && !self.is_replaced(entry.id)
+            if entry.totals.end > start && self.owner_is_partition() && !self.is_replaced(entry.id)
             {
                 self.report.damage.push(Damage {
                     segment: entry.id,

@@ -11,7 +11,7 @@ use crate::receive::SegmentCopyError;
 use crate::source::MoveSourceCallError;
 use crate::staged_copy::StagedCopy;
 use narad_base::messages::SegmentDamageReport;
-use narad_core::manifest::{Manifest, SegmentId, SegmentState};
+use narad_core::manifest::{Manifest, SegmentId, SegmentState, find_segment};
 use narad_core::plural::count_with_noun;
 use narad_storage::StageError;
 use narad_wire::bulk::BulkError;
@@ -69,10 +69,7 @@ impl SegmentDamageTracker {
     /// here.
     pub(super) fn mark_mismatched_segments(&mut self, staged: &[SegmentState]) -> bool {
         for here in staged {
-            let at = self
-                .described
-                .binary_search_by_key(&here.id, |there| there.id);
-            if let Ok(there) = at.map(|at| self.described[at])
+            if let Some(there) = find_segment(&self.described, here.id)
                 && there.durable_len == here.durable_len
                 && (there.digest != here.digest
                     || (here.end < there.end && !self.declared.contains_key(&here.id)))

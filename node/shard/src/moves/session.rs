@@ -138,6 +138,13 @@ impl Partition {
             .map_err(|full| {
                 faults::node_overloaded("the table of copy sessions").detail(full.to_string())
             })?;
+
+        // Each group is published as it becomes durable, so a freeze seldom has anything to add.
+        let lengths = manifest.segments.iter().map(|s| (s.id, s.durable_len));
+        if (self.ctx.sessions).has_published(self.key(), move_id, lengths) {
+            return Ok(token);
+        }
+
         let segments = manifest
             .segments
             .iter()

@@ -7,7 +7,7 @@
 
 use super::{Divergence, SegmentByteRange};
 use crate::ids::Offset;
-use crate::manifest::{Manifest, SegmentId, SegmentState};
+use crate::manifest::{Manifest, SegmentId, SegmentState, find_segment};
 use alloc::vec::Vec;
 
 /// How the staged bytes relate to the source's, as far as the manifest shows.
@@ -26,7 +26,7 @@ pub(super) enum StagedCopyComparison {
 }
 
 fn find(manifest: &Manifest, id: SegmentId) -> Option<&SegmentState> {
-    manifest.segments.iter().find(|s| s.id == id)
+    find_segment(&manifest.segments, id)
 }
 
 fn is_stale(manifest: &Manifest, segment: &SegmentState) -> bool {
@@ -35,9 +35,15 @@ fn is_stale(manifest: &Manifest, segment: &SegmentState) -> bool {
             .segments
             .first()
             .is_none_or(|first| segment.id < first.id);
-    let replaces =
-        |own: &SegmentState| own.id.replaces(own.end, segment.id) && segment.end <= own.end;
-    find(manifest, segment.id).is_none() && (is_deleted || manifest.segments.iter().any(replaces))
+
+    // Segments do not overlap, so only the last that begins at or before this one can replace it.
+    let segments = &manifest.segments;
+    let before = &segments[..segments.partition_point(|own| own.id.base <= segment.id.base)];
+    let is_replaced = before
+        .last()
+        .is_some_and(|own| own.id.replaces(own.end, segment.id) && segment.end <= own.end);
+
+    (is_deleted || is_replaced) && find(manifest, segment.id).is_none()
 }
 
 /// Whether the staged segment has bytes that the source wrote after this manifest.
@@ -176,28 +182,28 @@ pub(super) fn segments_retained_by_source(
         .collect()
 }
 
-fn staged_len(staged: &[SegmentState], id: SegmentId) -> u64 {
-    staged
-        .iter()
-        .find(|s| s.id == id)
-        .map_or(0, |s| s.durable_len)
-}
-
-/// The ranges left to copy, in order.
+/// The ranges left to copy, in order. Both lists are in offset order, so one walk pairs them.
 pub(super) fn ranges_to_copy(
     manifest: &Manifest,
     staged: &[SegmentState],
 ) -> Vec<SegmentByteRange> {
-    manifest
-        .segments
-        .iter()
-        .map(|segment| SegmentByteRange {
-            segment: segment.id,
-            from: staged_len(staged, segment.id),
-            to: segment.durable_len,
-        })
-        .filter(|range| range.from < range.to)
-        .collect()
+    let mut staged = staged.iter().peekable();
+    let mut ranges = Vec::new();
+
+    for segment in &manifest.segments {
+        while staged.next_if(|here| here.id < segment.id).is_some() {}
+        let here = staged.next_if(|here| here.id == segment.id);
+
+        let from = here.map_or(0, |here| here.durable_len);
+        if from < segment.durable_len {
+            ranges.push(SegmentByteRange {
+                segment: segment.id,
+                from,
+                to: segment.durable_len,
+            });
+        }
+    }
+    ranges
 }
 
 /// Keeps the first `max_bytes` of the ranges.
