@@ -69,6 +69,23 @@ groups:
           summary: New records at {{ $labels.instance }} go around {{ $labels.peer }}, which is not marked dead
           description: narad cluster members names the cause. Look at the network between the two, and at the peer's disk.
 
+      - alert: NaradMoveStuck
+        expr: max_over_time(narad_stuck_moves[30s]) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A move at {{ $labels.instance }} makes no progress ({{ $labels.reason }})
+          description: narad cluster moves names it and its last error. Mend the cause, or end it with narad cluster cancel-move.
+
+      - alert: NaradDrainStuck
+        # A new leader takes a moment to see the same, which must not restart the wait.
+        expr: max by (job, node, reason) (max_over_time(narad_stuck_drains[1m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The drain of {{ $labels.node }} cannot finish ({{ $labels.reason }})
+          description: narad cluster members says what holds it, and what to do.
+
       - alert: NaradRecordsDamaged
         expr: |
           sum by (job, instance) (

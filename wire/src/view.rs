@@ -366,9 +366,11 @@ pub struct MoveView {
 }
 
 impl MoveView {
-    /// Whether the move's target knows yet how many bytes there are to copy.
+    /// Whether the move's target knows how many bytes there are to copy. Having all that it last
+    /// heard of says nothing while it cannot ask the source, or cannot finish.
     fn sized(&self) -> bool {
-        self.bytes_done + self.bytes_left > 0 || !matches!(&*self.phase, "waiting" | "open")
+        let is_held_up = matches!(&*self.phase, "waiting" | "open") || !self.last_error.is_empty();
+        self.bytes_left > 0 || !is_held_up || !self.outcome.is_empty()
     }
 
     /// The bytes that the move has yet to copy; `None` until its target knows how much there is.
@@ -377,12 +379,12 @@ impl MoveView {
     }
 
     /// Share of the bytes that are at the target, 0 to 100; an empty partition counts as copied.
-    /// `None` before it is known how much there is.
+    /// `None` while it is not known how much there is. A move that is held up never shows 100.
     pub fn percent(&self) -> Option<u8> {
-        let all = u128::from(self.bytes_done) + u128::from(self.bytes_left);
-        if all == 0 {
+        if self.bytes_left == 0 {
             return self.sized().then_some(100);
         }
+        let all = u128::from(self.bytes_done) + u128::from(self.bytes_left);
         u8::try_from(u128::from(self.bytes_done) * 100 / all).ok()
     }
 

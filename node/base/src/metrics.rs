@@ -22,6 +22,8 @@ pub use labels::{
 pub use topics::{PartitionDepth, TopicEventCounts, TopicMetrics};
 
 use declare::declare;
+use narad_core::ids::NodeId;
+use narad_core::moves::target::StuckReason;
 use narad_wire::error::{ErrorCode, WireFault, code_name};
 pub(crate) use per_thread::CallCounter;
 use per_thread::CallDurations;
@@ -129,6 +131,10 @@ declare! {
         pub disk_hung: Gauge = "disk_hung";
         /// Moves into and out of this node
         pub moves_running: Family<DirectionLabel, Gauge> = "moves_running";
+        /// Moves into this node that make no progress, and moves out of it whose target is dead
+        stuck_moves: Family<[(&'static str, &'static str); 1], Gauge> = "stuck_moves";
+        /// At the leader, 1 for each draining node that cannot leave, with the reason
+        stuck_drains: Family<[(&'static str, String); 2], Gauge> = "stuck_drains";
         /// Ended moves whose target was this node
         pub moves_ended: Family<MoveLabel, Counter> = "moves_ended";
         /// Moves that froze although the tail had stopped shrinking
@@ -237,6 +243,20 @@ impl Metrics {
         }
     }
 
+    pub fn stuck_moves(&self, reason: StuckReason) -> Gauge {
+        let labels = [("reason", reason.label())];
+        self.stuck_moves.get_or_create_owned(&labels)
+    }
+
+    pub fn show_stuck_drains(&self, stuck: &[(NodeId, &'static str)]) {
+        self.stuck_drains.clear();
+
+        for (node, reason) in stuck {
+            let labels = [("node", node.0.clone()), ("reason", (*reason).into())];
+            self.stuck_drains.get_or_create(&labels).set(1);
+        }
+    }
+
     /// Creates and registers all metrics, at zero.
     pub fn new() -> Self {
         let mut registry = Registry::with_prefix("narad");
@@ -247,6 +267,10 @@ impl Metrics {
         made.memory.register(&mut registry);
         made.access.register(&mut registry);
         made.work.register(&mut registry);
+
+        for reason in StuckReason::ALL {
+            made.stuck_moves(reason).set(0);
+        }
         Self { registry, ..made }
     }
 

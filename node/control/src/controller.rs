@@ -8,11 +8,13 @@
 
 use crate::ControlCore;
 use futures::future::{Either, select};
+use narad_base::clock::mono_ms;
 use narad_base::limits;
 use narad_core::ids::ClusterId;
 use narad_core::meta::{Command, MetaState, Reply, TopicKind};
 use narad_core::planner::{
-    self, ConcurrentMoveLimits, PendingMoveQueue, PlannedMove, RebalancePlan,
+    self, ConcurrentMoveLimits, DrainState, PendingMoveQueue, PlannedMove, RebalancePlan,
+    StuckDrains,
 };
 use narad_core::reclaim::partition_log_was_created;
 use narad_wire::runtime::cold;
@@ -28,6 +30,7 @@ pub(super) async fn run_reconcile_loop(core: &Rc<ControlCore>, term: u64) {
     let tick = Duration::from_millis(core.ctx.config.timings.planner_tick_ms);
     let mut meta = core.ctx.meta.clone();
     let is_leader = || core.leads() && core.raft.term() == term;
+    let mut stuck_drains = StuckDrains::default();
 
     while is_leader() {
         meta.mark_unchanged();
@@ -36,6 +39,9 @@ pub(super) async fn run_reconcile_loop(core: &Rc<ControlCore>, term: u64) {
         let Some((plan, mut pending_moves)) = pass(core).await else {
             continue;
         };
+        if is_leader() {
+            show_stuck_drains(core, &mut stuck_drains, &plan);
+        }
 
         // Until the next pass is due, start the plan's queued moves as others finish.
         let mut tick_timer = pin!(glommio::timer::sleep(tick));
@@ -77,6 +83,19 @@ pub(super) async fn run_reconcile_loop(core: &Rc<ControlCore>, term: u64) {
             }
         }
     }
+}
+
+fn show_stuck_drains(core: &ControlCore, timers: &mut StuckDrains, plan: &RebalancePlan) {
+    let state = core.state();
+    let draining = state.members.values().filter(|member| member.draining);
+    let drains = draining.map(|member| DrainState {
+        node: member.id.clone(),
+        obstacles: core.node_removal_blockers(&state, &member.id, Some(plan)),
+    });
+
+    let stuck_after_ms = core.ctx.config.timings.dead_after_ms;
+    let stuck = timers.observe(drains.collect(), stuck_after_ms, mono_ms());
+    core.ctx.metrics.show_stuck_drains(&stuck);
 }
 
 /// Keeps checking the partition sizes from heartbeats against the topics' quotas, until the future

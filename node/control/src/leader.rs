@@ -9,6 +9,7 @@ use narad_base::metrics::{DirectionLabel, MoveDirection};
 use narad_core::ids::RaftTerm;
 use narad_core::liveness::LivenessInput;
 use narad_core::meta::{MemberStatus, MetaState};
+use narad_core::moves::target::StuckReason;
 use narad_raft::{RaftRole, RaftStatus};
 use narad_wire::bulk::BulkServer;
 use narad_wire::runtime::cold;
@@ -47,6 +48,7 @@ pub(super) fn spawn_leadership_watchers(core: Rc<ControlCore>, bulk: Arc<BulkSer
                     Some(term) => begin(&core, term),
                     None => {
                         tracing::info!(term = status.term, "this node follows");
+                        core.ctx.metrics.show_stuck_drains(&[]);
                         core.beats.borrow_mut().clear();
                         core.step_failure_detector(LivenessInput::Following);
                     }
@@ -165,6 +167,16 @@ fn count(core: &ControlCore, state: &MetaState) {
             .get_or_create(&DirectionLabel { direction })
             .set(gauge(moves));
     }
+
+    // A dead target cannot report its moves, so their source does.
+    let moving = state.moving_partitions();
+    let to_dead = moving.iter().filter(|(_, assignment)| {
+        let target = assignment.target.as_ref();
+        assignment.owner == *core.id() && target.is_some_and(|to| !state.is_alive(&to.node))
+    });
+    let stuck = metrics.stuck_moves(StuckReason::TargetDead);
+    stuck.set(gauge(to_dead.count()));
+
     let is_removed = state.removed.contains_key(core.id());
     if is_removed && !state.members.contains_key(core.id()) {
         let id = core.id().to_string();

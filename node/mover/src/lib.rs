@@ -32,6 +32,7 @@ mod shell;
 mod source;
 mod staged_copy;
 mod streams;
+mod stuck;
 mod task;
 mod throttle;
 mod watchers;

@@ -8,6 +8,7 @@ use crate::PartitionMover;
 use crate::history::{MoveIoStats, build_move_view};
 use crate::limits::{DEAD_OWNER_CHECK_INTERVAL_MS, REPEATED_ERROR_LOG_INTERVAL_MS};
 use crate::shell::InboundMoveDriver;
+use crate::stuck::StuckWatch;
 use futures::FutureExt;
 use futures::future::{Either, LocalBoxFuture, select};
 use narad_base::clock::mono_ms;
@@ -51,7 +52,7 @@ pub(super) async fn run_inbound_move(mover: Rc<PartitionMover>, mut machine: Inb
         .watch_partition(key, mover.ctx.applied_metadata());
     let mut dead_owner_timer = DeadOwnerTimer::new(mover.ctx.config.timings.force_promote_after_ms);
     let mut event_log = EventLog::default();
-    let mut earlier_views = EarlierViews::default();
+    let mut earlier_views = EarlierViews::new(&mover);
     let mut operation: Option<LocalBoxFuture<'_, InboundMoveInput>> = None;
     let mut inputs = VecDeque::from([InboundMoveInput::Start]);
 
@@ -145,12 +146,23 @@ async fn next(
 }
 
 /// What a move's view keeps from its earlier ones.
-#[derive(Default)]
-struct EarlierViews {
+struct EarlierViews<'a> {
+    stuck: StuckWatch<'a>,
     recent: RecentBottleneck,
     /// The metadata forgets these when the topic is deleted or the move ends.
     topic: String,
     manual: bool,
+}
+
+impl<'a> EarlierViews<'a> {
+    fn new(mover: &'a PartitionMover) -> Self {
+        Self {
+            stuck: StuckWatch::new(&mover.ctx),
+            recent: RecentBottleneck::default(),
+            topic: String::new(),
+            manual: false,
+        }
+    }
 }
 
 /// Builds the view that operators see of a running move.
@@ -159,7 +171,7 @@ fn current_view(
     machine: &InboundMoveMachine,
     shell: &InboundMoveDriver,
     began: Instant,
-    earlier: &mut EarlierViews,
+    earlier: &mut EarlierViews<'_>,
 ) -> FullMoveView {
     let measurements = shell.measurements();
     let times = measurements.times();
@@ -195,6 +207,8 @@ fn current_view(
         base_view.bytes_left = base_view.bytes_left.max(bytes_left);
         base_view.write_bytes_per_s = session.write_bytes_per_s;
     }
+
+    earlier.stuck.observe(machine, &progress, &mut base_view);
 
     let mut view = FullMoveView::from(base_view);
     // In the other phases the move waits for something else, such as a source that does not answer.

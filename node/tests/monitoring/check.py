@@ -85,6 +85,7 @@ def start() -> None:
     create("pinned", n1, "--delete-acked")
     create("decaying", n3)
     create("broken", n3)
+    create("slow", n1)
     for move in moves:
         move.result()
 
@@ -118,6 +119,10 @@ def node_dies() -> None:
     n3.ask("produce decaying --count 48 --size 64KiB")
     n3.ask("produce broken --count 1 --size 10")
     decaying, broken = first_segment("decaying", n3), first_segment("broken", n3)
+    n1.ask("produce slow --count 16 --size 512KiB")
+    n1.ask("cluster throttle 16KiB/s")
+    wait_for("a move", lambda: n1.attempt("cluster move slow/0 --to n3"))
+    n1.ask("cluster decommission n1 --yes")
     n3.kill()
     with decaying.open("r+b") as segment:
         segment.seek(20_000)
@@ -130,6 +135,11 @@ def node_dies() -> None:
     clients_misbehave()
     fires("NodeDown", instance=n3.http)
     fires("MemberDead", job="narad")
+    fires("MoveStuck", instance=n1.http, reason="target_dead")
+    fires("DrainStuck", node="n1", reason="paused")
+    n1.ask("cluster decommission n1 --cancel")
+    n1.ask("cluster throttle adaptive")
+    n1.ask("topic delete slow")
     fires("RecordsUndispatched", instance=n1.http)
     fires("ChildBehind", child="audit")
     fires("BacklogOld", topic="orders")
@@ -145,6 +155,7 @@ def node_dies() -> None:
     fires("RetriesPileUp", topic="orders")
     prometheus.sees('sum(narad_topic_ready_records{topic="orders"}) == 2')
     fires("RecordsExpired", instance=n1.http)
+    prometheus.sees("absent(narad_stuck_drains) and absent(narad_stuck_moves > 0)")
 
 
 def clients_misbehave() -> None:

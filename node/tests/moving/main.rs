@@ -18,4 +18,6 @@ mod small_partitions;
 mod sources;
 mod stage;
 mod steering;
+mod stuck;
 mod targets;
+mod throttles;

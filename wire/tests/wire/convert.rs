@@ -241,6 +241,20 @@ fn keys_views_and_settings_survive() {
     let waits = in_phase("waiting");
     assert_eq!((waits.percent(), waits.eta_ms()), (None, None));
 
+    for (phase, last_error) in [
+        ("open", ""),
+        ("catch_up", "no answer"),
+        ("freeze", "no leader"),
+    ] {
+        let held_up = MoveView {
+            phase: phase.into(),
+            last_error: last_error.into(),
+            bytes_done: 4_096,
+            ..MoveView::default()
+        };
+        assert_eq!((held_up.percent(), held_up.eta_ms()), (None, None));
+    }
+
     let all = MovesView {
         moves: vec![view.clone(), waits],
         finished: Vec::new(),

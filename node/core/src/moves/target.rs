@@ -18,6 +18,7 @@ mod progress;
 mod report;
 mod staged;
 mod steps;
+mod stuck;
 mod verdict;
 
 pub use messages::{
@@ -33,6 +34,7 @@ use steps::{
     LOCAL_FAILURE_BACKOFF_MS, MOVE_SOURCE_BACKOFF_MS, MoveWorkerState, OwnershipAttempt,
     UNLOGGED_SOURCE_REFUSALS_MAX, next_backoff_ms,
 };
+pub use stuck::{StuckReason, StuckTimer};
 pub use verdict::{
     ConfirmedAssignment, OwnerLiveness, OwnershipChangeOutcome, ownership_change_outcome,
 };

@@ -20,6 +20,7 @@ mod notes;
 mod preview;
 mod queue;
 mod slots;
+mod stuck;
 mod verdict;
 mod view;
 
@@ -35,6 +36,7 @@ pub use notes::{AWAITS_REPORTS, HumanReadableBytes, PlanNote, write_dead_target_
 pub use preview::{DrainTotals, preview_drain};
 pub use queue::PendingMoveQueue;
 pub use slots::{ConcurrentMoveLimits, ConcurrentMoveSlots, move_weight_for_size};
+pub use stuck::{DrainState, StuckDrains};
 pub use verdict::{PlacementVerdict, judge_placement, places_partitions};
 
 use crate::ids::{Epoch, HandoffId, MoveId, NodeId, PartitionKey, RaftIndex};

@@ -1,0 +1,210 @@
+//! Tells operators when a move is stuck, and why.
+//!
+//! A move retries for ever, so it never fails by itself. It counts as stuck when it has staged no
+//! new byte for some time.
+//!
+//! Invariants: no decision of a move depends on this.
+
+use super::{InboundMoveMachine, InboundMoveStep, MovePhase, MoveProgress, MoveWorkerState};
+use crate::ids::MonoMs;
+
+/// A move whose handoffs keep failing still stages the new records of its partition. Beyond this
+/// many handoffs, that is no progress.
+const HANDOFFS_MAX: u32 = 3;
+
+/// What a stuck move waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StuckReason {
+    /// The target has not deleted its old copy of the partition.
+    OldCopy,
+    /// The source is marked dead.
+    SourceDead,
+    /// The target is marked dead.
+    TargetDead,
+    /// The source cannot be reached, or its bytes do not get into the copy.
+    Transfer,
+    /// The target's disk hangs, fails or is full.
+    TargetDisk,
+    /// Raft takes or confirms no change.
+    Leader,
+    /// One handoff after another is cancelled.
+    Handoff,
+}
+
+impl StuckReason {
+    /// Every reason.
+    pub const ALL: [Self; 7] = [
+        Self::OldCopy,
+        Self::SourceDead,
+        Self::TargetDead,
+        Self::Transfer,
+        Self::TargetDisk,
+        Self::Leader,
+        Self::Handoff,
+    ];
+
+    /// The value of the metric's label.
+    pub const fn label(self) -> &'static str {
+        match self {
+            Self::OldCopy => "old_copy",
+            Self::SourceDead => "source_dead",
+            Self::TargetDead => "target_dead",
+            Self::Transfer => "transfer",
+            Self::TargetDisk => "target_disk",
+            Self::Leader => "leader",
+            Self::Handoff => "handoff",
+        }
+    }
+
+    /// The reason in words, for a move that has no error to show.
+    pub const fn explain(self) -> &'static str {
+        match self {
+            Self::OldCopy => "the target still holds an old copy",
+            Self::SourceDead => "the source is dead",
+            Self::TargetDead => "the target is dead",
+            Self::Transfer => "no bytes arrive from the source",
+            Self::TargetDisk => "the target's disk does not take the copy",
+            Self::Leader => "no leader confirms the handoff",
+            Self::Handoff => "its handoffs keep failing",
+        }
+    }
+}
+
+impl InboundMoveMachine {
+    /// What the move waits for now, and so why it would be stuck.
+    pub fn awaited(&self, is_source_alive: bool, is_disk_hung: bool) -> StuckReason {
+        use InboundMoveStep as Step;
+
+        let (MoveWorkerState::Busy(step) | MoveWorkerState::Pausing(step)) = self.state else {
+            return StuckReason::Transfer;
+        };
+        match step {
+            _ if is_disk_hung || self.room_failures > 0 => StuckReason::TargetDisk,
+            _ if !is_source_alive => StuckReason::SourceDead,
+            Step::CheckLocal => StuckReason::OldCopy,
+            Step::OpenSource
+            | Step::CheckPrefixes
+            | Step::Pass
+            | Step::Refresh
+            | Step::Freeze
+            | Step::Drain
+            | Step::Close => StuckReason::Transfer,
+            Step::OpenStaging
+            | Step::SetAside
+            | Step::Rescue
+            | Step::Trim
+            | Step::Reset
+            | Step::Prepare
+            | Step::Install
+            | Step::Finish
+            | Step::RollBack
+            | Step::Serve => StuckReason::TargetDisk,
+            Step::Begin
+            | Step::AskHandoff
+            | Step::Cancel
+            | Step::Flip
+            | Step::AskFlip
+            | Step::GiveUp => StuckReason::Leader,
+        }
+    }
+}
+
+/// Times one move since its last progress.
+#[derive(Clone, Debug)]
+pub struct StuckTimer {
+    stuck_after_ms: u64,
+    progressed_at: MonoMs,
+    most_bytes: u64,
+    has_begun_again: bool,
+}
+
+impl StuckTimer {
+    /// The timer of a move that begins now.
+    pub const fn new(stuck_after_ms: u64, now: MonoMs) -> Self {
+        Self {
+            stuck_after_ms,
+            progressed_at: now,
+            most_bytes: 0,
+            has_begun_again: false,
+        }
+    }
+
+    /// Takes the move's state, and returns the reason if it is stuck. `staged_bytes` includes those
+    /// of a running pass.
+    pub fn observe(
+        &mut self,
+        progress: &MoveProgress,
+        staged_bytes: u64,
+        awaited: StuckReason,
+        now: MonoMs,
+    ) -> Option<StuckReason> {
+        // A copy may have to drop bytes and fetch others. One that keeps doing so goes in circles.
+        if staged_bytes < self.most_bytes && !self.has_begun_again {
+            self.has_begun_again = true;
+            self.most_bytes = staged_bytes;
+        }
+
+        let is_copying = matches!(progress.phase, MovePhase::CatchUp | MovePhase::Finalizing);
+        let are_handoffs_failing = progress.handoffs > HANDOFFS_MAX;
+        if is_copying && !are_handoffs_failing && staged_bytes > self.most_bytes {
+            self.most_bytes = staged_bytes;
+            self.progressed_at = now;
+        }
+
+        if now < self.progressed_at.plus_ms(self.stuck_after_ms) {
+            None
+        } else if are_handoffs_failing && awaited != StuckReason::SourceDead {
+            Some(StuckReason::Handoff)
+        } else {
+            Some(awaited)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::{MoveId, NodeId, PartitionIndex, PartitionKey, TopicId};
+
+    /// The verdict after these staged bytes, which are seen a second apart.
+    fn verdict(phase: MovePhase, handoffs: u32, staged_bytes: &[u64]) -> Option<StuckReason> {
+        let key = PartitionKey {
+            topic: TopicId(1),
+            partition: PartitionIndex(0),
+        };
+        let progress = MoveProgress {
+            phase,
+            handoffs,
+            ..MoveProgress::new(key, MoveId(1), NodeId("n1".into()))
+        };
+
+        let mut timer = StuckTimer::new(3_000, MonoMs(0));
+        let mut verdict = None;
+        for (second, bytes) in (0..).zip(staged_bytes) {
+            let now = MonoMs(second * 1_000);
+            verdict = timer.observe(&progress, *bytes, StuckReason::Transfer, now);
+        }
+        verdict
+    }
+
+    #[test]
+    fn a_copy_is_stuck_while_it_gets_no_further() {
+        let is_stuck = |bytes| verdict(MovePhase::CatchUp, 0, bytes).is_some();
+
+        assert!(!is_stuck(&[1, 1, 2, 2, 3, 3, 3]));
+        assert!(is_stuck(&[1, 2, 2, 2, 2]));
+        assert!(!is_stuck(&[1, 2, 2, 2, 2, 3]));
+
+        assert!(!is_stuck(&[9, 0, 1, 2, 3, 4]));
+        assert!(is_stuck(&[9, 0, 9, 0, 9, 0, 9]));
+    }
+
+    #[test]
+    fn new_records_do_not_hide_a_handoff_that_never_ends() {
+        let growing = [1, 2, 3, 4, 5];
+        assert!(verdict(MovePhase::Freezing, 1, &growing).is_some());
+
+        let repeated = verdict(MovePhase::CatchUp, HANDOFFS_MAX + 1, &growing);
+        assert_eq!(repeated, Some(StuckReason::Handoff));
+    }
+}
