@@ -43,6 +43,19 @@ def test_an_order_spares_a_topic_that_was_made_anew(browser: Browser, node: Node
     assert [job["offset"] for job in jobs(node, topic)] == [0, 1]
 
 
+@pytest.mark.parametrize("status", [200, 302])
+def test_a_proxy_confirms_no_order(browser: Browser, node: Node, topic: str, name: str, status: int) -> None:
+    node.fill(topic, [{"payload": "job"}])
+    headers = {"Content-Type": "text/html", "Location": "/healthz"}
+
+    with tab(browser, node) as page:
+        page.route("**/discard?*", lambda route: route.fulfill(status=status, headers=headers))
+        page.goto(f"/#/{name}")
+        press(page, "Discard record 0 ")
+        page.locator("#confirm").click()
+        expect(page.locator("#ask-outcome")).to_contain_text("A proxy has answered")
+
+
 def test_the_last_stored_records_have_their_actions(browser: Browser, node: Node, topic: str, name: str) -> None:
     node.fill(topic, [{"payload": payload} for payload in ("held", "retry", "done", "ready")])
     _, retry, done = lines(node.http.post(f"{topic}/leases?max=3&wait=30s"))

@@ -107,13 +107,18 @@ export async function request(method, path, body) {
   let response, answer;
   try {
     const signal = isLoggedIn ? AbortSignal.timeout(method === "GET" ? TIMEOUT_MS : COMMAND_TIMEOUT_MS) : null;
-    response = await fetch(new URL(`v1/${path}`, BASE), { method, body, signal });
+    response = await fetch(new URL(`v1/${path}`, BASE), { method, body, signal, redirect: "manual" });
     answer = await response.text();
   } catch {
     throw new Failure(0, `This node does not answer.${method === "GET" ? "" : " It may have carried out the request."}`);
   }
   isLoggedIn = response.status !== 401;
-  if (response.ok) return answer;
+
+  const isJson = /^application\/(x-nd)?json/.test(response.headers.get("Content-Type"));
+  if (response.status === 204 || (response.ok && isJson)) return answer;
+  if (response.ok || response.type === "opaqueredirect") {
+    throw new Failure(0, "A proxy has answered in place of the node. Reload this page.");
+  }
 
   // A proxy's errors are not in our shape.
   const error = response.headers.get("Content-Type") === "application/json" ? JSON.parse(answer).error : null;
