@@ -27,6 +27,7 @@ mod roster;
 pub(crate) mod topics;
 mod upkeep;
 pub(crate) mod users;
+pub(crate) mod whole_batch;
 
 use crate::limits::CONNECTION_UNSENT_MAX_BYTES;
 use gate::{CallAdmissionPermit, CallLimiter, LargeResponseKind};

@@ -8,6 +8,7 @@ mod cluster;
 mod connection;
 mod exposition;
 mod go;
+mod go_batches;
 mod io;
 mod jobs;
 mod leases;

@@ -53,7 +53,8 @@ def test_every_route_refuses_the_options_of_the_others(secure: Node) -> None:
     with secure.client(event_hooks={}, headers={"Connection": "keep-alive"}, auth=("root", secure.token)) as root:
         for (method, path), own in taken.items():
             for count, name in enumerate(known - own):
-                url = ["", "/go"][count % 2] + re.sub(r"{\w+}", "none", path)
+                is_go_batch = name == "max" and path.endswith("/consume")
+                url = ("/go" if count % 2 and not is_go_batch else "") + re.sub(r"{\w+}", "none", path)
                 assert f'"{name}"' in said(root.request(method, url, params={name: "1"}))
 
 

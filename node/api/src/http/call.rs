@@ -49,6 +49,11 @@ impl HttpCall<'_> {
             .await
     }
 
+    /// Whether a client of the Go Narad 3 calls. Those of release 2.0 do not send this header.
+    pub(super) fn is_from_go_3_client(&self) -> bool {
+        self.go && self.head.headers.contains_key("x-narad-client")
+    }
+
     /// Runs a handler on the query and body that it takes. No handler is reached in another way.
     pub(super) async fn run<Q: DeserializeOwned, B: RequestBody, R: ResponseBody>(
         &self,
@@ -61,43 +66,44 @@ impl HttpCall<'_> {
         Ok(handler(self, query, body).await?.into_reply())
     }
 
-    /// Reads what a route takes. It is kept out of [`Self::run`], which is compiled anew for each
-    /// route.
-    pub(super) async fn read_input(
+    /// Reads the body, within the route's limit. This and [`Self::gather_input`] are kept out of
+    /// [`Self::run`], which is compiled anew for each route.
+    pub(super) async fn read_route_body(
         &self,
         body: Incoming,
         inputs: &RouteInputs,
-    ) -> HandlerResult<(Input, MemoryReservation)> {
+    ) -> HandlerResult<(Bytes, MemoryReservation)> {
         let is_small = body
             .size_hint()
             .upper()
             .is_some_and(|bytes| bytes <= limits::PARAMETER_BODY_MAX_BYTES as u64);
-        let (body, parameters, reservation) = match inputs.body_max_bytes {
-            Some(max_bytes) => {
-                let (body, reservation) = self.read(body, max_bytes).await?;
-                (body, Bytes::new(), reservation)
-            }
+        let (body, reservation) = match inputs.body_max_bytes {
+            Some(max_bytes) => self.read(body, max_bytes).await?,
             None if !is_small && inputs.has_long_parameter() => {
-                let (parameters, reservation) =
-                    self.read(body, limits::JSON_BODY_MAX_BYTES).await?;
-                (Bytes::new(), parameters, reservation)
+                self.read(body, limits::JSON_BODY_MAX_BYTES).await?
             }
-            None => (
-                Bytes::new(),
-                read_parameters(body).await?,
-                MemoryReservation::default(),
-            ),
+            None => (read_parameters(body).await?, MemoryReservation::default()),
         };
 
         self.body_unread.set(false);
         self.connection.set_client_timeout(None);
-        if !body.is_empty() || !parameters.is_empty() {
+        if !body.is_empty() {
             refuse_compressed_body(&self.head.headers)?;
         }
 
+        Ok((body, reservation))
+    }
+
+    /// Collects the parameters. They may be in the body if the route takes no other.
+    pub(super) fn gather_input(&self, body: Bytes, inputs: &RouteInputs) -> HandlerResult<Input> {
+        let (body, parameters) = match inputs.body_max_bytes {
+            Some(_) => (body, Bytes::new()),
+            None => (Bytes::new(), body),
+        };
+
         let query = self.head.uri.query().unwrap_or_default();
         let parameters = inputs.gather_parameters(query, &parameters, &self.ignored)?;
-        Ok((Input { parameters, body }, reservation))
+        Ok(Input { parameters, body })
     }
 
     /// Reads the request body, once the caller is authorised for the route and the memory budget

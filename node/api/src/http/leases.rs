@@ -78,6 +78,16 @@ pub(super) struct Line {
     detail: Option<serde_json::Value>,
 }
 
+impl Line {
+    fn new(receipt_handle: String) -> Self {
+        Self {
+            receipt_handle,
+            reason: None,
+            detail: None,
+        }
+    }
+}
+
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Extend {
     /// How long the lease lasts from now on, as in `5m`; default: the topic's.
@@ -380,14 +390,34 @@ pub(super) async fn one<V: SettleParams>(
     query: One<V>,
     (): (),
 ) -> HandlerResult<EmptyResponse> {
-    let line = Line {
-        receipt_handle: query.receipt_handle,
-        reason: None,
-        detail: None,
-    };
+    let line = Line::new(query.receipt_handle);
     let mut settled = settle(call, &query.verdict, &[line]).await?;
     settled.pop().transpose()?;
     Ok(EmptyResponse)
+}
+
+/// Gives each handle the result that it would get alone, so a malformed one fails no other.
+pub(super) async fn settle_each(
+    call: &HttpCall<'_>,
+    verdict: &Ack,
+    handles: Vec<String>,
+) -> HandlerResult<Vec<HandlerResult<()>>> {
+    let mut results = Vec::new();
+    let mut lines = Vec::new();
+    for handle in handles {
+        let parsed = lease(&handle).map(drop);
+        if parsed.is_ok() {
+            lines.push(Line::new(handle));
+        }
+        results.push(parsed);
+    }
+
+    let settled = settle(call, verdict, &lines).await?;
+    let well_formed = results.iter_mut().filter(|result| result.is_ok());
+    for (result, outcome) in well_formed.zip(settled) {
+        *result = outcome.map_err(Problem::from);
+    }
+    Ok(results)
 }
 
 /// Performs the ack that is piggybacked on a consume request.

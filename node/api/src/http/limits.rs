@@ -18,6 +18,10 @@ pub(super) const BUFFER_MAX_BYTES: usize = 64 << 10;
 pub(super) const PARAMETER_BODY_MAX_BYTES: usize = 4 << 10;
 /// Most acks that one request for leases carries. Their results are a header, which proxies bound.
 pub(super) const CARRIED_ACKS_MAX: usize = 1_000;
+/// Most messages in a batch produce under `/go`, as at the Go Narad.
+pub(super) const GO_MESSAGES_MAX: usize = 1_000;
+/// Most leases that one request under `/go` takes or settles, as at the Go Narad.
+pub(super) const GO_LEASES_MAX: usize = 100;
 /// Most parameters in a query or form. Each unknown one is compared with every option, also for a
 /// caller without a login.
 pub(super) const QUERY_PARAMETERS_MAX: usize = 100;

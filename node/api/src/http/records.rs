@@ -121,7 +121,7 @@ impl Message {
         }
     }
 
-    fn with_json_payload(mut self) -> Self {
+    pub(super) fn with_json_payload(mut self) -> Self {
         if let (Payload::Text(text), None) = (&self.payload, self.payload_encoding)
             && let Ok(json) = serde_json::from_str(text)
         {

@@ -55,15 +55,15 @@ pub(super) fn json_response(status: u16, value: &impl Serialize) -> Reply {
 #[derive(Clone, Serialize, JsonSchema)]
 pub(super) struct Problem {
     #[serde(skip)]
-    status: u16,
+    pub(super) status: u16,
     #[serde(skip)]
     retry_after_ms: u32,
     /// A stable error code for programs.
     code: &'static str,
     /// Advice on how to fix the error.
-    hint: String,
+    pub(super) hint: String,
     /// A description of the error for people.
-    message: String,
+    pub(super) message: String,
 }
 
 #[derive(Serialize, JsonSchema)]

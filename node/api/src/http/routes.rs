@@ -7,8 +7,8 @@ use super::leases::{self, Ack, Extend, Nack, Postpone, Reject, Unread};
 use super::query::RouteInputs;
 use super::reply::{HandlerResult, Problem, Reply};
 use super::{
-    batches, children, cluster, go, jobs, limits, openapi, page, queues, records, redrive, sqs,
-    topics, users,
+    batches, children, cluster, go, go_batches, jobs, limits, openapi, page, queues, records,
+    redrive, sqs, topics, users,
 };
 use futures::future::LocalBoxFuture;
 use hyper::body::Incoming;
@@ -33,20 +33,34 @@ struct Route {
     ) -> LocalBoxFuture<'a, HandlerResult<Reply>>,
 }
 
-macro_rules! routes {
-    ($($method:ident $path:literal => $handler:path, $summary:literal;)*) => {
-        &[$(Route {
+macro_rules! route {
+    ($method:ident $path:literal => $handler:path, $operation:expr, $summary:expr, $describe:expr) => {
+        Route {
             method: stringify!($method),
             path: $path,
             summary: $summary,
-            operation: Operation::for_method_or_route(concat!(stringify!($method), " ", $path)),
-            describe: |schemas| openapi::operation(schemas, $handler),
+            operation: $operation,
+            describe: $describe,
             takes: || {
                 static TAKES: LazyLock<RouteInputs> = LazyLock::new(|| takes($handler));
                 &TAKES
             },
             run: |call, input, takes| Box::pin(call.run(input, takes, $handler)),
-        }),*]
+        }
+    };
+    ($method:ident $path:literal => $handler:path, $operation:expr) => {
+        route!($method $path => $handler, $operation, "", |_| serde_json::Value::Null)
+    };
+}
+
+macro_rules! routes {
+    ($($method:ident $path:literal => $handler:path, $summary:literal;)*) => {
+        &[$(route!(
+            $method $path => $handler,
+            Operation::for_method_or_route(concat!(stringify!($method), " ", $path)),
+            $summary,
+            |schemas| openapi::operation(schemas, $handler)
+        )),*]
     };
 }
 
@@ -128,6 +142,19 @@ static ROUTES: &[Route] = routes! {
     GET "/page.css" => page::file, "Its style";
 };
 
+/// Routes under `/go` only. They are not in the OpenAPI document, and other routes do not refuse
+/// their options. One whose path is also in [`ROUTES`] answers only requests for a batch.
+static GO_BATCH_ROUTES: &[Route] = &[
+    route!(POST "/v1/topics/{topic}/produce/batch" => go_batches::produce, Operation::Produce),
+    route!(GET "/v1/topics/{topic}/consume" => go_batches::consume, Operation::Consume),
+    route!(POST "/v1/topics/{topic}/ack" => go_batches::ack, Operation::Consume),
+];
+
+fn routes_for(is_go_client: bool) -> impl Iterator<Item = &'static Route> {
+    let more = if is_go_client { GO_BATCH_ROUTES } else { &[] };
+    ROUTES.iter().chain(more)
+}
+
 /// The field names accepted in a JSON record line outside HTTP, as in `narad produce --from-json`.
 pub static LINE_NAMES: LazyLock<AcceptedFieldNames> = LazyLock::new(|| {
     let schema = schemars::schema_for!(NewRecord<'_>);
@@ -189,6 +216,21 @@ impl Route {
     fn answers(&self, method: &str) -> bool {
         self.method == method || (method == "HEAD" && self.is_safe())
     }
+
+    /// Reads the request, and runs the handler of this route or of its batch form under `/go`.
+    async fn handle(&self, call: &HttpCall<'_>, body: Incoming) -> HandlerResult<Reply> {
+        let (body, _body_memory) = call.read_route_body(body, (self.takes)()).await?;
+
+        let is_batch = call.go && go_batches::asks_for_batch(call, self.path, &body);
+        let batch_form = GO_BATCH_ROUTES
+            .iter()
+            .find(|form| is_batch && form.path == self.path);
+        let route = batch_form.unwrap_or(self);
+
+        let inputs = (route.takes)();
+        let input = call.gather_input(body, inputs)?;
+        (route.run)(call, input, inputs).await
+    }
 }
 
 /// Answers one HTTP request, and decides whether its connection stays open.
@@ -212,8 +254,7 @@ pub(super) async fn route_http_request(
         .filter(|path| path.starts_with('/'));
     let path = go_client_path.unwrap_or(head.uri.path());
     let is_go_client = go_client_path.is_some();
-    let matched_route = ROUTES
-        .iter()
+    let matched_route = routes_for(is_go_client)
         .filter(|route| route.answers(head.method.as_str()))
         .find_map(|route| Some((route, route.args(path)?)));
     let (route, args) = matched_route.unzip();
@@ -232,19 +273,16 @@ pub(super) async fn route_http_request(
     let handling = async {
         let is_safe = route.map_or(head.method.is_safe(), Route::is_safe);
         check_request(connection, &head, is_safe)?;
-        let Some(route) = route else {
-            return Ok(no_route(path));
-        };
-
-        let inputs = (route.takes)();
-        let (input, _body_memory) = call.read_input(body, inputs).await?;
-        (route.run)(&call, input, inputs).await
+        match route {
+            Some(route) => route.handle(&call, body).await,
+            None => Ok(no_route(path, is_go_client)),
+        }
     };
     let mut reply = handling.await.unwrap_or_else(Problem::into_http_response);
 
     let template = route.map_or("", |route| route.path);
     if is_go_client {
-        reply = go::rewrite_for_go_client(template, &head.method, reply);
+        reply = go::rewrite_for_go_client(&call, template, reply);
     }
     super::reply::report_ignored_names(&call.ignored, &mut reply, template, connection.caller.from);
     super::reply::report_unreached_owners(&call.unreached.take(), &mut reply);
@@ -332,9 +370,8 @@ fn check_request(connection: &HttpConnection, head: &Parts, is_safe: bool) -> Ha
 }
 
 /// The reply if no route matches: 405 if the path takes other methods, or else 404.
-fn no_route(path: &str) -> Reply {
-    let methods: Vec<_> = ROUTES
-        .iter()
+fn no_route(path: &str, is_go_client: bool) -> Reply {
+    let mut methods: Vec<_> = routes_for(is_go_client)
         .filter(|route| route.args(path).is_some())
         .map(|route| {
             if route.is_safe() {
@@ -344,6 +381,7 @@ fn no_route(path: &str) -> Reply {
             }
         })
         .collect();
+    methods.dedup();
 
     if methods.is_empty() {
         let hint = "see /healthz /readyz /metrics /v1/cluster/members /v1/cluster/moves /v1/cluster/plan /v1/cluster/pause /v1/topics";

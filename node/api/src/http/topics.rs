@@ -186,13 +186,13 @@ pub(super) async fn describe(
         .into());
     }
 
-    // Go Narad clients ignore the `known` field, and would mistake the zeros for an empty
-    // partition.
+    // Older Go Narad clients would mistake the zeros for an empty partition.
     let mut selected = view
         .partitions
         .iter()
         .filter(|partition| query.partition.is_none_or(|index| index == partition.index));
     if call.go
+        && !call.is_from_go_3_client()
         && let Some(unknown) = selected.find(|partition| !partition.known)
     {
         let message = narad_text::names::explain_missing_partition_stats(&view.name, unknown);
