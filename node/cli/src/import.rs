@@ -187,20 +187,20 @@ fn lasting(result: CliResult) -> CliResult<Option<CliError>> {
 impl Import<'_> {
     /// Imports one topic of the source, and creates its destination if that is missing.
     async fn topic(&mut self, source_name: &str) -> CliResult {
+        let topic = self.fetch_topic(source_name).await?;
+        if topic.remote.is_some() {
+            self.progress.print_notice(&format!(
+                "{source_name:?} is left out: it is a remote child, which holds no records. \
+                 Nothing here sends those of {:?} to its cluster",
+                topic.parent
+            ));
+            return Ok(());
+        }
+
         let name = narad_text::names::parse_topic_name(&self.state.destination_name(source_name))
             .map_err(|fault| {
             fault.hint("import it under another name: narad import … -- OLD=NEW")
         })?;
-        let Some(topic) = self.from.fetch_topic_if_exists(source_name).await? else {
-            let names = self.from.topic_names().await?;
-            self.abandon(|topic, _| topic == source_name);
-            return Err(self.from.unknown_topic_error(source_name, &names));
-        };
-        // A position from an earlier topic of this name belongs to one that has been deleted.
-        self.abandon(|name, position| {
-            name == source_name && !position.is_for_topic_created_at(topic.created_at)
-        });
-
         let parent = TopicName::parse(&self.state.destination_name(&topic.parent)).ok();
         if parent.as_ref() == Some(&name) {
             return Err(CliError::new(
@@ -258,6 +258,21 @@ impl Import<'_> {
         Ok(())
     }
 
+    /// Describes a topic of the source, and notices if one of that name has been deleted.
+    async fn fetch_topic(&mut self, source_name: &str) -> CliResult<ImportSourceTopic> {
+        let Some(topic) = self.from.fetch_topic_if_exists(source_name).await? else {
+            let names = self.from.topic_names().await?;
+            self.abandon(|topic, _| topic == source_name);
+            return Err(self.from.unknown_topic_error(source_name, &names));
+        };
+
+        // A position from an earlier topic of this name belongs to one that has been deleted.
+        self.abandon(|name, position| {
+            name == source_name && !position.is_for_topic_created_at(topic.created_at)
+        });
+        Ok(topic)
+    }
+
     /// Lists the records that were left in the source's deleted topics.
     fn abandon(&mut self, is_deleted: impl Fn(&str, &PartitionImportCheckpoint) -> bool) {
         let abandoned = self
@@ -312,7 +327,8 @@ impl Import<'_> {
         let mut pairs = topic.partition_stats.iter().zip(&here.partitions);
         let short = pairs.find(|(there, partition)| {
             let saved = self.position(topic, there, here);
-            let has_stored = saved.bare && saved.next > there.oldest_offset;
+            let has_stored =
+                saved.bare && there.check_available().is_ok() && saved.next > there.oldest_offset;
             partition.known && partition.hwm < saved.end_here.max(has_stored.into())
         });
         short.map(|(_, partition)| partition)
@@ -358,6 +374,10 @@ impl Import<'_> {
     /// again. Records produced directly to the child look the same as those copies, so the report
     /// lists the omission.
     fn leave_to_parent(&self, topic: &ImportSourceTopic, here: &TopicView) -> CliResult {
+        for partition in &topic.partition_stats {
+            partition.check_available()?;
+        }
+
         let left = topic.partition_stats.iter().map(|partition| {
             let mut position = self.position(topic, partition, here);
             position.next = position.next.max(partition.oldest_offset);

@@ -281,9 +281,10 @@ def test_https_trusts_named_authorities_and_keeps_the_login_encrypted(node: Node
 
 def test_our_own_go_routes_are_a_source_too(node: Node, go: GoNarad, name: str, topic: str) -> None:
     go.topics[name] = Topic([])
-    node.fill(topic, [{"payload": "a<b"}, {"payload": '{"a": 1}'}])
+    sent = [b"a<b", b'{"a": 1}', b'"42"', b""]
+    node.fill(topic, [{"payload": one.decode(), "headers": {"payload": "}"}} for one in sent])
     imported(node, go, f"{name}={name}-copy", "--timeout", "2", url=f"{node.url}/go")
-    assert payloads(node, f"{name}-copy", 2) == [b"a<b", b'{"a": 1}']
+    assert payloads(node, f"{name}-copy", len(sent)) == sent
 
 
 def test_a_state_is_trusted_only_where_its_records_are(tmp_path: Path, go: GoNarad, name: str) -> None:
@@ -364,3 +365,87 @@ def test_advice_fits_the_cause(node: Node, go: GoNarad, name: str) -> None:
     assert report["attach"] == [] and "twice" in report["skipped"][0]["reason"]
     go.topics[child].settings = {}
     assert f"merged into {name}-x" in notes(node, go)
+
+
+def test_an_unavailable_partition_is_not_empty(node: Node, go: GoNarad, name: str) -> None:
+    go.topics[name] = Topic([{5: Record(b"%d" % index)} for index in range(3)], unavailable={1})
+    imported(node, go, "--no-records")
+
+    report = imported(node, go, exit_code=1)
+    [left] = report["skipped"]
+    assert (report["records"], left["partition"]) == (2, 1) and "owner_unavailable" in left["reason"]
+
+    go.topics[name].unavailable = set()
+    assert imported(node, go).items() >= {"records": 1, "gone": 0}.items()
+    assert [one["payload"] for one in arrived(node, name, 3, partition=1)] == ["1"]
+
+    # Another --state, as for a source that has lost records, would bring all of them twice.
+    go.topics[name].unavailable = {1}
+    assert "--state" not in skipped(node, go)[0]["hint"]
+
+
+def test_an_unavailable_partition_of_a_fed_child_is_not_empty(node: Node, go: GoNarad, name: str) -> None:
+    go.topics = {name: Topic([{}]), f"{name}-child": Topic([{0: Record(b"a")}], {"parent": name}, unavailable={0})}
+    [command] = imported(node, go, "--no-records")["attach"]
+    node.narad(*command.split()[1:])
+
+    assert "owner_unavailable" in skipped(node, go)[0]["reason"]
+
+
+def test_a_partition_that_loses_its_owner_is_not_read_elsewhere(
+    node: Node, go: GoNarad, g2: GoNarad, name: str
+) -> None:
+    go.topics[name], g2.stall_at = one_partition(JSON, owner="g2"), 0
+    process = start(node, go)
+    assert g2.stalled.wait(PATIENCE_S)
+    go.topics[name].unavailable = {0}
+    g2.released.set()
+    process.communicate(timeout=PATIENCE_S)
+
+    go.topics[name].unavailable = set()
+    imported(node, go)
+    assert payloads(node, name, 1) == [JSON]
+
+
+@pytest.mark.parametrize("trailer", [b"", b',"later":{"payload":[1,"}"]}'])
+def test_newer_fields_change_no_payload(node: Node, go: GoNarad, name: str, trailer: bytes) -> None:
+    sent = [JSON, b" 42 ", b'"42"', b'""', b'"a<b"', b"a<b", b'"M\xfc"', b"M\xfc", b"a\\", b"},"]
+    records = [Record(payload, '"/w==","key_encoding":"base64"', trailer=trailer) for payload in sent]
+    records += [Record(b"1", '"ff","key_encoding":"hex"')]
+    go.topics[name] = Topic([dict(enumerate(records))])
+
+    assert [one["offset"] for one in skipped(node, go)] == [len(sent)]
+    assert payloads(node, name, len(sent)) == sent
+    assert {raw(one, "key") for one in node.read(f"/v1/topics/{name}")} == {b"\xff"}
+
+
+def test_a_remote_child_is_left_out(node: Node, go: GoNarad, name: str) -> None:
+    remote = Topic([], {"parent": name, "remote": {"name": "west", "topic": "jobs"}})
+    go.topics = {name: one_partition(b"a"), f"{name}-west": remote, "-no-name-here": remote}
+
+    assert imported(node, go) == {"topics": 1, "records": 1, "gone": 0, "attach": []}
+    assert any(f"{name}-west" in line and "remote child" in line for line in notes(node, go).splitlines())
+
+
+def test_a_user_who_may_not_list_members_names_them(node: Node, go: GoNarad, name: str) -> None:
+    go.topics[name] = one_partition(JSON)
+    go.replaced = {"/v1/cluster/members": (403, {"error": "for admins"})}
+
+    assert "--from-node" in skipped(node, go)[0]["hint"]
+    imported(node, go, "--from-node", f"g1={go.url}")
+    assert payloads(node, name, 1) == [JSON]
+
+
+@pytest.mark.parametrize("path", ["/v1/topics", "/v1/topics/{}", "/v1/topics/{}/consume"])
+def test_a_proxy_does_not_speak_for_the_source(node: Node, go: GoNarad, name: str, path: str) -> None:
+    go.topics[name] = one_partition(b"a")
+    page = b"<html>We are back soon.</html>"
+
+    for answer in (200, page), (200, {"status": "ok"}), (302, page), (404, page), (410, page):
+        go.replaced = {path.format(name): answer}
+        said = str(imported(node, go, exit_code=1))
+        assert go.url in said and "has no topic" not in said
+    assert "/login" not in go.asked
+
+    go.replaced = {}
+    assert imported(node, go).items() >= {"records": 1, "gone": 0}.items()

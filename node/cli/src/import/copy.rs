@@ -49,6 +49,8 @@ impl PartitionImport<'_> {
     /// Copies the records up to the partition's end at the source, and saves the position at each
     /// step.
     pub(super) async fn copy_records(&mut self) -> CliResult {
+        self.partition.check_available()?;
+
         // An earlier run has left records of which it does not know whether they arrived.
         if !self.target.position.sent.is_empty() {
             self.target.resolve_unconfirmed_records().await?;
@@ -153,6 +155,8 @@ impl PartitionImport<'_> {
                         stats.index == self.partition.index && stats.owner_node != *owner
                     });
                     if let Some(moved_partition) = moved_partitions.pop() {
+                        // An empty owner would otherwise pass for a source of one node.
+                        moved_partition.check_available()?;
                         *owner = moved_partition.owner_node;
                         continue;
                     }

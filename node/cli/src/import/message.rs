@@ -1,16 +1,13 @@
 //! Decodes a Go Narad's HTTP response back into the bytes that were produced.
 //!
-//! The answer is not always JSON. A key has Go's escapes, and a payload that Go takes for JSON
+//! The answer is not always JSON. A key may have Go's escapes, and a payload that Go takes for JSON
 //! stands in it byte for byte, with its white space and with any invalid UTF-8. Other text is
 //! quoted, and the rest is in base64.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use narad_core::ids::WallMs;
-use narad_text::json::payload::{Encoding, decode_json_to_bytes};
 use narad_wire::client::Record;
-use serde::Deserialize;
 use serde::de::IgnoredAny;
-use serde_json::value::RawValue;
 
 /// The deepest nesting that Go's JSON parser accepts.
 const GO_NESTING_MAX: usize = 10_000;
@@ -37,73 +34,85 @@ impl DecodedSourceRecord {
     /// With `json_strings`, a payload that may be text or a JSON string is taken for the JSON
     /// string.
     pub(super) fn from_http_response(answer: &[u8], json_strings: bool) -> Option<Self> {
-        from_go(answer, json_strings).or_else(|| from_json(answer))
+        let fields = Fields::split(answer)?;
+        let seconds: u64 = str::from_utf8(fields.timestamp?).ok()?.parse().ok()?;
+        let time = WallMs(seconds.saturating_mul(1_000));
+
+        let key = match fields.key {
+            Some(key) => Some(decode_string(key, fields.key_encoding)?),
+            None => None,
+        };
+        let (value, form) = fields.decode_payload(json_strings)?;
+
+        let record = Record { time, key, value };
+        Some(Self { record, form })
     }
 }
 
-/// Parses a response in the Go server's exact layout.
-fn from_go(answer: &[u8], json_strings: bool) -> Option<DecodedSourceRecord> {
-    let (_, rest) = unquote(answer.strip_prefix(br#"{"topic":""#)?)?;
-    let (_, rest) = number(rest.strip_prefix(br#","partition":"#)?)?;
-    let (_, rest) = number(rest.strip_prefix(br#","offset":"#)?)?;
-    let (key, rest) = match rest.strip_prefix(br#","key":""#) {
-        Some(quoted) => unquote(quoted).map(|(key, rest)| (Some(key), rest))?,
-        None => (None, rest),
-    };
+/// The values of a response, exactly as they are written.
+#[derive(Default)]
+struct Fields<'a> {
+    key: Option<&'a [u8]>,
+    key_encoding: Option<&'a [u8]>,
+    payload: Option<&'a [u8]>,
+    payload_encoding: Option<&'a [u8]>,
+    timestamp: Option<&'a [u8]>,
+    /// Whether the source is one of our nodes, under `/go`. Those escape less, and rewrite no JSON
+    /// when they forward it.
+    is_ours: bool,
+}
 
-    // The payload may contain commas, so its end is found from behind, at the timestamp.
-    let rest = rest.strip_prefix(br#","payload":"#)?;
-    let (payload, last_field) = rest.split_at(rest.iter().rposition(|&byte| byte == b',')?);
-    let (seconds, end) = number(last_field.strip_prefix(br#","timestamp":"#)?)?;
-    if end.trim_ascii_end() != b"}" {
-        return None;
-    }
+impl<'a> Fields<'a> {
+    /// Finds the fields in any order, and passes over those that it does not know.
+    fn split(answer: &'a [u8]) -> Option<Self> {
+        let mut fields = Self::default();
+        let mut rest = answer.strip_prefix(b"{")?;
+        loop {
+            let (name, after_name) = unquote(rest.strip_prefix(b"\"")?)?;
+            let from_value = after_name.strip_prefix(b":")?;
+            let (value, after_value) = from_value.split_at(measure_value(from_value).length_bytes);
 
-    let (value, form) = match payload.strip_suffix(br#"","payload_encoding":"base64""#) {
-        Some(quoted) => {
-            let bytes = BASE64_STANDARD.decode(quoted.strip_prefix(b"\"")?);
-            (bytes.ok()?, ImportedPayloadFidelity::Exact)
+            match name.as_slice() {
+                b"key" => fields.key = Some(value),
+                b"key_encoding" => fields.key_encoding = Some(value),
+                b"payload" => fields.payload = Some(value),
+                b"payload_encoding" => fields.payload_encoding = Some(value),
+                b"timestamp" => fields.timestamp = Some(value),
+                b"timestamp_ms" => fields.is_ours = true,
+                _ => {}
+            }
+
+            if after_value.trim_ascii_end() == b"}" {
+                return Some(fields);
+            }
+            rest = after_value.strip_prefix(b",")?;
         }
-        None if !is_json(payload) => return None,
-        None => match as_text(payload).filter(|_| !json_strings) {
-            Some(text) => (text.into_bytes(), ImportedPayloadFidelity::Ambiguous),
-            None => (payload.to_vec(), ImportedPayloadFidelity::Json),
-        },
-    };
-
-    let time = WallMs(seconds.saturating_mul(1_000));
-    let record = Record { time, key, value };
-    Some(DecodedSourceRecord { record, form })
-}
-
-/// Parses a response that is not in the Go server's exact layout, such as one from our `/go`
-/// compatibility routes.
-fn from_json(answer: &[u8]) -> Option<DecodedSourceRecord> {
-    #[derive(Deserialize)]
-    struct Fields {
-        key: Option<Box<RawValue>>,
-        key_encoding: Option<Encoding>,
-        payload: Box<RawValue>,
-        payload_encoding: Option<Encoding>,
-        timestamp: u64,
     }
-    let fields: Fields = serde_json::from_slice(answer).ok()?;
-    let key = fields.key.as_deref();
-    let key = key.map(|key| decode_json_to_bytes(key, fields.key_encoding));
-    let record = Record {
-        time: WallMs(fields.timestamp.saturating_mul(1_000)),
-        key: key.transpose().ok()?.map(Vec::from),
-        value: decode_json_to_bytes(&fields.payload, fields.payload_encoding)
-            .ok()?
-            .into(),
-    };
-    let form = ImportedPayloadFidelity::Exact;
-    Some(DecodedSourceRecord { record, form })
+
+    fn decode_payload(&self, json_strings: bool) -> Option<(Vec<u8>, ImportedPayloadFidelity)> {
+        let payload = self.payload?;
+        if self.payload_encoding.is_some() {
+            let bytes = decode_string(payload, self.payload_encoding)?;
+            return Some((bytes, ImportedPayloadFidelity::Exact));
+        }
+
+        match as_text(payload, self.is_ours).filter(|_| !json_strings) {
+            Some(text) => Some((text.into_bytes(), ImportedPayloadFidelity::Ambiguous)),
+            None if self.is_ours => Some((payload.to_vec(), ImportedPayloadFidelity::Exact)),
+            None if is_json(payload) => Some((payload.to_vec(), ImportedPayloadFidelity::Json)),
+            None => None,
+        }
+    }
 }
 
-fn number(bytes: &[u8]) -> Option<(u64, &[u8])> {
-    let (digits, rest) = bytes.split_at(bytes.iter().position(|byte| !byte.is_ascii_digit())?);
-    Some((str::from_utf8(digits).ok()?.parse().ok()?, rest))
+/// `None` for an unknown encoding, since a guess would store other bytes.
+fn decode_string(quoted: &[u8], encoding: Option<&[u8]>) -> Option<Vec<u8>> {
+    let (text, _) = unquote(quoted.strip_prefix(b"\"")?)?;
+    match encoding {
+        None => Some(text),
+        Some(br#""base64""#) => BASE64_STANDARD.decode(text).ok(),
+        Some(_) => None,
+    }
 }
 
 /// The bytes up to the closing quote of a Go string, and what follows it.
@@ -136,39 +145,54 @@ fn unquote(quoted: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     }
 }
 
-/// The plain-text payload, if any, that the Go server would have encoded as exactly these bytes.
-fn as_text(payload: &[u8]) -> Option<String> {
+/// The plain-text payload, if any, that the source would have encoded as exactly these bytes.
+fn as_text(payload: &[u8], is_ours: bool) -> Option<String> {
     let text: String = serde_json::from_slice(payload).ok()?;
     let mut quoted = serde_json::to_string(&text).ok()?;
-    for special in ['<', '>', '&', '\u{2028}', '\u{2029}'] {
-        quoted = quoted.replace(special, &format!("\\u{:04x}", u32::from(special)));
+    if !is_ours {
+        for special in ['<', '>', '&', '\u{2028}', '\u{2029}'] {
+            quoted = quoted.replace(special, &format!("\\u{:04x}", u32::from(special)));
+        }
     }
-    // The Go Narad takes no empty payload, and does not quote text that is JSON.
-    (quoted.as_bytes() == payload && !text.is_empty() && !is_json(text.as_bytes())).then_some(text)
+
+    // The Go Narad takes no empty payload, and no source quotes text that is JSON.
+    let would_be_quoted = (is_ours || !text.is_empty()) && !is_json(text.as_bytes());
+    (would_be_quoted && quoted.as_bytes() == payload).then_some(text)
 }
 
 /// Whether Go accepts the bytes as JSON: strings may hold invalid UTF-8 and lone surrogates.
 fn is_json(bytes: &[u8]) -> bool {
     serde_json::from_str::<IgnoredAny>(&String::from_utf8_lossy(bytes)).is_ok()
-        && nesting(bytes) <= GO_NESTING_MAX
+        && measure_value(bytes).nesting <= GO_NESTING_MAX
 }
 
-fn nesting(json: &[u8]) -> usize {
-    let mut bytes = json.iter();
+struct ValueSize {
+    length_bytes: usize,
+    nesting: usize,
+}
+
+/// Measures the value at the start of `json`, with the white space around it.
+fn measure_value(json: &[u8]) -> ValueSize {
+    let mut length_bytes = 0;
     let mut in_string = false;
-    let mut depth = 0usize;
-    let mut deepest = 0;
-    while let Some(byte) = bytes.next() {
+    let mut depth = 0;
+    let mut nesting = 0;
+    while let Some(byte) = json.get(length_bytes) {
         match byte {
-            b'\\' => {
-                bytes.next();
-            }
+            b'\\' => length_bytes += 1,
             b'"' => in_string = !in_string,
-            b'[' | b'{' if !in_string => depth += 1,
-            b']' | b'}' if !in_string => depth = depth.saturating_sub(1),
+            _ if in_string => {}
+            b',' | b']' | b'}' if depth == 0 => break,
+            b'[' | b'{' => depth += 1,
+            b']' | b'}' => depth -= 1,
             _ => {}
         }
-        deepest = deepest.max(depth);
+        length_bytes += 1;
+        nesting = depth.max(nesting);
     }
-    deepest
+
+    ValueSize {
+        length_bytes: length_bytes.min(json.len()),
+        nesting,
+    }
 }

@@ -150,7 +150,7 @@ impl ImportReport {
                 "keys hash to other partitions here: a new record may go to another partition \
                  than the imported records with its key",
             );
-            // The source's description of a topic does not tell whether it has a JSON Schema.
+            // An older source does not tell whether a topic has a JSON Schema.
             progress.print_notice(
                 "JSON Schemas do not come over: if a topic has one at the source, its payloads are not checked here",
             );

@@ -7,8 +7,8 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use narad_text::user_input::spelling::did_you_mean_hint;
 use narad_wire::tls::rustls::{self, pki_types::CertificateDer};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use serde::Deserialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::{Deserialize, Deserializer};
 use std::time::Duration;
 use ureq::http::Uri;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
@@ -37,7 +37,17 @@ pub(super) struct ImportSourceTopic {
     pub(super) max_acked_ahead_per_partition: u64,
     pub(super) parent: String,
     pub(super) fanout_delay_ms: u64,
+    #[serde(deserialize_with = "list_or_null")]
     pub(super) partition_stats: Vec<ImportSourcePartition>,
+    /// Present for a child that stores nothing, and sends its parent's records to another cluster.
+    pub(super) remote: Option<IgnoredAny>,
+}
+
+/// Go may write an empty list as `null`.
+fn list_or_null<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    from: D,
+) -> Result<Vec<T>, D::Error> {
+    Ok(Option::deserialize(from)?.unwrap_or_default())
 }
 
 #[derive(Deserialize)]
@@ -48,6 +58,27 @@ pub(super) struct ImportSourcePartition {
     /// The id of the node that owns the partition; empty if the source server is not clustered.
     #[serde(default)]
     pub(super) owner_node: String,
+    /// Empty in releases before 3.1, which describe a topic only if all of its owners answer.
+    #[serde(default)]
+    status: String,
+}
+
+impl ImportSourcePartition {
+    /// Fails if the source has no figures of this partition. Its offsets are then zeros.
+    pub(super) fn check_available(&self) -> CliResult {
+        if matches!(self.status.as_str(), "" | "ok") {
+            return Ok(());
+        }
+
+        Err(CliError::new(
+            "source",
+            format!(
+                "the source reports {:?} for partition {}, whose owner is {:?}",
+                self.status, self.index, self.owner_node
+            ),
+            "run the same command again when that partition has an owner that answers",
+        ))
+    }
 }
 
 #[derive(Deserialize)]
@@ -90,6 +121,11 @@ fn is_untrusted(error: &ureq::Error) -> bool {
     matches!(tls, Some(rustls::Error::InvalidCertificate(_)))
 }
 
+/// Whether a node has written this error. A proxy's 404 or 410 does not mean that anything is gone.
+fn is_error_of_node(body: &[u8]) -> bool {
+    serde_json::from_slice(body).is_ok_and(|body: serde_json::Value| body["error"].is_string())
+}
+
 #[derive(Clone)]
 pub(super) struct ImportSourceClient {
     agent: ureq::Agent,
@@ -123,6 +159,7 @@ impl ImportSourceClient {
 
         let config = ureq::Agent::config_builder()
             .http_status_as_error(false)
+            .max_redirects(0)
             .tls_config(TlsConfig::builder().root_certs(roots(authorities)).build())
             // If requests to --from bypass the HTTP proxy, so do those to partition owners, which
             // keeps the credentials from it.
@@ -187,6 +224,15 @@ impl ImportSourceClient {
     }
 
     fn refused(&self, path: &str, status: u16, body: &[u8]) -> CliError {
+        if (300..400).contains(&status) {
+            return CliError {
+                hint: "name an address at which a node itself answers, perhaps with https".into(),
+                ..self.request_error(format!(
+                    "{path}: {status}, a redirect, which is not followed"
+                ))
+            };
+        }
+
         let body = String::from_utf8_lossy(body).replace(char::is_control, " ");
         CliError {
             transient: self.is_first && status == 401,
@@ -245,7 +291,9 @@ impl ImportSourceClient {
         }
         #[derive(Deserialize)]
         struct Page {
-            topics: Option<Vec<Named>>,
+            /// Required, or any JSON object would pass for a source without topics.
+            #[serde(deserialize_with = "list_or_null")]
+            topics: Vec<Named>,
             #[serde(default)]
             next_page_token: String,
         }
@@ -257,7 +305,7 @@ impl ImportSourceClient {
             let query = serde_urlencoded::to_string([("page_token", &page_token)])
                 .expect("a pair of texts");
             let page: Page = self.get(&format!("/v1/topics?{query}")).await?;
-            names.extend(page.topics.into_iter().flatten().map(|topic| topic.name));
+            names.extend(page.topics.into_iter().map(|topic| topic.name));
             page_token = page.next_page_token;
             if page_token.is_empty() {
                 return Ok(names);
@@ -289,14 +337,14 @@ impl ImportSourceClient {
         }
     }
 
-    /// Fetches a topic if it exists. Its `partition_stats` are complete and in order.
+    /// Fetches a topic if it exists. Its `partition_stats` list every partition, in order.
     pub(super) async fn fetch_topic_if_exists(
         &self,
         name: &str,
     ) -> CliResult<Option<ImportSourceTopic>> {
         let path = topic_path(name);
         let mut topic: ImportSourceTopic = match self.call(&path).await? {
-            (404, _) => return Ok(None),
+            (404, body) if is_error_of_node(&body) => return Ok(None),
             answer => self.parse(&path, answer)?,
         };
         topic.partition_stats.sort_by_key(|stats| stats.index);
@@ -319,9 +367,11 @@ impl ImportSourceClient {
         let topic = topic_path(topic);
         let path = format!("{topic}/consume?partition={partition}&offset={offset}");
         match self.call(&path).await? {
-            (200, body) => Ok(DecodedSourceRecord::from_http_response(&body, json_strings)
-                .map_or(ImportReadOutcome::Failed, ImportReadOutcome::Found)),
-            (410, _) => Ok(ImportReadOutcome::Gone),
+            (200, body) if body.starts_with(br#"{"topic":""#) => {
+                Ok(DecodedSourceRecord::from_http_response(&body, json_strings)
+                    .map_or(ImportReadOutcome::Failed, ImportReadOutcome::Found))
+            }
+            (410, body) if is_error_of_node(&body) => Ok(ImportReadOutcome::Gone),
             (500, _) => Ok(ImportReadOutcome::Failed),
             (status, body) => Err(self.refused(&path, status, &body)),
         }
