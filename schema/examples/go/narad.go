@@ -15,6 +15,7 @@ import (
 	"log"
 	"net"
 	"net/http"
+	"net/http/httptrace"
 	"net/url"
 	"os"
 	"path/filepath"
@@ -37,10 +38,17 @@ const (
 	answerMaxBytes = 16 << 20
 	reasonMaxBytes = 512
 	detailMaxBytes = 4096
+	// Every node's certificate has this name, whatever its address.
+	nodeName = "node.narad.internal"
 )
 
 // ErrUnknownOutcome wraps the error of a call that may have taken effect.
 var ErrUnknownOutcome = errors.New("it may or may not have happened")
+
+// unsentError is the failure of a request that has not left this process.
+type unsentError struct{ error }
+
+func (e unsentError) Unwrap() error { return e.error }
 
 // Error is a node's refusal. Narad's manual lists the codes.
 type Error struct {
@@ -60,8 +68,8 @@ type Client struct {
 	current    atomic.Uint32
 }
 
-// FromEnv reads NARAD_SERVER, NARAD_CERTS_DIR, and NARAD_TOKEN or NARAD_TOKEN_FILE. A server is a
-// URL, or the host:port of a client port, with HTTP two ports higher.
+// FromEnv reads NARAD_SERVER, NARAD_TLS, NARAD_CERTS_DIR, and NARAD_TOKEN or NARAD_TOKEN_FILE. A
+// server is a URL, or the host:port of a client port, with HTTP two ports higher.
 func FromEnv() (*Client, error) {
 	transport := &http.Transport{MaxIdleConnsPerHost: 1024, IdleConnTimeout: 30 * time.Second}
 	client := &Client{Token: os.Getenv("NARAD_TOKEN"), HTTP: &http.Client{Transport: transport}}
@@ -75,27 +83,85 @@ func FromEnv() (*Client, error) {
 		client.Token = strings.Trim(string(token), "\ufeff \r\n")
 	}
 
+	mode, dir := strings.TrimSpace(os.Getenv("NARAD_TLS")), os.Getenv("NARAD_CERTS_DIR")
 	scheme := "http://"
-	if dir := os.Getenv("NARAD_CERTS_DIR"); dir != "" {
-		roots, err := readAuthorities(filepath.Join(dir, "ca.crt"))
-		if err != nil {
-			return nil, fmt.Errorf("no certificate: %w; check NARAD_CERTS_DIR", err)
-		}
-		// Every node's certificate has this name, whatever its address.
-		transport.TLSClientConfig = &tls.Config{RootCAs: roots, ServerName: "node.narad.internal"}
+	if mode == "optional" || mode == "required" || (mode == "" && dir != "") {
 		scheme = "https://"
+	} else if mode != "" && mode != "off" {
+		return nil, errors.New("NARAD_TLS is off, optional or required")
 	}
 
 	servers := os.Getenv("NARAD_SERVER")
 	if servers == "" {
 		servers = "127.0.0.1:7420"
 	}
+	nodes := map[string]bool{}
 	for _, server := range strings.Split(servers, ",") {
-		if err := client.addServer(strings.TrimSpace(server), scheme); err != nil {
+		address, err := parseServer(strings.TrimSpace(server), scheme)
+		if err != nil {
 			return nil, err
 		}
+		if address.Scheme == "http" && mode == "" && client.Token != "" {
+			return nil, errors.New("a login needs TLS; set NARAD_CERTS_DIR, or NARAD_TLS=off")
+		} else if address.Scheme == "http" && mode != "" && mode != "off" {
+			return nil, fmt.Errorf("%s has no TLS; use https, or NARAD_TLS=off", address.Redacted())
+		}
+
+		nodes[address.Host] = !strings.Contains(server, "://")
+		client.URLs = append(client.URLs, strings.TrimSuffix(address.String(), "/"))
+	}
+
+	if dir != "" && (mode != "off" || strings.Contains(servers, "https://")) {
+		roots, err := readAuthorities(filepath.Join(dir, "ca.crt"))
+		if err != nil {
+			return nil, fmt.Errorf("no certificate: %w; check NARAD_CERTS_DIR", err)
+		}
+		trust(transport, roots, nodes)
 	}
 	return client, nil
+}
+
+// trust accepts a node everywhere, and a load balancer at the addresses that are not in nodes.
+func trust(transport *http.Transport, roots *x509.CertPool, nodes map[string]bool) {
+	transport.TLSClientConfig = &tls.Config{RootCAs: roots, ServerName: nodeName}
+
+	transport.DialTLSContext = func(ctx context.Context, network, to string) (net.Conn, error) {
+		config := transport.TLSClientConfig.Clone()
+		if !nodes[to] {
+			// Go's own check knows only one name, so verifyPeer takes its place.
+			config.ServerName, _, _ = net.SplitHostPort(to)
+			config.InsecureSkipVerify = true
+			config.VerifyConnection = func(state tls.ConnectionState) error {
+				return verifyPeer(state.PeerCertificates, config.RootCAs, config.ServerName)
+			}
+		}
+
+		dialer := tls.Dialer{NetDialer: &net.Dialer{Timeout: callTimeout}, Config: config}
+		return dialer.DialContext(ctx, network, to)
+	}
+}
+
+func verifyPeer(chain []*x509.Certificate, roots *x509.CertPool, host string) (err error) {
+	// An empty name would match every certificate.
+	if host == "" {
+		host = nodeName
+	}
+
+	intermediates := x509.NewCertPool()
+	for _, certificate := range chain[1:] {
+		intermediates.AddCert(certificate)
+	}
+
+	// Without Roots, the system's count.
+	for _, options := range []x509.VerifyOptions{
+		{DNSName: nodeName, Roots: roots}, {DNSName: host}, {DNSName: host, Roots: roots},
+	} {
+		options.Intermediates = intermediates
+		if _, err = chain[0].Verify(options); err == nil {
+			break
+		}
+	}
+	return err
 }
 
 func readAuthorities(path string) (*x509.CertPool, error) {
@@ -113,21 +179,21 @@ func readAuthorities(path string) (*x509.CertPool, error) {
 	return roots, nil
 }
 
-func (c *Client) addServer(server, scheme string) error {
+func parseServer(server, scheme string) (*url.URL, error) {
 	if !strings.Contains(server, "://") {
 		host, port, _ := net.SplitHostPort(server)
 		number, err := strconv.Atoi(port)
 		if err != nil {
-			return fmt.Errorf("the server %q is neither host:port nor a URL", server)
+			return nil, fmt.Errorf("the server %q is neither host:port nor a URL", server)
 		}
 		server = scheme + net.JoinHostPort(host, strconv.Itoa(number+2))
 	}
 
-	if c.Token != "" && !strings.HasPrefix(server, "https://") && os.Getenv("NARAD_TLS") != "off" {
-		return errors.New("a login needs TLS; set NARAD_CERTS_DIR, or NARAD_TLS=off")
+	address, err := url.Parse(server)
+	if err != nil || address.Host == "" || (address.Scheme != "http" && address.Scheme != "https") {
+		return nil, errors.New("a server's URL needs http:// or https://, and a host")
 	}
-	c.URLs = append(c.URLs, strings.TrimSuffix(server, "/"))
-	return nil
+	return address, nil
 }
 
 // Produce returns when the job is on disk. Its options are those of the route `produce`, such as
@@ -302,7 +368,8 @@ func (c *Client) call(ctx context.Context, topic, route string, query url.Values
 			continue
 		}
 
-		if isInDoubt && isTransient(err) {
+		// The refusal of a repeat does not undo a job that an earlier attempt has stored.
+		if isInDoubt && (isTransient(err) || route == "produce") {
 			err = fmt.Errorf("%w: %v", ErrUnknownOutcome, err)
 		}
 		return nil, err
@@ -333,11 +400,7 @@ func (c *Client) post(ctx context.Context, route, address string, body []byte) (
 		request.Header.Set("Authorization", "Bearer "+c.Token)
 	}
 
-	// No node redirects. Following would drop the job, and could send the token in clear text.
-	direct := *c.HTTP
-	direct.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
-
-	response, err := direct.Do(request)
+	response, err := c.send(request)
 	if err != nil && strings.Contains(err.Error(), "x509: ") {
 		return nil, &Error{Code: "refused", Message: err.Error(), Hint: "check NARAD_CERTS_DIR"}
 	} else if err != nil {
@@ -353,6 +416,23 @@ func (c *Client) post(ctx context.Context, route, address string, body []byte) (
 		return nil, parseError(response, answer)
 	}
 	return answer, nil
+}
+
+func (c *Client) send(request *http.Request) (*http.Response, error) {
+	// No node redirects. Following would drop the job, and could send the token in clear text.
+	direct := *c.HTTP
+	direct.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
+
+	var hasConnected atomic.Bool
+	trace := &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { hasConnected.Store(true) }}
+	response, err := direct.Do(request.WithContext(httptrace.WithClientTrace(request.Context(), trace)))
+
+	// Another kind of transport may send without reporting its connection.
+	_, isTraced := direct.Transport.(*http.Transport)
+	if err != nil && (isTraced || direct.Transport == nil) && !hasConnected.Load() {
+		return nil, unsentError{err}
+	}
+	return response, err
 }
 
 // isSuccess accepts only what a node sends, since a proxy's default page has the status 200 too.
@@ -400,11 +480,16 @@ func isTransient(err error) bool {
 func mayHaveHappened(err error) bool {
 	var refusal *Error
 	if errors.As(err, &refusal) {
+		// A proxy may show any page after it has passed the request on, unless that was too large.
+		if refusal.Code == "proxy" {
+			return refusal.Status != http.StatusRequestEntityTooLarge
+		}
 		return refusal.Status >= 500 && (refusal.Status != 503 || refusal.Code == "closed")
 	}
 
 	var failure *net.OpError
-	return !errors.As(err, &failure) || failure.Op != "dial"
+	hasFailedDial := errors.As(err, &failure) && failure.Op == "dial"
+	return !hasFailedDial && !errors.As(err, &unsentError{})
 }
 
 // pause returns false if ctx ends first.

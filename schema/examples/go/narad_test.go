@@ -3,8 +3,11 @@ package narad
 
 import (
 	"context"
+	"crypto/x509"
 	"errors"
+	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"net/http/httptest"
 	"os"
@@ -78,5 +81,100 @@ func TestAnAuthorityInDER(t *testing.T) {
 	}
 	if _, err := readAuthorities(path); err != nil {
 		t.Error(err)
+	}
+}
+
+func produceOnce(client *Client) error {
+	_, err := client.attempt(context.Background(), "jobs", "produce", nil, nil)
+	return err
+}
+
+func TestOnlyANodeRefusesForSure(t *testing.T) {
+	busy := page{503, `{"error":{"code":"busy","hint":""}}`}
+
+	for _, first := range []page{busy, {503, "away"}, {200, "away"}, {404, ""}} {
+		pages := make(chan page, 2)
+		pages <- first
+		pages <- page{403, `{"error":{"code":"missingGrant","hint":""}}`}
+
+		proxy := httptest.NewServer(http.HandlerFunc(func(out http.ResponseWriter, _ *http.Request) {
+			next := <-pages
+			out.WriteHeader(next.status)
+			_, _ = io.WriteString(out, next.body)
+		}))
+		defer proxy.Close()
+
+		client := &Client{URLs: []string{proxy.URL}, HTTP: proxy.Client()}
+		err := client.Produce(context.Background(), "jobs", nil, nil)
+		if err == nil || errors.Is(err, ErrUnknownOutcome) == (first == busy) {
+			t.Errorf("%v ends in %v", first, err)
+		}
+	}
+}
+
+func TestOnlyWhatWasSentIsInDoubt(t *testing.T) {
+	hangUp := func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }
+	server := httptest.NewServer(http.HandlerFunc(hangUp))
+	defer server.Close()
+
+	for _, scheme := range []string{"http", "https", "htp"} {
+		address := strings.Replace(server.URL, "http", scheme, 1)
+		err := produceOnce(&Client{URLs: []string{address}, HTTP: server.Client()})
+		if err == nil || mayHaveHappened(err) != (scheme == "http") {
+			t.Errorf("%s ends in %v", scheme, err)
+		}
+	}
+}
+
+func fromEnv(t *testing.T, server, mode, certsDir string) (*Client, error) {
+	t.Setenv("NARAD_SERVER", server)
+	t.Setenv("NARAD_TLS", mode)
+	t.Setenv("NARAD_CERTS_DIR", certsDir)
+	t.Setenv("NARAD_TOKEN", "")
+	t.Setenv("NARAD_TOKEN_FILE", "")
+	return FromEnv()
+}
+
+func TestTheScheme(t *testing.T) {
+	for _, row := range []struct{ server, mode, certsDir, want string }{
+		{"a:1", "", "", "http://a:3"},
+		{"a:1", "required", "", "https://a:3"},
+		{"a:1", "optional", "", "https://a:3"},
+		{"a:1", "off", "unread", "http://a:3"},
+		{"a:1", "yes", "", ""},
+		{"http://a", "required", "", ""},
+		{"htp://a", "", "", ""},
+	} {
+		client, err := fromEnv(t, row.server, row.mode, row.certsDir)
+		if (err != nil) != (row.want == "") || (err == nil && client.URLs[0] != row.want) {
+			t.Errorf("%v gives %v, %v", row, client, err)
+		}
+	}
+}
+
+func TestABalancerWithItsOwnCertificate(t *testing.T) {
+	accept := func(response http.ResponseWriter, _ *http.Request) { response.WriteHeader(202) }
+	balancer := httptest.NewTLSServer(http.HandlerFunc(accept))
+	defer balancer.Close()
+
+	dir, certificate := t.TempDir(), balancer.Certificate()
+	if err := os.WriteFile(filepath.Join(dir, "ca.crt"), certificate.Raw, 0o600); err != nil {
+		t.Fatal(err)
+	}
+
+	asNode := fmt.Sprint("127.0.0.1:", balancer.Listener.Addr().(*net.TCPAddr).Port-2)
+	misnamed := strings.Replace(balancer.URL, "127.0.0.1", "localhost", 1)
+	for _, server := range []string{balancer.URL, asNode, misnamed} {
+		client, err := fromEnv(t, server, "", dir)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := produceOnce(client); (err == nil) != (server == balancer.URL) {
+			t.Errorf("%s ends in %v", server, err)
+		}
+	}
+
+	if verifyPeer([]*x509.Certificate{certificate}, x509.NewCertPool(), "127.0.0.1") == nil {
+		t.Error("an unknown authority is trusted")
 	}
 }
