@@ -78,9 +78,14 @@ function shareAmongCopies(name: string, kind: { prototype: Error }): void {
   Object.defineProperty(kind.prototype, brand, { value: true });
 
   function hasInstance(this: unknown, value: Record<symbol, unknown> | undefined): boolean {
-    // Subclasses inherit this function, and must not accept all that their parent does.
-    if (this !== kind) return Function.prototype[Symbol.hasInstance].call(this, value);
-    return value?.[brand] === true;
+    try {
+      // Subclasses inherit this function, and must not accept all that their parent does.
+      if (this !== kind) return Function.prototype[Symbol.hasInstance].call(this, value);
+      return value?.[brand] === true;
+    } catch {
+      // A handler can throw a `Proxy` that refuses every look.
+      return false;
+    }
   }
   Object.defineProperty(kind, Symbol.hasInstance, { value: hasInstance });
 }

@@ -259,17 +259,22 @@ function finish(line: Line, result: Result): void {
   line.onResult();
 }
 
+function withoutHint(error: NaradError): string {
+  return error.message.slice(0, -`; ${error.hint}`.length);
+}
+
 function unknownOutcome(cause: NaradError): UnknownOutcomeError {
   if (cause instanceof UnknownOutcomeError) return cause;
 
-  const why = cause.message.slice(0, -`; ${cause.hint}`.length);
-  return new UnknownOutcomeError(`the job was sent, and then: ${why}`, { cause });
+  return new UnknownOutcomeError(`the job was sent, and then: ${withoutHint(cause)}`, { cause });
 }
 
 function giveUp(lines: Line[], error: NaradError): void {
+  const message = `no node has answered (${withoutHint(error)})`;
+
   // The error may be another job's, so it must not put an unsent one in doubt.
   const sure = mayHaveHappened(error)
-    ? new NaradError("unavailable", "no node has answered", "check the nodes", { cause: error })
+    ? new NaradError("unavailable", message, "check the nodes", { cause: error })
     : error;
   for (const line of lines) finish(line, sure);
 }

@@ -78,6 +78,40 @@ test("inside an application", { concurrency: true }, async (t) => {
     return terminated(t, "late", ["narad"], prelude);
   });
 
+  check("also if the application cleans up and raises it again", (t) => {
+    // The clock is set back, so that the repeat is an early one on any machine.
+    const prelude = `
+      process.once("SIGTERM", () => {
+        const nowMs = performance.now();
+        performance.now = () => nowMs - 1_000_000;
+        process.kill(process.pid, "SIGTERM");
+        setImmediate(() => setImmediate(() => delete performance.now));
+      })`;
+    return terminated(t, "raised", ["narad"], prelude);
+  });
+
+  check("a job fails and is logged even if what it throws cannot be read", async (t) => {
+    await filled("unread", []);
+    await filled("odd", [0, 1, 2, 3], { maxDeliveries: 1, deadLetter: "unread" });
+    const source = `
+      const { Postpone, Worker } = require("narad");
+      const get = () => { throw new Error("no look"); };
+      const { proxy, revoke } = Proxy.revocable({}, {});
+      revoke();
+
+      const values = [
+        proxy,
+        new Proxy({}, { get }),
+        Object.defineProperty(new Error(), "stack", { get }),
+        Object.defineProperty(new Postpone(), "delayMs", { get }),
+      ];
+      new Worker("odd", (job) => { throw values[job.data]; });`;
+
+    const program = start(t, ["-e", source], nodes.env);
+    await until(async () => (await nodes.sum("unread", "hwm")) === 4, program);
+    await until(() => program.errors.match(/failed in delivery 1/g)?.length === 4, program);
+  });
+
   check("a signal that the application handles is not raised again", async (t) => {
     // Of two timers in one process, the package's 5 s would come first.
     const prelude = `

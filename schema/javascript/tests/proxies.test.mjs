@@ -42,6 +42,27 @@ test("behind a proxy", async (t) => {
     assert.deepEqual(balancer.paths, []);
   });
 
+  await t.test("an add that gives up in doubt names the address and the cause", async (t) => {
+    const balancer = await startBalancer(t);
+    const { connection } = balancer;
+    const { mock } = t.mock.method(globalThis, "setInterval");
+    const giveUpMs = 3_600_001;
+
+    let adds = 0;
+    balancer.intercept = (_, outgoing) =>
+      outgoing.req.method === "POST" && ++adds > 0 && show([503, {}, "away"], outgoing);
+    await nodes.narad("narad topic create doubted");
+    const adding = new Queue("doubted", { connection, giveUpMs }).add(1);
+
+    // The test ends the wait itself, once a repeat shows that the first failure has arrived.
+    await until(() => adds > 1);
+    const [giveUp] = mock.calls.find((call) => call.arguments[1] === giveUpMs).arguments;
+    giveUp();
+
+    const message = new RegExp(`${connection.servers[0]} answers with status 503`);
+    await assert.rejects(adding, { code: "unknownOutcome", message });
+  });
+
   await t.test("polls and acks are repeated until a node answers", async (t) => {
     const balancer = await startBalancer(t);
     const { connection } = balancer;

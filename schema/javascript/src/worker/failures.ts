@@ -34,7 +34,7 @@ export class Failures {
   }
 
   async settle(lease: Lease, thrown: unknown): Promise<void> {
-    const error = wishOf(thrown) ?? thrown;
+    const error = readable(wishOf(thrown) ?? thrown);
     if (error instanceof Postpone) return await this.#postpone(lease, error);
     if (error instanceof Reject) return await this.#reject(lease, error);
     return await this.#fail(lease, error);
@@ -150,6 +150,17 @@ export class Failures {
 
   #release(lease: Lease, error: NaradError | undefined): void {
     this.#leases.release([lease], new Map(error ? [[lease, error]] : []));
+  }
+}
+
+/** Tries what settling reads, since a `Proxy` or a getter that throws would end the process. */
+function readable(error: unknown): unknown {
+  try {
+    void (error instanceof Stopped);
+    if (error instanceof Postpone || error instanceof Retry) void error.delayMs;
+    return error;
+  } catch {
+    return reasonOf(error);
   }
 }
 

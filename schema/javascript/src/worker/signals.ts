@@ -12,7 +12,6 @@ type Close = (signal: string, force: boolean) => void;
 type Register = (close: Close) => () => void;
 
 const workers = new Set<Close>();
-const received = new Set<NodeJS.Signals>();
 let firstMs: number | undefined;
 let isForced = false;
 /** A signal that would have ended the process, had no worker listened. */
@@ -29,10 +28,9 @@ function passiveListeners(): number {
 }
 
 function onSignal(signal: NodeJS.Signals): void {
-  // A repeat tells nothing, since a listener that was added with `once` is gone by then.
+  // A repeat counts too: a listener that was added with `once` may raise it to end the process.
   const isHandled = process.listenerCount(signal) > 1 + passiveListeners();
-  if (!isHandled && !received.has(signal)) deferred ??= signal;
-  received.add(signal);
+  if (!isHandled) deferred ??= signal;
 
   const nowMs = performance.now();
   firstMs ??= nowMs;
@@ -68,6 +66,5 @@ function register(close: Close): () => void {
     if (deferred) setTimeout(process.kill, cleanupMs, process.pid, deferred).unref();
     deferred = undefined;
     firstMs = undefined;
-    received.clear();
   };
 }

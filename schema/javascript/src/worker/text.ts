@@ -66,12 +66,20 @@ export function formatDuration(ms: number): string {
   return shown.map(([unit, count]) => `${count}${unit}`).join(" ");
 }
 
+function callsOf(error: unknown): string[] {
+  try {
+    const isExpected = error instanceof Retry || error instanceof Reject;
+    const stack = error instanceof Error && !isExpected ? String(error.stack) : "";
+    return stack.split("\n").filter((line) => line.startsWith("    at "));
+  } catch {
+    // A getter of the error has thrown too.
+    return [];
+  }
+}
+
 /** Adds the calls that led to an unexpected error. */
 export function logToStandardError(message: string, error?: unknown): void {
-  const isExpected = error instanceof Retry || error instanceof Reject;
-  const stack = error instanceof Error && !isExpected ? String(error.stack) : "";
-  const calls = stack.split("\n").filter((line) => line.startsWith("    at "));
-
+  const calls = callsOf(error);
   const lines = [`narad: ${plainLine(message)}`, ...calls.map((call) => `    ${plainLine(call)}`)];
   console.error("%s", lines.join("\n"));
 }

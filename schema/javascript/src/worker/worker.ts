@@ -1,4 +1,5 @@
 import { hostname } from "node:os";
+import { setImmediate as nextTurn } from "node:timers/promises";
 import { checkNames, checkTimer, checkWhole } from "../checks.js";
 import { clusterOf } from "../cluster.js";
 import type { Handler, Topics, WorkerOptions } from "../types.js";
@@ -154,6 +155,10 @@ export class Worker<Data = unknown> {
     await state.until(isOver, FORCED_WAIT_MS);
     stopExtending();
     setup.cluster.logs.delete(setup.log);
+
+    // Node.js drops an unread signal with its listener. It reads signals between these turns.
+    await nextTurn();
+    await nextTurn();
 
     if (this.#obstacle) throw this.#obstacle;
   }
