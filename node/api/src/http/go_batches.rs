@@ -36,10 +36,12 @@ fn check_count(what: &str, count: usize, max: usize) -> HandlerResult<()> {
         return Ok(());
     }
 
-    Err(Problem::bad_request(
-        format!("{what} must be 1 to {max}"),
-        "split a larger batch, and leave out an empty one",
-    ))
+    let message = format!("{what} must be 1 to {max}");
+    let hint = match count {
+        0 => "use at least 1, or leave out the request",
+        _ => "use several smaller requests",
+    };
+    Err(Problem::bad_request(message, hint))
 }
 
 #[derive(Deserialize)]

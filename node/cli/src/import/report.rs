@@ -118,7 +118,8 @@ impl ImportReport {
                 }
                 ImportSkipReason::Unreadable => (
                     "the source fails to answer with it",
-                    "only its owner can give a binary key: see --from-node; every run tries it again",
+                    "check the logs of the source and of any proxy; a record with a binary key \
+                     needs --from-node; every run tries it again",
                 ),
                 ImportSkipReason::TooLarge => (
                     "key and payload together are larger than the topic's max_record_bytes",

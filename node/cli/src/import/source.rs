@@ -234,10 +234,14 @@ impl ImportSourceClient {
         }
 
         let body = String::from_utf8_lossy(body).replace(char::is_control, " ");
-        CliError {
-            transient: self.is_first && status == 401,
-            ..self.request_error(format!("{path}: {status} {:.200}", body.trim_end()))
+        let mut failed = self.request_error(format!("{path}: {status} {:.200}", body.trim_end()));
+        failed.transient = self.is_first && status == 401;
+        if matches!(status, 204 | 408 | 421 | 429 | 500..) {
+            failed.hint = "the source or its proxy is busy or failing; \
+                           later, the same command goes on where it stopped"
+                .into();
         }
+        failed
     }
 
     fn fetch(&self, path: &str) -> Result<(u16, Vec<u8>), ureq::Error> {
