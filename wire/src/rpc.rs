@@ -14,6 +14,7 @@ mod client_stream;
 mod connection_state;
 mod endpoint;
 mod incoming;
+mod lending;
 mod link;
 mod memory_budget;
 mod messages;
@@ -30,6 +31,7 @@ pub use capacity_hint::{
 pub use connection_state::{ConnectionState, MonitoredStream, Retire};
 pub use endpoint::Endpoint;
 pub use incoming::reader_options;
+pub use lending::{Lender, with_lender};
 pub use link::Link;
 pub use memory_budget::{MemoryAccount, MemoryReservation, MemoryShare, Pool};
 pub use network::serve_over_library;

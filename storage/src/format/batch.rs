@@ -483,6 +483,11 @@ impl StoredRecord {
     pub fn retained_bytes(&self) -> usize {
         self.batch.memory()
     }
+
+    /// Whether both records keep the same batch alive.
+    pub fn shares_memory_with(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.batch, &other.batch)
+    }
 }
 
 impl From<Record> for StoredRecord {

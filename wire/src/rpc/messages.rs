@@ -82,3 +82,16 @@ pub(super) fn read_exception(exception: exception::Reader<'_>) -> Error {
         },
     }
 }
+
+/// Encodes a message's segment table, in the format that the `incoming` module describes.
+pub(super) fn write_segment_table(
+    table: &mut Vec<u8>,
+    lengths: impl ExactSizeIterator<Item = usize>,
+) {
+    table.clear();
+    table.extend((lengths.len() as u32 - 1).to_le_bytes());
+    for bytes in lengths {
+        table.extend(((bytes / 8) as u32).to_le_bytes());
+    }
+    table.resize(table.len().next_multiple_of(8), 0);
+}

@@ -1,7 +1,8 @@
 //! A connection's queue of outgoing messages. Those of one loop iteration share a flush, and so a
 //! system call.
 
-use super::messages::MessageBuilder;
+use super::lending::LentMessage;
+use super::messages::{MessageBuilder, write_segment_table};
 use futures::io::AsyncWrite;
 use std::collections::VecDeque;
 use std::io;
@@ -11,8 +12,13 @@ use std::task::{Context, Poll, ready};
 /// The queue capacity that an idle connection keeps, in messages.
 const KEPT_MESSAGES: usize = 64;
 
+enum Outgoing<M> {
+    Built(M),
+    Lent(Box<LentMessage>),
+}
+
 pub(super) struct OutgoingMessageQueue<M> {
-    queue: VecDeque<M>,
+    queue: VecDeque<Outgoing<M>>,
     /// The segment table of the first queued message, and how many bytes of that message are
     /// written.
     table: Vec<u8>,
@@ -33,7 +39,12 @@ impl<M> Default for OutgoingMessageQueue<M> {
 
 impl<M> OutgoingMessageQueue<M> {
     pub(super) fn push(&mut self, message: M) {
-        self.queue.push_back(message);
+        self.queue.push_back(Outgoing::Built(message));
+        self.needs_flush = true;
+    }
+
+    pub(super) fn push_lent(&mut self, message: LentMessage) {
+        self.queue.push_back(Outgoing::Lent(Box::new(message)));
         self.needs_flush = true;
     }
 
@@ -49,9 +60,16 @@ impl<M> OutgoingMessageQueue<M> {
         stream: &mut (impl AsyncWrite + Unpin),
         built: impl Fn(&M) -> &MessageBuilder,
     ) -> Poll<io::Result<()>> {
-        while let Some(first) = self.queue.front() {
-            let segments = built(first).get_segments_for_output();
-            write_table(&mut self.table, &segments);
+        while let Some(first) = self.queue.front_mut() {
+            let segments = match first {
+                Outgoing::Built(message) => built(message).get_segments_for_output(),
+                Outgoing::Lent(message) => {
+                    ready!(message.poll_write(cx, stream))?;
+                    self.queue.pop_front();
+                    continue;
+                }
+            };
+            write_segment_table(&mut self.table, segments.iter().map(|bytes| bytes.len()));
 
             // An earlier poll may have written a part of this message.
             let mut skip_bytes = self.written_bytes;
@@ -79,14 +97,4 @@ impl<M> OutgoingMessageQueue<M> {
         }
         Poll::Ready(Ok(()))
     }
-}
-
-/// Encodes a message's segment table, in the format that the `incoming` module describes.
-fn write_table(table: &mut Vec<u8>, segments: &[&[u8]]) {
-    table.clear();
-    table.extend((segments.len() as u32 - 1).to_le_bytes());
-    for segment in segments {
-        table.extend(((segment.len() / 8) as u32).to_le_bytes());
-    }
-    table.resize(table.len().next_multiple_of(8), 0);
 }

@@ -127,6 +127,17 @@ impl<W: AsyncWrite + Unpin> AsyncWrite for CoalescingWriter<W> {
         this.poll_both(cx, bytes)
     }
 
+    /// Only a large message comes in several pieces, so they are not buffered.
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        pieces: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let this = self.get_mut();
+        ready!(this.poll_empty(cx))?;
+        Pin::new(&mut this.write).poll_write_vectored(cx, pieces)
+    }
+
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         ready!(this.poll_empty(cx))?;

@@ -10,6 +10,7 @@ mod jobs;
 mod node;
 mod peer;
 mod queues;
+mod record_writer;
 mod records;
 mod topics;
 mod upkeep;

@@ -2,6 +2,7 @@
 //!
 //! A handler drops its message before it waits, so that only counted memory is held.
 
+use super::record_writer::RecordWriter;
 use crate::api::Api;
 use crate::api::records::{ConsumeCallParams, ParsedProduceRequest};
 use narad_base::faults;
@@ -15,7 +16,7 @@ use narad_schema::client_capnp::{lease, lease_result, node};
 use narad_shard::consumers::LeasedRecords;
 use narad_shard::consumers::owners::SettleResults;
 use narad_shard::placed::ProducedRecordOutcome;
-use narad_wire::convert::{full_record_refs, list_len, write_fault, write_record};
+use narad_wire::convert::{full_record_refs, list_len, write_fault};
 use narad_wire::error::WireFault;
 use narad_wire::limits::BATCH_MAX_RECORDS;
 use narad_wire::rpc::results_message_bytes;
@@ -122,7 +123,10 @@ pub(super) async fn consume(
 
     let response_bytes = leased.as_ref().map_or(0, LeasedRecords::rpc_response_bytes)
         + results_message_bytes(ack_results.len());
-    let mut answer = with_message_capacity(response_bytes, || results.get());
+    let deliveries = leased.as_ref().map_or(&[][..], |leased| &leased.records);
+    let records = deliveries.iter().map(|delivered| &delivered.record);
+    let (mut answer, writer) = RecordWriter::begin(records, response_bytes, || results.get());
+
     if !ack_results.is_empty() {
         fill_settled(
             answer.reborrow().init_acked(list_len(ack_results.len())),
@@ -137,7 +141,7 @@ pub(super) async fn consume(
         if leased.records.is_empty() {
             answer.set_condition(api.ctx().condition());
         }
-        fill_leased(answer, leased, api, visibility_ms);
+        fill_leased(answer, writer, leased, api, visibility_ms);
     }
     Ok(())
 }
@@ -256,7 +260,9 @@ pub(super) async fn replay(
     drop(message);
     let batch = api.replay(&topic, range, local_only).await?;
     let room = deliveries_message_bytes(batch.records.len(), batch.bytes());
-    fill_replay(with_message_capacity(room, || results.get()), &batch);
+    let records = batch.records.iter().map(|(_, record)| record);
+    let (answer, writer) = RecordWriter::begin(records, room, || results.get());
+    fill_replay(answer, writer, &batch);
     Ok(())
 }
 
@@ -286,6 +292,7 @@ fn fill_placed(builder: node::produce_results::Builder<'_>, placed: &[ProducedRe
 /// response, a disconnect returns the leases.
 fn fill_leased(
     mut builder: node::consume_results::Builder<'_>,
+    mut writer: RecordWriter,
     got: LeasedRecords,
     api: &Api,
     visibility_ms: u32,
@@ -304,7 +311,7 @@ fn fill_leased(
         lease.set_partition(delivered.lease.partition.0);
         lease.set_offset(delivered.lease.offset.0);
         lease.set_nonce(delivered.lease.nonce.0);
-        write_record(delivery.init_record(), delivered.record.get());
+        writer.write(delivery.init_record(), &delivered.record);
     }
 }
 
@@ -344,7 +351,11 @@ fn fill_settled(
 }
 
 /// Writes a batch of replayed records into the RPC response.
-fn fill_replay(mut builder: node::replay_results::Builder<'_>, batch: &ReplayBatch) {
+fn fill_replay(
+    mut builder: node::replay_results::Builder<'_>,
+    mut writer: RecordWriter,
+    batch: &ReplayBatch,
+) {
     builder.set_next(batch.next.0);
     builder.set_start(batch.start.0);
     builder.set_hwm(batch.hwm.0);
@@ -353,6 +364,6 @@ fn fill_replay(mut builder: node::replay_results::Builder<'_>, batch: &ReplayBat
     for (index, (offset, record)) in (0u32..).zip(&batch.records) {
         let mut entry = list.reborrow().get(index);
         entry.set_offset(offset.0);
-        write_record(entry.init_record(), record.get());
+        writer.write(entry.init_record(), record);
     }
 }

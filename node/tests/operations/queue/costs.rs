@@ -182,7 +182,10 @@ fn a_consume_reserves_about_as_many_records_as_fit_and_learns_a_new_size_at_once
         };
         let mut counts = Vec::new();
         for _ in 0..4 {
-            counts.push(client.consume_once("sizes", request).await.unwrap().len());
+            let got = client.consume_once("sizes", request).await.unwrap();
+            let bytes = if counts.len() < 2 { 100_000 } else { 10 };
+            assert!(got.iter().all(|job| job.record.value == b"x".repeat(bytes)));
+            counts.push(got.len());
         }
 
         // The third answer shows how few offsets were reserved after the large records.

@@ -17,6 +17,7 @@ use super::handler::{
 use crate::error::UNREAD;
 use crate::limits::{ANSWER_COST_BYTES, MESSAGE_FIRST_WORDS, NESTING_LIMIT};
 use crate::rpc::connection_state::{ConnectionState, ResponseMemoryGuard, Retire};
+use crate::rpc::lending::{Lender, LentMessage};
 use crate::rpc::messages::{
     self, CapabilityTable, MessageBuilder, ReceivedMessage, protocol_violation_error,
 };
@@ -332,7 +333,10 @@ impl ServerCallTable {
             }
         }
 
-        let sent = self.send(reply.built, reply.first_words);
+        let sent = match &reply.lender {
+            Some(lender) => self.send_lent(reply.built, reply.first_words, lender),
+            None => self.send(reply.built, reply.first_words),
+        };
         if !caps.is_empty() {
             self.returned.insert(
                 question,
@@ -366,6 +370,18 @@ impl ServerCallTable {
         let sent = self.keep(built, bytes.max(u64::from(first_words) * 8));
         self.outbox.push(sent.clone());
         sent
+    }
+
+    /// As [`Self::send`]. What is kept for pipelined calls lacks the lent values.
+    fn send_lent(&mut self, built: MessageBuilder, first_words: u32, lender: &Lender) -> Rc<Sent> {
+        let message = LentMessage::new(&built, lender, |bytes| {
+            self.line.hold_response_memory(bytes)
+        });
+        self.line.add_unsent_bytes(message.wire_bytes());
+        self.outbox.push_lent(message);
+
+        let words = compute_serialized_size_in_words(&built) as u64;
+        self.keep(built, words.max(first_words.into()) * 8)
     }
 
     fn keep(&self, built: MessageBuilder, bytes: u64) -> Rc<Sent> {

@@ -1,5 +1,6 @@
 //! One running call: its parameters and results as the generated code takes them, and its waker.
 
+use crate::rpc::lending::Lender;
 use crate::rpc::messages::{self, CapabilityTable, MessageBuilder, ReceivedMessage};
 use capnp::capability::Promise;
 use capnp::private::capability::{ClientHook, ParamsHook, PipelineHook, RequestHook, ResultsHook};
@@ -50,6 +51,7 @@ pub(super) struct RpcResponseBuilder {
     pub(super) built: MessageBuilder,
     pub(super) caps: CapabilityTable,
     pub(super) first_words: u32,
+    pub(super) lender: Option<Lender>,
 }
 
 impl Default for RpcResponseBuilder {
@@ -61,6 +63,7 @@ impl Default for RpcResponseBuilder {
             }),
             caps: Vec::new(),
             first_words,
+            lender: Lender::take_offered(),
         }
     }
 }
