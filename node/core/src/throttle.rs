@@ -179,6 +179,12 @@ impl AdaptiveCopyThrottle {
         let has_widened = self.width.observe(window);
         self.peak.observe(window);
 
+        // An array would take several seconds to earn its requests one by one. The short requests
+        // of small partitions overlap on any disk, and do not make it an array.
+        if has_widened && self.range_bytes >= COPY_IN_FLIGHT_MAX_BYTES {
+            self.queue.begin_with(self.width.served_bytes());
+        }
+
         if self.probe.is_some() {
             return self.step_probe(window, has_widened);
         }
@@ -272,6 +278,11 @@ impl AdaptiveCopyThrottle {
     /// New clients get the floor at once, because a whole window passes before any correction.
     fn note_clients(&mut self, window: &ThrottleWindowStats) {
         if window.samples < LATENCY_SAMPLES_MIN {
+            // A probe can slow clients down so much that they seem to have left.
+            if self.probe.is_some() {
+                return;
+            }
+
             self.windows_without_clients = self.windows_without_clients.saturating_add(1);
             self.scale_share(STEP_UP_PERCENT);
             self.latency.forget_recent();
@@ -286,7 +297,7 @@ impl AdaptiveCopyThrottle {
         self.calibration_windows_left = 0;
         self.latency.forget_recent();
 
-        if self.has_clients() && !window.removing {
+        if window.samples >= LATENCY_SAMPLES_MIN && !window.removing {
             self.latency.add_to_baseline(window.p99_us);
         }
 

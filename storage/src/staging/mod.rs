@@ -27,7 +27,7 @@ use crate::format::progress::Progress;
 use crate::format::segment::{Owner, SegmentIdent, file_name, parse_file_name};
 use crate::layout;
 use crate::layout::{ACKED_FILE, LIST_FILE, META_FILE};
-use crate::limits::MAX_SEGMENTS;
+use crate::limits::{FIRST_EXTENT_BYTES, MAX_SEGMENTS};
 use crate::options::Options;
 use checkpoint::Checkpoint;
 use finish::Prepared;
@@ -263,7 +263,11 @@ impl Staging {
         }
 
         let end = at + bytes.len() as u64;
-        let reservation = staged.reserve(&self.dir, end, &self.options).await;
+        let is_large = at == 0 && self.is_large_like_the_last(index, bytes.len());
+        let staged = &mut self.segments[index];
+        let reservation = staged
+            .reserve(&self.dir, end, is_large, &self.options)
+            .await;
         // After `Full` the call may be repeated; any other error needs a reopening.
         self.failed |= matches!(&reservation, Err(e) if !matches!(e, StageError::Full { .. }));
         reservation?;
@@ -287,6 +291,13 @@ impl Staging {
         let result = self.start_write(index, at, bytes).await;
         self.failed |= result.is_err();
         result
+    }
+
+    /// Whether a segment that begins with so many bytes follows one of a whole extent or more.
+    fn is_large_like_the_last(&self, index: usize, first_bytes: usize) -> bool {
+        let before = self.segments[..index].last();
+        first_bytes as u64 >= FIRST_EXTENT_BYTES
+            && before.is_some_and(|segment| segment.len() >= self.options.extent_bytes)
     }
 
     /// Checks that `bytes` more fit without using the reserve. Call it before a copy starts, so

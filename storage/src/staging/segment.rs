@@ -264,11 +264,13 @@ impl StagedSegment {
     }
 
     /// Reserves space up to `end` without using the staging reserve, so that a copy cannot take the
-    /// space that the node's own appends need.
+    /// space that the node's own appends need. Each reservation waits for the file's writes in
+    /// flight, so a segment that `is_large` skips the small ones.
     pub(super) async fn reserve(
         &mut self,
         dir: &Path,
         end: u64,
+        is_large: bool,
         options: &Options,
     ) -> Result<(), StageError> {
         let Some(needed) = end.checked_sub(self.allocated).filter(|bytes| *bytes > 0) else {
@@ -284,6 +286,7 @@ impl StagedSegment {
         let max_step = options.extent_bytes;
         // Many partitions are tiny, and space reserved here stays with the sealed segment.
         let step_bytes = match self.allocated {
+            _ if is_large => max_step,
             0 => footer_at(end) + PAGE_BYTES,
             allocated => allocated.max(FIRST_EXTENT_BYTES),
         }
@@ -415,7 +418,8 @@ impl StagedSegment {
         self.complete().await?;
         let from = self.stale_to;
         let bytes = bytes.next_multiple_of(PAGE_BYTES) + PAGE_BYTES;
-        match self.reserve(dir, from + bytes, options).await {
+        let is_large = false;
+        match self.reserve(dir, from + bytes, is_large, options).await {
             Err(StageError::Full { .. }) => return Ok(()),
             reserved => reserved?,
         }

@@ -146,7 +146,11 @@ impl Probe {
 
         self.windows += 1;
         self.range_bytes = self.range_bytes.max(window.longest_range_bytes);
-        self.worst_p99_us = self.worst_p99_us.max(window.p99_us);
+        self.worst_p99_us = match window.samples {
+            // The calls may all be stalled.
+            0 => u64::MAX,
+            _ => self.worst_p99_us.max(window.p99_us),
+        };
 
         let bytes_per_s = window.settled_bytes_per_s();
         let is_rising = bytes_per_s / RISING_PERCENT > self.best_bytes_per_s / 100;

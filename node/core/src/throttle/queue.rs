@@ -103,6 +103,13 @@ impl DiskQueue {
         self.change_to(self.bytes.min(self.floor_bytes), None);
     }
 
+    /// Lengthens the queue to what the floor is expected to need.
+    pub(super) fn begin_with(&mut self, bytes: u64) {
+        self.floor_bytes = self.floor_bytes.max(round_down(bytes));
+        self.shrink_backoff.left_windows = BACKOFF_MIN_WINDOWS;
+        self.change_to(self.bytes.max(self.floor_bytes), None);
+    }
+
     /// Takes a window in which copies had this queue.
     pub(super) fn tune(&mut self, window: &ThrottleWindowStats, goal: QueueGoal) {
         self.shrink_backoff.count_down();

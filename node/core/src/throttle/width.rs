@@ -25,7 +25,7 @@ pub(super) struct DiskWidth {
 }
 
 impl DiskWidth {
-    /// Takes a window, and returns whether it lets the queue grow by a quarter or more.
+    /// Takes a window, and returns whether it lets the queue grow by an eighth or more.
     pub(super) fn observe(&mut self, window: &ThrottleWindowStats) -> bool {
         let before_bytes = self.in_flight_bytes(None);
 
@@ -33,7 +33,7 @@ impl DiskWidth {
         self.all_bytes_per_s = self.all_bytes_per_s.max(window.per_s(disk.bytes));
         self.single_bytes_per_s = self.single_bytes_per_s.max(disk.fastest_bytes_per_s);
 
-        self.in_flight_bytes(None) >= before_bytes / 4 * 5
+        self.in_flight_bytes(None) >= before_bytes / 8 * 9
     }
 
     /// The in-flight limit for copies that yield to nobody, and have this rate limit.
@@ -52,6 +52,12 @@ impl DiskWidth {
             }
             _ => IDLE_COPY_IN_FLIGHT_BYTES,
         }
+    }
+
+    /// The bytes that the disk works on at once. Requests collide on an array, so about as many
+    /// in flight reach the floor.
+    pub(super) fn served_bytes(&self) -> u64 {
+        self.in_flight_bytes(None) / REQUESTS_PER_WIDTH
     }
 
     /// The longest queue that is worth its delay to clients: one request on a single disk, and two

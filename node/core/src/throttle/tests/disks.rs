@@ -30,6 +30,9 @@ fn arrays_keep_half_at_either_end_and_at_both() {
             cluster.run(5);
             cluster.begin(0, 1);
 
+            let at_first = cluster.run(8);
+            assert!(at_first.share() >= 0.5, "{members}: {at_first:?}");
+
             cluster.run(MINUTE);
             assert_at_floor(&cluster.run(10 * MINUTE));
         }

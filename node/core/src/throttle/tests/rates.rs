@@ -143,3 +143,13 @@ fn copies_have_a_low_priority_beside_clients_unless_that_starves_them() {
     assert!(starved.low_priority_steps > 100, "{starved:?}");
     assert!(starved.low_priority_steps * 10 <= starved.steps);
 }
+
+#[test]
+fn clients_that_a_probe_slows_down_are_not_taken_for_gone() {
+    let mut cluster = busy_source();
+    let outcome = cluster.run_with(MINUTE, |cluster| {
+        let node = &mut cluster.nodes[0];
+        node.has_clients = node.limits().yields_to_clients;
+    });
+    assert_at_floor(&outcome);
+}
