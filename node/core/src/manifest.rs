@@ -79,11 +79,24 @@ pub struct SegmentState {
     pub sealed: bool,
 }
 
-/// Finds a segment among some that are in offset order. A partition can have thousands, and each is
-/// looked up several times during a freeze.
+/// Finds a segment among some that are in offset order.
 pub fn find_segment(segments: &[SegmentState], id: SegmentId) -> Option<&SegmentState> {
     let index = segments.binary_search_by_key(&id, |segment| segment.id);
     index.ok().map(|index| &segments[index])
+}
+
+/// Each of `segments`, with the one of `others` that has its id. Both are in offset order, so one
+/// walk pairs them: a partition can have thousands, and a freeze waits for this.
+pub fn pair_segments<'a>(
+    segments: &'a [SegmentState],
+    others: &'a [SegmentState],
+) -> Vec<(&'a SegmentState, Option<&'a SegmentState>)> {
+    let mut others = others.iter().peekable();
+    let pairs = segments.iter().map(|segment| {
+        while others.next_if(|other| other.id < segment.id).is_some() {}
+        (segment, others.next_if(|other| other.id == segment.id))
+    });
+    pairs.collect()
 }
 
 /// A partition as its owner describes it at one moment.

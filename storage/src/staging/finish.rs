@@ -371,7 +371,7 @@ impl Staging {
     /// They must have been compared with the capture.
     fn entries(&self, capture: &Manifest) -> Result<Vec<ListEntry>, StageError> {
         let mut entries: Vec<ListEntry> = Vec::with_capacity(self.segments.len());
-        let stored: std::collections::BTreeMap<_, _> = capture.stored.iter().copied().collect();
+        let mut store_times = capture.stored.iter().peekable();
         let staged = self.segments.iter().filter(|s| s.len() > 0);
         let captured = capture.segments.iter().filter(|s| s.durable_len > 0);
 
@@ -392,15 +392,17 @@ impl Staging {
                 continue;
             }
 
+            while store_times.next_if(|(id, _)| *id < captured.id).is_some() {}
+
             // The store times of a promotion say nothing about the records that it hides.
-            let stored = stored
-                .get(&segment.id())
+            let stored = store_times
+                .next_if(|(id, _)| *id == captured.id)
                 .filter(|_| totals.end <= capture.hwm);
             entries.push(ListEntry {
                 id: segment.id(),
                 totals,
                 active: false,
-                stored: stored.copied().unwrap_or(JUST_STORED),
+                stored: stored.map_or(JUST_STORED, |(_, time)| *time),
             });
         }
         Ok(entries)

@@ -207,21 +207,22 @@ fn a_copy_that_differs_is_never_finished() {
         let mut staging = open_staging(&b).await;
         pass(&log, &mut staging, &manifest, 1 << 20).await;
 
-        let mut wrong = manifest.clone();
-        wrong.segments[1].digest ^= 1;
-        let refused = staging.finish(&wrong, mark(), copy(2)).await;
-        assert!(
-            matches!(refused, Err(StageError::Mismatch { .. })),
-            "{refused:?}"
-        );
+        for index in 0..manifest.segments.len() {
+            let mut captures = [(); 4].map(|()| manifest.clone());
+            captures[0].segments[index].digest ^= 1;
+            captures[1].segments[index].durable_len += 512;
+            let mut unknown = captures[2].segments.remove(index);
+            unknown.id.epoch.0 += 1;
+            captures[3].segments.insert(index + 1, unknown);
 
-        let mut longer = manifest.clone();
-        longer.segments.last_mut().unwrap().durable_len += 512;
-        let refused = staging.finish(&longer, mark(), copy(2)).await;
-        assert!(
-            matches!(refused, Err(StageError::Mismatch { .. })),
-            "{refused:?}"
-        );
+            for capture in captures {
+                let refused = staging.finish(&capture, mark(), copy(2)).await;
+                assert!(
+                    matches!(refused, Err(StageError::Mismatch { .. })),
+                    "{refused:?}"
+                );
+            }
+        }
 
         let mut higher = manifest.clone();
         higher.hwm = Offset(201);

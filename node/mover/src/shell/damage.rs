@@ -11,7 +11,7 @@ use crate::receive::SegmentCopyError;
 use crate::source::MoveSourceCallError;
 use crate::staged_copy::StagedCopy;
 use narad_base::messages::SegmentDamageReport;
-use narad_core::manifest::{Manifest, SegmentId, SegmentState, find_segment};
+use narad_core::manifest::{Manifest, SegmentId, SegmentState, pair_segments};
 use narad_core::plural::count_with_noun;
 use narad_storage::StageError;
 use narad_wire::bulk::BulkError;
@@ -68,8 +68,8 @@ impl SegmentDamageTracker {
     /// segment needs a recheck. Damage in a header, in padding or in the last frame shows only
     /// here.
     pub(super) fn mark_mismatched_segments(&mut self, staged: &[SegmentState]) -> bool {
-        for here in staged {
-            if let Some(there) = find_segment(&self.described, here.id)
+        for (here, there) in pair_segments(staged, &self.described) {
+            if let Some(there) = there
                 && there.durable_len == here.durable_len
                 && (there.digest != here.digest
                     || (here.end < there.end && !self.declared.contains_key(&here.id)))

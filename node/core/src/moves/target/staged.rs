@@ -7,7 +7,7 @@
 
 use super::{Divergence, SegmentByteRange};
 use crate::ids::Offset;
-use crate::manifest::{Manifest, SegmentId, SegmentState, find_segment};
+use crate::manifest::{Manifest, SegmentId, SegmentState, find_segment, pair_segments};
 use alloc::vec::Vec;
 
 /// How the staged bytes relate to the source's, as far as the manifest shows.
@@ -182,28 +182,20 @@ pub(super) fn segments_retained_by_source(
         .collect()
 }
 
-/// The ranges left to copy, in order. Both lists are in offset order, so one walk pairs them.
+/// The ranges left to copy, in order.
 pub(super) fn ranges_to_copy(
     manifest: &Manifest,
     staged: &[SegmentState],
 ) -> Vec<SegmentByteRange> {
-    let mut staged = staged.iter().peekable();
-    let mut ranges = Vec::new();
-
-    for segment in &manifest.segments {
-        while staged.next_if(|here| here.id < segment.id).is_some() {}
-        let here = staged.next_if(|here| here.id == segment.id);
-
-        let from = here.map_or(0, |here| here.durable_len);
-        if from < segment.durable_len {
-            ranges.push(SegmentByteRange {
-                segment: segment.id,
-                from,
-                to: segment.durable_len,
-            });
-        }
-    }
-    ranges
+    pair_segments(&manifest.segments, staged)
+        .into_iter()
+        .map(|(segment, staged)| SegmentByteRange {
+            segment: segment.id,
+            from: staged.map_or(0, |staged| staged.durable_len),
+            to: segment.durable_len,
+        })
+        .filter(|range| range.from < range.to)
+        .collect()
 }
 
 /// Keeps the first `max_bytes` of the ranges.
