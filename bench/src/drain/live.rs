@@ -36,7 +36,7 @@ const JOB_BYTES: usize = 1 << 10;
 /// Produce calls a second to each node, well above the 40 at which a throttle takes notice.
 const CALLS_PER_S: f64 = 100.0;
 /// The producers alone, from which the nodes learn their usual latency.
-const WARM_UP: Duration = Duration::from_secs(3);
+const WARM_UP: Duration = Duration::from_secs(5);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// How long the records in ingress WALs may take to reach their owners.
 const COUNTED_WITHIN: Duration = Duration::from_secs(30);
@@ -234,7 +234,7 @@ async fn decommission(
     let narad = program(args.narad.as_ref());
     let mut command = Command::new(&narad);
     command.args(["cluster", "decommission", DRAINED, "--server", server]);
-    command.args(["--yes", "--wait", "--if-possible"]);
+    command.args(["--wait", "--if-possible"]);
 
     let began = Instant::now();
     let child = command.stdout(Stdio::null()).spawn();
