@@ -4,8 +4,10 @@
 
 use narad_base::clock::mono_ms;
 use narad_base::context::NodeContext;
-use narad_core::moves::target::{InboundMoveMachine, MoveProgress, StuckReason, StuckTimer};
-use narad_wire::view::MoveView;
+use narad_core::moves::target::{
+    InboundMoveMachine, MoveProgress, StuckReason, StuckTimer, throttled_pause_ms,
+};
+use narad_wire::view::FullMoveView;
 
 pub(super) struct StuckWatch<'a> {
     ctx: &'a NodeContext,
@@ -14,11 +16,10 @@ pub(super) struct StuckWatch<'a> {
 }
 
 impl<'a> StuckWatch<'a> {
-    /// A move may stand still for as long as a member may be silent.
     pub(super) fn new(ctx: &'a NodeContext) -> Self {
         Self {
             ctx,
-            timer: StuckTimer::new(ctx.config.timings.dead_after_ms, mono_ms()),
+            timer: StuckTimer::new(mono_ms()),
             shown: None,
         }
     }
@@ -27,21 +28,39 @@ impl<'a> StuckWatch<'a> {
         &mut self,
         machine: &InboundMoveMachine,
         progress: &MoveProgress,
-        view: &mut MoveView,
+        view: &mut FullMoveView,
     ) {
-        let is_source_alive = self.ctx.applied_metadata().is_alive(machine.source_node());
-        let awaited = machine.awaited(is_source_alive, self.ctx.disk_watch.is_hung());
-        let reason = self
-            .timer
-            .observe(progress, view.bytes_done, awaited, mono_ms());
+        let state = self.ctx.applied_metadata();
+        let source = machine.source_node();
+        let awaited = machine.awaited(state.is_alive(source), self.ctx.disk_watch.is_hung());
+
+        // A move may stand still for as long as a member may be silent, and wait its turn besides.
+        let mut stuck_after_ms = self.ctx.config.timings.dead_after_ms;
+        if awaited == StuckReason::Transfer {
+            let limit_bytes_per_s = state.throttle_bytes_per_s.unwrap_or(u64::MAX);
+            let outbound = state.partition_counts(source).outbound;
+            let inbound = state.partition_counts(&self.ctx.id).inbound;
+            stuck_after_ms += throttled_pause_ms(limit_bytes_per_s, outbound.max(inbound));
+        }
+
+        let timer = &mut self.timer;
+        let reason = timer.observe(
+            progress,
+            view.bytes_done,
+            awaited,
+            stuck_after_ms,
+            mono_ms(),
+        );
         self.show(reason.filter(|_| !machine.has_ended()));
 
         if let Some(reason) = self.shown {
-            // The rate of the past would promise an end.
-            view.bytes_per_s = 0;
-            if view.last_error.is_empty() {
-                view.last_error = format!("stuck: {}", reason.explain());
-            }
+            // The figures of the past would promise an end, and name the wrong cause.
+            view.progress.bytes_per_s = 0;
+            view.bottleneck = None;
+            view.progress.last_error = match view.last_error.as_str() {
+                "" => format!("stuck: {}", reason.explain()),
+                error => format!("{error} (stuck: {})", reason.explain()),
+            };
         }
     }
 

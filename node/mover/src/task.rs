@@ -206,9 +206,12 @@ fn current_view(
         let bytes_left = session.partition_bytes.saturating_sub(base_view.bytes_done);
         base_view.bytes_left = base_view.bytes_left.max(bytes_left);
         base_view.write_bytes_per_s = session.write_bytes_per_s;
-    }
 
-    earlier.stuck.observe(machine, &progress, &mut base_view);
+        // The state machine forgets an error only at the end of a pass, which may take hours.
+        if stats.live_bytes > 0 {
+            base_view.last_error.clear();
+        }
+    }
 
     let mut view = FullMoveView::from(base_view);
     // In the other phases the move waits for something else, such as a source that does not answer.
@@ -216,6 +219,8 @@ fn current_view(
     let bottleneck = earlier.recent.observe(times).filter(|_| is_copying);
     name_bottleneck(&mut view, bottleneck);
     view.copy_times = (times != CopyTimes::default()).then(|| times.into());
+
+    earlier.stuck.observe(machine, &progress, &mut view);
     view
 }
 

@@ -34,7 +34,7 @@ use steps::{
     LOCAL_FAILURE_BACKOFF_MS, MOVE_SOURCE_BACKOFF_MS, MoveWorkerState, OwnershipAttempt,
     UNLOGGED_SOURCE_REFUSALS_MAX, next_backoff_ms,
 };
-pub use stuck::{StuckReason, StuckTimer};
+pub use stuck::{StuckReason, StuckTimer, throttled_pause_ms};
 pub use verdict::{
     ConfirmedAssignment, OwnerLiveness, OwnershipChangeOutcome, ownership_change_outcome,
 };

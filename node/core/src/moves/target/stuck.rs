@@ -12,6 +12,18 @@ use crate::ids::MonoMs;
 /// many handoffs, that is no progress.
 const HANDOFFS_MAX: u32 = 3;
 
+/// A throttled stream delivers its bytes in pieces of at least this size, and of at least this much
+/// of the rate.
+const PIECE_MIN_BYTES: u64 = 64 << 10;
+const PIECE_MIN_MS: u64 = 160;
+const STREAMS_PER_MOVE: u64 = 2;
+
+/// How long a healthy move may wait for its next bytes, when so many moves share this rate limit.
+pub fn throttled_pause_ms(limit_bytes_per_s: u64, moves: usize) -> u64 {
+    let piece_ms = (PIECE_MIN_BYTES * 1_000 / limit_bytes_per_s.max(1)).max(PIECE_MIN_MS);
+    piece_ms * STREAMS_PER_MOVE * moves as u64
+}
+
 /// What a stuck move waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StuckReason {
@@ -56,7 +68,7 @@ impl StuckReason {
         }
     }
 
-    /// The reason in words, for a move that has no error to show.
+    /// The reason in words.
     pub const fn explain(self) -> &'static str {
         match self {
             Self::OldCopy => "the target still holds an old copy",
@@ -112,7 +124,6 @@ impl InboundMoveMachine {
 /// Times one move since its last progress.
 #[derive(Clone, Debug)]
 pub struct StuckTimer {
-    stuck_after_ms: u64,
     progressed_at: MonoMs,
     most_bytes: u64,
     has_begun_again: bool,
@@ -120,9 +131,8 @@ pub struct StuckTimer {
 
 impl StuckTimer {
     /// The timer of a move that begins now.
-    pub const fn new(stuck_after_ms: u64, now: MonoMs) -> Self {
+    pub const fn new(now: MonoMs) -> Self {
         Self {
-            stuck_after_ms,
             progressed_at: now,
             most_bytes: 0,
             has_begun_again: false,
@@ -136,6 +146,7 @@ impl StuckTimer {
         progress: &MoveProgress,
         staged_bytes: u64,
         awaited: StuckReason,
+        stuck_after_ms: u64,
         now: MonoMs,
     ) -> Option<StuckReason> {
         // A copy may have to drop bytes and fetch others. One that keeps doing so goes in circles.
@@ -151,7 +162,7 @@ impl StuckTimer {
             self.progressed_at = now;
         }
 
-        if now < self.progressed_at.plus_ms(self.stuck_after_ms) {
+        if now < self.progressed_at.plus_ms(stuck_after_ms) {
             None
         } else if are_handoffs_failing && awaited != StuckReason::SourceDead {
             Some(StuckReason::Handoff)
@@ -178,11 +189,11 @@ mod tests {
             ..MoveProgress::new(key, MoveId(1), NodeId("n1".into()))
         };
 
-        let mut timer = StuckTimer::new(3_000, MonoMs(0));
+        let mut timer = StuckTimer::new(MonoMs(0));
         let mut verdict = None;
         for (second, bytes) in (0..).zip(staged_bytes) {
             let now = MonoMs(second * 1_000);
-            verdict = timer.observe(&progress, *bytes, StuckReason::Transfer, now);
+            verdict = timer.observe(&progress, *bytes, StuckReason::Transfer, 3_000, now);
         }
         verdict
     }
@@ -197,6 +208,13 @@ mod tests {
 
         assert!(!is_stuck(&[9, 0, 1, 2, 3, 4]));
         assert!(is_stuck(&[9, 0, 9, 0, 9, 0, 9]));
+    }
+
+    #[test]
+    fn the_pause_between_pieces_grows_with_the_moves_that_share_a_low_rate() {
+        assert_eq!(throttled_pause_ms(4 << 10, 1), 32_000);
+        assert_eq!(throttled_pause_ms(100 << 10, 32), 40_960);
+        assert_eq!(throttled_pause_ms(u64::MAX, 4), 1_280);
     }
 
     #[test]
