@@ -94,13 +94,15 @@ impl InboundCopyThrottle {
             WritePriority::Exclusive
         };
 
-        // Exclusive writes go one at a time, so each mover may use the whole limit. Otherwise its
-        // share is rounded to whole requests, since a part of one would go unused.
-        let share_bytes = if priority == WritePriority::Exclusive {
-            max_bytes
-        } else {
-            let movers = self.bucket.busy_movers.load(Ordering::Relaxed).max(1);
-            (max_bytes / movers).next_multiple_of(DISK_REQUEST_MAX_BYTES)
+        // Exclusive writes go one at a time, so each mover may use the whole limit. Yielding ones
+        // get whole requests: a queue with unusable parts would never look full, and never grow.
+        let movers = self.bucket.busy_movers.load(Ordering::Relaxed).max(1);
+        let share_bytes = match priority {
+            WritePriority::Normal => max_bytes / movers,
+            WritePriority::Yielding => {
+                (max_bytes / movers).next_multiple_of(DISK_REQUEST_MAX_BYTES)
+            }
+            WritePriority::Exclusive => max_bytes,
         };
 
         self.gate.set_max_bytes(share_bytes);
