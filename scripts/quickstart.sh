@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # The main job in one command, on a bare machine: builds, starts three nodes, produces and consumes
 # real text, joins a fourth node and decommissions one of the first three meanwhile, and checks
-# every acknowledged record by its content. Each job takes seconds, so partitions move under running
+# every confirmed record by its content. Each job takes seconds, so partitions move under running
 # jobs. The last lines are `duplicates: N` and `lost: N`; the exit code is 0 only when both are 0 and
 # every step has succeeded. Everything that was started is ended and removed.
 set -Eeuo pipefail

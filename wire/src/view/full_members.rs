@@ -16,7 +16,7 @@ pub struct FullMemberView {
     /// The member's addresses, role and figures.
     #[serde(flatten)]
     pub member: MemberView,
-    /// Why the node's disk can lose acknowledged records; absent if no reason is known. It takes
+    /// Why the node's disk can lose confirmed records; absent if no reason is known. It takes
     /// release 0.16.0 on the node, and on the leader unless the node itself is asked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_warning: Option<String>,

@@ -71,7 +71,7 @@ fn dangers(dir: &Path) -> impl Iterator<Item = String> {
     });
     let volatile = volatile.map(|kind| format!("the data directory is {kind}"));
     let risk = risk.map(|risk| {
-        format!("a power cut can lose acknowledged records: the data directory is {risk}")
+        format!("a power cut can lose confirmed records: the data directory is {risk}")
     });
     volatile.into_iter().chain(risk)
 }
