@@ -1,4 +1,5 @@
-//! The manual has no dead link, in the repository and as the packages lay it out.
+//! The manual has no dead link, in the repository and as the packages lay it out, and its page on
+//! moves agrees with the settings.
 
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 use std::path::{Path, PathBuf};
@@ -139,4 +140,30 @@ fn missing_files_and_headings_and_links_out_of_the_manual_are_found() {
         dead_links(dir.path(), &[page]),
         ["a.md: b.md", "a.md: a.md#d", "a.md: .."]
     );
+}
+
+/// A test of `narad-base` compares the sample file with the program's defaults.
+#[test]
+fn the_page_on_moves_has_each_of_their_settings_with_its_default() {
+    let page = include_str!("../../docs/reference/moves.md");
+    let sample = include_str!("../../docs/narad.toml");
+
+    let mut checked = 0;
+    for section in sample.split("# --- ") {
+        for setting in section.lines().filter_map(|line| line.strip_prefix("#= ")) {
+            let (name, default) = setting.split_once(" = ").unwrap();
+            let row = format!("\n| `{name}` | ");
+            let Some((_, cells)) = page.split_once(&row) else {
+                assert!(!section.starts_with("moves"), "{name} is not on the page");
+                continue;
+            };
+
+            // The number of movers depends on the machine, so the sample only has an example.
+            if name != "movers" {
+                assert!(cells.starts_with(&format!("`{default}` |")), "{setting}");
+                checked += 1;
+            }
+        }
+    }
+    assert!(checked >= 10, "only {checked} settings were found");
 }
