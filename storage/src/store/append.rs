@@ -1,11 +1,31 @@
-//! Appending: the queue, and the single writer that merges queued batches into group writes.
+//! The append path: group commit by a single writer task.
 //!
-//! Invariants: one group is in flight at a time. A group starts on a fresh physical sector, so a
-//! sector with acked bytes is never rewritten. Nothing is acked before the sync that covers it.
-//! After a failed write or sync nothing is written until the log is reopened.
+//! An append is confirmed only after a sync, and one sync for each append would limit a log to the
+//! disk's sync rate. So appends wait in a queue, and the writer takes the waiting appends as one
+//! *group* that shares a sync. There is no timer: the next group collects while the current group
+//! is being written, so groups grow with the load.
+//!
+//! ```text
+//!   submit --> queue --> write_group --+-- durable ---> complete: make visible, then confirm
+//!   (assigns             (reserve,     +-- no space --> refuse:   fail the queue, stay open
+//!    offsets)             write, sync) +-- I/O error -> stop:     fail the queue, close the log
+//! ```
+//!
+//! Three rules protect confirmed records:
+//!
+//! * Only one group is in flight. Otherwise a later group could be confirmed while an earlier group
+//!   is torn, and recovery would erase both.
+//! * Each group starts on a new physical sector. A power cut can destroy a sector that is being
+//!   written, so a sector with confirmed bytes is never written again.
+//! * After a failed write or sync, the log takes no appends until it is reopened. The contents of
+//!   the file are unknown then, and a later successful sync would not prove that the earlier bytes
+//!   reached the disk. Only recovery can find out what the file holds.
+//!
+//! The tests are `power.rs` and `faults.rs` in `tests/disk`.
 
 use super::cache::CachedFrame;
-use super::group::{GroupPosition, Layout, WrittenGroup};
+use super::group::{GroupPosition, Layout};
+use super::group_writer::{SyncMode, WrittenGroup};
 use super::queued::{AppendedRange, QueuedAppend, Submission, has_extras, raise_mark};
 use super::{Segment, State, Store};
 use crate::disk::{self, DiskFile, PriorityWrite};
@@ -22,9 +42,9 @@ use std::sync::Arc;
 
 /// The reason why a group did not become durable.
 pub(crate) enum GroupError {
-    /// Nothing was written: there is no room.
+    /// The disk has no room. Nothing was written, so the log can stay open.
     Full { needed: u64, available: u64 },
-    /// Any part of the group may have been written.
+    /// An I/O error. Any part of the group may have been written, so the log must stop.
     Failed(StorageError),
 }
 
@@ -35,7 +55,8 @@ impl From<StorageError> for GroupError {
 }
 
 impl Store {
-    /// Queues records; the receiver tells when they are durable.
+    /// Assigns offsets to a batch and queues it. The returned receiver completes when the batch is
+    /// durable or has failed. Dropping the receiver does not cancel the append.
     pub(crate) fn submit(
         self: &Rc<Self>,
         batch: Batch,
@@ -43,11 +64,15 @@ impl Store {
     ) -> Result<Submission, AppendError> {
         let mut state = self.state.borrow_mut();
         state.check_open()?;
+
+        // An appended frame must hold at least one record, so an empty batch is not written.
         if batch.is_empty() {
             let end = state.queue.next();
             return Ok((AppendedRange { base: end, end }, None));
         }
 
+        // A batch becomes one frame. Readers treat a frame beyond the format's limits as damage,
+        // so such a batch would be confirmed and then be unreadable.
         let too_large = |bytes, limit| Err(AppendError::TooLarge { bytes, limit });
         if batch.len() > MAX_FRAME_RECORDS {
             return too_large(batch.len(), MAX_FRAME_RECORDS);
@@ -62,6 +87,9 @@ impl Store {
 
         let submission = state.queue.push(batch, origin, self.options.queue_bytes)?;
         let needs_writer = state.queue.start_writer();
+
+        // The new task may start to run inside `spawn_local`, and it borrows the state. The task is
+        // detached because a caller that gives up must not cancel a group that others share.
         drop(state);
         if needs_writer {
             glommio::spawn_local(self.clone().run_writer()).detach();
@@ -72,15 +100,20 @@ impl Store {
     /// Writes the queued appends group by group, until none is left.
     async fn run_writer(self: Rc<Self>) {
         loop {
+            // The lock is released after each group, so that a busy log can still be sealed.
             let Ok(_permit) = self.write_lock.acquire_permit(1).await else {
                 return;
             };
-            // Let the callers that the last group answered append again, so that all of them share
-            // the next group instead of alternating.
+
+            // Let the callers that the previous group confirmed submit their next batches. Without
+            // this yield, callers would split into two sets that take turns, and each sync would
+            // serve only one set.
             glommio::executor().yield_now().await;
 
             let mut group = self.state.borrow_mut().take_group(&self.options);
             if group.is_empty() {
+                // `take_group` has marked the writer as stopped, so the next `submit` starts a new
+                // writer. Wake the tasks that wait for the queue to become idle.
                 self.waiters.wake_all();
                 return;
             }
@@ -100,67 +133,85 @@ impl Store {
         }
     }
 
-    /// Writes a group and makes it durable, with the name of its segment if that is new.
+    /// Writes a group and makes it durable. The group is not visible to readers yet.
     async fn write_group(
         self: &Rc<Self>,
         group: &mut [QueuedAppend],
     ) -> Result<(GroupPosition, WrittenGroup), GroupError> {
         let group_bytes: usize = group.iter().map(QueuedAppend::room).sum();
         let place = self
-            .place(group[0].base, group_bytes as u64, has_extras(group))
+            .place_group(group[0].base, group_bytes as u64, has_extras(group))
             .await?;
 
         let filled_end = self.state.borrow().fill.written_end();
         let layout = Layout::of(group, &place, filled_end, self.options.io_chunk_bytes);
         let end = place.pos + layout.end as u64;
+
+        // Reserve the space first. A full disk then refuses the group cleanly, whereas a write that
+        // ran out of space halfway would stop the log.
         self.reserve(&place, end).await?;
 
-        // Zeros that are still on their way would overwrite the group.
+        // A background task writes zeros ahead of the log. If zeros for this range were still in
+        // flight, they could land after the group and erase it.
         self.wait_for_fill(end).await;
         if let Some(error) = self.state.borrow_mut().fill.take_error() {
             return Err(error.into());
         }
 
-        let digest_before = self.digest_before(&place);
+        let previous_digest = self.digest_before(&place);
+
+        // Both guards must live until the group is durable. The first makes throttled copies yield
+        // the disk, and the second tells other logs that there is a group to share a flush with.
         let _priority = PriorityWrite::begin();
         let flight = place.file.begin_flight();
-        // A shared flush suffices only for an overwrite of synced zeros, which changes no metadata.
+
+        // A shared flush empties the disk's cache, but does not commit this file's metadata. That
+        // is enough only if the group overwrites synced zeros. Anywhere else, a power cut could
+        // leave the extent marked as unwritten, and the confirmed group would read as zeros.
         let is_zeroed = self.state.borrow().fill.is_zeroed(place.pos..end);
         let shares_sync = is_zeroed && flight.has_company();
+        let sync_mode = if shares_sync {
+            SyncMode::Deferred
+        } else {
+            SyncMode::WithWrite
+        };
         let written = self
-            .write_frames(group, &place, layout, digest_before, !shares_sync)
+            .write_frames(group, &place, layout, previous_digest, sync_mode)
             .await?;
 
-        // The group is durable before it is returned, because `complete` makes it visible.
         if shares_sync {
             place.file.sync_overwrites().await?;
             self.state.borrow_mut().work.shared_syncs += 1;
-        } else if !written.durable {
+        } else if !written.is_durable {
             place.file.sync().await?;
         }
 
-        if place.fresh.is_some() {
+        // Syncing a file does not make its name durable. Without this step, a power cut could lose
+        // a new segment together with its confirmed records.
+        if place.new_segment.is_some() {
             disk::sync_dir(&self.dir).await?;
         }
         Ok((place, written))
     }
 
-    /// Digest of the segment up to where a group begins.
+    /// The digest of the segment's bytes before the group at `place`.
     fn digest_before(&self, place: &GroupPosition) -> u32 {
-        if place.fresh.is_some() {
+        if place.new_segment.is_some() {
             return 0;
         }
+
         let state = self.state.borrow();
         let totals = state.segments[state.segments.len() - 1].totals;
-        // There is a gap if this disk's sector is larger than that of the disk that wrote the
-        // segment.
+
+        // If the segment was written on a disk with smaller sectors, zeros lie between its end and
+        // this group. The digest must include them, or it would not match a copy of the file.
         let gap = vec![0; (place.pos - totals.len) as usize];
         crc32c::crc32c_append(totals.digest, &gap)
     }
 
-    /// Finds the segment for a group, sealing the active one when it is full, or of version 1 where
-    /// the group needs 2.
-    async fn place(
+    /// Chooses the segment and the position for a group. Seals the active segment if it cannot take
+    /// the group, and creates a segment file if no segment is active.
+    async fn place_group(
         self: &Rc<Self>,
         base: Offset,
         frames_bytes: u64,
@@ -171,11 +222,18 @@ impl Store {
             state.active_segment().is_some_and(|segment| {
                 let is_full =
                     segment.totals.len + frames_bytes > state.segment_bytes(&self.options);
-                (is_full || (has_extras && !segment.totals.has_extras))
-                    && segment.totals.end > segment.id.base
+                // Extras (headers, due times and dedup ids) need format version 2. The version is
+                // in the segment's header, which is never rewritten.
+                let needs_newer_format = has_extras && !segment.totals.has_extras;
+                // The successor of an empty segment would have the same base offset and file name.
+                let has_records = segment.totals.end > segment.id.base;
+
+                (is_full || needs_newer_format) && has_records
             })
         };
         if needs_sealing {
+            // Zeros in flight could overwrite the sealed segment's footer. A preallocation that
+            // ended later would also be counted as space of the next segment.
             self.wait_for_preallocation().await;
             self.state.borrow_mut().seal_active();
             self.schedule_list_write();
@@ -191,11 +249,13 @@ impl Store {
             let Some(file) = self.segment_file(id).await? else {
                 unreachable!("the active segment is never removed while the writer holds it");
             };
+
+            // Skip the rest of the last sector, which holds confirmed bytes.
             let pos = len.next_multiple_of(file.sector());
             return Ok(GroupPosition {
                 file,
                 pos,
-                fresh: None,
+                new_segment: None,
             });
         }
 
@@ -205,16 +265,22 @@ impl Store {
         };
         self.require_free_bytes(FIRST_EXTENT_BYTES.min(self.options.extent_bytes))
             .await?;
-        let to_group_error = |e: StorageError| match e.is_full() {
-            true => GroupError::Full {
-                needed: frames_bytes,
-                available: 0,
-            },
-            false => GroupError::Failed(e),
+
+        // No record has been written yet, so running out of space here need not stop the log.
+        let to_group_error = |error: StorageError| {
+            if error.is_full() {
+                GroupError::Full {
+                    needed: frames_bytes,
+                    available: 0,
+                }
+            } else {
+                GroupError::Failed(error)
+            }
         };
 
         if self.state.borrow().meta.generation() == 0 {
-            // Reserve the meta file early, because retention must write it on a full disk.
+            // Allocate the meta file while there is room. Retention saves the meta file before it
+            // deletes a segment, so without the file it could not free space on a full disk.
             self.open_meta_file().await.map_err(to_group_error)?;
         }
 
@@ -225,11 +291,12 @@ impl Store {
         Ok(GroupPosition {
             file,
             pos: 0,
-            fresh: Some(id),
+            new_segment: Some(id),
         })
     }
 
-    /// Makes a durable group visible to readers, and answers its appends.
+    /// Makes a durable group visible to readers, and confirms its appends. There is no await here,
+    /// so no other task can see a partly updated state.
     fn complete(
         self: &Rc<Self>,
         group: Vec<QueuedAppend>,
@@ -238,7 +305,10 @@ impl Store {
     ) {
         let mut guard = self.state.borrow_mut();
         let state = &mut *guard;
-        if let Some(id) = place.fresh {
+
+        // A new segment joins the log only now. If it had joined before the write, the segment list
+        // or a move could have named a file that was not durable.
+        if let Some(id) = place.new_segment {
             state.segments.push(Segment {
                 id,
                 totals: Totals::empty(id.base),
@@ -273,8 +343,11 @@ impl Store {
             state.work.appends += 1;
             content_bytes += pending.batch.bytes() as u64;
             senders.push(pending.done);
+
             if pending.batch.has_lost_memory() {
-                // This frame cannot be cached, and the cache must have no gap.
+                // The runtime still holds the batch's buffer, so the frame cannot be cached.
+                // Readers expect the cache to reach the durable end without a gap, so older frames
+                // go too.
                 state.cache.clear();
                 continue;
             }
@@ -289,6 +362,8 @@ impl Store {
         let is_checkpoint_due = state.list_writer.is_due(len);
         state.meta.advance(end);
         state.fill.add_group(written.len, place.pos + written.end);
+
+        // The calls below, including the callback, may borrow the state again.
         drop(guard);
 
         self.reserve_ahead(&place.file);
@@ -297,23 +372,30 @@ impl Store {
             self.schedule_list_write();
         }
 
-        // The state is up to date first, so that a caller who is told finds its records.
+        // Confirm last, so that a caller can read its records as soon as it has the confirmation.
+        // A send fails only if the caller has stopped waiting.
         for done in senders {
             let _ = done.send(Ok(()));
         }
         self.waiters.wake_all();
+
         let callback = self.on_durable.borrow().clone();
         if let Some(callback) = callback {
             (callback.0)(content_bytes);
         }
     }
 
-    /// Fails the group and all queued appends as full; none of them was written.
+    /// Fails a group for lack of space, and leaves the log open.
+    ///
+    /// The queued appends fail too, because their offsets follow the group's and would leave a gap.
     fn refuse(&self, group: Vec<QueuedAppend>, needed: u64, available: u64) {
         let mut state = self.state.borrow_mut();
         let waiting = state.queue.take_all();
+        // Take back the offsets and deduplication marks of the failed appends. If the marks stayed,
+        // a retry would be dropped as a duplicate of records that were never written.
         state.restart_queue();
         drop(state);
+
         for pending in group.into_iter().chain(waiting) {
             let _ = pending
                 .done
@@ -321,13 +403,16 @@ impl Store {
         }
     }
 
-    /// Stops the log until it is reopened.
+    /// Stops the log until it is reopened, and fails `group` and all queued appends. The outcome of
+    /// `group` is unknown: recovery keeps its frames if they reached the disk intact.
     pub(super) fn stop(&self, reason: String, group: Vec<QueuedAppend>) {
         tracing::error!(dir = %self.dir.display(), %reason, "log stopped");
+
         let mut state = self.state.borrow_mut();
         let waiting = state.queue.take_all();
         state.closed.get_or_insert(reason.clone());
         drop(state);
+
         for pending in group.into_iter().chain(waiting) {
             let _ = pending.done.send(Err(AppendError::Closed {
                 reason: reason.clone(),
@@ -338,16 +423,18 @@ impl Store {
 }
 
 impl State {
+    /// Takes the next group from the queue. If the group is empty, the writer must exit.
     fn take_group(&mut self, options: &crate::Options) -> Vec<QueuedAppend> {
-        // A group lies in one segment, which retention by size needs to be short.
-        let most = match self.size_limit {
+        // A group is never split between segments. A group of the usual size could therefore make
+        // a segment much longer than retention by size allows.
+        let max_bytes = match self.size_limit {
             Some(_) => self.segment_bytes(options).min(GROUP_BYTES as u64) as usize,
             None => GROUP_BYTES,
         };
-        self.queue.next_group(most)
+        self.queue.next_group(max_bytes)
     }
 
-    /// Lets the next append follow the durable records. Nothing may be queued.
+    /// Resets the queue's next offset and marks to the durable state. The queue must be empty.
     pub(crate) fn restart_queue(&mut self) {
         self.queue
             .restart(self.meta.durable(), self.durable_marks.clone());
@@ -361,7 +448,9 @@ impl State {
 }
 
 impl Segment {
+    /// Adds a durable frame at file position `pos` to the index and the totals.
     fn add_frame(&mut self, pos: u64, pending: &QueuedAppend) {
+        // The index point needs the latest time before this frame, so the totals change afterwards.
         push_point(
             &mut self.index,
             IndexPoint {
@@ -370,20 +459,22 @@ impl Segment {
                 time_before: self.totals.last_time,
             },
         );
-        let t = &mut self.totals;
-        t.end = pending.end();
-        t.records += pending.batch.len() as u64;
-        t.first_time = t.first_time.min(pending.batch.encoding().first_time);
-        t.has_extras |= pending.batch.encoding().has_extras;
-        t.has_ids |= pending.batch.has_ids();
+
+        let totals = &mut self.totals;
+        totals.end = pending.end();
+        totals.records += pending.batch.len() as u64;
+        totals.first_time = totals.first_time.min(pending.batch.encoding().first_time);
+        totals.has_extras |= pending.batch.encoding().has_extras;
+        totals.has_ids |= pending.batch.has_ids();
         if pending.batch.has_due_stamp() {
-            t.last_due = t.last_due.max(pending.batch.last_due());
+            totals.last_due = totals.last_due.max(pending.batch.last_due());
         }
-        t.last_time = t.last_time.max(pending.batch.last_time());
+        totals.last_time = totals.last_time.max(pending.batch.last_time());
     }
 }
 
-/// Adds a point to a sparse index when it is far enough from the last.
+/// Adds a point to a sparse index, unless it is within [`INDEX_STEP_BYTES`] of the previous point.
+/// The size of the index thus depends on the segment's length, and not on its number of frames.
 pub(crate) fn push_point(index: &mut Vec<IndexPoint>, point: IndexPoint) {
     if index
         .last()

@@ -1,13 +1,36 @@
-//! The journal of a partition's lease table: its recovery, and the writing of its files.
+//! The journal that saves a partition's lease table: acks, leases, delivery counts and retry times.
 //!
-//! Updates are appended to one file. When that has grown, the other file begins with a description
-//! of the whole table, and takes all further changes. The old file goes once that description is
-//! complete.
+//! Of that state, the meta file has only the frontier. Without a journal, a restart would deliver
+//! every record above the frontier again, and forget how often each had failed. Writing the whole
+//! table at each save would be too expensive, so a save appends one frame with the changes since
+//! the last save.
 //!
-//! Invariants: the journal never covers an offset that may be given to another record. A frame is
-//! written after a meta slot whose durable end covers it, and frames beyond a shorter log are
-//! removed before any append. The files count only while the meta slot says so; a release that does
-//! not know them clears that flag. No damage fails an open.
+//! To bound its size, the journal alternates between two files. When the current file has grown
+//! enough, the next *generation* starts in the other file with a *snapshot*, which describes the
+//! whole table again. A snapshot can take several frames, which also carry the new changes. The old
+//! file is needed until the snapshot is complete, and recovery replays both files in order.
+//!
+//! ```text
+//!   deliveries.0   | snapshot | changes ... |                      removed
+//!   (generation 4)                          |                         ^
+//!                                           v                         |
+//!   deliveries.1                            | snapshot, with changes  | changes ... | zeros |
+//!   (generation 5)                          0                      whole_at        end     len
+//! ```
+//!
+//! Losing a frame loses no record: some records are delivered again, early or with a lower count.
+//! So a damaged journal causes only a warning. The real danger is an ack that outlives its record.
+//! If the log reused that offset, the new record would never be delivered. Three rules prevent
+//! this:
+//!
+//! * A frame is written only after the meta file has saved a durable end that covers the frame's
+//!   offsets. Recovery never reuses offsets below that end, even if their records are lost.
+//! * If the log is shorter nevertheless, as when the meta file is damaged too, recovery removes the
+//!   frames that reach beyond the log before anything is appended.
+//! * The files are valid only while the meta file has the flag `has_journal`. A release from before
+//!   the journal does not follow these rules, and clears the flag when it saves the meta file.
+//!
+//! `tests/disk/journal.rs` tests the journal against damage, power cuts and such older releases.
 
 use super::Store;
 use super::report::RecoveryReport;
@@ -18,7 +41,7 @@ use crate::limits::{JOURNAL_GROWTH_BYTES, JOURNAL_MAX_BYTES, JOURNAL_SLACK_BYTES
 use narad_core::ids::Offset;
 use std::path::PathBuf;
 
-/// The file that takes updates.
+/// The state of the journal's current file, to which frames are appended.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Journal {
     generation: u64,
@@ -26,34 +49,56 @@ pub(crate) struct Journal {
     end: u64,
     /// The file's length.
     len: u64,
-    /// This open log has written and synced the file from `end` to `len`. A recovered file may
-    /// have holes there.
+    /// Whether the bytes from `end` to `len` are zeros that were written and synced since the log
+    /// was opened. A recovered file may be sparse there, so a write could change its metadata.
     is_zeroed: bool,
-    /// See [`Content::whole_at`].
+    /// The position after the frame that completed the snapshot, or `None` while it is incomplete.
     pub(crate) whole_at: Option<u64>,
+    /// Whether the file of the previous generation still exists.
     has_older_file: bool,
+    /// Whether recovery found damage before the last intact frame.
     is_damaged: bool,
-    /// How many frames recovery has found before the first damage, in the files of even and of odd
-    /// generations.
+    /// The number of frames that recovery found before the first damage, in the even and in the odd
+    /// generation's file. An ordered topic replays only these frames. If it kept a key's later ack
+    /// but lost an earlier ack, the older record would run last.
     pub(crate) frames_before_damage: [usize; 2],
-    /// A saved meta slot has the journal's flag, and a durable end of at least this.
+    /// The meta file is known to have `has_journal` set and a durable end of at least this offset.
+    /// The value starts at 0, so that the first frame about any record forces a save.
     covered: Offset,
 }
 
 impl Journal {
-    /// Whether the next file should begin. The table is described again only after as many bytes of
-    /// changes as that costs. A `pinned` journal grows as far as it can still be read.
+    /// Whether the next generation should start. The journal is `pinned` while a backup copies it.
     pub(crate) fn is_due_for_compaction(&self, pinned: bool) -> bool {
-        self.whole_at.is_some_and(|whole_at| {
-            let has_grown = self.end > 2 * whole_at + JOURNAL_SLACK_BYTES;
-            self.end > JOURNAL_MAX_BYTES as u64 / 2 || (!pinned && (has_grown || self.is_damaged))
-        })
+        // The next generation replaces the older file, which is needed until this file's snapshot
+        // is complete.
+        let Some(whole_at) = self.whole_at else {
+            return false;
+        };
+
+        // Recovery reads a file only up to a maximum size, so this limit overrides a pin.
+        if self.end > JOURNAL_MAX_BYTES as u64 / 2 {
+            return true;
+        }
+
+        // Waiting until the changes outweigh the snapshot keeps the cost of snapshots proportional
+        // to the changes. A damaged file is replaced early, because an ordered topic would ignore
+        // every frame that is appended behind the damage.
+        let has_grown = self.end > 2 * whole_at + JOURNAL_SLACK_BYTES;
+        !pinned && (has_grown || self.is_damaged)
     }
 
-    /// Whether a frame of this length replaces synced zeros. No sector is larger than a page.
+    /// Whether a frame of this length would overwrite only synced zeros. The sector size is unknown
+    /// until the file is open, so this assumes the largest sector, which is a page.
     const fn fits_in_zeros(&self, bytes: usize) -> bool {
         self.is_zeroed && self.end.next_multiple_of(PAGE_BYTES) + bytes as u64 <= self.len
     }
+}
+
+/// One file of the journal, as recovery found it.
+struct RecoveredFile {
+    journal: Journal,
+    content: Content,
 }
 
 /// The journal's frames, from recovery until a lease table is restored from them.
@@ -68,7 +113,7 @@ impl RecoveredFrames {
         std::mem::take(&mut self.frames)
     }
 
-    /// Whether one of the frames has described the whole table, also after they were taken.
+    /// Whether the frames included a complete snapshot. The result is unchanged by [`Self::take`].
     pub(crate) const fn was_whole(&self) -> bool {
         self.was_whole
     }
@@ -79,33 +124,43 @@ impl Store {
         self.dir.join(FILES[(generation % 2) as usize])
     }
 
-    /// Reads the journal's files, if the meta slot names them. `present` says which of them
-    /// exist.
+    /// Reads the journal's files, and removes those that are unusable. `present` says which of the
+    /// two files exist. The log's high-watermark must have been recovered already.
     pub(super) async fn recover_journal(
         &self,
-        is_named: bool,
+        meta_has_journal: bool,
         present: [bool; 2],
         report: &mut RecoveryReport,
     ) -> Result<(), StorageError> {
         let mut files = Vec::new();
         let notes_before = report.notes.len();
-        for parity in (0..2).filter(|parity| present[*parity as usize]) {
-            match self.recover_file(parity, is_named, report).await? {
+        for parity in 0..2 {
+            if !present[parity as usize] {
+                continue;
+            }
+            match self.recover_file(parity, meta_has_journal, report).await? {
                 Some(file) => files.push(file),
                 None => {
+                    // The removal must be durable. A file that came back after a power cut could
+                    // pass for valid once the log has grown, and ack the wrong records.
                     disk::remove_file(&self.journal_path(parity)).await?;
                     disk::sync_dir(&self.dir).await?;
                 }
             }
         }
-        // A file that was unusable has a note already.
-        if is_named && files.is_empty() && report.notes.len() == notes_before {
+
+        // Warn about a lost journal, unless `recover_file` has already reported the cause.
+        let is_lost = meta_has_journal && files.is_empty();
+        if is_lost && report.notes.len() == notes_before {
             self.warn_of_journal(report, "the files deliveries.* are missing or empty");
         }
 
-        files.sort_by_key(|(journal, _)| journal.generation);
+        // Either file can be the older one. Replaying the older file last would bring back outdated
+        // leases and delivery counts.
+        files.sort_by_key(|file| file.journal.generation);
+
         let mut frames_before_damage = [0; 2];
-        for (journal, content) in &files {
+        for RecoveredFile { journal, content } in &files {
             let first_damage = content.damage.first().copied().unwrap_or(u64::MAX);
             frames_before_damage[(journal.generation % 2) as usize] = content
                 .frames
@@ -113,30 +168,33 @@ impl Store {
         }
 
         let mut state = self.state.borrow_mut();
-        state.journal = files.last().map(|(newest, _)| Journal {
+        state.journal = files.last().map(|newest| Journal {
             has_older_file: files.len() > 1,
             frames_before_damage,
-            ..*newest
+            ..newest.journal
         });
-        if is_named && files.is_empty() {
+        if is_lost {
+            // Have the next save update `has_journal`, or every restart would repeat the warning.
             state.meta.mark_dirty();
         }
-        state.recovered.was_whole = files.iter().any(|(journal, _)| journal.whole_at.is_some());
-        let frames = files.into_iter().flat_map(|(_, content)| content.frames);
+
+        state.recovered.was_whole = files.iter().any(|file| file.journal.whole_at.is_some());
+        let frames = files.into_iter().flat_map(|file| file.content.frames);
         state.recovered.frames = frames.map(|(_, frame)| frame).collect();
         Ok(())
     }
 
-    /// Reads one file, and cuts it to the log. `None`: nothing in it is of use.
+    /// Reads one file, and truncates any invalid frames at its end. Returns `None` if the file has
+    /// no usable frame, in which case the caller must remove it.
     async fn recover_file(
         &self,
         parity: u64,
-        is_named: bool,
+        meta_has_journal: bool,
         report: &mut RecoveryReport,
-    ) -> Result<Option<(Journal, Content)>, StorageError> {
+    ) -> Result<Option<RecoveredFile>, StorageError> {
         let path = self.journal_path(parity);
         let name = FILES[parity as usize];
-        if !is_named {
+        if !meta_has_journal {
             report.note(format!("{name}: not named by meta; removed"));
             return Ok(None);
         }
@@ -149,8 +207,13 @@ impl Store {
             crate::access::check(&owned_path)?;
             let bytes =
                 disk::read_small_blocking(&owned_path, JOURNAL_MAX_BYTES)?.unwrap_or_default();
+
+            // A correct checksum is not enough. A frame of another copy, or of a log that was
+            // longer, describes other records than this log has. Such a frame counts as damage.
             let content = Content::decode(&bytes, |frame| {
-                (frame.owner, frame.epoch, frame.generation % 2) == (owner, epoch, parity)
+                frame.owner == owner
+                    && frame.epoch == epoch
+                    && frame.generation % 2 == parity
                     && frame.hwm <= hwm
             });
             Ok((content, bytes.len() as u64))
@@ -159,6 +222,7 @@ impl Store {
         let (content, mut len) = match read.await {
             Ok(file_content) => file_content,
             Err(error) => {
+                // Delivering some records again is better than a partition that cannot be opened.
                 self.warn_of_journal(report, &error.to_string());
                 return Ok(None);
             }
@@ -171,16 +235,15 @@ impl Store {
             return Ok(None);
         };
 
-        // Frames beyond the log are the last ones. They would fit the records that are appended
-        // next.
-        if content
-            .damage
-            .last()
-            .is_some_and(|position| *position >= content.end)
+        // Frames that reach beyond the log are at the end of the file, because the high-watermark
+        // only grows. Ignoring them is not enough: once the log has grown again, the next recovery
+        // would accept them and apply their acks to the new records.
+        if let Some(&last_damage) = content.damage.last()
+            && last_damage >= content.end
         {
-            let owned_path = DiskFile::open(&path).await?;
-            owned_path.truncate(content.end).await?;
-            owned_path.sync().await?;
+            let file = DiskFile::open(&path).await?;
+            file.truncate(content.end).await?;
+            file.sync().await?;
             len = content.end;
         }
 
@@ -195,7 +258,7 @@ impl Store {
                 .any(|position| *position < content.end),
             ..Journal::default()
         };
-        Ok(Some((journal, content)))
+        Ok(Some(RecoveredFile { journal, content }))
     }
 
     fn warn_of_journal(&self, report: &mut RecoveryReport, cause: &str) {
@@ -203,36 +266,51 @@ impl Store {
         report.note(format!("delivery state: {cause}"));
     }
 
-    /// Begins the first or the next file. The caller holds the journal lock.
+    /// Starts the first or the next generation in an empty file. The caller holds the journal lock.
     pub(crate) async fn begin_journal_file(&self) -> Result<(), StorageError> {
-        let before = self.state.borrow().journal;
-        let generation = before.map_or(0, |before| before.generation + 1);
+        let previous = self.state.borrow().journal;
+        let generation = match previous {
+            Some(previous) => previous.generation + 1,
+            None => 0,
+        };
+
+        // The file from two generations ago may still exist, and `create` does not truncate. Its
+        // frames would be replayed after the new frames. The directory is synced so that a power
+        // cut cannot lose the new file after saves have relied on it.
         let path = self.journal_path(generation);
         disk::remove_file(&path).await?;
         DiskFile::create(&path).await?;
         disk::sync_dir(&self.dir).await?;
+
         self.state.borrow_mut().journal = Some(Journal {
             generation,
-            has_older_file: before.is_some(),
-            covered: before.unwrap_or_default().covered,
+            has_older_file: previous.is_some(),
+            covered: previous.unwrap_or_default().covered,
             ..Journal::default()
         });
         Ok(())
     }
 
-    /// Appends a frame durably, under the journal's generation. The caller holds the journal lock.
+    /// Appends a frame to the current file, and makes it durable. `is_snapshot_complete` says that
+    /// the file describes the whole table once it has this frame. The caller holds the journal
+    /// lock.
     pub(crate) async fn append_journal(
         &self,
         mut frame: Frame,
-        whole: bool,
+        is_snapshot_complete: bool,
         pinned: bool,
         wanted_flush: Flush,
     ) -> Result<(), StorageError> {
         if self.state.borrow().journal.is_none() {
             self.begin_journal_file().await?;
         }
+
+        // Work on a copy, and store it only on success. After a failure, the next save then writes
+        // at the same position instead of leaving a torn frame in the middle of the file.
         let mut journal = self.state.borrow().journal.unwrap_or_default();
-        // A frame is written only after a meta slot whose durable end covers it.
+
+        // The meta file goes first. Its durable end keeps recovery from reusing the offsets that
+        // this frame acks, and without its flag `has_journal` recovery would remove the file.
         if journal.covered < frame.hwm || self.state.borrow().meta.is_dirty() {
             self.persist_meta_with(wanted_flush).await?;
             journal.covered = frame.hwm;
@@ -240,6 +318,9 @@ impl Store {
 
         frame.generation = journal.generation;
         let mut bytes = frame.encode();
+
+        // A flush that is shared with other logs does not commit this file's metadata, so it is
+        // safe only for an overwrite.
         let is_overwrite = journal.fits_in_zeros(bytes.len());
         let flush = self
             .state
@@ -254,10 +335,12 @@ impl Store {
             Flush::Shared => DiskFile::create(&path).await?,
         };
 
+        // Start on a new sector, so that a torn write cannot destroy the previous frame.
         let position = journal.end.next_multiple_of(file.sector());
         journal.end = position + bytes.len() as u64;
         if journal.end > journal.len {
-            // The file grows in steps of zeros, so that the next frames are overwrites.
+            // Extending a file costs a commit of the file system. Append zeros as well, so that the
+            // next frames are plain overwrites.
             journal.len = journal.end.next_multiple_of(JOURNAL_GROWTH_BYTES);
             bytes.resize((journal.len - position) as usize, 0);
             journal.is_zeroed = true;
@@ -265,12 +348,17 @@ impl Store {
         let buffer = disk::buffer_of(&bytes, file.sector());
         file.write_and_flush(buffer, position, flush).await?;
 
-        journal.whole_at = journal.whole_at.or(whole.then_some(journal.end));
-        // A whole description makes the older file needless.
-        if whole && journal.has_older_file && !pinned {
+        if is_snapshot_complete && journal.whole_at.is_none() {
+            journal.whole_at = Some(journal.end);
+        }
+
+        // The older file may go only now that the snapshot is durable, and only if no backup is
+        // copying it. The previous generation has the same path as the next generation.
+        if is_snapshot_complete && journal.has_older_file && !pinned {
             disk::remove_file(&self.journal_path(journal.generation + 1)).await?;
             journal.has_older_file = false;
         }
+
         self.state.borrow_mut().journal = Some(journal);
         Ok(())
     }

@@ -1,9 +1,33 @@
-//! The segmented log under partitions and WALs: state, group commit, recovery, reading.
+//! The segmented log that stores a partition or an ingress WAL.
 //!
-//! Invariants: a store runs on one executor, so state changes between two awaits are atomic. No
-//! borrow of the state is held across an await. Visible records are durable. Segments are in offset
-//! order, and only the last may be active. Each part of the state has a type that keeps its own
-//! invariants.
+//! A partition and a WAL have the same needs. A confirmed record must survive a power cut, old
+//! records must be cheap to delete, and a restart must not read the whole log. A [`Store`]
+//! therefore appends to a sequence of segment files in offset order. Only the last segment can be
+//! *active*, which means that it takes appends. The others are *sealed*, and are deleted as whole
+//! files.
+//!
+//! ```text
+//!      start        frontier              hwm      durable end       next offset
+//!        v             v                   v            v                 v
+//!   -----+-------------+-------------------+------------+-----------------+
+//!   gone |  all acked  |  not all acked    |   hidden   | queued, or in   |
+//!        |             |                   |            | flight to disk  |
+//!   -----+-------------+-------------------+------------+-----------------+
+//!        |<------ visible to readers ----->|
+//! ```
+//!
+//! A record becomes visible only after it is durable. Otherwise a consumer could ack an offset that
+//! a crash then assigns to a different record. The high-watermark (`hwm`) normally equals the
+//! durable end. The exception is a *fence*, with which a forced promotion hides the copied records
+//! that the old owner had not reported as visible.
+//!
+//! A store belongs to one executor, so other tasks can change its [`State`] only at an `await`.
+//! Holding a borrow of the state across an `await` would make those tasks panic, and clippy rejects
+//! such code. An operation that spans several awaits either takes one of the store's locks, or
+//! checks the state again after each await.
+//!
+//! This file defines the shared state. The main paths are in [`append`], [`read`] and [`recover`],
+//! and `FORMAT.md` describes the files.
 
 pub(crate) mod acked;
 pub(crate) mod age;
@@ -15,6 +39,7 @@ pub(crate) mod compact;
 pub(crate) mod fill;
 mod fill_trial;
 pub(crate) mod group;
+mod group_writer;
 pub(crate) mod index;
 pub(crate) mod installed;
 pub(crate) mod journal;
@@ -38,7 +63,7 @@ mod tail;
 pub(crate) mod wait;
 
 use crate::disk::DiskFile;
-use crate::error::AppendError;
+use crate::error::{AppendError, StorageError};
 use crate::format::list::{IndexPoint, Marks, Totals};
 use crate::format::segment::{Owner, SegmentIdent, file_name};
 use crate::limits::OPEN_SEGMENTS;
@@ -60,30 +85,31 @@ use wait::Waiters;
 #[derive(Debug)]
 pub(crate) struct Segment {
     pub(crate) id: SegmentId,
-    /// The totals up to the durable length.
+    /// The length, digest and record counts of the segment's durable part.
     pub(crate) totals: Totals,
     /// Points of the sparse index, for the bytes from `unindexed` on.
     pub(crate) index: Vec<IndexPoint>,
     /// Bytes at the start for which the index has no points yet.
     pub(crate) unindexed: u64,
     pub(crate) has_footer: bool,
+    /// `None` while the file is closed. [`Store::segment_file`] opens it on demand.
     pub(crate) file: Option<Rc<DiskFile>>,
 }
 
 impl Segment {
-    /// The offsets from the log's `start` on whose records compaction has removed.
+    /// Counts the records at or above the log's `start` that compaction has removed.
     pub(crate) fn removed(&self, start: Offset) -> u64 {
-        let offsets = self.totals.end.0.saturating_sub(self.id.base.max(start).0);
-        let held = self.totals.records.saturating_add(self.totals.missing);
-        if self.id.is_compacted() {
-            offsets.saturating_sub(held)
-        } else {
-            0
+        if !self.id.is_compacted() {
+            return 0;
         }
+
+        let covered_offsets = self.totals.end.0.saturating_sub(self.id.base.max(start).0);
+        let kept_records = self.totals.records.saturating_add(self.totals.missing);
+        covered_offsets.saturating_sub(kept_records)
     }
 }
 
-/// Counts of work done by one open log.
+/// The size of one open log, and counters of the work that it has done.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogStats {
     /// Durable bytes in all segments.
@@ -92,7 +118,7 @@ pub struct LogStats {
     pub records: u64,
     /// Records that are damaged or missing.
     pub missing: u64,
-    /// Segments.
+    /// The number of segments, including the active segment.
     pub segments: usize,
     /// Segments that take no more appends.
     pub sealed: usize,
@@ -108,7 +134,7 @@ pub struct LogStats {
     pub padding_bytes: u64,
     /// Zeros written ahead of small appends, in bytes.
     pub filled_bytes: u64,
-    /// Times space was reserved ahead.
+    /// The number of extents that were preallocated.
     pub extents: u64,
     /// Reads from the disk for consumers since the log was opened.
     pub reads: u64,
@@ -118,10 +144,12 @@ pub struct LogStats {
     pub appends: u64,
 }
 
+/// The mutable state of an open log.
 #[derive(Debug)]
 pub(crate) struct State {
+    /// Sorted by id, which is offset order. Lookups use binary search.
     pub(crate) segments: Vec<Segment>,
-    /// The last segment takes appends.
+    /// Whether the last segment takes appends. If not, the next append creates a segment.
     pub(crate) active: bool,
     preallocation: space::Preallocation,
     fill: fill::ZeroFill,
@@ -134,17 +162,21 @@ pub(crate) struct State {
     pub(crate) journal: Option<journal::Journal>,
     pub(crate) recovered: journal::RecoveredFrames,
     stored: age::StoreTimes,
-    /// Marks of everything durable.
+    /// The deduplication marks: for each ingress WAL, the highest sequence number that is durable
+    /// here. The queue has its own marks, which include unwritten appends. Saving those would lose
+    /// records, because after a crash their retries would be dropped as duplicates.
     pub(crate) durable_marks: Marks,
+    /// The reason why the log refuses appends, once it has been closed or has failed.
     pub(crate) closed: Option<String>,
     cache: Cache,
     read_aheads: Vec<ReadAhead>,
     pieces: pieces::Pieces,
-    /// The losses of compacted segments in which a read has met damage; `None` if they could not be
-    /// counted.
+    /// The lost records of each compacted segment in which a read has found damage. The value is
+    /// `None` if the lost records could not be counted.
     losses: BTreeMap<SegmentId, Option<Vec<losses::Loss>>>,
-    /// The retention by size, for which segments are kept short.
+    /// The limit of retention by size, if there is one. See [`Self::segment_bytes`].
     pub(crate) size_limit: Option<SizeLimit>,
+    /// Only the counters are kept here. [`Store::stats`] computes the sizes.
     work: LogStats,
 }
 
@@ -157,22 +189,25 @@ pub(crate) struct Store {
     pub(crate) options: Options,
     pub(crate) state: RefCell<State>,
     pub(crate) waiters: Waiters,
-    /// Held to write to, seal or trim the active segment.
+    /// Held to write to, seal or trim the active segment. Without it, a trim could cut off a group
+    /// that is being written.
     pub(crate) write_lock: Semaphore,
-    /// Held to write the journal. It is taken before the meta lock.
+    /// Held to write the journal. A journal write may save the meta file, so this lock must be
+    /// taken before the meta lock to avoid a deadlock.
     pub(crate) journal_lock: Semaphore,
-    /// Held to write the meta file.
+    /// Held to write the meta file. Two concurrent saves would choose the same slot.
     pub(crate) meta_lock: Semaphore,
-    /// Held to write the list.
+    /// Held to write the segment list, so that an older list cannot replace a newer one.
     pub(crate) list_lock: Semaphore,
-    /// Held by retention and compaction from choosing segments until the list omits them.
+    /// Held by retention and compaction from choosing segments until the list omits them, so that
+    /// neither deletes a segment on which the other is working.
     pub(crate) retention_lock: Semaphore,
     pub(crate) meta_file: RefCell<Option<Rc<DiskFile>>>,
     /// Called after each durable group.
     pub(crate) on_durable: RefCell<Option<OnDurable>>,
 }
 
-/// A callback that takes the key and value bytes of a group.
+/// A callback that receives the total size of a group's keys and values, in bytes.
 #[derive(Clone)]
 pub(crate) struct OnDurable(pub(crate) Rc<dyn Fn(u64)>);
 
@@ -220,24 +255,34 @@ impl State {
 
     /// The segment that takes appends.
     pub(crate) fn active_segment(&self) -> Option<&Segment> {
-        self.segments.last().filter(|_| self.active)
+        if self.active {
+            self.segments.last()
+        } else {
+            None
+        }
     }
 
-    /// The size beyond which the active segment does not grow.
+    /// The size at which the active segment counts as full. Retention deletes whole segments, so a
+    /// log with a size limit needs short segments to stay close to the limit.
     pub(crate) fn segment_bytes(&self, options: &Options) -> u64 {
-        let for_limit = self
-            .size_limit
-            .map(|limit| limit.segment_bytes(self.segments.len()));
-        options.segment_bytes.min(for_limit.unwrap_or(u64::MAX))
+        let Some(limit) = self.size_limit else {
+            return options.segment_bytes;
+        };
+        options
+            .segment_bytes
+            .min(limit.segment_bytes(self.segments.len()))
     }
 
-    /// The first offset that is pinned or not visible.
+    /// The first offset that must not be deleted, because a move or a backup has pinned it or
+    /// because it is not visible yet.
     pub(crate) fn pinned_from(&self) -> Offset {
-        self.pins
-            .first()
-            .map_or(self.hwm(), |pin| self.hwm().min(pin))
+        match self.pins.first() {
+            Some(pin) => self.hwm().min(pin),
+            None => self.hwm(),
+        }
     }
 
+    /// The index of a segment in `segments`. The index is valid only until the next await.
     pub(crate) fn position_of(&self, id: SegmentId) -> Option<usize> {
         self.segments.binary_search_by_key(&id, |s| s.id).ok()
     }
@@ -251,11 +296,14 @@ impl State {
         }
     }
 
-    /// Keeps the number of open files of sealed segments bounded; `keep` stays open.
+    /// Closes the oldest files of sealed segments, except `keep`, until at most [`OPEN_SEGMENTS`]
+    /// are open. Otherwise a replay of a long log could exhaust the file descriptors. A read in
+    /// flight is not affected, because it holds its own reference to the file.
     pub(crate) fn close_others(&mut self, keep: SegmentId) {
         let sealed = self.sealed().len();
         let open = self.sealed().iter().filter(|s| s.file.is_some());
         let mut surplus = open.count().saturating_sub(OPEN_SEGMENTS);
+
         for segment in &mut self.segments[..sealed] {
             if surplus == 0 {
                 return;
@@ -303,15 +351,15 @@ impl Store {
         self.dir.join(file_name(id))
     }
 
-    /// Whether a segment has left the log. Its file may be cut short then, so that no read of it
-    /// counts.
+    /// Whether a segment has been removed from the log. Check this after a read: a removed file is
+    /// truncated in steps, so a read that overlaps the removal would report false damage.
     pub(crate) fn is_gone(&self, id: SegmentId) -> bool {
         self.state.borrow().position_of(id).is_none()
     }
 
     pub(crate) fn stats(&self) -> LogStats {
         let state = self.state.borrow();
-        // Damage may add more missing offsets to segments than there can be records.
+        // The sums saturate, because damaged segments can claim huge numbers of missing records.
         let sum =
             |f: fn(&Segment) -> u64| state.segments.iter().map(f).fold(0, u64::saturating_add);
         LogStats {
@@ -324,27 +372,33 @@ impl Store {
         }
     }
 
-    /// An open file of the segment, for reading or, if it is the active one, writing.
+    /// Returns the file of a segment, and opens it if necessary. Returns `None` if the segment has
+    /// been removed from the log.
     pub(crate) async fn segment_file(
         &self,
         id: SegmentId,
-    ) -> Result<Option<Rc<DiskFile>>, crate::error::StorageError> {
+    ) -> Result<Option<Rc<DiskFile>>, StorageError> {
         {
             let state = self.state.borrow();
-            match state.position_of(id) {
-                None => return Ok(None),
-                Some(i) if state.segments[i].file.is_some() => {
-                    return Ok(state.segments[i].file.clone());
-                }
-                Some(_) => {}
+            let Some(index) = state.position_of(id) else {
+                return Ok(None);
+            };
+            if let Some(file) = &state.segments[index].file {
+                return Ok(Some(file.clone()));
             }
         }
-        let file = DiskFile::open(&self.path_of(id)).await;
+
+        let opened = DiskFile::open(&self.path_of(id)).await;
+
+        // Retention may have deleted the segment during the await. Check that before the result of
+        // the open, or a normal deletion would be reported as a disk error.
         let mut state = self.state.borrow_mut();
-        let Some(i) = state.position_of(id) else {
+        let Some(index) = state.position_of(id) else {
             return Ok(None);
         };
-        let file = state.segments[i].file.get_or_insert(file?).clone();
+
+        // If another task has opened the file meanwhile, both tasks use that task's handle.
+        let file = state.segments[index].file.get_or_insert(opened?).clone();
         state.close_others(id);
         Ok(Some(file))
     }

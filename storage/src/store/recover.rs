@@ -1,8 +1,32 @@
 //! Opens a log and recovers its state from the directory.
 //!
-//! Invariants: the work is bounded by the bytes that the list does not describe. Recovered bytes
-//! are synced before they become visible. A hole below the highest known durable end is damage and
-//! stays; a hole at or above it is a torn tail and is cleared for good.
+//! After a crash, the files of a log need not agree. The last group may be partly written, and the
+//! segment list and the meta file may lag behind the segments. Scanning every segment would settle
+//! that, but a restart would then take as long as reading the whole disk. So recovery trusts what
+//! the list describes, and scans only the bytes that were written later.
+//!
+//! A scan may find a *hole*, where frames are corrupt or missing. The meaning of a hole depends on
+//! the highest durable end that the meta file, the list or any frame header has recorded:
+//!
+//! ```text
+//!   described by the list |<---------------- scanned ---------------->|
+//!   ----------------------+--------+------+--------+------+-----------+
+//!          frames         | frames | hole | frames | hole |  frames   |
+//!   ----------------------+--------+------+--------+------+-----------+
+//!                                   damage         ^ torn tail
+//!                                                  highest known durable end
+//! ```
+//!
+//! A hole below that end is damage to records that were durable. The hole is reported and left in
+//! place, because truncating there would also destroy the confirmed records behind it. A hole at or
+//! above that end is treated as a *torn tail*, a write that the crash interrupted. The tail is
+//! erased durably, so that its surviving frames cannot reappear among later appends.
+//!
+//! Scanned frames are synced before they become visible. If only the process crashed, they may
+//! still be in the disk's cache, and a power cut could remove records that consumers have seen.
+//!
+//! This file orders the steps, and [`super::opening`] recovers each segment. The tests are
+//! `recovery.rs` and `power.rs` in `tests/disk`.
 
 use super::installed::InstalledCopy;
 use super::meta::MetaState;
@@ -17,7 +41,9 @@ use crate::format::journal;
 use crate::format::list::Marks;
 use crate::format::segment::{Owner, parse_file_name};
 use crate::layout::proof::read_meta_blocking;
-use crate::layout::{ACKED_FILE, DAMAGED, LIST_FILE, META_FILE, REROUTED_FILE, SALVAGE_FILE};
+use crate::layout::{
+    ACKED_FILE, DAMAGED, LIST_FILE, META_FILE, REROUTED_FILE, SALVAGE_FILE, STAGED_FILE,
+};
 use crate::limits::{ACKED_SLOT_BYTES, MAX_LIST_BYTES};
 use crate::options::Options;
 use futures::future::LocalBoxFuture;
@@ -28,12 +54,23 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::rc::Rc;
 
-/// The files in a log's directory.
-struct DirListing {
-    segments: Vec<(SegmentId, u64)>,
+/// Further names that belong in a log's directory, and so are not reported as unknown.
+const OTHER_KNOWN_NAMES: [&str; 6] = [
+    LIST_FILE,
+    STAGED_FILE,
+    "identity",
+    REROUTED_FILE,
+    SALVAGE_FILE,
+    DAMAGED,
+];
 
-    /// The modification times of the segment files.
-    written: BTreeMap<SegmentId, WallMs>,
+/// The files in a log's directory, with the contents of the small files.
+struct DirListing {
+    /// Each segment with the length of its file, in offset order.
+    segments: Vec<(SegmentId, u64)>,
+    /// The modification times of the segment files. Retention uses them if the list was written by
+    /// an old release, which saved no store times.
+    modified: BTreeMap<SegmentId, WallMs>,
     unknown_files: Vec<String>,
     meta: Option<Vec<u8>>,
     list: Option<Vec<u8>>,
@@ -43,21 +80,23 @@ struct DirListing {
 }
 
 impl From<InstalledCopy> for DirListing {
-    fn from(known: InstalledCopy) -> Self {
+    fn from(installed: InstalledCopy) -> Self {
         Self {
-            segments: known.segments,
-            written: BTreeMap::new(),
+            segments: installed.segments,
+            modified: BTreeMap::new(),
             unknown_files: Vec::new(),
-            meta: Some(known.meta),
-            list: Some(known.list),
-            acked: Some(known.acked),
+            meta: Some(installed.meta),
+            list: Some(installed.list),
+            acked: Some(installed.acked),
             journal: [false; 2],
         }
     }
 }
 
-/// Lists the directory and checks permissions, so that an unusable file fails the open, by name,
-/// and not a later write.
+/// Lists the directory, reads its small files and removes temporary files. This function blocks.
+///
+/// It also checks permissions. Most files are opened only on demand, so a file with the wrong owner
+/// would otherwise go unnoticed until a write fails on a log that is already serving.
 fn read_dir(dir: &Path) -> Result<DirListing, StorageError> {
     let read = |name: &str, limit| {
         let path = dir.join(name);
@@ -72,7 +111,7 @@ fn read_dir(dir: &Path) -> Result<DirListing, StorageError> {
 
     let mut listing = DirListing {
         segments: Vec::new(),
-        written: BTreeMap::new(),
+        modified: BTreeMap::new(),
         unknown_files: Vec::new(),
         meta: read_meta_blocking(dir)
             .map_err(|e| StorageError::io("read", &dir.join(META_FILE), e))?,
@@ -90,26 +129,15 @@ fn read_dir(dir: &Path) -> Result<DirListing, StorageError> {
             let file = check_usable(&dir.join(&name))?;
             listing.segments.push((id, file.len()));
             if let Ok(seconds @ 1..) = u64::try_from(file.mtime()) {
-                // Round up to the next second, so that a segment never counts as older than it is.
-                listing
-                    .written
-                    .insert(id, WallMs((seconds + 1).saturating_mul(1_000)));
+                // Round up to the next second, or retention could delete the segment too early.
+                let modified = WallMs((seconds + 1).saturating_mul(1_000));
+                listing.modified.insert(id, modified);
             }
-        } else if std::path::Path::new(&name)
-            .extension()
-            .is_some_and(|e| e == "tmp")
-        {
+        } else if Path::new(&name).extension().is_some_and(|e| e == "tmp") {
+            // The file is left from an interrupted replacement or deletion. Nothing reads it, so a
+            // failure to remove it only wastes space.
             let _ = std::fs::remove_file(dir.join(&name));
-        } else if ![
-            LIST_FILE,
-            "staged.json",
-            "identity",
-            REROUTED_FILE,
-            SALVAGE_FILE,
-            DAMAGED,
-        ]
-        .contains(&name.as_str())
-        {
+        } else if !OTHER_KNOWN_NAMES.contains(&name.as_str()) {
             listing.unknown_files.push(name);
         }
     }
@@ -119,18 +147,21 @@ fn read_dir(dir: &Path) -> Result<DirListing, StorageError> {
 }
 
 impl Store {
-    /// Opens and recovers the log in `dir`. With `known`, the directory is not read.
+    /// Opens and recovers the log in `dir`.
+    ///
+    /// The target of a move passes `installed`, which describes the files that it has just written.
+    /// The directory is then not read, because the partition stays frozen until the log is open.
     pub(crate) fn open<'a>(
         dir: &'a Path,
         owner: Owner,
         epoch: Epoch,
         options: &'a Options,
-        known: Option<InstalledCopy>,
+        installed: Option<InstalledCopy>,
     ) -> LocalBoxFuture<'a, Result<(Rc<Self>, RecoveryReport), StorageError>> {
         Box::pin(async move {
             let path = dir.to_path_buf();
-            let listing = match known {
-                Some(known) => known.into(),
+            let listing = match installed {
+                Some(installed) => installed.into(),
                 None => disk::blocking("look into", dir, move || Ok(read_dir(&path))).await??,
             };
 
@@ -144,15 +175,18 @@ impl Store {
                 allocated: 0,
             };
 
-            let meta = recovery.meta(listing.meta.as_deref(), !listing.segments.is_empty())?;
-            let list = recovery.list(listing.list.as_deref(), !listing.segments.is_empty())?;
+            // The meta file and the list come first. They say which bytes need a scan, and their
+            // durable ends keep damage from being erased as a torn tail.
+            let has_segments = !listing.segments.is_empty();
+            let meta = recovery.meta(listing.meta.as_deref(), has_segments)?;
+            let list = recovery.list(listing.list.as_deref(), has_segments)?;
             for name in &listing.unknown_files {
                 recovery
                     .report
                     .note(format!("{name}: unknown file, left alone"));
             }
 
-            let store_times = super::age::listed(list.as_ref(), &listing.written);
+            let store_times = super::age::listed(list.as_ref(), &listing.modified);
             recovery
                 .segments(&listing.segments, list, meta.as_ref(), epoch)
                 .await?;
@@ -160,11 +194,15 @@ impl Store {
 
             let mut report = recovery.report;
             report.segments = recovery.segments.len();
+
             let mut state = State::empty(options.cache_bytes);
             let saved_meta = meta.as_ref();
             let first_base = recovery.segments.first().map_or(Offset(0), |s| s.id.base);
             let last_end = recovery.segments.last().map_or(Offset(0), |s| s.totals.end);
             state.meta = MetaState::recovered(saved_meta, first_base, last_end);
+
+            // The meta file may prove that the log once reached beyond its segments. Appends then
+            // continue after the lost records, because saved acks may refer to their offsets.
             let durable = state.meta.durable();
             if durable > last_end && !recovery.segments.is_empty() && durable > state.meta.start() {
                 report.note(format!(
@@ -172,8 +210,11 @@ impl Store {
                 ));
             }
 
+            // The queue copies the durable end and the marks, so both must be set first. Without
+            // the marks, a batch that an ingress WAL sends again would be stored twice.
             state.durable_marks = recovery.marks;
             state.restart_queue();
+
             let last_len = recovery.segments.last().map_or(0, |s| s.totals.len);
             state.list_writer.count_from(last_len);
             state.segments = recovery.segments;
@@ -183,13 +224,17 @@ impl Store {
 
             let needs_new_list = report.scanned_segments > 0;
             let store = Self::new(dir, owner, epoch, options, state);
+
+            // Both steps remove saved acks that lie beyond the recovered log. They must finish
+            // before the first append, or a new record at such an offset would count as acked.
             let acked = Acked::decode_file(&listing.acked.unwrap_or_default(), owner, epoch);
             store.restore_acked(acked).await?;
-            let is_journal_named = saved_meta.is_some_and(|meta| meta.has_journal);
+            let meta_has_journal = saved_meta.is_some_and(|meta| meta.has_journal);
             store
-                .recover_journal(is_journal_named, listing.journal, &mut report)
+                .recover_journal(meta_has_journal, listing.journal, &mut report)
                 .await?;
 
+            // A new list saves the next recovery from scanning the same bytes again.
             if needs_new_list {
                 store.schedule_list_write();
             }
