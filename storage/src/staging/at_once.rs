@@ -100,7 +100,7 @@ impl Staging {
         )
         .await;
 
-        self.written += self.pending.drain(..).count() as u64;
+        self.writes_ended += self.pending.drain(..).count() as u64;
         self.written_list = list;
         [tail, footers, small_files]
             .into_iter()
@@ -125,7 +125,7 @@ impl Staging {
 
         self.dir_dirty = false;
         for segment in &mut self.segments {
-            segment.synced(self.queued);
+            segment.synced(self.writes_started);
         }
         Ok(())
     }

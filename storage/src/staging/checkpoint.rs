@@ -46,7 +46,7 @@ impl Staging {
         }
         let dirty = self.segments.iter().filter(|s| s.is_dirty());
         self.checkpoint = Some(Checkpoint {
-            upto: self.queued,
+            upto: self.writes_started,
             files: dirty.map(|s| s.file.clone()).collect(),
             dir: std::mem::take(&mut self.dir_dirty),
             progress: self.progress_to_save().encode(),
@@ -56,7 +56,7 @@ impl Staging {
 
     /// Starts or completes the pending checkpoint if it is ready; never waits.
     pub(super) fn poll_checkpoint(&mut self) -> Result<(), StageError> {
-        let written = self.written;
+        let written = self.writes_ended;
         let dir = self.dir.clone();
         let Some(checkpoint) = &mut self.checkpoint else {
             return Ok(());

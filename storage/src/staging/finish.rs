@@ -1,15 +1,39 @@
-//! Installs a staged copy as a real one.
+//! Turns a staged copy into a real copy that the target can serve.
 //!
-//! Invariants: only a copy that equals the capture byte for byte gets an end state. Nothing is read
-//! back from the disk during the freeze. The copy is renamed with the mark "no capture" (R3, R15),
-//! and the real mark counts only with its bytes and their list (R16).
+//! At the end of a move, the source freezes the partition and sends its final manifest, the
+//! *capture*. The target must then make the last bytes (the *tail*) durable, and also the *end
+//! state*: the segment list, the meta file and the acked ranges. The partition takes no appends
+//! meanwhile, so creating the files and even renaming the directory are done before the freeze.
+//!
+//! ```text
+//!   step              directory     install mark   work
+//!   prepare_install   staging/      "no capture"   create the small files, sync everything
+//!   install           partitions/   "no capture"   rename the directory
+//!   ------------------------------ the source freezes ------------------------------------
+//!   write             partitions/   "no capture"   receive the tail
+//!   finish            partitions/   handoff id     compare, write the end state, sync
+//! ```
+//!
+//! The *install mark* in the meta file tells a restarted node what the directory is. Without a
+//! mark, the node would delete the copy as a leftover, although Raft may be about to make the node
+//! its owner. The mark "no capture" says that the copy may still lack confirmed records, so the
+//! node must roll the copy back instead of asking for ownership.
+//!
+//! The final mark is written only if the lengths and digests equal the capture's, and it must never
+//! be believed without the tail. There are two ways to ensure that. In general, the tail and the
+//! list are synced before the mark is written. A short tail is written together with the mark,
+//! which saves a round of syncs. Whoever reads such a mark checks the tail first
+//! (`layout/proof.rs`).
+//!
+//! In `tests/disk`, `power_moves.rs` cuts the power during these steps, and `freeze_cost.rs` counts
+//! the I/O of the freeze.
 
 use super::Staging;
 use super::segment::StagedSegment;
 use crate::disk::{self, DiskFile};
 use crate::error::{StageError, StorageError};
 use crate::format::acked::{self, Acked};
-use crate::format::list::{self, ListEntry, Marks, SegmentList, Totals};
+use crate::format::list::{self, ListEntry, Marks, SegmentList};
 use crate::format::meta::{self, Meta};
 use crate::format::progress::Progress;
 use crate::format::segment::Owner;
@@ -22,24 +46,26 @@ use crate::store::installed::InstalledCopy;
 use crate::store::queued::raise_mark;
 use futures::future::join;
 use narad_core::ids::{CopyId, Offset};
-use narad_core::manifest::{InstallMark, Manifest, SegmentState};
+use narad_core::manifest::{InstallMark, Manifest};
 use narad_hooks::cold;
 use std::path::Path;
 use std::rc::Rc;
 
-/// What is durable before the freeze.
+/// The state that [`Staging::prepare_install`] made durable. Everything beyond it is the tail.
 #[derive(Debug)]
 pub(super) struct Prepared {
     copy: CopyId,
-    /// The end in the slot with the mark "no capture".
+    /// The durable end that was saved with the mark "no capture".
     end: Offset,
+    /// The progress that was saved in `staged.json`.
     progress: Progress,
 }
 
 impl Staging {
-    /// Does the work that can precede the freeze: checks that no real copy exists, creates the
-    /// directories, writes the blocks of the meta file and the list, writes the footers and syncs.
-    /// If the capture equals `reported`, the freeze writes only one meta slot.
+    /// Does the work that can precede the freeze: writes the footers, a provisional segment list
+    /// and the meta file, and syncs everything. `reported` is the source's latest manifest, and
+    /// `next` is the identity that the copy will have. If the capture equals `reported`, the freeze
+    /// only has to write one slot of the meta file and any acked ranges.
     ///
     /// # Errors
     /// [`StageError::RealCopyExists`], or the disk's error.
@@ -55,7 +81,8 @@ impl Staging {
         }
         disk::create_dir(&layout::partitions_root(root)).await?;
 
-        self.drain().await?;
+        // The segments are synced below, and a sync covers only the writes that have ended.
+        self.wait_for_writes().await?;
         self.join_checkpoint().await?;
         self.check_usable()?;
 
@@ -67,6 +94,8 @@ impl Staging {
         self.failed |= result.is_err();
         let end = result?;
 
+        // `prepared` permits the rename, so it is set only when the mark and the name of the meta
+        // file are durable. A power cut could otherwise leave a real copy without a mark.
         self.sync().await?;
         self.prepared = Some(Prepared {
             copy: next,
@@ -76,12 +105,12 @@ impl Staging {
         Ok(())
     }
 
+    /// Fails unless the staging was prepared for the copy `next`, whose epoch the small files hold.
     fn prepared_for(&self, next: CopyId) -> Result<&Prepared, StageError> {
-        let prepared = self
-            .prepared
-            .as_ref()
-            .filter(|prepared| prepared.copy == next);
-        prepared.ok_or(StageError::OutOfOrder { key: self.key })
+        match &self.prepared {
+            Some(prepared) if prepared.copy == next => Ok(prepared),
+            _ => Err(StageError::OutOfOrder { key: self.key }),
+        }
     }
 
     /// Creates the small files of the end state, so that the freeze only overwrites existing
@@ -98,7 +127,10 @@ impl Staging {
             entries: self.provisional_entries(reported),
             marks: self.marks_of(reported, is_promotion),
         };
-        let end = list.entries.last().map_or(reported.start, |e| e.totals.end);
+        let end = match list.entries.last() {
+            Some(last) => last.totals.end,
+            None => reported.start,
+        };
         let meta = meta_of(reported, InstallMark::no_capture(self.move_id), next, end);
 
         let file = small_file(
@@ -108,10 +140,11 @@ impl Staging {
             &mut self.dir_dirty,
         )
         .await?;
-        // Without consumers no acked ranges are to be expected.
-        if self.acked_file.is_none()
-            && (reported.frontier > reported.start || !reported.acked.is_empty())
-        {
+
+        // A partition without any acks so far is unlikely to need this file. If the capture has
+        // acked ranges after all, `write_in_order` creates the file during the freeze.
+        let has_acks = reported.frontier > reported.start || !reported.acked.is_empty();
+        if self.acked_file.is_none() && has_acks {
             let acked_file = self.open_acked().await?;
             disk::write_whole(&acked_file, &[], ACKED_SLOT_BYTES as u64).await?;
         }
@@ -124,8 +157,10 @@ impl Staging {
         meta_result.and(list_result).map(|()| end)
     }
 
-    /// Makes the segments and their list durable, skipping unchanged ones. A restart removes a
-    /// staging's list.
+    /// Makes the segments, their footers and the encoded list durable. Unchanged files are skipped.
+    ///
+    /// The list is overwritten in place, and may reach the disk before the segments. That is safe
+    /// because a restart discards the list of a copy that does not have its final mark.
     async fn write_list(&mut self, bytes: Vec<u8>) -> Result<(), StorageError> {
         let file = small_file(
             &mut self.list_file,
@@ -139,7 +174,8 @@ impl Staging {
             if bytes == self.written_list {
                 Ok(self.list_file_bytes)
             } else {
-                // A tail may begin a segment, whose entry must fit too.
+                // Leave room for one more entry, in case the tail starts a new segment. Never write
+                // less than before, so that zeros replace the rest of a longer list.
                 let room = self.list_file_bytes.max((bytes.len() + list::ENTRY) as u64);
                 disk::write_whole(&file, &bytes, room).await
             }
@@ -155,8 +191,8 @@ impl Staging {
             synced.into_iter().collect()
         };
 
-        // All writes end before a failure is returned, because the caller may then reopen the
-        // files.
+        // Wait for both even if one fails. The caller may reopen the staging after an error, and a
+        // write that was left in flight could then overwrite newer bytes.
         let (segments_result, list_file_bytes) = join(segment_writes, list_write).await;
         self.list_file_bytes = list_file_bytes?;
         self.written_list = bytes;
@@ -173,8 +209,8 @@ impl Staging {
         .await
     }
 
-    /// List entries for the bytes staged so far. They size the list file; the capture may change
-    /// their content.
+    /// List entries for the bytes that are staged so far, without any comparison with the source.
+    /// [`Self::finish`] replaces them with the final entries.
     pub(super) fn provisional_entries(&self, reported: &Manifest) -> Vec<ListEntry> {
         let stored: std::collections::BTreeMap<_, _> = reported.stored.iter().copied().collect();
         let staged = self.segments.iter().filter(|s| s.len() > 0);
@@ -188,16 +224,17 @@ impl Staging {
             .collect()
     }
 
-    /// Compares the installed copy with the capture and durably writes the end state: the list with
-    /// its marks, and the meta file with high-watermark, frontier, fence and install mark. Reads
-    /// nothing from the disk.
+    /// Compares the installed copy with the capture, and makes the tail and the end state durable.
+    /// The result lets the caller open the log without reading the directory.
     ///
-    /// In a forced promotion (`mark.handoff_id` is `None`) the capture is the staged data, less an
-    /// incomplete last frame. The result lets the caller open the copy without reading it.
+    /// A normal handoff reads nothing from the disk. In a forced promotion (`mark.handoff_id` is
+    /// `None`) the source is dead, so the caller builds `capture` from the staged segments. An
+    /// incomplete last frame is then dropped.
     ///
     /// # Errors
-    /// [`StageError::Mismatch`] or [`StageError::Short`]: no end state was written.
-    /// [`StageError::OutOfOrder`] before the install. After the disk's error, roll the copy back.
+    /// - [`StageError::Mismatch`] or [`StageError::Short`]: no end state was written.
+    /// - [`StageError::OutOfOrder`]: the copy has not been installed as `next`.
+    /// - The disk's error: roll the copy back.
     pub async fn finish(
         &mut self,
         capture: &Manifest,
@@ -205,8 +242,10 @@ impl Staging {
         next: CopyId,
     ) -> Result<InstalledCopy, StageError> {
         let finished = self.finish_writing(capture, mark, next).await;
-        // After a mismatch, the tail's writes may still be in flight.
-        self.drain().await?;
+
+        // After a mismatch, writes of the tail may still be in flight. They must end before the
+        // caller rolls the copy back and writes to the same files again.
+        self.wait_for_writes().await?;
         finished
     }
 
@@ -216,9 +255,12 @@ impl Staging {
         mark: InstallMark,
         next: CopyId,
     ) -> Result<InstalledCopy, StageError> {
+        // The tail's writes may stay in flight, because the comparison uses only digests in memory.
         self.join_checkpoint().await?;
         self.check_usable()?;
         self.compare(capture)?;
+
+        // Dropping a partial frame changes the length and the digest, so it follows the comparison.
         let is_promotion = mark.handoff_id.is_none();
         if is_promotion {
             let result = self.end_with_whole_frame().await;
@@ -227,7 +269,13 @@ impl Staging {
         }
 
         let entries = self.entries(capture)?;
-        let end = entries.last().map_or(capture.hwm, |e| e.totals.end);
+        let end = match entries.last() {
+            Some(last) => last.totals.end,
+            None => capture.hwm,
+        };
+
+        // Equal digests do not prove that the copy is complete, since a promotion compares the copy
+        // with itself. A copy that ends below the high-watermark lacks confirmed records.
         if end < capture.hwm {
             return Err(StageError::Short {
                 key: self.key,
@@ -235,6 +283,7 @@ impl Staging {
                 hwm: capture.hwm,
             });
         }
+
         let list = SegmentList {
             owner: Owner::Partition(self.key),
             epoch: next.epoch,
@@ -246,19 +295,22 @@ impl Staging {
             return Err(StageError::OutOfOrder { key: self.key });
         }
 
-        // Readers check a short tail against the list, so it may be written together with the mark.
+        // The mark may be written together with the tail only if a restart would check that tail.
+        // These conditions must therefore agree with `layout/proof.rs`. In any other case, a power
+        // cut could leave a trusted mark on a copy that lacks its last records.
         let has_short_tail = !is_promotion
             && prepared.end < end
             && !list.entries.is_empty()
             && is_provable(&list.entries, &prepared.progress);
 
         let meta = meta_of(capture, mark, next, end);
-        // Always the first slot: the file is new.
+        // The staging created the file of acked ranges, so there is no earlier generation.
         let acked = Acked {
             generation: 1,
             ranges: capture.acked.clone(),
         };
         let list = list.encode();
+
         let overwrites = if has_short_tail {
             self.overwrites(&list, &meta, &acked)
         } else {
@@ -281,31 +333,37 @@ impl Staging {
         ))
     }
 
-    /// Ends a promoted copy with its last whole frame. Only the last segment can lack a part of
-    /// one.
+    /// Ends the copy with its last whole frame, when the source can no longer send the rest.
+    /// Only the last segment can end inside a frame.
     pub(super) async fn end_with_whole_frame(&mut self) -> Result<(), StageError> {
-        self.drain().await?;
+        // A write in flight could bring back the bytes that are erased below.
+        self.wait_for_writes().await?;
 
+        // A segment without a whole frame gets no list entry, so its file must not stay either.
         while let Some(empty) = self
             .segments
             .pop_if(|last| last.scanner.end() == last.id().base)
         {
             self.remove_segment(&empty).await?;
         }
+
         if let Some(last) = self.segments.last_mut() {
             last.drop_incomplete_frame().await?;
         }
         Ok(())
     }
 
-    /// Makes the data durable, and then the mark.
+    /// Writes the end state in two rounds. The segments, the list and the names of new files become
+    /// durable first, so the final mark cannot survive a power cut without them.
     async fn write_in_order(
         &mut self,
         list: Vec<u8>,
         meta: &Meta,
         acked: &Acked,
     ) -> Result<(), StorageError> {
-        self.drain().await?;
+        self.wait_for_writes().await?;
+
+        // This may create the file, so it must precede the sync of the directory.
         let acked_file = if acked.ranges.is_empty() {
             None
         } else {
@@ -317,8 +375,8 @@ impl Staging {
             disk::sync_dir(&self.dir).await?;
         }
 
-        // Concurrent with the mark: if a power cut loses only the ranges, their records are
-        // delivered again.
+        // The acked ranges need no round of their own. If a power cut keeps the mark but loses the
+        // ranges, their records are only delivered again.
         let meta_slot = meta.encode();
         let acked_slot = acked.encode(meta.owner, meta.epoch);
         let acked_write = async {
@@ -333,113 +391,17 @@ impl Staging {
         meta_result.and(acked_result)
     }
 
-    /// Fails unless the staged segments have exactly the captured bytes. Empty ones are ignored.
-    /// Both are in offset order, so one walk pairs them.
-    fn compare(&self, capture: &Manifest) -> Result<(), StageError> {
-        let has_bytes = |segment: &SegmentState| segment.durable_len > 0;
-        let states = self.segments.iter().map(StagedSegment::state);
-        let mut staged = states.filter(has_bytes);
-        let mut captured = capture.segments.iter().copied().filter(has_bytes);
-
-        let (id, difference) = loop {
-            match (staged.next(), captured.next()) {
-                (None, None) => return Ok(()),
-                (Some(here), Some(there)) if here.id == there.id => {
-                    if here.durable_len != there.durable_len || here.digest != there.digest {
-                        let difference = format!(
-                            ": {} bytes with digest {:08x} staged, {} with {:08x} captured",
-                            here.durable_len, here.digest, there.durable_len, there.digest
-                        );
-                        break (here.id, difference);
-                    }
-                }
-                (Some(here), Some(there)) if there.id < here.id => {
-                    break (there.id, " is not staged".into());
-                }
-                (None, Some(there)) => break (there.id, " is not staged".into()),
-                (Some(here), _) => break (here.id, " is staged but not captured".into()),
-            }
-        };
-
-        Err(StageError::Mismatch {
-            key: self.key,
-            what: format!("segment {} of epoch {}{difference}", id.base, id.epoch),
-        })
-    }
-
-    /// The list entries of the end state: the staged segments that cover any offset, all sealed.
-    /// They must have been compared with the capture.
-    fn entries(&self, capture: &Manifest) -> Result<Vec<ListEntry>, StageError> {
-        let mut entries: Vec<ListEntry> = Vec::with_capacity(self.segments.len());
-        let mut store_times = capture.stored.iter().peekable();
-        let staged = self.segments.iter().filter(|s| s.len() > 0);
-        let captured = capture.segments.iter().filter(|s| s.durable_len > 0);
-
-        for (segment, captured) in staged.zip(captured) {
-            assert!(segment.id() == captured.id, "they were compared");
-            let mut totals = self.end_totals(segment, captured)?;
-            totals.missing = self.lost_records(segment.id(), totals.missing);
-
-            if let Some(last) = entries.last()
-                && last.totals.end > segment.id().base
-            {
-                return Err(StageError::Mismatch {
-                    key: self.key,
-                    what: format!("segments overlap at offset {}", segment.id().base),
-                });
-            }
-            if totals.end == segment.id().base {
-                continue;
-            }
-
-            while store_times.next_if(|(id, _)| *id < captured.id).is_some() {}
-
-            // The store times of a promotion say nothing about the records that it hides.
-            let stored = store_times
-                .next_if(|(id, _)| *id == captured.id)
-                .filter(|_| totals.end <= capture.hwm);
-            entries.push(ListEntry {
-                id: segment.id(),
-                totals,
-                active: false,
-                stored: stored.map_or(JUST_STORED, |(_, time)| *time),
-            });
-        }
-        Ok(entries)
-    }
-
-    fn end_totals(
-        &self,
-        segment: &StagedSegment,
-        captured: &SegmentState,
-    ) -> Result<Totals, StageError> {
-        let whole = segment.scanner.totals();
-        // The source counts records that are lost at the end of a damaged segment.
-        let end = captured.end;
-        if end < whole.end {
-            return Err(StageError::Mismatch {
-                key: self.key,
-                what: format!(
-                    "segment {} ends at {}, captured is {end}",
-                    segment.id().base,
-                    whole.end
-                ),
-            });
-        }
-
-        Ok(Totals {
-            end,
-            missing: whole.missing + (end.0 - whole.end.0),
-            ..whole
-        })
-    }
-
-    /// Merges the staged marks with the capture's. A promotion drops the marks of hidden records:
-    /// the source never acked those records, so they are dispatched again and must not be rejected
-    /// as duplicates.
-    fn marks_of(&self, capture: &Manifest, promote: bool) -> Marks {
+    /// Merges the deduplication marks of the staged frames with the capture's. The capture also has
+    /// the marks of frames that the source has already deleted.
+    fn marks_of(&self, capture: &Manifest, is_promotion: bool) -> Marks {
         let mut marks = self.marks.clone();
-        marks.retain(|_, (_, end)| !promote || *end <= capture.hwm);
+
+        // A promotion hides the records above the high-watermark. If an ingress WAL sends them
+        // again, they must be appended, and not dropped as duplicates of records that nobody sees.
+        if is_promotion {
+            marks.retain(|_, (_, end)| *end <= capture.hwm);
+        }
+
         for origin in &capture.marks {
             raise_mark(&mut marks, *origin, Offset(0));
         }
@@ -455,16 +417,25 @@ impl Staging {
     /// the end state.
     ///
     /// # Errors
-    /// [`StageError::OutOfOrder`]; [`StageError::RealCopyExists`] (rule R1); or the disk's error,
-    /// after which only [`layout::scan`] can tell whether the rename happened.
+    /// - [`StageError::OutOfOrder`]: the staging has not been prepared for `next`.
+    /// - [`StageError::RealCopyExists`]: this node has another real copy of the partition.
+    /// - The disk's error: only [`layout::scan`] can tell whether the rename happened.
     pub async fn install(&mut self, root: &Path, next: CopyId) -> Result<(), StageError> {
         self.prepared_for(next)?;
-        self.drain().await?;
+
+        // A checkpoint saves its progress under the old path, and a file's path cannot be updated
+        // while a write holds the file.
+        self.wait_for_writes().await?;
         self.join_checkpoint().await?;
 
+        // Lookups find only the copies that are in the index, so the entry precedes the directory.
+        // An entry without a directory is harmless.
+        layout::copy_index::add(root, next);
+
+        // Check for a real copy again, directly before the rename, in case one has appeared since
+        // `prepare_install`. Such a copy may hold records that have not been salvaged.
         let owned_root = root.to_path_buf();
         let key = self.key;
-        layout::copy_index::add(root, next);
         let find_conflict =
             move || Ok(layout::copy_index::copies_blocking(&owned_root, key)?.pop());
         let target_dir = layout::partition_dir(root, next);
@@ -472,6 +443,7 @@ impl Staging {
             return Err(StageError::RealCopyExists { copy });
         }
 
+        // The open files survive the rename, but each file also remembers its path.
         let small_files = [
             &mut self.meta_file,
             &mut self.list_file,
@@ -498,24 +470,41 @@ async fn small_file(
     if let Some(file) = open {
         return Ok(file.clone());
     }
+
     *dir_dirty = true;
-    Ok(open
-        .insert(DiskFile::create(&dir.join(name)).await?)
-        .clone())
+    let file = DiskFile::create(&dir.join(name)).await?;
+    *open = Some(file.clone());
+    Ok(file)
 }
 
-/// The two marks go to different slots, so that a torn write of the second leaves the first.
+/// The contents of the meta file for a copy whose records end at offset `end`.
 pub(super) fn meta_of(reported: &Manifest, mark: InstallMark, next: CopyId, end: Offset) -> Meta {
+    // Consecutive generations go to different slots of the file. A torn write of the final mark
+    // therefore leaves the mark "no capture" intact.
+    let generation = if mark.is_captured() {
+        CAPTURED_GENERATION
+    } else {
+        CAPTURED_GENERATION - 1
+    };
+
+    // Recovery makes every durable record visible unless a fence hides it. A move must not expose
+    // records that the source had not reported as visible.
+    let fence = if reported.hwm < end {
+        Some((reported.hwm, end))
+    } else {
+        None
+    };
+
     Meta {
         has_journal: false,
         owner: Owner::Partition(next.key),
         epoch: next.epoch,
-        generation: CAPTURED_GENERATION - u64::from(!mark.is_captured()),
+        generation,
         start: reported.start,
         hwm: reported.hwm.min(end),
         durable_end: end,
         frontier: reported.frontier,
-        fence: (reported.hwm < end).then_some((reported.hwm, end)),
+        fence,
         install: Some(mark),
         cursors: reported.cursors.clone(),
     }

@@ -1,13 +1,19 @@
-//! Limits the bytes that all copies of one executor have in flight to the disk, and sets their
-//! priority.
+//! Limits the bytes that the copies of one executor have in flight to the disk, and sets the
+//! priority of their writes.
 //!
-//! Invariants: only a single write may exceed the limit. Waiters are served in arrival order, and a
-//! dropped waiter blocks no other. With [`WritePriority::Exclusive`] one piece is in flight at a
-//! time, and none while the node's copies read.
+//! The target of a move also serves clients, and a client's small durable write waits for all disk
+//! requests that were queued before it. A rate limit does not bound that delay, because it allows
+//! bursts: eight copies with eight chunks in flight each put 64 chunks ahead of the client. One or
+//! two chunks already reach the bandwidth of a single disk, so the rest only adds latency.
 //!
-//! A small durable write waits for all requests queued before it. A rate limit does not bound that
-//! delay: eight copies with eight chunks in flight each put 64 chunks ahead of it. One or two
-//! chunks already reach the bandwidth of a single disk.
+//! The gate is a semaphore that counts bytes, and whose limit the throttle can change at any time.
+//! Each write holds a [`Permit`] while it is in flight. Three rules keep every copy moving:
+//!
+//! * An idle gate admits a write of any size. Otherwise a chunk above the limit would wait forever.
+//! * Waiters are admitted in arrival order. Otherwise small writes could starve a large write.
+//! * Only the first waiter is ever woken, so a waiter that leaves the queue must wake the next.
+//!
+//! The tests at the end of this file cover the limit and the order.
 
 use crate::disk::{DiskFile, LowPriority, flush_file};
 use crate::error::StorageError;
@@ -24,19 +30,20 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::Instant;
 
-/// `None` if the file cannot be created.
+/// An empty file that is synced to flush the disk's cache, or `None` if it could not be created.
 type FlushFile = Option<Arc<File>>;
 
-/// How the writes of copies treat those of clients.
+/// How far the writes of copies give way to the writes of clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WritePriority {
-    /// They take no notice.
+    /// Writes start without regard to clients. Only the limit on bytes in flight applies.
     Normal,
-    /// Several are in flight, for an array. Each lets the clients' writes go first, and the disk's
-    /// cache is flushed as they end.
+    /// Each write lets the clients' writes go first, and the disk's cache is flushed as writes end.
+    /// Several writes may be in flight, which a disk array needs to reach its bandwidth.
     Yielding,
-    /// They yield too, in pieces as large as the limit. Each piece is flushed and excludes the
-    /// node's other copies.
+    /// One write is in flight at a time, and the node's other copies neither read nor write
+    /// meanwhile. The write is split into pieces of about the gate's limit. Each piece lets the
+    /// clients' writes go first, and is flushed.
     Exclusive,
 }
 
@@ -47,20 +54,22 @@ pub struct WriteGate {
     max_bytes: Cell<u64>,
     in_flight_bytes: Cell<u64>,
     last_ticket: Cell<u64>,
+    /// The waiters by ticket number, which is their arrival order.
     waiting: RefCell<BTreeMap<u64, Waker>>,
     priority: Cell<WritePriority>,
     meter: Arc<DiskMeter>,
-    /// Held during the flush of a yielding write, since each takes a blocking thread.
-    flush_turn: futures::lock::Mutex<()>,
+    /// Held during the flush after a yielding write. Each flush occupies a blocking thread, so only
+    /// one may run at a time.
+    flush_lock: futures::lock::Mutex<()>,
     /// Serialises the disk requests of this node's copies.
     copy_lock: Arc<Mutex<()>>,
-    /// Synced to flush the disk's cache; created on first use.
+    /// `None` until the first attempt to create the file.
     cache_flusher: RefCell<Option<FlushFile>>,
 }
 
 impl WriteGate {
-    /// Allows `max_bytes` in flight, or one larger write. Exclusive writes hold `copy_lock`, and
-    /// all are counted in `meter`.
+    /// Creates a gate that allows `max_bytes` in flight, or a single larger write. Exclusive writes
+    /// hold `copy_lock`. The size and duration of each successful write are recorded in `meter`.
     pub fn new(max_bytes: u64, copy_lock: Arc<Mutex<()>>, meter: Arc<DiskMeter>) -> Rc<Self> {
         Rc::new(Self {
             max_bytes: Cell::new(max_bytes),
@@ -69,7 +78,7 @@ impl WriteGate {
             waiting: RefCell::default(),
             priority: Cell::new(WritePriority::Normal),
             meter,
-            flush_turn: Default::default(),
+            flush_lock: Default::default(),
             copy_lock,
             cache_flusher: RefCell::default(),
         })
@@ -77,7 +86,8 @@ impl WriteGate {
 
     /// Changes the limit. Writes in flight are not affected.
     pub fn set_max_bytes(&self, max_bytes: u64) {
-        if self.max_bytes.replace(max_bytes) < max_bytes {
+        let previous_max_bytes = self.max_bytes.replace(max_bytes);
+        if max_bytes > previous_max_bytes {
             self.wake_first();
         }
     }
@@ -85,6 +95,7 @@ impl WriteGate {
     /// Changes the priority of later writes.
     pub fn set_priority(&self, priority: WritePriority) {
         if self.priority.replace(priority) != priority {
+            // The first waiter may have been held back only because writes were exclusive.
             self.wake_first();
         }
     }
@@ -95,11 +106,16 @@ impl WriteGate {
     }
 
     fn has_room(&self, bytes: u64) -> bool {
-        let used = self.in_flight_bytes.get();
-        // A second exclusive write would only occupy a blocking thread while it waits for the lock.
-        let is_exclusive = self.priority.get() == WritePriority::Exclusive;
-        let shares = !is_exclusive && used.saturating_add(bytes) <= self.max_bytes.get();
-        used == 0 || shares
+        let in_flight_bytes = self.in_flight_bytes.get();
+        if in_flight_bytes == 0 {
+            // Ignore the limit, or a write that exceeds it could never start.
+            return true;
+        }
+        if self.priority.get() == WritePriority::Exclusive {
+            // A second write would only occupy a blocking thread while it waits for `copy_lock`.
+            return false;
+        }
+        in_flight_bytes.saturating_add(bytes) <= self.max_bytes.get()
     }
 
     fn wake_first(&self) {
@@ -110,17 +126,21 @@ impl WriteGate {
 
     /// The file for cache flushes, created in `dir` on first use.
     async fn cache_flusher(&self, dir: &Path) -> FlushFile {
-        if let Some(known) = &*self.cache_flusher.borrow() {
-            return known.clone();
+        if let Some(flusher) = &*self.cache_flusher.borrow() {
+            return flusher.clone();
         }
-        let made = flush_file(dir).await;
-        if let Err(error) = &made {
-            tracing::warn!(%error, "calls wait for what copies leave in the disk's cache");
-        }
-        self.cache_flusher
-            .borrow_mut()
-            .insert(made.ok().map(Arc::new))
-            .clone()
+
+        // These flushes only shorten the clients' syncs. Durability does not depend on them, so the
+        // copy continues after a failure. The failure is remembered to avoid a warning per write.
+        let flusher = match flush_file(dir).await {
+            Ok(file) => Some(Arc::new(file)),
+            Err(error) => {
+                tracing::warn!(%error, "calls wait for what copies leave in the disk's cache");
+                None
+            }
+        };
+        *self.cache_flusher.borrow_mut() = Some(flusher.clone());
+        flusher
     }
 
     /// Waits for room for `bytes`. Dropping the future leaves the queue; dropping the permit
@@ -134,7 +154,8 @@ impl WriteGate {
     }
 }
 
-/// Counts bytes as in flight until dropped.
+/// The right to have `bytes` in flight. The bytes are released on drop, so a write that fails or is
+/// cancelled cannot use up the gate's capacity.
 #[derive(Debug)]
 pub(super) struct Permit {
     gate: Rc<WriteGate>,
@@ -157,8 +178,9 @@ impl Permit {
             WritePriority::Yielding => {
                 file.write_after_clients(buffer, pos).await?;
 
-                // A write that ends during a flush is left to the next one.
-                if let Some(_turn) = gate.flush_turn.try_lock()
+                // A client's sync waits for everything in the disk's cache, so flush the copy's
+                // bytes before they pile up. If a flush is running, a later flush takes them.
+                if let Some(_guard) = gate.flush_lock.try_lock()
                     && let Some(flusher) = gate.cache_flusher(file.dir()).await
                 {
                     file.flush_with(flusher).await?;
@@ -181,15 +203,17 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let used = &self.gate.in_flight_bytes;
-        used.set(used.get() - self.bytes);
+        let in_flight_bytes = &self.gate.in_flight_bytes;
+        in_flight_bytes.set(in_flight_bytes.get() - self.bytes);
         self.gate.wake_first();
     }
 }
 
+/// The future of [`WriteGate::acquire`].
 struct Acquire {
     gate: Rc<WriteGate>,
     bytes: u64,
+    /// The key of this waiter in the queue, or `None` while it is not queued.
     ticket: Option<u64>,
 }
 
@@ -199,19 +223,27 @@ impl Future for Acquire {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Permit> {
         let gate = self.gate.clone();
         let mut waiting = gate.waiting.borrow_mut();
-        let first = waiting.first_key_value().map(|(ticket, _)| *ticket);
-        if first.is_none_or(|first| self.ticket == Some(first)) && gate.has_room(self.bytes) {
+
+        // A write that would fit still waits for its turn, so that it cannot starve a larger write.
+        let is_first = match waiting.first_key_value() {
+            Some((&first_ticket, _)) => self.ticket == Some(first_ticket),
+            None => true,
+        };
+        if is_first && gate.has_room(self.bytes) {
             if let Some(ticket) = self.ticket.take() {
                 waiting.remove(&ticket);
             }
             drop(waiting);
             gate.in_flight_bytes
                 .set(gate.in_flight_bytes.get() + self.bytes);
-            // The next waiter may fit as well.
+
+            // One released permit can make room for several waiters, but it wakes only the first.
             gate.wake_first();
             let bytes = self.bytes;
             return Poll::Ready(Permit { gate, bytes });
         }
+
+        // A waiter that is polled again keeps its ticket, and thus its place in the queue.
         let ticket = *self.ticket.get_or_insert_with(|| {
             gate.last_ticket.set(gate.last_ticket.get() + 1);
             gate.last_ticket.get()
@@ -223,6 +255,8 @@ impl Future for Acquire {
 
 impl Drop for Acquire {
     fn drop(&mut self) {
+        // The ticket of a cancelled waiter would block the queue forever. The waiter may also have
+        // been woken already, so pass the wake-up on.
         if let Some(ticket) = self.ticket {
             self.gate.waiting.borrow_mut().remove(&ticket);
             self.gate.wake_first();

@@ -1,15 +1,44 @@
-//! A copy in progress on the target of a move.
+//! The *staging*: the copy of a partition that the target of a move is building.
 //!
-//! Invariants: bytes are verified and digested on arrival, so the freeze reads nothing back. A
-//! restart resumes only from bytes that were synced and recorded. No staging is opened beside a
-//! real copy of the same partition (rule R1).
+//! A copy can take a long time, and the network or either node can fail meanwhile. An incomplete or
+//! corrupt copy must never be served, and a restart should not have to copy everything again. So
+//! the copy grows in a directory of its own under `staging/`. It becomes a *real copy*, which is a
+//! directory under `partitions/`, by one atomic rename.
+//!
+//! ```text
+//!            write, sync                                    write (the tail)
+//!              +----+                                           +----+
+//!              v    |   prepare_install            install      v    |    finish
+//!   open ---> copying -----------------> prepared ---------> installed ----------> finished
+//!                ^                                               |                    |
+//!                +--------- roll_back_install, then open --------+--------------------+
+//!
+//!             |<--------- in staging/ ---------->|           |<----- in partitions/ ----->|
+//! ```
+//!
+//! Frames are verified as they arrive, and each segment keeps a *digest*, a running checksum of all
+//! its bytes. The copy can thus be compared with the source without reading it back. Otherwise the
+//! freeze, during which the partition takes no appends, would grow with the partition's size.
+//!
+//! Writes are not synced one by one. A sync or a background checkpoint makes the segments durable,
+//! and only then saves their lengths and digests in `staged.json`. A restart resumes from that
+//! file. In the opposite order, a power cut could leave a matching digest for bytes that were lost.
+//!
+//! A move cannot open a staging while this node has a real copy of the partition. A former owner's
+//! copy may hold confirmed records that exist nowhere else. Those records must be salvaged before a
+//! new copy takes the old copy's place.
+//!
+//! The tests are `staging.rs`, `power_moves.rs` and `freeze_cost.rs` in `tests/disk`.
 
 mod at_once;
 mod buffer;
 mod checkpoint;
+mod compare;
+mod discard;
 mod finish;
 mod gate;
 mod rescue;
+mod resume;
 mod rollback;
 mod segment;
 mod writes;
@@ -23,63 +52,76 @@ pub use rollback::{installed_manifest, roll_back_install};
 use crate::disk::{self, DiskFile};
 use crate::error::{StageError, StorageError};
 use crate::format::list::Marks;
-use crate::format::progress::Progress;
-use crate::format::segment::{Owner, SegmentIdent, file_name, parse_file_name};
+use crate::format::segment::{Owner, SegmentIdent, file_name};
 use crate::layout;
-use crate::layout::{ACKED_FILE, LIST_FILE, META_FILE};
 use crate::limits::{FIRST_EXTENT_BYTES, MAX_SEGMENTS};
 use crate::options::Options;
+use crate::store::queued::raise_mark;
 use checkpoint::Checkpoint;
 use finish::Prepared;
 use narad_core::ids::{MoveId, Offset, PartitionKey};
 use narad_core::leases::OffsetRange;
-use narad_core::manifest::{SegmentId, SegmentState, find_segment};
-use segment::{StagedSegment, Verdict};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use narad_core::manifest::{SegmentId, SegmentState};
+use segment::{BadBytes, FrameMark, StagedSegment, Verdict};
+use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-/// A copy in progress. One task drives it; it lives on one executor.
+/// A copy in progress. It is driven by one task, and stays on that task's executor.
 #[derive(Debug)]
 pub struct Staging {
     dir: PathBuf,
     key: PartitionKey,
     move_id: MoveId,
     options: Options,
+    /// Sorted by id, which is offset order.
     segments: Vec<StagedSegment>,
+    /// The deduplication marks of the staged frames: the highest sequence number from each ingress
+    /// WAL. The new owner uses them to drop records that a WAL sends again.
     marks: Marks,
+    /// The writes in flight, oldest first.
     pending: VecDeque<glommio::Task<Result<(), StorageError>>>,
     gate: Option<Rc<WriteGate>>,
-    /// The offsets that the source has declared damaged on its own disk, in order, and the records
-    /// that they had.
-    declared: BTreeMap<SegmentId, (Vec<OffsetRange>, u64)>,
-    /// The counts of writes started and of writes ended.
-    queued: u64,
-    written: u64,
+    declared_damage: BTreeMap<SegmentId, DeclaredDamage>,
+    /// A checkpoint compares these two counters to tell when the writes that it covers have ended.
+    writes_started: u64,
+    writes_ended: u64,
     checkpoint: Option<Checkpoint>,
     meta_file: Option<Rc<DiskFile>>,
     acked_file: Option<Rc<DiskFile>>,
     list_file: Option<Rc<DiskFile>>,
     /// The length of the list file.
     list_file_bytes: u64,
-    /// The list that is on the disk.
+    /// The encoded segment list as it was last written. An unchanged list is not written again.
     written_list: Vec<u8>,
-    /// The copy whose mark "no capture" is on the disk.
+    /// Set once [`Self::prepare_install`] has succeeded.
     prepared: Option<Prepared>,
-    /// `dir` is the real directory of the prepared copy.
+    /// Whether the copy has been renamed, so that `dir` is under `partitions/`.
     installed: bool,
-    /// The space that the next preparation writes behind the last segment.
+    /// The bytes that [`Self::prepare_install`] fills with zeros at the end of the last segment.
     tail_room_bytes: u64,
+    /// Whether a disk operation has failed. See [`Self::check_usable`].
     failed: bool,
+    /// Whether a file was created or removed since the directory was last synced.
     dir_dirty: bool,
 }
 
+/// Damage that the source has found in a segment on its own disk.
+#[derive(Debug)]
+struct DeclaredDamage {
+    /// The damaged offsets, in ascending order.
+    ranges: Vec<OffsetRange>,
+    /// The number of records that those offsets held.
+    records: u64,
+}
+
 impl Staging {
-    /// Opens the staging of a move, or creates an empty one. Resumes from the saved progress and
-    /// drops later bytes.
+    /// Opens the staging of a move, or creates an empty staging. The copy resumes from the saved
+    /// progress, so bytes that were written after the last save must be copied again.
     ///
     /// # Errors
-    /// [`StageError::RealCopyExists`] (rule R1), or the disk's error.
+    /// [`StageError::RealCopyExists`] if this node still has a real copy of the partition, or the
+    /// disk's error.
     pub async fn open_or_create(
         root: &Path,
         key: PartitionKey,
@@ -92,6 +134,8 @@ impl Staging {
         Self::open(root, key, move_id, options).await
     }
 
+    /// Opens a staging without checking for a real copy. A rescue may skip that check, because it
+    /// never installs the staging.
     async fn open(
         root: &Path,
         key: PartitionKey,
@@ -109,9 +153,9 @@ impl Staging {
             marks: Marks::new(),
             pending: VecDeque::new(),
             gate: None,
-            declared: BTreeMap::new(),
-            queued: 0,
-            written: 0,
+            declared_damage: BTreeMap::new(),
+            writes_started: 0,
+            writes_ended: 0,
             checkpoint: None,
             meta_file: None,
             acked_file: None,
@@ -129,9 +173,12 @@ impl Staging {
         Ok(staging)
     }
 
-    /// As [`Self::open_or_create`], but a move without a staging adopts that of the partition's
-    /// latest earlier move. Adopted bytes count only after their digests match the source's (rule
-    /// R4).
+    /// Like [`Self::open_or_create`], but a move that has no staging takes over the latest staging
+    /// of the same partition, so that a repeated move need not start from nothing.
+    ///
+    /// The caller must compare the digests with the source's before it relies on adopted bytes. The
+    /// source's log may have changed since the earlier move, and a forced promotion of the stale
+    /// copy would then lose records.
     ///
     /// # Errors
     /// As [`Self::open_or_create`].
@@ -151,10 +198,10 @@ impl Staging {
         Self::open_or_create(root, key, move_id, options).await
     }
 
-    /// Gives the staging of an earlier move to another one, durably.
+    /// Durably renames the staging of move `old`, so that it belongs to move `new`.
     ///
     /// # Errors
-    /// [`StorageError::Exists`] when the new move has one already, or the disk's error.
+    /// [`StorageError::Exists`] if the new move already has a staging, or the disk's error.
     pub async fn adopt(
         root: &Path,
         key: PartitionKey,
@@ -169,12 +216,12 @@ impl Staging {
         Ok(())
     }
 
-    /// The partition.
+    /// The partition that is being copied.
     pub const fn key(&self) -> PartitionKey {
         self.key
     }
 
-    /// The move.
+    /// The move to which the staging belongs.
     pub const fn move_id(&self) -> MoveId {
         self.move_id
     }
@@ -184,37 +231,46 @@ impl Staging {
         &self.dir
     }
 
-    /// Everything staged, in offset order, with running digests.
+    /// The length and digest of each staged segment, in offset order. They include bytes that are
+    /// not durable yet.
     pub fn progress(&self) -> Vec<SegmentState> {
         self.segments.iter().map(StagedSegment::state).collect()
     }
 
     /// The offset after the last whole frame of a staged segment.
     pub fn end_of(&self, segment: SegmentId) -> Option<Offset> {
-        let at = self.segments.binary_search_by_key(&segment, |s| s.id());
-        Some(self.segments[at.ok()?].scanner.end())
+        let index = self
+            .segments
+            .binary_search_by_key(&segment, |s| s.id())
+            .ok()?;
+        Some(self.segments[index].scanner.end())
     }
 
-    /// Records in staged frames that are damaged at the source.
+    /// The number of records that the staged segments lack because of damage at the source.
     pub fn damaged_records(&self) -> u64 {
         let lost = |s: &StagedSegment| self.lost_records(s.id(), s.scanner.edge().missing);
         self.segments.iter().map(lost).sum()
     }
 
-    /// Corrects a scan's count of `missing` records. Only the source knows what a compacted segment
-    /// has held.
+    /// Corrects the scanner's count of `missing` records. The scanner counts every offset in a gap
+    /// as lost, but compaction may have removed most of those records before the damage. Only the
+    /// source knows how many records a compacted segment held.
     fn lost_records(&self, segment: SegmentId, missing: u64) -> u64 {
-        let declared = self
-            .declared
-            .get(&segment)
-            .filter(|_| segment.is_compacted());
-        declared.map_or(missing, |(_, records)| missing.min(*records))
+        if let Some(damage) = self.declared_damage.get(&segment)
+            && segment.is_compacted()
+        {
+            return missing.min(damage.records);
+        }
+        missing
     }
 
-    /// Accepts these offsets and their `records` as damaged, after the source has confirmed the
-    /// damage on its own disk. The declaration is not saved.
+    /// Makes [`Self::write`] accept damage that the source has found on its own disk. Without this,
+    /// a damaged partition could never move. `damaged` must be in ascending order, and `records` is
+    /// the number of records lost there. A reopened staging forgets the declaration.
     pub fn declare_damage(&mut self, segment: SegmentId, damaged: &[OffsetRange], records: u64) {
-        self.declared.insert(segment, (damaged.to_vec(), records));
+        let ranges = damaged.to_vec();
+        self.declared_damage
+            .insert(segment, DeclaredDamage { ranges, records });
     }
 
     /// Sets the limit that later writes share with other copies; `None` removes the limit.
@@ -227,9 +283,11 @@ impl Staging {
         StageBuf::new(len)
     }
 
-    /// Verifies and digests the next bytes of a segment and starts writing them; [`Self::sync`]
-    /// makes them durable. `at` must be the staged length. Multiples of 4096 bytes are fastest. If
-    /// the future is dropped midway, the staging must be reopened.
+    /// Verifies the next bytes of a segment, and starts writing them. [`Self::sync`] makes them
+    /// durable. `at` must be the segment's staged length. Multiples of 4096 bytes are fastest.
+    ///
+    /// If the future is dropped midway, the staging must be reopened, because the digest may then
+    /// include bytes that were never written.
     ///
     /// A frame with a wrong checksum is refused, because the network may have corrupted it.
     /// [Declared](Self::declare_damage) damage is accepted and counted in
@@ -249,7 +307,9 @@ impl Staging {
         bytes: StageBuf,
     ) -> Result<(), StageError> {
         self.check_usable()?;
-        let index = self.segment(segment, at).await?;
+
+        // The scanner and the digest need every byte exactly once, and in order.
+        let index = self.find_or_create_segment(segment, at).await?;
         let staged = &mut self.segments[index];
         if at != staged.len() {
             return Err(StageError::NotContiguous {
@@ -262,46 +322,54 @@ impl Staging {
             return Ok(());
         }
 
+        // Reserve space before verifying, because verifying advances the staged length. A full disk
+        // then leaves the segment unchanged, and the caller can repeat the call.
         let end = at + bytes.len() as u64;
-        let is_large = at == 0 && self.is_large_like_the_last(index, bytes.len());
+        let is_large = at == 0 && self.expects_large_segment(index, bytes.len());
         let staged = &mut self.segments[index];
         let reservation = staged
             .reserve(&self.dir, end, is_large, &self.options)
             .await;
-        // After `Full` the call may be repeated; any other error needs a reopening.
-        self.failed |= matches!(&reservation, Err(e) if !matches!(e, StageError::Full { .. }));
-        reservation?;
+        if let Err(error) = reservation {
+            if !matches!(error, StageError::Full { .. }) {
+                self.failed = true;
+            }
+            return Err(error);
+        }
 
         let staged = &mut self.segments[index];
-        let declared_damage = self
-            .declared
-            .get(&segment)
-            .map_or(&[][..], |(runs, _)| runs);
-        let Verdict { bad, marks } = staged.verify(bytes.as_ref(), declared_damage);
-        if let Some((at, what)) = bad {
-            // Writes in flight may overlap the position at which the segment resumes.
-            self.drain().await?;
+        let damaged_ranges = match self.declared_damage.get(&segment) {
+            Some(damage) => damage.ranges.as_slice(),
+            None => &[],
+        };
+        let Verdict { bad, marks } = staged.verify(bytes.as_ref(), damaged_ranges);
+        if let Some(BadBytes { at, what }) = bad {
+            // The segment was rewound. A write in flight may hold the start of the corrupt frame,
+            // and must not land on top of the correct bytes that the caller fetches next.
+            self.wait_for_writes().await?;
             self.drop_high_marks();
             return Err(StageError::BadBytes { segment, at, what });
         }
 
-        for (origin, end) in marks {
-            crate::store::queued::raise_mark(&mut self.marks, origin, end);
+        for FrameMark { origin, end } in marks {
+            raise_mark(&mut self.marks, origin, end);
         }
+
         let result = self.start_write(index, at, bytes).await;
         self.failed |= result.is_err();
         result
     }
 
-    /// Whether a segment that begins with so many bytes follows one of a whole extent or more.
-    fn is_large_like_the_last(&self, index: usize, first_bytes: usize) -> bool {
-        let before = self.segments[..index].last();
-        first_bytes as u64 >= FIRST_EXTENT_BYTES
-            && before.is_some_and(|segment| segment.len() >= self.options.extent_bytes)
+    /// Guesses whether a new segment will be large: its first chunk is large, and the previous
+    /// segment fills at least one extent.
+    fn expects_large_segment(&self, index: usize, first_chunk_bytes: usize) -> bool {
+        let previous = self.segments[..index].last();
+        first_chunk_bytes as u64 >= FIRST_EXTENT_BYTES
+            && previous.is_some_and(|segment| segment.len() >= self.options.extent_bytes)
     }
 
-    /// Checks that `bytes` more fit without using the reserve. Call it before a copy starts, so
-    /// that a copy that cannot finish takes no space.
+    /// Checks that the disk has room for `bytes` beyond the reserve that copies must leave free.
+    /// Call this before copying, so that a copy that cannot finish does not fill the disk first.
     ///
     /// # Errors
     /// [`StageError::Full`]; the disk's error.
@@ -315,6 +383,9 @@ impl Staging {
         Ok(())
     }
 
+    /// Fails if an earlier disk operation has failed. The digests describe the bytes that arrived,
+    /// so after a failed write they would match the source although the files do not. Reopening the
+    /// staging goes back to the last state that is known to be durable.
     fn check_usable(&self) -> Result<(), StageError> {
         if self.failed {
             return Err(StorageError::Closed {
@@ -326,25 +397,34 @@ impl Staging {
         Ok(())
     }
 
-    async fn segment(&mut self, id: SegmentId, at: u64) -> Result<usize, StageError> {
-        match self.segments.binary_search_by_key(&id, |s| s.id()) {
-            Ok(i) => Ok(i),
-            Err(_) if at != 0 => Err(StageError::NotContiguous {
+    /// Returns the index of a segment. Only a write at position 0 may create the segment.
+    async fn find_or_create_segment(
+        &mut self,
+        id: SegmentId,
+        at: u64,
+    ) -> Result<usize, StageError> {
+        let index = match self.segments.binary_search_by_key(&id, |s| s.id()) {
+            Ok(index) => return Ok(index),
+            Err(insert_at) => insert_at,
+        };
+        if at != 0 {
+            return Err(StageError::NotContiguous {
                 segment: id,
                 at,
                 staged: 0,
-            }),
-            Err(i) => {
-                if self.segments.len() >= MAX_SEGMENTS {
-                    return Err(StorageError::damaged(&self.dir, "too many segments").into());
-                }
-                let file = DiskFile::create(&self.dir.join(file_name(id))).await?;
-                let ident = self.ident(id);
-                self.segments.insert(i, StagedSegment::new(ident, file));
-                self.dir_dirty = true;
-                Ok(i)
-            }
+            });
         }
+
+        // The ids come from another node, and each segment costs an open file and a list entry.
+        if self.segments.len() >= MAX_SEGMENTS {
+            return Err(StorageError::damaged(&self.dir, "too many segments").into());
+        }
+
+        let file = DiskFile::create(&self.dir.join(file_name(id))).await?;
+        let ident = self.ident(id);
+        self.segments.insert(index, StagedSegment::new(ident, file));
+        self.dir_dirty = true;
+        Ok(index)
     }
 
     const fn ident(&self, id: SegmentId) -> SegmentIdent {
@@ -355,15 +435,18 @@ impl Staging {
     }
 
     /// Makes all staged bytes durable and saves the progress, so that a restart resumes from here.
-    /// On return, also with an error, no write is in flight.
+    /// No write is in flight when this returns, even after an error.
     ///
     /// # Errors
     /// The disk's error: open the staging again.
     pub async fn sync(&mut self) -> Result<(), StageError> {
-        let drained = self.drain().await;
+        // A sync covers only writes that have ended. Wait for the checkpoint even if a write has
+        // failed, or it could later replace a newer `staged.json` with its older progress.
+        let writes_result = self.wait_for_writes().await;
         self.join_checkpoint().await?;
-        drained?;
+        writes_result?;
         self.check_usable()?;
+
         let result = self.sync_all().await;
         self.failed |= result.is_err();
         result
@@ -372,175 +455,44 @@ impl Staging {
     /// Waits until no write or checkpoint is in flight, without syncing. The staging can then be
     /// reopened at its last saved progress.
     pub async fn wait_idle(&mut self) {
-        for ended in [self.drain().await, self.join_checkpoint().await] {
+        for ended in [self.wait_for_writes().await, self.join_checkpoint().await] {
             if let Err(error) = ended {
                 tracing::debug!(key = %self.key, %error, "a copy that is opened again");
             }
         }
     }
 
+    /// Syncs the segments, and then saves the progress that describes them.
     async fn sync_all(&mut self) -> Result<(), StageError> {
         let count = self.segments.len();
-        for (i, segment) in self.segments.iter_mut().enumerate() {
-            // A later segment exists, so this one is complete and gets its footer.
-            if i + 1 < count {
+        for (index, segment) in self.segments.iter_mut().enumerate() {
+            // Only the last segment still grows at the source. Writing the other footers now keeps
+            // that work out of the freeze.
+            if index + 1 < count {
                 segment.write_footer().await?;
             }
             segment.sync().await?;
         }
-        // `replace_file` syncs the directory. If a power cut still loses a new segment's name, that
-        // segment is copied again.
+
+        // `replace_file` ends with a sync of the directory, which also covers the names of new
+        // segments. If a power cut before that sync keeps the progress but loses a segment's name,
+        // `resume` notices the missing file and the segment is copied again.
         self.dir_dirty = false;
         let bytes = self.progress_to_save().encode();
         disk::replace_file(&self.dir.join(layout::STAGED_FILE), bytes).await?;
         Ok(())
     }
 
-    /// Removes the files that the saved progress does not describe, and reopens those that it does.
-    async fn resume(&mut self) -> Result<(), StageError> {
-        let path = self.dir.join(layout::STAGED_FILE);
-        let max_bytes = crate::limits::MAX_LIST_BYTES * 4;
-        let names = disk::list_dir(&self.dir).await?;
-        if names.is_empty() {
-            return Ok(());
-        }
-
-        let progress = match disk::read_small(&path, max_bytes).await? {
-            Some(bytes) => Progress::decode(&path, &bytes)?,
-            None => Progress::default(),
-        };
-
-        let saved_ids: BTreeSet<_> = progress.segments.iter().map(|saved| saved.id()).collect();
-        for name in &names {
-            // A list or meta file is left from an install that did not happen or was rolled back.
-            let is_saved = parse_file_name(name).is_some_and(|id| saved_ids.contains(&id));
-            let is_staging_file = parse_file_name(name).is_some()
-                || name == LIST_FILE
-                || name == META_FILE
-                || name == ACKED_FILE
-                || Path::new(name).extension().is_some_and(|e| e == "tmp");
-            if is_staging_file && !is_saved {
-                disk::remove_file(&self.dir.join(name)).await?;
-            }
-        }
-
-        for saved_segment in &progress.segments {
-            let path = self.dir.join(file_name(saved_segment.id()));
-            // A segment whose file is missing or too short has to be copied again.
-            if !disk::exists(&path).await? {
-                continue;
-            }
-            let file = DiskFile::open(&path).await?;
-            if file.len()? < saved_segment.totals().len {
-                continue;
-            }
-            let ident = self.ident(saved_segment.id());
-            let mut segment = StagedSegment::resume(ident, file, saved_segment.totals()).await?;
-            if let Some((len, digest)) = saved_segment.staged {
-                segment.resume_inside_group(len, digest).await?;
-            }
-            self.segments.push(segment);
-        }
-
-        self.segments.sort_by_key(StagedSegment::id);
-        self.marks = progress.marks();
-        self.drop_high_marks();
-        Ok(())
-    }
-
-    /// Drops the marks of frames that are not staged. A missing mark costs a duplicate, but a mark
-    /// that is too high loses a record.
+    /// Drops the deduplication marks of frames beyond the staged end. Call this whenever the
+    /// staging shrinks. A missing mark can only cause a duplicate. A mark without its frame loses
+    /// records, because the new owner would drop them as duplicates when a WAL sends them again.
     fn drop_high_marks(&mut self) {
-        let end = self.segments.last().map(|s| s.scanner.edge().end);
+        let Some(last) = self.segments.last() else {
+            self.marks.clear();
+            return;
+        };
+        let staged_end = last.scanner.edge().end;
         self.marks
-            .retain(|_, (_, at)| end.is_some_and(|end| *at <= end));
-    }
-
-    /// Keeps only these segments, which are in offset order, each cut to the given durable length.
-    /// A prefix that was cut is read again to know its digest.
-    pub async fn truncate_to(&mut self, keep: &[SegmentState]) -> Result<(), StageError> {
-        assert!(keep.is_sorted_by_key(|segment| segment.id));
-        self.drain().await?;
-        self.join_checkpoint().await?;
-        self.check_usable()?;
-        for segment in std::mem::take(&mut self.segments) {
-            match find_segment(keep, segment.id()) {
-                Some(k) if k.durable_len >= segment.len() => self.segments.push(segment),
-                Some(k) => self.segments.push(segment.cut(k.durable_len).await?),
-                None => self.remove_segment(&segment).await?,
-            }
-        }
-        self.drop_high_marks();
-        self.sync().await
-    }
-
-    /// Keeps only these segments.
-    pub async fn keep(&mut self, ids: &[SegmentId]) -> Result<(), StageError> {
-        let ids: BTreeSet<_> = ids.iter().copied().collect();
-        let states: Vec<_> = self
-            .progress()
-            .into_iter()
-            .filter(|s| ids.contains(&s.id))
-            .collect();
-        self.truncate_to(&states).await
-    }
-
-    /// Drops everything staged.
-    pub async fn reset(&mut self) -> Result<(), StageError> {
-        self.truncate_to(&[]).await
-    }
-
-    async fn remove_segment(&mut self, segment: &StagedSegment) -> Result<(), StageError> {
-        let path = self.dir.join(file_name(segment.id()));
-        disk::remove_file(&path).await?;
-        self.dir_dirty = true;
-        Ok(())
-    }
-
-    /// Durably moves the given segments, if staged without damage, into `damaged/`, where nothing
-    /// is deleted. The source's version has changed, so these may be the only good copies. Returns
-    /// their paths.
-    pub async fn keep_for_operator(
-        &mut self,
-        root: &Path,
-        ids: &[SegmentId],
-    ) -> Result<Vec<PathBuf>, StageError> {
-        self.drain().await?;
-        self.join_checkpoint().await?;
-
-        let mut kept_paths = Vec::new();
-        let is_intact =
-            |segment: &StagedSegment| segment.len() > 0 && segment.scanner.edge().missing == 0;
-        for id in ids {
-            let position = self
-                .segments
-                .iter()
-                .position(|segment| segment.id() == *id && is_intact(segment));
-            let Some(index) = position else {
-                continue;
-            };
-            let target = layout::damaged_segment(root, self.key, self.move_id, *id).await?;
-            let Some(target) = target else {
-                continue;
-            };
-
-            self.segments[index].sync().await?;
-            disk::rename(&self.dir.join(file_name(*id)), &target).await?;
-            self.segments.remove(index);
-            kept_paths.push(target);
-        }
-
-        self.drop_high_marks();
-        Ok(kept_paths)
-    }
-
-    /// Durably moves the staging aside and returns its path. It may be the last copy, so it stays
-    /// until [`layout::delete_asides`].
-    pub async fn set_aside(mut self, root: &Path) -> Result<PathBuf, StageError> {
-        self.drain().await?;
-        self.join_checkpoint().await?;
-
-        let parent = root.join(layout::ASIDE);
-        Ok(layout::move_staged_to(&parent, &self.dir, self.key, self.move_id).await?)
+            .retain(|_, (_, frame_end)| *frame_end <= staged_end);
     }
 }

@@ -1,7 +1,24 @@
-//! One segment of a copy in progress.
+//! One segment of a copy in progress: the verification of its bytes, and the state of its file.
 //!
-//! Invariants: the scanner has seen exactly the staged bytes. `resume_point` is the last frame
-//! boundary that is also a block boundary; after a restart the scan continues there.
+//! The source sends a segment in chunks that can end anywhere, even inside a frame. Every chunk
+//! passes through a scanner before it is written. The scanner checks the frames and keeps the
+//! digest, so corruption in transit is found while the source can still send the bytes again.
+//!
+//! ```text
+//!   0                       resume_point                    len()         allocated
+//!   +--------+-------+-------+---+-------+-------+------------+---------------+
+//!   | header | frame | frame |pad| frame | frame | half frame | reserved      |
+//!   +--------+-------+-------+---+-------+-------+------------+---------------+
+//!                                                ^ scanner.edge()
+//! ```
+//!
+//! After a corrupt chunk or a restart, the scan continues from the *resume point*. That position
+//! lies between two frames, because the scanner's state inside a frame is not saved. It is also a
+//! multiple of 512 bytes, because the source sends only from the start of a block.
+//!
+//! The staged length and the digest both come from the scanner, and not from the file. Whatever
+//! drops staged bytes must therefore reset the scanner too. Otherwise the digest would vouch for
+//! bytes that the file lacks. The tests are `staging.rs` and `promotion.rs` in `tests/disk`.
 
 use crate::disk::{self, DiskFile};
 use crate::error::{StageError, StorageError};
@@ -30,26 +47,60 @@ pub(super) struct StagedSegment {
     pub(super) scanner: FrameScanner,
     resume_point: Totals,
     index: Vec<IndexPoint>,
-    /// The index has points for the whole segment.
-    indexed: bool,
-    /// Bytes of the last, partial block.
-    tail: Vec<u8>,
+    /// Whether `index` covers the whole segment. The index is not saved with the progress, so a
+    /// resumed segment gets no footer, and the log rebuilds the index when a read needs it.
+    has_full_index: bool,
+    /// The staged bytes of the last block, if that block is incomplete. O_DIRECT writes whole
+    /// blocks, so the next write must repeat these bytes.
+    partial_block: Vec<u8>,
+    /// The end of the space that is reserved for the file.
     allocated: u64,
-    /// The file may hold stale bytes up to this position.
+    /// Between the staged length and this position, the file may hold an old footer or bytes from
+    /// before a restart or a rewind.
     stale_to: u64,
     dirty: bool,
-    /// The footer is written, and the file ends with it.
-    footer: bool,
-    /// The footer is written, and reserved space may follow it.
+    /// Whether [`Self::write_footer`] has run since the last change. The file has no spare space.
+    trimmed: bool,
+    /// Whether [`Self::complete`] has run since the last change. The file may have spare space.
     completed: bool,
-    /// Number of the latest write, as the staging counts them.
+    /// The sequence number of this segment's latest write, among all writes of the staging.
     pub(super) last_write: u64,
 }
 
-/// The result of verifying a chunk.
+/// The result of verifying a chunk. If `bad` is set, the chunk and its marks must be discarded.
 pub(super) struct Verdict {
-    pub(super) bad: Option<(u64, String)>,
-    pub(super) marks: Vec<(Origin, Offset)>,
+    pub(super) bad: Option<BadBytes>,
+    pub(super) marks: Vec<FrameMark>,
+}
+
+/// The position in the segment at which verification failed, and the reason.
+pub(super) struct BadBytes {
+    pub(super) at: u64,
+    pub(super) what: String,
+}
+
+/// The deduplication mark of a frame that came from an ingress WAL.
+pub(super) struct FrameMark {
+    pub(super) origin: Origin,
+    /// The offset after the frame's last record.
+    pub(super) end: Offset,
+}
+
+/// A write whose position and length are multiples of the disk's block.
+pub(super) struct AlignedWrite {
+    pub(super) file: Rc<DiskFile>,
+    pub(super) buffer: Rc<DmaBuffer>,
+    pub(super) pos: u64,
+}
+
+/// Whether the source has declared the damage that begins at offset `from`.
+fn is_declared(from: Offset, declared: &[OffsetRange]) -> bool {
+    match declared.binary_search_by_key(&from, |range| range.from) {
+        Ok(_) => true,
+        // The source lists at most `MAX_HOLES` ranges. Damage beyond the end of a full list must be
+        // accepted too, or a badly damaged segment could never move.
+        Err(ranges_before) => ranges_before >= MAX_HOLES,
+    }
 }
 
 impl StagedSegment {
@@ -60,18 +111,18 @@ impl StagedSegment {
             scanner: FrameScanner::new(ident),
             resume_point: Totals::empty(ident.id.base),
             index: Vec::new(),
-            indexed: true,
-            tail: Vec::new(),
+            has_full_index: true,
+            partial_block: Vec::new(),
             allocated: 0,
             stale_to: 0,
             dirty: false,
-            footer: false,
+            trimmed: false,
             completed: false,
             last_write: 0,
         }
     }
 
-    /// Resumes from saved totals.
+    /// Reopens a segment at the resume point `saved`, without verifying the bytes before it again.
     pub(super) async fn resume(
         ident: SegmentIdent,
         file: Rc<DiskFile>,
@@ -81,54 +132,61 @@ impl StagedSegment {
         let len = segment.file.len()?;
         segment.allocated = len;
         segment.stale_to = len;
+
         segment.resume_point = saved;
-        segment.indexed = saved.len == 0;
+        segment.has_full_index = saved.len == 0;
         segment.scanner = FrameScanner::resume(ident, saved);
-        segment.read_tail().await?;
+        segment.read_partial_block().await?;
         Ok(segment)
     }
 
-    /// Scans on from the resume point to `len`, where the staged bytes had ended inside a group.
-    /// The source may be gone, and with it the frames that are whole there. Bytes that cannot be
-    /// read or no longer have this digest are left to be copied again.
+    /// Recovers the synced bytes between the resume point and `len` by scanning them again.
+    ///
+    /// If the copy stopped inside a group, those bytes can include whole frames. The source may be
+    /// dead by now, and a forced promotion would then lack those records. If the bytes cannot be
+    /// read or do not match `digest`, the segment stays at its resume point.
     pub(super) async fn resume_inside_group(
         &mut self,
         len: u64,
         digest: u32,
     ) -> Result<(), StorageError> {
-        // The source sends only from the beginning of a block.
+        // The source sends only from the start of a block, so the copy could not continue at `len`.
         if !len.is_multiple_of(MIN_BLOCK_BYTES) {
             return Ok(());
         }
 
         let from = self.resume_point;
         let scanned = scan_file(&self.file, self.ident, from, len, &mut |_| {}).await;
-        let is_same = |scanner: &FrameScanner| scanner.fed() == len && scanner.digest() == digest;
-        let Some(scanner) = scanned.ok().map(|(scanner, _)| scanner).filter(is_same) else {
+        let Ok((scanner, _)) = scanned else {
             return Ok(());
         };
+        if scanner.fed() != len || scanner.digest() != digest {
+            return Ok(());
+        }
 
         self.scanner = scanner;
-        self.indexed = false;
-        self.read_tail().await
+        self.has_full_index = false;
+        self.read_partial_block().await
     }
 
-    /// Reads the bytes of the last, partial block, which the next write repeats.
-    async fn read_tail(&mut self) -> Result<(), StorageError> {
+    /// Loads `partial_block` from the file.
+    async fn read_partial_block(&mut self) -> Result<(), StorageError> {
         let block = self.file.block();
         let partial = self.len() % block;
 
-        self.tail.clear();
+        self.partial_block.clear();
         if partial > 0 {
             let bytes = self.file.read(self.len() - partial, block as usize).await?;
-            self.tail = bytes[..bytes.len().min(partial as usize)].to_vec();
+            self.partial_block = bytes[..bytes.len().min(partial as usize)].to_vec();
         }
         Ok(())
     }
 
-    /// Ends the segment with its last whole frame, because the rest of the next will never come.
-    /// A segment that ends between frames stays as its source has it. No write may be in flight.
+    /// Erases everything after the last whole frame, when the source can no longer send the rest.
+    /// A later scan would report a partial frame as damage. No write may be in flight.
     pub(super) async fn drop_incomplete_frame(&mut self) -> Result<(), StorageError> {
+        // Leave a segment that ends cleanly unchanged, so that its digest still equals the
+        // source's.
         if self.scanner.between_frames() && self.len().is_multiple_of(MIN_BLOCK_BYTES) {
             return Ok(());
         }
@@ -136,18 +194,20 @@ impl StagedSegment {
         let edge = *self.scanner.edge();
         self.allocated = repair::clear_from(&self.file, edge.len, self.file.len()?).await?;
         self.stale_to = self.allocated;
-        self.footer = false;
+        self.trimmed = false;
         self.completed = false;
 
+        // A segment's length must be a multiple of the block. `clear_from` has zeroed the padding.
         self.resume_point = pad(edge, MIN_BLOCK_BYTES);
         self.scanner = FrameScanner::resume(self.ident, self.resume_point);
-        self.read_tail().await
+        self.read_partial_block().await
     }
 
     pub(super) const fn id(&self) -> SegmentId {
         self.ident.id
     }
 
+    /// The number of staged bytes, including those that are not written or synced yet.
     pub(super) fn len(&self) -> u64 {
         self.scanner.fed()
     }
@@ -166,14 +226,18 @@ impl StagedSegment {
         }
     }
 
-    /// Scans the next bytes. On bad bytes the segment is rewound to the last resume point before
-    /// the chunk, because the damaged frame may have begun in an earlier chunk.
+    /// Scans the next chunk. Damage is accepted only where the source has `declared` it.
+    ///
+    /// A bad chunk rewinds the segment to the resume point that it had before the call. A later
+    /// point would be wrong, because no part of a bad chunk is written. The start of the chunk
+    /// would not do either, because the corrupt frame may have begun in an earlier chunk.
     pub(super) fn verify(&mut self, bytes: &[u8], declared: &[OffsetRange]) -> Verdict {
         let mut verdict = Verdict {
             bad: None,
             marks: Vec::new(),
         };
-        let before = self.resume_point;
+        let previous_resume_point = self.resume_point;
+
         let index = &mut self.index;
         let mut sink = |event| match event {
             ScanEvent::Frame {
@@ -189,45 +253,44 @@ impl StagedSegment {
                         time_before: before.last_time,
                     },
                 );
-                verdict
-                    .marks
-                    .extend(header.origin.map(|origin| (origin, header.end())));
+                if let Some(origin) = header.origin {
+                    let end = header.end();
+                    verdict.marks.push(FrameMark { origin, end });
+                }
             }
             ScanEvent::Hole(hole) => {
-                // A declaration of the maximum length is truncated, so later holes count as
-                // declared.
-                let search = declared.binary_search_by_key(&hole.from, |run| run.from);
-                let is_undeclared = search.is_err_and(|index| index < MAX_HOLES);
-                if is_undeclared {
-                    verdict.bad.get_or_insert_with(|| {
-                        (hole.before.len, "frames with a wrong checksum".into())
+                if !is_declared(hole.from, declared) {
+                    verdict.bad.get_or_insert_with(|| BadBytes {
+                        at: hole.before.len,
+                        what: "frames with a wrong checksum".into(),
                     });
                 }
             }
             ScanEvent::Repeated { pos, header } => {
                 let what = format!("a frame of offset {} comes again", header.base);
-                verdict.bad.get_or_insert((pos, what));
+                verdict.bad.get_or_insert(BadBytes { at: pos, what });
             }
         };
 
-        // Check for a frame boundary at every multiple of the smallest block size.
+        // Feed the scanner in steps, and look for a resume point after each step. Chunks seldom end
+        // between frames, so checking only at their ends would leave the resume point far behind.
         let mut rest = bytes;
         while !rest.is_empty() {
             let to_block_end = MIN_BLOCK_BYTES - self.scanner.fed() % MIN_BLOCK_BYTES;
             let step = if self.scanner.between_frames() {
                 to_block_end
             } else {
-                // No boundary lies inside a frame, so the rest of it is fed in one step.
-                to_block_end.max(
-                    self.scanner
-                        .until_frame_end()
-                        .next_multiple_of(MIN_BLOCK_BYTES),
-                )
+                // No resume point lies inside a frame, so the rest of the frame is one step.
+                let to_frame_end = self.scanner.until_frame_end();
+                to_block_end.max(to_frame_end.next_multiple_of(MIN_BLOCK_BYTES))
             };
 
             let (piece, remainder) = rest.split_at(rest.len().min(step as usize));
             if let Err(error) = self.scanner.feed(piece, &mut sink) {
-                verdict.bad = Some((before.len, error.to_string()));
+                verdict.bad = Some(BadBytes {
+                    at: previous_resume_point.len,
+                    what: error.to_string(),
+                });
                 break;
             }
             rest = remainder;
@@ -239,33 +302,36 @@ impl StagedSegment {
         }
 
         if verdict.bad.is_some() {
-            self.resume_point = before;
+            self.resume_point = previous_resume_point;
             self.rewind();
         }
         verdict
     }
 
+    /// Forgets the bytes after the resume point. They stay in the file as stale bytes.
     fn rewind(&mut self) {
         self.scanner = FrameScanner::resume(self.ident, self.resume_point);
         self.stale_to = self.stale_to.max(self.allocated);
-        self.footer = false;
+        self.trimmed = false;
         self.completed = false;
+
         let len = self.resume_point.len;
-        self.index.retain(|p| p.pos < len);
-        // The resume point may lie inside a larger block of this disk; the segment then restarts
-        // from its beginning.
-        self.tail.clear();
+        self.index.retain(|point| point.pos < len);
+        self.partial_block.clear();
+
+        // On a disk with blocks above 512 bytes, the resume point may lie inside a block. The next
+        // write would need the start of that block, which is no longer in memory. The segment is
+        // then copied again from its beginning.
         if !len.is_multiple_of(self.file.block()) {
             self.resume_point = Totals::empty(self.ident.id.base);
             self.scanner = FrameScanner::new(self.ident);
             self.index.clear();
-            self.indexed = true;
+            self.has_full_index = true;
         }
     }
 
-    /// Reserves space up to `end` without using the staging reserve, so that a copy cannot take the
-    /// space that the node's own appends need. Each reservation waits for the file's writes in
-    /// flight, so a segment that `is_large` skips the small ones.
+    /// Preallocates the file up to `end` at least. Fails with [`StageError::Full`] rather than use
+    /// the disk's reserve, so that a copy cannot take the space that the node's own appends need.
     pub(super) async fn reserve(
         &mut self,
         dir: &Path,
@@ -273,24 +339,28 @@ impl StagedSegment {
         is_large: bool,
         options: &Options,
     ) -> Result<(), StageError> {
-        let Some(needed) = end.checked_sub(self.allocated).filter(|bytes| *bytes > 0) else {
+        if end <= self.allocated {
             return Ok(());
-        };
+        }
 
+        let needed = end - self.allocated;
         let free = disk::available_bytes(dir).await?;
         let available = free.saturating_sub(options.staging_reserve_bytes);
         if available < needed {
             return Err(StageError::Full { needed, available });
         }
 
-        let max_step = options.extent_bytes;
-        // Many partitions are tiny, and space reserved here stays with the sealed segment.
-        let step_bytes = match self.allocated {
-            _ if is_large => max_step,
-            0 => footer_at(end) + PAGE_BYTES,
-            allocated => allocated.max(FIRST_EXTENT_BYTES),
-        }
-        .min(max_step);
+        // Each preallocation waits for the file's writes in flight, so large steps are faster. But
+        // many partitions are tiny, and unused space can stay with the sealed segment. So the first
+        // step fits only this write and a footer, and later steps double the file.
+        let step_bytes = if is_large {
+            options.extent_bytes
+        } else if self.allocated == 0 {
+            footer_at(end) + PAGE_BYTES
+        } else {
+            self.allocated.max(FIRST_EXTENT_BYTES)
+        };
+        let step_bytes = step_bytes.min(options.extent_bytes);
         let preferred_end = end
             .max(self.allocated + step_bytes.min(available))
             .next_multiple_of(PAGE_BYTES);
@@ -302,6 +372,7 @@ impl StagedSegment {
             reserved_end = end.next_multiple_of(PAGE_BYTES);
             result = self.file.allocate(reserved_end).await;
         }
+
         match result {
             Ok(()) => self.allocated = reserved_end,
             Err(error) if error.is_full() => {
@@ -316,33 +387,44 @@ impl StagedSegment {
     /// Whether the bytes can be written without merging them with the partial last block.
     pub(super) fn is_aligned(&self, at: u64, len: usize) -> bool {
         let block = self.file.block();
-        self.tail.is_empty() && at.is_multiple_of(block) && (len as u64).is_multiple_of(block)
+        self.partial_block.is_empty()
+            && at.is_multiple_of(block)
+            && (len as u64).is_multiple_of(block)
     }
 
-    /// Turns verified bytes into one aligned write.
-    pub(super) fn prepare_write(
-        &mut self,
-        at: u64,
-        bytes: StageBuf,
-    ) -> (Rc<DiskFile>, Rc<DmaBuffer>, u64) {
+    /// Turns verified bytes into one aligned write. Unless the bytes are
+    /// [aligned](Self::is_aligned), earlier writes must have ended, because this write may replace
+    /// their last block.
+    pub(super) fn prepare_write(&mut self, at: u64, bytes: StageBuf) -> AlignedWrite {
+        debug_assert_eq!(at + bytes.len() as u64, self.len(), "unverified bytes");
+
+        // The segment grows, so a footer that was already written is no longer valid.
         self.dirty = true;
-        self.footer = false;
+        self.trimmed = false;
         self.completed = false;
-        let block = self.file.block();
+
+        let file = self.file.clone();
         if self.is_aligned(at, bytes.len()) {
             let mut buffer = bytes.buffer;
             buffer.trim_to_size(bytes.len);
-            return (self.file.clone(), Rc::new(buffer), at);
+            return AlignedWrite {
+                file,
+                buffer: Rc::new(buffer),
+                pos: at,
+            };
         }
-        let begin = at - self.tail.len() as u64;
-        let mut all = std::mem::take(&mut self.tail);
-        all.extend_from_slice(bytes.as_ref());
-        let partial = all.len() % block as usize;
-        self.tail = all[all.len() - partial..].to_vec();
-        (self.file.clone(), disk::buffer_of(&all, block), begin)
+
+        let pos = at - self.partial_block.len() as u64;
+        let mut merged = std::mem::take(&mut self.partial_block);
+        merged.extend_from_slice(bytes.as_ref());
+        let partial_len = merged.len() % file.block() as usize;
+        self.partial_block = merged[merged.len() - partial_len..].to_vec();
+
+        let buffer = disk::buffer_of(&merged, file.block());
+        AlignedWrite { file, buffer, pos }
     }
 
-    /// Makes the bytes durable. No write may be in flight.
+    /// Makes the staged bytes durable. No write may be in flight, because the sync could miss it.
     pub(super) async fn sync(&mut self) -> Result<(), StorageError> {
         if self.dirty {
             self.file.sync().await?;
@@ -351,43 +433,52 @@ impl StagedSegment {
         Ok(())
     }
 
-    /// Writes the footer if the index is complete, and cuts off stale bytes.
+    /// Finishes a segment that is not expected to grow. Writes the footer if the index is complete,
+    /// and truncates the file to release its spare space and stale bytes.
     pub(super) async fn write_footer(&mut self) -> Result<(), StorageError> {
-        if self.footer || self.len() == 0 {
+        if self.trimmed || self.len() == 0 {
             return Ok(());
         }
-        let seed = self.ident.seed();
-        let points: &[IndexPoint] = if self.indexed { &self.index } else { &[] };
-        if self.indexed {
-            write_footer(&self.file, seed, self.len(), points).await?;
+
+        if self.has_full_index {
+            write_footer(&self.file, self.ident.seed(), self.len(), &self.index).await?;
         } else {
             self.file.truncate(footer_at(self.len())).await?;
         }
+
         self.allocated = footer_at(self.len());
         self.stale_to = 0;
-        self.footer = true;
+        self.trimmed = true;
         Ok(())
     }
 
+    /// Whether the file needs no further write before the log can use it as a sealed segment.
     pub(super) const fn is_complete(&self) -> bool {
-        self.footer || self.completed
+        self.trimmed || self.completed
     }
 
-    /// Leaves only the staged bytes and their footer in the file; [`Self::sync`] makes that
-    /// durable. Steps that are already done are skipped.
+    /// Writes the footer if the index is complete, and removes stale bytes behind it.
+    ///
+    /// This can run during the freeze. Unlike [`Self::write_footer`], it therefore leaves the sync
+    /// to the caller, and does not truncate the file merely to release space.
     pub(super) async fn complete(&mut self) -> Result<(), StorageError> {
         if self.is_complete() {
             return Ok(());
         }
 
         let footer_start = footer_at(self.len());
-        let footer = (self.indexed && self.len() > 0).then(|| {
+        let mut footer_end = footer_start;
+        let mut footer = None;
+        if self.has_full_index && self.len() > 0 {
             let bytes = encode_footer(self.ident.seed(), self.len(), &self.index);
-            disk::buffer_of(&bytes, PAGE_BYTES)
-        });
-        let footer_end = footer_start + footer.as_ref().map_or(0, |bytes| bytes.len() as u64);
+            let buffer = disk::buffer_of(&bytes, PAGE_BYTES);
+            footer_end += buffer.len() as u64;
+            footer = Some(buffer);
+        }
 
-        // A footer that was written earlier ends before this one: the index only grows.
+        // Stale bytes can hold intact frames, which a recovery without the list would take for part
+        // of the log. An earlier footer alone needs no truncation: the segment and its index have
+        // only grown since, so the earlier footer does not reach beyond the new footer.
         if self.stale_to > footer_end {
             self.file.truncate(footer_start).await?;
             self.allocated = footer_start;
@@ -404,17 +495,20 @@ impl StagedSegment {
         Ok(())
     }
 
-    /// Completes the segment, and writes zeros behind its footer if the disk has room. They read as
-    /// reserved space does.
+    /// Completes the segment, and writes zeros behind its footer for a tail of `bytes`. The tail
+    /// then overwrites existing blocks, so its sync during the freeze needs no commit of the file
+    /// system. The zeros only save time, so they are left out if the disk is full.
     pub(super) async fn zero_fill(
         &mut self,
         dir: &Path,
         bytes: u64,
         options: &Options,
     ) -> Result<(), StageError> {
-        if self.footer || self.len() == 0 {
+        if self.trimmed || self.len() == 0 {
             return Ok(());
         }
+
+        // `complete` leaves `stale_to` at the end of the footer.
         self.complete().await?;
         let from = self.stale_to;
         let bytes = bytes.next_multiple_of(PAGE_BYTES) + PAGE_BYTES;
@@ -423,11 +517,14 @@ impl StagedSegment {
             Err(StageError::Full { .. }) => return Ok(()),
             reserved => reserved?,
         }
+
         self.dirty = true;
         Ok(self.file.write(disk::buffer_of(&[0], bytes), from).await?)
     }
 
-    /// Records that all writes up to number `upto` are durable.
+    /// Records that the staging's writes up to number `upto` are durable. A segment that was
+    /// written again during a background sync stays dirty, or the next sync would skip the new
+    /// bytes.
     pub(super) const fn synced(&mut self, upto: u64) {
         if self.last_write <= upto {
             self.dirty = false;
@@ -439,7 +536,8 @@ impl StagedSegment {
         self.dirty
     }
 
-    /// Keeps only the first `len` bytes, which are scanned again.
+    /// Keeps only the first `len` bytes, and scans them again to compute their digest. If `len` is
+    /// not between two frames, the scan cannot resume there and the segment becomes empty.
     pub(super) async fn cut(self, len: u64) -> Result<Self, StageError> {
         let mut resume_point = Totals::empty(self.ident.id.base);
         let from = resume_point;

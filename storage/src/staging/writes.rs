@@ -4,6 +4,7 @@
 //! of all copies. A write that shares a block with an earlier one waits for it. A write stays in
 //! `pending` until it has ended.
 
+use super::segment::AlignedWrite;
 use super::{StageBuf, Staging};
 use crate::error::{StageError, StorageError};
 use crate::limits::STAGE_DEPTH;
@@ -19,7 +20,7 @@ impl Staging {
     ) -> Result<(), StageError> {
         if !self.segments[index].is_aligned(at, bytes.len()) {
             // This write shares a block with the previous one and must not overtake it.
-            self.drain().await?;
+            self.wait_for_writes().await?;
         }
         while self.pending.len() >= STAGE_DEPTH {
             self.wait_oldest().await?;
@@ -29,9 +30,9 @@ impl Staging {
             None => None,
         };
 
-        let (file, buffer, pos) = self.segments[index].prepare_write(at, bytes);
-        self.queued += 1;
-        self.segments[index].last_write = self.queued;
+        let AlignedWrite { file, buffer, pos } = self.segments[index].prepare_write(at, bytes);
+        self.writes_started += 1;
+        self.segments[index].last_write = self.writes_started;
         self.pending.push_back(glommio::spawn_local(async move {
             match permit {
                 Some(permit) => permit.write(&file, buffer, pos).await,
@@ -67,12 +68,12 @@ impl Staging {
 
     fn pop_finished(&mut self, oldest: &Result<(), StorageError>) {
         self.pending.pop_front();
-        self.written += 1;
+        self.writes_ended += 1;
         self.failed |= oldest.is_err();
     }
 
     /// Waits for every write, even after a failure, and returns the first error.
-    pub(super) async fn drain(&mut self) -> Result<(), StorageError> {
+    pub(super) async fn wait_for_writes(&mut self) -> Result<(), StorageError> {
         let mut first = Ok(());
         while !self.pending.is_empty() {
             first = first.and(self.wait_oldest().await);

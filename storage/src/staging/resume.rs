@@ -1,0 +1,75 @@
+//! Restores a staging from its directory, after a restart or a failed write.
+//!
+//! The length of a segment file says nothing about what it holds, because space is preallocated and
+//! writes end in any order. So only `staged.json` is trusted, which is saved after the bytes that
+//! it describes are durable. Anything else is copied again from the source.
+
+use super::Staging;
+use super::segment::StagedSegment;
+use crate::disk::{self, DiskFile};
+use crate::error::StageError;
+use crate::format::progress::Progress;
+use crate::format::segment::{file_name, parse_file_name};
+use crate::layout::{self, ACKED_FILE, LIST_FILE, META_FILE};
+use std::collections::BTreeSet;
+use std::path::Path;
+
+impl Staging {
+    /// Reopens the segments that the saved progress describes, and removes stale files.
+    pub(super) async fn resume(&mut self) -> Result<(), StageError> {
+        let path = self.dir.join(layout::STAGED_FILE);
+        let max_bytes = crate::limits::MAX_LIST_BYTES * 4;
+        let names = disk::list_dir(&self.dir).await?;
+        if names.is_empty() {
+            return Ok(());
+        }
+
+        let progress = match disk::read_small(&path, max_bytes).await? {
+            Some(bytes) => Progress::decode(&path, &bytes)?,
+            None => Progress::default(),
+        };
+
+        let saved_ids: BTreeSet<_> = progress.segments.iter().map(|saved| saved.id()).collect();
+        for name in &names {
+            let is_stale = match parse_file_name(name) {
+                // If this segment stayed, the installed log could recover its unverified bytes.
+                Some(id) => !saved_ids.contains(&id),
+                // The small files are left from an install that was abandoned or rolled back. The
+                // next install assumes that it creates them, and must not inherit their contents.
+                None => {
+                    [LIST_FILE, META_FILE, ACKED_FILE].contains(&name.as_str())
+                        || Path::new(name).extension().is_some_and(|e| e == "tmp")
+                }
+            };
+            if is_stale {
+                disk::remove_file(&self.dir.join(name)).await?;
+            }
+        }
+
+        for saved_segment in &progress.segments {
+            let path = self.dir.join(file_name(saved_segment.id()));
+
+            // A segment whose file is missing or too short must be copied again. Its saved digest
+            // would match the source although the bytes are gone.
+            if !disk::exists(&path).await? {
+                continue;
+            }
+            let file = DiskFile::open(&path).await?;
+            if file.len()? < saved_segment.totals().len {
+                continue;
+            }
+
+            let ident = self.ident(saved_segment.id());
+            let mut segment = StagedSegment::resume(ident, file, saved_segment.totals()).await?;
+            if let Some((len, digest)) = saved_segment.staged {
+                segment.resume_inside_group(len, digest).await?;
+            }
+            self.segments.push(segment);
+        }
+
+        self.segments.sort_by_key(StagedSegment::id);
+        self.marks = progress.marks();
+        self.drop_high_marks();
+        Ok(())
+    }
+}
