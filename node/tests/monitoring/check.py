@@ -12,6 +12,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
+import manual
 from rig import ROOT, RULES, RUN, Node, Prometheus, Server, narad, request, wait_for
 
 CLUSTER = n1, n2, n3 = [Node("n1"), Node("n2"), Node("n3")]
@@ -250,6 +251,7 @@ def everything_asked_for_exists() -> None:
 
 def main() -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    manual.lists_every_alert()
     try:
         start()
         healthy_cluster_is_quiet()
@@ -258,6 +260,8 @@ def main() -> None:
         disks_and_clocks_fail()
         quorum_is_lost()
         everything_asked_for_exists()
+        manual.lists_every_metric(prometheus)
+        manual.queries_have_data(prometheus)
     except Exception:
         for log in sorted(RUN.glob("*/log")):
             print(f"--- {log}", *log.read_text().splitlines()[-8:], sep="\n")
