@@ -116,7 +116,7 @@ block() { awk -v wanted="$1" '/^```/ { inside = $0 == "```sh" && ++count == want
 with_failure() {
   rm -f called
   # shellcheck disable=SC2016
-  failing="$2" backup=name deaths=1 timeout 10 bash -c '
+  failing="$2" backup=name timeout 10 bash -c '
     step() { echo "${BASH_LINENO[1]}" >>called && ((BASH_LINENO[1] != failing)) && echo saved; }
     ssh() { step; }; scp() { step; }; narad() { step; }; prepare() { step; }
     source "$0"' "$1" >/dev/null
@@ -231,6 +231,9 @@ workstation() {
   for n in 1 2 3 4 5; do boot "$n"; done
   cp "$DOCS"/narad{,-worker}.service .
   sed -n 's/^<!-- test: \(.*\) -->$/\1/p; /^ *```sh$/,/^ *```$/{/```/!p}' "$DOCS"/guides/{cluster,drain,handbook}.md >commands
+  # An operator copies this number from the dry run. It varies, since a slow restart counts as a death too.
+  # shellcheck disable=SC2016
+  sed -i 's/--deaths [0-9]\+/--deaths $deaths/' commands
   set -x
   source commands
 }

@@ -21,12 +21,22 @@ const DAY_MS: u64 = 24 * 3_600_000;
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Block {
     Create,
+    ListLoss,
     Forget,
     Save,
     ProduceAll,
     CreateAnew,
     ProduceByTime,
     ProduceByPartition,
+}
+
+impl Block {
+    fn commands(self) -> &'static str {
+        let blocks: Vec<&str> = GUIDE.split("```sh\n").skip(1).collect();
+        assert_eq!(blocks.len(), Self::ProduceByPartition as usize + 1);
+        let (commands, _) = blocks[self as usize].split_once("```").unwrap();
+        commands
+    }
 }
 
 struct Job {
@@ -72,10 +82,10 @@ impl Drill {
 
     /// Runs a block of the guide, and returns what it printed.
     fn follow(&self, block: Block) -> String {
-        let blocks: Vec<&str> = GUIDE.split("```sh\n").skip(1).collect();
-        assert_eq!(blocks.len(), Block::ProduceByPartition as usize + 1);
-        let (commands, _) = blocks[block as usize].split_once("```").unwrap();
+        self.run_in_shell(block.commands())
+    }
 
+    fn run_in_shell(&self, commands: &str) -> String {
         let lost: Vec<String> = (0..self.owners.len())
             .filter(|&index| self.owners[index] == LOST_NODE)
             .map(|index| index.to_string())
@@ -92,7 +102,7 @@ impl Drill {
         narad_launch::process::limit_time(&mut shell, HANG);
 
         let output = shell.output().unwrap();
-        assert!(output.status.success(), "{block:?}: {}", text(&output));
+        assert!(output.status.success(), "{commands}: {}", text(&output));
         text(&output)
     }
 
@@ -239,7 +249,13 @@ impl Drill {
         std::fs::remove_dir_all(&self.cluster.node(LOST_NODE).dir).unwrap();
         wait_dead(&mut self.cluster, 0, LOST_NODE);
 
-        self.follow(Block::Forget);
+        // The guide tells its reader to take the number of deaths from the dry run.
+        let loss = self.follow(Block::ListLoss);
+        let (_, rest) = loss.split_once("--deaths ").expect(&loss);
+        let (deaths, _) = rest.split_once(' ').expect(&loss);
+        let (forget, _) = Block::Forget.commands().split_once("--deaths ").unwrap();
+        self.run_in_shell(&format!("{forget}--deaths {deaths}"));
+
         self.wait_served();
         self.follow(Block::Save);
     }
