@@ -1,11 +1,25 @@
-//! Decides when a move ends its catch-up (copying while the source serves) and freezes the
-//! partition. The *tail* is the bytes not yet copied.
+//! Decides when a move stops catching up and freezes the partition.
 //!
-//! B is the copy bandwidth and W the partition's write rate.
+//! The *tail* is the part of the log that the target has not copied yet. The partition takes no
+//! appends while the last tail is copied, so that tail should be short. The target shortens the
+//! tail by copying in *passes* while the source still appends. With a copy bandwidth B and a write
+//! rate W, a pass over T bytes leaves a new tail of T * W / B bytes.
 //!
-//! Invariants: every catch-up ends, and no single pass makes it give up. If the tail does not
-//! shrink, the source is asked once to steer records away; if that does not help, the catch-up
-//! stops, because more passes would only grow the tail.
+//! If W is below B, the tail shrinks until it can be copied within the freeze budget, and the move
+//! has *converged*. Otherwise the catch-up has *stalled*: it would never end, and further passes
+//! could only lengthen the freeze. The target then asks the source to *steer* new records to the
+//! topic's other partitions, which lowers W. If steering does not help, the target freezes anyway.
+//! That loses nothing, but the freeze lasts T / B.
+//!
+//! ```text
+//!             stall                 second stall, or the source does not steer
+//!  copying ----------> steering ------------------------------------------------> NotConverged
+//!     |                   |
+//!     +-------------------+------ the tail fits the freeze budget --------------> Converged
+//! ```
+//!
+//! Real writers are bursty, so a stall is judged by the trend over several passes. A move that gave
+//! up after one bad pass would freeze just when a burst had made the tail long.
 
 use super::Steer;
 use crate::defaults::{
@@ -16,37 +30,37 @@ use crate::defaults::{
 
 /// A smaller pass does not measure bandwidth, because round trips dominate its time.
 const SAMPLE_MIN_BYTES: u64 = 1 << 20;
-/// The uncopied bytes at which a move may freeze while its bandwidth is unmeasured: about what one
-/// round trip carries.
+/// The longest tail that counts as converged while the bandwidth is unmeasured. This is about what
+/// one round trip carries.
 const LAG_BOUND_UNMEASURED_BYTES: u64 = 256 << 10;
-/// The floor of the computed limit on uncopied bytes at which a move may freeze: one block.
+/// A tail of one block counts as converged however low the measured bandwidth is.
 const LAG_BOUND_MIN_BYTES: u64 = 4 << 10;
 
 /// A first pass shorter than this many round trips shows no trend, because TCP's slow start takes
 /// up to ten of them.
 const SLOW_START_PASS_TRIPS: u64 = 100;
 
-/// A catch-up has stalled after this many consecutive copy passes that do not reduce the uncopied
-/// bytes.
+/// A catch-up has stalled after this many consecutive passes that do not shrink the tail.
 const FLAT_PASSES: u32 = 3;
-/// A catch-up has stalled after this many consecutive passes that grow the uncopied bytes by a
-/// tenth. The limit is low, because the growth compounds.
+/// A catch-up has stalled after this many consecutive passes that grow the tail by about a tenth or
+/// more. The limit is low, because the growth compounds.
 const GROWING_PASSES: u32 = 2;
-/// If the uncopied tail shrinks by this factor, writes are proven slower than the copy; later
-/// growth by this factor is a burst.
+/// A tail that has shrunk by this factor shows that the writer is slower than the copy. Later
+/// growth by this factor is taken for a burst.
 const CLEAR_FACTOR: u64 = 2;
-/// Copy passes needed before writes count as proven slower than the copy, because one lull of a
-/// faster writer also shrinks the uncopied tail.
+/// The passes needed before a shrunken tail counts as such evidence, because a single lull of a
+/// faster writer also shrinks the tail.
 const CLEAR_PASSES: u32 = 10;
-/// The intended duration of a short copy pass. Passes are short while the source diverts writes, so
-/// that the end of the diversion is noticed soon.
+/// The intended duration of a short pass. Passes are short while the source steers, so that the
+/// target notices soon when the steering has ended.
 const SHORT_PASS_MS: u64 = 500;
-/// After a pass that did not shrink the tail, the next is a probe: a short pass of at least the
-/// tail divided by this. A whole pass would multiply the freeze by the ratio of write rate to
-/// bandwidth just to confirm the trend.
+/// A pass that did not shrink the tail is followed by a *probe*, which copies the tail divided by
+/// this number, or a short pass if that is more. A full pass would multiply the tail, and with it
+/// the freeze, by W / B just to confirm the trend.
 const PROBE_SHARE: u64 = 8;
-/// While writes are diverted, an uncopied tail that takes longer than this to copy is exempt from
-/// the rate limit, as it would be in the freeze.
+/// A tail that takes longer than this to copy is exempt from the throttle while the source steers.
+/// The steering could otherwise run out and leave the rest to the freeze, which is not throttled
+/// either.
 const STEERED_THROTTLED_MS: u64 = WRITE_STEERING_MAX_MS * 3 / 4;
 
 const _: () = {
@@ -114,6 +128,7 @@ struct Stalled {
     why: CatchUpStallReason,
     /// The diversion of writes to request from the source; `None` once the source has declined.
     steer: Option<Steer>,
+    /// Whether the tail at the stall was too long to copy within [`STEERED_THROTTLED_MS`].
     unthrottled: bool,
 }
 
@@ -122,29 +137,32 @@ struct Stalled {
 pub struct CatchUpTracker {
     limits: CatchUpLimits,
     passes: u32,
-    previous: Option<u64>,
+    /// The tail at the last decision, in bytes; `None` if the next tail is not comparable with it.
+    previous_tail: Option<u64>,
     stalled: Option<Stalled>,
-    /// Consecutive passes that did not shrink the uncopied tail, and (below) that grew it.
+    /// Consecutive passes that did not shrink the tail.
     flat_passes: u32,
+    /// Consecutive passes that clearly grew the tail.
     growing_passes: u32,
-    /// The latest copy pass did not shrink the uncopied tail, so the next is a short trial pass.
+    /// The latest pass did not shrink the tail, so the next pass is a probe.
     probe_next: bool,
     /// Bytes that the latest pass left for the next because of [`Self::pass_max_bytes`].
-    deferred: u64,
-    measured: Option<u64>,
+    deferred_bytes: u64,
+    /// The bandwidth of the latest pass that was large enough to measure it.
+    bytes_per_s: Option<u64>,
     /// The shortest call to the source so far.
     round_trip_us: Option<u64>,
     /// Bytes copied by all passes.
-    copied: u64,
+    copied_bytes: u64,
     /// Bytes written at the source during all copy passes.
-    written: u64,
+    written_bytes: u64,
     /// The uncopied tail before the first pass, in bytes.
-    first: Option<u64>,
+    first_tail: Option<u64>,
     /// The shortest tail so far, in bytes.
-    shortest: Option<u64>,
+    shortest_tail: Option<u64>,
     /// Passes since the shortest tail that did not shrink the uncopied tail.
     unproductive_passes: u32,
-    /// The copy passes since the shortest uncopied tail that left the tail well above that minimum.
+    /// How many of the unproductive passes left a tail well above the shortest tail.
     burst_passes: u32,
 }
 
@@ -162,18 +180,19 @@ impl CatchUpTracker {
     pub fn restart(&mut self) {
         *self = Self {
             limits: self.limits,
-            measured: self.measured,
+            bytes_per_s: self.bytes_per_s,
             round_trip_us: self.round_trip_us,
             ..Self::default()
         };
     }
 
-    /// Notes a pause between passes, so that the next tail does not count toward the trend.
+    /// Excludes the next tail from the trend. The tail grows while the target pauses, which would
+    /// otherwise look like a writer that is faster than the copy.
     pub fn record_pause(&mut self) {
-        self.previous = None;
+        self.previous_tail = None;
     }
 
-    /// Drops the measurements, keeping only the stall and whether any pass was made.
+    /// Drops the measurements, so that model checks can merge states that differ only in timing.
     pub(super) fn without_timing_state(&self) -> Self {
         Self {
             passes: self.passes.min(1),
@@ -189,60 +208,70 @@ impl CatchUpTracker {
 
     /// The copy bandwidth, from the latest pass that was large enough to measure it.
     pub fn bytes_per_s(&self) -> Option<u64> {
-        self.measured
+        self.bytes_per_s
     }
 
-    /// A call to the source took `us`.
+    /// Records the duration of a call to the source. The shortest call is the best estimate of the
+    /// round trip, because queueing only ever adds time.
     pub fn record_round_trip(&mut self, us: u64) {
-        self.round_trip_us = Some(self.round_trip_us.map_or(us, |known| known.min(us)));
+        let shortest_us = self.round_trip_us.unwrap_or(us);
+        self.round_trip_us = Some(shortest_us.min(us));
     }
 
-    /// A pass copied `bytes` in `elapsed_us`.
+    /// Records that a pass has copied `bytes` in `elapsed_us`.
     pub fn record_copy_pass(&mut self, bytes: u64, elapsed_us: u64) {
+        // A short first pass runs below the link's bandwidth because of TCP's slow start. It could
+        // make a slow writer look faster than the copy, so the trend begins after that pass.
         let round_trip_us = self.round_trip_us.unwrap_or(0);
         if self.passes == 0 && elapsed_us / SLOW_START_PASS_TRIPS < round_trip_us {
-            self.previous = None;
-            self.first = None;
-            self.shortest = None;
+            self.previous_tail = None;
+            self.first_tail = None;
+            self.shortest_tail = None;
         }
+
         self.passes = self.passes.saturating_add(1);
         if bytes >= SAMPLE_MIN_BYTES {
             let rate = u128::from(bytes) * 1_000_000 / u128::from(elapsed_us.max(1));
-            self.measured = Some(u64::try_from(rate).unwrap_or(u64::MAX));
+            self.bytes_per_s = Some(u64::try_from(rate).unwrap_or(u64::MAX));
         }
     }
 
     /// The largest tail that may be left to the freeze, in bytes.
     pub fn max_lag_for_freeze(&self) -> u64 {
-        let most = self.limits.lag_bound_max_bytes;
-        // A freeze takes three round trips whatever its tail, so a wide link allows for half of
-        // one.
-        let budget_ms = self
-            .limits
-            .freeze_budget_ms
-            .max(self.round_trip_us.unwrap_or(0) / 2_000);
-        let bound = self.measured.map_or(LAG_BOUND_UNMEASURED_BYTES, |rate| {
-            rate.saturating_mul(budget_ms) / 1_000
-        });
-        bound.max(LAG_BOUND_MIN_BYTES).min(most)
+        // A freeze takes three round trips even without a tail. On a link with high latency,
+        // another half of a round trip adds little, and the configured budget may be out of reach.
+        let half_round_trip_ms = self.round_trip_us.unwrap_or(0) / 2_000;
+        let budget_ms = self.limits.freeze_budget_ms.max(half_round_trip_ms);
+
+        let bound = match self.bytes_per_s {
+            Some(rate) => rate.saturating_mul(budget_ms) / 1_000,
+            None => LAG_BOUND_UNMEASURED_BYTES,
+        };
+        bound
+            .max(LAG_BOUND_MIN_BYTES)
+            .min(self.limits.lag_bound_max_bytes)
     }
 
-    /// Decides on the remaining `tail` bytes. Call once before each pass, the first time with the
-    /// whole size to copy.
+    /// Decides what to do about the remaining `tail` bytes. Call this exactly once before each
+    /// pass, because each call counts towards the trend. The first tail is the whole size to copy.
     pub fn decide_copy_or_freeze(&mut self, tail: u64) -> CatchUpDecision {
+        // `record_tail` needs the deferred bytes of the previous pass, so it has to come first.
         self.record_tail(tail);
-        self.deferred = self
-            .pass_max_bytes()
-            .map_or(0, |max_bytes| tail.saturating_sub(max_bytes));
+        self.deferred_bytes = match self.pass_max_bytes() {
+            Some(max_bytes) => tail.saturating_sub(max_bytes),
+            None => 0,
+        };
 
-        // Nothing is measured before the first pass, so any data is first copied unfrozen.
+        // Before the first pass, nothing shows that the copy works or how fast it is. Even a small
+        // partition is therefore copied once without a freeze.
         if tail == 0 || (self.passes > 0 && tail <= self.max_lag_for_freeze()) {
             return CatchUpDecision::Converged;
         }
 
-        match (self.stalled, self.stall(tail)) {
+        match (self.stalled, self.stall_reason(tail)) {
             (None, None) => CatchUpDecision::Continue,
-            // The first stall: count anew, with unkeyed records diverted to other partitions.
+            // This is the first stall. Steering changes the write rate, so the trend starts again.
+            // Records with a key stay for now, because steering them interrupts their order.
             (None, Some(why)) => {
                 let passes = self.passes;
                 self.restart();
@@ -254,7 +283,7 @@ impl CatchUpTracker {
                 });
                 CatchUpDecision::Steer { why }
             }
-            // The source has declined to divert, or the copy has stalled in spite of it.
+            // The source has declined to steer, or the copy has stalled in spite of the steering.
             (
                 Some(Stalled {
                     why, steer: None, ..
@@ -263,7 +292,8 @@ impl CatchUpTracker {
             )
             | (Some(_), Some(why)) => CatchUpDecision::NotConverged { why },
             (Some(stalled), None) => {
-                // The other half of the time for which writes are diverted is left for the handoff.
+                // Records with a key may be steered only briefly. That begins once the tail can be
+                // copied in half of the allowed time, which leaves the other half for the handoff.
                 if tail <= self.bytes_in(KEYED_WRITE_STEERING_MAX_MS / 2) {
                     self.stalled = Some(Stalled {
                         steer: Some(Steer::All),
@@ -275,8 +305,7 @@ impl CatchUpTracker {
         }
     }
 
-    /// The diversion of new records to other partitions that the target should request from the
-    /// source.
+    /// Which new records the target should ask the source to steer to other partitions, if any.
     pub fn write_steering_to_request(&self) -> Option<Steer> {
         self.stalled?.steer
     }
@@ -288,13 +317,20 @@ impl CatchUpTracker {
         }
     }
 
-    /// The size limit of the next copy pass, if it is a short trial or writes are being diverted.
+    /// The size limit of the next pass, if that pass is a probe or the source is steering.
     pub fn pass_max_bytes(&self) -> Option<u64> {
-        let least = match self.stalled {
-            Some(_) => 0,
-            None => self.previous.filter(|_| self.probe_next)? / PROBE_SHARE,
+        let min_bytes = if self.stalled.is_some() {
+            0
+        } else if self.probe_next {
+            self.previous_tail? / PROBE_SHARE
+        } else {
+            return None;
         };
-        Some((self.bytes_in(SHORT_PASS_MS).max(least) / SAMPLE_MIN_BYTES).max(1) * SAMPLE_MIN_BYTES)
+
+        // The limit is at least one sample, so that the pass still measures the bandwidth.
+        let bytes = self.bytes_in(SHORT_PASS_MS).max(min_bytes);
+        let samples = (bytes / SAMPLE_MIN_BYTES).max(1);
+        Some(samples * SAMPLE_MIN_BYTES)
     }
 
     /// Whether passes are exempt from the rate limit.
@@ -304,28 +340,30 @@ impl CatchUpTracker {
 
     /// The bytes that can be copied in `ms` at the measured bandwidth; 0 until that is measured.
     fn bytes_in(&self, ms: u64) -> u64 {
-        self.measured.unwrap_or(0).saturating_mul(ms) / 1_000
+        self.bytes_per_s.unwrap_or(0).saturating_mul(ms) / 1_000
     }
 
     /// Updates the stall counters with the uncopied bytes that the latest pass left.
     fn record_tail(&mut self, tail: u64) {
-        self.first.get_or_insert(tail);
-        if let Some(previous_tail) = self.previous.replace(tail) {
-            // Bytes that the pass left out on purpose are in both tails, and count in neither.
-            let copied = previous_tail.saturating_sub(self.deferred);
-            let written = tail.saturating_sub(self.deferred);
-            self.copied = self.copied.saturating_add(copied);
-            self.written = self.written.saturating_add(written);
+        self.first_tail.get_or_insert(tail);
+        if let Some(previous_tail) = self.previous_tail.replace(tail) {
+            // The bytes that a short pass left out are part of both tails. Counting them would
+            // bring the ratio close to one, and make a successful short pass look like a stall.
+            let copied = previous_tail.saturating_sub(self.deferred_bytes);
+            let written = tail.saturating_sub(self.deferred_bytes);
+            self.copied_bytes = self.copied_bytes.saturating_add(copied);
+            self.written_bytes = self.written_bytes.saturating_add(written);
 
-            let is_flat = !at_most(written, copied, CONVERGING_WRITE_RATE_PERCENT);
-            let has_grown = at_most(copied, written, CATCH_UP_PROGRESS_PERCENT);
-            // A short trial pass may fall between two write bursts, so only a full pass resets the
-            // stall count.
-            let keeps_count = self.deferred > 0 && self.stalled.is_none();
+            let is_flat = !is_at_most_percent(written, copied, CONVERGING_WRITE_RATE_PERCENT);
+            let has_grown = is_at_most_percent(copied, written, CATCH_UP_PROGRESS_PERCENT);
+
+            // A probe may fall between two bursts of a fast writer, so a good probe does not end a
+            // streak. While the source steers, all passes are short, and any good pass ends it.
+            let was_probe = self.deferred_bytes > 0 && self.stalled.is_none();
             let next_streak = |passes: u32, is_continued: bool| {
                 if is_continued {
                     passes.saturating_add(1)
-                } else if keeps_count {
+                } else if was_probe {
                     passes
                 } else {
                     0
@@ -335,50 +373,75 @@ impl CatchUpTracker {
             self.growing_passes = next_streak(self.growing_passes, has_grown);
             self.probe_next = is_flat;
 
-            self.unproductive_passes = self.unproductive_passes.saturating_add(is_flat.into());
-            let is_burst = is_flat && self.is_well_above_shortest(tail);
-            self.burst_passes = self.burst_passes.saturating_add(is_burst.into());
+            if is_flat {
+                self.unproductive_passes = self.unproductive_passes.saturating_add(1);
+                if self.is_well_above_shortest(tail) {
+                    self.burst_passes = self.burst_passes.saturating_add(1);
+                }
+            }
         }
 
-        // A clearly shorter tail is progress, and starts the count of wasted passes anew.
+        // Progress restarts the count, so a large partition may take as many passes as it needs.
+        // Only a clearly shorter tail is progress, or tiny gains could prolong the catch-up almost
+        // without limit.
         if self
-            .shortest
-            .is_none_or(|shortest| at_most(tail, shortest, CATCH_UP_PROGRESS_PERCENT))
+            .shortest_tail
+            .is_none_or(|shortest| is_at_most_percent(tail, shortest, CATCH_UP_PROGRESS_PERCENT))
         {
-            self.shortest = Some(tail);
+            self.shortest_tail = Some(tail);
             self.unproductive_passes = 0;
             self.burst_passes = 0;
         }
     }
 
     fn is_well_above_shortest(&self, tail: u64) -> bool {
-        self.shortest
+        self.shortest_tail
             .is_some_and(|best| tail > best.saturating_mul(CLEAR_FACTOR))
     }
 
-    fn stall(&self, tail: u64) -> Option<CatchUpStallReason> {
-        // The sums alone would lose this evidence: passes over a tail that round trips sustain
-        // bring their ratio ever closer to one.
-        let has_shrunk =
-            self.passes >= CLEAR_PASSES && self.is_well_above_shortest(self.first.unwrap_or(0));
-        let writer_is_slower = self.copied >= SAMPLE_MIN_BYTES
-            && (has_shrunk || at_most(self.written, self.copied, CONVERGING_WRITE_RATE_PERCENT));
-        let burst = writer_is_slower && tail < CATCH_UP_BURST_MAX_BYTES;
-        let trend = self.flat_passes >= FLAT_PASSES || self.growing_passes >= GROWING_PASSES;
-        if trend && !burst {
+    /// Why further passes are useless, or `None` if they may still shrink the tail.
+    fn stall_reason(&self, tail: u64) -> Option<CatchUpStallReason> {
+        // The totals of written and copied bytes normally show whether the writer is slower. But
+        // the writes during each round trip keep a short tail from shrinking further, and many
+        // passes over such a tail bring the ratio of the totals close to one. A tail that was once
+        // far below the first tail therefore counts as evidence too.
+        let has_shrunk = self.passes >= CLEAR_PASSES
+            && self.is_well_above_shortest(self.first_tail.unwrap_or(0));
+        let writer_is_slower = self.copied_bytes >= SAMPLE_MIN_BYTES
+            && (has_shrunk
+                || is_at_most_percent(
+                    self.written_bytes,
+                    self.copied_bytes,
+                    CONVERGING_WRITE_RATE_PERCENT,
+                ));
+
+        // The copy will catch up with the burst of a slower writer, so a burst is not a stall. The
+        // size limit covers a writer that has become faster for good.
+        let is_burst = writer_is_slower && tail < CATCH_UP_BURST_MAX_BYTES;
+        let is_not_shrinking =
+            self.flat_passes >= FLAT_PASSES || self.growing_passes >= GROWING_PASSES;
+        if is_not_shrinking && !is_burst {
             return Some(CatchUpStallReason::TailNotShrinking);
         }
-        // A burst may drain before the cap applies. A tail that keeps growing is no burst.
-        let drains = burst
+
+        // The limit on passes ends the remaining cases, such as a tail that alternately grows and
+        // shrinks. Stopping in the middle of a burst would leave the whole burst to the freeze, so
+        // the burst is copied first. That exception is limited too, or repeated bursts would
+        // postpone the freeze for ever.
+        let should_outlast_burst = is_burst
             && self.is_well_above_shortest(tail)
             && self.burst_passes <= self.limits.passes_max / 2;
-        let capped = self.probe_next && self.unproductive_passes >= self.limits.passes_max;
-        (capped && !drains).then_some(CatchUpStallReason::Passes)
+        let is_at_limit = self.probe_next && self.unproductive_passes >= self.limits.passes_max;
+        if is_at_limit && !should_outlast_burst {
+            return Some(CatchUpStallReason::Passes);
+        }
+
+        None
     }
 }
 
 /// Whether `part` is at most `percent` percent of `whole`.
-fn at_most(part: u64, whole: u64, percent: u64) -> bool {
+fn is_at_most_percent(part: u64, whole: u64, percent: u64) -> bool {
     u128::from(part) * 100 <= u128::from(whole) * u128::from(percent)
 }
 

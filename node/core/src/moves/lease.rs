@@ -1,18 +1,41 @@
-//! The lease under which the owner of a moving partition appends.
+//! The write lease, which stops the source of a move from appending when it is cut off.
 //!
-//! Invariants: a lease runs from the sending of the heartbeat that earned it, and counts only once
-//! the commit index in the answer is applied here (rule R10). So a lagging old owner never holds a
-//! fresh lease on a partition that it has lost.
+//! If the source stays dead, the target is promoted without the source's consent. But a source that
+//! seems dead may only be cut off from the leader, and still be reachable by producers. It would go
+//! on confirming records that the new owner does not have. The owner of a moving partition may
+//! therefore append only while it holds a lease, which the leader renews in each heartbeat
+//! response. The lease is shorter than the silence after which a node is marked dead. It is
+//! unrelated to a consumer's lease on a record.
+//!
+//! ```text
+//!  heartbeat      response arrives       entry N is                send time +
+//!  is sent        with commit index N    applied here              lease length
+//!  ----+---------------+--------------------+--------------------------+------> time
+//!                      |<---- pending ----->|<---- allows appends ---->|
+//! ```
+//!
+//! The lease is timed from when the heartbeat was sent, so a delayed response cannot extend it. A
+//! renewal takes effect only after this node has applied the leader's commit index, because those
+//! entries may have given the partition away. Otherwise a source that returns after a promotion
+//! would combine a new lease with old metadata, and append to a partition that it has lost.
 
 use crate::ids::{MonoMs, RaftIndex};
 
-/// The move lease of one shard, or of any other reader of the applied metadata. It covers all
-/// partitions of the shard.
+/// A node's write lease. One lease covers all moving partitions of the node.
 #[derive(Clone, Debug, Default, Hash)]
 pub struct MoveWriteLease {
+    /// The Raft index up to which this node has applied the metadata.
     applied: RaftIndex,
+    /// The latest expiry among the renewals that have taken effect.
     until: MonoMs,
-    pending: Option<(RaftIndex, MonoMs)>,
+    pending: Option<PendingRenewal>,
+}
+
+/// A renewal that takes effect once this node has applied `commit_index`.
+#[derive(Clone, Copy, Debug, Hash)]
+struct PendingRenewal {
+    commit_index: RaftIndex,
+    until: MonoMs,
 }
 
 impl MoveWriteLease {
@@ -21,34 +44,44 @@ impl MoveWriteLease {
         Self::default()
     }
 
-    /// Records a heartbeat answer that grants a lease until `until` (sending time plus lease
-    /// length), with the leader's commit index. Not called for answers without a lease.
+    /// Records a heartbeat response that grants a lease. `until` is the heartbeat's send time plus
+    /// the length of the lease, and `commit_index` is the leader's commit index in the response.
     pub fn record_renewal(&mut self, until: MonoMs, commit_index: RaftIndex) {
         if commit_index <= self.applied {
+            // Responses can arrive out of order, and a late response must not shorten the lease.
             self.until = self.until.max(until);
             return;
         }
-        // One pending lease is enough. The newest replaces an older one, unless the older one needs
-        // a lower index.
-        match self.pending {
-            Some((index, _)) if index < commit_index => {}
-            _ => self.pending = Some((commit_index, until)),
+
+        // Keep the renewal that will take effect first. If each response replaced the pending
+        // renewal, a node that always lags by one heartbeat would never get a lease. Dropping a
+        // renewal is safe, because the lease can then only expire earlier.
+        if let Some(pending) = self.pending
+            && pending.commit_index < commit_index
+        {
+            return;
         }
+        self.pending = Some(PendingRenewal {
+            commit_index,
+            until,
+        });
     }
 
-    /// Records that metadata up to `index` is applied here and has been fed to every partition.
+    /// Records that the metadata up to `index` is applied here. The shards must already be able to
+    /// see that metadata, or they could use the renewed lease with an outdated assignment.
     pub fn record_applied_index(&mut self, index: RaftIndex) {
         self.applied = self.applied.max(index);
-        if let Some((wanted, until)) = self.pending
-            && wanted <= self.applied
+
+        if let Some(pending) = self.pending
+            && pending.commit_index <= self.applied
         {
-            self.until = self.until.max(until);
+            self.until = self.until.max(pending.until);
             self.pending = None;
         }
     }
 
     /// The time until which the owner of a moving partition may append. Compare it with a clock
-    /// that counts suspend.
+    /// that keeps running while the machine is suspended, because the leader's clock does not stop.
     pub fn valid_until(&self) -> MonoMs {
         self.until
     }
@@ -56,19 +89,24 @@ impl MoveWriteLease {
     /// A copy with times relative to `now`, for model checks; see [`MonoMs::rebased`]. An expired
     /// lease equals one that was never granted.
     pub fn with_normalized_times(&self, now: MonoMs) -> Self {
-        let live = |until: MonoMs| until > now;
-        Self {
+        let mut normalized = Self {
             applied: self.applied,
-            until: MonoMs(if live(self.until) {
-                self.until.rebased(now).0
-            } else {
-                0
-            }),
-            pending: self
-                .pending
-                .filter(|(_, until)| live(*until))
-                .map(|(index, until)| (index, until.rebased(now))),
+            until: MonoMs(0),
+            pending: None,
+        };
+
+        if self.until > now {
+            normalized.until = self.until.rebased(now);
         }
+        if let Some(pending) = self.pending
+            && pending.until > now
+        {
+            normalized.pending = Some(PendingRenewal {
+                until: pending.until.rebased(now),
+                ..pending
+            });
+        }
+        normalized
     }
 }
 

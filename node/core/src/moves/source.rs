@@ -1,14 +1,42 @@
-//! The source's state machine in a partition move: when appends are allowed, when the partition
-//! freezes, and what ends the freeze.
+//! The source's side of a move, which decides when the partition's owner may append.
 //!
-//! Invariants:
-//! * once the capture (the final manifest) is sent, nothing is appended until the cancel of that
-//!   same handoff is applied here; time alone never reopens the partition;
-//! * while the applied assignment names a target, or a copy session is open, appends and their acks
-//!   need a running lease (rules R8, R13);
-//! * consuming stops only when the ownership change is applied here;
-//! * an owner that opens while a handoff is recorded starts frozen, whether or not it had captured.
+//! The target takes over with exactly the records in the *capture*, the source's final manifest. A
+//! record that the source confirmed after the capture would be missing at the new owner. Yet the
+//! source cannot stop for good at the capture, because the target may fail before it takes over.
+//!
+//! Raft decides between the two outcomes. The target records a *handoff* in the metadata before it
+//! asks for a freeze. The handoff ends either with the *flip*, which changes the owner, or with a
+//! cancellation, which makes that flip impossible. The source keeps a *gate* in front of its
+//! appends, and reopens the gate only when it has applied the cancellation.
+//!
+//! ```text
+//!    +------> Open                                                   appends are allowed
+//!    |         | a handoff is applied
+//!    |         v
+//!    +---- Recorded
+//!    |         | freeze request
+//!  . | . . . . | . . . . . . . . . . . . . . . . . . . . . . . . . . . . . . . . . . . .
+//!    |         v       freeze request                        Closed: appends are refused
+//!    +---- Settling <------------------ Reopened <--- restart during a handoff
+//!    |         | no append is in flight    |
+//!    |         v                           |
+//!    +---- Captured                        |
+//!    |                                     |
+//!    +-------------------------------------+
+//!   the handoff's cancellation is applied
+//!
+//!   In every state, applying a flip or the topic's deletion ends the ownership for good.
+//! ```
+//!
+//! A timeout never reopens the gate, because a slow target could still commit its flip afterwards.
+//! The timeout only makes the source propose the cancellation.
+//!
+//! The gate does not cover a forced promotion, in which the target takes over without asking the
+//! source. For that case, appends also need a [write lease](super::lease) throughout the move.
+//!
+//! The transitions of the gate are in `source/freeze.rs`.
 
+mod freeze;
 mod messages;
 
 pub use messages::{
@@ -21,17 +49,18 @@ use crate::ids::{CopyId, Epoch, HandoffId, MonoMs, MoveId, NodeId, RaftIndex};
 use crate::meta::{Assignment, MoveTarget};
 use alloc::vec::Vec;
 
-/// How long a Freeze may wait for its handoff to be applied here. It is then answered
-/// [`SourceRefusal::NotYet`], and the target asks again.
+/// How long a freeze request waits for more metadata when its handoff is not applied here yet. The
+/// request is then refused with [`SourceRefusal::NotYet`], and the target asks again.
 pub const FREEZE_APPLY_WAIT_MS: u64 = 2_000;
-/// A cancel that is not applied within this time is proposed again.
+/// A cancellation that is not applied within this time is proposed again.
 pub const HANDOFF_CANCEL_RETRY_MS: u64 = 2_000;
 
+/// Whether a handoff blocks appends. The module's documentation shows the transitions.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Gate {
     /// The metadata has no handoff for the partition, so it is not frozen.
     Open,
-    /// A handoff is recorded but no Freeze has arrived, so appends continue.
+    /// A handoff is recorded, but the target has not asked for the freeze, so appends continue.
     Recorded {
         handoff_id: HandoffId,
         since: MonoMs,
@@ -39,21 +68,24 @@ enum Gate {
     /// The partition is frozen for a handoff, so appends are refused.
     Closed {
         handoff_id: HandoffId,
-        progress: MonoMs,
+        /// When the gate closed, or when the target last renewed the freeze.
+        last_progress: MonoMs,
         stage: Stage,
     },
 }
 
+/// How far a frozen partition has come towards its capture.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Stage {
-    /// The partition was opened during a handoff, and the target has sent no Freeze request since.
+    /// The partition was opened during a handoff, and the target has not asked for a freeze since.
     Reopened,
-    /// Waiting for appends in flight.
+    /// Appends that began before the freeze are still in flight.
     Settling,
-    /// The final manifest has been sent to the target.
+    /// The capture has been sent to the target.
     Captured,
 }
 
+/// A freeze request that arrived before this node had applied its handoff from the Raft log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct EarlyFreeze {
     move_id: MoveId,
@@ -61,27 +93,31 @@ struct EarlyFreeze {
     until: MonoMs,
 }
 
-/// The owner's side of one partition, for one copy (epoch).
+/// The source's state machine for one partition in one ownership epoch.
 #[derive(Clone, Debug, Hash)]
 pub struct MoveSourceMachine {
     me: NodeId,
     copy: CopyId,
+    /// The Raft index of the newest metadata that this machine has seen.
     applied: RaftIndex,
-    owner: bool,
+    /// Once false, this stays false. A partition that moves back has a new epoch and a new machine.
+    is_owner: bool,
     target: Option<MoveTarget>,
     gate: Gate,
-    /// A Freeze request that waits until this node has applied its handoff from the Raft log.
-    early: Option<EarlyFreeze>,
+    early_freeze: Option<EarlyFreeze>,
+    /// The move whose copy session is open. A session does not survive a restart.
     session: Option<MoveId>,
     /// When cancelling the handoff may be proposed to Raft again.
-    cancel_again: Option<MonoMs>,
+    cancel_retry_at: Option<MonoMs>,
     freeze_ttl_ms: u64,
 }
 
 impl MoveSourceMachine {
-    /// Opens the owner's side of `copy` under the currently applied assignment, not an older
-    /// barrier result. It starts frozen if a handoff is recorded, and refuses everything if the
-    /// assignment names another owner or epoch.
+    /// Creates the machine for `copy`. The machine refuses everything if `assignment` names another
+    /// owner or epoch.
+    ///
+    /// `assignment` must be the currently applied one. The result of an earlier barrier could lack
+    /// a handoff that was recorded since.
     #[must_use]
     pub fn open(
         me: NodeId,
@@ -90,12 +126,19 @@ impl MoveSourceMachine {
         assignment: Option<&Assignment>,
         now: MonoMs,
     ) -> Self {
-        let owner = assignment.is_some_and(|a| a.owner == me && a.epoch == copy.epoch);
-        let target = assignment.and_then(|a| a.target.clone()).filter(|_| owner);
-        let gate = match target.as_ref().and_then(|t| t.handoff) {
+        let is_owner = assignment.is_some_and(|a| a.owner == me && a.epoch == copy.epoch);
+        let target = match assignment {
+            Some(assignment) if is_owner => assignment.target.clone(),
+            _ => None,
+        };
+
+        // The gate is not stored on disk, so this node cannot know whether it sent a capture before
+        // it restarted. If it did, the target may flip at any moment, and would lack any new
+        // record. A recorded handoff therefore means that the partition starts frozen.
+        let gate = match target.as_ref().and_then(|target| target.handoff) {
             Some(handoff_id) => Gate::Closed {
                 handoff_id,
-                progress: now,
+                last_progress: now,
                 stage: Stage::Reopened,
             },
             None => Gate::Open,
@@ -105,17 +148,17 @@ impl MoveSourceMachine {
             me,
             copy,
             applied: index,
-            owner,
+            is_owner,
             target,
             gate,
-            early: None,
+            early_freeze: None,
             session: None,
-            cancel_again: None,
+            cancel_retry_at: None,
             freeze_ttl_ms: MOVE_FREEZE_TIMEOUT_MS,
         }
     }
 
-    /// Sets how long a freeze may go without progress before the owner proposes its cancel.
+    /// Sets how long a handoff may go without progress before the owner proposes to cancel it.
     #[must_use]
     pub fn with_freeze_ttl_ms(mut self, freeze_ttl_ms: u64) -> Self {
         self.freeze_ttl_ms = freeze_ttl_ms;
@@ -133,7 +176,7 @@ impl MoveSourceMachine {
     /// # Errors
     /// [`AppendRefusal`]; nothing was appended.
     pub fn may_append(&self, now: MonoMs, lease_until: MonoMs) -> Result<(), AppendRefusal> {
-        if !self.owner {
+        if !self.is_owner {
             return Err(AppendRefusal::NotOwner);
         }
         if let Gate::Closed { handoff_id, .. } = self.gate {
@@ -145,8 +188,11 @@ impl MoveSourceMachine {
         Ok(())
     }
 
-    /// Checks that a durable append may be acknowledged (rule R8). A freeze that began meanwhile
-    /// does not matter, because the capture waits for appends in flight and contains them.
+    /// Checks that a durable append may be confirmed to its producer.
+    ///
+    /// The check in [`Self::may_append`] is not enough, because a write can stall for so long that
+    /// the target is promoted in the meantime. A freeze that began during the write does not
+    /// matter, because the capture waits for appends in flight and includes them.
     ///
     /// # Errors
     /// [`AppendConfirmRefusal`]; the record may or may not survive, so the sender must resend it.
@@ -155,7 +201,7 @@ impl MoveSourceMachine {
         now: MonoMs,
         lease_until: MonoMs,
     ) -> Result<(), AppendConfirmRefusal> {
-        if !self.owner {
+        if !self.is_owner {
             return Err(AppendConfirmRefusal::NotOwner);
         }
         if self.needs_write_lease() && now >= lease_until {
@@ -164,19 +210,22 @@ impl MoveSourceMachine {
         Ok(())
     }
 
-    /// Whether consumers are served: until the ownership change is applied here, also while frozen.
+    /// Whether consumers are served. A freeze does not stop consumers, because they add nothing to
+    /// the log. Their leases and acks reach the new owner in a separate handover.
     pub fn may_consume(&self) -> bool {
-        self.owner
+        self.is_owner
     }
 
     /// Whether appends are refused for a handoff.
     pub fn is_frozen(&self) -> bool {
-        self.owner && matches!(self.gate, Gate::Closed { .. })
+        self.is_owner && matches!(self.gate, Gate::Closed { .. })
     }
 
-    /// Whether appends need a write lease from the leader: the partition has a move target or an
-    /// open copy session (rule R13).
+    /// Whether appends need a write lease from the leader. A partition that is not moving needs no
+    /// lease, because it has no target that could be promoted.
     pub fn needs_write_lease(&self) -> bool {
+        // The session alone would not be enough. A restarted owner has forgotten the session, but
+        // the target still has a copy that can be promoted.
         self.target.is_some() || self.session.is_some()
     }
 
@@ -187,15 +236,20 @@ impl MoveSourceMachine {
 
     /// When [`MoveSourceInput::Tick`] is due next, if at all.
     pub fn next_deadline(&self) -> Option<MonoMs> {
-        if !self.owner {
+        if !self.is_owner {
             return None;
         }
-        let ttl = self
-            .handoff_progress()
-            .map(|(_, progress)| progress.plus_ms(self.freeze_ttl_ms))
-            .map(|due| self.cancel_again.map_or(due, |again| again.max(due)));
-        let early = self.early.map(|early| early.until);
-        match (ttl, early) {
+
+        let cancel_at = self.current_handoff().map(|handoff| {
+            let timeout_at = handoff.last_progress.plus_ms(self.freeze_ttl_ms);
+            match self.cancel_retry_at {
+                Some(retry_at) => retry_at.max(timeout_at),
+                None => timeout_at,
+            }
+        });
+        let refuse_at = self.early_freeze.map(|early| early.until);
+
+        match (cancel_at, refuse_at) {
             (Some(a), Some(b)) => Some(a.min(b)),
             (a, b) => a.or(b),
         }
@@ -203,18 +257,21 @@ impl MoveSourceMachine {
 
     /// A copy with times relative to `now`, for model checks; see [`MonoMs::rebased`].
     pub fn with_normalized_times(&self, now: MonoMs) -> Self {
-        let mut side = self.clone();
-        match &mut side.gate {
+        let mut machine = self.clone();
+        match &mut machine.gate {
             Gate::Open => {}
-            Gate::Recorded { since: at, .. } | Gate::Closed { progress: at, .. } => {
+            Gate::Recorded { since: at, .. }
+            | Gate::Closed {
+                last_progress: at, ..
+            } => {
                 *at = at.rebased(now);
             }
         }
-        if let Some(early) = &mut side.early {
+        if let Some(early) = &mut machine.early_freeze {
             early.until = early.until.rebased(now);
         }
-        side.cancel_again = side.cancel_again.map(|at| at.rebased(now));
-        side
+        machine.cancel_retry_at = machine.cancel_retry_at.map(|at| at.rebased(now));
+        machine
     }
 
     /// Takes one input and returns the effects to perform.
@@ -222,7 +279,7 @@ impl MoveSourceMachine {
         let mut effects = Vec::new();
         match input {
             MoveSourceInput::AssignmentApplied { index, assignment } => {
-                self.assignment(now, index, assignment.as_ref(), &mut effects);
+                self.on_assignment_applied(now, index, assignment.as_ref(), &mut effects);
             }
             MoveSourceInput::OpenSession {
                 epoch,
@@ -236,119 +293,106 @@ impl MoveSourceMachine {
             MoveSourceInput::Freeze {
                 move_id,
                 handoff_id,
-            } => self.freeze(now, move_id, handoff_id, &mut effects),
-            MoveSourceInput::Settled { handoff_id } => self.settled(handoff_id, &mut effects),
+            } => self.on_freeze_request(now, move_id, handoff_id, &mut effects),
+            MoveSourceInput::Settled { handoff_id } => {
+                self.on_appends_settled(handoff_id, &mut effects)
+            }
             MoveSourceInput::RenewFreeze { handoff_id } => {
-                self.renew(now, handoff_id, &mut effects)
+                self.renew_freeze(now, handoff_id, &mut effects)
             }
             MoveSourceInput::CloseSession { move_id } => {
+                // A late request from an earlier move must not close the current move's session.
                 if self.session == Some(move_id) {
                     self.close_session(&mut effects);
                 }
                 effects.push(MoveSourceEffect::AnswerDone);
             }
-            MoveSourceInput::Tick => self.tick(now, &mut effects),
+            MoveSourceInput::Tick => self.on_tick(now, &mut effects),
         }
         effects
     }
 
     /// Brings the copy session and the freeze in line with a newly applied assignment.
-    fn assignment(
+    fn on_assignment_applied(
         &mut self,
         now: MonoMs,
         index: RaftIndex,
         assignment: Option<&Assignment>,
         effects: &mut Vec<MoveSourceEffect>,
     ) {
-        if index < self.applied || !self.owner {
+        // Older metadata may not show the current handoff, and would reopen the gate.
+        if index < self.applied || !self.is_owner {
             return;
         }
 
         self.applied = index;
-        let Some(own_assignment) =
-            assignment.filter(|a| a.owner == self.me && a.epoch == self.copy.epoch)
-        else {
-            self.stop(assignment, effects);
-            return;
+
+        // The epoch matters too. If the partition has moved away and back, this node is the owner
+        // again, but this copy lacks the records that were appended elsewhere.
+        let own_assignment = match assignment {
+            Some(own) if own.owner == self.me && own.epoch == self.copy.epoch => own,
+            _ => {
+                self.end_ownership(assignment, effects);
+                return;
+            }
         };
 
+        // A session ends with its move. A dead target never closes its session, which would
+        // otherwise suspend retention for ever.
         self.target.clone_from(&own_assignment.target);
         let current_move = self.target.as_ref().map(|target| target.move_id);
         if self.session.is_some() && self.session != current_move {
             self.close_session(effects);
         }
 
-        let recorded_handoff = self.target.as_ref().and_then(|target| target.handoff);
-        let gate_handoff = self.handoff_progress().map(|(id, _)| id);
-        // The gate follows the metadata: this is the only way in which a freeze ends here while
-        // this node is the owner.
-        if gate_handoff != recorded_handoff {
-            if let Gate::Closed {
-                handoff_id, stage, ..
-            } = self.gate
-            {
-                if stage == Stage::Settling {
-                    effects.push(MoveSourceEffect::FreezeRefused {
-                        handoff_id,
-                        refusal: SourceRefusal::OtherHandoff {
-                            current: recorded_handoff,
-                        },
-                    });
-                }
-                effects.push(MoveSourceEffect::Unfreeze { handoff_id });
-            }
+        self.align_gate_with_metadata(now, effects);
 
-            self.cancel_again = None;
-            self.gate = match recorded_handoff {
-                Some(handoff_id) => Gate::Recorded {
-                    handoff_id,
-                    since: now,
-                },
-                None => Gate::Open,
-            };
-        }
-
-        // The handoff of a Freeze that came too early may be applied by now.
-        if let Some(early) = self.early.take() {
-            self.freeze(now, early.move_id, early.handoff_id, effects);
+        // A waiting freeze request is retried last, because it needs the gate to know its handoff.
+        if let Some(early) = self.early_freeze.take() {
+            self.on_freeze_request(now, early.move_id, early.handoff_id, effects);
         }
     }
 
-    /// Ends this node's ownership, and refuses the Freeze requests that still wait for an answer.
-    fn stop(&mut self, assignment: Option<&Assignment>, effects: &mut Vec<MoveSourceEffect>) {
-        self.owner = false;
+    /// Ends this node's ownership, and refuses the freeze requests that still wait for a response.
+    fn end_ownership(
+        &mut self,
+        assignment: Option<&Assignment>,
+        effects: &mut Vec<MoveSourceEffect>,
+    ) {
+        self.is_owner = false;
         self.target = None;
 
-        let settling_handoff = match self.gate {
-            Gate::Closed {
+        if let Gate::Closed {
+            handoff_id,
+            stage: Stage::Settling,
+            ..
+        } = self.gate
+        {
+            effects.push(MoveSourceEffect::FreezeRefused {
                 handoff_id,
-                stage: Stage::Settling,
-                ..
-            } => Some(handoff_id),
-            _ => None,
-        };
-        let early = self.early.take().map(|early| early.handoff_id);
-        for handoff_id in settling_handoff.into_iter().chain(early) {
+                refusal: SourceRefusal::NotOwner,
+            });
+        }
+        if let Some(EarlyFreeze { handoff_id, .. }) = self.early_freeze.take() {
             effects.push(MoveSourceEffect::FreezeRefused {
                 handoff_id,
                 refusal: SourceRefusal::NotOwner,
             });
         }
 
+        // The open gate admits no appends, because `may_append` checks the ownership first.
         self.gate = Gate::Open;
-        self.cancel_again = None;
-        if self.session.is_some() {
-            self.close_session(effects);
-        }
+        self.cancel_retry_at = None;
+        self.close_session(effects);
 
-        effects.push(MoveSourceEffect::StopServing {
-            reason: assignment.map_or(OwnershipEndReason::TopicGone, |a| {
-                OwnershipEndReason::Flipped {
-                    owner: a.owner.clone(),
-                    epoch: a.epoch,
-                }
-            }),
-        });
+        let reason = match assignment {
+            Some(assignment) => OwnershipEndReason::Flipped {
+                owner: assignment.owner.clone(),
+                epoch: assignment.epoch,
+            },
+            None => OwnershipEndReason::TopicGone,
+        };
+        effects.push(MoveSourceEffect::StopServing { reason });
     }
 
     fn close_session(&mut self, effects: &mut Vec<MoveSourceEffect>) {
@@ -357,16 +401,20 @@ impl MoveSourceMachine {
         }
     }
 
-    /// Checks that `move_id` is the move applied here. The refusal says whether it still may be.
-    fn is_current_move(&self, move_id: MoveId) -> Result<(), SourceRefusal> {
-        if !self.owner {
+    /// Checks that `move_id` is the move in the applied metadata. The refusal tells the target
+    /// whether its move is over or is merely not known here yet.
+    fn require_current_move(&self, move_id: MoveId) -> Result<(), SourceRefusal> {
+        if !self.is_owner {
             return Err(SourceRefusal::NotOwner);
         }
-        let current = self.target.as_ref().map(|t| t.move_id);
+
+        let current = self.target.as_ref().map(|target| target.move_id);
         if current == Some(move_id) {
             return Ok(());
         }
-        // Move ids are log indices, so one above the applied index may still arrive.
+
+        // A move's id is the Raft index of the entry that began it. An id above the applied index
+        // therefore belongs to an entry that has not been applied here yet.
         if move_id.0 > self.applied.0 {
             return Err(SourceRefusal::NotYet {
                 applied: self.applied,
@@ -378,11 +426,35 @@ impl MoveSourceMachine {
     /// Checks that `move_id` is the recorded move and has an open session.
     ///
     /// # Errors
-    /// The [`SourceRefusal`] to answer with.
+    /// The [`SourceRefusal`] to send to the target.
     pub fn require_copy_session(&self, move_id: MoveId) -> Result<(), SourceRefusal> {
-        self.is_current_move(move_id)?;
+        self.require_current_move(move_id)?;
         if self.session != Some(move_id) {
             return Err(SourceRefusal::NoSession);
+        }
+        Ok(())
+    }
+
+    /// Checks that the applied metadata names `caller` as the target of this move and epoch.
+    ///
+    /// A target can be promoted once it has copied the log. It must therefore get no session before
+    /// this node has applied the move, from which point appends need a write lease.
+    fn require_named_target(
+        &self,
+        epoch: Epoch,
+        move_id: MoveId,
+        caller: &NodeId,
+    ) -> Result<(), SourceRefusal> {
+        if epoch != self.copy.epoch {
+            return Err(SourceRefusal::NotOwner);
+        }
+        self.require_current_move(move_id)?;
+
+        let named_target = self.target.as_ref().map(|target| &target.node);
+        if named_target != Some(caller) {
+            return Err(SourceRefusal::OtherMove {
+                current: Some(move_id),
+            });
         }
         Ok(())
     }
@@ -394,206 +466,20 @@ impl MoveSourceMachine {
         target: &NodeId,
         effects: &mut Vec<MoveSourceEffect>,
     ) {
-        let move_check = if epoch == self.copy.epoch {
-            self.is_current_move(move_id)
-        } else {
-            Err(SourceRefusal::NotOwner)
-        };
-        let is_named_target = self.target.as_ref().is_some_and(|t| t.node == *target);
-        let refusal = match move_check {
-            Ok(()) if is_named_target => None,
-            Ok(()) => Some(SourceRefusal::OtherMove {
-                current: Some(move_id),
-            }),
-            Err(refusal) => Some(refusal),
-        };
-        if let Some(refusal) = refusal {
+        if let Err(refusal) = self.require_named_target(epoch, move_id, target) {
             effects.push(MoveSourceEffect::AnswerRefused(refusal));
             return;
         }
 
-        // A repeated request keeps the session that is open.
+        // The target repeats this request after a failure, so an open session is kept. A new
+        // session pins the start of the log before the manifest is taken. Otherwise retention could
+        // delete a segment that the manifest lists.
         if self.session != Some(move_id) {
             self.close_session(effects);
             self.session = Some(move_id);
             effects.push(MoveSourceEffect::PinFloor { move_id });
         }
         effects.push(MoveSourceEffect::AnswerManifest { move_id });
-    }
-
-    /// Handles the target's Freeze request, which may be a repeated one.
-    fn freeze(
-        &mut self,
-        now: MonoMs,
-        move_id: MoveId,
-        handoff_id: HandoffId,
-        effects: &mut Vec<MoveSourceEffect>,
-    ) {
-        if let Err(refusal) = self.require_copy_session(move_id) {
-            effects.push(MoveSourceEffect::FreezeRefused {
-                handoff_id,
-                refusal,
-            });
-            return;
-        }
-
-        match self.gate {
-            Gate::Recorded {
-                handoff_id: recorded,
-                ..
-            } if recorded == handoff_id => {
-                self.gate = Gate::Closed {
-                    handoff_id,
-                    progress: now,
-                    stage: Stage::Settling,
-                };
-                effects.push(MoveSourceEffect::BeginSettle { handoff_id });
-            }
-            Gate::Closed {
-                handoff_id: gate_handoff,
-                progress,
-                stage,
-            } if gate_handoff == handoff_id => match stage {
-                Stage::Reopened => {
-                    self.gate = Gate::Closed {
-                        handoff_id,
-                        progress,
-                        stage: Stage::Settling,
-                    };
-                    effects.push(MoveSourceEffect::BeginSettle { handoff_id });
-                }
-                // This request is answered too once the appends in flight have finished.
-                Stage::Settling => {}
-                // Nothing was appended since the freeze, so the final manifest is the same as
-                // before.
-                Stage::Captured => effects.push(MoveSourceEffect::AnswerCapture { handoff_id }),
-            },
-            Gate::Open | Gate::Recorded { .. } | Gate::Closed { .. } => {
-                self.freeze_unrecorded(now, move_id, handoff_id, effects);
-            }
-        }
-    }
-
-    /// Handles a Freeze for a handoff that is not the recorded one: either not applied yet, or
-    /// over.
-    fn freeze_unrecorded(
-        &mut self,
-        now: MonoMs,
-        move_id: MoveId,
-        handoff_id: HandoffId,
-        effects: &mut Vec<MoveSourceEffect>,
-    ) {
-        // A handoff's id is its Raft index, so this one was applied here and is over.
-        if handoff_id.0 <= self.applied.0 {
-            let current = self.target.as_ref().and_then(|t| t.handoff);
-            effects.push(MoveSourceEffect::FreezeRefused {
-                handoff_id,
-                refusal: SourceRefusal::OtherHandoff { current },
-            });
-            return;
-        }
-
-        // Only one request waits. A repeat keeps its deadline, and one for another handoff
-        // displaces it.
-        let replaced_request = self.early.filter(|early| early.handoff_id != handoff_id);
-        let until = match self.early {
-            Some(early) if replaced_request.is_none() => early.until,
-            _ => now.plus_ms(FREEZE_APPLY_WAIT_MS),
-        };
-        if let Some(early) = replaced_request {
-            effects.push(MoveSourceEffect::FreezeRefused {
-                handoff_id: early.handoff_id,
-                refusal: SourceRefusal::NotYet {
-                    applied: self.applied,
-                },
-            });
-        }
-
-        self.early = Some(EarlyFreeze {
-            move_id,
-            handoff_id,
-            until,
-        });
-    }
-
-    fn settled(&mut self, handoff_id: HandoffId, effects: &mut Vec<MoveSourceEffect>) {
-        if let Gate::Closed {
-            handoff_id: gate_handoff,
-            stage,
-            ..
-        } = &mut self.gate
-            && *gate_handoff == handoff_id
-            && *stage == Stage::Settling
-        {
-            *stage = Stage::Captured;
-            effects.push(MoveSourceEffect::AnswerCapture { handoff_id });
-        }
-    }
-
-    fn renew(&mut self, now: MonoMs, handoff_id: HandoffId, effects: &mut Vec<MoveSourceEffect>) {
-        if !self.owner {
-            effects.push(MoveSourceEffect::AnswerRefused(SourceRefusal::NotOwner));
-            return;
-        }
-        match &mut self.gate {
-            Gate::Closed {
-                handoff_id: gate_handoff,
-                progress,
-                ..
-            } if *gate_handoff == handoff_id => {
-                *progress = now;
-                self.cancel_again = None;
-                effects.push(MoveSourceEffect::AnswerDone);
-            }
-            Gate::Open | Gate::Recorded { .. } | Gate::Closed { .. } => {
-                let current = self.target.as_ref().and_then(|t| t.handoff);
-                effects.push(MoveSourceEffect::AnswerRefused(
-                    SourceRefusal::OtherHandoff { current },
-                ));
-            }
-        }
-    }
-
-    fn handoff_progress(&self) -> Option<(HandoffId, MonoMs)> {
-        match self.gate {
-            Gate::Open => None,
-            Gate::Recorded { handoff_id, since } => Some((handoff_id, since)),
-            Gate::Closed {
-                handoff_id,
-                progress,
-                ..
-            } => Some((handoff_id, progress)),
-        }
-    }
-
-    /// Refuses an early Freeze that has waited too long, and proposes to cancel a handoff that
-    /// makes no progress.
-    fn tick(&mut self, now: MonoMs, effects: &mut Vec<MoveSourceEffect>) {
-        if !self.owner {
-            return;
-        }
-
-        if let Some(early) = self.early
-            && now >= early.until
-        {
-            self.early = None;
-            effects.push(MoveSourceEffect::FreezeRefused {
-                handoff_id: early.handoff_id,
-                refusal: SourceRefusal::NotYet {
-                    applied: self.applied,
-                },
-            });
-        }
-
-        if let Some((handoff_id, last_progress)) = self.handoff_progress()
-            && now.since(last_progress) >= self.freeze_ttl_ms
-            && self.cancel_again.is_none_or(|retry_at| now >= retry_at)
-        {
-            // Whether appends are allowed does not change until the cancel or the ownership change
-            // is applied here.
-            self.cancel_again = Some(now.plus_ms(HANDOFF_CANCEL_RETRY_MS));
-            effects.push(MoveSourceEffect::ProposeCancel { handoff_id });
-        }
     }
 }
 

@@ -1,19 +1,62 @@
-//! The target's worker for one move: a state machine that runs from the local check to the
-//! ownership change, with at most one operation outstanding. Only the bytes of a followed log
-//! arrive beside it.
+//! The target's side of a move, which copies the partition and then takes it over.
 //!
-//! Invariants:
-//! * all possible work is done before the freeze, which covers only the tail, its check and the
-//!   ownership change;
-//! * if the ownership change's answer is lost, the installed copy stays until a barrier shows the
-//!   outcome, however long that takes; only a definite refusal rolls the copy back into staging;
-//! * the worker cancels any handoff that it cannot finish, and does not rely on a timeout;
-//! * the worker ends only when the metadata shows the end (ownership change, other move, no topic)
-//!   or the node stops.
+//! The target drives the move, and has to carry on after any failure of the source, the leader, the
+//! network or its own disk. Its *worker* is a state machine without I/O. Each step requests one
+//! operation, and the result of that operation selects the next step. Only one operation is
+//! outstanding at a time, so a result always belongs to the current step. The [parent
+//! module](super) defines the terms.
+//!
+//! ```text
+//!  CheckLocal           wait until no old copy of the partition is on this node
+//!      v
+//!  OpenStaging <------------------------------------------------------------------+
+//!      v                                                                          |
+//!  OpenSource <-------- after a failed pass or a failed call to the source        |
+//!      v                                                                          |
+//!  CheckPrefixes        verify the bytes that were staged earlier                 |
+//!      v                                                                          |
+//!  Pass <--> Refresh    copy until the tail is short or stops shrinking           |
+//!      +--------+                                                                 |
+//!      v                                                                          |
+//!  Prepare              sync the staged copy                                      |
+//!      v                                                                          |
+//!  Begin                record the handoff in the metadata                        |
+//!      v                                                                          |
+//!  Install ---+                                                                   |
+//!      v      |                                                                   |
+//!  Freeze ----+  failure                                                          |
+//!      v      +-----------> Cancel                                                |
+//!  CopyTail --+               |                                                   |
+//!      v      |               |                                                   |
+//!  Finish ----+               |                                                   |
+//!      v       no success     v       the flip can never apply                    |
+//!  Flip ------------------> AskFlip ----------------------------> RollBack -------+
+//!      |  ^                  |   |
+//!      |  +--- undecided ----+   |
+//!      v                         |
+//!  Serve <---- flipped ----------+
+//!      v
+//!  Close
+//! ```
+//!
+//! The partition takes no appends from `Freeze` until the target serves it, so all work that can be
+//! done earlier is done earlier. That includes `Install`, which renames the copy into its final
+//! place. A forced promotion has no source to freeze, and runs only `Prepare`, `Install` and
+//! `Finish` before its `Flip`.
+//!
+//! From `Install` on, the worker neither closes nor rolls back until it has learnt the outcome of
+//! the flip. A flip can commit although its response is lost, and a rollback would then remove the
+//! owner's log. Before `Install`, the worker closes as soon as the metadata no longer shows its
+//! move. The only failure that makes the worker give up is a full disk.
+//!
+//! The steps are handled in `local`, `catchup`, `handoff` and `flip`, in that order.
 
 mod catchup;
+mod flip;
 mod handoff;
+mod local;
 mod messages;
+mod metadata;
 mod progress;
 mod report;
 mod staged;
@@ -47,8 +90,8 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// A moved partition copy found in place at startup, whose ownership change may or may not have
-/// committed (rule R3).
+/// A copy that a move installed before this node restarted. Its flip may have committed, or may
+/// still commit, so the copy can be neither served nor deleted until a barrier shows the outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InstalledCopyAtStartup {
     /// The partition copy that the move has installed on this node.
@@ -61,6 +104,13 @@ pub struct InstalledCopyAtStartup {
     pub hwm: Offset,
 }
 
+/// The measurements of one copy pass.
+#[derive(Clone, Copy, Debug, Hash)]
+struct CompletedPass {
+    bytes: u64,
+    elapsed_us: u64,
+}
+
 /// The state machine that runs one partition move on the receiving node.
 #[derive(Clone, Debug, Hash)]
 pub struct InboundMoveMachine {
@@ -71,34 +121,47 @@ pub struct InboundMoveMachine {
     from: NodeId,
     /// The source's ownership epoch.
     epoch: Epoch,
+    /// The Raft index of the newest applied metadata that the worker has seen.
     view_index: RaftIndex,
+    /// The partition's assignment as this node knows it; `None` if the topic is gone.
     view: Option<Assignment>,
     state: MoveWorkerState,
-    interrupting: bool,
+    /// The outstanding operation was asked to stop, and its result has not arrived yet.
+    is_interrupting: bool,
+    /// The outcome to report after the `Close` step.
     outcome: MoveOutcome,
+    /// The segments that have been copied so far.
     staged: Vec<SegmentState>,
-    /// This session has compared the staged bytes with the source's.
-    compared: bool,
-    /// The source of this session may send bytes that no report covers yet.
+    /// The staged bytes are known to be a prefix of the source's log in the current copy session.
+    is_verified: bool,
+    /// The source may stream new bytes as it writes them, so `staged` may be ahead of `manifest`.
     follows: bool,
+    /// The source's manifest that the current pass, or the copy of the tail, works towards.
     manifest: Manifest,
-    /// The last answer that describes the staged bytes; `None` while none does.
+    /// The source's last known state, from which a forced promotion takes the high-watermark and
+    /// the acks. This is `None` unless this move has verified the staged bytes.
     report: Option<SourcePartitionReport>,
-    /// The high-watermark of the last answer of all. It outlives a report whose copy begins anew.
-    heard_hwm: Offset,
+    /// The high-watermark in the source's latest response. It is kept apart from `report`, so that
+    /// restarting the copy does not forget which records a promoted copy must have.
+    latest_source_hwm: Offset,
     convergence: CatchUpTracker,
-    ending: Option<Result<(), CatchUpStallReason>>,
-    /// Bytes and duration of the last copy pass, kept until the bytes left to copy are known.
-    last_pass: Option<(u64, u64)>,
+    /// How the catch-up ended: `Ok` if it converged, or else the reason for the stall.
+    catch_up_result: Option<Result<(), CatchUpStallReason>>,
+    /// The last pass, which is logged once the next manifest shows how long a tail it has left.
+    last_pass: Option<CompletedPass>,
+    /// Whether this worker has opened the staging directory at least once.
     staging_open: bool,
-    /// Staged segments that differ from the source's, although the source cannot have written to
-    /// them since.
+    /// Staged segments that the source has lost, or has sealed with other contents. They are kept
+    /// for the operator when the copy restarts, because they may be the only undamaged version.
     decayed: Vec<SegmentId>,
-    /// The staged copy did not match the source's final manifest. It is copied again once the
-    /// source answers, never earlier, because it may be the last copy.
-    broken: bool,
+    /// The staged copy did not match the capture, and must not be promoted. It is discarded only
+    /// once the source responds again, because until then it may be the last copy.
+    has_mismatch: bool,
+    /// The handoff or forced promotion in progress.
     attempt: Option<OwnershipAttempt>,
-    dead: Option<DeathGeneration>,
+    /// The owner's death count, once the owner has been dead long enough for a forced promotion.
+    promotable_death: Option<DeathGeneration>,
+    // Each kind of failure has its own count, which sets the length of its backoff.
     source_failures: u32,
     local_failures: u32,
     leader_failures: u32,
@@ -127,22 +190,22 @@ impl InboundMoveMachine {
             view_index: index,
             view: Some(assignment.clone()),
             state: MoveWorkerState::New,
-            interrupting: false,
+            is_interrupting: false,
             outcome: MoveOutcome::Superseded,
             staged: Vec::new(),
-            compared: false,
+            is_verified: false,
             follows: false,
             manifest: Manifest::default(),
             report: None,
-            heard_hwm: Offset(0),
+            latest_source_hwm: Offset(0),
             convergence: CatchUpTracker::default(),
-            ending: None,
+            catch_up_result: None,
             last_pass: None,
             staging_open: false,
             decayed: Vec::new(),
-            broken: false,
+            has_mismatch: false,
             attempt: None,
-            dead: None,
+            promotable_death: None,
             source_failures: 0,
             local_failures: 0,
             leader_failures: 0,
@@ -152,8 +215,8 @@ impl InboundMoveMachine {
         }
     }
 
-    /// Creates the worker for a copy that was installed before a restart and whose ownership change
-    /// is unknown (rule R3). `assignment` is the currently applied one.
+    /// Creates the worker for a copy that was installed before a restart. The worker first finds
+    /// out what became of the flip. `assignment` is the currently applied one.
     pub fn resume_from_installed_copy(
         me: NodeId,
         installed: InstalledCopyAtStartup,
@@ -162,8 +225,15 @@ impl InboundMoveMachine {
     ) -> Self {
         // The installed copy has the epoch after the source's.
         let epoch = Epoch(installed.copy.epoch.0.saturating_sub(1));
+
+        // The topic may be gone or the flip applied, so `assignment` need not describe the source
+        // any more. The source's name is read again before a flip is proposed.
+        let owner = match assignment {
+            Some(assignment) => assignment.owner.clone(),
+            None => me.clone(),
+        };
         let placeholder = Assignment {
-            owner: assignment.map_or_else(|| me.clone(), |a| a.owner.clone()),
+            owner,
             epoch,
             target: None,
             opened: true,
@@ -228,9 +298,11 @@ impl InboundMoveMachine {
         self.state == MoveWorkerState::Ended
     }
 
-    /// Whether the source's new bytes may be staged beside the outstanding operation. That lasts
-    /// from the check of the prefixes (R4) to the capture. A forced promotion ends it, because the
-    /// staged bytes are its capture.
+    /// Whether the source's new bytes may be staged while the outstanding operation runs.
+    ///
+    /// Following begins only after the staged bytes are verified, because it appends to them. A
+    /// forced promotion ends the following, because the promotion builds its capture from the
+    /// staged bytes, and further bytes would make the copy differ from that capture.
     pub fn is_following(&self) -> bool {
         let (MoveWorkerState::Busy(step) | MoveWorkerState::Pausing(step)) = self.state else {
             return false;
@@ -239,8 +311,11 @@ impl InboundMoveMachine {
         self.follows && step.allows_following() && !is_promotion
     }
 
-    /// What the worker knows of its source. The caller saves it before it makes staged bytes
-    /// durable, and before every pause.
+    /// The source's last known state.
+    ///
+    /// The caller must save the report before it syncs staged bytes, and before it pauses after a
+    /// failure. Otherwise a restart could find an older, lower high-watermark, and promote a copy
+    /// that is known to be incomplete.
     pub fn source_report(&self) -> Option<&SourcePartitionReport> {
         self.report.as_ref()
     }
@@ -254,7 +329,7 @@ impl InboundMoveMachine {
         progress.bytes_done = lens.fold(0, u64::saturating_add);
         progress.bytes_left = staged::bytes_left_to_copy(&self.manifest, &self.staged);
         progress.bytes_per_s = self.convergence.bytes_per_s();
-        progress.converged = self.ending.map(|ending| ending.is_ok());
+        progress.converged = self.catch_up_result.map(|result| result.is_ok());
         progress
     }
 
@@ -289,55 +364,70 @@ impl InboundMoveMachine {
 
         match input {
             InboundMoveInput::AssignmentApplied { index, assignment } => {
-                self.assignment(index, assignment, &mut effects);
+                self.on_assignment_applied(index, assignment, &mut effects);
             }
-            InboundMoveInput::OwnerDeadLongEnough { deaths } => self.dead = Some(deaths),
-            InboundMoveInput::OwnerAlive => self.dead = None,
+            InboundMoveInput::OwnerDeadLongEnough { deaths } => {
+                self.promotable_death = Some(deaths)
+            }
+            InboundMoveInput::OwnerAlive => self.promotable_death = None,
             InboundMoveInput::Followed { staged } => self.staged = staged,
             InboundMoveInput::HwmNamed { hwm } => {
                 if let Some(report) = &mut self.report {
                     report.follow_to(hwm);
                 }
             }
-            InboundMoveInput::SessionChanged => self.compared = false,
-            InboundMoveInput::HwmHeard { hwm } => self.hear(hwm),
+            // The source may have restarted from a restored disk, with a different log.
+            InboundMoveInput::SessionChanged => self.is_verified = false,
+            InboundMoveInput::HwmHeard { hwm } => self.on_source_hwm(hwm),
             InboundMoveInput::Reported { manifest } => {
-                self.hear(manifest.hwm);
+                self.on_source_hwm(manifest.hwm);
                 self.replace_report(SourcePartitionReport::new(self.move_id, &manifest));
             }
             InboundMoveInput::RoundTripMeasured { us } => self.convergence.record_round_trip(us),
             InboundMoveInput::Shutdown => self.end(MoveOutcome::Stopped, &mut effects),
             InboundMoveInput::Start => self.start(&mut effects),
-            result => self.result(result, &mut effects),
+            result => self.handle_result(result, &mut effects),
         }
         effects
     }
 
-    /// Lets the high-watermark of an answer count for the gate of a forced promotion at once.
-    fn hear(&mut self, hwm: Offset) {
-        self.heard_hwm = hwm;
+    /// Records the high-watermark in a response of the source.
+    ///
+    /// A promoted copy must reach this offset. The offset counts at once, even before the staged
+    /// bytes are verified, because the source may die before its next response.
+    fn on_source_hwm(&mut self, hwm: Offset) {
+        self.latest_source_hwm = hwm;
         if let Some(report) = &mut self.report {
-            report.hear(hwm);
+            report.on_source_hwm(hwm);
         }
     }
 
     fn replace_report(&mut self, mut report: SourcePartitionReport) {
-        report.hear(self.heard_hwm);
+        // After the copy has restarted, `report` may come from a manifest that is older than the
+        // source's latest response. That must not lower the offset that a promotion has to reach.
+        report.on_source_hwm(self.latest_source_hwm);
 
-        // Only the streams of this session can be ahead of its answers.
-        if let Some(earlier) = self.report.as_ref().filter(|_| self.follows) {
+        // A followed stream also carries high-watermarks, and may be ahead of the new report.
+        // Forgetting them would hide staged records in a promotion. They are dropped when the
+        // session is reopened, because the source's log may have changed.
+        if self.follows
+            && let Some(earlier) = &self.report
+        {
             report.keep_named_hwm(earlier);
         }
         self.report = Some(report);
     }
 
+    /// Chooses the first step from the state that an earlier process may have left behind.
     fn start(&mut self, effects: &mut Vec<InboundMoveEffect>) {
         if self.state != MoveWorkerState::New {
             return;
         }
+
         let stage = self.copy_install_stage();
-        match (stage, self.target_view().and_then(|t| t.handoff)) {
-            // This handoff began before a restart, and the source's final manifest is lost.
+        match (stage, self.target_view().and_then(|target| target.handoff)) {
+            // The handoff began before a restart, and its capture is lost. The source may still be
+            // frozen, so cancel the handoff now instead of waiting for the source's timeout.
             (CopyInstallStage::Staged | CopyInstallStage::Installed, Some(handoff_id)) => {
                 self.attempt = Some(OwnershipAttempt {
                     stage,
@@ -348,87 +438,16 @@ impl InboundMoveMachine {
             (CopyInstallStage::Staged, None) => {
                 self.begin_step(InboundMoveStep::CheckLocal, effects)
             }
+            // This node may already own the installed copy.
             (CopyInstallStage::Installed | CopyInstallStage::Captured, _) => {
                 self.begin_step(InboundMoveStep::AskFlip, effects)
             }
         }
     }
 
-    fn target_view(&self) -> Option<&crate::meta::MoveTarget> {
-        self.view
-            .as_ref()?
-            .target
-            .as_ref()
-            .filter(|t| t.node == self.me && t.move_id == self.move_id)
-    }
-
-    /// Whether the applied metadata no longer shows this move.
-    fn move_is_over(&self) -> bool {
-        self.target_view().is_none() || self.view.as_ref().is_none_or(|a| a.epoch != self.epoch)
-    }
-
-    /// Whether the applied metadata shows this node as the owner of the epoch that an ownership
-    /// change would begin.
-    fn owns_next(&self) -> bool {
-        let next = self.epoch.next();
-        let view = self.view.as_ref();
-        view.is_some_and(|a| a.epoch == next && a.owner == self.me)
-    }
-
-    /// Whether the applied metadata shows that this attempt's handoff is over.
-    fn handoff_lost(&self) -> bool {
-        let Some(handoff_id) = self.attempt.as_ref().and_then(|a| a.handoff_id) else {
-            return false;
-        };
-        self.view_index.0 >= handoff_id.0
-            && self.target_view().and_then(|t| t.handoff) != Some(handoff_id)
-    }
-
-    /// Whether this attempt cannot succeed: its handoff is over, or the owner that it would replace
-    /// is alive.
-    fn attempt_lost(&self) -> bool {
-        let revived = self
-            .attempt
-            .as_ref()
-            .is_some_and(|a| a.promote.is_some() && a.promote != self.dead);
-        revived || self.handoff_lost()
-    }
-
-    /// Notes a newly applied assignment, and interrupts the running step if that has made it
-    /// pointless.
-    fn assignment(
-        &mut self,
-        index: RaftIndex,
-        assignment: Option<Assignment>,
-        effects: &mut Vec<InboundMoveEffect>,
-    ) {
-        if index < self.view_index {
-            return;
-        }
-
-        self.view_index = index;
-        self.view = assignment;
-        if self.interrupting {
-            return;
-        }
-
-        let should_interrupt = match self.state {
-            MoveWorkerState::New | MoveWorkerState::Ended => false,
-            MoveWorkerState::Busy(step) => {
-                let is_frozen = matches!(step, InboundMoveStep::Freeze | InboundMoveStep::Drain);
-                step.interruptible() && (self.move_is_over() || (is_frozen && self.handoff_lost()))
-            }
-            MoveWorkerState::Pausing(step) => self.may_close_move(step),
-        };
-        if should_interrupt {
-            self.interrupting = true;
-            effects.push(InboundMoveEffect::Interrupt);
-        }
-    }
-
     /// Handles the result of the I/O operation that the state machine last requested.
-    fn result(&mut self, input: InboundMoveInput, effects: &mut Vec<InboundMoveEffect>) {
-        self.interrupting = false;
+    fn handle_result(&mut self, input: InboundMoveInput, effects: &mut Vec<InboundMoveEffect>) {
+        self.is_interrupting = false;
         let step = match self.state {
             MoveWorkerState::Pausing(step) => {
                 if self.may_close_move(step) {
@@ -442,19 +461,21 @@ impl InboundMoveMachine {
             MoveWorkerState::New | MoveWorkerState::Ended => return,
         };
 
+        // `GiveUp` ends the move itself, and the metadata may show that before the result arrives.
+        // Closing here would report a cancellation instead of a full disk.
         if self.may_close_move(step) && step != InboundMoveStep::GiveUp {
             self.close_move(effects);
             return;
         }
 
         match step {
-            InboundMoveStep::GiveUp => self.clear_target_result(step, input, effects),
+            InboundMoveStep::GiveUp => self.handle_clear_target_result(step, input, effects),
             InboundMoveStep::CheckLocal
             | InboundMoveStep::OpenStaging
             | InboundMoveStep::SetAside
             | InboundMoveStep::Rescue
             | InboundMoveStep::Reset
-            | InboundMoveStep::Trim => self.local_result(step, input, effects),
+            | InboundMoveStep::Trim => self.handle_local_result(step, input, effects),
             InboundMoveStep::OpenSource
             | InboundMoveStep::CheckPrefixes
             | InboundMoveStep::Pass
@@ -464,7 +485,7 @@ impl InboundMoveMachine {
             | InboundMoveStep::AskHandoff
             | InboundMoveStep::Install
             | InboundMoveStep::Freeze
-            | InboundMoveStep::Drain
+            | InboundMoveStep::CopyTail
             | InboundMoveStep::Finish
             | InboundMoveStep::Cancel => self.handle_handoff_result(step, input, effects),
             InboundMoveStep::Flip
@@ -475,55 +496,8 @@ impl InboundMoveMachine {
         }
     }
 
-    /// Handles the result of a step that touches only this node's disk.
-    fn local_result(
-        &mut self,
-        step: InboundMoveStep,
-        input: InboundMoveInput,
-        effects: &mut Vec<InboundMoveEffect>,
-    ) {
-        match input {
-            InboundMoveInput::LocalClear => {
-                self.local_failures = 0;
-                self.begin_step(InboundMoveStep::OpenStaging, effects);
-            }
-            InboundMoveInput::LocalOccupied { copy } => {
-                let why = format!(
-                    "this node still holds the copy of epoch {}; it is salvaged and reclaimed first",
-                    copy.epoch
-                );
-                self.retry_local(InboundMoveStep::CheckLocal, why, effects);
-            }
-            InboundMoveInput::StagingReady { staged, report } => {
-                self.local_failures = 0;
-                self.staged = staged;
-                self.staging_open = true;
-                self.decayed.clear();
-
-                if step == InboundMoveStep::OpenStaging {
-                    self.compared = false;
-                    // A source report in memory is at least as new as the saved one.
-                    if self.report.is_none() {
-                        self.report = report.filter(|saved| saved.move_id == self.move_id);
-                    }
-                    self.begin_step(InboundMoveStep::OpenSource, effects);
-                } else {
-                    if step != InboundMoveStep::Trim {
-                        self.report = None;
-                        self.broken = false;
-                        self.compared = true;
-                    }
-                    self.compare_staged_with_source(effects);
-                }
-            }
-            InboundMoveInput::Failed { why } => self.retry_local(step, why, effects),
-            other => self.unexpected(step, &other, effects),
-        }
-    }
-
-    /// Handles an answer that does not fit the step, which is a bug in the I/O layer, by repeating
-    /// the step.
-    fn unexpected(
+    /// Repeats a step whose result is of the wrong kind, which is a bug in the I/O layer.
+    fn on_unexpected_input(
         &mut self,
         step: InboundMoveStep,
         input: &InboundMoveInput,
@@ -559,41 +533,7 @@ impl InboundMoveMachine {
         self.pause(step, ms, effects);
     }
 
-    /// Retries a few times on a full disk, then gives up the move so that the partition can go to a
-    /// node with space.
-    fn no_room(&mut self, why: String, effects: &mut Vec<InboundMoveEffect>) {
-        self.note_error(why, effects);
-        if self.room_failures < DISK_FULL_RETRIES_MAX {
-            let ms = next_backoff_ms(DISK_FULL_BACKOFF_MS, &mut self.room_failures);
-            self.pause(InboundMoveStep::OpenSource, ms, effects);
-        } else {
-            self.begin_step(InboundMoveStep::GiveUp, effects);
-        }
-    }
-
-    /// Handles the outcome of `ClearTarget`. It is refused while the owner is dead (R14); the copy
-    /// is then retried, because no other node can obtain one.
-    fn clear_target_result(
-        &mut self,
-        step: InboundMoveStep,
-        input: InboundMoveInput,
-        effects: &mut Vec<InboundMoveEffect>,
-    ) {
-        match input {
-            InboundMoveInput::Proposed(ProposeOutcome::Done { .. }) => {
-                self.outcome = MoveOutcome::NoRoom;
-                self.attempt = None;
-                self.begin_step(InboundMoveStep::Close, effects);
-            }
-            InboundMoveInput::Proposed(_) if self.move_is_over() => self.close_move(effects),
-            InboundMoveInput::Proposed(_) => {
-                self.room_failures = 0;
-                self.retry_leader(InboundMoveStep::OpenSource, effects);
-            }
-            other => self.unexpected(step, &other, effects),
-        }
-    }
-
+    /// Ends a move that the metadata no longer shows. No copy may be installed at this point.
     fn close_move(&mut self, effects: &mut Vec<InboundMoveEffect>) {
         self.outcome = match &self.view {
             None => MoveOutcome::TopicGone,

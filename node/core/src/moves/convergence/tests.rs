@@ -73,10 +73,12 @@ fn a_burst_is_not_left_to_the_freeze_where_round_trips_keep_the_tail_above_the_b
     // Writes between passes keep the tail at 1 MiB. Then a delayed writer sends a burst.
     for (held_up, percent) in (10..80).flat_map(|pass| [(pass, 160), (pass, 200)]) {
         let (end, tail, _) = catch_up(8 * MIB, false, |c| {
-            if (held_up..held_up + 3).contains(&c.copy_pass_count()) && c.previous < Some(7 * MIB) {
+            if (held_up..held_up + 3).contains(&c.copy_pass_count())
+                && c.previous_tail < Some(7 * MIB)
+            {
                 return percent;
             }
-            90 + 10 * MIB / c.previous.unwrap_or(MIB)
+            90 + 10 * MIB / c.previous_tail.unwrap_or(MIB)
         });
         assert_eq!(
             end,
@@ -104,7 +106,7 @@ fn bursts_that_come_again_and_again_do_not_put_the_end_off_for_ever() {
     let (end, _, c) = catch_up(100 * MIB, false, |c| match c.copy_pass_count() {
         0 => 1,
         pass if pass < STALLED_COPY_PASSES_MAX => 100,
-        _ if c.probe_next && c.previous > Some(MIB) => 25,
+        _ if c.probe_next && c.previous_tail > Some(MIB) => 25,
         _ => 400,
     });
     let capped = CatchUpDecision::NotConverged {
@@ -159,7 +161,7 @@ fn steering_converges_and_takes_keyed_records_only_at_the_end() {
         None => 200,
         Some(Steer::Unkeyed) => 80,
         Some(Steer::All) => {
-            assert!(c.previous <= Some(B * KEYED_WRITE_STEERING_MAX_MS / 1_000));
+            assert!(c.previous_tail <= Some(B * KEYED_WRITE_STEERING_MAX_MS / 1_000));
             0
         }
     });

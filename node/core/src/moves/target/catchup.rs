@@ -1,15 +1,32 @@
-//! The catch-up phase of a move's target: opens the copy session, verifies already staged bytes,
-//! and copies in passes until the freeze.
+//! The target's catch-up, which copies the log in passes while the source keeps appending.
 //!
-//! Invariants: staged bytes are not extended, and no report is used for a promotion, until this
-//! move has verified those bytes against the source (rules R4, R12); an unreachable source is
-//! retried forever.
+//! A copy resumes from the bytes that are already staged, so that a failure does not cost the whole
+//! transfer. But the source's log may no longer begin with those bytes. They may be left from an
+//! earlier move, or the source may have been restored from a backup. Appending to them would join
+//! two different histories into one log.
+//!
+//! The worker therefore compares the staged segments with the source's manifest before each pass:
+//!
+//! ```text
+//!  the staged segments                                next step
+//!  -------------------------------------------------  ----------------------------------------
+//!  are a verified prefix of the source's log          Pass, or Prepare if the catch-up is over
+//!  are shorter than the source's, and not verified    CheckPrefixes: the source compares them
+//!  include some that the source deleted or compacted  Trim: drop those segments
+//!  differ, although this session had verified them    Reset: copy again
+//!  hold verified records that the source has lost     Rescue: salvage them, and copy again
+//!  differ in any other way                            SetAside: keep them, and copy again
+//! ```
+//!
+//! An unreachable source is retried for as long as the move exists. No staged byte is discarded in
+//! the meantime, because the staged copy may be the last one. If the source stays dead and the copy
+//! has every record that the source reported, the worker begins a forced promotion.
 
 use super::staged::{self, StagedCopyComparison};
 use super::{
-    CopyInstallStage, InboundMoveEffect, InboundMoveInput, InboundMoveMachine, InboundMoveStep,
-    MOVE_SOURCE_BACKOFF_MS, MoveLoggingEvent, OwnershipAttempt, SourcePartitionReport,
-    UNLOGGED_SOURCE_REFUSALS_MAX, next_backoff_ms,
+    CompletedPass, CopyInstallStage, InboundMoveEffect, InboundMoveInput, InboundMoveMachine,
+    InboundMoveStep, MOVE_SOURCE_BACKOFF_MS, MoveLoggingEvent, OwnershipAttempt,
+    SourcePartitionReport, UNLOGGED_SOURCE_REFUSALS_MAX, next_backoff_ms,
 };
 use crate::ids::RaftIndex;
 use crate::manifest::{Manifest, SegmentId, SegmentState};
@@ -21,6 +38,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 impl InboundMoveMachine {
+    /// Handles the result of `OpenSource`, `CheckPrefixes`, `Pass` or `Refresh`.
     pub(super) fn handle_catchup_result(
         &mut self,
         step: InboundMoveStep,
@@ -33,10 +51,12 @@ impl InboundMoveMachine {
                 write_bytes_per_s,
             } if step == InboundMoveStep::OpenSource => {
                 self.progress.write_bytes_per_s = write_bytes_per_s;
-                self.hear(manifest.hwm);
+                self.on_source_hwm(manifest.hwm);
                 self.manifest = manifest;
-                // Nothing has arrived since the call began, so bytes beyond this manifest are not
-                // the source's.
+
+                // No stream was followed during this call, so the manifest is newer than every
+                // staged byte. Bytes beyond the manifest are bytes that the source does not have,
+                // and the comparison must not skip them as followed bytes.
                 self.follows = false;
                 self.convergence.restart();
                 self.progress.tails.clear();
@@ -46,26 +66,27 @@ impl InboundMoveMachine {
                 manifest,
                 write_bytes_per_s,
             } if step == InboundMoveStep::Refresh => {
+                // A source that steers responds with `Steered` instead.
                 self.convergence.record_steering_declined();
-                self.refreshed(manifest, write_bytes_per_s, effects);
+                self.on_refreshed(manifest, write_bytes_per_s, effects);
             }
             InboundMoveInput::Steered {
                 manifest,
                 write_bytes_per_s,
             } if step == InboundMoveStep::Refresh => {
-                self.refreshed(manifest, write_bytes_per_s, effects)
+                self.on_refreshed(manifest, write_bytes_per_s, effects)
             }
             InboundMoveInput::PrefixesChecked { matching }
                 if step == InboundMoveStep::CheckPrefixes =>
             {
-                self.prefixes(&matching, effects);
+                self.on_prefixes_checked(&matching, effects);
             }
             InboundMoveInput::Copied {
                 staged,
                 bytes,
                 elapsed_us,
             } if step == InboundMoveStep::Pass => {
-                self.pass_done(staged, bytes, elapsed_us, effects)
+                self.on_pass_copied(staged, bytes, elapsed_us, effects)
             }
             InboundMoveInput::CopyFailed { staged, why } if step == InboundMoveStep::Pass => {
                 self.staged = staged;
@@ -73,7 +94,7 @@ impl InboundMoveMachine {
             }
             InboundMoveInput::NoRoom { staged, why } if step == InboundMoveStep::Pass => {
                 self.staged = staged;
-                self.no_room(why, effects);
+                self.on_disk_full(why, effects);
             }
             // The local disk failed, so reopen the staging directory to learn what it holds.
             InboundMoveInput::Failed { why } if step == InboundMoveStep::Pass => {
@@ -88,8 +109,8 @@ impl InboundMoveMachine {
             {
                 self.begin_step(InboundMoveStep::OpenSource, effects);
             }
-            // The source applies a new move slightly after the target, so the first refusals are
-            // not errors.
+            // The source may apply a new move slightly later than the target, so the first refusals
+            // are not shown to the operator as errors.
             InboundMoveInput::SourceRefused(SourceRefusal::NotYet { .. })
                 if self.source_failures < UNLOGGED_SOURCE_REFUSALS_MAX =>
             {
@@ -101,25 +122,25 @@ impl InboundMoveMachine {
             }
             // The operation was interrupted, but the move continues.
             InboundMoveInput::Interrupted => self.begin_step(InboundMoveStep::OpenSource, effects),
-            other => self.unexpected(step, &other, effects),
+            other => self.on_unexpected_input(step, &other, effects),
         }
     }
 
-    fn refreshed(
+    fn on_refreshed(
         &mut self,
         manifest: Manifest,
         write_bytes_per_s: u64,
         effects: &mut Vec<InboundMoveEffect>,
     ) {
         self.progress.write_bytes_per_s = write_bytes_per_s;
-        self.hear(manifest.hwm);
+        self.on_source_hwm(manifest.hwm);
         self.manifest = manifest;
         self.source_failures = 0;
         self.compare_staged_with_source(effects);
     }
 
-    /// The staged segments without those that were followed beyond the manifest, which can say
-    /// nothing about them.
+    /// The staged segments that can be compared with the manifest. A followed segment may have
+    /// grown since the manifest was taken, and would wrongly appear to have diverged.
     pub(super) fn staged_within_manifest(&self) -> Vec<SegmentState> {
         let is_within =
             |segment: &&SegmentState| !(self.follows && staged::is_ahead(&self.manifest, segment));
@@ -128,12 +149,14 @@ impl InboundMoveMachine {
 
     /// Compares the staged bytes with a fresh manifest, and decides whether to extend them.
     pub(super) fn compare_staged_with_source(&mut self, effects: &mut Vec<InboundMoveEffect>) {
-        if self.broken {
+        // The source has just responded, so the mismatched copy is not the last one and can go.
+        if self.has_mismatch {
             self.reset(effects);
             return;
         }
+
         match staged::compare_with_source_manifest(&self.manifest, &self.staged_within_manifest()) {
-            StagedCopyComparison::Diverged if self.compared => {
+            StagedCopyComparison::Diverged if self.is_verified => {
                 let why = "the staged copy differs from the source; it is copied again";
                 self.note_error(why.into(), effects);
                 self.reset(effects);
@@ -144,7 +167,9 @@ impl InboundMoveMachine {
                 effects,
             ),
             StagedCopyComparison::Stale => self.begin_step(InboundMoveStep::Trim, effects),
-            StagedCopyComparison::Prefix { ask } if ask > 0 && !self.compared => {
+            // A digest in the manifest covers a whole segment, so only the source can verify a
+            // partly copied segment. Once is enough, because later bytes come from this session.
+            StagedCopyComparison::Prefix { ask } if ask > 0 && !self.is_verified => {
                 self.begin_step(InboundMoveStep::CheckPrefixes, effects);
             }
             StagedCopyComparison::Prefix { .. } => self.accept_manifest(effects),
@@ -165,13 +190,15 @@ impl InboundMoveMachine {
         self.report.is_some() && staged::may_source_lack_staged_end(&self.manifest, &self.staged)
     }
 
-    /// The report stays until the step has ended, because it says which records are unfinished.
+    /// Has the staged records salvaged, because they may exist nowhere else. The report is kept
+    /// until that step has ended, because it says which of the records are unfinished.
     fn rescue(&mut self, effects: &mut Vec<InboundMoveEffect>) {
         let why = "the source has lost records that were copied here; they are salvaged";
         self.note_error(why.into(), effects);
         self.begin_step(InboundMoveStep::Rescue, effects);
     }
 
+    /// Restarts the copy, but keeps the staged bytes on disk until the owner is known to serve.
     fn set_aside(&mut self, decayed: Vec<SegmentId>, effects: &mut Vec<InboundMoveEffect>) {
         self.decayed = decayed;
         let why = "what an earlier copy staged is not the source's; it is kept aside";
@@ -180,19 +207,28 @@ impl InboundMoveMachine {
         self.begin_step(InboundMoveStep::SetAside, effects);
     }
 
-    fn prefixes(&mut self, matching: &[SegmentId], effects: &mut Vec<InboundMoveEffect>) {
+    /// Continues after the source has compared the partly copied segments with its own.
+    fn on_prefixes_checked(
+        &mut self,
+        matching: &[SegmentId],
+        effects: &mut Vec<InboundMoveEffect>,
+    ) {
         let asked = staged::prefixes_to_verify(&self.manifest, &self.staged);
-        let mut others = asked
+        let mut differing = asked
             .iter()
-            .filter(|s| !matching.contains(&s.id))
+            .filter(|segment| !matching.contains(&segment.id))
             .peekable();
-        if others.peek().is_none() {
+
+        if differing.peek().is_none() {
             self.accept_manifest(effects);
         } else if self.has_source_gone_back() {
             self.rescue(effects);
         } else {
-            let sealed = others.filter(|s| staged::is_sealed_at_source(&self.manifest, s.id));
-            let decayed = sealed.map(|s| s.id).collect();
+            // A sealed segment is never written again, so a difference there may be damage on the
+            // source's disk. An active segment may simply have been truncated and rewritten.
+            let sealed =
+                differing.filter(|segment| staged::is_sealed_at_source(&self.manifest, segment.id));
+            let decayed = sealed.map(|segment| segment.id).collect();
             self.set_aside(decayed, effects);
         }
     }
@@ -200,19 +236,21 @@ impl InboundMoveMachine {
     /// Accepts the manifest as the source's report, once the staged bytes are verified, and decides
     /// whether to copy another pass.
     fn accept_manifest(&mut self, effects: &mut Vec<InboundMoveEffect>) {
-        self.compared = true;
+        self.is_verified = true;
         self.replace_report(SourcePartitionReport::new(self.move_id, &self.manifest));
+
         let partition_bytes = self.manifest.total_bytes();
         self.follows |= should_follow(partition_bytes, self.progress.write_bytes_per_s);
 
         let tail = staged::bytes_left_to_copy(&self.manifest, &self.staged);
         self.progress.tails.push(tail);
         self.log_pass(tail, effects);
+
         match self.convergence.decide_copy_or_freeze(tail) {
             CatchUpDecision::Continue => self.begin_step(InboundMoveStep::Pass, effects),
             CatchUpDecision::Steer { why } => {
-                // The source's response reports the count of uncopied bytes again, so avoid listing
-                // it twice.
+                // The response to the steering request reports the tail again. Without this, the
+                // operator would see two tails for one pass.
                 self.progress.tails.pop();
                 effects.push(InboundMoveEffect::Log(MoveLoggingEvent::Stalled {
                     tail,
@@ -221,7 +259,7 @@ impl InboundMoveMachine {
                 self.begin_step(InboundMoveStep::Refresh, effects);
             }
             CatchUpDecision::Converged => {
-                self.ending = Some(Ok(()));
+                self.catch_up_result = Some(Ok(()));
                 let lag_bound = self.convergence.max_lag_for_freeze();
                 effects.push(InboundMoveEffect::Log(MoveLoggingEvent::Converged {
                     tail,
@@ -230,7 +268,7 @@ impl InboundMoveMachine {
                 self.prepare(effects);
             }
             CatchUpDecision::NotConverged { why } => {
-                self.ending = Some(Err(why));
+                self.catch_up_result = Some(Err(why));
                 self.progress.stall = Some(why);
                 effects.push(InboundMoveEffect::Log(MoveLoggingEvent::NotConverged {
                     tail,
@@ -241,13 +279,15 @@ impl InboundMoveMachine {
         }
     }
 
+    /// Ends the catch-up and prepares a handoff.
     fn prepare(&mut self, effects: &mut Vec<InboundMoveEffect>) {
+        // An attempt that exists during `Prepare` would be taken for a forced promotion.
         self.attempt = None;
         self.begin_step(InboundMoveStep::Prepare, effects);
     }
 
     fn log_pass(&mut self, tail: u64, effects: &mut Vec<InboundMoveEffect>) {
-        if let Some((bytes, elapsed_us)) = self.last_pass.take() {
+        if let Some(CompletedPass { bytes, elapsed_us }) = self.last_pass.take() {
             effects.push(InboundMoveEffect::Log(MoveLoggingEvent::Pass {
                 pass: self.convergence.copy_pass_count(),
                 bytes,
@@ -257,7 +297,7 @@ impl InboundMoveMachine {
         }
     }
 
-    fn pass_done(
+    fn on_pass_copied(
         &mut self,
         staged: Vec<SegmentState>,
         bytes: u64,
@@ -269,10 +309,11 @@ impl InboundMoveMachine {
         self.room_failures = 0;
         self.progress.last_error = None;
         self.convergence.record_copy_pass(bytes, elapsed_us);
-        self.last_pass = Some((bytes, elapsed_us));
+        self.last_pass = Some(CompletedPass { bytes, elapsed_us });
 
-        // Against the manifest that was just copied, the lengths are equal, so the digests are
-        // comparable.
+        // Digests can be compared only at equal lengths, so compare before the refresh makes the
+        // source's last segment longer again. A bad copy might otherwise go unnoticed until the
+        // partition is frozen.
         if staged::compare_with_source_manifest(&self.manifest, &self.staged_within_manifest())
             == StagedCopyComparison::Diverged
         {
@@ -299,29 +340,33 @@ impl InboundMoveMachine {
         self.pause(InboundMoveStep::OpenSource, ms, effects);
     }
 
-    /// Begins a forced promotion if the target's conditions hold: the owner has been dead long
-    /// enough, this move has reached the source, and the staged copy reaches every high-watermark
-    /// that the source has reported.
+    /// Begins a forced promotion if the owner has been dead long enough and the staged copy can
+    /// replace it. Returns whether the promotion has begun.
     pub(super) fn try_forced_promotion(&mut self, effects: &mut Vec<InboundMoveEffect>) -> bool {
-        let Some(deaths) = self.dead else {
+        let Some(deaths) = self.promotable_death else {
             return false;
         };
-        if self.broken {
+        if self.has_mismatch {
             let why = "the owner is dead and the staged copy is known to differ from what it had";
             self.note_error(why.into(), effects);
             return false;
         }
-        let Some(report) = self
-            .report
-            .as_ref()
-            .filter(|report| report.move_id == self.move_id)
-        else {
+
+        // A report of this move proves two things. The staged bytes were verified, so they are not
+        // left from another history of the log. And the source has applied this move, so it stopped
+        // appending when its write lease expired.
+        let Some(report) = &self.report else {
             return false;
         };
+        if report.move_id != self.move_id {
+            return false;
+        }
 
+        // A copy with a hole, or one that ends below the reported high-watermark, is known to lack
+        // confirmed records. The partition stays unavailable rather than continuing without them.
         let contiguous_end = staged::contiguous_end_offset(report.manifest.start, &self.staged);
         let promoted_hwm = contiguous_end.and_then(|end| report.promoted_hwm(end));
-        let Some((staged_end, told_hwm)) = contiguous_end.zip(promoted_hwm) else {
+        let (Some(staged_end), Some(told_hwm)) = (contiguous_end, promoted_hwm) else {
             let why = format!(
                 "the owner is dead and the staged copy does not reach the high-watermark {} \
                  that it had reported; waiting for it to come back",
@@ -331,6 +376,7 @@ impl InboundMoveMachine {
             return false;
         };
 
+        // A dead source sends no capture, so the report and the staged segments take its place.
         let capture = report.capture_for_promotion(&self.staged, told_hwm);
         effects.push(InboundMoveEffect::Log(MoveLoggingEvent::Promoting {
             deaths,
@@ -351,6 +397,7 @@ impl InboundMoveMachine {
     }
 }
 
+/// Describes a refusal for the log and for the move's `last_error`.
 pub(super) fn describe_source_refusal(refusal: &SourceRefusal) -> String {
     match refusal {
         SourceRefusal::NotOwner => "the source says that it does not own the partition".into(),

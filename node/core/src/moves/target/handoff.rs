@@ -1,20 +1,39 @@
-//! The final phase of a move's target: freezes the source, copies the rest, and proposes the
-//! ownership change.
+//! The target's handoff, which freezes the source and completes the copy.
 //!
-//! Invariants: an attempt that fails before writing its end state cancels its handoff and never
-//! proposes the ownership change (R15); after the rename, only metadata confirmed by a Raft read
-//! barrier decides the copy's fate.
+//! The target may become the owner only with a durable copy of every record that the source has
+//! confirmed. That requires a freeze of the source's appends, and the freeze should be short. The
+//! order of the steps follows from these two needs:
+//!
+//! ```text
+//!  step      source   the copy afterwards  purpose
+//!  --------  -------  -------------------  -------------------------------------------------
+//!  Prepare   appends  Staged               sync the bulk of the copy outside the freeze
+//!  Begin     appends  Staged               record the handoff, which permits the freeze
+//!  Install   appends  Installed            rename the copy into place outside the freeze
+//!  Freeze    frozen   Installed            get the capture, the source's final manifest
+//!  CopyTail  frozen   Installed            copy the remaining bytes, without the throttle
+//!  Finish    frozen   Captured             compare the copy with the capture, and sync it
+//! ```
+//!
+//! Only then does the worker propose the change of owner, which the module `flip` handles.
+//!
+//! Because the rename comes before the freeze, an incomplete copy lies in the final place for a
+//! while. That copy is marked on disk as having no capture, and no flip is ever proposed for it.
+//! Without the mark, a restarted target could take over from a source that was never frozen.
+//!
+//! If a step fails after `Begin`, the worker cancels the handoff, so that the source can append
+//! again without waiting for its timeout. The copy is then rolled back into the staging directory,
+//! and the catch-up resumes.
 
 use super::catchup::describe_source_refusal;
-use super::verdict::{ConfirmedAssignment, OwnershipChangeOutcome, ownership_change_outcome};
+use super::verdict::ConfirmedAssignment;
 use super::{
     CopyInstallStage, FAILED_HANDOFF_BACKOFF_MS, FREEZE_REQUEST_ATTEMPTS_MAX, FREEZE_RETRY_MS,
-    InboundMoveEffect, InboundMoveInput, InboundMoveMachine, InboundMoveStep, MoveOutcome,
-    OwnershipAttempt, ProposeOutcome, SourcePartitionReport, next_backoff_ms,
+    InboundMoveEffect, InboundMoveInput, InboundMoveMachine, InboundMoveStep, OwnershipAttempt,
+    ProposeOutcome, SourcePartitionReport, next_backoff_ms,
 };
 use crate::ids::{HandoffId, Offset};
 use crate::manifest::{InstallMark, Manifest, SegmentState};
-use crate::meta::{Command, MemberStatus};
 use crate::moves::source::SourceRefusal;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -38,51 +57,28 @@ impl InboundMoveMachine {
     pub(super) fn current_handoff_id(&self) -> HandoffId {
         self.attempt
             .as_ref()
-            .and_then(|a| a.handoff_id)
+            .and_then(|attempt| attempt.handoff_id)
             .expect("the step is entered with a recorded handoff")
     }
 
+    /// The capture that the `Finish` step compares the copy with.
     pub(super) fn final_source_manifest(&self) -> Manifest {
         self.attempt
             .as_ref()
-            .and_then(|a| a.capture.clone())
+            .and_then(|attempt| attempt.capture.clone())
             .expect("the step is entered with a capture")
     }
 
+    /// The mark that is stored with a finished copy. After a restart, the mark tells this node
+    /// which move and handoff to ask the metadata about.
     pub(super) fn build_install_mark(&self) -> InstallMark {
         InstallMark {
             move_id: self.move_id,
-            handoff_id: self.attempt.as_ref().and_then(|a| a.handoff_id),
+            handoff_id: self.attempt.as_ref().and_then(|attempt| attempt.handoff_id),
         }
     }
 
-    pub(super) fn ownership_change_command(&self) -> Command {
-        let attempt = self
-            .attempt
-            .as_ref()
-            .expect("a flip is asked for within a try");
-        match (attempt.handoff_id, attempt.promote) {
-            (Some(handoff_id), _) => Command::CompleteMove {
-                key: self.key,
-                owner: self.from.clone(),
-                target: self.me.clone(),
-                move_id: self.move_id,
-                handoff_id,
-                captured_end: attempt.captured_end,
-            },
-            (None, deaths) => Command::ForcePromote {
-                key: self.key,
-                owner: self.from.clone(),
-                epoch: self.epoch,
-                target: self.me.clone(),
-                move_id: self.move_id,
-                deaths: deaths.expect("a promotion names a death"),
-                staged_hwm: attempt.captured_end,
-                told_hwm: attempt.hwm,
-            },
-        }
-    }
-
+    /// Handles the result of a step from `Prepare` to `Finish`, or of `Cancel`.
     pub(super) fn handle_handoff_result(
         &mut self,
         step: InboundMoveStep,
@@ -102,23 +98,23 @@ impl InboundMoveMachine {
                 }
             }
             (InboundMoveStep::Prepare, InboundMoveInput::WaitedForPermit) => {
-                self.permit_wait_ended(effects)
+                self.on_permit_wait_ended(effects)
             }
             (InboundMoveStep::Begin, InboundMoveInput::Proposed(outcome)) => {
-                self.begun(outcome, effects)
+                self.on_handoff_proposed(outcome, effects)
             }
             (InboundMoveStep::AskHandoff, InboundMoveInput::Barrier(confirmed)) => {
-                self.handoff_asked(confirmed, effects);
+                self.on_handoff_barrier(confirmed, effects);
             }
-            (InboundMoveStep::Install, InboundMoveInput::Installed) => self.installed(effects),
+            (InboundMoveStep::Install, InboundMoveInput::Installed) => self.on_installed(effects),
             (InboundMoveStep::Freeze, InboundMoveInput::Frozen { capture }) => {
-                self.frozen(capture, effects)
+                self.on_frozen(capture, effects)
             }
             (
                 InboundMoveStep::Freeze,
                 InboundMoveInput::SourceRefused(SourceRefusal::NotYet { .. }),
             ) => {
-                self.freeze_too_early(effects);
+                self.on_freeze_too_early(effects);
             }
             (InboundMoveStep::Freeze, InboundMoveInput::SourceRefused(refusal)) => {
                 self.abandon_attempt(describe_source_refusal(&refusal), effects);
@@ -126,47 +122,59 @@ impl InboundMoveMachine {
             (InboundMoveStep::Freeze, InboundMoveInput::SourceUnreachable { why }) => {
                 self.abandon_attempt(why, effects)
             }
-            (InboundMoveStep::Drain, InboundMoveInput::Copied { staged, .. }) => {
-                self.drained(staged, effects)
+            (InboundMoveStep::CopyTail, InboundMoveInput::Copied { staged, .. }) => {
+                self.on_tail_copied(staged, effects)
             }
             (
-                InboundMoveStep::Drain,
+                InboundMoveStep::CopyTail,
                 InboundMoveInput::CopyFailed { staged, why }
                 | InboundMoveInput::NoRoom { staged, why },
             ) => {
                 self.staged = staged;
                 self.abandon_attempt(why, effects);
             }
-            (InboundMoveStep::Freeze | InboundMoveStep::Drain, InboundMoveInput::Interrupted) => {
+            (
+                InboundMoveStep::Freeze | InboundMoveStep::CopyTail,
+                InboundMoveInput::Interrupted,
+            ) => {
                 self.abandon_attempt("the handoff was cancelled".into(), effects);
             }
-            (InboundMoveStep::Finish, InboundMoveInput::Finished) => self.finished(effects),
+            (InboundMoveStep::Finish, InboundMoveInput::Finished) => self.on_copy_finished(effects),
             (InboundMoveStep::Finish, InboundMoveInput::Mismatch { why }) => {
-                self.broken = true;
+                // The copy must not be promoted if the source dies now. The bytes stay until the
+                // source responds again, because they may be the last copy.
+                self.has_mismatch = true;
                 self.report = None;
                 self.abandon_attempt(why, effects);
             }
             (
-                InboundMoveStep::Install | InboundMoveStep::Drain | InboundMoveStep::Finish,
+                InboundMoveStep::Install | InboundMoveStep::CopyTail | InboundMoveStep::Finish,
                 InboundMoveInput::Failed { why },
             ) => {
                 self.abandon_attempt(why, effects);
             }
-            (InboundMoveStep::Cancel, InboundMoveInput::Proposed(_)) => self.cancelled(effects),
+            // The outcome does not matter. If the proposal was lost, the source's timeout cancels
+            // the handoff.
+            (InboundMoveStep::Cancel, InboundMoveInput::Proposed(_)) => {
+                self.on_attempt_cancelled(effects)
+            }
+            // There is no handoff to cancel yet. After a failed write, only reopening the staging
+            // shows which bytes are durable.
             (InboundMoveStep::Prepare, InboundMoveInput::Failed { why }) => {
                 self.attempt = None;
-                self.ending = None;
+                self.catch_up_result = None;
                 self.retry_local(InboundMoveStep::OpenStaging, why, effects);
             }
-            (_, other) => self.unexpected(step, &other, effects),
+            (_, other) => self.on_unexpected_input(step, &other, effects),
         }
     }
 
-    /// Asks the source again how much is left to copy, since the log may have grown during the wait
-    /// for a handoff permit. That is pointless if the source is dead or the catch-up did not
-    /// converge.
-    fn permit_wait_ended(&mut self, effects: &mut Vec<InboundMoveEffect>) {
-        if self.attempt.is_some() || matches!(self.ending, Some(Err(_))) {
+    /// Continues after the move has waited for other handoffs on this node.
+    ///
+    /// The tail has grown during the wait and would lengthen the freeze, so the worker measures it
+    /// again. That is pointless in a forced promotion, and after a catch-up that did not converge.
+    fn on_permit_wait_ended(&mut self, effects: &mut Vec<InboundMoveEffect>) {
+        if self.attempt.is_some() || matches!(self.catch_up_result, Some(Err(_))) {
             self.begin_step(InboundMoveStep::Prepare, effects);
         } else {
             self.convergence.record_pause();
@@ -174,11 +182,17 @@ impl InboundMoveMachine {
         }
     }
 
-    fn begun(&mut self, outcome: ProposeOutcome, effects: &mut Vec<InboundMoveEffect>) {
+    fn on_handoff_proposed(
+        &mut self,
+        outcome: ProposeOutcome,
+        effects: &mut Vec<InboundMoveEffect>,
+    ) {
         match outcome {
-            ProposeOutcome::Done { index } => self.recorded(HandoffId(index.0), effects),
-            // The outcome is unknown, or an earlier proposal with a lost answer recorded the
-            // handoff, or the move is over. A Raft read barrier shows which.
+            // The entry's Raft index is the handoff's id. No two attempts share an id, so a delayed
+            // flip of an earlier attempt cannot commit with its outdated capture.
+            ProposeOutcome::Done { index } => self.on_handoff_recorded(HandoffId(index.0), effects),
+            // Even a refusal does not show that there is no handoff: an earlier proposal whose
+            // response was lost may have recorded one. A barrier settles the question.
             ProposeOutcome::Refused(_) | ProposeOutcome::Unknown => {
                 self.begin_step(InboundMoveStep::AskHandoff, effects);
             }
@@ -192,7 +206,48 @@ impl InboundMoveMachine {
         }
     }
 
-    fn recorded(&mut self, handoff_id: HandoffId, effects: &mut Vec<InboundMoveEffect>) {
+    /// Continues after a barrier has shown whether `Begin` recorded a handoff.
+    fn on_handoff_barrier(
+        &mut self,
+        confirmed: Option<ConfirmedAssignment>,
+        effects: &mut Vec<InboundMoveEffect>,
+    ) {
+        let Some(confirmed) = confirmed else {
+            self.retry_leader(InboundMoveStep::AskHandoff, effects);
+            return;
+        };
+
+        let handoff = if let Some(assignment) = &confirmed.assignment
+            && assignment.epoch == self.epoch
+            && let Some(target) = &assignment.target
+            && target.node == self.me
+            && target.move_id == self.move_id
+        {
+            target.handoff
+        } else {
+            // The move is over. The worker closes once the applied metadata shows that too.
+            self.retry_leader(InboundMoveStep::AskHandoff, effects);
+            return;
+        };
+
+        // Only this worker begins handoffs of this move, so a recorded handoff is its own.
+        if let Some(handoff_id) = handoff {
+            self.on_handoff_recorded(handoff_id, effects);
+            return;
+        }
+
+        self.note_error("the handoff was not recorded".into(), effects);
+
+        // An owner that is marked dead gets no handoff, even if it still responds to this node. No
+        // call to the source fails in that case, so the promotion has to be tried here.
+        if !self.try_forced_promotion(effects) {
+            // The tail has grown in the meantime, so catch up again. If the lost proposal still
+            // commits, the next proposal is refused and the next barrier finds the handoff.
+            self.retry_leader(InboundMoveStep::OpenSource, effects);
+        }
+    }
+
+    fn on_handoff_recorded(&mut self, handoff_id: HandoffId, effects: &mut Vec<InboundMoveEffect>) {
         self.leader_failures = 0;
         self.progress.handoffs = self.progress.handoffs.saturating_add(1);
         self.attempt = Some(OwnershipAttempt::for_handoff(handoff_id));
@@ -205,88 +260,46 @@ impl InboundMoveMachine {
         }
     }
 
-    /// Marks the copy as installed first, because a rename that reports failure may have happened.
-    /// The rollback checks.
     fn install(&mut self, effects: &mut Vec<InboundMoveEffect>) {
+        // The stage changes first, because a rename that reports a failure may still have happened.
+        // Rolling back a copy that was never renamed is harmless.
         self.set_stage(CopyInstallStage::Installed);
         self.begin_step(InboundMoveStep::Install, effects);
     }
 
-    fn installed(&mut self, effects: &mut Vec<InboundMoveEffect>) {
+    fn on_installed(&mut self, effects: &mut Vec<InboundMoveEffect>) {
+        // The rename cannot be interrupted, so the attempt may have become obsolete meanwhile.
         if self.move_is_over() || self.attempt_lost() {
             self.abandon_attempt("the permission to flip is over".into(), effects);
         } else if self.build_install_mark().handoff_id.is_some() {
             self.begin_step(InboundMoveStep::Freeze, effects);
         } else {
+            // A forced promotion has no source to freeze and no tail to copy.
             self.begin_step(InboundMoveStep::Finish, effects);
         }
     }
 
-    fn finished(&mut self, effects: &mut Vec<InboundMoveEffect>) {
-        self.set_stage(CopyInstallStage::Captured);
-        // No ownership change was proposed, yet this node may own the copy: it may have inherited
-        // the partition from a forgotten owner, which ends the epoch as an ownership change would.
-        let lost = self.move_is_over() || self.attempt_lost();
-        self.begin_step(
-            if lost {
-                InboundMoveStep::AskFlip
-            } else {
-                InboundMoveStep::Flip
-            },
-            effects,
-        );
-    }
-
-    fn handoff_asked(
-        &mut self,
-        confirmed: Option<ConfirmedAssignment>,
-        effects: &mut Vec<InboundMoveEffect>,
-    ) {
-        let Some(confirmed) = confirmed else {
-            self.retry_leader(InboundMoveStep::AskHandoff, effects);
-            return;
-        };
-
-        let target = confirmed
-            .assignment
-            .as_ref()
-            .filter(|assignment| assignment.epoch == self.epoch)
-            .and_then(|assignment| assignment.target.as_ref())
-            .filter(|running| running.node == self.me && running.move_id == self.move_id);
-        match target.map(|running| running.handoff) {
-            // Only this worker begins handoffs of this move.
-            Some(Some(handoff_id)) => self.recorded(handoff_id, effects),
-            // The handoff is not recorded yet, or was refused because a node is dead. Time has
-            // passed, so the tail is copied again first. If the lost proposal still arrives, the
-            // next one is refused and leads back here.
-            Some(None) => {
-                self.note_error("the handoff was not recorded".into(), effects);
-                // An owner that the leader considers dead never gets a handoff, even if it answers
-                // this node.
-                if !self.try_forced_promotion(effects) {
-                    self.retry_leader(InboundMoveStep::OpenSource, effects);
-                }
-            }
-            // The move is over; the applied metadata will show it here.
-            None => self.retry_leader(InboundMoveStep::AskHandoff, effects),
-        }
-    }
-
-    fn freeze_too_early(&mut self, effects: &mut Vec<InboundMoveEffect>) {
-        let asks = self.attempt.as_mut().map_or(u32::MAX, |attempt| {
+    /// Repeats the freeze request to a source that has not applied the handoff yet. The retries are
+    /// limited, because the source keeps appending and the tail may grow all the while.
+    fn on_freeze_too_early(&mut self, effects: &mut Vec<InboundMoveEffect>) {
+        let mut may_retry = false;
+        if let Some(attempt) = &mut self.attempt {
             attempt.freeze_asks += 1;
-            attempt.freeze_asks
-        });
-        if asks >= FREEZE_REQUEST_ATTEMPTS_MAX || self.handoff_lost() {
+            may_retry = attempt.freeze_asks < FREEZE_REQUEST_ATTEMPTS_MAX;
+        }
+
+        if !may_retry || self.handoff_lost() {
             self.abandon_attempt("the source has not applied the handoff".into(), effects);
         } else {
             self.pause(InboundMoveStep::Freeze, FREEZE_RETRY_MS, effects);
         }
     }
 
-    fn frozen(&mut self, capture: Manifest, effects: &mut Vec<InboundMoveEffect>) {
+    fn on_frozen(&mut self, capture: Manifest, effects: &mut Vec<InboundMoveEffect>) {
+        // The capture also counts as a report. If the source dies before the tail has arrived, the
+        // copy is known to lack confirmed records, and must not be promoted.
         self.manifest = capture.clone();
-        self.hear(capture.hwm);
+        self.on_source_hwm(capture.hwm);
         self.replace_report(SourcePartitionReport::new(self.move_id, &capture));
 
         if let Some(attempt) = &mut self.attempt {
@@ -294,13 +307,14 @@ impl InboundMoveMachine {
             attempt.hwm = capture.hwm;
             attempt.capture = Some(capture);
         }
-        self.begin_step(InboundMoveStep::Drain, effects);
+        self.begin_step(InboundMoveStep::CopyTail, effects);
     }
 
-    fn drained(&mut self, staged: Vec<SegmentState>, effects: &mut Vec<InboundMoveEffect>) {
+    fn on_tail_copied(&mut self, staged: Vec<SegmentState>, effects: &mut Vec<InboundMoveEffect>) {
         self.staged = staged;
-        // Followed bytes beyond the capture show that the source appends again. The copy itself is
-        // sound.
+
+        // Followed bytes beyond the capture show that the handoff was cancelled and the source is
+        // appending again. `Finish` would report a mismatch, and a sound copy would be discarded.
         if self.staged_within_manifest().len() < self.staged.len() {
             self.abandon_attempt("the handoff is over at the source".into(), effects);
         } else {
@@ -308,168 +322,54 @@ impl InboundMoveMachine {
         }
     }
 
-    /// Abandons this attempt: cancels its handoff, if any, and restarts the catch-up.
-    fn abandon_attempt(&mut self, why: String, effects: &mut Vec<InboundMoveEffect>) {
-        self.note_error(why, effects);
-        if self
-            .attempt
-            .as_ref()
-            .is_some_and(|a| a.handoff_id.is_some())
-        {
-            self.begin_step(InboundMoveStep::Cancel, effects);
+    fn on_copy_finished(&mut self, effects: &mut Vec<InboundMoveEffect>) {
+        self.set_stage(CopyInstallStage::Captured);
+
+        if self.move_is_over() || self.attempt_lost() {
+            // A flip would be refused, but the copy cannot simply be rolled back. If an operator
+            // has forgotten the source, this node may have inherited the partition without a flip.
+            self.begin_step(InboundMoveStep::AskFlip, effects);
         } else {
-            self.cancelled(effects);
+            self.begin_step(InboundMoveStep::Flip, effects);
         }
     }
 
-    /// Continues after the cancel was proposed; if it was lost, the owner's timeout cancels the
-    /// handoff. Backs off, so that repeated failures do not keep freezing the partition.
-    fn cancelled(&mut self, effects: &mut Vec<InboundMoveEffect>) {
+    /// Abandons this attempt: cancels its handoff, if any, and restarts the catch-up.
+    fn abandon_attempt(&mut self, why: String, effects: &mut Vec<InboundMoveEffect>) {
+        self.note_error(why, effects);
+
+        if self
+            .attempt
+            .as_ref()
+            .is_some_and(|attempt| attempt.handoff_id.is_some())
+        {
+            self.begin_step(InboundMoveStep::Cancel, effects);
+        } else {
+            self.on_attempt_cancelled(effects);
+        }
+    }
+
+    /// Leads an abandoned attempt back to the catch-up.
+    fn on_attempt_cancelled(&mut self, effects: &mut Vec<InboundMoveEffect>) {
+        // An installed copy has to be rolled back first. Only a barrier can allow that, because
+        // this node may have become the owner.
         if self.copy_install_stage() != CopyInstallStage::Staged {
             self.begin_step(InboundMoveStep::AskFlip, effects);
             return;
         }
+
         self.attempt = None;
-        self.ending = None;
+        self.catch_up_result = None;
+
+        // A worker that began by cancelling a handoff from before a restart has not yet checked for
+        // an old copy of the partition.
         if !self.staging_open {
             self.begin_step(InboundMoveStep::CheckLocal, effects);
             return;
         }
+
+        // Without the backoff, a persistent failure would freeze the partition again and again.
         let ms = next_backoff_ms(FAILED_HANDOFF_BACKOFF_MS, &mut self.handoff_failures);
         self.pause(InboundMoveStep::OpenSource, ms, effects);
-    }
-
-    pub(super) fn handle_ownership_change_result(
-        &mut self,
-        step: InboundMoveStep,
-        input: InboundMoveInput,
-        effects: &mut Vec<InboundMoveEffect>,
-    ) {
-        match (step, input) {
-            (InboundMoveStep::Flip, InboundMoveInput::Proposed(ProposeOutcome::Done { .. })) => {
-                self.begin_step(InboundMoveStep::Serve, effects);
-            }
-            // Only a read barrier shows for certain whether the flip, or an earlier one, has
-            // applied.
-            (
-                InboundMoveStep::Flip,
-                InboundMoveInput::Proposed(
-                    ProposeOutcome::Refused(_)
-                    | ProposeOutcome::Unknown
-                    | ProposeOutcome::NotProposed,
-                ),
-            ) => self.begin_step(InboundMoveStep::AskFlip, effects),
-            (InboundMoveStep::AskFlip, InboundMoveInput::Barrier(None)) => {
-                self.note_error(
-                    "no leader could be reached to learn about the flip".into(),
-                    effects,
-                );
-                self.retry_leader(InboundMoveStep::AskFlip, effects);
-            }
-            (InboundMoveStep::AskFlip, InboundMoveInput::Barrier(Some(confirmed))) => {
-                self.flip_asked(&confirmed, effects);
-            }
-            (InboundMoveStep::RollBack, InboundMoveInput::RolledBack) => self.rolled_back(effects),
-            (InboundMoveStep::Serve, InboundMoveInput::Serving) => {
-                self.outcome = MoveOutcome::Flipped;
-                self.begin_step(InboundMoveStep::Close, effects);
-            }
-            (InboundMoveStep::Close, _) => {
-                let outcome = self.outcome;
-                self.end(outcome, effects);
-            }
-            (InboundMoveStep::RollBack, InboundMoveInput::Failed { why }) => {
-                // A copy inherited from a forgotten node cannot be rolled back, so re-read the
-                // metadata instead of retrying forever.
-                let step = if self.owns_next() {
-                    InboundMoveStep::AskFlip
-                } else {
-                    step
-                };
-                self.retry_local(step, why, effects);
-            }
-            (InboundMoveStep::Serve, InboundMoveInput::Failed { why }) => {
-                // The partition may have moved on meanwhile, so check with the Raft leader before
-                // serving again.
-                self.retry_local(InboundMoveStep::AskFlip, why, effects);
-            }
-            (_, other) => self.unexpected(step, &other, effects),
-        }
-    }
-
-    fn flip_asked(
-        &mut self,
-        confirmed: &ConfirmedAssignment,
-        effects: &mut Vec<InboundMoveEffect>,
-    ) {
-        let mark = match self.copy_install_stage() {
-            CopyInstallStage::Captured => self.build_install_mark(),
-            CopyInstallStage::Staged | CopyInstallStage::Installed => {
-                InstallMark::no_capture(self.move_id)
-            }
-        };
-        match ownership_change_outcome(confirmed, &self.me, self.next_epoch_copy_id(), mark) {
-            OwnershipChangeOutcome::Flipped => self.begin_step(InboundMoveStep::Serve, effects),
-            OwnershipChangeOutcome::FlippedAndEnded => {
-                self.outcome = MoveOutcome::FlippedAndEnded;
-                self.begin_step(InboundMoveStep::Close, effects);
-            }
-            OwnershipChangeOutcome::Refused | OwnershipChangeOutcome::TopicGone => {
-                self.view.clone_from(&confirmed.assignment);
-                self.begin_step(InboundMoveStep::RollBack, effects);
-            }
-            OwnershipChangeOutcome::Open => self.flip_again(confirmed, effects),
-        }
-    }
-
-    /// Proposes the change of owner again while its outcome is undecided. Its preconditions let it
-    /// apply only once.
-    fn flip_again(
-        &mut self,
-        confirmed: &ConfirmedAssignment,
-        effects: &mut Vec<InboundMoveEffect>,
-    ) {
-        if let Some(assignment) = &confirmed.assignment {
-            self.from.clone_from(&assignment.owner);
-        }
-
-        let current_death = confirmed
-            .owner
-            .filter(|liveness| liveness.status == MemberStatus::Dead)
-            .map(|liveness| liveness.deaths);
-        let waited_out_death = self.dead;
-        let Some(attempt) = &mut self.attempt else {
-            return;
-        };
-
-        if attempt.handoff_id.is_none() {
-            // The copy was found installed, or the owner has died again. A forced promotion must
-            // carry the owner's current death count, and wait the full delay first.
-            if current_death.is_none() || current_death != waited_out_death {
-                self.note_error(
-                    "waiting until the owner has been dead for long enough".into(),
-                    effects,
-                );
-                self.retry_leader(InboundMoveStep::AskFlip, effects);
-                return;
-            }
-            attempt.promote = current_death;
-        }
-
-        self.retry_leader(InboundMoveStep::Flip, effects);
-    }
-
-    fn rolled_back(&mut self, effects: &mut Vec<InboundMoveEffect>) {
-        self.local_failures = 0;
-        self.attempt = None;
-        self.ending = None;
-        self.compared = false;
-        self.staged.clear();
-        if self.move_is_over() {
-            self.close_move(effects);
-            return;
-        }
-        let ms = next_backoff_ms(FAILED_HANDOFF_BACKOFF_MS, &mut self.handoff_failures);
-        self.pause(InboundMoveStep::OpenStaging, ms, effects);
     }
 }

@@ -116,7 +116,7 @@ impl InboundMoveMachine {
             | InboundMoveStep::Install
             | InboundMoveStep::Freeze
             | InboundMoveStep::Cancel => MovePhase::Freezing,
-            InboundMoveStep::Drain | InboundMoveStep::Finish => MovePhase::Finalizing,
+            InboundMoveStep::CopyTail | InboundMoveStep::Finish => MovePhase::Finalizing,
             InboundMoveStep::Flip => MovePhase::Flipping,
             InboundMoveStep::AskFlip => MovePhase::Unknown,
             InboundMoveStep::RollBack => MovePhase::RollingBack,

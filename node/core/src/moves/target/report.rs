@@ -49,7 +49,7 @@ impl SourcePartitionReport {
     }
 
     /// Notes the high-watermark of the source's latest answer.
-    pub(super) fn hear(&mut self, hwm: Offset) {
+    pub(super) fn on_source_hwm(&mut self, hwm: Offset) {
         self.heard_hwm = (hwm > self.manifest.hwm).then_some(hwm);
     }
 
@@ -155,7 +155,7 @@ mod tests {
     #[test]
     fn a_heard_hwm_raises_the_gate_and_never_the_promoted_one() {
         let mut report = report(100);
-        report.hear(Offset(120));
+        report.on_source_hwm(Offset(120));
         assert_eq!(report.promoted_hwm(Offset(130)), None);
 
         report.follow_to(Offset(125));

@@ -71,7 +71,7 @@ pub(super) enum InboundMoveStep {
     AskHandoff,
     Install,
     Freeze,
-    Drain,
+    CopyTail,
     Finish,
     Flip,
     AskFlip,
@@ -93,7 +93,7 @@ impl InboundMoveStep {
                 | Self::Begin
                 | Self::Install
                 | Self::Freeze
-                | Self::Drain
+                | Self::CopyTail
         )
     }
 
@@ -105,7 +105,7 @@ impl InboundMoveStep {
             | Self::Pass
             | Self::Refresh
             | Self::Freeze
-            | Self::Drain => true,
+            | Self::CopyTail => true,
             Self::CheckLocal
             | Self::OpenStaging
             | Self::SetAside
@@ -218,7 +218,7 @@ impl InboundMoveMachine {
                 keep: staged::segments_retained_by_source(&self.manifest, &self.staged),
             },
             InboundMoveStep::Pass => self.build_copy_ranges_effect(None),
-            InboundMoveStep::Drain => {
+            InboundMoveStep::CopyTail => {
                 self.build_copy_ranges_effect(self.attempt.as_ref().and_then(|a| a.handoff_id))
             }
             InboundMoveStep::Refresh => match self.convergence.write_steering_to_request() {
@@ -280,7 +280,7 @@ impl InboundMoveMachine {
     /// something.
     fn converged_tail(&self) -> Vec<SegmentByteRange> {
         let is_promotion = self.attempt.is_some();
-        match self.ending {
+        match self.catch_up_result {
             Some(Ok(())) if !is_promotion => staged::ranges_to_copy(&self.manifest, &self.staged),
             _ => Vec::new(),
         }

@@ -99,7 +99,7 @@ impl InboundMoveMachine {
             | Step::Pass
             | Step::Refresh
             | Step::Freeze
-            | Step::Drain
+            | Step::CopyTail
             | Step::Close => StuckReason::Transfer,
             Step::OpenStaging
             | Step::SetAside

@@ -120,7 +120,7 @@ fn bytes_beyond_a_late_capture_cancel_the_handoff_and_not_the_copy() {
         ),
         "{next:?}"
     );
-    assert!(!w.0.broken);
+    assert!(!w.0.has_mismatch);
 }
 
 #[test]
