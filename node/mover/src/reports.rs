@@ -53,7 +53,7 @@ impl SourceReports {
     }
 
     /// Takes this report as the latest. No staged byte becomes durable before it does.
-    pub(super) fn hear(&self, report: &SourcePartitionReport) {
+    pub(super) fn on_source_report(&self, report: &SourcePartitionReport) {
         let mut latest = self.latest.borrow_mut();
         if latest.as_ref() != Some(report) {
             *latest = Some(report.clone());
@@ -130,13 +130,13 @@ mod tests {
         let root = dir.path();
         LocalExecutor::default().run(async {
             let reports = SourceReports::new(root, KEY, MOVE);
-            reports.hear(&report(10));
+            reports.on_source_report(&report(10));
             assert!(!reports.is_saved());
 
             reports.save().await.expect("saved");
             assert!(reports.is_saved());
 
-            reports.hear(&report(20));
+            reports.on_source_report(&report(20));
             assert!(!reports.is_saved());
             assert_eq!(after_restart(root).await, Some(report(10)));
 
@@ -152,7 +152,7 @@ mod tests {
         std::fs::write(dir.path().join("moves"), "no directory").expect("written");
         LocalExecutor::default().run(async {
             let reports = SourceReports::new(dir.path(), KEY, MOVE);
-            reports.hear(&report(10));
+            reports.on_source_report(&report(10));
 
             assert!(reports.save().await.is_err());
             assert!(!reports.is_saved());

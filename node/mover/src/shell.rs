@@ -1,8 +1,27 @@
-//! The I/O side of one inbound move, which performs the effects that the move's state machine
-//! requests.
+//! Performs the I/O of one inbound move.
 //!
-//! Invariants: every effect is answered by exactly one input; local disk failures, network failures
-//! and refusals are distinct inputs.
+//! The target's decisions are made by a state machine without I/O, `narad_core::moves::target`, so
+//! that the simulator can test them under failures. The driver in this module connects that machine
+//! to the real node. It performs one *effect* at a time, and returns exactly one *input* as the
+//! result.
+//!
+//! ```text
+//!                 effect                        +--> source: calls (session) and
+//!  state machine --------> InboundMoveDriver ---+      bytes (connecting, copying, following)
+//!        ^                        |             +--> this node's disk (staged)
+//!        +------------------------+             +--> control core: proposals and barriers
+//!     side events, then the result              +--> the partition's shard
+//! ```
+//!
+//! While an operation runs, the source may stream newly written bytes, which is called *following*,
+//! or report a new high-watermark. The driver queues such news as *side events*. The machine
+//! receives the side events before the result, so that it chooses its next step from the current
+//! state of the copy.
+//!
+//! The machine's decisions are safe only if the driver reports failures precisely. After a local
+//! disk failure the staging has to be reopened, whereas a failed call to the source is retried and
+//! may lead to a forced promotion. Above all, a proposal without a response is reported as unknown
+//! and never as refused, because it may still commit.
 
 mod connecting;
 mod copying;
@@ -38,38 +57,44 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-/// The I/O state of one move. Each part keeps its own invariants.
+/// The connections, files and measurements of one inbound move.
 pub(super) struct InboundMoveDriver {
     mover: Rc<PartitionMover>,
     key: PartitionKey,
     move_id: MoveId,
+    /// The source's ownership epoch.
     epoch: Epoch,
     source: MoveSourceClient,
     session: Cell<CopySession>,
     reports: Rc<SourceReports>,
-    /// The staging, kept open between operations. Each operation takes it and puts it back.
+    /// The staged copy, kept open between operations. An operation takes the copy out and puts it
+    /// back, so the files have only one writer and no borrow is held across an `await`.
     staging: RefCell<Option<StagedCopy>>,
     streams: MoveStreams,
     lease_updates: LeaseUpdates,
     damage: RefCell<damage::SegmentDamageTracker>,
     events: SideEvents,
     measurements: MoveMeasurements,
+    /// Limits the concurrent handoffs on this node, whose syncs would lengthen each other's freeze.
     permit: HandoffPermit,
+    /// Suspends the lowering of this thread's CPU priority while appends may wait for the move.
     boost: HandoffCpuBoost,
     /// The installed copy's description, sent to the shard once the ownership change is proposed.
     installed: Cell<Option<(CopyId, InstalledCopy)>>,
     /// Whether the proposed ownership change is a forced promotion, because the source is dead.
     is_promotion: Cell<bool>,
+    /// Stops the current operation when the state machine no longer needs its result.
     pub(super) interrupt: MoveCancelSignal,
 }
 
+/// The input for a failure of this node's disk or shard.
 fn failed(why: impl std::fmt::Display) -> InboundMoveInput {
     InboundMoveInput::Failed {
         why: why.to_string(),
     }
 }
 
-/// Whether the state machine asks for this after a failed call, which ends the following.
+/// Whether the state machine requests this effect in reaction to a failure.
 fn comes_after_failure(effect: &InboundMoveEffect) -> bool {
     matches!(
         effect,
@@ -133,14 +158,18 @@ impl InboundMoveDriver {
         self.damage.borrow().lost_records_summary()
     }
 
-    /// Learns what the state machine knows of the source, before each of its operations.
-    pub(super) fn hear(&self, report: Option<&SourcePartitionReport>) {
+    /// Takes the state machine's report of the source before each operation.
+    ///
+    /// The report is saved before staged bytes are synced. Otherwise a restart could find an older,
+    /// lower high-watermark, and promote a copy that is known to be incomplete.
+    pub(super) fn on_source_report(&self, report: Option<&SourcePartitionReport>) {
         if let Some(report) = report {
-            self.reports.hear(report);
+            self.reports.on_source_report(report);
         }
     }
 
-    /// What has happened beside the operation that has just ended.
+    /// Takes the side events of the operation that has just ended. The caller must feed them to the
+    /// state machine before that operation's result.
     pub(super) fn take_events(&self) -> Vec<InboundMoveInput> {
         self.events.take()
     }
@@ -152,14 +181,20 @@ impl InboundMoveDriver {
         effect: InboundMoveEffect,
         is_following: bool,
     ) -> InboundMoveInput {
+        // A move that goes back to a long pass or a pause must not hold up other moves' handoffs.
         self.permit.release_unless_needed_for(&effect);
         self.boost.update_for_move_step(&effect);
 
+        // If a failure has ended the following, the sockets may still hold the last bytes of a
+        // source that has died. Stage those bytes before the streams are closed, because a forced
+        // promotion may need them and the source cannot send them again.
         self.streams.allow_following(is_following);
         if comes_after_failure(&effect) {
             self.stage_arrived_bytes().await;
         }
-        // Closing the streams can wait until the freeze is over. No step inside it reads them.
+
+        // Closing the streams during the freeze would lengthen it. Leaving them open is harmless,
+        // because no later step of the freeze reads a stream whose following has ended.
         if !self.boost.is_active() {
             self.streams.close_unless_following();
         }
@@ -182,16 +217,21 @@ impl InboundMoveDriver {
                 throttled,
                 renew,
             } => {
-                let pass = CopyKind::Pass {
-                    is_throttled: throttled,
+                // Only the copy of the tail has a freeze to renew.
+                let kind = match renew {
+                    Some(handoff_id) => CopyKind::Drain(handoff_id),
+                    None => CopyKind::Pass {
+                        is_throttled: throttled,
+                    },
                 };
-                let kind = renew.map_or(pass, CopyKind::Drain);
                 self.copy_segment_ranges(&ranges, kind).await
             }
             InboundMoveEffect::PrepareInstall { next, missing } => {
                 self.prepare_install(next, &missing).await
             }
             InboundMoveEffect::Propose(command) => {
+                // The source keeps appending while Raft records the handoff. Every byte that is
+                // staged meanwhile does not have to be copied in the freeze.
                 self.while_following(self.propose(command)).await
             }
             InboundMoveEffect::FreezeSource { handoff_id } => self.freeze_source(handoff_id).await,
@@ -218,6 +258,8 @@ impl InboundMoveDriver {
     }
 
     async fn pause(&self, ms: u64) -> InboundMoveInput {
+        // The source may be gone for good. If this node then crashed, it would lose unsynced bytes
+        // that it cannot fetch again, and forget the high-watermark that a promotion must reach.
         self.sync_before_pause().await;
 
         let sleep = glommio::timer::sleep(Duration::from_millis(ms));
@@ -227,16 +269,20 @@ impl InboundMoveDriver {
         }
     }
 
+    /// Asks the shard whether an old copy of the partition is on this node. Installing over such a
+    /// copy could destroy records that have not been salvaged yet.
     async fn check_local(&self) -> InboundMoveInput {
         let key = self.key;
-        let asked = self
+        let response = self
             .mover
             .ctx
             .shard_for_partition(key)
             .send_and_await_reply(|answer| MoveStepRequest::CheckLocal { key, answer })
             .await;
-        match asked {
+
+        match response {
             Ok(LocalPartitionCopyState::Clear) => InboundMoveInput::LocalClear,
+            // A copy whose state is not known yet may hold such records too.
             Ok(
                 LocalPartitionCopyState::Occupied { copy }
                 | LocalPartitionCopyState::Unknown { copy },
@@ -248,7 +294,9 @@ impl InboundMoveDriver {
     /// Proposes a command to Raft, and tells the state machine whether it was applied, refused,
     /// never proposed, or has an unknown outcome.
     async fn propose(&self, command: Command) -> InboundMoveInput {
-        let is_flip = matches!(command, Command::CompleteMove { .. });
+        let is_complete_move = matches!(command, Command::CompleteMove { .. });
+
+        // A new attempt must not report the freeze of an earlier attempt as its own.
         match command {
             Command::BeginHandoff { .. } => self.measurements.forget_freeze(),
             Command::ForcePromote { .. } => {
@@ -261,14 +309,17 @@ impl InboundMoveDriver {
 
         let began = Instant::now();
         let is_reply_dropped = narad_base::failpoint::should_drop_reply(&command);
-        // The order matters: the ownership change goes to the control core before the shard is
-        // given work.
+
+        // `join` polls the proposal first, so the command is on its way to the control core before
+        // the shard is given work. The freeze lasts until the command commits, and the shard can
+        // handle the announcement during that wait.
         let proposal = join(self.mover.ctx.propose_metadata_command(command), async {
-            if is_flip {
+            if is_complete_move {
                 self.announce_installed();
             }
         });
         let (response, ()) = proposal.await;
+
         let outcome = match response {
             _ if is_reply_dropped => ProposeOutcome::Unknown,
             Ok((_, Reply::Done { index })) => ProposeOutcome::Done { index },
@@ -278,7 +329,8 @@ impl InboundMoveDriver {
             }
             Err(ProposeError::Unknown { .. }) => ProposeOutcome::Unknown,
         };
-        if is_flip {
+
+        if is_complete_move {
             self.measurements.note_freeze(|freeze| {
                 freeze.flip = Some((began, Instant::now()));
                 freeze.split.flip_us = micros_since(began);
@@ -296,12 +348,17 @@ impl InboundMoveDriver {
         }
     }
 
+    /// Reads the partition's assignment, including every change that committed before this call.
     async fn barrier(&self) -> InboundMoveInput {
         let ctx = &self.mover.ctx;
         if let Err(error) = ctx.raft_read_barrier().await {
             tracing::debug!(key = %self.key, %error, "no barrier");
             return InboundMoveInput::Barrier(None);
         }
+
+        // The metadata must be read after the barrier. An earlier version could lack a committed
+        // change of owner, and the state machine might roll back a copy that this node owns. The
+        // assignment and the owner's liveness come from one version, as they are judged together.
         let state = ctx.applied_metadata();
         let assignment = state.assignment(self.key).cloned();
         let owner = assignment
@@ -314,14 +371,17 @@ impl InboundMoveDriver {
         InboundMoveInput::Barrier(Some(ConfirmedAssignment { assignment, owner }))
     }
 
+    /// Asks the shard to serve the copy. The shard may have opened the copy already, when it
+    /// applied the change of owner, so the end of the freeze is taken from the shard's response.
     async fn serve(&self, copy: CopyId) -> InboundMoveInput {
-        let asked = self
+        let response = self
             .mover
             .ctx
             .shard_for_partition(copy.key)
             .send_and_await_reply(|answer| MoveStepRequest::Serve { copy, answer })
             .await;
-        match asked {
+
+        match response {
             Ok(Ok(since)) => {
                 self.measurements
                     .note_freeze(|freeze| freeze.record_serving_start(since));

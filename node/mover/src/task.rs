@@ -68,7 +68,7 @@ pub(super) async fn run_inbound_move(mover: Rc<PartitionMover>, mut machine: Inb
                     InboundMoveEffect::Done { outcome } => final_outcome = Some(outcome),
                     io_effect => {
                         shell.interrupt.reset();
-                        shell.hear(machine.source_report());
+                        shell.on_source_report(machine.source_report());
 
                         let shell = &shell;
                         let is_following = machine.is_following();

@@ -93,7 +93,7 @@ fn no_byte_becomes_durable_while_its_report_cannot() {
         let ranges = ranges_of(&manifest, &[]);
         let report = SourcePartitionReport::new(MOVE, &manifest);
         let reports = Rc::new(SourceReports::new(&root, KEY, MOVE));
-        reports.hear(&report);
+        reports.on_source_report(&report);
 
         let obstacle = root.join("moves");
         std::fs::write(&obstacle, "no directory").expect("written");

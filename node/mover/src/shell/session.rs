@@ -155,7 +155,7 @@ impl InboundMoveDriver {
                 self.source.refresh_manifest(None).await
             };
             match done.run_until_cancelled(asking).await {
-                Ok(Ok((copy, _))) => self.hear_during_pass(copy),
+                Ok(Ok((copy, _))) => self.on_report_during_pass(copy),
                 // The pass notices by itself if the source is gone.
                 Ok(Err(_)) => {}
                 Err(_) => return Ok(()),
@@ -164,12 +164,12 @@ impl InboundMoveDriver {
     }
 
     /// The damage tracker keeps the earlier manifest, since the pass ends at that one's lengths.
-    fn hear_during_pass(&self, copy: CopyManifest) {
+    fn on_report_during_pass(&self, copy: CopyManifest) {
         self.session.update(|session| session.described_by(&copy));
 
         let manifest = copy.manifest;
         let report = SourcePartitionReport::new(self.move_id, &manifest);
-        self.reports.hear(&report);
+        self.reports.on_source_report(&report);
         self.events.push(InboundMoveInput::Reported { manifest });
     }
 

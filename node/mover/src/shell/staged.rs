@@ -264,7 +264,7 @@ impl InboundMoveDriver {
             let found = narad_storage::installed_manifest(&self.mover.root, copy, self.move_id);
             if let Some(manifest) = found.await.map_err(StageError::from)? {
                 let report = SourcePartitionReport::new(self.move_id, &manifest);
-                self.reports.hear(&report);
+                self.reports.on_source_report(&report);
             }
         }
         Ok(self.reports.save().await?)
