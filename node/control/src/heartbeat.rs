@@ -1,9 +1,24 @@
-//! Sends heartbeats with this node's status to the leader. Each response renews the lease that lets
-//! this node append to its moving partitions.
+//! Sends this node's heartbeats to the leader, and renews the write lease from the responses.
 //!
-//! Invariants: a lease counts from the sending of the heartbeat that earned it, and only once the
-//! commit index that came with it is applied here (R10; the core's lease machine decides); neither
-//! a slow answer, nor a slow shard, nor the disk delays the next heartbeat.
+//! A heartbeat tells the leader that this node is alive. It also carries the figures that the
+//! leader needs to plan moves and to remove a drained node.
+//!
+//! A node may append to a moving partition only while it holds a write lease. Otherwise a source
+//! that is cut off could confirm records after the target has been promoted. The lease is timed
+//! from when the heartbeat was sent, so a delayed response cannot extend it. It takes effect only
+//! after this node has applied the response's commit index, because those entries may have given
+//! the partition away. [`MoveWriteLease`] holds a renewal back until then.
+//!
+//! A node whose heartbeats are late loses its lease, and is eventually marked dead. The sender
+//! therefore never waits for a shard, for the disk or for an earlier response. It reads cached
+//! figures, and each heartbeat runs in a task of its own:
+//!
+//! ```text
+//!  one poller per shard --> summaries --> one task per heartbeat <--> leader
+//!                                                  | renewal
+//!                                                  v
+//!  Raft --> watcher of the applied index --> MoveWriteLease --> expiry that the shards read
+//! ```
 
 use crate::ControlCore;
 use futures::future::{Either, select};
@@ -27,12 +42,13 @@ use tokio::sync::{Notify, Semaphore};
 
 /// The latest status summary from each shard, from which heartbeats are built.
 type Summaries = Rc<RefCell<Vec<ShardHeartbeatSummary>>>;
+/// The write lease, shared by the heartbeat tasks and the watcher of the applied index.
 type Lease = Rc<RefCell<MoveWriteLease>>;
 
 /// Sends heartbeats for as long as the process runs.
 pub(super) fn spawn_heartbeat_sender(core: Rc<ControlCore>) {
     let lease: Lease = Rc::default();
-    follow_applied(core.clone(), lease.clone());
+    spawn_applied_index_watcher(core.clone(), lease.clone());
 
     let summaries: Summaries = Rc::new(RefCell::new(vec![
         ShardHeartbeatSummary::default();
@@ -40,17 +56,18 @@ pub(super) fn spawn_heartbeat_sender(core: Rc<ControlCore>) {
     ]));
     let urgent = Rc::new(Notify::new());
     for shard in 0..core.ctx.shards.len() {
-        follow_shard(core.clone(), shard, summaries.clone(), urgent.clone());
+        spawn_shard_poller(core.clone(), shard, summaries.clone(), urgent.clone());
     }
 
     cold::spawn(async move {
         let interval = Duration::from_millis(core.ctx.config.timings.heartbeat_ms);
         let in_flight = Arc::new(Semaphore::new(limits::HEARTBEATS_IN_FLIGHT_MAX));
-        // Heartbeats are useless until this process has registered.
         let mut registered = core.registered.subscribe();
         let mut is_due = true;
 
         loop {
+            // The leader grants no lease to a process that has not registered. A response can reset
+            // the flag, so it is checked before every heartbeat.
             if registered
                 .wait_for(|is_registered| *is_registered)
                 .await
@@ -59,12 +76,14 @@ pub(super) fn spawn_heartbeat_sender(core: Rc<ControlCore>) {
                 return;
             }
 
+            // Heartbeats overlap, so that one slow response does not let the lease expire. The
+            // limit keeps tasks from piling up while no leader responds.
             if let Ok(permit) = in_flight.clone().try_acquire_owned() {
                 let core = core.clone();
                 let lease = lease.clone();
                 let summaries = summaries.clone();
                 cold::spawn(async move {
-                    beat_once(&core, &lease, &summaries).await;
+                    run_heartbeat(&core, &lease, &summaries).await;
                     drop(permit);
                 })
                 .detach();
@@ -82,12 +101,13 @@ pub(super) fn spawn_heartbeat_sender(core: Rc<ControlCore>) {
     .detach();
 }
 
-/// Feeds the applied index to the move lease, after the metadata was published to the shards.
-fn follow_applied(core: Rc<ControlCore>, lease: Lease) {
+/// Lets a pending renewal take effect as soon as its commit index is applied, instead of only with
+/// the next heartbeat response.
+fn spawn_applied_index_watcher(core: Rc<ControlCore>, lease: Lease) {
     cold::spawn(async move {
         let mut watch = core.raft.watch();
         loop {
-            apply_to(&core, &lease);
+            publish_lease(&core, &lease);
             if !watch.changed().await {
                 return;
             }
@@ -96,7 +116,11 @@ fn follow_applied(core: Rc<ControlCore>, lease: Lease) {
     .detach();
 }
 
-fn apply_to(core: &ControlCore, lease: &Lease) {
+/// Gives the shards the lease that the applied metadata allows.
+///
+/// Raft reports an index as applied only after its metadata was published to the shards. A shard
+/// that sees the extended lease therefore also sees any change of owner that preceded the renewal.
+fn publish_lease(core: &ControlCore, lease: &Lease) {
     if let Some(applied) = core.raft.last_applied() {
         let mut lease = lease.borrow_mut();
         lease.record_applied_index(RaftIndex(applied));
@@ -104,74 +128,103 @@ fn apply_to(core: &ControlCore, lease: &Lease) {
     }
 }
 
-/// Keeps the latest summary of one shard; a shard that does not answer keeps its last one.
-fn follow_shard(core: Rc<ControlCore>, shard: usize, summaries: Summaries, urgent: Rc<Notify>) {
+/// Keeps the cached summary of one shard up to date. While the shard is slow to respond, heartbeats
+/// go out with its previous summary.
+fn spawn_shard_poller(
+    core: Rc<ControlCore>,
+    shard: usize,
+    summaries: Summaries,
+    urgent: Rc<Notify>,
+) {
     cold::spawn(async move {
         let interval = Duration::from_millis(core.ctx.config.timings.heartbeat_ms);
         let mut is_urgent = false;
         loop {
-            let applied = core.state().applied;
-            let leader = core.leader();
+            // This is read before the request, so that a change during the request counts as new.
+            let seen = ClusterView {
+                applied: core.state().applied,
+                leader: core.leader(),
+            };
             let request = core.ctx.shards[shard]
                 .send_and_await_reply(|answer| ShardAdminRequest::Summary { answer });
             let Ok(summary) = request.await else { return };
 
-            // Summing up blocks a shard's clients, so one with many partitions is asked less often.
+            // A shard serves no clients while it computes the summary, so a shard with many
+            // partitions is asked less often.
             let heartbeats_per_summary = summary
                 .partition_bytes
                 .len()
                 .div_ceil(limits::PARTITIONS_SUMMED_PER_HEARTBEAT)
                 .max(1);
             summaries.borrow_mut()[shard] = summary;
-            publish(&core, &summaries.borrow());
+            update_gauges(&core, &summaries.borrow());
 
-            // A heartbeat is only as fresh as the oldest shard summary in it.
+            // A heartbeat is only as fresh as its oldest summary, so an extra heartbeat is useless
+            // until the last shard has caught up.
             if is_urgent
                 && summaries
                     .borrow()
                     .iter()
-                    .all(|summary| summary.applied >= applied)
+                    .all(|summary| summary.applied >= seen.applied)
             {
                 urgent.notify_one();
             }
 
             let wait = interval * heartbeats_per_summary as u32;
-            is_urgent = pause(&core, wait, (applied, leader)).await;
+            is_urgent = wait_for_next_poll(&core, wait, seen).await;
         }
     })
     .detach();
 }
 
-/// Waits for `time`, or returns `true` sooner if this node is drained and the metadata or the
-/// leader is not as `seen`. Its removal then waits for a fresh heartbeat.
-async fn pause(
-    core: &ControlCore,
-    time: Duration,
-    seen: (RaftIndex, Option<(NodeId, String)>),
-) -> bool {
-    let is_draining = (core.state().members.get(core.id())).is_some_and(|me| me.draining);
-    let looks = if is_draining {
+/// The state whose change can make the leader need a new heartbeat from a drained node.
+struct ClusterView {
+    applied: RaftIndex,
+    /// The leader's id and address.
+    leader: Option<(NodeId, String)>,
+}
+
+/// Sleeps for `wait` and returns `false`, or returns `true` as soon as a heartbeat is urgent.
+///
+/// The leader removes a drained node only after a recent heartbeat has shown that the node holds no
+/// records. When the metadata or the leader changes, such a node reports at once, so that its
+/// removal does not have to wait for the next regular heartbeat.
+async fn wait_for_next_poll(core: &ControlCore, wait: Duration, seen: ClusterView) -> bool {
+    let is_draining = core
+        .state()
+        .members
+        .get(core.id())
+        .is_some_and(|me| me.draining);
+    let checks = if is_draining {
         limits::DRAIN_CHECKS_PER_HEARTBEAT
     } else {
         1
     };
-    for _ in 0..looks {
-        glommio::timer::sleep(time / looks).await;
+
+    for _ in 0..checks {
+        glommio::timer::sleep(wait / checks).await;
+
         let state = core.state();
-        if is_draining && (state.applied, core.leader()) != seen && state.is_leaving(core.id()) {
+        if is_draining
+            && (state.applied != seen.applied || core.leader() != seen.leader)
+            && state.is_leaving(core.id())
+        {
             return true;
         }
     }
     false
 }
 
-fn publish(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) {
+fn update_gauges(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) {
     let metrics = &core.ctx.metrics;
     let gauge = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
+
     metrics.undispatched_records.set(gauge(
         summaries.iter().map(|summary| summary.undispatched).sum(),
     ));
-    metrics.failed_partitions.set(failed(summaries).into());
+    metrics
+        .failed_partitions
+        .set(failed_partition_count(summaries).into());
     metrics.children.update_lag_gauges(
         &core.state(),
         core.ctx.config.metrics_topics > 0,
@@ -182,7 +235,7 @@ fn publish(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) {
         .set(summaries.iter().map(|s| i64::from(s.held_copies)).sum());
 }
 
-fn failed(summaries: &[ShardHeartbeatSummary]) -> u32 {
+fn failed_partition_count(summaries: &[ShardHeartbeatSummary]) -> u32 {
     let count: usize = summaries
         .iter()
         .map(|summary| summary.health.failures.len())
@@ -191,8 +244,9 @@ fn failed(summaries: &[ShardHeartbeatSummary]) -> u32 {
 }
 
 /// Builds this node's heartbeat from the latest summaries of its shards.
-fn collect(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) -> NodeHeartbeat {
-    // A disk that does not tell its space is reported with no bytes at all.
+fn build_heartbeat(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) -> NodeHeartbeat {
+    // The space is a cached figure, because asking a hung disk would block the heartbeat. A disk
+    // whose space is unknown is reported with zero bytes.
     let space = core.ctx.disk_watch.space().unwrap_or_default();
 
     let mut partition_bytes: Vec<_> = summaries
@@ -200,7 +254,8 @@ fn collect(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) -> NodeHeart
         .flat_map(|summary| summary.partition_bytes.iter().copied())
         .collect();
     if partition_bytes.len() > limits::HEARTBEAT_PARTITIONS_MAX {
-        // Partitions that do not fit are reported in later heartbeats.
+        // The size of a heartbeat is bounded. The reported range rotates, because the leader would
+        // otherwise never learn the sizes of the partitions at the end of the list.
         let first_index = core.next_reported_partition.get() % partition_bytes.len();
         core.next_reported_partition
             .set(first_index + limits::HEARTBEAT_PARTITIONS_MAX);
@@ -213,8 +268,9 @@ fn collect(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) -> NodeHeart
         *waiting_for.entry(owner.clone()).or_default() += records;
     }
 
-    // A summary is valid only for the metadata index at which it was computed, so report the oldest
-    // index.
+    // Report the index of the oldest summary. With a newer index, the leader could trust a count of
+    // zero from a time when the shard still accepted records, and remove a drained node that has
+    // records left to dispatch.
     let applied = summaries
         .iter()
         .map(|summary| summary.applied)
@@ -232,120 +288,151 @@ fn collect(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) -> NodeHeart
         suspects: core.ctx.suspects.views(),
         partition_bytes,
         disk_warning: core.ctx.disk_warning.clone(),
-        failed_partitions: failed(summaries),
+        failed_partitions: failed_partition_count(summaries),
         cluster: core.ctx.known_cluster_id(),
         waiting_for: waiting_for.into_iter().take(MEMBERS_MAX).collect(),
     }
 }
 
-async fn beat_once(core: &Rc<ControlCore>, lease: &Lease, summaries: &Summaries) {
-    let beat = collect(core, &summaries.borrow());
+/// Sends one heartbeat and handles its outcome.
+async fn run_heartbeat(core: &Rc<ControlCore>, lease: &Lease, summaries: &Summaries) {
+    let heartbeat = build_heartbeat(core, &summaries.borrow());
+
+    // The lease is counted from here, before the leader can have received the heartbeat. It
+    // therefore expires before the leader has seen enough silence to mark this node dead.
     let sent = mono_ms();
     let sent_wall = wall_ms();
-    match send(core, beat).await {
-        Ok(answer) => {
+
+    match send(core, heartbeat).await {
+        Ok(response) => {
             core.leader_contact
-                .set(core.leader_contact.get().heard(sent));
-            crate::clock_watch::check_skew_against_leader(core, sent_wall, answer.time);
-            take_answer(core, lease, sent, answer);
+                .set(core.leader_contact.get().after_response(sent));
+            crate::clock_watch::check_skew_against_leader(core, sent_wall, response.time);
+            on_response(core, lease, sent, response);
         }
         Err(reason) => {
             core.leader_contact
-                .set(core.leader_contact.get().missed(sent));
+                .set(core.leader_contact.get().after_failure(sent));
             core.ctx.metrics.heartbeats_failed.inc();
             tracing::debug!(reason, "no leader answered this heartbeat");
         }
     }
 }
 
-fn take_answer(core: &Rc<ControlCore>, lease: &Lease, sent: MonoMs, answer: HeartbeatResponse) {
-    if !answer.registered {
+/// Renews the write lease if the response grants one.
+fn on_response(core: &Rc<ControlCore>, lease: &Lease, sent: MonoMs, response: HeartbeatResponse) {
+    // The leader's metadata does not list this process, so the process has to register again.
+    if !response.registered {
         core.registered.send_replace(false);
         return;
     }
-    if answer.lease_ms == 0 {
+
+    // A node that is marked dead, or is about to be, gets no lease until it is marked alive again.
+    // A forced promotion could otherwise commit while the lease is valid.
+    if response.lease_ms == 0 {
         return;
     }
-    let until = sent.plus_ms(u64::from(answer.lease_ms));
-    lease.borrow_mut().record_renewal(until, answer.commit);
-    apply_to(core, lease);
+
+    let until = sent.plus_ms(u64::from(response.lease_ms));
+    lease.borrow_mut().record_renewal(until, response.commit);
+    publish_lease(core, lease);
 }
 
-/// Whether the leader that Raft names answers heartbeats.
+/// Tracks whether the leader responds to heartbeats.
+///
+/// Heartbeats overlap and can end out of order, so outcomes are compared by their send times.
+/// Otherwise the timeout of an old heartbeat would make a responsive leader look silent.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct LeaderContact {
     /// The number of heartbeats sent.
-    sent: usize,
-    /// The send time of the latest heartbeat that a leader answered.
-    heard: MonoMs,
-    /// A heartbeat sent after `heard` got no response from a leader.
-    lost: bool,
+    sent_count: usize,
+    /// The send time of the latest heartbeat that a leader handling.
+    last_success: MonoMs,
+    /// A heartbeat sent after `last_success` got no response from a leader.
+    is_silent: bool,
 }
 
 impl LeaderContact {
-    fn heard(self, sent: MonoMs) -> Self {
+    fn after_response(self, sent: MonoMs) -> Self {
         Self {
-            heard: self.heard.max(sent),
-            lost: self.lost && self.heard > sent,
+            last_success: self.last_success.max(sent),
+            is_silent: self.is_silent && self.last_success > sent,
             ..self
         }
     }
 
-    fn missed(self, sent: MonoMs) -> Self {
+    fn after_failure(self, sent: MonoMs) -> Self {
         Self {
-            lost: self.lost || sent > self.heard,
+            is_silent: self.is_silent || sent > self.last_success,
             ..self
         }
     }
 
-    /// Counts a heartbeat, and returns which other member gets it instead of the leader. A silent
-    /// leader still gets every second heartbeat, so that a hanging member does not make the move
-    /// lease expire.
-    fn next(&mut self, leader_known: bool) -> Option<usize> {
-        self.sent = self.sent.wrapping_add(1);
-        let aside = !leader_known || (self.lost && self.sent.is_multiple_of(2));
-        aside.then_some(self.sent / 2)
+    /// Counts a heartbeat. Returns `None` if it goes to the leader, or else a growing number that
+    /// selects one of the other members.
+    fn next_fallback(&mut self, leader_known: bool) -> Option<usize> {
+        self.sent_count = self.sent_count.wrapping_add(1);
+
+        // A silent leader still gets every second heartbeat. The leader may have missed only one,
+        // and trying nothing but other members, which may hang, could let the write lease expire.
+        if !leader_known || (self.is_silent && self.sent_count.is_multiple_of(2)) {
+            Some(self.sent_count / 2)
+        } else {
+            None
+        }
     }
 }
 
-/// The first recipient of a heartbeat: normally Raft's leader. A node removed from Raft does not
-/// learn of new leaders, so while no leader responds, other members are tried in turn. They
-/// redirect to the leader, which reports the removal.
-fn first_asked(core: &ControlCore) -> Option<(NodeId, String)> {
+/// The id and address of the node to which a heartbeat goes first, normally the leader.
+///
+/// A node that was removed from Raft does not learn of new leaders, and would call a former leader
+/// for ever. While no leader responds, the other members are therefore tried in turn. They redirect
+/// the heartbeat to the current leader, which reports the removal.
+fn first_recipient(core: &ControlCore) -> Option<(NodeId, String)> {
     let leader = core.leader();
-    let mut hearing = core.leader_contact.get();
-    let aside = hearing.next(leader.is_some());
-    core.leader_contact.set(hearing);
-    let Some(turn) = aside else {
+    let mut contact = core.leader_contact.get();
+    let fallback = contact.next_fallback(leader.is_some());
+    core.leader_contact.set(contact);
+    let Some(turn) = fallback else {
         return leader;
     };
+
     let state = core.state();
     let others = || state.members.values().filter(|m| m.id != *core.id());
-    let other = others().nth(turn % others().count().max(1));
-    other
-        .map(|member| (member.id.clone(), member.addr.clone()))
-        .or(leader)
+    match others().nth(turn % others().count().max(1)) {
+        Some(member) => Some((member.id.clone(), member.addr.clone())),
+        None => leader,
+    }
 }
 
-/// Sends a heartbeat to the leader, following one redirect.
-async fn send(core: &Rc<ControlCore>, beat: NodeHeartbeat) -> Result<HeartbeatResponse, String> {
-    let (mut leader, mut addr) = first_asked(core).ok_or("no leader is known")?;
+/// Sends a heartbeat to the leader. Only one redirect is followed, because members can point at
+/// each other during an election, and the next heartbeat tries again anyway.
+async fn send(
+    core: &Rc<ControlCore>,
+    heartbeat: NodeHeartbeat,
+) -> Result<HeartbeatResponse, String> {
+    let (mut leader, mut addr) = first_recipient(core).ok_or("no leader is known")?;
     for _ in 0..2 {
         if leader == *core.id() {
-            return beat_to_self(core, beat).await;
+            return send_to_self(core, heartbeat).await;
         }
-        match core.send_heartbeat_to_leader(&leader, &addr, &beat).await {
-            Ok(answer) => return Ok(answer),
+
+        match core
+            .send_heartbeat_to_leader(&leader, &addr, &heartbeat)
+            .await
+        {
+            Ok(response) => return Ok(response),
             // This node was probably removed; registering again will confirm that.
             Err(WireError::Fault(fault)) if fault.code == ErrorCode::NotMember => {
                 core.registered.send_replace(false);
                 return Err(fault.to_string());
             }
+            // The recipient is not the leader, and has named the leader's address.
             Err(WireError::Fault(fault)) if !fault.node.is_empty() && fault.node != addr => {
-                let Some(told) = core.member_at_address(&fault.node) else {
+                let Some(redirect) = core.member_at_address(&fault.node) else {
                     return Err(fault.to_string());
                 };
-                (leader, addr) = told;
+                (leader, addr) = redirect;
             }
             Err(error) => return Err(error.to_string()),
         }
@@ -353,18 +440,21 @@ async fn send(core: &Rc<ControlCore>, beat: NodeHeartbeat) -> Result<HeartbeatRe
     Err("leadership is changing".into())
 }
 
-/// A deposed leader whose disk hangs cannot save the new term, and goes on taking itself for the
-/// leader. Without a deadline its heartbeats would never reach the others, and it would be called
-/// dead.
-async fn beat_to_self(
+/// Handles this node's own heartbeat while it believes that it is the leader.
+///
+/// A deposed leader whose disk hangs cannot save the new term, and keeps that belief. The timeout
+/// makes its heartbeats fail, so that later heartbeats go to other members. Without the timeout,
+/// the new leader would never hear from this node, and would mark it dead.
+async fn send_to_self(
     core: &Rc<ControlCore>,
-    beat: NodeHeartbeat,
+    heartbeat: NodeHeartbeat,
 ) -> Result<HeartbeatResponse, String> {
     let limit = Duration::from_millis(limits::PEER_CONTROL_CALL_TIMEOUT_MS);
-    let answered = glommio::timer::timeout(limit, async { Ok(core.handle_heartbeat(beat).await) });
+    let handling =
+        glommio::timer::timeout(limit, async { Ok(core.handle_heartbeat(heartbeat).await) });
 
-    match answered.await {
-        Ok(answer) => answer.map_err(|error| error.to_string()),
+    match handling.await {
+        Ok(response) => response.map_err(|error| error.to_string()),
         Err(_) => Err("no majority confirms this leader".into()),
     }
 }
@@ -375,21 +465,21 @@ mod tests {
 
     #[test]
     fn others_are_asked_while_the_leader_is_silent_and_it_keeps_every_second_beat() {
-        let mut hearing = LeaderContact::default();
-        let aside = |hearing: &mut LeaderContact, known| -> Vec<Option<usize>> {
-            (0..6).map(|_| hearing.next(known)).collect()
+        let mut contact = LeaderContact::default();
+        let fallbacks = |contact: &mut LeaderContact, known| -> Vec<Option<usize>> {
+            (0..6).map(|_| contact.next_fallback(known)).collect()
         };
-        assert_eq!(aside(&mut hearing, true), [None; 6]);
-        hearing = hearing.missed(MonoMs(1));
-        let sent = aside(&mut hearing, true);
+        assert_eq!(fallbacks(&mut contact, true), [None; 6]);
+        contact = contact.after_failure(MonoMs(1));
+        let sent = fallbacks(&mut contact, true);
         assert_eq!(sent.iter().flatten().count(), 3, "{sent:?}");
         let others: Vec<usize> = sent.into_iter().flatten().collect();
         assert!(others.windows(2).all(|two| two[1] == two[0] + 1), "in turn");
-        hearing = hearing.heard(MonoMs(5));
-        // One that was sent before, to somebody who hangs, says nothing about the leader.
-        hearing = hearing.missed(MonoMs(4));
-        assert_eq!(aside(&mut hearing, true), [None; 6]);
-        let sent = aside(&mut hearing, false);
+        contact = contact.after_response(MonoMs(5));
+        // The failure of an older heartbeat says nothing about a leader that has responded since.
+        contact = contact.after_failure(MonoMs(4));
+        assert_eq!(fallbacks(&mut contact, true), [None; 6]);
+        let sent = fallbacks(&mut contact, false);
         assert!(sent.iter().all(Option::is_some), "{sent:?}");
     }
 }
