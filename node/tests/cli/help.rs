@@ -1,5 +1,5 @@
 //! Help pages are short, and the options that they leave out still work and are in completions and
-//! manual pages.
+//! manual pages. The reference page on the command line lists every command.
 
 use crate::setup::fails;
 use crate::support::commands::{narad, ok};
@@ -173,4 +173,27 @@ fn no_page_names_a_release() {
         };
         assert!(!numbers.any(is_release), "{help}");
     }
+}
+
+#[test]
+fn the_manual_lists_every_command() {
+    let manual = include_str!("../../docs/reference/cli.md");
+    let (_, rest) = manual.split_once("\n## Commands\n").unwrap();
+    let (table, _) = rest.split_once("\n## ").unwrap();
+
+    // The first cell of each row names its commands between backticks.
+    let listed: BTreeSet<String> = table
+        .lines()
+        .filter_map(|row| row.split('|').nth(1))
+        .flat_map(|cell| cell.split('`').skip(1).step_by(2))
+        .map(str::to_owned)
+        .collect();
+
+    let offered: BTreeSet<String> = commands()
+        .into_iter()
+        .filter(|(_, command)| !command.has_subcommands() && !command.is_hide_set())
+        .map(|(words, _)| words.join(" "))
+        .collect();
+
+    assert_eq!(listed, offered);
 }
