@@ -10,8 +10,20 @@ const MANUAL = process.env.NARAD_MANUAL ?? ROOT;
 const PAGES = {
   "README.md": ["mail to ann@example.org"],
   "schema/javascript/README.md": ["mail to ann@example.org"],
-  "node/docs/guides/work-queues.md": ["2 cups for ann", "5 cups for ann"],
 };
+const GUIDE = "node/docs/guides/work-queues.md";
+/** What each step of the guide prints or logs, in the order of the page. */
+const GUIDE_STEPS = [
+  [],
+  ["2 cups for ann", "5 cups for ann"],
+  ["failed in delivery 1: the kettle is cold", "done in delivery 2"],
+  ["failed in delivery 2: SyntaxError"],
+  ["becomes a dead letter: no such number"],
+  ["attempt 1, duplicate: false", "attempt 2"],
+  ["the job was waiting"],
+  ["urgent\nnormal\n"],
+  ["ann open\nann pay\nann close\n"],
+];
 
 for (const [page, lines] of Object.entries(PAGES)) {
   test(page, async (t) => {
@@ -39,3 +51,28 @@ for (const [page, lines] of Object.entries(PAGES)) {
     assert.match(program.errors, /^narad: stopping the worker of \w+ at SIGTERM; [\w ]+\n$/);
   });
 }
+
+test(GUIDE, async (t) => {
+  const nodes = await Nodes.start(t, "1");
+  const page = readFileSync(join(MANUAL, GUIDE), "utf8");
+  const [imports] = /^import .* from "narad";\n/m.exec(page);
+  const blocks = Array.from(page.matchAll(/^```js\n(.*?)^```$/gms), ([, source]) => source);
+  const steps = blocks.map((source) => source.replace(imports, "")).filter(Boolean);
+  // An older release's guide may have only the first steps.
+  if (MANUAL === ROOT) assert.equal(steps.length, GUIDE_STEPS.length);
+
+  // `start` adds an exit listener for each program.
+  process.setMaxListeners(process.getMaxListeners() + steps.length);
+  for (const [index, source] of steps.entries()) {
+    writeFileSync("program.mjs", imports + source);
+    const program = start(t, ["program.mjs"], nodes.env);
+    const hasPrinted = (line) => (program.output + program.errors).includes(line);
+    await until(() => GUIDE_STEPS[index].every(hasPrinted), program);
+
+    if (source.includes("new Worker")) program.child.kill("SIGTERM");
+    assert.deepEqual(await program.ended, [0, null], program.errors);
+    if (!/throw|deadLetter/.test(source)) {
+      assert.match(program.errors, /^(narad: stopping the worker of \S+ at SIGTERM; [\w ]+\n)?$/);
+    }
+  }
+});

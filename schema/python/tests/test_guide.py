@@ -1,6 +1,7 @@
 """Runs the blocks of the README and of the guides to queues as they stand there, in shells with nodes of their own.
 
-A `<!-- test: … -->` line is a condition that must come true before the next block begins.
+A `<!-- test: … -->` line is a condition that must come true before the next block begins. A `text` block that
+directly follows a `sh` block shows output: each of its lines must be printed, apart from numbers and spacing.
 """
 
 import asyncio
@@ -22,6 +23,11 @@ ROOT = Path(__file__).resolve().parents[3]
 DOCS = ROOT / "node/docs"
 GUIDE = (DOCS / "guides/work-queues.md").read_text() + (DOCS / "guides/running.md").read_text()
 PARTS = re.compile(r"^```(sh|python)\n(.*?)^```\n|^<!-- test: ([^\n]*) -->$", re.DOTALL | re.MULTILINE)
+SHOWN_OUTPUT = re.compile(r"\n*(?:<!-- test: [^\n]*\n+)?```text\n(.*?)^```\n", re.DOTALL | re.MULTILINE)
+#: A number with its unit, since both vary from run to run: `3`, `17 ms`, `9m59s` or the `5.4 KiB` of a rate.
+QUANTITY = r"(?:\d+(?:[.,]\d+)*(?: ?(?:[KMG]i)?B|(?: ?(?:ms|[smhd]))(?![a-z]))?)+"
+#: The README's commands that build the project and run its tests, this one included.
+QUICKSTART_BLOCK = re.compile(r"^```sh\n(?:scripts/(?:quickstart|test)\.sh.*\n)+```\n", re.MULTILINE)
 PRELUDE = r"""
 set -euo pipefail
 # A test run that is killed leaves no node behind.
@@ -51,13 +57,14 @@ has() {
 }
 # Notes what a page stops on purpose. If its node or worker exits otherwise, a wait fails at once.
 kill() { stopped+=" $* " && builtin kill "$@"; }
+# comes_true CONDITION [DESCRIPTION]
 comes_true() {
   local end=$((SECONDS + 90)) tenths=1 pid
   until eval "$1" >/dev/null; do
     for pid in ${node:-} ${worker:-}; do
-      [[ -e /proc/$pid || "${stopped:-}" == *" $pid "* ]] || { echo "a process exited before: $1" && exit 1; }
+      [[ -e /proc/$pid || "${stopped:-}" == *" $pid "* ]] || { echo "a process exited before: ${2:-$1}" && exit 1; }
     done
-    ((SECONDS < end)) || { echo "never true: $1" && exit 1; }
+    ((SECONDS < end)) || { echo "never true: ${2:-$1}" && exit 1; }
 
     # Most conditions start the program, so a long wait asks less often.
     command sleep "0.$((tenths < 5 ? tenths++ : tenths))"
@@ -66,16 +73,31 @@ comes_true() {
 """
 
 
+def checks_of(shown_output: str) -> str:
+    """Shell commands that wait until the last block has printed each of these lines, in any order."""
+    checks = ""
+    for line in shown_output.splitlines():
+        if line.strip():
+            texts = re.split(QUANTITY, " ".join(line.split()))
+            pattern = QUANTITY.join(re.escape(text).replace(r"\ ", " +") for text in texts)
+            condition = shlex.join(["said", f"(?m)^ *{pattern} *$"])
+            checks += f"\ncomes_true {shlex.quote(condition)} {shlex.quote(line)}"
+    return checks
+
+
 def script_of(page: str, python: str = "") -> str:
     """With `python`, the lines that all Python blocks begin with, such a block runs in place of the one before it."""
     steps, stop = [], ""
-    for number, (language, block, condition) in enumerate(PARTS.findall(page)):
+    for number, part in enumerate(PARTS.finditer(page)):
+        language, block, condition = part.groups()
         output = f"output=block{number:02}"
         if condition:
             steps.append(f"comes_true {shlex.quote(condition)}\n{stop}")
             stop = ""
         elif language == "sh":
             steps.append(f"{output}; {{\n{block}}} &>$output")
+            if shown := SHOWN_OUTPUT.match(page, part.end()):
+                steps[-1] += checks_of(shown[1])
         elif python:
             steps[-1] = f"{output}; {shlex.join([sys.executable, '-Buc', python + block])} &>$output"
             if "# until Ctrl-C" in block:
@@ -132,8 +154,11 @@ class Guide(Case):
             await shell.wait()
 
     async def test_the_readme_and_the_guide_in_both_languages(self):
-        readme = (ROOT / "README.md").read_text().partition("\n## The quickstart")[0]
-        self.assertIn("narad cluster decommission", readme)
+        readme, skipped_blocks = QUICKSTART_BLOCK.subn("", (ROOT / "README.md").read_text())
+        self.assertEqual(skipped_blocks, 1)
+        # This guide uses the README's program and environment, so it runs in the same shell.
+        local_cluster = (DOCS / "guides/local-cluster.md").read_text()
+        self.assertIn("narad cluster decommission", local_cluster)
         [program] = [block for language, block, _ in PARTS.findall(readme) if language == "python"]
         save = f"echo {shlex.quote(program)} >mails.py\n"
         imports = PARTS.search(GUIDE)
@@ -141,7 +166,7 @@ class Guide(Case):
         # An empty block for each of the package's examples to take the place of.
         package = (ROOT / "schema/python/README.md").read_text().replace("```python", "```sh\n```\n```python")
         in_shell, in_python = script_of(steps) + recipes(), script_of(steps + package, imports[2])
-        scripts = save + script_of(readme), node + in_shell, node + in_python
+        scripts = save + script_of(readme + local_cluster), node + in_shell, node + in_python
         # Side by side, since they mostly wait for retries.
         for error in await asyncio.gather(*map(self.follow, scripts), return_exceptions=True):
             if error:
