@@ -75,7 +75,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A move at {{ $labels.instance }} makes no progress ({{ $labels.reason }})
-          description: narad cluster moves names it and its last error. Mend the cause, or end it with narad cluster cancel-move.
+          description: narad cluster moves names it and its last error. Fix the cause, or end it with narad cluster cancel-move.
 
       - alert: NaradDrainStuck
         # A new leader takes a moment to see the same, which must not restart the wait.

@@ -122,6 +122,7 @@ fn the_packaged_manual_has_every_page_and_no_dead_link() {
         "handbook.md#restoring",
         "install.md#going-back",
         "machines.md",
+        "moves.md",
         "narad.toml",
         "security.md",
     ] {

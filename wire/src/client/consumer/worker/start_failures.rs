@@ -94,7 +94,7 @@ impl<R: Runtime> Worker<R> {
         }
         let message = format!("the work does not start (records tried: {records}): {reason}");
         let fault = WireFault::new(ErrorCode::Refused, message)
-            .hint("mend what the worker runs; no delivery was counted")
+            .hint("fix what the worker runs; no delivery was counted")
             .detail(Failure::NOT_STARTED);
         self.stop_with(fault);
     }
