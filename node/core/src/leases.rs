@@ -1,22 +1,65 @@
-//! The delivery state of one partition: which records are leased, wait, or are done.
+//! The lease table: which records of one partition are leased, waiting or done.
 //!
-//! A record is in exactly one place: `unseen`, `scheduled`, `held`, `waiting`, `behind` or `spent`.
-//! It is done once it has left all six, which only an ack, a dead letter or a skip brings about.
-//! Acks therefore cost no memory. An [`LeaseTableUpdate`], which may be lost on its way, names done
-//! records explicitly.
+//! Consumers finish records in any order, and a consumer can crash while it holds some. A single
+//! committed offset cannot describe that. It would either pass an unfinished record, which loses
+//! the record, or stay behind and repeat everything after it. So the owner tracks each unfinished
+//! record, and gives it to one consumer at a time under a lease. Unless the consumer acks the
+//! record, the record is delivered again. This is what makes delivery at-least-once.
 //!
-//! Invariants:
-//! - the frontier never passes a record that is not done;
-//! - every visible record that is not done is delivered again;
-//! - a record has at most one lease at a time, and a nonce is never used twice;
-//! - memory is bounded: no fresh record is delivered while [`WAITING_RECORDS_MAX`] records wait.
+//! # The states of a record
 //!
-//! Reading a record takes time, so delivery has two steps: [`LeaseTable::reserve_for_delivery`]
-//! reserves offsets, and the caller then grants, defers, gives back or skips each of them, even if
-//! its consumer has gone away.
+//! Each box but `done` names the field of [`LeaseTable`] that holds the records in that state.
+//!
+//! ```text
+//!          ┌────────┐   its producer set a later due time   ┌───────────┐
+//!          │ unseen ├──────────────────────────────────────▶│ scheduled │
+//!          └───┬────┘                                       └──┬────────┘
+//!              │ reserve                                       │     ▲
+//!              ▼                                               │     │
+//!          ┌────────────────┐◀────── reserve, once due ────────┘     │
+//! ┌───────▶│ held: reserved ├─────── read, but not due yet ──────────┘
+//! │        └─┬───────────┬──┘
+//! │ reserve, │ release   │ grant
+//! │ once due │           ▼
+//! │          │        ┌──────────────┐           ack            ┌──────┐
+//! │          │        │ held: leased ├─────────────────────────▶│ done │
+//! │          │        └──┬───────────┘                          └──────┘
+//! │          │           │ expiry, nack, postpone, reject           ▲
+//! │          ├───────────┴──────┬─────────────────┐                 │ stored as a
+//! │          ▼                  ▼                 ▼                 │ dead letter
+//! │     ┌─────────┐        ┌────────┐       ┌───────────┐           │
+//! └─────┤ waiting │◀───────┤ behind ├──────▶│ exhausted ├───────────┘
+//!       └─────────┘        └────────┘       └───────────┘
+//! ```
+//!
+//! A record that comes back normally goes to `waiting`. It goes to `exhausted` if it was rejected
+//! or has used up its deliveries. `behind` is only for SQS FIFO queues, which deliver several
+//! records of one key together: a returned record stays there while an earlier record of its key is
+//! unfinished, unless it joins that record's next batch. The diagram omits the rarer transitions.
+//! For example, retention or a purge can finish a record in any state, and an ack can still succeed
+//! after its lease has expired.
+//!
+//! A record is done when it is in none of the six collections, so acked records take no memory. The
+//! price is that code which takes a job out of one collection must put it into another, or it has
+//! acked the record by accident. A [`LeaseTableUpdate`] follows the opposite rule and names done
+//! records explicitly, because an update can be lost.
+//!
+//! The table does no I/O and reads no clock. The submodule `reserve` grants leases, `settle` ends
+//! them, `follow` saves and copies the table, and `handover` passes it to a new owner.
+//!
+//! # Invariants
+//!
+//! - An unfinished record is in exactly one of the six collections.
+//! - The frontier never passes an unfinished record.
+//! - An unfinished record below the high-watermark is offered to consumers until it is done or
+//!   exhausted.
+//! - A record has at most one lease at a time, and each lease gets a new nonce.
+//! - Memory is bounded. The table takes no further records from the log while it tracks
+//!   [`WAITING_RECORDS_MAX`] jobs. An ordered topic still delivers the records that it has indexed.
+//!
+//! `tests/model.rs` checks the first four against a model, and `tests/retries.rs` checks the bound.
 
 use crate::budget::{MEMORY_PER_LEASE_BYTES, MEMORY_PER_RETRY_BYTES};
-use crate::consumers::LeaseHolderHash;
 use crate::defaults::{NACK_REASON_MAX_BYTES, WAITING_RECORDS_MAX};
 use crate::ids::{MonoMs, Nonce, Offset, WallMs};
 use alloc::boxed::Box;
@@ -42,6 +85,7 @@ mod ranges;
 mod rate;
 mod readiness;
 mod reasons;
+mod reserve;
 mod runs;
 mod schedule;
 mod settle;
@@ -92,14 +136,14 @@ impl OffsetRange {
 
     /// Merges ascending offsets into contiguous ranges.
     pub fn from_sorted_offsets(sorted: impl IntoIterator<Item = Offset>) -> Vec<Self> {
-        let mut runs: Vec<Self> = Vec::new();
+        let mut ranges: Vec<Self> = Vec::new();
         for offset in sorted {
-            match runs.last_mut() {
-                Some(run) if run.to == offset => run.to = offset.plus(1),
-                _ => runs.push(Self::single_offset(offset)),
+            match ranges.last_mut() {
+                Some(range) if range.to == offset => range.to = offset.plus(1),
+                _ => ranges.push(Self::single_offset(offset)),
             }
         }
-        runs
+        ranges
     }
 
     const fn records(self) -> u64 {
@@ -119,15 +163,16 @@ pub struct GrantedLease {
     pub deliveries: u32,
     /// When the lease expires.
     pub until: MonoMs,
-    /// The record may be crashing its consumers, so the consumer should process no other record at
-    /// the same time.
+    /// The record is a suspected poison message. The consumer should process no other record at the
+    /// same time, so that another crash costs no other record a delivery.
     pub alone: bool,
 }
 
+/// A record that is reserved or leased.
 #[derive(Clone, Copy, Debug, Hash)]
 struct Held {
     job: Job,
-    /// When the lease was granted. `None`: the record is reserved, and being read.
+    /// When the lease was granted, or `None` while the record is only reserved.
     since: Option<MonoMs>,
 }
 
@@ -136,18 +181,21 @@ struct Held {
 pub struct LeaseTable {
     /// Records that were never reserved for delivery. The last range includes all future records.
     unseen: OffsetRangeSet,
-    /// Records that wait for their own due time. Unlike retries, they never count as leases.
+    /// Records that wait for the due time that their producer set. Unlike retries, they never count
+    /// towards `max_leases`.
     scheduled: WaitingJobs,
-    /// The due times of unseen records that cannot be scheduled yet, since they are not known to be
-    /// the first of their keys.
+    /// In an ordered topic, the cached due times of records that are still in `unseen`. Such a
+    /// record stays out of `scheduled` because it could overtake an earlier record of its key from
+    /// there.
     later: WaitingJobs,
-    /// The offset from which cached due times may still be those of an earlier [queue's
-    /// delay](DeliveryPolicy::queue_delay_ms).
+    /// After a change of a FIFO [queue's delay](DeliveryPolicy::queue_delay_ms), the offset from
+    /// which cached due times still have to be recomputed.
     review_from: Option<Offset>,
     /// The clock reading with which due times were converted from wall time to monotonic time.
     clock: Option<ClockSnapshot>,
+    /// Records that are reserved or leased.
     held: BTreeMap<Offset, Held>,
-    /// The leases of `held`, ordered by when they expire.
+    /// The expiry time and offset of each lease in `held`. Reservations do not expire.
     expiry: BTreeSet<(MonoMs, Offset)>,
     /// Records that wait for their next delivery.
     waiting: WaitingJobs,
@@ -158,31 +206,34 @@ pub struct LeaseTable {
     exhausted: WaitingJobs,
     /// The failure reasons that nacks gave for exhausted records.
     exhausted_reasons: BTreeMap<Offset, String>,
-    /// The failure reasons that the other jobs share.
+    /// The failure reasons of retries. Jobs with the same reason share one copy of the text.
     retry_reasons: ReasonTexts,
     details: FailureDetails,
-    /// The retries that have overtaken a new job since the last one was reserved.
+    /// How many consecutive retries have overtaken a new job.
     retries_in_row: u8,
     /// The time of each record's first lease, where it is tracked for SQS.
     first_leases: BTreeMap<Offset, WallMs>,
     /// In an ordered topic, the key index that decides which undelivered records may go out next.
     keys: KeyOrderIndex,
     policy: DeliveryPolicy,
-    /// The tokens of a topic with a `max_rate`.
+    /// The token bucket, if the topic has a `max_rate`.
     bucket: Option<Box<TokenBucket>>,
     next_nonce: u64,
     /// The changes not yet sent to each [`LeaseUpdateReceiver`].
     trackers: [Option<ChangeTracker>; 2],
     /// Until the handover ends, the previous owner may have changed the records below this offset.
     uncertain_below: Option<Offset>,
+    /// The partition was closed or handed over. See [`Self::close`].
     closed: bool,
     /// The node has no memory for further jobs of this table.
     out_of_memory: bool,
 }
 
 impl LeaseTable {
-    /// A table in which the records below `frontier` are done. `first_nonce` is drawn at random for
-    /// every table, so that nonces do not repeat across restarts and owners.
+    /// Creates a table in which the records below `frontier` are done.
+    ///
+    /// `first_nonce` must be random. If every table counted from the same nonce, a late ack from
+    /// before a restart or a move could settle another consumer's lease.
     pub fn new(frontier: Offset, first_nonce: Nonce) -> Self {
         Self {
             unseen: OffsetRangeSet::all_offsets_from(frontier),
@@ -211,23 +262,33 @@ impl LeaseTable {
         }
     }
 
-    /// Applies the topic's settings. A lower bound revokes no lease; it only stops deliveries until
-    /// the table is within it.
+    /// Applies the topic's settings. Lowering `max_leases` revokes no lease. It only stops
+    /// deliveries until enough leases have ended.
     pub fn set_policy(&mut self, policy: DeliveryPolicy) {
         let before = core::mem::replace(&mut self.policy, policy);
         if before.queue_delay_ms != policy.queue_delay_ms {
             self.restart_due_time_review();
         }
-        let limit = |policy: DeliveryPolicy| (policy.max_deliveries, policy.exhausted_on_receive);
-        if limit(before) == limit(policy) {
+
+        // The rest scans every waiting job, so it runs only if the delivery limit has changed.
+        if before.max_deliveries == policy.max_deliveries
+            && before.exhausted_on_receive == policy.exhausted_on_receive
+        {
             return;
         }
+
+        // The new limit also applies to jobs that have already failed. Otherwise, raising the limit
+        // would not save an exhausted job from the dead-letter topic.
         let revived = self
             .exhausted
             .remove_matching(|job| !policy.is_exhausted(job));
-        let spent = self.waiting.remove_matching(|job| policy.is_exhausted(job));
-        revived.into_iter().for_each(|job| self.revive(job));
-        spent.into_iter().for_each(|job| self.wait(job));
+        let exhausted = self.waiting.remove_matching(|job| policy.is_exhausted(job));
+        for job in revived {
+            self.revive(job);
+        }
+        for job in exhausted {
+            self.requeue(job);
+        }
     }
 
     /// The table's delivery settings.
@@ -238,7 +299,7 @@ impl LeaseTable {
     /// Every record below this offset is done.
     pub fn ack_frontier(&self) -> Offset {
         let firsts = [
-            self.unseen.first_range().map(|run| run.from),
+            self.unseen.first_range().map(|range| range.from),
             self.held.keys().next().copied(),
             self.scheduled.first_offset(),
             self.waiting.first_offset(),
@@ -248,25 +309,29 @@ impl LeaseTable {
         firsts.into_iter().flatten().min().unwrap_or(END)
     }
 
-    /// The number of records that are scheduled, reserved, leased, waiting or exhausted.
+    /// The number of unfinished records that have their own entry, which excludes unseen records.
     pub fn tracked_job_count(&self) -> usize {
         let sets = self.waiting_sets();
         self.held.len() + sets.into_iter().map(WaitingJobs::len).sum::<usize>()
     }
 
     /// The number of records in a range that are not done. It does not visit each waiting job.
-    pub fn unfinished_count_within(&self, run: OffsetRange) -> u64 {
-        if run.from >= run.to {
+    pub fn unfinished_count_within(&self, range: OffsetRange) -> u64 {
+        if range.from >= range.to {
             return 0;
         }
-        let unseen = self.unseen.ranges_from(run.from);
-        let unseen = unseen.take_while(|range| range.from < run.to);
+
+        let unseen: u64 = self
+            .unseen
+            .ranges_from(range.from)
+            .take_while(|unseen| unseen.from < range.to)
+            .map(|unseen| unseen.to.min(range.to).0 - unseen.from.0)
+            .sum();
         let sets = self.waiting_sets();
-        let jobs: usize = sets.into_iter().map(|set| set.count_within(run)).sum();
-        unseen
-            .map(|range| range.to.min(run.to).0 - range.from.0)
-            .sum::<u64>()
-            + (jobs + self.held.range(run.from..run.to).count()) as u64
+        let waiting: usize = sets.into_iter().map(|set| set.count_within(range)).sum();
+        let held = self.held.range(range.from..range.to).count();
+
+        unseen + (waiting + held) as u64
     }
 
     /// Whether the limit on waiting records is reached, which stops first deliveries.
@@ -287,29 +352,33 @@ impl LeaseTable {
             + self.bucket.as_deref().map_or(0, TokenBucket::memory_bytes)
     }
 
-    /// Sets whether the node is out of memory for delivery state. If so, only retries are
-    /// delivered, since they free memory.
-    pub fn set_out_of_memory(&mut self, crowded: bool) {
-        self.out_of_memory = crowded;
+    /// Sets whether the node is out of memory for delivery state. If so, the table takes no further
+    /// records from the log. It still delivers the records that it tracks, because finishing them
+    /// is what frees memory.
+    pub fn set_out_of_memory(&mut self, out_of_memory: bool) {
+        self.out_of_memory = out_of_memory;
     }
 
     /// The next time at which a record becomes deliverable, because its delay ends or its lease
     /// expires.
     pub fn next_due_time(&self) -> Option<MonoMs> {
-        let retry = self.next_to_be_due().and_then(WaitingJobs::first_due_time);
+        let retry = self.next_due_set().and_then(WaitingJobs::first_due_time);
         retry.into_iter().chain(self.next_expiry()).min()
     }
 
-    /// When the owner next has to call [`Self::expire`].
+    /// When the owner next has to call [`Self::expire`]. No lease expires while the table is closed
+    /// or awaits a handover, so there is no such time then.
     pub fn next_expiry(&self) -> Option<MonoMs> {
-        let expiry = self.expiry.first().map(|(at, _)| *at);
-        expiry.filter(|_| self.is_in_charge())
+        if !self.is_authoritative() {
+            return None;
+        }
+        self.expiry.first().map(|(expires_at, _)| *expires_at)
     }
 
     /// Whether every record below `hwm` is done, exhausted or under a running lease, so that
     /// nothing can be delivered.
     pub fn has_nothing_to_deliver(&self, now: MonoMs, hwm: Offset) -> bool {
-        self.unseen.first_range().is_none_or(|run| run.from >= hwm)
+        self.unseen.first_range().is_none_or(|range| range.from >= hwm)
             && self.waiting.len() + self.scheduled.len() + self.behind.len() == 0
             // A reserved record may be given back.
             && self.reserved_count() == 0
@@ -323,192 +392,51 @@ impl LeaseTable {
     }
 
     fn has_record_apart_from_rate(&self, now: MonoMs, hwm: Offset) -> bool {
+        // A reservation first expires overdue leases, which can make records deliverable. This
+        // query must not change the table, so it expires them in a copy.
         if self.next_expiry().is_some_and(|at| at <= now) {
-            let mut later = self.clone();
-            later.expire(now);
-            return later.has_record_apart_from_rate(now, hwm);
+            let mut copy = self.clone();
+            copy.expire(now);
+            return copy.has_record_apart_from_rate(now, hwm);
         }
-        self.next_retry(now).is_some()
+
+        self.next_due_job(now).is_some()
             || self.next_fresh(hwm, 1).is_some()
             || self.next_key_index_offset(hwm, 1).is_some()
     }
 
-    /// Reserves up to `max` records for delivery: first those due again, longest overdue first,
-    /// then fresh ones below `hwm`, unless it is the turn of those. Returns ranges in offset order.
-    /// A record that has to run [alone](GrantedLease::alone) is taken by itself, and only if the
-    /// answer `is_empty` so far.
-    pub fn reserve_for_delivery(
-        &mut self,
-        now: MonoMs,
-        hwm: Offset,
-        max: usize,
-        is_empty: bool,
-    ) -> Vec<OffsetRange> {
-        self.expire(now);
-        let max = max.min(self.rate_allowance(now));
-
-        let mut reserved = Vec::new();
-        while reserved.len() < max
-            && let Some(job) = self.next_in_turn(now, hwm)
-        {
-            if self.policy.is_at_delivery_limit(&job) {
-                self.mark_exhausted(job);
-                continue;
-            }
-
-            let must_run_alone = self.policy.needs_isolated_delivery(&job);
-            if must_run_alone && !(is_empty && reserved.is_empty()) {
-                break;
-            }
-
-            self.reserve_in_turn(job, now, hwm);
-            reserved.push(job.offset);
-            if must_run_alone {
-                return OffsetRange::from_sorted_offsets(reserved);
-            }
+    /// Marks the records of `range` as done, whatever their state. This is for records that are
+    /// corrupt, deleted, purged or stored as dead letters, and for restoring earlier acks.
+    pub fn mark_done(&mut self, range: OffsetRange) {
+        if range.from >= range.to {
+            return;
         }
 
-        self.fill_with_fresh(reserved, now, hwm, max)
+        // The key index counts the dropped records by looking at `unseen`, so it goes first.
+        self.keys.drop_undelivered_range(range, &self.unseen);
+        self.unseen.remove(range);
+        self.remove_jobs(range);
+
+        // Keys are unblocked after the removal, so that each key passes directly to a record that
+        // is still unfinished.
+        self.finish(range);
+        self.mark_changed(range);
     }
 
-    fn reserve_waiting(&mut self, job: Job) {
-        self.take_job(job.offset);
-        self.held.insert(job.offset, Held { job, since: None });
+    /// Unblocks the keys of finished records, and drops their first-lease times.
+    fn finish(&mut self, range: OffsetRange) {
+        self.unblock_keys(range);
+        self.forget_first_lease_times(range);
     }
 
-    /// Reserves fresh records until they and the `reserved` ones are `max`. Returns all, in offset
-    /// order.
-    fn fill_with_fresh(
-        &mut self,
-        mut reserved: Vec<Offset>,
-        now: MonoMs,
-        hwm: Offset,
-        max: usize,
-    ) -> Vec<OffsetRange> {
-        let mut remaining = (max - reserved.len()) as u64;
-        reserved.sort_unstable();
-        let mut runs = OffsetRange::from_sorted_offsets(reserved);
-
-        while let Some(run) = self.next_fresh(hwm, remaining) {
-            self.unseen.remove(run);
-            self.keys.remove_from_deliverable(run);
-            for offset in (run.from.0..run.to.0).map(Offset) {
-                let job = Job::fresh(offset, now);
-                self.held.insert(offset, Held { job, since: None });
-            }
-            self.retries_in_row = 0;
-            remaining -= run.records();
-            runs.push(run);
-        }
-
-        runs.sort_unstable();
-        runs.dedup_by(|next, run| {
-            let is_adjacent = run.to == next.from;
-            if is_adjacent {
-                run.to = next.to;
-            }
-            is_adjacent
-        });
-        runs
-    }
-
-    /// Leases a reserved record for `visibility_ms` from `now`. Returns `None` if the record was
-    /// skipped or the table closed during its read, if its same-key batch has ended before it, or
-    /// if the rate has been lowered meanwhile; it must not be delivered then.
-    ///
-    /// # Panics
-    /// When `offset` is leased, since it would get two leases.
-    #[must_use]
-    pub fn grant(
-        &mut self,
-        offset: Offset,
-        now: MonoMs,
-        visibility_ms: u64,
-    ) -> Option<GrantedLease> {
-        let holder = LeaseHolderHash::from_nonce(Nonce(self.next_nonce));
-        self.grant_to_holder(holder, offset, now, visibility_ms)
-    }
-
-    /// Leases a reserved record like [`Self::grant`], with a nonce that identifies the consumer.
-    #[must_use]
-    pub fn grant_to_holder(
-        &mut self,
-        holder: LeaseHolderHash,
-        offset: Offset,
-        now: MonoMs,
-        visibility_ms: u64,
-    ) -> Option<GrantedLease> {
-        if self.is_predecessor_unleased(offset) {
-            self.release_reservation(offset, now);
-            return None;
-        }
-
-        let held = self.held.get_mut(&offset).filter(|_| !self.closed)?;
-        assert!(held.since.is_none(), "offset {offset} is not reserved");
-
-        let lease = GrantedLease {
-            nonce: holder.make_lease_nonce(self.next_nonce),
-            deliveries: held.job.deliveries.saturating_add(1),
-            until: now.plus_ms(visibility_ms.max(1)),
-            alone: self.policy.needs_isolated_delivery(&held.job),
-        };
-
-        if let Some(bucket) = &mut self.bucket
-            && !bucket.spend(lease.nonce, now)
-        {
-            self.release_reservation(offset, now);
-            return None;
-        }
-
-        self.next_nonce = self.next_nonce.wrapping_add(1);
-        held.since = Some(now);
-        held.job = Job {
-            due: lease.until,
-            nonce: lease.nonce,
-            standing: Standing::Open,
-            deliveries: lease.deliveries,
-            ..held.job
-        };
-
-        self.expiry.insert((lease.until, offset));
-        self.mark_changed(OffsetRange::single_offset(offset));
-        Some(lease)
-    }
-
-    /// Gives a reserved record back undelivered, to be due at `at`. A record that was skipped
-    /// meanwhile stays done.
-    pub fn release_reservation(&mut self, offset: Offset, at: MonoMs) {
-        if let Some(Held { job, since: None }) = self.held.get(&offset).copied() {
-            self.held.remove(&offset);
-            self.wait(Job { due: at, ..job });
-        }
-    }
-
-    /// Marks the records of `run` as done, whatever their state: they are corrupt, deleted, dead
-    /// letters or were acked earlier.
-    pub fn mark_done(&mut self, run: OffsetRange) {
-        if run.from < run.to {
-            self.keys.drop_undelivered_range(run, &self.unseen);
-            self.unseen.remove(run);
-            self.remove_jobs(run);
-            self.finish(run);
-            self.mark_changed(run);
-        }
-    }
-
-    /// Drops the key index entries and first-lease times of finished records.
-    fn finish(&mut self, run: OffsetRange) {
-        self.unblock_keys(run);
-        self.forget_first_lease_times(run);
-    }
-
-    /// Skips everything below `start`, which retention has deleted. Returns how many of those
-    /// records were not done before.
+    /// Marks every record below `start` as done, as when retention has deleted them. Returns how
+    /// many of the records were unfinished.
     pub fn mark_done_below(&mut self, start: Offset) -> u64 {
         let from = self.ack_frontier();
         if start <= from {
             return 0;
         }
+
         let unfinished = self.unfinished_count_below(start);
         self.mark_done(OffsetRange { from, to: start });
         unfinished
@@ -525,9 +453,9 @@ impl LeaseTable {
         self.closed
     }
 
-    /// Whether this table is authoritative: it is neither closed nor waiting for the previous
-    /// owner's handover.
-    const fn is_in_charge(&self) -> bool {
+    /// Whether this table decides about all records of the partition. It does not once it is
+    /// closed, or while the previous owner may still be granting and settling leases.
+    const fn is_authoritative(&self) -> bool {
         !self.closed && self.uncertain_below.is_none()
     }
 
@@ -536,78 +464,10 @@ impl LeaseTable {
         self.held.len() - self.expiry.len()
     }
 
-    /// How many more records consumers may hold.
-    fn room(&self) -> usize {
-        match self.policy.paused {
-            true => 0,
-            false => (self.policy.max_leases as usize).saturating_sub(self.held.len()),
-        }
-    }
-
-    /// How many more records may be delivered for the first time.
-    fn fresh_room(&self) -> usize {
-        let retries = if self.policy.counts_retries_as_leases() {
-            self.waiting.len()
-        } else {
-            0
-        };
-        self.room().saturating_sub(retries)
-    }
-
-    /// The set of waiting jobs from which the next delivery comes, once its first job is due.
-    fn next_to_be_due(&self) -> Option<&WaitingJobs> {
-        let sets = [
-            (&self.waiting, self.room() > 0),
-            (&self.scheduled, self.may_release_scheduled()),
-        ];
-        let open = sets
-            .into_iter()
-            .filter(|(set, is_open)| *is_open && set.len() > 0);
-        let first = open
-            .map(|(set, _)| set)
-            .min_by_key(|set| set.first_due_time());
-        first.filter(|_| self.is_in_charge() && !self.has_unindexed_job())
-    }
-
-    fn may_release_scheduled(&self) -> bool {
-        self.fresh_room() > 0 && self.clock.is_none_or(|clock| clock.is_trusted)
-    }
-
-    fn next_retry(&self, now: MonoMs) -> Option<Job> {
-        let set = self.next_to_be_due()?;
-        (set.first_due_time()? <= now).then(|| set.first_due_job())?
-    }
-
-    /// The next never-delivered records that the table's limits allow, at most `max`.
-    fn next_fresh(&self, hwm: Offset, max: u64) -> Option<OffsetRange> {
-        if self.policy.ordered {
-            // The memory limit does not apply here: finishing a key's first record unblocks the
-            // others, which frees memory.
-            let max = max.min(self.fresh_room() as u64);
-            return self
-                .keys
-                .next_deliverable(hwm, max)
-                .filter(|_| self.is_in_charge());
-        }
-
-        if self.closed
-            || self.out_of_memory
-            || (self.policy.counts_retries_as_leases() && !self.is_in_charge())
-        {
-            return None;
-        }
-
-        let room = self
-            .fresh_room()
-            .min(WAITING_RECORDS_MAX.saturating_sub(self.tracked_job_count()));
-        // During a handover, the previous owner may have delivered the records below this offset.
-        let first_certain = self.uncertain_below.unwrap_or_default();
-        let OffsetRange { from, to } = self.unseen.ranges_from(first_certain).next()?;
-        let to = to.min(hwm).min(from.plus(max.min(room as u64)));
-        (from < to).then_some(OffsetRange { from, to })
-    }
-
-    fn wait(&mut self, job: Job) {
+    /// Puts a job that is in no collection into the set in which it has to wait.
+    fn requeue(&mut self, job: Job) {
+        // Key order is checked first. From either of the other sets, the job could be retried or
+        // dead-lettered before an earlier record of its key.
         if self.keys.is_batched_behind_head(job.offset) {
             self.behind.insert(job);
         } else if self.policy.is_exhausted(&job) {
@@ -617,7 +477,8 @@ impl LeaseTable {
         }
     }
 
-    fn hold(&mut self, job: Job, since: MonoMs) {
+    /// Stores a job that is in no collection as leased from `since` until `job.due`.
+    fn insert_lease(&mut self, job: Job, since: MonoMs) {
         let since = Some(since);
         self.expiry.insert((job.due, job.offset));
         self.held.insert(job.offset, Held { job, since });
@@ -641,8 +502,9 @@ impl LeaseTable {
         Some(job)
     }
 
-    /// Takes a job out of whichever set holds it. It keeps its reason, so the caller must reinsert
-    /// it.
+    /// Takes a job out of the collection that holds it. The job keeps its reference to a shared
+    /// failure reason. The caller must reinsert the job or call [`Self::forget_failure`], or the
+    /// reason's text is never freed.
     fn take_job(&mut self, offset: Offset) -> Option<Job> {
         let Some(held) = self.held.remove(&offset) else {
             self.exhausted_reasons.remove(&offset);
@@ -654,20 +516,24 @@ impl LeaseTable {
             ];
             return sets.into_iter().find_map(|set| set.remove(offset));
         };
+
         self.expiry.remove(&(held.job.due, offset));
         Some(held.job)
     }
 
-    fn remove_jobs(&mut self, run: OffsetRange) {
-        while let Some((&offset, _)) = self.held.range(run.from..run.to).next() {
+    /// Removes all jobs of a range, with their failure reasons and cached due times.
+    fn remove_jobs(&mut self, range: OffsetRange) {
+        while let Some((&offset, _)) = self.held.range(range.from..range.to).next() {
             self.remove_job(offset);
         }
-        self.release_reasons(run);
-        self.scheduled.remove_range(run);
-        self.later.remove_range(run);
-        self.waiting.remove_range(run);
-        self.behind.remove_range(run);
-        self.exhausted.remove_range(run);
+
+        // The reasons are found through their jobs, so they are released before the jobs go.
+        self.release_reasons(range);
+        self.scheduled.remove_range(range);
+        self.later.remove_range(range);
+        self.waiting.remove_range(range);
+        self.behind.remove_range(range);
+        self.exhausted.remove_range(range);
     }
 }
 

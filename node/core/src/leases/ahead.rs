@@ -26,7 +26,7 @@ impl LeaseTable {
         // Records that came back unread or were scheduled wait among the retries.
         let mut uncounted = Vec::new();
         while uncounted.len() < max
-            && let Some(job) = self.next_retry(now)
+            && let Some(job) = self.next_due_job(now)
         {
             if job.deliveries > 0 || self.policy.needs_isolated_delivery(&job) {
                 // Stop here, and take no fresh record either: it would overtake this job.

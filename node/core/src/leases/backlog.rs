@@ -221,7 +221,7 @@ impl LeaseTable {
         let beyond_rate = due_apart_from_keys.saturating_sub(self.rate_allowance(now) as u64);
         if beyond_rate > 0 {
             backlog.blocked += beyond_rate;
-            backlog.blocked_by = Some(match self.is_in_charge() {
+            backlog.blocked_by = Some(match self.is_authoritative() {
                 true => Block::Rate,
                 false => Block::Handover,
             });
@@ -236,7 +236,7 @@ impl LeaseTable {
         let timed = self.scheduled.len() as u64 - self.scheduled.count_not_due(now, END);
         if self.policy.paused {
             Block::Paused
-        } else if !self.is_in_charge() {
+        } else if !self.is_authoritative() {
             Block::Handover
         } else if self.room() == 0 {
             Block::MaxLeases
@@ -268,7 +268,10 @@ impl LeaseTable {
         let waiting = self
             .unfinished_entries_from(within.from)
             .filter_map(|entry| match entry {
-                UnfinishedEntry::Job(job, Some(_)) if job.due > now => None,
+                UnfinishedEntry::Job {
+                    job,
+                    since: Some(_),
+                } if job.due > now => None,
                 _ => Some(entry.offset_range()),
             });
         let mut runs = waiting.take_while(|run| run.from < within.to);

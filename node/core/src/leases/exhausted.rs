@@ -13,7 +13,7 @@ impl LeaseTable {
     pub fn next_dead_letter_time(&self) -> Option<MonoMs> {
         self.exhausted
             .first_due_time()
-            .filter(|_| self.is_in_charge())
+            .filter(|_| self.is_authoritative())
     }
 
     /// Up to `max` due records that have used up their deliveries, in offset order. They stay in
@@ -21,7 +21,7 @@ impl LeaseTable {
     /// topic, and then [skips](Self::mark_done) them.
     pub fn reserve_for_dead_letter(&mut self, now: MonoMs, max: usize) -> Vec<OffsetRange> {
         self.expire(now);
-        if !self.is_in_charge() {
+        if !self.is_authoritative() {
             return Vec::new();
         }
         let mut offsets = self.exhausted.invalidate_due_job_nonces(now, max);
@@ -60,7 +60,7 @@ impl LeaseTable {
     /// Lets a job wait for a retry that is no longer exhausted, because the topic's limit has
     /// changed.
     pub(super) fn revive(&mut self, job: Job) {
-        self.wait(job);
+        self.requeue(job);
         if let Some(reason) = self.exhausted_reasons.remove(&job.offset) {
             self.record_failure_reason(job.offset, &reason);
         }

@@ -1,10 +1,31 @@
-//! Sends a lease table's changes to the journal file and to a move's target, and rebuilds a table
-//! from such updates.
+//! Turns a lease table's changes into updates, and rebuilds a table from updates.
 //!
-//! Invariants: an update's size is proportional to the changes, and bounded; records below the
-//! frontier are left out; a hint never revives a record that is done; nothing at or beyond a log's
-//! end is applied.
+//! Two receivers need a copy of the table: the journal file, for a restart, and the target of a
+//! move. A table can hold millions of jobs, so copying all of it at every save would stall the
+//! shard. Instead, a tracker for each receiver remembers which offsets have changed, and an update
+//! describes the current state of those offsets. A receiver that starts with nothing also gets a
+//! *scan* of the whole table, which is spread over as many updates as it needs.
+//!
+//! ```text
+//!   offset    0  1  2  3  │  4       5  6        7         8 ...
+//!   table     done        │  leased  done        waiting   unseen
+//!   update    frontier: 4 │  Job(4)  Done(5..7)  Job(7)    (nothing)
+//! ```
+//!
+//! Updates can be lost, as when a crash cuts off the end of the journal. So only the frontier and
+//! an explicit `Done` finish a record, and a record that no update mentions stays deliverable. If
+//! absence meant done, as it does inside the table, a lost update would lose records. As it is, a
+//! lost update can only repeat a record, bring a retry forward, or leave a delivery count stale.
+//!
+//! # Invariants
+//!
+//! - An update's size is bounded. Apart from a scan, it depends on the changes, not on the table.
+//! - A job's snapshot never revives a record that is done.
+//! - Nothing is applied at or beyond the log end that the caller gives.
+//!
+//! `tests/following.rs` checks all three, and `tests/model.rs` loses updates at random.
 
+use super::tracker::SentUpdate;
 use super::{
     ChangeTracker, END, Held, Job, JobSnapshot, JobStateChange, LeaseTable, LeaseTableUpdate,
     OffsetRange,
@@ -16,8 +37,8 @@ use crate::ids::{MonoMs, Offset};
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// An exhausted record's reason counts as one change per this many bytes, so that reasons do not
-/// make an update larger.
+/// An exhausted record's reason counts as one change per this many bytes. Otherwise, long reasons
+/// could make an update many times larger than its budget intends.
 const CHANGE_BYTES: usize = 64;
 
 /// A destination of a lease table's updates: the journal file or a move's target.
@@ -33,15 +54,18 @@ pub enum LeaseUpdateReceiver {
 #[derive(Clone, Copy)]
 pub(super) enum UnfinishedEntry<'a> {
     Unseen(OffsetRange),
-    /// A job, and since when it is leased.
-    Job(&'a Job, Option<MonoMs>),
+    Job {
+        job: &'a Job,
+        /// When the job's lease was granted, or `None` if the job is not leased.
+        since: Option<MonoMs>,
+    },
 }
 
 impl UnfinishedEntry<'_> {
     pub(super) const fn offset_range(self) -> OffsetRange {
         match self {
-            Self::Unseen(run) => run,
-            Self::Job(job, _) => OffsetRange::single_offset(job.offset),
+            Self::Unseen(range) => range,
+            Self::Job { job, .. } => OffsetRange::single_offset(job.offset),
         }
     }
 }
@@ -62,31 +86,31 @@ fn merge<'a>(
 
 impl LeaseTable {
     /// Starts tracking lease changes for a receiver that already has the table's current state.
-    pub fn track_changes_for(&mut self, follower: LeaseUpdateReceiver) {
-        self.trackers[follower as usize] = Some(ChangeTracker::default());
+    pub fn track_changes_for(&mut self, receiver: LeaseUpdateReceiver) {
+        self.trackers[receiver as usize] = Some(ChangeTracker::default());
     }
 
     /// Starts sending the whole lease table to the journal or a move's target, in addition to new
     /// changes.
-    pub fn start_full_sync(&mut self, follower: LeaseUpdateReceiver) {
-        let tracker = self.trackers[follower as usize].get_or_insert_default();
+    pub fn start_full_sync(&mut self, receiver: LeaseUpdateReceiver) {
+        let tracker = self.trackers[receiver as usize].get_or_insert_default();
         tracker.scan = Some(Offset(0));
     }
 
     /// Stops tracking lease changes for the journal or a move's target.
-    pub fn stop_tracking_changes(&mut self, follower: LeaseUpdateReceiver) {
-        self.trackers[follower as usize] = None;
+    pub fn stop_tracking_changes(&mut self, receiver: LeaseUpdateReceiver) {
+        self.trackers[receiver as usize] = None;
     }
 
     /// Whether there are lease changes that this receiver has not been sent.
-    pub fn has_unsent_changes(&self, follower: LeaseUpdateReceiver) -> bool {
-        let tracker = self.trackers[follower as usize].as_ref();
+    pub fn has_unsent_changes(&self, receiver: LeaseUpdateReceiver) -> bool {
+        let tracker = self.trackers[receiver as usize].as_ref();
         tracker.is_some_and(|tracker| tracker.scan.is_some() || !tracker.dirty.is_empty())
     }
 
     /// Marks the last lease update to this receiver as unsent, because it may not have arrived.
-    pub fn mark_last_update_unsent(&mut self, follower: LeaseUpdateReceiver) {
-        if let Some(tracker) = &mut self.trackers[follower as usize] {
+    pub fn mark_last_update_unsent(&mut self, receiver: LeaseUpdateReceiver) {
+        if let Some(tracker) = &mut self.trackers[receiver as usize] {
             tracker.mark_last_update_unsent();
         }
     }
@@ -95,69 +119,87 @@ impl LeaseTable {
     /// a full sync does not delay them.
     pub fn next_sync_update(
         &mut self,
-        follower: LeaseUpdateReceiver,
+        receiver: LeaseUpdateReceiver,
         now: MonoMs,
     ) -> LeaseTableUpdate {
-        self.next_sync_update_limited(follower, now, LEASE_UPDATE_CHANGES_MAX)
+        self.next_sync_update_limited(receiver, now, LEASE_UPDATE_CHANGES_MAX)
     }
 
     /// As [`Self::next_sync_update`], describing at most `budget` entries of the table.
     pub fn next_sync_update_limited(
         &mut self,
-        follower: LeaseUpdateReceiver,
+        receiver: LeaseUpdateReceiver,
         now: MonoMs,
         mut budget: usize,
     ) -> LeaseTableUpdate {
-        let mut tracker = self.trackers[follower as usize].take().unwrap_or_default();
+        let mut tracker = self.trackers[receiver as usize].take().unwrap_or_default();
         let frontier = self.ack_frontier();
         let mut changes = Vec::new();
         let mut describe = |from: Offset, to| {
+            // The frontier already tells the receiver about the records below it.
             let from = from.max(frontier).min(to);
             self.describe(OffsetRange { from, to }, now, &mut budget, &mut changes)
         };
 
         tracker.sort_and_merge_ranges();
 
-        // If the owner dies, the receiver must not have a key's later ack without the earlier one,
-        // or the older record would run last. So changes beyond the scan are left to the scan,
-        // which sends them in order.
-        if let Some(scan) = tracker.scan.filter(|_| self.policy.ordered) {
-            tracker.dirty.retain_mut(|run| {
-                run.to = run.to.min(scan);
-                run.from < run.to
+        // In an ordered topic, the receiver must not learn of a key's later ack before an earlier
+        // ack. If the owner died in between, only the older record would be delivered again, and
+        // would run last. So changes beyond the scan are left to the scan, which goes in offset
+        // order.
+        if let Some(scan) = tracker.scan
+            && self.policy.ordered
+        {
+            tracker.dirty.retain_mut(|range| {
+                range.to = range.to.min(scan);
+                range.from < range.to
             });
         }
 
         // Send the changed ranges first. What the budget does not cover stays dirty.
         let mut sent_ranges = Vec::new();
-        tracker.dirty.retain_mut(|run| {
-            let from = run.from;
-            let to = describe(run.from, run.to);
+        tracker.dirty.retain_mut(|range| {
+            let from = range.from;
+            let to = describe(range.from, range.to);
             if from.max(frontier) < to {
                 sent_ranges.push(OffsetRange { from, to });
             }
-            run.from = to;
-            to < run.to
+            range.from = to;
+            to < range.to
         });
-        tracker.sent = (sent_ranges, tracker.scan);
+
+        // This is recorded before the scan advances, so that a lost update rewinds the scan too.
+        tracker.sent = SentUpdate {
+            ranges: sent_ranges,
+            scan: tracker.scan,
+        };
 
         // What is left of the budget continues the scan of the whole table.
-        let scan_end = tracker.scan.map(|from| describe(from, END));
-        tracker.scan = scan_end.filter(|scan_end| *scan_end < END);
+        if let Some(from) = tracker.scan {
+            let scan_end = describe(from, END);
+            tracker.scan = if scan_end < END { Some(scan_end) } else { None };
+        }
+
+        // A table that awaits its handover is incomplete. If the journal called it whole, a
+        // restarted owner would not ask for the handover again, and the source could delete its
+        // table too early.
         let whole = tracker.scan.is_none() && self.uncertain_below.is_none();
-        self.trackers[follower as usize] = Some(tracker);
+        self.trackers[receiver as usize] = Some(tracker);
 
         LeaseTableUpdate {
             frontier,
             whole,
-            more: self.has_unsent_changes(follower),
+            more: self.has_unsent_changes(receiver),
             reasons: self.retry_reasons.extract_for(&mut changes),
             changes,
         }
     }
 
-    /// Applies an update of another table of this log, as far as it is about records below `end`.
-    /// The update was made `age_ms` before `now`.
+    /// Applies an update from another table of the same log. The update was made `age_ms` before
+    /// `now`.
+    ///
+    /// Changes at or above `end` are ignored. Those offsets may belong to other records in this
+    /// log, and an ack for an old record must not finish a new one.
     pub fn apply_sync_update(
         &mut self,
         update: &LeaseTableUpdate,
@@ -165,6 +207,8 @@ impl LeaseTable {
         now: MonoMs,
         age_ms: u64,
     ) {
+        // `unseen` must keep a last range that reaches `END`, even if the update is malformed. A
+        // scan ends only when it reaches that range.
         let end = end.min(Offset(END.0 - 1));
         self.mark_done_below(update.frontier.min(end));
 
@@ -174,8 +218,8 @@ impl LeaseTable {
                     from,
                     to: to.min(end),
                 }),
-                JobStateChange::Job(hint) if hint.offset < end => {
-                    self.apply_hint(*hint, &update.reasons, now, age_ms)
+                JobStateChange::Job(snapshot) if snapshot.offset < end => {
+                    self.apply_snapshot(*snapshot, &update.reasons, now, age_ms)
                 }
                 JobStateChange::Reason(offset, reason) if *offset < end => {
                     self.store_exhausted_reason(*offset, reason);
@@ -185,46 +229,79 @@ impl LeaseTable {
         }
     }
 
-    fn apply_hint(&mut self, hint: JobSnapshot, reasons: &[String], now: MonoMs, age_ms: u64) {
-        let run = OffsetRange::single_offset(hint.offset);
+    /// Replaces the state of one unfinished record. `reasons` are the texts of the snapshot's
+    /// update.
+    fn apply_snapshot(
+        &mut self,
+        snapshot: JobSnapshot,
+        reasons: &[String],
+        now: MonoMs,
+        age_ms: u64,
+    ) {
+        let range = OffsetRange::single_offset(snapshot.offset);
+
+        // Updates come from a disk or a peer, so they must not grow the table without bound. A
+        // record that does not fit stays unseen, and is later delivered as if it were new.
         let has_room =
             self.tracked_job_count() < WAITING_RECORDS_MAX + CONFIGURABLE_LEASES_MAX as usize;
-        if !(has_room && self.unseen.remove(run)) && self.remove_job(hint.offset).is_none() {
+        let was_unseen = has_room && self.unseen.remove(range);
+
+        // A record without a job either did not fit, or is done. An old snapshot must not revive a
+        // record that is done.
+        if !was_unseen && self.remove_job(snapshot.offset).is_none() {
             return;
         }
-        let due_in_ms = hint.due_in_ms.saturating_sub_unsigned(age_ms);
-        let mut job = Job::from_snapshot(hint, MonoMs(now.0.saturating_add_signed(due_in_ms)));
-        if job.may_have_reason() && hint.held_ms.is_none() {
-            job.reason = self.adopt_reason(hint.reason, reasons);
+
+        // No two tables share a monotonic clock, so the snapshot's times are relative. Without
+        // subtracting its age, every restart would prolong all leases and delays.
+        let due_in_ms = snapshot.due_in_ms.saturating_sub_unsigned(age_ms);
+        let mut job = Job::from_snapshot(snapshot, MonoMs(now.0.saturating_add_signed(due_in_ms)));
+        if job.may_have_reason() && snapshot.held_ms.is_none() {
+            job.reason = self.adopt_reason(snapshot.reason, reasons);
         }
-        match hint.held_ms.map(|held_ms| held_ms.saturating_add(age_ms)) {
-            Some(held_ms) => self.hold(job, MonoMs(now.0.saturating_sub(held_ms))),
-            None if !job.was_delivered() && due_in_ms > 0 => self.scheduled.insert(job),
-            None => self.wait(job),
+
+        if let Some(held_ms) = snapshot.held_ms {
+            let held_ms = held_ms.saturating_add(age_ms);
+            self.insert_lease(job, MonoMs(now.0.saturating_sub(held_ms)));
+        } else if !job.was_delivered() && due_in_ms > 0 {
+            // Among the retries, this job would count towards a low `max_leases` and block other
+            // records until its due time.
+            self.scheduled.insert(job);
+        } else {
+            self.requeue(job);
         }
-        self.mark_changed(run);
+
+        // This table has its own receivers. A new owner must save what the handover brings.
+        self.mark_changed(range);
     }
 
-    /// Forgets everything about the records from `end` on, whose offsets may be used again.
+    /// Makes all offsets from `end` on unseen again.
+    ///
+    /// A log can be shorter than its table, as after a forced promotion. New records then reuse the
+    /// missing offsets. They would never be delivered if they inherited the old acks.
     pub fn truncate_to(&mut self, end: Offset) {
         self.remove_jobs(OffsetRange { from: end, to: END });
         self.unseen.insert_all_from(end);
     }
 
-    /// Makes every lease last at least [`RESTORED_LEASE_GRACE_MS`], after a time in which nobody
-    /// could extend it.
+    /// Makes every lease last at least [`RESTORED_LEASE_GRACE_MS`] from `now`. Consumers cannot
+    /// extend leases during a restart or a failed handover. Without this time to find the owner
+    /// again, their running jobs would be delivered a second time.
     pub fn extend_leases_by_grace(&mut self, now: MonoMs) {
         let until = now.plus_ms(RESTORED_LEASE_GRACE_MS);
-        while let Some(&(_, offset)) = self.expiry.first().filter(|(at, _)| *at < until) {
+        while let Some(&(expires_at, offset)) = self.expiry.first()
+            && expires_at < until
+        {
             let Held { job, since } = self.held[&offset];
             self.take_job(offset);
-            self.hold(Job { due: until, ..job }, since.unwrap_or(now));
+            self.insert_lease(Job { due: until, ..job }, since.unwrap_or(now));
         }
     }
 
-    pub(super) fn mark_changed(&mut self, run: OffsetRange) {
+    /// Notes that every receiver has to be sent the new state of these records.
+    pub(super) fn mark_changed(&mut self, range: OffsetRange) {
         for tracker in self.trackers.iter_mut().flatten() {
-            tracker.mark_changed(run);
+            tracker.mark_changed(range);
         }
     }
 
@@ -245,8 +322,11 @@ impl LeaseTable {
         due_by: MonoMs,
     ) -> impl Iterator<Item = UnfinishedEntry<'_>> {
         let held = self.held.range(from..);
-        let held = held.map(|(_, held)| UnfinishedEntry::Job(&held.job, held.since));
-        let as_entry = |job| UnfinishedEntry::Job(job, None);
+        let held = held.map(|(_, held)| UnfinishedEntry::Job {
+            job: &held.job,
+            since: held.since,
+        });
+        let as_entry = |job| UnfinishedEntry::Job { job, since: None };
 
         let unseen = self.unseen.ranges_from(from).map(UnfinishedEntry::Unseen);
         let scheduled = self
@@ -270,36 +350,40 @@ impl LeaseTable {
     /// returns the offset reached.
     fn describe(
         &self,
-        run: OffsetRange,
+        range: OffsetRange,
         now: MonoMs,
         budget: &mut usize,
         changes: &mut Vec<JobStateChange>,
     ) -> Offset {
-        let mut cursor = run.from;
-        if cursor == run.to || *budget == 0 {
+        let mut cursor = range.from;
+        if cursor == range.to || *budget == 0 {
             return cursor;
         }
 
         for entry in self.unfinished_entries_from(cursor) {
             *budget -= 1;
             // The records between two unfinished entries are done.
-            let to = entry.offset_range().from.min(run.to);
+            let to = entry.offset_range().from.min(range.to);
             if cursor < to {
                 changes.push(JobStateChange::Done(OffsetRange { from: cursor, to }));
             }
 
-            if let UnfinishedEntry::Job(job, since) = entry
-                && to < run.to
+            // An entry beyond the range only marks where the done records end. An unseen range
+            // needs no change, because records start as unseen at the receiver.
+            if let UnfinishedEntry::Job { job, since } = entry
+                && to < range.to
             {
                 changes.push(JobStateChange::Job(job.to_snapshot(since, now)));
+                // The reason must follow its job, because the receiver drops a reason without a
+                // job.
                 if let Some(reason) = self.exhausted_reasons.get(&job.offset) {
                     *budget = budget.saturating_sub(reason.len().div_ceil(CHANGE_BYTES));
                     changes.push(JobStateChange::Reason(job.offset, reason.clone()));
                 }
             }
 
-            cursor = entry.offset_range().to.min(run.to);
-            if cursor == run.to || *budget == 0 {
+            cursor = entry.offset_range().to.min(range.to);
+            if cursor == range.to || *budget == 0 {
                 break;
             }
         }

@@ -1,10 +1,36 @@
-//! How a lease table moves with its partition.
+//! Moves a lease table with its partition.
 //!
-//! The target follows the source's table during the catch-up. After the ownership change it asks
-//! for the last changes: the handover. The first such call closes the source's table.
+//! Consumers keep working during a move, so the source's table changes right up to the cutover. A
+//! new owner without those changes would give running jobs to a second consumer, and would repeat
+//! acked jobs. Copying the table during the freeze would make the freeze grow with the table.
 //!
-//! Invariants: at most one table grants or settles a lease of a record, unless the target gives up
-//! waiting; a lost, late or repeated call loses no change; the freeze does none of this work.
+//! Instead, the target keeps a standby copy of the table up to date while it copies the log. Once
+//! it owns the partition, it asks for the remaining changes. That last exchange is the *handover*.
+//!
+//! ```text
+//!   source                                       target
+//!   serves consumers  ◀── request ─────────────  keeps a standby table
+//!                     ─── update ─────────────▶  (repeated while the log is copied)
+//!
+//!   ═══════════════ cutover: Raft makes the target the owner ═══════════════
+//!
+//!   may still serve                              suspends the records that the source has
+//!   closes its table  ◀── request, handover ───
+//!                     ─── update ─────────────▶  (repeated until no changes remain)
+//!                                                serves all records
+//! ```
+//!
+//! Requests are numbered, and each request names the last response that the target applied. So the
+//! source can tell that a response was lost, and sends those changes again. If the source does not
+//! respond, the target gives up and uses its standby table. That can repeat records, but it cannot
+//! lose any.
+//!
+//! # Invariants
+//!
+//! - At most one table grants or settles the leases of a record, unless the target gives up.
+//! - A lost, late or repeated request loses no change.
+//!
+//! `tests/following.rs` checks both, and the simulator explores the interleavings.
 
 use super::tracker::LeaseSyncRequest;
 use super::{LeaseTable, LeaseTableUpdate, LeaseUpdateReceiver};
@@ -16,8 +42,8 @@ use crate::meta::{Assignment, EpochEndCause};
 pub struct LeaseSyncCursor(LeaseSyncRequest);
 
 impl LeaseSyncCursor {
-    /// Creates the sync cursor of a move's target that has no lease state yet. `id` is drawn at
-    /// random.
+    /// Creates the cursor of a target that has no lease state yet. `id` must be random, because a
+    /// new id is how the source learns that it has to send its whole table.
     pub const fn new(id: u64) -> Self {
         Self(LeaseSyncRequest {
             stream: id,
@@ -34,13 +60,15 @@ impl LeaseSyncCursor {
         self.0
     }
 
-    /// Whether the target should apply the lease update that answers `call`. If so, its next
-    /// request acknowledges the update.
+    /// Whether the target should apply the update that it received for `request`. If so, the next
+    /// request tells the source that the update was applied.
     #[must_use]
-    pub fn accept_response(&mut self, call: LeaseSyncRequest) -> bool {
-        let is_latest = call == self.0;
+    pub fn accept_response(&mut self, request: LeaseSyncRequest) -> bool {
+        // A delayed response could overwrite a newer lease with an older one. Ignoring the response
+        // is safe, because the source sends its changes again.
+        let is_latest = request == self.0;
         if is_latest {
-            self.0.applied = call.seq;
+            self.0.applied = request.seq;
         }
         is_latest
     }
@@ -86,31 +114,50 @@ impl LeaseHandoverSource {
 }
 
 impl LeaseTable {
-    /// Prepares the source's [next update](Self::next_sync_update) for a call of its target.
-    /// Returns false if the call gets no update: it is late, or it is a handover while this table
-    /// still awaits its own.
+    /// Prepares the source's [next update](Self::next_sync_update) for a request of the target.
+    /// Returns false if the request must get no update.
     #[must_use]
-    pub fn accept_sync_request(&mut self, call: LeaseSyncRequest) -> bool {
+    pub fn accept_sync_request(&mut self, request: LeaseSyncRequest) -> bool {
+        // The partition has moved again before our own handover has ended. Our table is still
+        // incomplete, but the next owner would take it as final.
+        if request.handover && self.awaits_handover() {
+            return false;
+        }
+
         let tracker = self.trackers[LeaseUpdateReceiver::Target as usize].as_ref();
-        let last = tracker.and_then(|tracker| tracker.call);
-        match last.filter(|last| last.stream == call.stream) {
-            _ if call.handover && self.awaits_handover() => return false,
-            Some(last) if call.seq <= last.seq => return false,
-            Some(last) if call.applied != last.seq => {
-                self.mark_last_update_unsent(LeaseUpdateReceiver::Target)
+        if let Some(last) = tracker.and_then(|tracker| tracker.last_request)
+            && last.stream == request.stream
+        {
+            // The request is late or repeated. The target would ignore our response, and so miss
+            // the changes in it.
+            if request.seq <= last.seq {
+                return false;
             }
-            Some(_) => {}
-            None => self.start_full_sync(LeaseUpdateReceiver::Target),
+
+            // The target did not apply our last response.
+            if request.applied != last.seq {
+                self.mark_last_update_unsent(LeaseUpdateReceiver::Target);
+            }
+        } else {
+            // We do not know what the target of another stream has, so it gets everything.
+            self.start_full_sync(LeaseUpdateReceiver::Target);
         }
+
         if let Some(tracker) = &mut self.trackers[LeaseUpdateReceiver::Target as usize] {
-            tracker.call = Some(call);
+            tracker.last_request = Some(request);
         }
-        self.closed |= call.handover;
+
+        // A handover request proves the cutover, even if our metadata does not show it yet. The
+        // target would never learn of a lease or an ack that came after our last update.
+        if request.handover {
+            self.closed = true;
+        }
         true
     }
 
     /// Suspends delivering and settling the records below `end` until the previous owner has handed
-    /// over its leases.
+    /// over its leases. The previous owner never had the later records, so it cannot have leased
+    /// them.
     pub fn suspend_until_handover(&mut self, end: Offset) {
         self.uncertain_below = Some(end);
     }
@@ -123,11 +170,21 @@ impl LeaseTable {
     /// Applies a lease update from the partition's previous owner. The last update ends the
     /// handover.
     pub fn apply_handover_update(&mut self, update: &LeaseTableUpdate, now: MonoMs) {
-        if let Some(end) = self.uncertain_below {
-            self.apply_sync_update(update, end, now, 0);
-            self.uncertain_below = update.more.then_some(end);
-            self.empty_bucket(now);
+        // Once the handover has ended or was given up, this table grants its own leases, which a
+        // late update would overwrite.
+        let Some(end) = self.uncertain_below else {
+            return;
+        };
+
+        let age_ms = 0;
+        self.apply_sync_update(update, end, now, age_ms);
+        if !update.more {
+            self.uncertain_below = None;
         }
+
+        // The previous owner could spend tokens while ours accumulated. Keeping ours would let the
+        // two nodes together exceed the topic's rate.
+        self.empty_bucket(now);
     }
 
     /// Stops waiting for the previous owner's leases and continues with the known state. Records
@@ -135,6 +192,9 @@ impl LeaseTable {
     pub fn give_up_handover(&mut self, now: MonoMs) {
         self.uncertain_below = None;
         self.empty_bucket(now);
+
+        // Consumers could not extend their leases here while we waited, and we may have missed
+        // extensions at the source. Without a grace period, running jobs would expire at once.
         self.extend_leases_by_grace(now);
     }
 }

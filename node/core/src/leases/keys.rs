@@ -145,7 +145,7 @@ impl LeaseTable {
     /// The offset from which the log is to be read and [indexed](Self::index_key), so that `wanted`
     /// records can be taken.
     pub fn next_key_index_offset(&self, hwm: Offset, wanted: usize) -> Option<Offset> {
-        if !self.policy.ordered || self.policy.paused || !self.is_in_charge() {
+        if !self.policy.ordered || self.policy.paused || !self.is_authoritative() {
             return None;
         }
         let has_room = !self.out_of_memory
@@ -162,7 +162,7 @@ impl LeaseTable {
     /// Notes the hash of a record's key. The caller goes on from [`Self::next_key_index_offset`]
     /// without a gap, and [skips](Self::mark_done) what cannot be read.
     pub fn index_key(&mut self, offset: Offset, key: Option<u64>) {
-        if !self.policy.ordered || !self.is_in_charge() || self.keys.is_indexed(offset) {
+        if !self.policy.ordered || !self.is_authoritative() || self.keys.is_indexed(offset) {
             return;
         }
 
@@ -274,7 +274,7 @@ impl LeaseTable {
             if keys.followers.remove(&next).is_none() {
                 self.free(next);
             } else if let Some(job) = self.behind.remove(next) {
-                self.wait(job);
+                self.requeue(job);
             }
         }
     }

@@ -85,7 +85,7 @@ impl LeaseTable {
     /// Whether the table accepts operator commands. It does not while the partition is changing
     /// owners.
     pub const fn accepts_operator_commands(&self) -> bool {
-        self.is_in_charge()
+        self.is_authoritative()
     }
 
     /// Lists the leased records, in offset order.
@@ -134,7 +134,7 @@ impl LeaseTable {
 
         entries.flat_map(move |entry| {
             let (job, unseen) = match entry {
-                UnfinishedEntry::Job(job, since) => (Some(self.listed(job, since, now)), 0..0),
+                UnfinishedEntry::Job { job, since } => (Some(self.listed(job, since, now)), 0..0),
                 UnfinishedEntry::Unseen(run) => {
                     (None, run.from.max(within.from).0..run.to.min(within.to).0)
                 }
@@ -217,7 +217,7 @@ impl LeaseTable {
         };
 
         self.take_job(offset);
-        self.wait(Job {
+        self.requeue(Job {
             due: now,
             ..job.without_lease()
         });

@@ -33,7 +33,7 @@ impl LeaseTable {
 
     /// The offset at which rechecking due times continues, if a review is pending and may run now.
     pub fn due_time_review_offset(&self) -> Option<Offset> {
-        self.review_from.filter(|_| self.is_in_charge())
+        self.review_from.filter(|_| self.is_authoritative())
     }
 
     /// The next record to be read and [rescheduled](Self::reschedule): one that has a noted time,
@@ -55,7 +55,7 @@ impl LeaseTable {
 
     /// Replaces the cached due time of a record that was never delivered.
     pub fn reschedule(&mut self, offset: Offset, at: Option<WallMs>, clock: ClockSnapshot) {
-        if !self.is_in_charge() {
+        if !self.is_authoritative() {
             return;
         }
         self.later.remove(offset);

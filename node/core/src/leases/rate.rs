@@ -224,7 +224,7 @@ impl LeaseTable {
             return usize::MAX;
         };
         let tokens = bucket.drops_at(now) / bucket.share.drops_per_token();
-        match self.is_in_charge() && bucket.held_until(self.clock) <= now {
+        match self.is_authoritative() && bucket.held_until(self.clock) <= now {
             true => (tokens as usize).saturating_sub(self.reserved_count()),
             false => 0,
         }
@@ -232,7 +232,7 @@ impl LeaseTable {
 
     /// When the rate allows another record, unless that takes the end of a read or of the handover.
     pub(super) fn next_token_time(&self) -> Option<MonoMs> {
-        let bucket = self.bucket.as_ref().filter(|_| self.is_in_charge())?;
+        let bucket = self.bucket.as_ref().filter(|_| self.is_authoritative())?;
         let complete = bucket.time_of(self.reserved_count() + 1)?;
         Some(complete.max(bucket.held_until(self.clock)))
     }
@@ -251,11 +251,12 @@ impl LeaseTable {
         now: MonoMs,
         hwm: Offset,
         max: usize,
-        is_empty: bool,
+        batch_is_empty: bool,
     ) -> Vec<OffsetRange> {
         let own = self.policy.max_leases;
         self.policy.max_leases = own.max(LEASES_MAX as u32);
-        let runs = self.without_rate(|table| table.reserve_for_delivery(now, hwm, max, is_empty));
+        let runs =
+            self.without_rate(|table| table.reserve_for_delivery(now, hwm, max, batch_is_empty));
         self.policy.max_leases = own;
         runs
     }

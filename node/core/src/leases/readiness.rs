@@ -65,9 +65,9 @@ impl LeaseTable {
             // A reserved record may be given back.
             || self.reserved_count() > 0
             || self.review_from.is_some()
-            || !self.is_in_charge();
+            || !self.is_authoritative();
 
-        let readiness = if self.next_retry(now).is_some() {
+        let readiness = if self.next_due_job(now).is_some() {
             Readiness::Ready
         } else if self.next_key_index_offset(hwm, 1).is_some() {
             Readiness::Unindexed

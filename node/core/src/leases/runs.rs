@@ -18,17 +18,17 @@ impl LeaseTable {
         now: MonoMs,
         hwm: Offset,
         max: usize,
-        is_empty: bool,
+        batch_is_empty: bool,
     ) -> Vec<OffsetRange> {
         if !self.policy.runs {
-            return self.reserve_for_delivery(now, hwm, max, is_empty);
+            return self.reserve_for_delivery(now, hwm, max, batch_is_empty);
         }
 
         // Each turn reserves one record, and then those of its key that wait behind it.
         let mut offsets = Vec::new();
         while offsets.len() < max
             && let Some(head_range) = self
-                .reserve_for_delivery(now, hwm, 1, is_empty && offsets.is_empty())
+                .reserve_for_delivery(now, hwm, 1, batch_is_empty && offsets.is_empty())
                 .pop()
         {
             offsets.push(head_range.from);

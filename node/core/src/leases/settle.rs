@@ -1,8 +1,24 @@
-//! Ends leases: by a consumer's ack, nack or other request, or by expiry.
+//! Ends or extends leases, at a consumer's request or by expiry.
 //!
-//! Invariants: a lease is settled only with its own nonce. That nonce stays valid after the lease
-//! has expired, until the record is reserved for somebody else. A delivery is taken off the count
-//! at most once.
+//! A consumer's request can arrive late, or twice after a lost response. By then the record may be
+//! leased to another consumer. If the offset alone identified a lease, a late nack would take the
+//! record away from that consumer, and a repeated postpone would lower the delivery count twice. So
+//! each lease has a nonce, which the request must present, and settling the lease invalidates the
+//! nonce.
+//!
+//! Expiry does not invalidate the nonce. As long as the record only waits, accepting a slow
+//! consumer's ack harms nobody and saves a duplicate delivery. The nonce is refused once the record
+//! is reserved for another delivery or for the dead-letter topic.
+//!
+//! A job has two counters. `deliveries` decides when the job is exhausted. `silences` counts the
+//! consecutive leases that ended without word from the consumer, which is how a poison message
+//! shows. An explicit nack, postpone or reject proves that the consumer survived the job, and
+//! resets `silences`.
+//!
+//! # Invariants
+//!
+//! - A lease is settled only with its own nonce (checked in `tests/model.rs`).
+//! - A delivery is subtracted from the count at most once (checked in `tests/deliveries.rs`).
 
 use super::job::SILENCES_MAX;
 use super::{Held, Job, LeaseTable, OffsetRange, Standing};
@@ -14,11 +30,11 @@ use core::fmt;
 pub enum Settle {
     /// The consumer has finished with the record.
     Ack,
-    /// As [`Self::Ack`], but stale once the lease has expired.
+    /// As [`Self::Ack`], but refused once the lease has expired. SQS FIFO queues need this.
     AckInTime,
     /// Deliver again after a delay.
     Nack {
-        /// The delay in ms. 0 leaves it to the topic's backoff.
+        /// The delay in ms. A delay of 0 means the topic's backoff.
         delay_ms: u64,
     },
     /// Deliver again after a delay, and do not count this delivery.
@@ -26,8 +42,9 @@ pub enum Settle {
         /// The delay in ms.
         delay_ms: u64,
     },
-    /// Reject the record: it goes to the dead-letter topic, whatever its delivery count. Without
-    /// such a topic it is delivered again.
+    /// Send the record to the dead-letter topic, whatever its delivery count. The caller refuses a
+    /// reject if the topic has no dead-letter topic. The table itself would deliver the record
+    /// again in that case, rather than drop it.
     Reject,
     /// Prolong the lease.
     Extend {
@@ -37,9 +54,9 @@ pub enum Settle {
     /// The record never reached the application. It is due again at once, the delivery does not
     /// count, and its token is returned.
     Undeliver,
-    /// The record was sent, and its consumer's connection ended before it confirmed that. The first
-    /// time is taken for an accident. After that the delivery counts, since the record itself may
-    /// be the cause.
+    /// The record was sent, but the connection ended before the consumer reported its receipt. The
+    /// first such loss is treated as an accident, and the delivery does not count. If the previous
+    /// lease also ended silently, the delivery counts, because the record may be a poison message.
     Abandon,
 }
 
@@ -62,15 +79,25 @@ impl fmt::Display for StaleLease {
 
 impl core::error::Error for StaleLease {}
 
-/// The nonce that a job stores while its lease does not count as a delivery. Encoding the mark in
-/// the nonce saves and moves it with the lease; an older release treats such a lease as stale.
+/// The nonce that a job stores after an abandoned delivery was subtracted from its count.
+///
+/// The consumer may have received the record and may still settle it, so the job has to remember
+/// the subtraction. Inverting the nonce records that without a new field in the saved format. An
+/// older release just treats the lease as stale.
 const fn uncounted(nonce: Nonce) -> Nonce {
     Nonce(!nonce.0)
 }
 
+/// A current or expired lease.
+struct Lease {
+    job: Job,
+    /// When the lease was granted. An expired lease counts from now if it is extended.
+    since: MonoMs,
+}
+
 impl LeaseTable {
-    /// Whether this table can judge a lease of the record now. Otherwise the caller waits for the
-    /// handover or, if the table is closed, asks the next owner.
+    /// Whether this table knows the current state of the record's lease. If not, the caller must
+    /// wait for the handover or, if the table is closed, ask the next owner.
     pub fn is_authoritative_for_offset(&self, offset: Offset) -> bool {
         !self.closed && self.uncertain_below.is_none_or(|end| offset >= end)
     }
@@ -81,8 +108,8 @@ impl LeaseTable {
     /// [`StaleLease`] when the lease is not valid.
     ///
     /// # Panics
-    /// Unless [`Self::is_authoritative_for_offset`] holds, since the answer could be wrong or the
-    /// change lost.
+    /// Unless [`Self::is_authoritative_for_offset`] holds. Before a handover, the table could
+    /// refuse a valid lease. After closing, it could accept an ack that the next owner never sees.
     pub fn settle(
         &mut self,
         offset: Offset,
@@ -95,44 +122,73 @@ impl LeaseTable {
             "another table may have the lease"
         );
 
-        let lease = match self.held.get(&offset) {
-            Some(Held { job, since }) => since.map(|since| (*job, since)),
-            // The lease has expired, which already counted this delivery as unanswered.
-            None if operation == Settle::Abandon => None,
-            None if operation == Settle::AckInTime => None,
-            // An expired lease stays valid until its record is reserved for somebody else.
-            None => [&self.waiting, &self.behind, &self.exhausted]
-                .into_iter()
-                .find_map(|set| Some((*set.get(offset)?, now))),
+        let Some(Lease { mut job, since }) = self.find_lease(offset, operation, now) else {
+            return Err(StaleLease { offset });
         };
 
-        let is_late = |job: &Job| operation == Settle::AckInTime && job.due <= now;
-        let has_this_nonce = |job: &Job| {
-            job.standing == Standing::Open && (job.nonce == nonce || job.nonce == uncounted(nonce))
-        };
-        let valid_lease = lease.filter(|(job, _)| has_this_nonce(job) && !is_late(job));
-        let (mut job, since) = valid_lease.ok_or(StaleLease { offset })?;
+        // A job keeps its last nonce after a nack or a postpone, so the nonce alone would not stop
+        // a repeated request.
+        let nonce_matches = job.nonce == nonce || job.nonce == uncounted(nonce);
+        if job.standing != Standing::Open || !nonce_matches {
+            return Err(StaleLease { offset });
+        }
+
+        // An overdue lease is still in `held` if `expire` has not run yet.
+        if operation == Settle::AckInTime && job.due <= now {
+            return Err(StaleLease { offset });
+        }
 
         if job.nonce != nonce {
-            // The consumer received the record after all, so its request decides whether the
-            // delivery counts.
+            // The lease was abandoned and its delivery subtracted, but the consumer received the
+            // record after all. Restore the count, or a postpone would subtract the delivery again.
             job.nonce = nonce;
             job.deliveries = job.deliveries.saturating_add(1);
         }
 
+        // The record now counts as done. Every operation but an ack must reinsert the job below.
         self.take_job(offset);
-        // A record that comes back unread has not been tried again, so its last failure stands.
+
+        // Drop the previous failure's reason, or a dead letter could show the reason of the wrong
+        // delivery. An undeliver or an extend completes no attempt, so the reason stays.
         if !matches!(operation, Settle::Undeliver | Settle::Extend { .. }) {
             self.forget_failure(&mut job);
         }
         self.mark_changed(OffsetRange::single_offset(offset));
 
+        self.apply_operation(Lease { job, since }, operation, now);
+        Ok(())
+    }
+
+    /// Finds the job whose current or expired lease `operation` may act on. The caller still has to
+    /// check the nonce.
+    fn find_lease(&self, offset: Offset, operation: Settle, now: MonoMs) -> Option<Lease> {
+        if let Some(&Held { job, since }) = self.held.get(&offset) {
+            // A reserved job still has its previous nonce, but it is being read for another
+            // delivery. It has no `since`, and so no lease to settle.
+            return Some(Lease { job, since: since? });
+        }
+
+        // The lease has ended, which is too late for `AckInTime`. It is also too late for
+        // `Abandon`, which would count a second silence for the same lease.
+        if matches!(operation, Settle::Abandon | Settle::AckInTime) {
+            return None;
+        }
+
+        let sets = [&self.waiting, &self.behind, &self.exhausted];
+        let job = *sets.into_iter().find_map(|set| set.get(offset))?;
+        Some(Lease { job, since: now })
+    }
+
+    /// Moves the job of a valid lease to its next state. The caller has taken it out of the table.
+    fn apply_operation(&mut self, lease: Lease, operation: Settle, now: MonoMs) {
+        let Lease { mut job, since } = lease;
         job.due = now;
+
         match operation {
-            Settle::Ack | Settle::AckInTime => self.finish(OffsetRange::single_offset(offset)),
+            Settle::Ack | Settle::AckInTime => self.finish(OffsetRange::single_offset(job.offset)),
             Settle::Extend { visibility_ms } => {
                 job.due = now.plus_ms(visibility_ms.max(1));
-                self.hold(job, since);
+                self.insert_lease(job, since);
             }
             Settle::Nack { delay_ms } => {
                 job.standing = Standing::Settled;
@@ -141,58 +197,66 @@ impl LeaseTable {
                     0 => self.policy.backoff_ms(&job),
                     _ => delay_ms,
                 });
-                self.wait(job);
+                self.requeue(job);
             }
             Settle::Postpone { delay_ms } => {
                 job.standing = Standing::Postponed;
                 job.deliveries = job.deliveries.saturating_sub(1);
                 job.due = now.plus_ms(delay_ms);
-                // Like a nack, a postpone shows that the job has not killed its consumer.
                 job.silences = 0;
-                self.wait(job);
+                self.requeue(job);
             }
             Settle::Reject => {
                 job.standing = Standing::Rejected;
                 job.silences = 0;
-                self.wait(job);
+                self.requeue(job);
             }
             Settle::Undeliver => {
+                // No job was started. Without the refund, a worker that returns surplus records
+                // would use up the topic's rate.
                 if let Some(bucket) = &mut self.bucket {
-                    bucket.refund(nonce, now);
+                    bucket.refund(job.nonce, now);
                 }
                 job.standing = Standing::Settled;
                 job.deliveries = job.deliveries.saturating_sub(1);
-                self.wait(job);
+                self.requeue(job);
             }
-            // The first lost connection is taken for an accident, so that delivery does not count.
+            // Only the first lost connection is free, or a record that breaks every connection
+            // would never be exhausted. The lease stays open, since the record may have arrived.
             Settle::Abandon if job.silences == 0 => {
                 job.silences = 1;
                 job.deliveries = job.deliveries.saturating_sub(1);
-                job.nonce = uncounted(nonce);
-                self.wait(job);
+                job.nonce = uncounted(job.nonce);
+                self.requeue(job);
             }
-            Settle::Abandon => self.fall_silent(job),
+            Settle::Abandon => self.retry_unsettled(job),
         }
-        Ok(())
     }
 
     /// Ends the leases whose time is over, and returns their number.
     pub fn expire(&mut self, now: MonoMs) -> usize {
+        // While the partition changes owners, the other node may have accepted an extend or an ack
+        // for a lease that looks overdue here.
+        if !self.is_authoritative() {
+            return 0;
+        }
+
         let mut expired = 0;
-        while self.is_in_charge()
-            && let Some(&(_, offset)) = self.expiry.first().filter(|(at, _)| *at <= now)
+        while let Some(&(expires_at, offset)) = self.expiry.first()
+            && expires_at <= now
         {
             let job = self.remove_job(offset).expect("a lease has its job");
-            self.fall_silent(job);
+            self.retry_unsettled(job);
             self.mark_changed(OffsetRange::single_offset(offset));
             expired += 1;
         }
         expired
     }
 
-    /// Schedules the retry of a job whose lease ended at `job.due` without an ack or a nack.
-    fn fall_silent(&mut self, job: Job) {
-        self.wait(Job {
+    /// Schedules the retry of a job whose lease ended at `job.due` without word from its consumer.
+    /// The backoff counts from that time, so noticing an expiry late does not add to the delay.
+    fn retry_unsettled(&mut self, job: Job) {
+        self.requeue(Job {
             due: job.due.plus_ms(self.policy.backoff_ms(&job)),
             silences: job.silences.saturating_add(1).min(SILENCES_MAX),
             ..job

@@ -19,11 +19,19 @@ pub(super) struct ChangeTracker {
     pub(super) dirty: Vec<OffsetRange>,
     /// The offset at which sending the whole table continues.
     pub(super) scan: Option<Offset>,
-    /// The changed ranges and the full-sync position that the last update consumed, kept so that it
-    /// can be resent.
-    pub(super) sent: (Vec<OffsetRange>, Option<Offset>),
+    /// What the last update covered, kept so that it can be sent again.
+    pub(super) sent: SentUpdate,
     /// The latest lease sync request from a move's target.
-    pub(super) call: Option<LeaseSyncRequest>,
+    pub(super) last_request: Option<LeaseSyncRequest>,
+}
+
+/// The part of a table that one update has described.
+#[derive(Clone, Debug, Default, Hash)]
+pub(super) struct SentUpdate {
+    /// The ranges that the update took from [`ChangeTracker::dirty`].
+    pub(super) ranges: Vec<OffsetRange>,
+    /// The value of [`ChangeTracker::scan`] before the update.
+    pub(super) scan: Option<Offset>,
 }
 
 impl ChangeTracker {
@@ -60,8 +68,8 @@ impl ChangeTracker {
 
     /// Marks the offsets of the last update as unsent again.
     pub(super) fn mark_last_update_unsent(&mut self) {
-        let (runs, scan) = core::mem::take(&mut self.sent);
-        runs.into_iter().for_each(|run| self.mark_changed(run));
+        let SentUpdate { ranges, scan } = core::mem::take(&mut self.sent);
+        ranges.into_iter().for_each(|run| self.mark_changed(run));
         self.scan = scan.into_iter().chain(self.scan).min();
     }
 }

@@ -137,3 +137,23 @@ fn a_new_owner_delivers_only_new_records_until_the_handover() {
         .settle(offset, grant.nonce, Settle::Ack, NOW)
         .unwrap();
 }
+
+#[test]
+fn an_update_revives_no_done_record_and_changes_nothing_beyond_the_log() {
+    let mut source = table();
+    source.track_changes_for(LeaseUpdateReceiver::Target);
+    deliver(&mut source, 0, 4, 4);
+    source.mark_done(run(3, 4));
+    let update = source.next_sync_update(LeaseUpdateReceiver::Target, NOW);
+
+    let mut target = table();
+    target.mark_done(run(1, 2));
+    target.apply_sync_update(&update, Offset(2), NOW, 0);
+
+    // Record 0 is leased, record 1 stays done, and the other two count as never delivered.
+    assert!(target.is_done(Offset(1)));
+    assert_eq!(
+        target.reserve_for_delivery(NOW, Offset(4), 9, true),
+        [run(2, 4)]
+    );
+}

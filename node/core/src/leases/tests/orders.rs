@@ -1,6 +1,7 @@
 //! An operator's orders to a table.
 
 use super::*;
+use crate::consumers::LeaseHolderHash;
 
 fn pause(t: &mut LeaseTable, paused: bool) {
     t.set_policy(DeliveryPolicy {
