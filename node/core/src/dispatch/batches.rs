@@ -33,13 +33,14 @@ impl WalDispatchMachine {
         }
 
         while self.sends < BATCHES_IN_FLIGHT_MAX {
-            let has_room = |to: &Destination| {
-                to.as_ref().is_none_or(|node| {
+            let has_room = |to: &Destination| match to {
+                Destination::Reroute => true,
+                Destination::Owner(node) => {
                     self.sends_to
                         .get(node)
                         .is_none_or(|sends| sends.has_room(now))
                         && self.suspects.of(node).is_none()
-                })
+                }
             };
             let Some(key) = self.schedule.take_ready(has_room) else {
                 break;

@@ -1,24 +1,61 @@
 //! The dispatcher of one ingress WAL: decides which records are sent where next.
 //!
-//! Invariants:
-//! - a record leaves the WAL only when its owner has confirmed that it is durable, when it is
-//!   durable in the WAL again under another partition, or when a Raft read barrier has confirmed
-//!   that its topic is deleted;
-//! - the records of one partition are sent in sequence order, one batch at a time, because the
-//!   owner detects duplicates by the highest sequence that it has appended;
-//! - each partition is retried independently, so one that is frozen or unreachable delays no other,
-//!   and a node that does not answer takes only a few of the sends in flight;
-//! - an applied change of owner, epoch or handoff takes effect at once, even if it is applied while
-//!   a batch is in flight;
-//! - nothing is sent to a peer that is overdue or a suspect. A suspect's unsent records are
-//!   rerouted, and those that it may have stored wait until it answers or is dead;
-//! - a partition that the client named is never replaced;
-//! - memory is bounded however long the WAL is: records that do not fit are read again later;
-//! - an event visits only the queues that it concerns.
+//! A node that cannot append a record to its partition writes the record to an ingress WAL, and
+//! confirms it to the producer. From then on the WAL may have the only copy. The dispatcher must
+//! get the record to an owner, although owners freeze, move and die, and responses get lost.
+//!
+//! A WAL mixes the records of many partitions. If they were sent in WAL order, one unreachable
+//! owner would block all the others. So the dispatcher sorts them into a queue for each partition,
+//! and retries each queue independently. It is a pure state machine: the shard performs its
+//! [effects](DispatchEffect), and reports their results as [inputs](DispatchInput).
+//!
+//! # An entry's way through the dispatcher
+//!
+//! ```text
+//!   ┌────────────┐◀────────── a new entry, under another partition ───────────┐
+//!   │ in the WAL │                                                            │
+//!   └──┬─────────┘                                                            │
+//! Read │     ▲ no room: read again later                                      │
+//!      ▼     │                                                                │
+//!   ┌────────┴───┐── Reroute: the owner is dead or a suspect ──▶┌───────────┐ │
+//!   │            │◀─ failed ────────────────────────────────────┤ rerouting ├─┘
+//!   │   queued   │                                              └─────┬─────┘
+//!   │            ├── Send ──────────────────▶┌─────────┐              │ the new entry
+//!   │            │◀─ refused, or no response ┤ sending │              │ is durable
+//!   └──┬─────────┘                           └────┬────┘              ▼
+//!      │                                          └─ appended ──▶┌──────┐
+//!      └── Discard: a barrier shows that the topic is deleted ──▶│ done │
+//!                                                                └──────┘
+//! ```
+//!
+//! Sending is idempotent. A partition remembers the highest sequence number that it has appended
+//! from each WAL, and drops anything at or below that mark. Rerouting has no such protection,
+//! because the other partition has never seen the record. So a record that the owner may have
+//! stored is *in doubt*, and is rerouted only once the owner is dead. A dead owner may never
+//! return, and a possible duplicate is then better than waiting indefinitely.
+//!
+//! # Invariants
+//!
+//! - An entry is done only when its record is durable at the owner, when the record is durable in
+//!   the WAL under another partition, or when a Raft read barrier shows that its topic is deleted.
+//! - A partition's records are sent in sequence order, one batch at a time. If a later record
+//!   arrived first, the owner would drop the earlier records as duplicates, and they would be lost.
+//! - A node that does not respond occupies only a few of the batches in flight.
+//! - Nothing is sent to a peer that is overdue or a suspect. The records would be in doubt, and
+//!   could no longer be rerouted around the peer.
+//! - A *pinned* record is never rerouted. Its producer named the partition, or it has a dedup id,
+//!   which only its own partition can check.
+//! - A change of owner, epoch or handoff ends a queue's backoff, even if a batch is in flight.
+//! - Memory is bounded however long the WAL is. Records that do not fit are read again later.
+//!
+//! `tests/model.rs` checks for loss, order, pinning and memory in random histories. The other
+//! invariants have cases in `tests.rs` and `tests/suspects.rs`.
 
 mod batches;
 mod dead_owners;
+mod deleted_topics;
 mod queue;
+mod reading;
 mod schedule;
 mod types;
 
@@ -44,11 +81,12 @@ use queue::{PartitionOwnerState, PartitionSendQueue};
 use schedule::{Destination, SendSchedule};
 
 /// Whether a WAL record is new to a partition that holds this WAL's records up to `mark` (0: none).
-/// Any other record is a duplicate from a call whose answer was lost.
+/// Any other record is a duplicate from a call whose response was lost.
 pub const fn is_new_wal_sequence(seq: WalSeq, mark: WalSeq) -> bool {
     seq.0 > mark.0
 }
 
+/// The range that contains every partition key of a topic.
 fn keys_of(topic: TopicId) -> RangeInclusive<PartitionKey> {
     let key = |index| PartitionKey {
         topic,
@@ -63,9 +101,11 @@ pub struct WalDispatchMachine {
     node: NodeId,
     state: Arc<MetaState>,
     suspects: Suspects,
-    /// An earlier process may have sent any record below this sequence number.
+    /// Where the WAL ended when it was opened. An earlier dispatcher may have sent any record below
+    /// this sequence number, so all of those records are in doubt.
     recovered_end: WalSeq,
     queues: BTreeMap<PartitionKey, PartitionSendQueue>,
+    /// The number of records in all queues.
     queued: usize,
     schedule: SendSchedule,
     dead_owners: DeadOwners,
@@ -75,19 +115,25 @@ pub struct WalDispatchMachine {
     unread: bool,
     /// Queues that overflowed and have room again, so their records must be reread from the WAL.
     refill: BTreeSet<PartitionKey>,
-    /// Queues that the end of the running read removes, if they have no records then.
-    drained: BTreeSet<PartitionKey>,
+    /// Queues to visit when the next read ends, even if it has no records for them. An empty queue
+    /// would otherwise never be removed.
+    recheck_after_read: BTreeSet<PartitionKey>,
+    /// Whether a read of the WAL is in flight.
     reading: bool,
+    /// The earliest time of the next read.
     read_at: MonoMs,
+    /// The number of sends and reroutes in flight.
     sends: usize,
+    /// The sends in flight to each node.
     sends_to: BTreeMap<NodeId, batches::OpenSends>,
     /// Topics whose deletion a Raft read barrier has confirmed. A topic id is never reused.
-    gone: BTreeSet<TopicId>,
+    deleted_topics: BTreeSet<TopicId>,
     /// Topics missing from the local metadata, whose deletion a Raft read barrier has yet to
     /// confirm.
-    missing: BTreeSet<TopicId>,
+    missing_topics: BTreeSet<TopicId>,
     /// The topics whose deletion the running Raft read barrier will confirm or refute.
     barrier_topics: Option<BTreeSet<TopicId>>,
+    /// The earliest time of the next barrier.
     barrier_at: MonoMs,
 }
 
@@ -107,13 +153,13 @@ impl WalDispatchMachine {
             cursor: WalSeq(1),
             unread: true,
             refill: BTreeSet::new(),
-            drained: BTreeSet::new(),
+            recheck_after_read: BTreeSet::new(),
             reading: false,
             read_at: MonoMs(0),
             sends: 0,
             sends_to: BTreeMap::new(),
-            gone: BTreeSet::new(),
-            missing: BTreeSet::new(),
+            deleted_topics: BTreeSet::new(),
+            missing_topics: BTreeSet::new(),
             barrier_topics: None,
             barrier_at: MonoMs(0),
         }
@@ -124,33 +170,36 @@ impl WalDispatchMachine {
     pub fn step(&mut self, now: MonoMs, input: DispatchInput) -> Vec<DispatchEffect> {
         let mut effects = Vec::new();
         match input {
-            DispatchInput::Applied(state) => self.apply(state, &mut effects),
-            DispatchInput::Suspected(suspects) => self.suspect(suspects, &mut effects),
+            DispatchInput::Applied(state) => self.on_metadata(state, &mut effects),
+            DispatchInput::Suspected(suspects) => self.on_suspects(suspects, &mut effects),
             DispatchInput::Arrived => self.unread = true,
             DispatchInput::Read { entries, exhausted } => {
-                self.take(&entries, exhausted, &mut effects);
+                self.on_read(&entries, exhausted, &mut effects);
             }
             DispatchInput::ReadFailed => {
                 self.reading = false;
                 self.unread = true;
+                // Without a pause, a failing disk would be read in a busy loop.
                 self.read_at = now.plus_ms(RETRY_MAX_MS);
             }
             DispatchInput::Sent { key, end } => self.sent(now, key, end, &mut effects),
             DispatchInput::Rerouted { key, durable } => {
                 self.rerouted(now, key, durable, &mut effects);
             }
-            DispatchInput::Barrier { confirmed } => self.barrier(now, confirmed, &mut effects),
+            DispatchInput::Barrier { confirmed } => self.on_barrier(now, confirmed, &mut effects),
             DispatchInput::Tick => {}
         }
 
+        // Any input can make new work possible. The read is requested last, so that it does not
+        // return records that an earlier effect of this step marks as done.
         self.send(now, &mut effects);
         self.request_barrier(now, &mut effects);
-        self.read(now, &mut effects);
+        self.request_read(now, &mut effects);
         effects
     }
 
-    /// Counts, by owner, the queued records that only a dead owner can take: pinned records, and
-    /// all records of a topic without a living owner.
+    /// Counts, by owner, the queued records that only a dead owner can take. These are pinned
+    /// records, and all records of a topic whose owners are all dead or suspects.
     pub fn records_waiting_for_dead_owners(&self) -> BTreeMap<NodeId, u64> {
         self.dead_owners.records_by_owner.clone()
     }
@@ -166,30 +215,37 @@ impl WalDispatchMachine {
 
     /// When the next tick is due; `None` while no timer is pending.
     pub fn next_wake(&self) -> Option<MonoMs> {
-        let retry = self.schedule.next_due();
-        let wanted = self.wants_read();
-        let read = wanted.then_some(self.read_at);
-        let ask =
-            (!self.missing.is_empty() && self.barrier_topics.is_none()).then_some(self.barrier_at);
-        [retry, read, ask].into_iter().flatten().min()
+        let mut read_at = None;
+        if self.wants_read() {
+            read_at = Some(self.read_at);
+        }
+
+        let mut barrier_at = None;
+        if self.wants_barrier() {
+            barrier_at = Some(self.barrier_at);
+        }
+
+        let retry_at = self.schedule.next_due();
+        [retry_at, read_at, barrier_at].into_iter().flatten().min()
     }
 
-    /// A copy without timers, backoffs and the applied state, for model checks: two dispatchers
-    /// that eventually do the same then compare equal. The model holds the applied state itself.
+    /// A copy without timers, backoffs and metadata, for model checking. Two dispatchers that
+    /// differ only in when they will act then have the same hash, so the model explores only one of
+    /// them. The model keeps the metadata itself.
     pub fn without_timing_state(&self) -> Self {
-        let mut same = self.clone();
-        same.state = Arc::new(MetaState::default());
-        same.schedule = SendSchedule::default();
-        same.dead_owners = DeadOwners::default();
-        same.sends_to
+        let mut copy = self.clone();
+        copy.state = Arc::new(MetaState::default());
+        copy.schedule = SendSchedule::default();
+        copy.dead_owners = DeadOwners::default();
+        copy.sends_to
             .values_mut()
             .for_each(|sends| sends.owed_since = MonoMs(0));
-        same.read_at = MonoMs(0);
-        same.barrier_at = MonoMs(0);
-        same.queues
+        copy.read_at = MonoMs(0);
+        copy.barrier_at = MonoMs(0);
+        copy.queues
             .values_mut()
             .for_each(PartitionSendQueue::clear_timing_state);
-        same
+        copy
     }
 
     /// The number of records in all queues.
@@ -197,36 +253,45 @@ impl WalDispatchMachine {
         self.queued
     }
 
-    fn apply(&mut self, state: Arc<MetaState>, effects: &mut Vec<DispatchEffect>) {
+    fn on_metadata(&mut self, state: Arc<MetaState>, effects: &mut Vec<DispatchEffect>) {
+        // Versions can arrive out of order, because newer metadata overtakes the version that a
+        // barrier has queued. Going back could make an existing topic look deleted.
         if state.applied < self.state.applied {
-            // Ignore metadata that is older than the version already seen.
             return;
         }
 
         let old = core::mem::replace(&mut self.state, state);
-        self.missing.retain(|topic| {
+
+        // A missing topic may have appeared, or may turn out to be lost in a quorum recovery. If it
+        // stayed in this set, the running barrier would discard its records.
+        self.missing_topics.retain(|topic| {
             !self.state.topics.contains_key(topic) && !self.state.was_topic_lost_in_recovery(*topic)
         });
 
-        self.review(self.queues_changed_since(&old), effects);
+        self.recheck_owners(self.queues_changed_since(&old), effects);
     }
 
-    fn suspect(&mut self, suspects: Suspects, effects: &mut Vec<DispatchEffect>) {
+    fn on_suspects(&mut self, suspects: Suspects, effects: &mut Vec<DispatchEffect>) {
         let old = core::mem::replace(&mut self.suspects, suspects);
 
-        // A busy peer is often overdue. That changes no queue's destination.
+        // `iter` leaves out peers that are only overdue. A busy peer is often overdue, and that
+        // changes no queue's destination, so it is not worth a visit to every queue.
         if !old.iter().eq(self.suspects.iter()) {
-            self.review(self.queues.keys().copied().collect(), effects);
+            self.recheck_owners(self.queues.keys().copied().collect(), effects);
         }
     }
 
     /// Reschedules queues whose owners may have changed, gone away or come back.
-    fn review(&mut self, keys: Vec<PartitionKey>, effects: &mut Vec<DispatchEffect>) {
+    fn recheck_owners(&mut self, keys: Vec<PartitionKey>, effects: &mut Vec<DispatchEffect>) {
+        // That cache was computed from the previous metadata and suspects.
         self.dead_owners.forget_usable_owners();
 
         for key in keys {
             let owner = self.owner_state(key);
             let queue = self.queues.get_mut(&key).expect("it is listed");
+
+            // The backoff was for a failure under other conditions. Keeping it would make records
+            // wait after a move's cutover, although the new owner is ready.
             if queue.attempt_state != owner {
                 queue.reset_backoff();
             }
@@ -238,7 +303,9 @@ impl WalDispatchMachine {
         PartitionOwnerState::of(&self.state, &self.suspects, key)
     }
 
-    /// The queues of the topics that differ from `old`, or all if a member has died or come back.
+    /// The queues that a change of metadata can affect: those of the changed topics, or all queues
+    /// if a member has died or come back. This keeps an unrelated change cheap when many queues
+    /// wait.
     fn queues_changed_since(&self, old: &MetaState) -> Vec<PartitionKey> {
         if self.queues.is_empty() || self.state.living_members_differ_from(old) {
             return self.queues.keys().copied().collect();
@@ -252,68 +319,15 @@ impl WalDispatchMachine {
         self.queues.range(keys_of(topic)).map(|(key, _)| *key)
     }
 
-    /// Adds the records of a finished WAL read to their partitions' queues, and discards those of
-    /// deleted topics.
-    fn take(
-        &mut self,
-        entries: &[WalRecordSummary],
-        exhausted: bool,
-        effects: &mut Vec<DispatchEffect>,
-    ) {
-        self.reading = false;
-        // If records arrived during the read, `Arrived` has set `unread` already.
-        self.unread |= !exhausted && !entries.is_empty();
-        let mut discarded: BTreeMap<TopicId, Vec<WalSeq>> = BTreeMap::new();
-        let mut changed_queues = core::mem::take(&mut self.drained);
-        for entry in entries {
-            self.cursor = self.cursor.max(WalSeq(entry.seq.0 + 1));
-            if self.gone.contains(&entry.key.topic) {
-                discarded
-                    .entry(entry.key.topic)
-                    .or_default()
-                    .push(entry.seq);
-                continue;
-            }
-            let is_window_full = self.queued >= TOTAL_QUEUED_RECORDS_MAX;
-            let new_queue = || PartitionSendQueue::in_doubt_below(self.recovered_end);
-            let queue = self.queues.entry(entry.key).or_insert_with(new_queue);
-            self.queued += usize::from(queue.try_enqueue(*entry, is_window_full));
-            changed_queues.insert(entry.key);
-        }
-
-        for (topic, seqs) in discarded {
-            effects.push(DispatchEffect::Discard { topic, seqs });
-        }
-        for key in changed_queues {
-            self.reschedule(key, effects);
-        }
-    }
-
-    fn barrier(&mut self, now: MonoMs, confirmed: bool, effects: &mut Vec<DispatchEffect>) {
-        let Some(barrier_topics) = self.barrier_topics.take() else {
-            return;
-        };
-        self.barrier_at = now.plus_ms(RETRY_MAX_MS);
-        if !confirmed {
-            return;
-        }
-        for topic in barrier_topics {
-            if !self.missing.remove(&topic) {
-                continue;
-            }
-            self.gone.insert(topic);
-            let keys: Vec<PartitionKey> = self.queues_of(topic).collect();
-            for key in keys {
-                self.reschedule(key, effects);
-            }
-        }
-    }
-
-    /// Decides what a queue does next. Every change of a queue, or of its metadata, ends here.
+    /// Decides what a queue does next. This must be called whenever a queue's records or its owner
+    /// change, or one of its batches ends. Nothing polls the queues, so a queue that is not
+    /// rescheduled would wait indefinitely.
     fn reschedule(&mut self, key: PartitionKey, effects: &mut Vec<DispatchEffect>) {
-        self.discard_if_topic_is_gone(key, effects);
+        // Discarding and skipping change what the queue holds, so they come before the choice of a
+        // destination.
+        self.discard_if_topic_is_deleted(key, effects);
         let first_reroutable = self.first_reroutable(key);
-        self.make_way(key, first_reroutable);
+        self.skip_or_restore(key, first_reroutable);
 
         let destination = self.find_destination(key, first_reroutable);
         let Some(queue) = self.queues.get(&key) else {
@@ -330,64 +344,65 @@ impl WalDispatchMachine {
             self.refill.insert(key);
         }
 
-        // A read in flight may still find records that are done, and a later one records that are
-        // in doubt. Only the queue knows that of them, so it stays until those reads have ended.
-        let is_needed = self.reading || (self.unread && queue.awaits_records(self.cursor));
-        if queue.is_drained() && is_needed {
-            self.drained.insert(key);
-        } else if queue.is_drained() {
+        if !queue.is_finished() {
+            return;
+        }
+
+        // Even an empty queue knows which records it has seen and which are in doubt. A read in
+        // flight may return records that were finished after it began, and a later read may bring
+        // back records in doubt. A new queue would take both kinds as unsent, and rerouting them
+        // would store them twice. So the queue stays until those reads have ended.
+        if self.reading || (self.unread && queue.awaits_records(self.cursor)) {
+            self.recheck_after_read.insert(key);
+        } else {
             self.queues.remove(&key);
         }
     }
 
-    /// Discards the queued records of a deleted topic, once no batch of them is in flight.
-    fn discard_if_topic_is_gone(&mut self, key: PartitionKey, effects: &mut Vec<DispatchEffect>) {
-        let topic = key.topic;
-        let Some(queue) = self.queues.get_mut(&key) else {
-            return;
-        };
-
-        if self.gone.contains(&topic) && queue.has_batch_to_send() {
-            let seqs = Vec::from_iter(queue.take_all().iter().map(|pending| pending.seq));
-            self.queued -= seqs.len();
-            effects.push(DispatchEffect::Discard { topic, seqs });
-        }
-    }
-
-    /// The lowest sequence of a queue that may be rerouted, if its owner is away and another
-    /// partition can take its records.
+    /// The lowest sequence number of a queue that may be rerouted. Returns `None` if the
+    /// partition's owner is usable, or if no other partition of the topic has a usable owner.
     fn first_reroutable(&mut self, key: PartitionKey) -> Option<WalSeq> {
         let topic = self.state.topics.get(&key.topic)?;
         let owner = &topic.partitions.get(key.partition.0 as usize)?.owner;
-        let takes_detour = !self.suspects.can_route_to(&self.state, owner)
-            && self
-                .dead_owners
-                .can_reroute(&self.state, &self.suspects, topic);
+        if self.suspects.can_route_to(&self.state, owner) {
+            return None;
+        }
+        if !self
+            .dead_owners
+            .can_reroute(&self.state, &self.suspects, topic)
+        {
+            return None;
+        }
 
-        let queue = self.queues.get(&key).filter(|_| takes_detour)?;
+        let queue = self.queues.get(&key)?;
         Some(queue.first_reroutable(self.state.is_alive(owner)))
     }
 
-    fn make_way(&mut self, key: PartitionKey, first_reroutable: Option<WalSeq>) {
+    /// Calls [`PartitionSendQueue::skip_or_restore`], and keeps the total of queued records right.
+    fn skip_or_restore(&mut self, key: PartitionKey, first_reroutable: Option<WalSeq>) {
         if let Some(queue) = self.queues.get_mut(&key) {
             let before = queue.len();
-            queue.make_way(first_reroutable);
+            queue.skip_or_restore(first_reroutable);
             self.queued -= before - queue.len();
         }
     }
 
-    /// Where a queue's next batch goes, if it has one that can go. Notes what else it waits for.
+    /// Where a queue's next batch goes, or `None` if no batch can start. Also notes whether the
+    /// queue's topic is missing, and how many of its records wait for a dead owner.
     fn find_destination(
         &mut self,
         key: PartitionKey,
         first_reroutable: Option<WalSeq>,
     ) -> Option<Destination> {
+        // The queue's records are counted again below if its owner is still dead.
         self.dead_owners.remove(key);
+
         let queue = self.queues.get(&key)?;
         let Some(topic) = self.state.topics.get(&key.topic) else {
-            // Nobody has deleted a topic that a recovery lost, so its records wait for a salvage.
+            // A topic that was lost in a quorum recovery is missing too, but nobody deleted it. Its
+            // records must wait for a salvage, so no barrier may discard them.
             if queue.has_batch_to_send() && !self.state.was_topic_lost_in_recovery(key.topic) {
-                self.missing.insert(key.topic);
+                self.missing_topics.insert(key.topic);
             }
             return None;
         };
@@ -396,54 +411,26 @@ impl WalDispatchMachine {
         // count as undispatched.
         let owner = &topic.partitions.get(key.partition.0 as usize)?.owner;
         if self.suspects.can_route_to(&self.state, owner) {
-            return queue.has_batch_to_send().then(|| Some(owner.clone()));
+            if !queue.has_batch_to_send() {
+                return None;
+            }
+            return Some(Destination::Owner(owner.clone()));
         }
 
         if !self.state.is_alive(owner) {
-            let bound_records = match first_reroutable {
+            let stranded_records = match first_reroutable {
                 Some(_) => queue.pinned_record_count(),
                 None => queue.len(),
             };
-            self.dead_owners.add(key, owner, bound_records as u64);
+            self.dead_owners.add(key, owner, stranded_records as u64);
         }
 
+        // Records stay queued until their reroute ends, so a second reroute would copy the same
+        // records again. A send in flight is no obstacle, as `first_reroutable` lies beyond it.
         let has_batch = queue.reroutable_batch(first_reroutable?).next().is_some();
-        (has_batch && queue.reroute.is_none()).then_some(None)
-    }
-
-    fn request_barrier(&mut self, now: MonoMs, effects: &mut Vec<DispatchEffect>) {
-        if self.barrier_topics.is_none() && !self.missing.is_empty() && now >= self.barrier_at {
-            self.barrier_topics = Some(self.missing.clone());
-            effects.push(DispatchEffect::Barrier);
+        if !has_batch || queue.reroute.is_some() {
+            return None;
         }
-    }
-
-    fn wants_read(&self) -> bool {
-        (self.unread || !self.refill.is_empty()) && !self.reading
-    }
-
-    fn read(&mut self, now: MonoMs, effects: &mut Vec<DispatchEffect>) {
-        if !self.wants_read() || now < self.read_at {
-            return;
-        }
-
-        // The cursor may go back only here, between reads, so that a read's entries follow on
-        // from what each queue has seen.
-        for key in core::mem::take(&mut self.refill) {
-            let queue = self
-                .queues
-                .get_mut(&key)
-                .expect("an overflowed queue stays");
-            queue.overflowed = false;
-            self.cursor = self.cursor.min(queue.known_to);
-            self.drained.insert(key);
-        }
-
-        self.unread = false;
-        self.reading = true;
-        effects.push(DispatchEffect::Read {
-            from: self.cursor,
-            max: RECORDS_PER_WAL_READ,
-        });
+        Some(Destination::Reroute)
     }
 }

@@ -6,8 +6,14 @@
 use crate::ids::{MonoMs, NodeId, PartitionKey};
 use alloc::collections::{BTreeMap, BTreeSet};
 
-/// The owner that a ready queue sends to. `None` stands for the WAL, which takes rerouted records.
-pub(super) type Destination = Option<NodeId>;
+/// Where a ready queue's next batch goes.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) enum Destination {
+    /// Back into the WAL, under other partitions.
+    Reroute,
+    /// To the partition's owner.
+    Owner(NodeId),
+}
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Listing {

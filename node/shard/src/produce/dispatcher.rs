@@ -1,8 +1,28 @@
-//! Drains an ingress WAL to the partitions' owners: the I/O layer around [`narad_core::dispatch`].
+//! Sends the records of an ingress WAL to their partitions' owners: the I/O layer around
+//! [`narad_core::dispatch`], which makes the decisions.
 //!
-//! Invariants: a record is marked done only after it is durable at its owner, or in the WAL again
-//! under another partition; sends, reads and barriers run in tasks of their own, so one that hangs
-//! delays no other.
+//! One loop feeds inputs to the state machine and starts the effects that it returns. The loop
+//! never waits for I/O. Each read, send, reroute and barrier runs in its own task, and reports its
+//! result as another input. Otherwise one owner that hangs would delay every partition.
+//!
+//! ```text
+//!   WAL appends, metadata, ──▶ inputs ──▶ state machine ──▶ Done, Discard: mark the WAL's
+//!   suspects, timer              ▲              │           entries as done, in memory
+//!                                │              ▼
+//!                                │     a task for each effect
+//!                                ├──── Read:    WAL ──▶ cache
+//!                                ├──── Send:    cache or WAL ──▶ the partition's owner
+//!                                ├──── Reroute: cache or WAL ──▶ the shard's own WAL
+//!                                └──── Barrier: Raft
+//! ```
+//!
+//! The records in the WAL are already confirmed to their producers. So an entry is marked as done
+//! only after its record is durable somewhere else, unless its topic is deleted or the entry itself
+//! is damaged.
+//!
+//! The done marks are saved lazily, by a periodic checkpoint. After a crash some records are sent
+//! again, and their owners drop them as duplicates. A reroute cannot rely on that, because the
+//! original partition has not seen the rerouted records. It saves its done marks at once.
 
 mod send;
 
@@ -33,27 +53,35 @@ pub(crate) struct IngressWalDispatcher {
     pub(crate) wal: Wal,
     /// Locked by a checkpoint, which deletes segments, and by a backup, which copies them.
     pub(crate) delete_lock: Arc<tokio::sync::Mutex<()>>,
+    /// The inputs that the state machine has not seen yet.
     inputs: RefCell<VecDeque<DispatchInput>>,
     wake: Notify,
-    arrived: Cell<bool>,
-    dirty: Cell<bool>,
-    window: RefCell<Window>,
-    ages: RefCell<Ages>,
+    /// The WAL has grown. This is a flag so that any number of appends cause a single input.
+    has_new_records: Cell<bool>,
+    /// Entries were marked as done since the last checkpoint began.
+    needs_checkpoint: Cell<bool>,
+    cache: RefCell<RecordCache>,
+    append_times: RefCell<AppendTimes>,
     pub(crate) machine: RefCell<WalDispatchMachine>,
-    /// Each reroute holds it shared, so that an orderly stop does not come between its two writes.
+    /// Held shared by each reroute, and exclusively to close the WAL. A graceful shutdown between a
+    /// reroute's two writes would leave both entries in the WAL, and store the record twice.
     pub(crate) reroute_lock: tokio::sync::RwLock<()>,
 }
 
-/// A bounded cache of records that were read from the WAL and are not dispatched yet.
+/// A bounded cache of records that were read from the WAL and are not dispatched yet. It saves a
+/// second read when they are sent. A record that does not fit is simply read again.
 #[derive(Default)]
-struct Window {
+struct RecordCache {
     records: BTreeMap<WalSeq, Arc<Record>>,
     bytes: usize,
 }
 
-impl Window {
+impl RecordCache {
     fn add(&mut self, seq: WalSeq, record: &Arc<Record>) {
         let bytes = record.bytes();
+
+        // A record can be read more than once. Counting its bytes each time would shrink the cache
+        // permanently, because they are subtracted only once.
         if self.bytes + bytes <= WAL_DISPATCH_CACHE_BYTES
             && self.records.insert(seq, record.clone()).is_none()
         {
@@ -70,24 +98,43 @@ impl Window {
 
 /// When the latest records were written to the ingress WAL, for measuring the dispatch lag.
 #[derive(Default)]
-struct Ages(VecDeque<(WalSeq, MonoMs)>);
+struct AppendTimes {
+    /// In sequence order, for binary search.
+    appends: VecDeque<AppendTime>,
+}
 
-impl Ages {
-    fn arrived(&mut self, first: WalSeq, at: MonoMs) {
+struct AppendTime {
+    first_seq: WalSeq,
+    accepted_at: MonoMs,
+}
+
+impl AppendTimes {
+    fn record(&mut self, first: WalSeq, at: MonoMs) {
         // Appends that share a group commit may finish out of order. They arrived at about the same
         // time, so one entry serves them all.
-        if self.0.back().is_some_and(|(last, _)| *last >= first) {
+        if self
+            .appends
+            .back()
+            .is_some_and(|last| last.first_seq >= first)
+        {
             return;
         }
-        if self.0.len() >= WAL_APPEND_TIMESTAMPS_KEPT {
-            self.0.pop_front();
+
+        if self.appends.len() >= WAL_APPEND_TIMESTAMPS_KEPT {
+            self.appends.pop_front();
         }
-        self.0.push_back((first, at));
+        self.appends.push_back(AppendTime {
+            first_seq: first,
+            accepted_at: at,
+        });
     }
 
-    fn of(&self, seq: WalSeq) -> Option<MonoMs> {
-        let behind = self.0.partition_point(|(first, _)| *first <= seq);
-        Some(self.0.get(behind.checked_sub(1)?)?.1)
+    fn accepted_at(&self, seq: WalSeq) -> Option<MonoMs> {
+        let next_index = self
+            .appends
+            .partition_point(|append| append.first_seq <= seq);
+        let append = self.appends.get(next_index.checked_sub(1)?)?;
+        Some(append.accepted_at)
     }
 }
 
@@ -100,10 +147,10 @@ impl IngressWalDispatcher {
             delete_lock: Arc::default(),
             inputs: RefCell::default(),
             wake: Notify::new(),
-            arrived: Cell::new(false),
-            dirty: Cell::new(false),
-            window: RefCell::default(),
-            ages: RefCell::default(),
+            has_new_records: Cell::new(false),
+            needs_checkpoint: Cell::new(false),
+            cache: RefCell::default(),
+            append_times: RefCell::default(),
             machine: RefCell::new(machine),
             reroute_lock: tokio::sync::RwLock::default(),
         })
@@ -116,6 +163,9 @@ impl IngressWalDispatcher {
 
         loop {
             let wakeup = self.wake.notified();
+
+            // New suspects and metadata go to the front of the inputs. Any waiting input can start
+            // a send, which would otherwise go to an owner that we know has failed or changed.
             let suspects = shard.pool.suspects();
             if !Rc::ptr_eq(&suspects, &last_suspects) {
                 let input = DispatchInput::Suspected(Suspects::clone(&suspects));
@@ -126,17 +176,20 @@ impl IngressWalDispatcher {
             let state = shard.ctx.applied_metadata();
             if !Arc::ptr_eq(&state, &last_state) {
                 last_state = state.clone();
-                // New metadata goes first, so that the waiting inputs are judged by it.
                 self.inputs
                     .borrow_mut()
                     .push_front(DispatchInput::Applied(state));
             }
-            if self.arrived.replace(false) {
+
+            if self.has_new_records.replace(false) {
                 self.push(DispatchInput::Arrived);
             }
 
+            // The tick starts the retries that are due, even if nothing else has happened.
             self.push(DispatchInput::Tick);
             while let Some(input) = self.pop() {
+                // A spawned task can run at once and push an input, so no `RefCell` may stay
+                // borrowed while the effects are performed.
                 let effects = self.machine.borrow_mut().step(mono_ms(), input);
                 for effect in effects {
                     self.perform(&shard, effect);
@@ -144,9 +197,10 @@ impl IngressWalDispatcher {
             }
 
             let next_wake = self.machine.borrow().next_wake();
-            let pause_ms = next_wake.map_or(WAL_DISPATCH_IDLE_MS, |wake_at| {
-                wake_at.since(mono_ms()).max(1)
-            });
+            let pause_ms = match next_wake {
+                Some(wake_at) => wake_at.since(mono_ms()).max(1),
+                None => WAL_DISPATCH_IDLE_MS,
+            };
             futures::select_biased! {
                 () = Box::pin(wakeup).fuse() => {}
                 () = Box::pin(glommio::timer::sleep(Duration::from_millis(pause_ms))).fuse() => {}
@@ -166,13 +220,13 @@ impl IngressWalDispatcher {
 
     /// Reports that records from sequence `first` on, accepted at `at`, are durable in the WAL.
     pub(crate) fn record_wal_append(&self, first: WalSeq, at: MonoMs) {
-        self.ages.borrow_mut().arrived(first, at);
+        self.append_times.borrow_mut().record(first, at);
         self.notify_appended();
     }
 
     /// Reports that the WAL has more records to read.
     pub(crate) fn notify_appended(&self) {
-        self.arrived.set(true);
+        self.has_new_records.set(true);
         self.wake.notify_one();
     }
 
@@ -181,20 +235,21 @@ impl IngressWalDispatcher {
         self.wake.notify_one();
     }
 
-    fn answer(&self, input: DispatchInput) {
+    fn push_and_wake(&self, input: DispatchInput) {
         self.push(input);
         self.wake.notify_one();
     }
 
-    /// Carries out one effect of the dispatch machine. I/O runs in a task, whose result becomes an
-    /// input.
+    /// Performs one effect of the state machine. I/O runs in a task, which must report its result
+    /// even after a failure. The machine has no timeouts, so it would wait for that result for
+    /// ever.
     fn perform(self: &Rc<Self>, shard: &Rc<Shard>, effect: DispatchEffect) {
         match effect {
             DispatchEffect::Read { from, max } => {
                 let dispatcher = self.clone();
                 task::spawn("reading the ingress WAL", async move {
                     let input = dispatcher.read(from, max).await;
-                    dispatcher.answer(input);
+                    dispatcher.push_and_wake(input);
                 });
             }
             DispatchEffect::Send {
@@ -213,7 +268,7 @@ impl IngressWalDispatcher {
                         seqs,
                     };
                     let end = send::send_batch_to_owner(&dispatcher, &shard, batch).await;
-                    dispatcher.answer(DispatchInput::Sent { key, end });
+                    dispatcher.push_and_wake(DispatchInput::Sent { key, end });
                 });
             }
             DispatchEffect::Reroute { key, to, seqs } => {
@@ -221,23 +276,24 @@ impl IngressWalDispatcher {
                 let shard = shard.clone();
                 task::spawn("a rerouting", async move {
                     let durable = dispatcher.reroute(&shard, key, &to, &seqs).await;
-                    dispatcher.answer(DispatchInput::Rerouted { key, durable });
+                    dispatcher.push_and_wake(DispatchInput::Rerouted { key, durable });
                 });
             }
-            DispatchEffect::Done { seqs } => self.done(&seqs),
+            DispatchEffect::Done { seqs } => self.mark_done(&seqs),
             DispatchEffect::Discard { topic, seqs } => {
                 tracing::warn!(%topic, records = seqs.len(), "records for a deleted topic are dropped");
-                self.done(&seqs);
+                self.mark_done(&seqs);
             }
             DispatchEffect::Barrier => {
                 let dispatcher = self.clone();
                 let shard = shard.clone();
                 task::spawn("a barrier of the dispatcher", async move {
                     let confirmed = shard.ctx.raft_read_barrier().await.is_ok();
-                    // The machine must have the metadata from after the barrier before it hears of
-                    // the barrier.
+
+                    // The machine must get the metadata from after the barrier first. With older
+                    // metadata it could take an existing topic as deleted, and discard its records.
                     dispatcher.push(DispatchInput::Applied(shard.ctx.applied_metadata()));
-                    dispatcher.answer(DispatchInput::Barrier { confirmed });
+                    dispatcher.push_and_wake(DispatchInput::Barrier { confirmed });
                 });
             }
         }
@@ -246,16 +302,17 @@ impl IngressWalDispatcher {
     /// Time since the record was accepted. `None` if an earlier process accepted it, or its entry
     /// was evicted.
     pub(crate) fn age_of_record_ms(&self, seq: WalSeq) -> Option<u64> {
-        let at = self.ages.borrow().of(seq)?;
+        let at = self.append_times.borrow().accepted_at(seq)?;
         Some(mono_ms().since(at))
     }
 
-    fn done(&self, seqs: &[WalSeq]) {
+    fn mark_done(&self, seqs: &[WalSeq]) {
         self.wal.done(seqs);
-        self.dirty.set(true);
-        let mut window = self.window.borrow_mut();
+        self.needs_checkpoint.set(true);
+
+        let mut cache = self.cache.borrow_mut();
         for seq in seqs {
-            window.remove(*seq);
+            cache.remove(*seq);
         }
     }
 
@@ -270,12 +327,13 @@ impl IngressWalDispatcher {
             }
         };
 
+        // A short read may have stopped at the byte limit, so only an empty read proves the end.
         let exhausted = wal_entries.is_empty();
         let entries = wal_entries
             .into_iter()
             .map(|(seq, entry)| {
                 let record = Arc::new(entry.record);
-                self.window.borrow_mut().add(seq, &record);
+                self.cache.borrow_mut().add(seq, &record);
                 WalRecordSummary {
                     seq,
                     key: PartitionKey {
@@ -292,17 +350,19 @@ impl IngressWalDispatcher {
         DispatchInput::Read { entries, exhausted }
     }
 
-    /// Fetches the records of these sequences from the cache or the WAL. A record missing from the
-    /// result is lost to damage, which the read has reported.
+    /// Fetches records from the cache or the WAL. `seqs` must ascend. A record that is missing from
+    /// the result was lost to damage, which the WAL has already reported.
     pub(crate) async fn read_records(
         &self,
         seqs: &[WalSeq],
     ) -> Result<Vec<(WalSeq, Arc<Record>)>, narad_storage::StorageError> {
         let mut records: BTreeMap<WalSeq, Arc<Record>> = BTreeMap::new();
+
+        // Other tasks change the cache, so its borrow must end before the first `await`.
         {
-            let window = self.window.borrow();
+            let cache = self.cache.borrow();
             for seq in seqs {
-                if let Some(record) = window.records.get(seq) {
+                if let Some(record) = cache.records.get(seq) {
                     records.insert(*seq, record.clone());
                 }
             }
@@ -319,13 +379,18 @@ impl IngressWalDispatcher {
             let count = usize::try_from(last.0 - from.0 + 1).unwrap_or(usize::MAX);
             let count = count.min(narad_core::dispatch::RECORDS_PER_WAL_READ);
             let read = self.wal.read(from, count, WAL_DISPATCH_READ_BYTES).await?;
-            let last_read = read.last().map_or(last, |(seq, _)| *seq);
+            let last_read = match read.last() {
+                Some((seq, _)) => *seq,
+                None => last,
+            };
             for (seq, entry) in read {
                 if is_wanted(&seq) {
                     records.entry(seq).or_insert_with(|| Arc::new(entry.record));
                 }
             }
 
+            // A record that the read has passed over is lost. Asking for it again would loop for
+            // ever.
             first_missing = seqs
                 .iter()
                 .copied()
@@ -335,8 +400,11 @@ impl IngressWalDispatcher {
         Ok(records.into_iter().collect())
     }
 
-    /// Appends the records of an owner that is away to the shard's own WAL, under other partitions,
-    /// and then ends the originals. An adopted WAL is never appended to.
+    /// Rewrites records of an unavailable owner under other partitions: `seqs[i]` goes to `to[i]`.
+    /// Returns whether the original entries are finished.
+    ///
+    /// The new entries always go to the shard's own WAL. This dispatcher's WAL may have been
+    /// adopted from a run with more shards, and an adopted WAL is only emptied, never appended to.
     async fn reroute(
         &self,
         shard: &Shard,
@@ -353,6 +421,8 @@ impl IngressWalDispatcher {
             }
         };
 
+        // Damaged records are missing from `records`, so each partition is looked up by sequence
+        // number. Pairing by position would send the later records to other keys' partitions.
         let entries: Vec<WalEntry> = records
             .iter()
             .map(|(seq, record)| WalEntry {
@@ -362,12 +432,17 @@ impl IngressWalDispatcher {
                 record: Record::clone(record),
             })
             .collect();
+
+        // All of the records were lost to damage, so a retry could not succeed either.
         if entries.is_empty() {
             return true;
         }
 
+        // The new entries must be durable before the originals are marked as done. A crash between
+        // the two writes then duplicates the records, whereas the other order would lose them. This
+        // append may exceed the WAL's size limit a little, or a WAL that is full of records for a
+        // dead owner could never be emptied.
         let count = entries.len();
-        // Rerouting may use the WAL's reserved space, because the records are in a WAL already.
         if let Err(error) = shard.wal().append_rerouted(entries).await {
             tracing::warn!(%key, %error, "records wait for an owner that is away");
             return false;
@@ -376,6 +451,8 @@ impl IngressWalDispatcher {
         shard.ctx.metrics.rerouted_records.inc_by(count as u64);
         shard.dispatchers.record_reroute();
 
+        // The reroute has succeeded even if this write fails. Reporting a failure would make the
+        // machine copy the records again. The next checkpoint retries the write.
         if let Err(error) = self.wal.end_rerouted(seqs).await {
             tracing::warn!(%key, %error, "a detour is not saved yet; a crash now would store its records twice");
         }
@@ -386,13 +463,18 @@ impl IngressWalDispatcher {
     pub(crate) async fn run_checkpoints(self: Rc<Self>) {
         loop {
             glommio::timer::sleep(Duration::from_millis(WAL_CHECKPOINT_MS)).await;
-            if !self.dirty.replace(false) || self.wal.failed().is_some() {
+
+            // The flag is cleared before the write, so that entries which finish during the write
+            // get another checkpoint. A failed WAL is left alone, as it will be reopened with a new
+            // dispatcher.
+            if !self.needs_checkpoint.replace(false) || self.wal.failed().is_some() {
                 continue;
             }
+
             let _guard = self.delete_lock.lock().await;
             if let Err(error) = self.wal.checkpoint().await {
                 tracing::warn!(%error, "the checkpoint of the ingress WAL is not written; tried again");
-                self.dirty.set(true);
+                self.needs_checkpoint.set(true);
             }
         }
     }
