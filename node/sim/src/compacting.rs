@@ -282,7 +282,7 @@ impl Feature for Model {
                 FailedWrites,
                 (*step == Step::WriteAndSync).then_some(Action::FailRead),
             );
-        } else if self.partition.owner.table.asking.is_none() {
+        } else if self.partition.owner.table.pending_handover.is_none() {
             let is_ordered = self.partition.settings.rules.policy.ordered;
             offers.add(Trims, is_ordered.then_some(Action::BeginEach));
             for (first, _) in self.segments() {

@@ -14,7 +14,7 @@ use narad_core::leases::{
     Settle,
 };
 
-/// What an owner's table goes by.
+/// Configuration of a simulated lease table.
 #[derive(Clone, Copy, Debug, Default, Hash)]
 pub struct Rules {
     /// The topic's settings.
@@ -54,12 +54,12 @@ pub const fn both_clocks(now: MonoMs) -> ClockSnapshot {
 
 /// A new owner's wait for the handover.
 #[derive(Clone, Debug, Hash)]
-pub struct Asking {
+pub struct PendingHandover {
     /// The records below this offset are uncertain.
     pub end: Offset,
     /// When the source was last heard of.
     pub answered_at: MonoMs,
-    /// Its calls.
+    /// Position in the source's stream of lease updates.
     pub stream: LeaseSyncCursor,
 }
 
@@ -69,7 +69,7 @@ pub struct Table {
     /// The real decisions.
     pub leases: LeaseTable,
     /// Set until the handover is over.
-    pub asking: Option<Asking>,
+    pub pending_handover: Option<PendingHandover>,
     /// Tells this opening from all others. A session does not outlive it.
     pub opening: u64,
     reads_clock: bool,
@@ -82,21 +82,21 @@ pub struct Standby {
     table: Table,
     /// The [`Table::opening`] that it follows.
     pub session: u64,
-    /// Its calls.
+    /// Position in the source's stream of lease updates.
     pub stream: LeaseSyncCursor,
 }
 
 impl Standby {
     /// The standby for a session with `source`, given the one that the target has.
-    pub fn of(source: &Table, old: Option<Self>, drawn: u64, rules: Rules) -> Self {
+    pub fn of(source: &Table, old: Option<Self>, nonce_seed: u64, rules: Rules) -> Self {
         let session = source.opening;
         match old {
             Some(old) if old.session == session => old,
             Some(old) if source.is_off(Mutation::StandbyOfOtherSession) => Self { session, ..old },
             _ => Self {
-                table: Table::new(Offset(0), drawn, rules),
+                table: Table::new(Offset(0), nonce_seed, rules),
                 session,
-                stream: LeaseSyncCursor::new(drawn),
+                stream: LeaseSyncCursor::new(nonce_seed),
             },
         }
     }
@@ -120,14 +120,14 @@ impl Standby {
 }
 
 impl Table {
-    pub(crate) fn new(frontier: Offset, drawn: u64, rules: Rules) -> Self {
+    pub(crate) fn new(frontier: Offset, nonce_seed: u64, rules: Rules) -> Self {
         let repeats = rules.off == Some(Mutation::NoncesRepeat);
-        let mut leases = LeaseTable::new(frontier, Nonce(if repeats { 0 } else { drawn }));
+        let mut leases = LeaseTable::new(frontier, Nonce(if repeats { 0 } else { nonce_seed }));
         leases.set_policy(rules.policy);
         Self {
             leases,
-            asking: None,
-            opening: drawn,
+            pending_handover: None,
+            opening: nonce_seed,
             reads_clock: rules.reads_clock,
             off: rules.off,
         }
@@ -143,13 +143,14 @@ impl Table {
         }
     }
 
-    /// The table of a recovered copy. `drawn` is a random number.
+    /// The table of a recovered copy. `nonce_seed` is a random number, which also identifies this
+    /// opening and its stream of lease updates.
     #[must_use]
     pub fn open(
         copy: &mut Copy,
         handover: &LeaseHandoverSource,
         standby: Option<Standby>,
-        drawn: u64,
+        nonce_seed: u64,
         clock: ClockSnapshot,
         rules: Rules,
     ) -> Self {
@@ -159,8 +160,8 @@ impl Table {
             match standby.filter(|_| *handover != LeaseHandoverSource::Nothing) {
                 Some(standby) => (standby.table, standby.stream),
                 None => (
-                    Self::new(Offset(copy.frontier), drawn, rules),
-                    LeaseSyncCursor::new(drawn),
+                    Self::new(Offset(copy.frontier), nonce_seed, rules),
+                    LeaseSyncCursor::new(nonce_seed),
                 ),
             };
 
@@ -177,7 +178,7 @@ impl Table {
                 if !table.is_off(Mutation::UncertainDelivered) {
                     table.leases.suspend_until_handover(end);
                 }
-                table.asking = Some(Asking {
+                table.pending_handover = Some(PendingHandover {
                     end,
                     answered_at: now,
                     stream,
@@ -291,21 +292,22 @@ impl Table {
         now: MonoMs,
     ) -> bool {
         let takes_any = self.is_off(Mutation::LateAnswerApplied);
-        let Some(asking) = &mut self.asking else {
+        let Some(pending) = &mut self.pending_handover else {
             return false;
         };
-        let is_taken = asking.stream.accept_response(call) || takes_any;
+        let is_taken = pending.stream.accept_response(call) || takes_any;
         if is_taken {
-            asking.answered_at = now;
+            pending.answered_at = now;
             self.leases.apply_handover_update(update, now);
-            self.asking.take_if(|_| !self.leases.awaits_handover());
+            self.pending_handover
+                .take_if(|_| !self.leases.awaits_handover());
         }
         is_taken
     }
 
     /// Goes on without the handover.
     pub fn give_up(&mut self, now: MonoMs) {
-        self.asking = None;
+        self.pending_handover = None;
         self.leases.give_up_handover(now);
     }
 
@@ -318,7 +320,8 @@ impl Table {
         now: MonoMs,
     ) -> Option<bool> {
         if !self.leases.is_authoritative_for_offset(offset) {
-            let is_hasty = self.is_off(Mutation::UncertainLeasesStale) && self.asking.is_some();
+            let is_hasty =
+                self.is_off(Mutation::UncertainLeasesStale) && self.pending_handover.is_some();
             return is_hasty.then_some(false);
         }
         let is_valid = self.leases.settle(offset, nonce, how, now).is_ok();

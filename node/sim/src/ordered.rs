@@ -413,7 +413,8 @@ impl Feature for Model {
                 return broken(Check::J1, format!("record {record} is done without an ack"));
             }
             // Its consumers would be left with the older record's state.
-            let counts = owner.table.asking.is_none() && !self.acked_ahead.contains(&record);
+            let counts =
+                owner.table.pending_handover.is_none() && !self.acked_ahead.contains(&record);
             if counts && let Some(first) = self.partition.ahead_of(Offset(at)).next() {
                 let message =
                     format!("record {first} comes again, and {record} behind it does not");

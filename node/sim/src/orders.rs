@@ -336,7 +336,7 @@ impl Model {
             let is_reading = self.takes_orders(at) && self.reserved[at].is_some();
             table.leases.policy().paused
                 && (!is_reading || self.is_off(Mutation::PauseSkipsReads))
-                && (table.asking.is_none() || self.is_off(Mutation::PauseBeforeHandover))
+                && (table.pending_handover.is_none() || self.is_off(Mutation::PauseBeforeHandover))
         })
     }
 }

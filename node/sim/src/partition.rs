@@ -225,10 +225,10 @@ impl Partition {
     /// The events that are possible now.
     pub(crate) fn events(&self) -> impl Iterator<Item = Event> {
         use Event::*;
-        let is_asking = self.owner.table.asking.is_some();
-        let may_move = !is_asking && !self.is_frozen;
+        let awaits_handover = self.owner.table.pending_handover.is_some();
+        let may_move = !awaits_handover && !self.is_frozen;
         let ways = [Way::Ok, Way::LateCall, Way::LateAnswer, Way::Twice];
-        let calls = ways.map(|way| [(Follow(way), may_move), (Ask(way), is_asking)]);
+        let calls = ways.map(|way| [(Follow(way), may_move), (Ask(way), awaits_handover)]);
         let others = [
             (Save, true),
             (Restart(End::Stop), true),
@@ -243,7 +243,7 @@ impl Partition {
             (Flip, self.is_frozen),
             (Move, may_move),
             (Promote, self.target.is_some()),
-            (GiveUp, is_asking),
+            (GiveUp, awaits_handover),
             (CallArrives, self.late_call.is_some()),
             (AnswerArrives, self.late_answer.is_some()),
         ];
@@ -271,8 +271,13 @@ impl Partition {
             }
             Event::Ask(way) => {
                 let opening = self.at(Side::Other).table.opening;
-                let asking = self.owner.table.asking.as_mut().expect("the owner asks");
-                let call = asking.stream.next_request(true);
+                let pending = self
+                    .owner
+                    .table
+                    .pending_handover
+                    .as_mut()
+                    .expect("the owner asks");
+                let call = pending.stream.next_request(true);
                 self.send(opening, call, way);
             }
             Event::GiveUp => {
@@ -302,12 +307,12 @@ impl Partition {
             None if standby.is_some() => LeaseHandoverSource::Promoted,
             None => LeaseHandoverSource::Nothing,
         };
-        let drawn = self.draw();
+        let nonce_seed = self.draw();
         let clock = self.clock(side);
         let rules = self.settings.rules;
         let Owner { copy, table, .. } = self.at(side);
         copy.recover();
-        *table = Table::open(copy, &handover, standby, drawn, clock, rules).into();
+        *table = Table::open(copy, &handover, standby, nonce_seed, clock, rules).into();
         self.ignores_keys = copy.hwm > 0 && self.is_off(Mutation::RestoredJobGoesFirst);
         self.tell(side, |ledger, at, now| {
             ledger.opened(at.epoch, &at.table, now)
@@ -364,8 +369,8 @@ impl Partition {
             Some(target) if target.0.session == self.owner.table.opening => target,
             old => {
                 let old = old.map(|(old, _)| Standby::clone(&old));
-                let drawn = self.draw();
-                let standby = Standby::of(&self.owner.table, old, drawn, self.settings.rules);
+                let nonce_seed = self.draw();
+                let standby = Standby::of(&self.owner.table, old, nonce_seed, self.settings.rules);
                 (standby.into(), self.capture())
             }
         };
@@ -418,7 +423,7 @@ impl Partition {
         };
         if let Some(ledger) = self.ledger.as_mut().filter(|_| is_taken) {
             ledger.delayed(self.now.0 - sent.0);
-            if call.handover && self.owner.table.asking.is_none() {
+            if call.handover && self.owner.table.pending_handover.is_none() {
                 ledger.handed_over(self.owner.epoch);
             }
         }
@@ -427,7 +432,7 @@ impl Partition {
     /// Makes the remaining calls of the handover. No record takes more than two.
     pub(crate) fn finish_handover(&mut self) {
         for _ in 0..=2 * self.owner.copy.hwm {
-            if self.owner.table.asking.is_some() {
+            if self.owner.table.pending_handover.is_some() {
                 self.undergo(Event::Ask(Way::Ok));
             }
         }

@@ -230,7 +230,7 @@ impl Feature for Model {
         }
 
         // Until the handover, it is the former owner's bucket that counts.
-        if self.partition.owner.table.asking.is_none() {
+        if self.partition.owner.table.pending_handover.is_none() {
             self.emptied_at = self.now();
         }
         self.publish();
@@ -296,7 +296,7 @@ impl Feature for Model {
         }
 
         let due_at = self.token_due_at();
-        if self.now() < due_at || self.partition.owner.table.asking.is_some() {
+        if self.now() < due_at || self.partition.owner.table.pending_handover.is_some() {
             Ok(())
         } else if !self.partition.has_work(Side::Owner) {
             broken(

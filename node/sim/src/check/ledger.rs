@@ -240,7 +240,7 @@ impl Ledger {
 
     /// The owner of `epoch` has opened its table.
     pub fn opened(&mut self, epoch: Epoch, table: &Table, now: MonoMs) {
-        if table.asking.is_some() {
+        if table.pending_handover.is_some() {
             return;
         } else if epoch != self.in_charge {
             return self.lost(epoch, now);
@@ -366,9 +366,9 @@ impl Ledger {
             for (key, history) in open.iter().map(|key| (*key, self.history(*key))) {
                 let is_fresh = |end| history.grants == 0 && key.0 >= end;
                 let is_served = table
-                    .asking
+                    .pending_handover
                     .as_ref()
-                    .is_none_or(|asking| is_fresh(asking.end));
+                    .is_none_or(|pending| is_fresh(pending.end));
                 if covers(&runs, key.0) {
                     let grant = leases.grant(key.0, now, 1).expect("it is reserved");
                     history.check_delivery(key, epoch, grant.deliveries, now)?;

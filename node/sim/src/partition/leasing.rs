@@ -147,7 +147,8 @@ impl Partition {
         if off != Some(Mutation::TableIgnoresClock) {
             table.set_clock(clock);
         }
-        let is_hasty = off == Some(Mutation::FreshBeforeHandover) && table.asking.is_some();
+        let is_hasty =
+            off == Some(Mutation::FreshBeforeHandover) && table.pending_handover.is_some();
         let policy = table.leases.policy();
         let leases = &mut table.leases;
         if ignores_keys || is_hasty {

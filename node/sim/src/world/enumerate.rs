@@ -71,7 +71,7 @@ impl World {
         for p in 0..self.keys.len() {
             self.client_actions(n, p, out);
             self.worker_actions(n, p, out);
-            if self.asking(n, p).is_some() {
+            if self.epoch_awaiting_handover(n, p).is_some() {
                 self.push_all(out, &[How::Ok, How::NoReply], |how| {
                     Action::TakeOver(n, p, how)
                 });

@@ -177,7 +177,9 @@ impl World {
         let owners = self.last().assignments().all(|(key, a)| {
             let n = self.index_of(&a.owner);
             let p = self.number_of(key);
-            let is_moved = a.target.is_none() && a.ended.is_empty() && self.asking(n, p).is_none();
+            let is_moved = a.target.is_none()
+                && a.ended.is_empty()
+                && self.epoch_awaiting_handover(n, p).is_none();
             is_moved && self.may_open(n, p)
         });
         let wals = self

@@ -48,7 +48,7 @@ impl World {
     }
 
     pub(super) fn open_table(&mut self, n: usize, p: usize, view: &Assignment) -> Shared<Table> {
-        let drawn = self.draw();
+        let nonce_seed = self.draw();
         let now = self.now;
         let rules = Rules::without(self.setup.mutation);
         let handover = match self.setup.allow.consume {
@@ -65,7 +65,14 @@ impl World {
             .copies
             .get_mut(&view.epoch)
             .expect("it is being opened");
-        let table = Table::open(copy, &handover, standby, drawn, both_clocks(now), rules);
+        let table = Table::open(
+            copy,
+            &handover,
+            standby,
+            nonce_seed,
+            both_clocks(now),
+            rules,
+        );
         self.ledger(p).opened(view.epoch, &table, now);
         table.into()
     }
@@ -115,11 +122,11 @@ impl World {
         };
 
         let old = self.part(n, p).standby.take();
-        let drawn = self.draw();
+        let nonce_seed = self.draw();
         let now = self.now;
         let rules = Rules::without(self.setup.mutation);
         let source = self.table(from, p, epoch).expect("it is open");
-        let mut standby = Standby::of(source, old.map(|(_, old)| *old), drawn, rules);
+        let mut standby = Standby::of(source, old.map(|(_, old)| *old), nonce_seed, rules);
 
         loop {
             let call = standby.stream.next_request(false);
@@ -133,7 +140,7 @@ impl World {
     }
 
     /// The oldest epoch whose table at `n` awaits its handover. It may have been closed meanwhile.
-    pub fn asking(&self, n: usize, p: usize) -> Option<Epoch> {
+    pub fn epoch_awaiting_handover(&self, n: usize, p: usize) -> Option<Epoch> {
         let part = &self.nodes[n].parts[p];
         let open = part
             .source
@@ -144,12 +151,12 @@ impl World {
             .iter()
             .map(|(epoch, table)| (*epoch, table))
             .chain(open);
-        tables.find_map(|(epoch, table)| table.asking.as_ref().map(|_| epoch))
+        tables.find_map(|(epoch, table)| table.pending_handover.as_ref().map(|_| epoch))
     }
 
     /// One call of a handover. Returns whether it was answered.
     pub(super) fn take_over(&mut self, n: usize, p: usize, how: How) -> bool {
-        let Some(epoch) = self.asking(n, p) else {
+        let Some(epoch) = self.epoch_awaiting_handover(n, p) else {
             return false;
         };
 
@@ -159,12 +166,12 @@ impl World {
         let from = (0..self.nodes.len()).find(holds);
         let is_silent = from.is_some_and(|from| !self.reach(n, from));
 
-        let asking = self
+        let pending = self
             .table(n, p, epoch)
-            .and_then(|table| table.asking.as_mut());
-        let asking = asking.expect("looked at above");
-        let call = asking.stream.next_request(true);
-        let answered_at = asking.answered_at;
+            .and_then(|table| table.pending_handover.as_mut());
+        let pending = pending.expect("looked at above");
+        let call = pending.stream.next_request(true);
+        let answered_at = pending.answered_at;
 
         let source = from
             .filter(|_| !is_silent)
@@ -175,7 +182,7 @@ impl World {
 
         let table = self.table(n, p, epoch).expect("looked at above");
         if let Some(update) = &update {
-            if table.take_over(call, update, now) && table.asking.is_none() {
+            if table.take_over(call, update, now) && table.pending_handover.is_none() {
                 self.ledger(p).handed_over(epoch);
                 self.count.handovers += 1;
             }

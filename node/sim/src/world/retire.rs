@@ -155,7 +155,7 @@ impl World {
             self.finish_handover(owner, p);
             self.save(owner, p, usize::MAX);
         }
-        serves && self.asking(owner, p).is_none()
+        serves && self.epoch_awaiting_handover(owner, p).is_none()
     }
 
     fn delete_copy(&mut self, n: usize, p: usize, epoch: Epoch) {
