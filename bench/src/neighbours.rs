@@ -29,8 +29,10 @@ const RECORD_BYTES: usize = 1 << 10;
 /// The loud user's connections, its calls at a time, and the records of a call.
 const LOUD: (usize, usize, usize) = (16, 256, 1_000);
 
-/// The quiet user's p99 may be this long, or so many times its p99 alone.
-const P99_MAX: (f64, f64) = (50_000.0, 10.0);
+/// The quiet user's p99 may always be this long.
+const P99_MAX_US: f64 = 50_000.0;
+/// A longer p99 may be at most this multiple of the quiet user's p99 without the loud user.
+const P99_MAX_SLOWDOWN: f64 = 10.0;
 
 /// Arguments.
 #[derive(Clone, Debug, clap::Args)]
@@ -163,7 +165,8 @@ pub async fn run(args: &NeighboursArgs, stop: &Stop) -> Result<BarReport, RigErr
     cluster.keep = args.cluster.keep;
     let turns = side_by_side(&cluster, certs.clone(), args, stop).await?;
 
-    let over_bound = |[alone, beside, ..]: &[f64; 4]| beside / P99_MAX.0.max(P99_MAX.1 * alone);
+    let over_bound =
+        |[alone, beside, ..]: &[f64; 4]| beside / P99_MAX_US.max(P99_MAX_SLOWDOWN * alone);
     let shares = each(&turns, over_bound);
     bars.push(Bar::paired(
         "the quiet user's p99 / 50 ms, or 10 times alone",
