@@ -1,6 +1,6 @@
 //! Partition logs, copies in progress and the ingress WAL, on O_DIRECT io_uring.
 //!
-//! Invariants: an acked record is durable. Recovery and moves expose only records that a client
+//! Invariants: a confirmed record is durable. Recovery and moves expose only records that a client
 //! sent. Damage is reported and skipped, never cut away. After a failed write or sync, a log takes
 //! no appends until it is reopened.
 //!

@@ -50,6 +50,8 @@ pub(super) fn spawn_heartbeat_sender(core: Rc<ControlCore>) {
     let lease: Lease = Rc::default();
     spawn_applied_index_watcher(core.clone(), lease.clone());
 
+    // Until a shard has reported, its summary has the applied index 0. The leader therefore does
+    // not take its counts of zero as proof that a drained node is empty.
     let summaries: Summaries = Rc::new(RefCell::new(vec![
         ShardHeartbeatSummary::default();
         core.ctx.shards.len()
@@ -147,6 +149,8 @@ fn spawn_shard_poller(
             };
             let request = core.ctx.shards[shard]
                 .send_and_await_reply(|answer| ShardAdminRequest::Summary { answer });
+
+            // The request has no timeout. It fails only if the shard's executor has stopped.
             let Ok(summary) = request.await else { return };
 
             // A shard serves no clients while it computes the summary, so a shard with many
@@ -184,11 +188,12 @@ struct ClusterView {
     leader: Option<(NodeId, String)>,
 }
 
-/// Sleeps for `wait` and returns `false`, or returns `true` as soon as a heartbeat is urgent.
+/// Sleeps for `wait` and returns `false`, or returns `true` at the first check that finds a
+/// heartbeat urgent. A draining node checks `DRAIN_CHECKS_PER_HEARTBEAT` times during the wait.
 ///
 /// The leader removes a drained node only after a recent heartbeat has shown that the node holds no
-/// records. When the metadata or the leader changes, such a node reports at once, so that its
-/// removal does not have to wait for the next regular heartbeat.
+/// records. When the metadata or the leader changes, such a node reports early, so that its removal
+/// does not have to wait for the next regular heartbeat.
 async fn wait_for_next_poll(core: &ControlCore, wait: Duration, seen: ClusterView) -> bool {
     let is_draining = core
         .state()
@@ -204,6 +209,8 @@ async fn wait_for_next_poll(core: &ControlCore, wait: Duration, seen: ClusterVie
     for _ in 0..checks {
         glommio::timer::sleep(wait / checks).await;
 
+        // A draining node is *leaving* once it neither owns nor receives a partition. It cannot be
+        // removed before that, so an extra heartbeat would gain nothing.
         let state = core.state();
         if is_draining
             && (state.applied != seen.applied || core.leader() != seen.leader)
@@ -307,6 +314,9 @@ async fn run_heartbeat(core: &Rc<ControlCore>, lease: &Lease, summaries: &Summar
         Ok(response) => {
             core.leader_contact
                 .set(core.leader_contact.get().after_response(sent));
+
+            // Clock skew makes delayed records early or late, so it gets a metric and a warning. It
+            // does not affect the lease, which uses the monotonic clock.
             crate::clock_watch::check_skew_against_leader(core, sent_wall, response.time);
             on_response(core, lease, sent, response);
         }
@@ -327,8 +337,8 @@ fn on_response(core: &Rc<ControlCore>, lease: &Lease, sent: MonoMs, response: He
         return;
     }
 
-    // A node that is marked dead, or is about to be, gets no lease until it is marked alive again.
-    // A forced promotion could otherwise commit while the lease is valid.
+    // Zero means that no lease was granted, so the current lease is left to run out. The leader
+    // responds so while this node is marked dead or about to be, since a promotion may follow.
     if response.lease_ms == 0 {
         return;
     }
@@ -346,9 +356,10 @@ fn on_response(core: &Rc<ControlCore>, lease: &Lease, sent: MonoMs, response: He
 pub(super) struct LeaderContact {
     /// The number of heartbeats sent.
     sent_count: usize,
-    /// The send time of the latest heartbeat that a leader handling.
+    /// The send time of the latest heartbeat that a leader responded to.
     last_success: MonoMs,
-    /// A heartbeat sent after `last_success` got no response from a leader.
+    /// Set when a heartbeat sent after `last_success` fails. A response to any heartbeat sent since
+    /// `last_success` clears the flag, even if that heartbeat is older than the failed one.
     is_silent: bool,
 }
 
@@ -455,6 +466,8 @@ async fn send_to_self(
 
     match handling.await {
         Ok(response) => response.map_err(|error| error.to_string()),
+        // A leader responds only after a majority has confirmed its leadership. The timeout thus
+        // usually means that this node is cut off or, as described above, deposed.
         Err(_) => Err("no majority confirms this leader".into()),
     }
 }

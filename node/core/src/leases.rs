@@ -6,6 +6,9 @@
 //! record, and gives it to one consumer at a time under a lease. Unless the consumer acks the
 //! record, the record is delivered again. This is what makes delivery at-least-once.
 //!
+//! A *job* is the table's entry for one unfinished record. The *frontier* is the offset below which
+//! every record is done. A *nonce* is the number that identifies one lease.
+//!
 //! # The states of a record
 //!
 //! Each box but `done` names the field of [`LeaseTable`] that holds the records in that state.

@@ -308,6 +308,8 @@ impl InboundMoveDriver {
         }
 
         let began = Instant::now();
+
+        // Tests use this failpoint to simulate a lost response.
         let is_reply_dropped = narad_base::failpoint::should_drop_reply(&command);
 
         // `join` polls the proposal first, so the command is on its way to the control core before

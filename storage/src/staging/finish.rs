@@ -14,16 +14,20 @@
 //!   finish            partitions/   handoff id     compare, write the end state, sync
 //! ```
 //!
-//! The *install mark* in the meta file tells a restarted node what the directory is. Without a
-//! mark, the node would delete the copy as a leftover, although Raft may be about to make the node
-//! its owner. The mark "no capture" says that the copy may still lack confirmed records, so the
-//! node must roll the copy back instead of asking for ownership.
+//! The *install mark* in the meta file tells a restarted node which move installed the copy.
+//! Without a mark, the node could neither complete nor undo that move, and the copy would block
+//! further moves of the partition to this node. The mark "no capture" says that the copy may still
+//! lack confirmed records, so the node must not ask for ownership. It *rolls the copy back* into
+//! `staging/` instead, which keeps the copied bytes for the next attempt.
+//!
+//! "The mark" in this file is always the install mark. The *deduplication marks* (`Marks`) are
+//! unrelated: they hold the highest sequence number that was stored from each ingress WAL.
 //!
 //! The final mark is written only if the lengths and digests equal the capture's, and it must never
 //! be believed without the tail. There are two ways to ensure that. In general, the tail and the
-//! list are synced before the mark is written. A short tail is written together with the mark,
-//! which saves a round of syncs. Whoever reads such a mark checks the tail first
-//! (`layout/proof.rs`).
+//! list are synced before the mark is written. A short tail, of at most 4 MiB
+//! (`PROVEN_TAIL_BYTES`), is written together with the mark, which saves a round of syncs. Whoever
+//! reads such a mark checks the tail first (`layout/proof.rs`).
 //!
 //! In `tests/disk`, `power_moves.rs` cuts the power during these steps, and `freeze_cost.rs` counts
 //! the I/O of the freeze.
@@ -81,12 +85,15 @@ impl Staging {
         }
         disk::create_dir(&layout::partitions_root(root)).await?;
 
-        // The segments are synced below, and a sync covers only the writes that have ended.
+        // The segments are synced below, and a sync covers only the writes that have ended. A
+        // *checkpoint*, which syncs and saves the progress in the background, must end too, so that
+        // `check_usable` sees its failure.
         self.wait_for_writes().await?;
         self.join_checkpoint().await?;
         self.check_usable()?;
 
         let result = async {
+            // Write zeros where the tail will go, so that its sync during the freeze is cheaper.
             self.prepare_tail().await?;
             Ok::<_, StageError>(self.prepare_files(next, reported).await?)
         }
@@ -141,8 +148,9 @@ impl Staging {
         )
         .await?;
 
-        // A partition without any acks so far is unlikely to need this file. If the capture has
-        // acked ranges after all, `write_in_order` creates the file during the freeze.
+        // The *frontier* is the offset below which every record is acked. A partition without any
+        // acks so far is unlikely to need this file. If the capture has acked ranges after all,
+        // `write_in_order` creates the file during the freeze.
         let has_acks = reported.frontier > reported.start || !reported.acked.is_empty();
         if self.acked_file.is_none() && has_acks {
             let acked_file = self.open_acked().await?;
@@ -233,7 +241,8 @@ impl Staging {
     ///
     /// # Errors
     /// - [`StageError::Mismatch`] or [`StageError::Short`]: no end state was written.
-    /// - [`StageError::OutOfOrder`]: the copy has not been installed as `next`.
+    /// - [`StageError::OutOfOrder`]: the caller has not prepared and installed the copy as `next`.
+    ///   This is detected only after the comparison, but before any end state is written.
     /// - The disk's error: roll the copy back.
     pub async fn finish(
         &mut self,
@@ -256,6 +265,7 @@ impl Staging {
         next: CopyId,
     ) -> Result<InstalledCopy, StageError> {
         // The tail's writes may stay in flight, because the comparison uses only digests in memory.
+        // A checkpoint must end first, because a failure of its sync makes the copy unusable.
         self.join_checkpoint().await?;
         self.check_usable()?;
         self.compare(capture)?;
@@ -268,6 +278,7 @@ impl Staging {
             result?;
         }
 
+        // This rejects segments that overlap, or that end at a higher offset than the capture says.
         let entries = self.entries(capture)?;
         let end = match entries.last() {
             Some(last) => last.totals.end,
@@ -296,8 +307,12 @@ impl Staging {
         }
 
         // The mark may be written together with the tail only if a restart would check that tail.
-        // These conditions must therefore agree with `layout/proof.rs`. In any other case, a power
-        // cut could leave a trusted mark on a copy that lacks its last records.
+        // Otherwise a power cut could leave a trusted mark on a copy that lacks its last records.
+        // Each condition matches a rule of the reader in `layout/proof.rs`:
+        // - It checks only the mark of a handoff, not that of a promotion.
+        // - It sees a tail only if the end has advanced since the mark "no capture".
+        // - It finds the tail through the list, and rejects an empty list.
+        // - It reads back only a short tail.
         let has_short_tail = !is_promotion
             && prepared.end < end
             && !list.entries.is_empty()
@@ -311,6 +326,9 @@ impl Staging {
         };
         let list = list.encode();
 
+        // The single round only overwrites prepared space in the small files. `overwrites` returns
+        // `None` if the list has outgrown its file, if that file is too large for one write, or if
+        // there are acked ranges but no file for them.
         let overwrites = if has_short_tail {
             self.overwrites(&list, &meta, &acked)
         } else {
@@ -402,6 +420,8 @@ impl Staging {
             marks.retain(|_, (_, end)| *end <= capture.hwm);
         }
 
+        // A deduplication mark's offset serves as its age when old marks are evicted. The capture
+        // has no such offsets. Zero keeps the offset of a staged frame, and otherwise means oldest.
         for origin in &capture.marks {
             raise_mark(&mut marks, *origin, Offset(0));
         }
@@ -429,7 +449,8 @@ impl Staging {
         self.join_checkpoint().await?;
 
         // Lookups find only the copies that are in the index, so the entry precedes the directory.
-        // An entry without a directory is harmless.
+        // Lookups skip an entry that has no directory, so `next` does not conflict with itself
+        // below.
         layout::copy_index::add(root, next);
 
         // Check for a real copy again, directly before the rename, in case one has appeared since
@@ -501,11 +522,13 @@ pub(super) fn meta_of(reported: &Manifest, mark: InstallMark, next: CopyId, end:
         epoch: next.epoch,
         generation,
         start: reported.start,
+        // Before the freeze, the copy may still end below the source's high-watermark.
         hwm: reported.hwm.min(end),
         durable_end: end,
         frontier: reported.frontier,
         fence,
         install: Some(mark),
+        // How far each child topic has received the records of this partition.
         cursors: reported.cursors.clone(),
     }
 }

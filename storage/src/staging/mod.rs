@@ -25,8 +25,9 @@
 //! file. In the opposite order, a power cut could leave a matching digest for bytes that were lost.
 //!
 //! A move cannot open a staging while this node has a real copy of the partition. A former owner's
-//! copy may hold confirmed records that exist nowhere else. Those records must be salvaged before a
-//! new copy takes the old copy's place.
+//! copy may hold confirmed records that exist nowhere else. Those records must be *salvaged*, that
+//! is, sent to the current owner through an ingress WAL, before a new copy takes the old copy's
+//! place.
 //!
 //! The tests are `staging.rs`, `power_moves.rs` and `freeze_cost.rs` in `tests/disk`.
 
@@ -134,8 +135,8 @@ impl Staging {
         Self::open(root, key, move_id, options).await
     }
 
-    /// Opens a staging without checking for a real copy. A rescue may skip that check, because it
-    /// never installs the staging.
+    /// Opens a staging without checking for a real copy. A *rescue*, which salvages staged records
+    /// that the source has lost, may skip that check because it never installs the staging.
     async fn open(
         root: &Path,
         key: PartitionKey,

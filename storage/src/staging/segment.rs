@@ -16,6 +16,9 @@
 //! lies between two frames, because the scanner's state inside a frame is not saved. It is also a
 //! multiple of 512 bytes, because the source sends only from the start of a block.
 //!
+//! A finished segment can end with a *footer*, which holds the index from offsets to file
+//! positions. The footer counts towards neither the length nor the digest.
+//!
 //! The staged length and the digest both come from the scanner, and not from the file. Whatever
 //! drops staged bytes must therefore reset the scanner too. Otherwise the digest would vouch for
 //! bytes that the file lacks. The tests are `staging.rs` and `promotion.rs` in `tests/disk`.

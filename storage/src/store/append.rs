@@ -21,6 +21,10 @@
 //!   the file are unknown then, and a later successful sync would not prove that the earlier bytes
 //!   reached the disk. Only recovery can find out what the file holds.
 //!
+//! Space is prepared in two ways. To *reserve* or *preallocate* space is to allocate disk blocks
+//! without writing them (`space.rs`). A *fill* writes zeros to reserved space ahead of small
+//! appends, because an overwrite is cheaper to sync than a first write (`fill.rs`).
+//!
 //! The tests are `power.rs` and `faults.rs` in `tests/disk`.
 
 use super::cache::CachedFrame;
@@ -56,7 +60,12 @@ impl From<StorageError> for GroupError {
 
 impl Store {
     /// Assigns offsets to a batch and queues it. The returned receiver completes when the batch is
-    /// durable or has failed. Dropping the receiver does not cancel the append.
+    /// durable or has failed. Dropping the receiver does not cancel the append. An empty batch has
+    /// nothing to wait for, and gets no receiver.
+    ///
+    /// `origin` names the ingress WAL that sent the batch, and the sequence number of its last
+    /// record there. The log keeps the highest number from each WAL as a *deduplication mark*, by
+    /// which a repeated batch is recognised.
     pub(crate) fn submit(
         self: &Rc<Self>,
         batch: Batch,
@@ -71,8 +80,9 @@ impl Store {
             return Ok((AppendedRange { base: end, end }, None));
         }
 
-        // A batch becomes one frame. Readers treat a frame beyond the format's limits as damage,
-        // so such a batch would be confirmed and then be unreadable.
+        // A batch becomes one frame. Readers treat a frame beyond the format's limits as damage, so
+        // such a batch would be confirmed and then be unreadable. The limit on a single record is a
+        // setting, not a limit of the format.
         let too_large = |bytes, limit| Err(AppendError::TooLarge { bytes, limit });
         if batch.len() > MAX_FRAME_RECORDS {
             return too_large(batch.len(), MAX_FRAME_RECORDS);
@@ -101,6 +111,7 @@ impl Store {
     async fn run_writer(self: Rc<Self>) {
         loop {
             // The lock is released after each group, so that a busy log can still be sealed.
+            // Acquiring fails only on a closed semaphore, and nothing closes this one.
             let Ok(_permit) = self.write_lock.acquire_permit(1).await else {
                 return;
             };
@@ -143,6 +154,8 @@ impl Store {
             .place_group(group[0].base, group_bytes as u64, has_extras(group))
             .await?;
 
+        // The waits below need the end of the layout, so the layout comes first. A fill may advance
+        // `filled_end` meanwhile, but a value that is too low only costs some padding.
         let filled_end = self.state.borrow().fill.written_end();
         let layout = Layout::of(group, &place, filled_end, self.options.io_chunk_bytes);
         let end = place.pos + layout.end as u64;
@@ -226,14 +239,17 @@ impl Store {
                 // in the segment's header, which is never rewritten.
                 let needs_newer_format = has_extras && !segment.totals.has_extras;
                 // The successor of an empty segment would have the same base offset and file name.
+                // This check is only defensive: a segment becomes active with its first group, and
+                // recovery removes an empty last segment. So extras never follow an old header.
                 let has_records = segment.totals.end > segment.id.base;
 
                 (is_full || needs_newer_format) && has_records
             })
         };
         if needs_sealing {
-            // Zeros in flight could overwrite the sealed segment's footer. A preallocation that
-            // ended later would also be counted as space of the next segment.
+            // This waits for both the fill and the preallocation. Zeros in flight could overwrite
+            // the sealed segment's footer. A preallocation that ended later would also be counted
+            // as space of the next segment.
             self.wait_for_preallocation().await;
             self.state.borrow_mut().seal_active();
             self.schedule_list_write();
@@ -263,6 +279,9 @@ impl Store {
             base,
             epoch: self.epoch,
         };
+
+        // `reserve` checks the space too, but only after the file exists. Checking here avoids
+        // creating an empty segment file on a disk that is already full.
         self.require_free_bytes(FIRST_EXTENT_BYTES.min(self.options.extent_bytes))
             .await?;
 
@@ -331,6 +350,9 @@ impl Store {
         state.work.written_bytes += written.bytes;
         state.work.padding_bytes += written.padding as u64;
         segment.totals.len = len;
+
+        // The tail keeps the latest raw file bytes for a move's target. The cache, below, keeps the
+        // latest batches for consumers.
         state.tail.push(segment.id, place.pos, written.image);
 
         let mut senders = Vec::with_capacity(group.len());
@@ -345,9 +367,10 @@ impl Store {
             senders.push(pending.done);
 
             if pending.batch.has_lost_memory() {
-                // The runtime still holds the batch's buffer, so the frame cannot be cached.
-                // Readers expect the cache to reach the durable end without a gap, so older frames
-                // go too.
+                // A large batch lends its buffer to the write, and gets it back only if no other
+                // reference remains. The runtime normally drops its reference when the write ends.
+                // If it has not, the batch has no bytes to cache. Readers expect the cache to reach
+                // the durable end without a gap, so older frames go too.
                 state.cache.clear();
                 continue;
             }
@@ -372,8 +395,8 @@ impl Store {
             self.schedule_list_write();
         }
 
-        // Confirm last, so that a caller can read its records as soon as it has the confirmation.
-        // A send fails only if the caller has stopped waiting.
+        // Confirm only after the state is updated, so that a caller can read its records as soon as
+        // it has the confirmation. A send fails only if the caller has stopped waiting.
         for done in senders {
             let _ = done.send(Ok(()));
         }
@@ -394,6 +417,9 @@ impl Store {
         // Take back the offsets and deduplication marks of the failed appends. If the marks stayed,
         // a retry would be dropped as a duplicate of records that were never written.
         state.restart_queue();
+
+        // Ending the borrow here and in `stop` is only a precaution. Waking a task schedules it,
+        // but does not run it.
         drop(state);
 
         for pending in group.into_iter().chain(waiting) {
@@ -466,6 +492,9 @@ impl Segment {
         totals.first_time = totals.first_time.min(pending.batch.encoding().first_time);
         totals.has_extras |= pending.batch.encoding().has_extras;
         totals.has_ids |= pending.batch.has_ids();
+
+        // The *due stamp* at the end of a frame holds its records' latest due time. A scan takes
+        // due times only from stamps, and these totals must equal those that a scan computes.
         if pending.batch.has_due_stamp() {
             totals.last_due = totals.last_due.max(pending.batch.last_due());
         }

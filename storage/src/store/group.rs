@@ -32,7 +32,7 @@
 //! The write extends to `end`, but the segment grows only by `len`, and the next group starts
 //! there. Recovery cannot tell trailing padding from unused space, so it ends a segment with the
 //! sector of the last frame. If the writer counted the rest of the page, a segment's length and
-//! digest would change across a crash.
+//! digest (the checksum of all its bytes) would change across a crash.
 //!
 //! [`super::group_writer`] writes the bytes. `tests/disk/large.rs` tests mixtures of runs.
 

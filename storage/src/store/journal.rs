@@ -1,9 +1,9 @@
 //! The journal that saves a partition's lease table: acks, leases, delivery counts and retry times.
 //!
-//! Of that state, the meta file has only the frontier. Without a journal, a restart would deliver
-//! every record above the frontier again, and forget how often each had failed. Writing the whole
-//! table at each save would be too expensive, so a save appends one frame with the changes since
-//! the last save.
+//! Of that state, the meta file has only the *frontier*, below which every record is done. Without
+//! a journal, a restart would deliver every record above the frontier again, and forget how often
+//! each had failed. Writing the whole table at each save would be too expensive, so a save appends
+//! one frame with the changes since the last save.
 //!
 //! To bound its size, the journal alternates between two files. When the current file has grown
 //! enough, the next *generation* starts in the other file with a *snapshot*, which describes the

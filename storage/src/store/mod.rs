@@ -1,10 +1,13 @@
-//! The segmented log that stores a partition or an ingress WAL.
+//! The segmented log that stores a partition or an ingress WAL. An *ingress WAL* holds the records
+//! that a node has confirmed but has not yet passed to their partitions' owners.
 //!
 //! A partition and a WAL have the same needs. A confirmed record must survive a power cut, old
 //! records must be cheap to delete, and a restart must not read the whole log. A [`Store`]
 //! therefore appends to a sequence of segment files in offset order. Only the last segment can be
 //! *active*, which means that it takes appends. The others are *sealed*, and are deleted as whole
-//! files.
+//! files. A segment holds one checksummed *frame* for each appended batch. Beside the segments, the
+//! *segment list* describes each segment, and the *meta file* saves the start, the frontier and the
+//! other durable offsets shown below.
 //!
 //! ```text
 //!      start        frontier              hwm      durable end       next offset

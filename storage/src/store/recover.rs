@@ -203,6 +203,8 @@ impl Store {
 
             // The meta file may prove that the log once reached beyond its segments. Appends then
             // continue after the lost records, because saved acks may refer to their offsets.
+            // Nothing is reported if those offsets lie below the log's start, where no record is
+            // needed any more.
             let durable = state.meta.durable();
             if durable > last_end && !recovery.segments.is_empty() && durable > state.meta.start() {
                 report.note(format!(
@@ -210,8 +212,9 @@ impl Store {
                 ));
             }
 
-            // The queue copies the durable end and the marks, so both must be set first. Without
-            // the marks, a batch that an ingress WAL sends again would be stored twice.
+            // The queue copies the durable end and the deduplication marks, so both must be set
+            // first. Without the marks, a batch that an ingress WAL sends again would be stored
+            // twice.
             state.durable_marks = recovery.marks;
             state.restart_queue();
 

@@ -28,6 +28,10 @@
 //!                                                                └──────┘
 //! ```
 //!
+//! To *reroute* a record is to give it to another partition of its topic. A peer is *overdue* when
+//! this node's probe of it is late, and a *suspect* once its probes have failed for a second. Only
+//! the leader declares a node *dead*, after a much longer silence.
+//!
 //! Sending is idempotent. A partition remembers the highest sequence number that it has appended
 //! from each WAL, and drops anything at or below that mark. Rerouting has no such protection,
 //! because the other partition has never seen the record. So a record that the owner may have
@@ -38,6 +42,7 @@
 //!
 //! - An entry is done only when its record is durable at the owner, when the record is durable in
 //!   the WAL under another partition, or when a Raft read barrier shows that its topic is deleted.
+//!   The one exception is an entry that is damaged, and so cannot be read.
 //! - A partition's records are sent in sequence order, one batch at a time. If a later record
 //!   arrived first, the owner would drop the earlier records as duplicates, and they would be lost.
 //! - A node that does not respond occupies only a few of the batches in flight.

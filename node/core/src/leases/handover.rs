@@ -6,6 +6,7 @@
 //!
 //! Instead, the target keeps a standby copy of the table up to date while it copies the log. Once
 //! it owns the partition, it asks for the remaining changes. That last exchange is the *handover*.
+//! It follows the *handoff*, which freezes the log and changes the owner.
 //!
 //! ```text
 //!   source                                       target
@@ -27,7 +28,8 @@
 //!
 //! # Invariants
 //!
-//! - At most one table grants or settles the leases of a record, unless the target gives up.
+//! - At most one table grants or settles (acks, nacks, extends and so on) the leases of a record,
+//!   unless the target gives up.
 //! - A lost, late or repeated request loses no change.
 //!
 //! `tests/following.rs` checks both, and the simulator explores the interleavings.
@@ -62,6 +64,9 @@ impl LeaseSyncCursor {
 
     /// Whether the target should apply the update that it received for `request`. If so, the next
     /// request tells the source that the update was applied.
+    ///
+    /// A second response to the latest request would be accepted too. The source never sends a
+    /// second update, because it refuses a repeated request.
     #[must_use]
     pub fn accept_response(&mut self, request: LeaseSyncRequest) -> bool {
         // A delayed response could overwrite a newer lease with an older one. Ignoring the response
@@ -143,6 +148,7 @@ impl LeaseTable {
             self.start_full_sync(LeaseUpdateReceiver::Target);
         }
 
+        // The tracker always exists here: it was found above, or `start_full_sync` created it.
         if let Some(tracker) = &mut self.trackers[LeaseUpdateReceiver::Target as usize] {
             tracker.last_request = Some(request);
         }
@@ -176,19 +182,26 @@ impl LeaseTable {
             return;
         };
 
+        // The update has just arrived. Ignoring its time in transit only makes leases and delays
+        // end that much later. The records from `end` on were appended here, so the previous owner
+        // must not change their state.
         let age_ms = 0;
         self.apply_sync_update(update, end, now, age_ms);
         if !update.more {
             self.uncertain_below = None;
         }
 
-        // The previous owner could spend tokens while ours accumulated. Keeping ours would let the
-        // two nodes together exceed the topic's rate.
+        // A topic's `max_rate` is enforced by a token bucket, and each delivery spends a token. The
+        // previous owner could spend tokens while ours accumulated. Keeping ours would let the two
+        // nodes together exceed the topic's rate.
         self.empty_bucket(now);
     }
 
     /// Stops waiting for the previous owner's leases and continues with the known state. Records
     /// may be delivered twice.
+    ///
+    /// The caller checks that a handover is pending. A needless call would only delay deliveries,
+    /// by emptying the token bucket and prolonging leases.
     pub fn give_up_handover(&mut self, now: MonoMs) {
         self.uncertain_below = None;
         self.empty_bucket(now);

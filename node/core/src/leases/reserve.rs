@@ -13,7 +13,8 @@
 //! The caller must take the second step even if its consumer has gone away. Reservations do not
 //! expire, so a forgotten reservation would hide its record for as long as the table lives.
 //!
-//! A *fresh* record is a record that is still in the table's `unseen` set.
+//! A *fresh* record is a record that is still in the table's `unseen` set. A *same-key batch*
+//! consists of records of one key that an SQS FIFO queue delivers together.
 
 use super::{GrantedLease, Held, Job, LeaseTable, OffsetRange, Standing, WaitingJobs};
 use crate::consumers::LeaseHolderHash;

@@ -3,12 +3,12 @@
 //! A consumer's request can arrive late, or twice after a lost response. By then the record may be
 //! leased to another consumer. If the offset alone identified a lease, a late nack would take the
 //! record away from that consumer, and a repeated postpone would lower the delivery count twice. So
-//! each lease has a nonce, which the request must present, and settling the lease invalidates the
-//! nonce.
+//! each lease has a nonce, which the request must present, and a request that ends the lease
+//! invalidates the nonce.
 //!
-//! Expiry does not invalidate the nonce. As long as the record only waits, accepting a slow
-//! consumer's ack harms nobody and saves a duplicate delivery. The nonce is refused once the record
-//! is reserved for another delivery or for the dead-letter topic.
+//! Neither expiry nor a lost connection invalidates the nonce. As long as the record only waits,
+//! accepting a slow consumer's ack harms nobody and saves a duplicate delivery. The nonce is
+//! refused once the record is reserved for another delivery or for the dead-letter topic.
 //!
 //! A job has two counters. `deliveries` decides when the job is exhausted. `silences` counts the
 //! consecutive leases that ended without word from the consumer, which is how a poison message
@@ -52,7 +52,7 @@ pub enum Settle {
         visibility_ms: u64,
     },
     /// The record never reached the application. It is due again at once, the delivery does not
-    /// count, and its token is returned.
+    /// count, and its token is returned to the token bucket that enforces the topic's rate.
     Undeliver,
     /// The record was sent, but the connection ended before the consumer reported its receipt. The
     /// first such loss is treated as an accident, and the delivery does not count. If the previous

@@ -26,6 +26,11 @@
 //! * The *flip* is the Raft command that makes the target the owner: `CompleteMove`, or
 //!   `ForcePromote` in a *forced promotion*, when the source has been dead for a long time.
 //! * A *barrier* is a linearizable read of the metadata.
+//! * A *copy session* lets the target read the source's log, and suspends retention there.
+//! * An *epoch* numbers one period of ownership. Each change of owner begins a new epoch.
+//! * A node's *death count* says how often it has been marked dead, and so identifies one outage.
+//! * The target *follows* the source when the source streams new bytes as they become durable.
+//! * To *salvage* a copy is to send the records that may exist only there to the current owner.
 //!
 //! # Failures
 //!

@@ -34,6 +34,9 @@
 //! The gate does not cover a forced promotion, in which the target takes over without asking the
 //! source. For that case, appends also need a [write lease](super::lease) throughout the move.
 //!
+//! The target reads the log through a *copy session*, which it opens at the source. While the
+//! session is open, retention deletes nothing.
+//!
 //! The transitions of the gate are in `source/freeze.rs`.
 
 mod freeze;
@@ -50,7 +53,8 @@ use crate::meta::{Assignment, MoveTarget};
 use alloc::vec::Vec;
 
 /// How long a freeze request waits for more metadata when its handoff is not applied here yet. The
-/// request is then refused with [`SourceRefusal::NotYet`], and the target asks again.
+/// request is then refused with [`SourceRefusal::NotYet`], and the target asks again. Each applied
+/// assignment restarts the wait, so the total can be longer.
 pub const FREEZE_APPLY_WAIT_MS: u64 = 2_000;
 /// A cancellation that is not applied within this time is proposed again.
 pub const HANDOFF_CANCEL_RETRY_MS: u64 = 2_000;
@@ -77,7 +81,8 @@ enum Gate {
 /// How far a frozen partition has come towards its capture.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Stage {
-    /// The partition was opened during a handoff, and the target has not asked for a freeze since.
+    /// The partition's log was reopened during a handoff, as after a restart, and the target has
+    /// not asked for a freeze since. The gate itself is closed.
     Reopened,
     /// Appends that began before the freeze are still in flight.
     Settling,
@@ -113,11 +118,11 @@ pub struct MoveSourceMachine {
 }
 
 impl MoveSourceMachine {
-    /// Creates the machine for `copy`. The machine refuses everything if `assignment` names another
-    /// owner or epoch.
+    /// Creates the machine for `copy`. If `assignment` names another owner or epoch, the machine
+    /// refuses appends, consumers and all requests but `CloseSession`, which always succeeds.
     ///
-    /// `assignment` must be the currently applied one. The result of an earlier barrier could lack
-    /// a handoff that was recorded since.
+    /// `assignment` must be the currently applied one. The result of an earlier barrier (a
+    /// linearizable read of the metadata) could lack a handoff that was recorded since.
     #[must_use]
     pub fn open(
         me: NodeId,
@@ -218,6 +223,7 @@ impl MoveSourceMachine {
 
     /// Whether appends are refused for a handoff.
     pub fn is_frozen(&self) -> bool {
+        // The ownership check is redundant, because the gate of a non-owner is always `Open`.
         self.is_owner && matches!(self.gate, Gate::Closed { .. })
     }
 
@@ -225,7 +231,8 @@ impl MoveSourceMachine {
     /// lease, because it has no target that could be promoted.
     pub fn needs_write_lease(&self) -> bool {
         // The session alone would not be enough. A restarted owner has forgotten the session, but
-        // the target still has a copy that can be promoted.
+        // the target still has a copy that can be promoted. Checking the session is redundant,
+        // because a session is closed as soon as its move is no longer recorded.
         self.target.is_some() || self.session.is_some()
     }
 
@@ -236,6 +243,7 @@ impl MoveSourceMachine {
 
     /// When [`MoveSourceInput::Tick`] is due next, if at all.
     pub fn next_deadline(&self) -> Option<MonoMs> {
+        // This is only a shortcut: a non-owner has neither a handoff nor a waiting request.
         if !self.is_owner {
             return None;
         }
@@ -385,6 +393,7 @@ impl MoveSourceMachine {
         self.cancel_retry_at = None;
         self.close_session(effects);
 
+        // `Flipped` stands for any change of owner or epoch, including a forced promotion.
         let reason = match assignment {
             Some(assignment) => OwnershipEndReason::Flipped {
                 owner: assignment.owner.clone(),
@@ -392,6 +401,9 @@ impl MoveSourceMachine {
             },
             None => OwnershipEndReason::TopicGone,
         };
+
+        // This effect lets the caller close the log, so it comes last, after `SessionClosed` has
+        // released the pin on that log.
         effects.push(MoveSourceEffect::StopServing { reason });
     }
 
@@ -475,6 +487,8 @@ impl MoveSourceMachine {
         // session pins the start of the log before the manifest is taken. Otherwise retention could
         // delete a segment that the manifest lists.
         if self.session != Some(move_id) {
+            // This call is only defensive. An earlier move's session was closed when the current
+            // move was applied.
             self.close_session(effects);
             self.session = Some(move_id);
             effects.push(MoveSourceEffect::PinFloor { move_id });

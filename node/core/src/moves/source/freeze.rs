@@ -162,6 +162,7 @@ impl MoveSourceMachine {
         let mut until = now.plus_ms(FREEZE_APPLY_WAIT_MS);
         if let Some(early) = self.early_freeze {
             if early.handoff_id == handoff_id {
+                // Repeating a request does not prolong its wait.
                 until = early.until;
             } else {
                 effects.push(MoveSourceEffect::FreezeRefused {

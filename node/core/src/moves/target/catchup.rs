@@ -66,7 +66,8 @@ impl InboundMoveMachine {
                 manifest,
                 write_bytes_per_s,
             } if step == InboundMoveStep::Refresh => {
-                // A source that steers responds with `Steered` instead.
+                // A source that steers new records to other partitions responds with `Steered`
+                // instead.
                 self.convergence.record_steering_declined();
                 self.on_refreshed(manifest, write_bytes_per_s, effects);
             }

@@ -95,8 +95,9 @@ impl InboundMoveMachine {
                 self.end(outcome, effects);
             }
             (InboundMoveStep::RollBack, InboundMoveInput::Failed { why }) => {
-                // A copy inherited from a forgotten node cannot be rolled back, so re-read the
-                // metadata instead of retrying forever.
+                // If an operator has *forgotten* the source (removed the dead node for good), this
+                // node may have inherited the partition. The rollback may then never succeed, so
+                // re-read the metadata instead of retrying forever.
                 let step = if self.owns_next_epoch() {
                     InboundMoveStep::AskFlip
                 } else {
@@ -135,7 +136,7 @@ impl InboundMoveMachine {
                 self.begin_step(InboundMoveStep::Close, effects);
             }
             OwnershipChangeOutcome::Refused | OwnershipChangeOutcome::TopicGone => {
-                // After the rollback, the view decides whether the move goes on.
+                // After the rollback, this assignment decides whether the move goes on.
                 self.view.clone_from(&confirmed.assignment);
                 self.begin_step(InboundMoveStep::RollBack, effects);
             }

@@ -327,7 +327,8 @@ impl InboundMoveMachine {
 
         if self.move_is_over() || self.attempt_lost() {
             // A flip would be refused, but the copy cannot simply be rolled back. If an operator
-            // has forgotten the source, this node may have inherited the partition without a flip.
+            // has removed the dead source for good, this node may have inherited the partition
+            // without a flip.
             self.begin_step(InboundMoveStep::AskFlip, effects);
         } else {
             self.begin_step(InboundMoveStep::Flip, effects);
