@@ -60,7 +60,8 @@
 //! - Memory is bounded. The table takes no further records from the log while it tracks
 //!   [`WAITING_RECORDS_MAX`] jobs. An ordered topic still delivers the records that it has indexed.
 //!
-//! `tests/model.rs` checks the first four against a model, and `tests/retries.rs` checks the bound.
+//! `tests/model.rs` compares deliveries and the frontier with a model of a plain topic, and the
+//! simulator covers due times, order and dead letters. `tests/retries.rs` checks the bound.
 
 use crate::budget::{MEMORY_PER_LEASE_BYTES, MEMORY_PER_RETRY_BYTES};
 use crate::defaults::{NACK_REASON_MAX_BYTES, WAITING_RECORDS_MAX};

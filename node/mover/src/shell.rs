@@ -219,7 +219,7 @@ impl InboundMoveDriver {
             } => {
                 // Only the copy of the tail has a freeze to renew.
                 let kind = match renew {
-                    Some(handoff_id) => CopyKind::Drain(handoff_id),
+                    Some(handoff_id) => CopyKind::Tail(handoff_id),
                     None => CopyKind::Pass {
                         is_throttled: throttled,
                     },

@@ -49,7 +49,7 @@
 //! - Nothing is sent to a peer that is overdue or a suspect. The records would be in doubt, and
 //!   could no longer be rerouted around the peer.
 //! - A *pinned* record is never rerouted. Its producer named the partition, or it has a dedup id,
-//!   which only its own partition can check.
+//!   which only its own partition can check, or it was salvaged from an ordered topic.
 //! - A change of owner, epoch or handoff ends a queue's backoff, even if a batch is in flight.
 //! - Memory is bounded however long the WAL is. Records that do not fit are read again later.
 //!

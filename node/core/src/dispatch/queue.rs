@@ -26,7 +26,7 @@
 //! # Invariants
 //!
 //! - The sequence numbers in `pending` ascend, and rereading the WAL adds no record twice.
-//!   `try_enqueue` asserts this.
+//!   `tests/model.rs` checks that batches ascend.
 //! - At most one send and one reroute are in flight, and they share no record. `tests/suspects.rs`
 //!   checks this.
 
@@ -211,7 +211,6 @@ impl PartitionSendQueue {
             return false;
         }
 
-        debug_assert!(self.pending.back().is_none_or(|last| last.seq < entry.seq));
         self.known_to = WalSeq(entry.seq.0 + 1);
         if entry.pinned {
             self.pinned_count += 1;

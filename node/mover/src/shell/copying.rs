@@ -21,7 +21,7 @@ pub(super) enum CopyKind {
     /// The source still appends.
     Pass { is_throttled: bool },
     /// The source is frozen for this handoff.
-    Drain(HandoffId),
+    Tail(HandoffId),
 }
 
 /// Why a copy failed, as far as the move's state machine needs to know.
@@ -58,13 +58,13 @@ impl InboundMoveDriver {
         self.measurements.begin_copy();
         let result = match kind {
             CopyKind::Pass { .. } => self.run_pass(&mut staging, ranges, kind).await,
-            CopyKind::Drain(_) => {
+            CopyKind::Tail(_) => {
                 let result = self.receive_into_staging(&mut staging, ranges, kind).await;
                 result.map_err(CopyFailure::from)
             }
         };
         let copied = self.measurements.end_copy();
-        if let CopyKind::Drain(_) = kind {
+        if let CopyKind::Tail(_) = kind {
             self.measurements.note_freeze(|freeze| {
                 freeze.split.drain_us = copied.us;
                 freeze.bytes = copied.bytes;
@@ -182,7 +182,7 @@ impl InboundMoveDriver {
                 receiver.makes_checkpoints = true;
                 self.receive_pass(&receiver, staging, ranges).await
             }
-            CopyKind::Drain(handoff_id) => {
+            CopyKind::Tail(handoff_id) => {
                 receiver.renew = Some((&self.source, handoff_id));
                 self.receive_drain(&receiver, staging, ranges).await
             }

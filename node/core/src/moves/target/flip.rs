@@ -7,7 +7,8 @@
 //! Unless the proposal reports success, the worker therefore keeps the copy installed and reads the
 //! metadata behind a barrier, for as long as it takes. It serves the copy if the flip has been
 //! applied, and proposes again if the flip is still possible. It rolls the copy back only when the
-//! flip's precondition can never hold again.
+//! flip's precondition can never hold again, or when the copy has no capture, so that no flip can
+//! have been proposed.
 
 use super::verdict::{ConfirmedAssignment, OwnershipChangeOutcome, ownership_change_outcome};
 use super::{
