@@ -69,7 +69,7 @@ pub struct WorkArgs {
     /// Commands that run at a time, 256 at most
     #[arg(long, value_name = "N", default_value = "1", value_parser = whole::<u32>(1..=CONCURRENCY_MAX))]
     pub concurrency: u32,
-    /// The most records to fetch beyond the running ones while commands are short; 0: none
+    /// The most records to prefetch while commands are short; 0 turns prefetch off
     #[arg(long, value_name = "N", default_value = "256", value_parser = whole::<u32>(..=u64::from(WORKER_AHEAD_MAX)))]
     pub ahead: u32,
     /// End a command that runs longer, as in 5m, and retry its record
