@@ -164,7 +164,7 @@ pub fn partition_frozen(partition: &PartitionLabel) -> WireFault {
         ErrorCode::Frozen,
         format!("partition {partition} is being handed over and takes no records for a moment"),
     )
-    .hint("send it again; without a named partition another one takes it")
+    .hint("the record is not stored; send it again")
     .retry_after_ms(20)
 }
 
@@ -175,7 +175,7 @@ pub fn move_write_lease_expired(partition: &PartitionLabel) -> WireFault {
         ErrorCode::Frozen,
         format!("partition {partition} is being moved and this node's lease has run out"),
     )
-    .hint("the node cannot reach the leader; records are kept and delivered when it can again")
+    .hint("the node cannot reach the leader; send the record again when it can")
     .retry_after_ms(500)
 }
 
