@@ -2,7 +2,7 @@
 //! start.
 //!
 //! `NARAD_IDLE_PARTITIONS=10000 cargo test --release -p narad --test delivery idle_partitions --
-//! --nocapture` prints the figures for idle partitions in bench/README.md.
+//! --nocapture` prints what they cost.
 
 use crate::client::{one_node, topic, with_client};
 use crate::disk::metric;

@@ -360,7 +360,7 @@ fn the_filter_by_partition_keeps_every_job_without_a_key() {
     );
 }
 
-/// Prints what the copy's lag costs under load, which `bench/README.md` quotes.
+/// Prints what the copy's lag costs under load.
 #[test]
 fn a_child_keeps_the_records_of_a_lost_disk() {
     let mut drill = Drill::start("replica");
