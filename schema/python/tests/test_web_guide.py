@@ -101,7 +101,8 @@ class Web(Case):
 
     async def test_fastapi_with_a_worker_inside(self):
         await self.create_mails()
-        server, port = await self.serve(UVICORN, "--fd={}")
+        # Unbuffered, `print` writes a line in pieces, and the server's other process can write in between.
+        server, port = await self.serve(UVICORN, "--fd={}", PYTHONUNBUFFERED="")
         emails = await self.sign_up_through_a_reload(server, port)
         await self.until_stored("mails", len(emails))
         while any(one.frontier < one.hwm for one in (await self.client.describe_topic("mails")).partitions):
