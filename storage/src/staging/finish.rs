@@ -26,8 +26,8 @@
 //! The final mark is written only if the lengths and digests equal the capture's, and it must never
 //! be believed without the tail. There are two ways to ensure that. In general, the tail and the
 //! list are synced before the mark is written. A short tail, of at most 4 MiB
-//! (`PROVEN_TAIL_BYTES`), is written together with the mark, which saves a round of syncs. Whoever
-//! reads such a mark checks the tail first (`layout/proof.rs`).
+//! (`PROVEN_TAIL_BYTES`), is written together with the mark, which saves a round of syncs.
+//! `read_meta_blocking` in `layout/proof.rs` checks the tail before it returns such a mark.
 //!
 //! In `tests/disk`, `power_moves.rs` cuts the power during these steps, and `freeze_cost.rs` counts
 //! the I/O of the freeze.
