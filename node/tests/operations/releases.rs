@@ -4,6 +4,7 @@
 mod last;
 mod v0_12;
 mod v0_16;
+mod v0_17;
 
 use crate::old_data::jobs::{self, Jobs};
 use crate::old_data::{compacted, failures};
@@ -21,8 +22,9 @@ pub(crate) const V0_9: &str = "2d3ea5f";
 pub(crate) const V0_12: &str = "e4bef835";
 pub(crate) const V0_16: &str = "50a25699";
 pub(crate) const V0_17: &str = "07d75550";
+pub(crate) const V0_18: &str = "91ed643f";
 /// `scripts/releases.sh` names it too.
-const LAST: &str = V0_17;
+const LAST: &str = V0_18;
 
 /// Runs a command that must succeed; what it printed.
 pub(crate) fn printed(command: &mut Command) -> String {

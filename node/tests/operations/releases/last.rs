@@ -4,12 +4,12 @@ use super::{
     LAST, assert_surface_listed, move_compacted, move_jobs_and_failures, upgrade_under_load,
 };
 use crate::old_data::{details, jobs};
-use crate::recovery::{salvage, staged};
+use crate::recovery::salvage;
 use narad_core::features::Feature;
 
 #[test]
 fn its_nodes_are_upgraded_one_by_one_under_load() {
-    let lacked = Feature::unsupported_by_version("0.17.0").next();
+    let lacked = Feature::unsupported_by_version("0.18.0").next();
     upgrade_under_load(LAST, lacked.map(|(_, name)| name));
 }
 
@@ -52,11 +52,6 @@ fn a_salvage_into_its_cluster_tells_lost_topics_from_deleted_ones() {
     let program = super::program(LAST);
     salvage::salvage_a_lost_topic(Some(&program));
     salvage::salvage_a_deleted_and_a_damaged_topic(Some(&program));
-}
-
-#[test]
-fn what_it_has_copied_from_a_dead_node_is_salvaged_after_an_upgrade() {
-    staged::upgrade_the_target_before_forget(&super::program(LAST));
 }
 
 #[test]
