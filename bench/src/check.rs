@@ -17,6 +17,7 @@ use crate::servers::Servers;
 use crate::stop::Stop;
 use crate::units::parse_bytes;
 use narad_wire::client::MoveView;
+use narad_wire::runtime::tasks;
 use serde_json::json;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -160,7 +161,7 @@ pub async fn run(args: &CheckArgs, servers: Rc<Servers>, stop: &Stop) -> Result<
         .map(|_| {
             let load = load.clone();
             let servers = servers.clone();
-            glommio::spawn_local(async move { load::consume(&load, &servers).await })
+            tasks::spawn(async move { load::consume(&load, &servers).await })
         })
         .collect();
     let watcher = {
@@ -168,18 +169,16 @@ pub async fn run(args: &CheckArgs, servers: Rc<Servers>, stop: &Stop) -> Result<
         let servers = servers.clone();
         let seen = seen.clone();
         let running = running_moves.clone();
-        glommio::spawn_local(async move { watch_moves(&load, &servers, &seen, &running).await })
+        tasks::spawn(async move { watch_moves(&load, &servers, &seen, &running).await })
     };
-    let jobs = glommio::spawn_local(check_jobs(args.clone(), load.clone(), servers.clone()));
+    let jobs = tasks::spawn(check_jobs(args.clone(), load.clone(), servers.clone()));
 
     let began = Instant::now();
     let ender = {
         let load = load.clone();
         let stop = stop.clone();
         let seconds = args.seconds;
-        glommio::spawn_local(async move {
-            end_in_time(&load, &stop, seconds, began, &running_moves).await
-        })
+        tasks::spawn(async move { end_in_time(&load, &stop, seconds, began, &running_moves).await })
     };
 
     load::produce(&load, &servers, &mut lines, args.rate, None).await;

@@ -25,7 +25,7 @@ use narad_wire::client::Lease;
 use narad_wire::client::calls::{self, Settle};
 use narad_wire::error::WireError;
 use narad_wire::rpc::{Link, connect_link};
-use narad_wire::runtime::Glommio;
+use narad_wire::runtime::{Glommio, tasks};
 use serde_json::{Map, Value, json};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -331,13 +331,13 @@ pub(crate) async fn flow(
 async fn consume(
     servers: &[String],
     topic: &'static str,
-) -> Result<(Rc<Consumers>, Vec<glommio::Task<()>>), RigError> {
+) -> Result<(Rc<Consumers>, Vec<tasks::Task<()>>), RigError> {
     let consumers = Consumers::new();
     let mut tasks = Vec::new();
     for addr in servers.iter().cycle().take(CONSUMERS) {
         let link = connect_link(&Glommio, addr, CALL_DEADLINE).await;
         let link = Rc::new(call("connecting", link)?);
-        tasks.push(glommio::spawn_local(consumers.clone().run(link, topic)));
+        tasks.push(tasks::spawn(consumers.clone().run(link, topic)));
     }
     Ok((consumers, tasks))
 }

@@ -9,7 +9,7 @@ use hyper::client::conn::http1::{SendRequest, handshake};
 use narad_core::ids::{Nonce, Offset, PartitionIndex, TopicId, WallMs};
 use narad_wire::client::{Client, Credentials, Delivery, FullRecord, Lease, Produced};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
-use narad_wire::runtime::{Glommio, Runtime};
+use narad_wire::runtime::{Glommio, Runtime, tasks};
 use narad_wire::tls::Stream;
 use serde_json::{Value, json};
 use std::cell::{Cell, RefCell};
@@ -142,7 +142,7 @@ impl Http {
         let (sender, connection) = handshake(hyper_util::rt::TokioIo::new(stream.compat()))
             .await
             .map_err(lost)?;
-        glommio::spawn_local(connection).detach();
+        tasks::spawn(connection).detach();
         Ok(sender)
     }
 

@@ -17,6 +17,7 @@ use crate::servers::Servers;
 use hdrhistogram::Histogram;
 use narad_wire::client::{FullRecord, Lease};
 use narad_wire::error::{ErrorCode, WireError};
+use narad_wire::runtime::tasks;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -291,7 +292,7 @@ pub async fn produce(
         sent_bytes += bytes as u64;
         let load = load.clone();
         let servers = servers.clone();
-        glommio::spawn_local(async move {
+        tasks::spawn(async move {
             send(&load, &servers, numbers, records).await;
             load.free_lanes.borrow_mut().push(lane);
         })
@@ -431,7 +432,7 @@ pub async fn consume(load: &Rc<Load>, servers: &Rc<Servers>) {
 fn start_jobs(load: Rc<Load>, servers: Rc<Servers>, leases: Vec<Lease>, numbers: Vec<usize>) {
     load.jobs.update(|jobs| jobs + leases.len());
     load.jobs_max.update(|most| most.max(load.jobs.get()));
-    glommio::spawn_local(async move {
+    tasks::spawn(async move {
         glommio::timer::sleep(load.job_time.get()).await;
         ack(&load, &servers, &leases, &numbers).await;
         load.jobs.update(|jobs| jobs - leases.len());

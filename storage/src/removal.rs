@@ -273,7 +273,7 @@ mod tests {
                     let done = Rc::new(Cell::new(0));
                     let tasks = [(); 4].map(|()| {
                         let done = done.clone();
-                        glommio::spawn_local(async move {
+                        narad_hooks::tasks::spawn(async move {
                             let _lock = RemovalLock::acquire().await;
                             assert_eq!(INSIDE.fetch_add(1, Ordering::SeqCst), 0);
                             glommio::timer::sleep(REMOVE_LOCK_POLL_INTERVAL).await;

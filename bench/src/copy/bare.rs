@@ -13,6 +13,7 @@ use futures::io::AsyncReadExt as _;
 use glommio::io::{DmaBuffer, DmaFile, OpenOptions};
 use glommio::net::TcpStream as Inward;
 use narad_wire::bulk::TLS_BUFFER_BYTES;
+use narad_wire::runtime::tasks;
 use narad_wire::tls::{Certificates, NODE_NAME, rustls};
 use nix::fcntl::{FcntlArg, OFlag, SpliceFFlags, fcntl, splice};
 use std::collections::VecDeque;
@@ -163,7 +164,7 @@ async fn receive(
         _ => Either::Right(inward),
     };
 
-    let mut pending: VecDeque<glommio::Task<io::Result<DmaBuffer>>> = VecDeque::new();
+    let mut pending: VecDeque<tasks::Task<io::Result<DmaBuffer>>> = VecDeque::new();
     for (begin, len) in of {
         for at in (begin..begin + len).step_by(CHUNK_BYTES) {
             let len = (begin + len - at).min(CHUNK_BYTES as u64) as usize;
@@ -178,7 +179,7 @@ async fn receive(
                 free.push(oldest.await?);
             }
             let file = file.clone();
-            pending.push_back(glommio::spawn_local(async move {
+            pending.push_back(tasks::spawn(async move {
                 let buffer = Rc::new(buffer);
                 file.write_rc_at(buffer.clone(), at).await.map_err(system)?;
                 Ok(Rc::into_inner(buffer).unwrap_or_else(huge_buffer))
@@ -244,7 +245,7 @@ pub(super) async fn copy(
     })
 }
 
-type Receivers = Vec<glommio::Task<io::Result<()>>>;
+type Receivers = Vec<tasks::Task<io::Result<()>>>;
 type Senders = Vec<std::thread::JoinHandle<io::Result<f64>>>;
 
 fn start(
@@ -267,7 +268,7 @@ fn start(
         let inward = unsafe { Inward::from_raw_fd(inward.into_raw_fd()) };
         let of = ranges(stream, streams, bytes);
         let received = receive(inward, way.clone(), target.clone(), buffers, of);
-        receivers.push(glommio::spawn_local(received));
+        receivers.push(tasks::spawn(received));
         let file = file.try_clone()?;
         let way = way.clone();
         let thread = std::thread::Builder::new().name("bare-sender".into());

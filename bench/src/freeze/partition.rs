@@ -12,6 +12,7 @@ use crate::replay;
 use crate::report::mib;
 use crate::rig::moves::{Mover, Route};
 use narad_wire::client::{MoveView, TopicSettingsView};
+use narad_wire::runtime::tasks;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -144,21 +145,21 @@ impl<'a> Partition<'a> {
         fail(&load)
     }
 
-    fn writer(&self, load: &Rc<Load>, rate: u64) -> glommio::Task<()> {
+    fn writer(&self, load: &Rc<Load>, rate: u64) -> tasks::Task<()> {
         let load = load.clone();
         let servers = self.mover.servers.clone();
         let mut lines = self.lines.clone();
-        glommio::spawn_local(async move {
+        tasks::spawn(async move {
             if rate > 0 {
                 load::produce(&load, &servers, &mut lines, rate, None).await;
             }
         })
     }
 
-    fn consumer(&self, load: &Rc<Load>, rate: u64) -> glommio::Task<()> {
+    fn consumer(&self, load: &Rc<Load>, rate: u64) -> tasks::Task<()> {
         let load = load.clone();
         let servers = self.mover.servers.clone();
-        glommio::spawn_local(async move {
+        tasks::spawn(async move {
             if rate > 0 {
                 load::consume(&load, &servers).await;
             }

@@ -12,7 +12,7 @@ use futures::channel::{mpsc, oneshot};
 use futures::io::{BufReader, ReadHalf};
 use futures::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, StreamExt};
 use narad_wire::error::WireError;
-use narad_wire::runtime::{Glommio, Runtime, within};
+use narad_wire::runtime::{Glommio, Runtime, tasks, within};
 use std::io;
 use std::rc::Rc;
 
@@ -25,7 +25,7 @@ struct Line {
     requests: mpsc::UnboundedSender<Rc<[u8]>>,
     waiters: mpsc::UnboundedSender<Waiter>,
     request: Rc<[u8]>,
-    _tasks: [glommio::Task<()>; 2],
+    _tasks: [tasks::Task<()>; 2],
 }
 
 pub(super) fn publish(subject: &str, inbox: usize, body: &[u8]) -> Vec<u8> {
@@ -100,7 +100,7 @@ impl Line {
 
         let (requests, queued) = mpsc::unbounded::<Rc<[u8]>>();
         let (waiters, mut waiting) = mpsc::unbounded::<Waiter>();
-        let writing = glommio::spawn_local(async move {
+        let writing = tasks::spawn(async move {
             let mut ready = queued.ready_chunks(super::TASKS_MAX);
             while let Some(ready) = ready.next().await {
                 let written = match &ready[..] {
@@ -113,7 +113,7 @@ impl Line {
             }
         });
 
-        let reading = glommio::spawn_local(async move {
+        let reading = tasks::spawn(async move {
             while let Some((count, waiter)) = waiting.next().await {
                 let all = async {
                     for _ in 0..count {

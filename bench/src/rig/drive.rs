@@ -12,6 +12,7 @@ use crate::rig::turns::each;
 use crate::stop::Stop;
 use hdrhistogram::Histogram;
 use narad_wire::error::WireError;
+use narad_wire::runtime::tasks;
 use serde_json::{Value, json};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -160,7 +161,7 @@ pub async fn closed<C: Caller + 'static>(
         let tally = tally.clone();
         let begun = begun.clone();
         let stop = stop.clone();
-        tasks.push(glommio::spawn_local(async move {
+        tasks.push(tasks::spawn(async move {
             loop {
                 let more = match until {
                     Until::Time(time) => began.elapsed() < time,
@@ -233,7 +234,7 @@ pub async fn open_while<C: Caller + 'static>(
         let permit = room.clone().acquire_owned().await;
         let caller = caller.clone();
         let tally = tally.clone();
-        glommio::spawn_local(async move {
+        tasks::spawn(async move {
             let _permit = permit;
             let result = caller.call(n % connections).await;
             tally.note(due, result);

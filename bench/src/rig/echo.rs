@@ -18,6 +18,7 @@ use glommio::net::TcpStream;
 use narad_schema::client_capnp::node;
 use narad_schema::peer_capnp::peer;
 use narad_wire::rpc::ConnectionState;
+use narad_wire::runtime::tasks;
 use std::io::{self, BufRead, Read};
 use std::process::{Child, Command, Stdio};
 
@@ -93,7 +94,7 @@ pub async fn serve(kind: EchoKind) -> io::Result<()> {
     });
     loop {
         let stream = listener.accept().await.map_err(io::Error::from)?;
-        glommio::spawn_local(async move {
+        tasks::spawn(async move {
             let served = match kind {
                 EchoKind::Bare => serve_bare(stream).await.map_err(|e| e.to_string()),
                 EchoKind::Own => {

@@ -18,7 +18,7 @@ use narad_wire::client::calls::{self, Settle};
 use narad_wire::client::{Lease, Record};
 use narad_wire::error::WireError;
 use narad_wire::rpc::{Link, connect_link};
-use narad_wire::runtime::Glommio;
+use narad_wire::runtime::{Glommio, tasks};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -72,7 +72,7 @@ pub(super) struct Foreground {
 /// The load with its consumers, until it is stopped.
 pub(super) struct Running {
     load: Rc<Foreground>,
-    consumers: Vec<glommio::Task<()>>,
+    consumers: Vec<tasks::Task<()>>,
     rate: f64,
 }
 
@@ -105,9 +105,7 @@ impl Running {
             let link = connect_link(&Glommio, addr, CALL_DEADLINE).await;
             let link = call("connecting", link)?;
             let load = load.clone();
-            consumers.push(glommio::spawn_local(
-                async move { load.consume(&link).await },
-            ));
+            consumers.push(tasks::spawn(async move { load.consume(&link).await }));
         }
 
         Ok(Self {

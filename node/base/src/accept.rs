@@ -28,7 +28,7 @@ use glommio::timer::sleep;
 use narad_core::access::Principal;
 use narad_wire::error::WireError;
 use narad_wire::rpc::ConnectionState;
-use narad_wire::runtime::Socket;
+use narad_wire::runtime::{Socket, tasks};
 use narad_wire::tls::{Stream, rustls, starts_handshake};
 use send_batching::BatchedSocket;
 use std::cell::RefCell;
@@ -359,7 +359,7 @@ pub async fn run_rpc_task(
     let _counted = Counted(ctx);
     // In a task of its own, a call does not poll the connection's deadlines. Dropping the task ends
     // it.
-    if let Err(error) = glommio::spawn_local(message_loop).await {
+    if let Err(error) = tasks::spawn(message_loop).await {
         tracing::debug!(port, %error, "a connection ended");
     }
 }

@@ -319,7 +319,8 @@ mod tests {
         LocalExecutor::default().run(async {
             for is_handshake in [false, true] {
                 let (mut near, mut far) = glommio::net::UnixStream::pair().unwrap();
-                let mut read = glommio::spawn_local(async move { far.read(&mut [0]).await });
+                let mut read =
+                    narad_wire::runtime::tasks::spawn(async move { far.read(&mut [0]).await });
                 futures::AsyncWriteExt::write_all(&mut near, b"x")
                     .await
                     .unwrap();

@@ -6,6 +6,7 @@
 
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
+use narad_wire::runtime::tasks;
 use std::future::Future;
 use std::panic::AssertUnwindSafe;
 
@@ -22,7 +23,7 @@ fn spawn_boxed(what: &'static str, work: LocalBoxFuture<'static, ()>) {
 
 /// As [`spawn`], for the path of a record: it saves an allocation, and is compiled for each caller.
 pub fn spawn_unboxed(what: &'static str, work: impl Future<Output = ()> + 'static) {
-    glommio::spawn_local(AssertUnwindSafe(work).catch_unwind().map(move |ended| {
+    tasks::spawn(AssertUnwindSafe(work).catch_unwind().map(move |ended| {
         if let Err(panic) = ended {
             log_panic(what, &*panic);
         }

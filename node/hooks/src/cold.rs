@@ -3,18 +3,18 @@
 //! A task or a join is compiled anew for each type of future, which takes about 10 kB each time.
 //! These box their futures and share one copy, at the price of an allocation.
 
+use crate::tasks::{self, Task};
 use futures::future::{FutureExt, LocalBoxFuture};
-use glommio::Task;
 use std::cell::RefCell;
 
-/// As `glommio::spawn_local`.
+/// As [`tasks::spawn`].
 pub fn spawn(work: impl Future<Output = ()> + 'static) -> Task<()> {
     spawn_boxed(Box::pin(work))
 }
 
 #[inline(never)]
 fn spawn_boxed(work: LocalBoxFuture<'static, ()>) -> Task<()> {
-    glommio::spawn_local(work)
+    tasks::spawn(work)
 }
 
 /// Runs the futures at once, and returns their outputs in their order.

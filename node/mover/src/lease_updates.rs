@@ -8,7 +8,7 @@ use futures::future::poll_fn;
 use narad_base::context::NodeContext;
 use narad_base::messages::MoveStepRequest;
 use narad_core::ids::CopyId;
-use narad_wire::runtime::cold;
+use narad_wire::runtime::{cold, tasks};
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::task::Poll;
@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 /// The updates of one move's standby lease table.
 #[derive(Default)]
 pub(super) struct LeaseUpdates {
-    running: RefCell<Option<glommio::Task<()>>>,
+    running: RefCell<Option<tasks::Task<()>>>,
     began: Cell<Option<Instant>>,
 }
 

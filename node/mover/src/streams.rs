@@ -8,10 +8,11 @@ use narad_core::moves::tail::BufferedLogTail;
 use narad_core::moves::target::SegmentByteRange;
 use narad_storage::StageError;
 use narad_wire::bulk::BulkStream;
+use narad_wire::runtime::tasks;
 use std::cell::{Cell, RefCell};
 
 /// A stream that is connecting; `None` if that fails.
-pub(super) type Connecting = glommio::Task<Option<BulkStream>>;
+pub(super) type Connecting = tasks::Task<Option<BulkStream>>;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Following {

@@ -10,6 +10,7 @@ use channels::{LocalMutex, Mpsc, Oneshot, Watch};
 use futures::FutureExt;
 use glommio::timer::Timer;
 use glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
+use narad_hooks::tasks;
 use openraft::{AsyncRuntime, OptionalSend};
 use std::any::Any;
 use std::fmt;
@@ -150,7 +151,7 @@ impl AsyncRuntime for GlommioRuntime {
                 })
         };
         JoinHandle {
-            inner: glommio::spawn_local(guarded.boxed_local()).detach(),
+            inner: tasks::spawn(guarded.boxed_local()).detach(),
         }
     }
 

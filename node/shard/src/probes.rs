@@ -19,7 +19,7 @@ use narad_wire::convert::trouble_of;
 use narad_wire::error::{ErrorCode, WireError};
 use narad_wire::pool::PeerPool;
 use narad_wire::rpc::{Endpoint, call};
-use narad_wire::runtime::cold;
+use narad_wire::runtime::{cold, tasks};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -118,7 +118,7 @@ impl WatchedPool {
 pub(crate) struct WatchedCall {
     prober: Rc<Prober>,
     /// Dropping the task cancels it.
-    _alarm: glommio::Task<()>,
+    _alarm: tasks::Task<()>,
 }
 
 impl WatchedCall {

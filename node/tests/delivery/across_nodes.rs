@@ -11,6 +11,7 @@ use narad_wire::client::{Client, Produced, TopicSettingsView};
 use narad_wire::convert::{Record, check};
 use narad_wire::error::ErrorCode;
 use narad_wire::rpc;
+use narad_wire::runtime::tasks;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -85,9 +86,10 @@ fn any_node_takes_any_record_and_any_node_delivers_it() {
 
         // A parked consumer is woken by a record that another node's partition gets.
         let producer = Client::new(vec![other]);
-        let parked = glommio::spawn_local(async move {
-            client.consume_once("orders", ask(6, 60_000)).await.unwrap()
-        });
+        let parked =
+            tasks::spawn(
+                async move { client.consume_once("orders", ask(6, 60_000)).await.unwrap() },
+            );
         glommio::timer::sleep(Duration::from_millis(200)).await;
         for partition in 0..6 {
             producer
@@ -127,9 +129,10 @@ fn nobody_is_asked_for_what_is_here() {
         let client = std::rc::Rc::new(client);
         for round in 0..ROUNDS {
             let waits = client.clone();
-            let parked = glommio::spawn_local(async move {
-                waits.consume_once("near", ask(1, 60_000)).await.unwrap()
-            });
+            let parked =
+                tasks::spawn(
+                    async move { waits.consume_once("near", ask(1, 60_000)).await.unwrap() },
+                );
             glommio::timer::sleep(Duration::from_millis(5)).await;
             let name = format!("near-{round}");
             let produced = client.produce_once("near", &[text(&name)], own).await;

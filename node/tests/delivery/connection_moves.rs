@@ -11,7 +11,7 @@ use narad_wire::client::TopicSettingsView;
 use narad_wire::client::calls::{self, Settle};
 use narad_wire::error::WireError;
 use narad_wire::rpc::Link;
-use narad_wire::runtime::{Glommio, Runtime};
+use narad_wire::runtime::{Glommio, Runtime, tasks};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::time::Instant;
@@ -40,11 +40,11 @@ async fn link(addr: &str, is_library: bool) -> Link {
     let stream = Glommio.connect(addr, PATIENCE).await.unwrap();
     if is_library {
         let (link, driver) = Link::over_library(Glommio, stream);
-        glommio::spawn_local(driver).detach();
+        tasks::spawn(driver).detach();
         return link;
     }
     let (link, driver) = Link::over(Glommio, stream);
-    glommio::spawn_local(driver).detach();
+    tasks::spawn(driver).detach();
     link
 }
 

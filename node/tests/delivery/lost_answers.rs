@@ -14,7 +14,7 @@ use narad_schema::client_capnp::{node, receipt};
 use narad_wire::client::calls::{self, Settle};
 use narad_wire::client::{Client, Lease, TopicSettingsView};
 use narad_wire::rpc::{Link, connect_link};
-use narad_wire::runtime::{Glommio, Runtime};
+use narad_wire::runtime::{Glommio, Runtime, tasks};
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -64,7 +64,7 @@ async fn wire(addr: &str) -> Wire {
     let node = TcpStream::connect(addr).expect("the node listens");
     let stream = Glommio.connect(&here, PATIENCE).await.unwrap();
     let (link, driver) = Link::over_library(Glommio, stream);
-    glommio::spawn_local(driver).detach();
+    tasks::spawn(driver).detach();
     let (client, _) = listener.accept().unwrap();
     relay(client.try_clone().unwrap(), node.try_clone().unwrap());
     relay(node.try_clone().unwrap(), client.try_clone().unwrap());

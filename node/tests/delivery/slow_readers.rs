@@ -4,7 +4,7 @@ use crate::client::{one_node, text, topic, with_client};
 use crate::support::wait_for;
 use narad_wire::limits::{TCP_BACKOFF_MAX_MS, TCP_USER_TIMEOUT_MS};
 use narad_wire::rpc::Link;
-use narad_wire::runtime::{Glommio, Socket};
+use narad_wire::runtime::{Glommio, Socket, tasks};
 use nix::libc;
 use std::io::{Read, Write};
 use std::os::fd::{AsRawFd, RawFd};
@@ -33,7 +33,7 @@ async fn connect(addr: &str) -> (Link, RawFd, u16) {
     let socket = stream.as_raw_fd();
     let port = stream.local_addr().unwrap().port();
     let (link, driver) = Link::over(Glommio, Socket::from(stream));
-    glommio::spawn_local(driver).detach();
+    tasks::spawn(driver).detach();
     link.node().info_request().send().promise.await.unwrap();
     (link, socket, port)
 }

@@ -16,6 +16,7 @@ use crate::fault::{self, Op};
 use futures::channel::oneshot;
 use futures::future::join_all;
 use glommio::io::DmaBuffer;
+use narad_hooks::tasks;
 use nix::errno::Errno;
 use nix::sys::statfs::{EXT4_SUPER_MAGIC, fstatfs};
 use std::cell::{Cell, RefCell};
@@ -160,7 +161,7 @@ impl DiskFile {
         let (waiter, flushed) = oneshot::channel();
         flusher.waiting.borrow_mut().push((self.clone(), waiter));
         if !flusher.is_running.replace(true) {
-            glommio::spawn_local(flusher.clone().run()).detach();
+            tasks::spawn(flusher.clone().run()).detach();
         }
         let flushed = flushed.await.unwrap_or(Err(Errno::EINTR));
         flushed.map_err(|errno| StorageError::io("sync", &self.path, errno.into()))

@@ -9,7 +9,7 @@ use crate::disk::{self, DiskFile};
 use crate::error::{StageError, StorageError};
 use crate::format::progress::{Progress, SegmentProgress};
 use crate::layout;
-use narad_hooks::cold;
+use narad_hooks::{cold, tasks};
 use std::cell::RefCell;
 use std::rc::Rc;
 
@@ -26,7 +26,7 @@ pub(super) struct Checkpoint {
 
 #[derive(Debug)]
 struct CheckpointTask {
-    task: glommio::Task<()>,
+    task: tasks::Task<()>,
     result: Rc<RefCell<Option<Result<(), StorageError>>>>,
 }
 

@@ -63,6 +63,7 @@ use finish::Prepared;
 use narad_core::ids::{MoveId, Offset, PartitionKey};
 use narad_core::leases::OffsetRange;
 use narad_core::manifest::{SegmentId, SegmentState};
+use narad_hooks::tasks;
 use segment::{BadBytes, FrameMark, StagedSegment, Verdict};
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
@@ -81,7 +82,7 @@ pub struct Staging {
     /// WAL. The new owner uses them to drop records that a WAL sends again.
     marks: Marks,
     /// The writes in flight, oldest first.
-    pending: VecDeque<glommio::Task<Result<(), StorageError>>>,
+    pending: VecDeque<tasks::Task<Result<(), StorageError>>>,
     gate: Option<Rc<WriteGate>>,
     declared_damage: BTreeMap<SegmentId, DeclaredDamage>,
     /// A checkpoint compares these two counters to tell when the writes that it covers have ended.

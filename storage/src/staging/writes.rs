@@ -9,6 +9,7 @@ use super::{StageBuf, Staging};
 use crate::error::{StageError, StorageError};
 use crate::limits::STAGE_DEPTH;
 use futures::FutureExt as _;
+use narad_hooks::tasks;
 
 impl Staging {
     /// Starts writing verified bytes.
@@ -33,7 +34,7 @@ impl Staging {
         let AlignedWrite { file, buffer, pos } = self.segments[index].prepare_write(at, bytes);
         self.writes_started += 1;
         self.segments[index].last_write = self.writes_started;
-        self.pending.push_back(glommio::spawn_local(async move {
+        self.pending.push_back(tasks::spawn(async move {
             match permit {
                 Some(permit) => permit.write(&file, buffer, pos).await,
                 None => file.write(buffer, pos).await,

@@ -41,6 +41,7 @@ use crate::limits::{
 };
 use narad_core::ids::{Offset, Origin};
 use narad_core::manifest::SegmentId;
+use narad_hooks::tasks;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -98,11 +99,11 @@ impl Store {
         let submission = state.queue.push(batch, origin, self.options.queue_bytes)?;
         let needs_writer = state.queue.start_writer();
 
-        // The new task may start to run inside `spawn_local`, and it borrows the state. The task is
+        // The new task may start to run inside `spawn`, and it borrows the state. The task is
         // detached because a caller that gives up must not cancel a group that others share.
         drop(state);
         if needs_writer {
-            glommio::spawn_local(self.clone().run_writer()).detach();
+            tasks::spawn(self.clone().run_writer()).detach();
         }
         Ok(submission)
     }

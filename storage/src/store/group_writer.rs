@@ -29,6 +29,7 @@ use crate::limits::{
 use futures::future::join_all;
 use glommio::io::DmaBuffer;
 use narad_core::ids::Offset;
+use narad_hooks::tasks;
 use std::rc::Rc;
 
 /// How a write becomes durable.
@@ -193,7 +194,7 @@ struct GroupWriter {
     queued_at: u64,
     queued_len: u64,
     /// The requests that have been started.
-    writes: Vec<glommio::Task<Result<Vec<ReclaimedBuffer>, StorageError>>>,
+    writes: Vec<tasks::Task<Result<Vec<ReclaimedBuffer>, StorageError>>>,
     /// Buffers to return to the pool.
     chunks: Vec<Rc<DmaBuffer>>,
 }
@@ -238,7 +239,7 @@ impl GroupWriter {
 
     fn start_write(&mut self, pieces: Vec<Piece>, pos: u64) {
         let write = write(self.file.clone(), pieces, pos, SyncMode::Deferred);
-        self.writes.push(glommio::spawn_local(write));
+        self.writes.push(tasks::spawn(write));
     }
 
     /// Adds a buffer to the next request. A request covers one contiguous range of the file, so the

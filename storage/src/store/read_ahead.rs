@@ -23,6 +23,7 @@ use glommio::io::ReadResult;
 use narad_core::ids::Offset;
 use narad_core::leases::OffsetRange;
 use narad_core::manifest::SegmentId;
+use narad_hooks::tasks;
 use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -35,7 +36,7 @@ struct Chunk {
     /// The durable length at the time of the request. Bytes beyond it may have been overwritten
     /// since.
     len: u64,
-    read: glommio::Task<Result<ReadResult, StorageError>>,
+    read: tasks::Task<Result<ReadResult, StorageError>>,
     bytes: BudgetGuard,
 }
 
@@ -285,7 +286,7 @@ impl ReadAhead {
         self.chunks.push_back(Chunk {
             at: pos,
             len,
-            read: glommio::spawn_local(async move { file.read(pos, bytes as usize).await }),
+            read: tasks::spawn(async move { file.read(pos, bytes as usize).await }),
             bytes: BudgetGuard::new(bytes),
         });
         self.requested += bytes;

@@ -3,6 +3,7 @@
 use crate::common::power::{Event, Recorder};
 use crate::common::*;
 use narad_core::ids::{Offset, Origin, WalId, WalSeq, WallMs};
+use narad_hooks::tasks;
 use narad_storage::fault::{self, Op, Probe};
 use narad_storage::{Log, wait_for_priority_writes};
 use std::cell::Cell;
@@ -232,7 +233,7 @@ fn times_are_found_and_waiters_wake() {
         assert_eq!(log.offset_at(WallMs(u64::MAX)).await.unwrap(), Offset(300));
 
         let waiter = log.clone();
-        let wait = glommio::spawn_local(async move {
+        let wait = tasks::spawn(async move {
             waiter.wait_past(Offset(300)).await;
             waiter.hwm()
         });

@@ -5,6 +5,7 @@ use crate::common::*;
 use futures::future::{Either, select};
 use narad_core::ids::{Offset, WallMs};
 use narad_core::retention::SizeLimit;
+use narad_hooks::tasks;
 use narad_storage::{Log, Options, StorageError};
 use std::future::poll_fn;
 use std::pin::pin;
@@ -369,7 +370,7 @@ fn a_scrub_says_and_writes_nothing_about_a_log_that_was_closed() {
 
         // At this rate the scrub takes a second or more.
         let reading = log.clone();
-        let scrub = glommio::spawn_local(async move { reading.scrub(128 << 10).await });
+        let scrub = tasks::spawn(async move { reading.scrub(128 << 10).await });
         glommio::timer::sleep(Duration::from_millis(5)).await;
         log.close().await.unwrap();
 
@@ -397,12 +398,12 @@ fn a_closed_log_deletes_nothing() {
 
         // The close waits for a running retention; a later retention finds the log closed.
         let first = log.clone();
-        let first = glommio::spawn_local(async move { first.retain(None, Some(16 << 10)).await });
+        let first = tasks::spawn(async move { first.retain(None, Some(16 << 10)).await });
         let late = log.clone();
         let old = log.clone();
-        let closed = glommio::spawn_local(async move { log.close().await });
+        let closed = tasks::spawn(async move { log.close().await });
         glommio::timer::sleep(Duration::ZERO).await;
-        let late = glommio::spawn_local(async move { late.retain(None, Some(0)).await });
+        let late = tasks::spawn(async move { late.retain(None, Some(0)).await });
         closed.await.unwrap();
 
         let place = narad_storage::layout::partition_dir(&root, copy(1));

@@ -3,6 +3,7 @@
 use super::{Runtime, Socket, set_socket_options};
 use futures::future::{FutureExt, LocalBoxFuture};
 use glommio::net::TcpStream;
+use narad_hooks::tasks;
 use narad_hooks::wakers::{blocking, bounded};
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -29,7 +30,7 @@ impl Runtime for Glommio {
     }
 
     fn spawn(&self, task: LocalBoxFuture<'static, ()>) {
-        glommio::spawn_local(task).detach();
+        tasks::spawn(task).detach();
     }
 }
 

@@ -6,7 +6,8 @@
 //! whether the peer's kernel still answers.
 
 use crate::limits::{TCP_BACKOFF_MAX_MS, TCP_USER_TIMEOUT_MS};
-use futures::future::{AbortHandle, FutureExt, abortable};
+use narad_hooks::cold;
+use narad_hooks::tasks::Task;
 use nix::libc;
 use socket2::SockRef;
 use std::io;
@@ -23,24 +24,20 @@ const LOOK_MIN_MS: u32 = 500;
 
 /// Watches a socket until it is dropped.
 #[derive(Debug)]
-pub(super) struct PeerWatch(AbortHandle);
+pub(super) struct PeerWatch {
+    _task: Task<()>,
+}
 
 impl PeerWatch {
     /// # Safety
     /// The socket must stay open until the watch is dropped.
     pub(super) unsafe fn start(socket: RawFd) -> io::Result<Self> {
-        // SAFETY: the caller keeps the socket open, and an aborted task is not polled again.
+        // SAFETY: the caller keeps the socket open, and a cancelled task is not polled again.
         let socket = unsafe { BorrowedFd::borrow_raw(socket) };
         SockRef::from(&socket).set_tcp_user_timeout(None)?;
-        let (task, handle) = abortable(watch(socket));
-        narad_hooks::cold::spawn(task.map(drop)).detach();
-        Ok(Self(handle))
-    }
-}
-
-impl Drop for PeerWatch {
-    fn drop(&mut self) {
-        self.0.abort();
+        Ok(Self {
+            _task: cold::spawn(watch(socket)),
+        })
     }
 }
 

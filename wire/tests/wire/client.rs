@@ -11,7 +11,7 @@ use narad_wire::client::{
     Client, ClientOptions, Produced, ProducerOptions, Record, TopicSettingsView,
 };
 use narad_wire::error::{ErrorCode, WireError};
-use narad_wire::runtime::Glommio;
+use narad_wire::runtime::{Glommio, tasks};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -470,7 +470,7 @@ fn what_waits_in_a_producer_is_bounded() {
         let sent = Rc::new(std::cell::Cell::new(0usize));
         let count = sent.clone();
         let of = producer.clone();
-        let task = glommio::spawn_local(async move {
+        let task = tasks::spawn(async move {
             for _ in 0..100 {
                 of.send(Record::new(vec![1; 1_000]), None).await.unwrap();
                 count.set(count.get() + 1);
@@ -492,7 +492,7 @@ fn tasks_that_produce_at_the_same_moment_share_a_call() {
 
         let tasks = (0..64).map(|task| {
             let producer = producer.clone();
-            glommio::spawn_local(async move {
+            tasks::spawn(async move {
                 for round in 0..20 {
                     producer
                         .send(Record::new(value(task * 20 + round)), None)

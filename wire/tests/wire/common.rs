@@ -14,7 +14,7 @@ use narad_wire::client::{Client, ClientOptions};
 use narad_wire::convert::Record;
 use narad_wire::error::{ErrorCode, WireError};
 use narad_wire::rpc::{ConnectionState, with_deadline};
-use narad_wire::runtime::{Glommio, Runtime};
+use narad_wire::runtime::{Glommio, Runtime, tasks};
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, VecDeque};
 use std::rc::Rc;
@@ -81,7 +81,7 @@ pub struct Cluster {
     /// For each receipt that has ended, whether its client released it. A real node gives the
     /// others' leases back.
     pub receipts: Rc<RefCell<Vec<bool>>>,
-    tasks: RefCell<Vec<Vec<glommio::Task<()>>>>,
+    tasks: RefCell<Vec<Vec<tasks::Task<()>>>>,
 }
 
 impl Cluster {
@@ -117,7 +117,7 @@ impl Cluster {
         let listener = TcpListener::bind(bind).unwrap();
         self.addrs.borrow_mut()[index] = listener.local_addr().unwrap().to_string();
         let cluster = Rc::downgrade(self);
-        let accept = glommio::spawn_local(async move {
+        let accept = tasks::spawn(async move {
             while let Ok(stream) = listener.accept().await {
                 let Some(cluster) = cluster.upgrade() else {
                     return;
@@ -125,7 +125,7 @@ impl Cluster {
                 cluster.connections.set(cluster.connections.get() + 1);
                 let line = ConnectionState::default();
                 let node = TestNode::client(&cluster, index, line.clone());
-                let serve = glommio::spawn_local(async move {
+                let serve = tasks::spawn(async move {
                     let _ = narad_wire::rpc::serve(stream, node, line).await;
                 });
                 cluster.tasks.borrow_mut()[index].push(serve);

@@ -9,7 +9,7 @@ use narad_wire::client::calls::{self, ConsumeRequest};
 use narad_wire::client::{Client, TopicView};
 use narad_wire::error::WireError;
 use narad_wire::limits::WAIT_MAX_MS;
-use narad_wire::runtime::{Glommio, within};
+use narad_wire::runtime::{Glommio, tasks, within};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ const LONGEST_POLL: ConsumeRequest = ConsumeRequest {
 /// They wait until this is dropped. Each ends with its first job or failure, and reports that.
 pub(super) struct WaitingConsumers {
     ended: UnboundedReceiver<Result<(), WireError>>,
-    _tasks: Vec<glommio::Task<()>>,
+    _tasks: Vec<tasks::Task<()>>,
 }
 
 impl WaitingConsumers {
@@ -40,7 +40,7 @@ impl WaitingConsumers {
             call("connecting", client.connect(addr, CALL_DEADLINE).await)?;
 
             let waiting = wait(client, addr.into(), topic.name.clone(), report.clone());
-            tasks.push(glommio::spawn_local(waiting));
+            tasks.push(tasks::spawn(waiting));
         }
 
         Ok(Self {

@@ -8,7 +8,7 @@ use crate::rig::callers::Caller;
 use narad_core::ids::PartitionIndex;
 use narad_wire::client::{Client, Record};
 use narad_wire::error::WireError;
-use narad_wire::runtime::{Glommio, within};
+use narad_wire::runtime::{Glommio, tasks, within};
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -27,7 +27,7 @@ struct Arrivals {
 pub(crate) struct WaitingWorkers {
     producer: Workers,
     arrivals: Rc<Arrivals>,
-    _tasks: Vec<glommio::Task<()>>,
+    _tasks: Vec<tasks::Task<()>>,
 }
 
 async fn work(mut worker: Worker, arrivals: Rc<Arrivals>) {
@@ -60,7 +60,7 @@ impl WaitingWorkers {
             .await?
             .idle
             .take();
-        let start = |worker| glommio::spawn_local(work(worker, arrivals.clone()));
+        let start = |worker| tasks::spawn(work(worker, arrivals.clone()));
         Ok(Self {
             producer: Workers::of_node(cluster, protocol, 1).await?,
             _tasks: workers.into_iter().map(start).collect(),

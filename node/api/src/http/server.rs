@@ -13,6 +13,7 @@ use narad_base::accept::{self, AcceptedStream};
 use narad_base::context::NodeContext;
 use narad_base::memory::ConnectionMemorySlot;
 use narad_wire::rpc::MonitoredStream;
+use narad_wire::runtime::tasks;
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::os::fd::AsRawFd;
@@ -89,7 +90,7 @@ fn run(
         let connection = Rc::new(connection);
         // Serve requests in a separate task, so that their wake-ups do not poll the deadlines.
         // Dropping the task ends it.
-        let answering = glommio::spawn_local(answer_all(connection.clone(), stream, unread));
+        let answering = tasks::spawn(answer_all(connection.clone(), stream, unread));
         let stopping = async {
             connection.finish_request_before_shutdown().await;
             // Keep the connection open during shutdown, so that health probes still get responses.

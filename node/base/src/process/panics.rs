@@ -159,7 +159,7 @@ mod tests {
         }
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let addr = listener.local_addr().expect("an address").to_string();
-        glommio::spawn_local(async move {
+        narad_wire::runtime::tasks::spawn(async move {
             let stream = listener.accept().await.expect("a connection");
             let _ = rpc::serve_over_library(stream, bootstrap, ConnectionState::default()).await;
         })

@@ -1,6 +1,7 @@
 //! Standing timers and links, as decisions and on real rings.
 
 use super::{Fate, OWN, Request, SLACK_NS, Standing, submissions};
+use crate::tasks;
 use glommio::net::UnixStream;
 use glommio::timer::sleep;
 use glommio::{LocalExecutorBuilder, Placement};
@@ -120,7 +121,7 @@ fn a_sleep_for_a_socket_takes_one_submission() {
     const ROUNDS: u64 = 500;
     let made = unless_it_hangs(|| {
         run(NEVER, async {
-            glommio::spawn_local(sleep(NEVER / 2)).detach();
+            tasks::spawn(sleep(NEVER / 2)).detach();
             let mut stream = echoed(TICK / 10);
             for _ in 0..ROUNDS {
                 round_trip(&mut stream).await;
@@ -137,7 +138,7 @@ fn a_near_timer_ends_a_sleep_while_a_far_one_stands() {
         // Later executors of a thread get the descriptors of earlier ones.
         for _ in 0..3 {
             run(NEVER, async {
-                glommio::spawn_local(sleep(NEVER / 2)).detach();
+                tasks::spawn(sleep(NEVER / 2)).detach();
                 let mut stream = echoed(TICK);
                 for _ in 0..10 {
                     round_trip(&mut stream).await;
@@ -168,7 +169,7 @@ fn a_socket_is_served_beside_a_task_that_never_sleeps() {
         run(TICK, async {
             let is_done = Rc::new(Cell::new(false));
             let flag = is_done.clone();
-            let busy = glommio::spawn_local(async move {
+            let busy = tasks::spawn(async move {
                 while !flag.get() {
                     glommio::executor().yield_now().await;
                 }

@@ -10,6 +10,7 @@ use crate::receive::SegmentCopyError;
 use narad_core::defaults::SMALL_PARTITION_BYTES;
 use narad_core::moves::target::SegmentByteRange;
 use narad_wire::bulk::{BulkStream, RangeRequest};
+use narad_wire::runtime::tasks;
 
 /// How a download asks for its bytes.
 #[derive(Clone, Copy)]
@@ -38,7 +39,7 @@ impl InboundMoveDriver {
 
         let idle = self.mover.idle_streams.take(&addr);
         let ctx = self.source.ctx.clone();
-        let connecting = glommio::spawn_local(async move {
+        let connecting = tasks::spawn(async move {
             if idle.is_some() {
                 return idle;
             }

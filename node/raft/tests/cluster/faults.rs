@@ -3,6 +3,7 @@
 //! every node, whatever happened.
 
 use crate::support::*;
+use narad_hooks::tasks;
 use narad_raft::ProposeError;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -115,7 +116,7 @@ async fn storm(seed: u64) {
     let nodes: Nodes = Rc::new(RefCell::new(cluster.found(&THREE).await));
     let written = Rc::new(RefCell::new(Written::default()));
     let stop = Rc::new(Cell::new(false));
-    let writer = glommio::spawn_local(keep_writing(nodes.clone(), written.clone(), stop.clone()));
+    let writer = tasks::spawn(keep_writing(nodes.clone(), written.clone(), stop.clone()));
     for _ in 0..FAULTS {
         one_fault(&cluster, &nodes, &mut random).await;
     }

@@ -5,6 +5,7 @@ use crate::support::*;
 use futures::FutureExt;
 use futures::future::{LocalBoxFuture, join_all};
 use glommio::timer::sleep;
+use narad_hooks::tasks;
 use narad_raft::limits::{APPENDS_IN_FLIGHT_MAX, APPENDS_PER_ROUND_TRIP};
 use narad_raft::types::{Entry, LeaderId, LogId, TypeConfig, Vote};
 use narad_raft::{ProposeError, RaftMessage, RaftMessageKind};
@@ -119,12 +120,12 @@ fn shape_appends(cluster: &Cluster, shaper: impl Fn(usize) -> Delays + 'static) 
     sent
 }
 
-type Proposing = glommio::Task<Result<(u64, Vec<u8>), ProposeError>>;
+type Proposing = tasks::Task<Result<(u64, Vec<u8>), ProposeError>>;
 
 fn propose(lead: &Node, number: usize) -> Proposing {
     let node = lead.clone();
     let text = number.to_string().into_bytes();
-    glommio::spawn_local(async move { node.propose(text).await })
+    tasks::spawn(async move { node.propose(text).await })
 }
 
 /// Proposes the numbers up to `count`, each when the one before was sent.
@@ -214,7 +215,7 @@ fn an_answer_to_an_earlier_append_confirms_no_leader() {
         let node = lead.clone();
         let outcome = Rc::new(RefCell::new(None));
         let confirmed = outcome.clone();
-        let confirming = glommio::spawn_local(async move {
+        let confirming = tasks::spawn(async move {
             confirmed.replace(Some(node.confirm_leadership().await));
         });
 

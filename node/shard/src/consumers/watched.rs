@@ -9,6 +9,7 @@ use narad_base::faults;
 use narad_core::waiters::Waiter;
 use narad_core::watch::{CallId, Subject, WATCH_SUBJECTS_MAX, WatchRefusal, Watched};
 use narad_wire::error::WireFault;
+use narad_wire::runtime::tasks;
 use std::cell::RefCell;
 use std::pin::pin;
 use std::rc::{Rc, Weak};
@@ -18,7 +19,7 @@ use tokio::sync::Notify;
 /// The watch of one connection. Dropping it cancels its tasks.
 #[derive(Default)]
 pub struct PeerWatch {
-    subjects: RefCell<Watched<glommio::Task<()>>>,
+    subjects: RefCell<Watched<tasks::Task<()>>>,
     changed: Notify,
 }
 
@@ -38,7 +39,7 @@ impl PeerWatch {
         for subject in subjects {
             // The task may run at once, so the watch is not borrowed yet.
             let wait_for_records = wake_when_ready(Rc::downgrade(self), shard.clone(), subject);
-            let task = glommio::spawn_local(wait_for_records);
+            let task = tasks::spawn(wait_for_records);
             self.subjects.borrow_mut().park(subject, task);
         }
 

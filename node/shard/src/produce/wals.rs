@@ -11,7 +11,7 @@ use narad_base::context::NodeContext;
 use narad_core::defaults::WAL_DISK_MAX_PERCENT;
 use narad_core::ids::{MonoMs, NodeId, ShardIndex, TopicId, WalSeq};
 use narad_storage::{StorageError, Wal, WalOptions};
-use narad_wire::runtime::cold;
+use narad_wire::runtime::{cold, tasks};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -30,9 +30,9 @@ pub struct IngressWalDispatchers {
 /// The dispatcher of one WAL, and its tasks while they run.
 struct RunningDispatcher {
     dispatcher: Rc<IngressWalDispatcher>,
-    tasks: Vec<glommio::Task<()>>,
+    tasks: Vec<tasks::Task<()>>,
     /// Recovers the WAL after a disk error.
-    supervisor: Option<glommio::Task<()>>,
+    supervisor: Option<tasks::Task<()>>,
 }
 
 fn wal_dir(root: &Path, index: u32) -> PathBuf {

@@ -12,7 +12,7 @@ use narad_wire::client::Produced;
 use narad_wire::convert::{self, Record};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use narad_wire::rpc::{Link, call_on, connect_link};
-use narad_wire::runtime::Glommio;
+use narad_wire::runtime::{Glommio, tasks};
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
@@ -172,11 +172,11 @@ fn what_two_leaving_nodes_pass_on_to_each_other_ends() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let addr = listener.local_addr().expect("an address").to_string();
         let serving = mirror.clone();
-        glommio::spawn_local(async move {
+        tasks::spawn(async move {
             while let Ok(stream) = listener.accept().await {
                 let served = capnp_rpc::new_client(Shared(serving.clone()));
                 let line = narad_wire::rpc::ConnectionState::default();
-                glommio::spawn_local(async move {
+                tasks::spawn(async move {
                     let _ = narad_wire::rpc::serve(stream, served, line).await;
                 })
                 .detach();
