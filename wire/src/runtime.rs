@@ -35,7 +35,9 @@ pub use {
         PriorityReduction, SHORT_SLICE_US, request_short_time_slices, set_priority_reduction,
     },
     glommio_runtime::Glommio,
-    narad_hooks::{barrier, cold, counting_hooks, counts, devices, parking, rings, tasks, wakers},
+    narad_hooks::{
+        barrier, cold, counting_hooks, counts, devices, parking, rings, slices, tasks, wakers,
+    },
     socket::Socket,
 };
 

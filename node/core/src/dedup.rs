@@ -8,14 +8,16 @@
 //! arrives. A table is used either with a window, or with ids that count [until their records are
 //! done](DedupTable::deduplicate_against_unfinished).
 
+mod queue;
 mod until_done;
 
 use crate::budget::MEMORY_PER_DEDUP_ID_BYTES;
 use crate::ids::{Offset, WallMs};
 use crate::leases::OffsetRange;
 pub use crate::meta::DedupScope;
-use alloc::collections::{BTreeMap, VecDeque};
+use alloc::collections::btree_map::{BTreeMap, Entry};
 use alloc::vec::Vec;
+use queue::ChunkedQueue;
 
 /// Dedup ids are kept this many ms beyond their window, so that duplicates arriving from an ingress
 /// WAL still match.
@@ -69,7 +71,7 @@ pub struct AdmittedBatch {
 pub struct DedupTable {
     offsets: BTreeMap<TimestampedIdHash, Offset>,
     /// The ids of durable records, about in the order of their times.
-    expiry: VecDeque<TimestampedIdHash>,
+    expiry: ChunkedQueue<TimestampedIdHash>,
     /// The offsets of the appends in flight.
     writing: Vec<OffsetRange>,
     /// The table has the dedup id of every visible record accepted at this time or later.
@@ -83,7 +85,7 @@ impl DedupTable {
     pub const fn new(since: WallMs) -> Self {
         Self {
             offsets: BTreeMap::new(),
-            expiry: VecDeque::new(),
+            expiry: ChunkedQueue::new(),
             writing: Vec::new(),
             since,
             hold_until: WallMs(0),
@@ -112,8 +114,10 @@ impl DedupTable {
 
     /// Loads the dedup id of a visible record from the log.
     pub fn insert_from_log(&mut self, id: TimestampedIdHash, offset: Offset) {
-        if id.accepted >= self.since && !self.offsets.contains_key(&id) {
-            self.offsets.insert(id, offset);
+        if id.accepted >= self.since
+            && let Entry::Vacant(entry) = self.offsets.entry(id)
+        {
+            entry.insert(offset);
             self.expiry.push_back(id);
         }
     }
@@ -198,7 +202,9 @@ impl DedupTable {
             self.writing.swap_remove(at);
         }
         if is_durable {
-            self.expiry.extend(ticket.ids);
+            for id in ticket.ids {
+                self.expiry.push_back(id);
+            }
         } else {
             self.forget(&ticket);
         }
@@ -224,13 +230,6 @@ impl DedupTable {
             };
             self.offsets.remove(&id);
             self.since = self.since.max(WallMs(id.accepted.0 + 1));
-        }
-        self.shrink();
-    }
-
-    fn shrink(&mut self) {
-        if self.expiry.capacity() > 4 * self.expiry.len() {
-            self.expiry.shrink_to(2 * self.expiry.len());
         }
     }
 

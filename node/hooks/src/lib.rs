@@ -15,8 +15,8 @@
 //! With those arguments it needs the macro even if it does not use glommio, because the standard
 //! library calls `syscall`.
 //!
-//! [`tasks`], [`wakers`] and [`cold`] are fixes that callers apply themselves, and the crate in
-//! `cflags` is one for glommio's build. [`counts`] only measures.
+//! [`tasks`], [`slices`], [`wakers`] and [`cold`] are fixes that callers apply themselves, and the
+//! crate in `cflags` is one for glommio's build. [`counts`] only measures.
 
 pub mod barrier;
 pub mod chores;
@@ -26,6 +26,7 @@ pub mod devices;
 pub mod liburing;
 pub mod parking;
 pub mod rings;
+pub mod slices;
 pub mod tasks;
 pub mod wakers;
 

@@ -224,8 +224,9 @@ pub(crate) const CLOCK_VERIFICATION_WAIT_MS: u64 = HEARTBEAT_MS;
 /// Records that are read at a time in the search for a ready one behind delayed ones, after their
 /// due times were lost.
 pub(crate) const DUE_SCAN_RECORDS: usize = 4_096;
-/// How long one consume call searches one partition for a record that is due, in ms. The next call
-/// goes on from there.
+/// How long one consume call searches one partition for a record that is due, in ms. The pauses in
+/// which it gives way count too, since it holds up other consumers. The next call goes on from
+/// there.
 pub(crate) const DUE_SCAN_BUDGET_MS: u64 = 100;
 
 /// How much earlier a message's timestamp may be than the start of its queue delay, in ms. Widens
@@ -252,8 +253,12 @@ pub(crate) const RELAY_TO_OWNER_TIMEOUT_MS: u64 = 500;
 /// How long a record with a dedup id waits for earlier WAL records to reach its partition, in ms:
 /// several dispatches.
 pub(crate) const WAL_DRAIN_BEFORE_RELAY_MS: u64 = 100;
-/// Dedup ids expired in one batch: about a millisecond of a shard's time.
-pub(crate) const DEDUP_EXPIRY_BATCH: usize = 4_096;
+/// Dedup ids that are loaded, expired or swept in one step: a third of a millisecond.
+pub(crate) const DEDUP_STEP_IDS: usize = 256;
+/// The largest table of dedup ids that a shard frees itself, which takes about a millisecond.
+pub(crate) const DEDUP_FREED_INLINE_IDS: usize = 50_000;
+/// Dedup ids that a produce sweeps before it is refused for lack of memory: a few milliseconds.
+pub(crate) const DEDUP_SWEEP_FOR_ROOM_IDS: usize = 4_096;
 /// How long a produce to an ordered topic waits for a partition that moves or opens, in ms: far
 /// beyond a freeze, and within the deadline of a node that has forwarded it.
 pub(crate) const ORDERED_PRODUCE_TIMEOUT_MS: u64 = PEER_APPEND_TIMEOUT_MS / 4;

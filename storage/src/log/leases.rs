@@ -11,6 +11,7 @@ use crate::format::update::{decode_update, encode_update};
 use crate::store::acked::AckedRanges;
 use narad_core::ids::{MonoMs, Nonce, WallMs};
 use narad_core::leases::{DeliveryPolicy, LeaseTable, LeaseTableUpdate, LeaseUpdateReceiver};
+use narad_hooks::slices::give_way;
 use std::cell::RefCell;
 
 /// The outcome of one [`Log::save_leases`].
@@ -50,7 +51,7 @@ impl Log {
                 let age_ms = now.1.0.saturating_sub(frame.time.0);
                 table.apply_sync_update(&update, frame.hwm, now.0, age_ms);
             }
-            glommio::yield_if_needed().await;
+            give_way().await;
         }
 
         let state = self.0.state.borrow();

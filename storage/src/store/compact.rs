@@ -24,6 +24,7 @@ use narad_core::ids::{Offset, WallMs};
 use narad_core::leases::OffsetRange;
 use narad_core::manifest::SegmentId;
 use narad_core::retention::SizeLimit;
+use narad_hooks::slices::give_way;
 use std::ops::Range;
 use std::path::Path;
 use std::rc::Rc;
@@ -200,7 +201,7 @@ impl Store {
                     visit(*offset, record).await?;
                 }
                 from = covered.to;
-                glommio::yield_if_needed().await;
+                give_way().await;
             }
         }
         Ok(())

@@ -5,10 +5,11 @@ use crate::error::StorageError;
 use crate::extents;
 use crate::format::list::Totals;
 use crate::format::segment::SegmentIdent;
-use crate::limits::{FORMAT_VERSION, IO_CHUNK_BYTES, IO_DEPTH, PAGE_BYTES};
+use crate::limits::{FORMAT_VERSION, IO_CHUNK_BYTES, IO_DEPTH, PAGE_BYTES, READ_WINDOW_BYTES};
 use crate::scan::{FrameScanner, ScanError, ScanEvent};
 use futures::StreamExt as _;
 use futures::future::LocalBoxFuture;
+use narad_hooks::slices::give_way;
 use std::ops::Range;
 use std::path::Path;
 use std::rc::Rc;
@@ -41,6 +42,11 @@ pub(crate) fn scan_file<'a>(
             let end = upto.saturating_sub(pos).min(bytes.len() as u64) as usize;
             if skip < end {
                 scanner.feed(&bytes[skip..end], sink).map_err(fail)?;
+            }
+
+            // A short scan may be part of a freeze, and does not pause.
+            if read_bytes > READ_WINDOW_BYTES {
+                give_way().await;
             }
         }
 

@@ -86,17 +86,13 @@ impl DedupTable {
     /// Checks the next `max` dedup ids, round robin, and removes those whose records are done.
     pub fn sweep_finished_ids(&mut self, leases: &LeaseTable, max: usize) {
         for _ in 0..max.min(self.expiry.len()) {
-            match self
-                .expiry
-                .pop_front_if(|id| leases.is_done(Offset(id.accepted.0)))
-            {
-                Some(id) => {
-                    self.offsets.remove(&id);
-                }
-                None => self.expiry.rotate_left(1),
+            let id = self.expiry.pop_front().expect("the queue is long enough");
+            if leases.is_done(Offset(id.accepted.0)) {
+                self.offsets.remove(&id);
+            } else {
+                self.expiry.push_back(id);
             }
         }
-        self.shrink();
     }
 
     /// The newest record with this id that may still run.

@@ -1,5 +1,7 @@
 //! Standing timers and links, as decisions and on real rings.
 
+#![expect(clippy::disallowed_methods, reason = "glommio's preemption is tested")]
+
 use super::{Fate, OWN, Request, SLACK_NS, Standing, submissions};
 use crate::tasks;
 use glommio::net::UnixStream;

@@ -20,6 +20,7 @@ use narad_core::meta::Topic;
 use narad_core::record::DeadLetterHeaders;
 use narad_storage::Record;
 use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::runtime::slices::give_way;
 use std::pin::pin;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
@@ -94,7 +95,7 @@ impl Shard {
             partition.on_lease_table_changed();
             match moved {
                 Ok(false) => return partition.signals.topic.changes.notify_waiters(),
-                Ok(true) => glommio::yield_if_needed().await,
+                Ok(true) => give_way().await,
                 Err(obstacle) => {
                     if logged.as_ref() != Some(&obstacle) {
                         tracing::warn!(copy = %partition.copy, %obstacle, "exhausted records wait: they cannot go to the dead-letter topic yet");

@@ -19,6 +19,7 @@ use narad_core::meta::Topic;
 use narad_core::reclaim::partition_log_was_created;
 use narad_storage::{ReadBatch, StorageError};
 use narad_wire::error::WireFault;
+use narad_wire::runtime::slices::give_way;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -92,7 +93,7 @@ impl Partition {
                 self.scan_due_times().await;
             }
 
-            glommio::yield_if_needed().await;
+            give_way().await;
             if mono_ms() >= *deadline.get_or_insert_with(|| mono_ms().plus_ms(DUE_SCAN_BUDGET_MS)) {
                 // The partition stays ready, so a waiting consumer continues the search.
                 break;

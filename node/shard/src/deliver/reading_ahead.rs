@@ -16,6 +16,7 @@ use narad_base::task;
 use narad_core::ids::{Offset, WallMs};
 use narad_core::routing;
 use narad_storage::{ReadBatch, StorageError};
+use narad_wire::runtime::slices::give_way;
 use std::rc::{Rc, Weak};
 
 impl Partition {
@@ -41,8 +42,8 @@ impl Partition {
             return;
         };
         while let Some(partition) = partition.upgrade() {
-            let _permit = partition.signals.opens.acquire().await;
-            let _guard = partition.delivery.lock().await;
+            let permit = partition.signals.opens.acquire().await;
+            let guard = partition.delivery.lock().await;
             partition.check_lease_table_limits();
             let has_advanced = partition.may_consume()
                 && (partition.recompute_due_times().await
@@ -51,7 +52,10 @@ impl Partition {
             if !has_advanced {
                 return partition.delivery.end_reading_ahead();
             }
-            glommio::yield_if_needed().await;
+
+            // Neither consumers nor a move should wait for this task's next slice.
+            drop((guard, permit));
+            give_way().await;
         }
     }
 
@@ -65,11 +69,12 @@ impl Partition {
             self.leases.borrow_mut().restart_due_time_review();
         }
         while self.may_consume() && self.leases.borrow().due_time_review_offset().is_some() {
-            let _guard = self.delivery.lock().await;
+            let guard = self.delivery.lock().await;
             if !self.recompute_due_times().await {
                 return;
             }
-            glommio::yield_if_needed().await;
+            drop(guard);
+            give_way().await;
         }
     }
 

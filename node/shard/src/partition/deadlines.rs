@@ -10,6 +10,7 @@ use crate::partition::stall::ProcessStallDetector;
 use futures::future::select;
 use narad_base::clock::mono_ms;
 use narad_core::ids::{MonoMs, PartitionKey};
+use narad_wire::runtime::slices::give_way;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -137,6 +138,6 @@ pub(crate) async fn run_lease_expiry_loop(shard: Rc<Shard>) {
             }
         }
 
-        glommio::yield_if_needed().await;
+        give_way().await;
     }
 }

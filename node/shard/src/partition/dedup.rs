@@ -5,11 +5,12 @@
 //! from the log in a task of its own, so no freeze waits for it; a partition without ids reads and
 //! keeps nothing.
 
+mod loading;
 mod until_done;
 
 use crate::limits::{
-    DEDUP_EXPIRY_BATCH, DEDUP_LOAD_WAIT_MS, DELAY_AND_DEDUP_MEMORY_PERCENT,
-    LEASE_HANDOVER_RETRY_MS, LOG_SCAN_BATCH_BYTES, LOG_SCAN_BATCH_RECORDS, RECONCILE_RETRY_MS,
+    DEDUP_FREED_INLINE_IDS, DEDUP_LOAD_WAIT_MS, DEDUP_STEP_IDS, DELAY_AND_DEDUP_MEMORY_PERCENT,
+    LEASE_HANDOVER_RETRY_MS,
 };
 use crate::partition::Partition;
 use crate::sleep_ms;
@@ -24,9 +25,9 @@ use narad_core::dedup::{
 use narad_core::defaults::DEDUP_WINDOW_MS;
 use narad_core::ids::{Offset, Origin, WallMs};
 use narad_core::meta::PurgedDedupRange;
-use narad_core::retention::CLOCK_JUMP_MS;
-use narad_storage::{Batch, Pin, RecordRef, StorageError};
+use narad_storage::{Batch, Pin, RecordRef};
 use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::runtime::slices::give_way;
 use siphasher::sip128::{Hasher128, SipHasher13};
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
@@ -87,6 +88,25 @@ impl DedupState {
     pub(crate) fn memory_bytes(&self) -> u64 {
         let table = self.table.borrow();
         table.as_ref().map_or(0, DedupTable::memory_bytes) + self.loading.get().unwrap_or(0)
+    }
+}
+
+impl Drop for DedupState {
+    fn drop(&mut self) {
+        if let Some(table) = self.table.take() {
+            discard(table);
+        }
+    }
+}
+
+/// Frees a table. A large one gets a thread, because a task cannot be started while the executor
+/// ends. If there is no thread to be had, the table is freed here.
+fn discard(table: DedupTable) {
+    if table.ids_per_full_sweep() > DEDUP_FREED_INLINE_IDS {
+        let _ = std::thread::Builder::new().spawn(|| {
+            narad_storage::unpin_thread();
+            drop(table);
+        });
     }
 }
 
@@ -345,143 +365,25 @@ impl Partition {
             .detail(DEDUP_MEMORY_FULL_DETAIL)
     }
 
-    /// Preloads the dedup ids that are in force, so that the first produce after a start or a move
-    /// finds them.
-    pub(crate) fn preload_dedup_ids(self: &Rc<Self>) {
-        let since = match self.dedup_rule().is_until_done {
-            true => WallMs(0),
-            false => self.window_start(),
-        };
-        if !self.log.with_ids(since).is_empty() {
-            self.load_ids(since);
-        }
-    }
-
-    /// Starts reloading the dedup id table from the log, covering at least the time from `since`
-    /// on.
-    fn load_ids(self: &Rc<Self>, since: WallMs) {
-        if self.dedup.loading.get().is_some() {
-            return;
-        }
-
-        self.dedup.loading.set(Some(0));
-        let since = WallMs(since.0.saturating_sub(EXPIRY_GRACE_MS)).min(self.window_start());
-
-        let partition = self.clone();
-        task::spawn("reading dedup ids", async move {
-            // Wait for appends in flight, so that their ids can be read from the log.
-            loop {
-                let changed = partition.dedup.changed.notified();
-                let is_idle = partition
-                    .dedup
-                    .table
-                    .borrow()
-                    .as_ref()
-                    .is_none_or(DedupTable::has_no_pending_append);
-                if is_idle {
-                    break;
-                }
-                changed.await;
-            }
-
-            partition.dedup.table.take();
-            partition.dedup.rule.set(partition.dedup_rule());
-            let loaded_table = match partition.dedup.rule.get().is_until_done {
-                true => partition.load_unfinished_dedup_ids().await,
-                false => partition.read_ids(since).await,
-            };
-            match loaded_table {
-                Ok(table) => {
-                    partition.dedup.table.replace(table);
-                }
-                Err(error) => {
-                    tracing::debug!(copy = %partition.copy, %error, "dedup ids are read again");
-                    sleep_ms(RECONCILE_RETRY_MS).await;
-                }
-            }
-
-            partition.dedup.loading.set(None);
-            partition.on_lease_table_changed();
-            partition.dedup.changed.notify_waiters();
-        });
-    }
-
-    /// Builds the dedup id table from the log. Returns `None` if the partition has moved away
-    /// meanwhile.
-    async fn read_ids(self: &Rc<Self>, since: WallMs) -> Result<Option<DedupTable>, StorageError> {
-        // The accepting node's clock may be ahead of the one that stamped the log.
-        let stored_since = WallMs(since.0.saturating_sub(CLOCK_JUMP_MS));
-        let mut table = DedupTable::new(since);
-        let runs = self.log.with_ids(stored_since);
-        if runs.is_empty() {
-            return Ok(Some(table));
-        }
-        let mut next_offset = self
-            .log
-            .stored_since(stored_since)
-            .await
-            .unwrap_or_default();
-
-        let rule = self.dedup.rule.get();
-        for run in runs {
-            next_offset = next_offset.max(run.from);
-            while next_offset < run.to.min(self.log.hwm()) {
-                if !self.may_consume() {
-                    return Ok(None);
-                }
-
-                let read = self
-                    .read_for_delivery(next_offset, LOG_SCAN_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES)
-                    .await;
-                let batch =
-                    read.inspect_err(|error| self.record_read_failure(next_offset, error))?;
-                for (offset, record) in &batch.records {
-                    if let Some(id) = id_of(record.get(), rule.scope)
-                        && !rule.forgets(*offset, id.accepted)
-                    {
-                        table.insert_from_log(id, *offset);
-                    }
-                }
-                next_offset = batch.next.max(next_offset.plus(1));
-
-                let is_memory_short = !self.is_within_memory_budget(DELAY_AND_DEDUP_MEMORY_PERCENT);
-                if is_memory_short {
-                    let (_, now) = self.ctx.clock.mono_and_trusted_wall();
-                    let max_ids = 2 * LOG_SCAN_BATCH_RECORDS;
-                    table.expire_old_ids(now, self.window_ms(), is_memory_short, max_ids);
-                }
-
-                self.dedup.loading.set(Some(table.memory_bytes()));
-                self.on_lease_table_changed();
-                glommio::yield_if_needed().await;
-            }
-        }
-
-        let has_all_ids = table.has_all_ids_since(since);
-        self.dedup.gave_up.set((!has_all_ids).then_some(since));
-        if !has_all_ids {
-            tracing::warn!(copy = %self.copy, "memory is too short for the dedup ids of records that have waited long in an ingress WAL: those may be stored twice");
-        }
-        Ok(Some(table))
-    }
-
     /// Frees the memory of expired dedup ids, also while nobody produces.
     pub(crate) async fn expire_dedup_ids(&self) {
         self.drop_finished_dedup_ids().await;
         let Some(now) = self.ctx.clock.now() else {
             return;
         };
-        while !self.dedup.rule.get().is_until_done {
+
+        // The table and the window are looked up anew after each pause.
+        while !self.dedup.rule.get().is_until_done && !self.leases.borrow().is_closed() {
             let before = self.dedup.memory_bytes();
             let is_short = !self.is_within_memory_budget(DELAY_AND_DEDUP_MEMORY_PERCENT);
             if let Some(table) = &mut *self.dedup.table.borrow_mut() {
-                table.expire_old_ids(now, self.window_ms(), is_short, DEDUP_EXPIRY_BATCH);
+                table.expire_old_ids(now, self.window_ms(), is_short, DEDUP_STEP_IDS);
             }
             if self.dedup.memory_bytes() == before {
                 return;
             }
             self.on_lease_table_changed();
-            glommio::yield_if_needed().await;
+            give_way().await;
         }
     }
 

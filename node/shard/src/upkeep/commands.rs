@@ -21,6 +21,7 @@ use narad_core::ids::{Epoch, MonoMs, Offset, PartitionIndex, PartitionKey, Topic
 use narad_core::leases::{GiveBackError, JobState, OffsetRange, UnfinishedJob};
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::runtime::cold;
+use narad_wire::runtime::slices::give_way;
 use narad_wire::view::JobAction;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -113,10 +114,6 @@ impl Partition {
         Err(WireFault::new(ErrorCode::Refused, message).hint(hint))
     }
 
-    fn accepts_operator_commands(self: &Rc<Self>) -> bool {
-        self.may_consume() && self.leases.borrow().accepts_operator_commands()
-    }
-
     /// Whether the partition has changed owner or been deleted, which closes its log here.
     pub(super) fn has_moved_or_been_deleted(&self) -> bool {
         let state = self.ctx.applied_metadata();
@@ -170,18 +167,20 @@ impl Shard {
                 let home = PartitionKey { topic, partition };
                 return self.cancel(home, key.as_deref(), &dedup_id).await;
             }
-            QueueCommand::Consumers => outcome = self.consumer_summaries(topic, &partitions).await,
+            QueueCommand::Consumers => {
+                return Ok(self.consumer_summaries(topic, &partitions).await);
+            }
             QueueCommand::Jobs {
                 state,
                 from,
                 last,
                 max,
-            } => outcome = listing::list_jobs(&partitions, state, from, last, max).await,
+            } => return Ok(listing::list_jobs(&partitions, state, from, last, max).await),
             QueueCommand::NewestJobs {
                 state,
                 below,
                 max_each,
-            } => outcome = listing::list_newest_jobs(&partitions, state, &below, max_each).await,
+            } => return Ok(listing::list_newest_jobs(&partitions, state, &below, max_each).await),
             QueueCommand::Details { places } => outcome = listing::details(&partitions, &places),
             QueueCommand::Settle { place, action, by } => {
                 let (index, offset) = place;
@@ -226,7 +225,8 @@ impl Shard {
             ..QueueCommandOutcome::default()
         };
 
-        for partition in partitions {
+        for partition in listing::still_served(partitions) {
+            outcome.partitions.push(partition.key().partition);
             let now = mono_ms();
             partition.expire_leases(now);
             for job in partition.leases.borrow().list_leased_jobs(Offset(0), now) {
@@ -236,7 +236,7 @@ impl Shard {
                     ConsumerLeaseSummary { records: 1, oldest },
                 );
             }
-            glommio::yield_if_needed().await;
+            give_way().await;
         }
 
         outcome

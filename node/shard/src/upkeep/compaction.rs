@@ -24,6 +24,7 @@ use narad_core::meta::Command;
 use narad_core::meta::TopicKind;
 use narad_core::retention::SizeLimit;
 use narad_storage::{Compacted, StorageError};
+use narad_wire::runtime::slices::give_way;
 use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -60,7 +61,7 @@ impl Partition {
                 _ => count(segment.offset_range()),
             };
             compactor.planner.recount(segment, count);
-            glommio::yield_if_needed().await;
+            give_way().await;
         }
         compactor.counted = (segments.clone(), done);
         segments
@@ -96,7 +97,7 @@ impl Partition {
                 self.schedule_due_times_of(&batch);
                 self.on_lease_table_changed();
                 at = batch.next;
-                glommio::yield_if_needed().await;
+                give_way().await;
             }
         }
     }
@@ -133,7 +134,7 @@ impl Partition {
             let runs = self.unfinished_runs(segment.offset_range());
             segment.unfinished = runs.iter().map(|run| run.to.0 - run.from.0).sum();
             kept_runs.extend(runs.into_iter().rev());
-            glommio::yield_if_needed().await;
+            give_way().await;
         }
         kept_runs.reverse();
 

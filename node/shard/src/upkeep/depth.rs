@@ -9,6 +9,7 @@ use narad_base::metrics::PartitionDepth;
 use narad_core::ids::{Offset, TopicId};
 use narad_core::retention::Retention;
 use narad_wire::client::PartitionView;
+use narad_wire::runtime::slices::give_way;
 use std::collections::HashSet;
 use std::rc::Rc;
 use std::time::Duration;
@@ -55,7 +56,7 @@ pub(crate) async fn load_oldest_record_ages(partitions: &[Rc<Partition>]) {
         for partition in partitions {
             partition.finish_recomputing_due_times().await;
             partition.read_first_stored().await;
-            glommio::yield_if_needed().await;
+            give_way().await;
         }
         Ok::<_, glommio::GlommioError<()>>(())
     };
@@ -109,7 +110,7 @@ impl Shard {
                 first_unfinished: (partition.key().partition.0, counters.frontier.0),
             };
             depths.push((partition.key().topic, depth));
-            glommio::yield_if_needed().await;
+            give_way().await;
         }
         depths
     }

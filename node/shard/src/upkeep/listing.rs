@@ -5,7 +5,16 @@ use narad_base::clock::mono_ms;
 use narad_base::messages::commands::{LISTED_JOBS_MAX, QueueCommandOutcome, RecordPosition};
 use narad_core::ids::{Offset, PartitionIndex};
 use narad_core::leases::{JobState, OffsetRange};
+use narad_wire::runtime::slices::give_way;
 use std::rc::Rc;
+
+/// Checks each partition when its turn comes, since it may have moved while the listing gave way.
+/// The outcome must then not name it as covered.
+pub(super) fn still_served(partitions: &[Rc<Partition>]) -> impl Iterator<Item = &Rc<Partition>> {
+    partitions
+        .iter()
+        .filter(|partition| partition.accepts_operator_commands())
+}
 
 /// Lists up to `max` jobs by partition and offset, from one place to the end of partition `last`.
 pub(super) async fn list_jobs(
@@ -17,13 +26,14 @@ pub(super) async fn list_jobs(
 ) -> QueueCommandOutcome {
     let mut outcome = QueueCommandOutcome::default();
 
-    for partition in partitions {
+    for partition in still_served(partitions) {
         let index = partition.key().partition;
+        outcome.partitions.push(index);
         let left = max.min(LISTED_JOBS_MAX + 1) - outcome.jobs.len();
         if (from.0..=last).contains(&index) {
             let first = if index == from.0 { from.1 } else { Offset(0) };
             partition.list_jobs(state, first, left, &mut outcome);
-            glommio::yield_if_needed().await;
+            give_way().await;
         }
     }
 
@@ -39,12 +49,13 @@ pub(super) async fn list_newest_jobs(
 ) -> QueueCommandOutcome {
     let mut outcome = QueueCommandOutcome::default();
 
-    for partition in partitions {
+    for partition in still_served(partitions) {
         let index = partition.key().partition;
+        outcome.partitions.push(index);
         if let Some((_, end)) = below.iter().find(|place| place.0 == index) {
             let max = max_each.min(LISTED_JOBS_MAX - outcome.jobs.len());
             partition.list_newest_jobs(state, *end, max, &mut outcome);
-            glommio::yield_if_needed().await;
+            give_way().await;
         }
     }
 
@@ -70,6 +81,10 @@ pub(super) fn details(
 }
 
 impl Partition {
+    pub(super) fn accepts_operator_commands(self: &Rc<Self>) -> bool {
+        self.may_consume() && self.leases.borrow().accepts_operator_commands()
+    }
+
     fn list_jobs(
         &self,
         state: Option<JobState>,

@@ -17,6 +17,7 @@ use narad_core::ids::{CopyId, Offset, WallMs};
 use narad_core::meta::Topic;
 use narad_core::retention::{SizeLimit, expiry_cutoff_time};
 use narad_storage::StorageError;
+use narad_wire::runtime::slices::give_way;
 use std::collections::HashMap;
 use std::rc::Rc;
 
@@ -122,6 +123,7 @@ impl Shard {
             if partition.has_expired_records().await {
                 due.push((partition.log.hwm(), partition));
             }
+            give_way().await;
         }
         if due.is_empty() {
             return;

@@ -18,6 +18,7 @@ use narad_core::meta::{Topic, TopicKind};
 use narad_core::retention::{deletable_end_offset, should_delete_acked_now};
 use narad_storage::StorageError;
 use narad_wire::error::WireFault;
+use narad_wire::runtime::slices::give_way;
 use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -171,7 +172,7 @@ pub(crate) async fn run_delete_acked_loop(shard: Rc<Shard>) {
                     due_partitions.push((partition, hwm, should_delete));
                 }
             }
-            glommio::yield_if_needed().await;
+            give_way().await;
         }
 
         if due_partitions.is_empty() {

@@ -8,6 +8,7 @@ use narad_core::record::header;
 use narad_core::search::SearchText;
 use narad_storage::StoredRecord;
 use narad_wire::limits::READ_MAX_BYTES;
+use narad_wire::runtime::slices::give_way;
 use narad_wire::view::{FullJobView, JobView};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -143,7 +144,7 @@ impl Page {
         };
 
         // Other callers of this shard must not wait for a whole batch of comparisons.
-        glommio::yield_if_needed().await;
+        give_way().await;
         let reason = match &job.reason {
             Some(FailureReason::Text(text)) => Some(text.as_str()),
             Some(FailureReason::NotKept) | None => None,

@@ -4,9 +4,9 @@
 //! Invariants: the table has the ids of all unfinished records, or there is no table; a cancel is
 //! answered after its save, under the checks of an append.
 
-use super::{DEDUP_MEMORY_FULL_DETAIL, hashed, id_of};
+use super::{DEDUP_MEMORY_FULL_DETAIL, discard, hashed, id_of};
 use crate::limits::{
-    DEDUP_EXPIRY_BATCH, DEDUP_LOAD_MEMORY_PERCENT, DEDUP_LOAD_RETRY_MS,
+    DEDUP_LOAD_MEMORY_PERCENT, DEDUP_LOAD_RETRY_MS, DEDUP_STEP_IDS, DEDUP_SWEEP_FOR_ROOM_IDS,
     DELAY_AND_DEDUP_MEMORY_PERCENT, LOG_SCAN_BATCH_BYTES, LOG_SCAN_BATCH_RECORDS,
 };
 use crate::partition::Partition;
@@ -18,6 +18,7 @@ use narad_core::ids::{Offset, WallMs};
 use narad_core::leases::{JobState, OffsetRange, UnfinishedJob};
 use narad_storage::StorageError;
 use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::runtime::slices::give_way;
 use narad_wire::view::CancelOutcome;
 use std::rc::Rc;
 
@@ -32,7 +33,7 @@ impl Partition {
     ) -> Result<(Vec<AssignedOffset>, AdmittedBatch), AdmitError> {
         self.trim_leases_to_log_start();
         if !self.is_within_memory_budget(DELAY_AND_DEDUP_MEMORY_PERCENT) {
-            self.sweep_some();
+            self.sweep_some(DEDUP_SWEEP_FOR_ROOM_IDS);
         }
         let has_room = self.is_within_memory_budget(DELAY_AND_DEDUP_MEMORY_PERCENT);
         let mut table = self.dedup.table.borrow_mut();
@@ -60,6 +61,7 @@ impl Partition {
         for mut run in self.log.with_ids(WallMs(0)) {
             while let Some(next_offset) = self.next_unfinished(run) {
                 if !self.may_consume() {
+                    discard(table);
                     return Ok(None);
                 }
                 // Keep loading a small dedup id table even if other partitions have used up the
@@ -67,7 +69,7 @@ impl Partition {
                 if table.ids_per_full_sweep() > LOG_SCAN_BATCH_RECORDS
                     && !self.is_within_memory_budget(DEDUP_LOAD_MEMORY_PERCENT)
                 {
-                    drop(table);
+                    discard(table);
                     self.give_up_reading().await;
                     return Ok(None);
                 }
@@ -77,16 +79,18 @@ impl Partition {
                     .await;
                 let batch =
                     read.inspect_err(|error| self.record_read_failure(next_offset, error))?;
-                for (offset, record) in &batch.records {
-                    if let Some(id) = id_of(record.get(), scope) {
-                        table.insert_from_log_if_unfinished(id, *offset, &self.leases.borrow());
+                for step in batch.records.chunks(DEDUP_STEP_IDS) {
+                    give_way().await;
+                    for (offset, record) in step {
+                        if let Some(id) = id_of(record.get(), scope) {
+                            table.insert_from_log_if_unfinished(id, *offset, &self.leases.borrow());
+                        }
                     }
                 }
 
                 run.from = batch.next.max(next_offset.plus(1));
                 self.dedup.loading.set(Some(table.memory_bytes()));
                 self.on_lease_table_changed();
-                glommio::yield_if_needed().await;
             }
         }
 
@@ -104,11 +108,11 @@ impl Partition {
         sleep_ms(DEDUP_LOAD_RETRY_MS).await;
     }
 
-    fn sweep_some(&self) {
+    fn sweep_some(&self, max_ids: usize) {
         if self.dedup.rule.get().is_until_done
             && let Some(table) = &mut *self.dedup.table.borrow_mut()
         {
-            table.sweep_finished_ids(&self.leases.borrow(), DEDUP_EXPIRY_BATCH);
+            table.sweep_finished_ids(&self.leases.borrow(), max_ids);
         }
         self.on_lease_table_changed();
     }
@@ -130,9 +134,12 @@ impl Partition {
             return;
         }
         self.dedup.swept_at.set(done);
-        for _ in 0..ids.div_ceil(DEDUP_EXPIRY_BATCH) {
-            self.sweep_some();
-            glommio::yield_if_needed().await;
+        for _ in 0..ids.div_ceil(DEDUP_STEP_IDS) {
+            if self.leases.borrow().is_closed() {
+                return;
+            }
+            self.sweep_some(DEDUP_STEP_IDS);
+            give_way().await;
         }
     }
 
