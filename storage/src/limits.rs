@@ -245,6 +245,10 @@ pub const SPACE_SHARE: u64 = 16;
 /// after a crash.
 pub const CHECKPOINT_BYTES: u64 = 64 << 20;
 
+/// An active segment of this length is sealed when its log closes. A shorter one is scanned in a
+/// few milliseconds, and sealing it would leave a small file for each restart.
+pub const SEAL_AT_CLOSE_BYTES: u64 = 4 << 20;
+
 /// Largest chunk that staging takes at once.
 pub const STAGE_CHUNK_BYTES: usize = 4 << 20;
 

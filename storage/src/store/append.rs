@@ -335,6 +335,7 @@ impl Store {
                 index: Vec::new(),
                 unindexed: 0,
                 has_footer: false,
+                is_being_indexed: false,
                 file: Some(place.file.clone()),
             });
             state.active = true;

@@ -138,6 +138,7 @@ impl SegmentWriter {
             index: Vec::new(),
             unindexed: totals.len,
             has_footer: true,
+            is_being_indexed: false,
             file: None,
         })
     }
@@ -174,7 +175,7 @@ impl State {
 impl Store {
     /// Visits the records of ascending runs. Damage to any of them is an error.
     async fn visit(
-        &self,
+        self: &Rc<Self>,
         runs: &[OffsetRange],
         mut visit: impl AsyncFnMut(Offset, &StoredRecord) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
@@ -209,7 +210,7 @@ impl Store {
 
     /// See [`crate::Log::record_sizes`].
     pub(crate) async fn record_sizes(
-        &self,
+        self: &Rc<Self>,
         runs: &[OffsetRange],
     ) -> Result<UnfinishedRecordSizes, StorageError> {
         let mut sizes = UnfinishedRecordSizes::default();
@@ -280,7 +281,7 @@ impl Store {
     /// The first record of a range that the newer ones need to fill the limit, once the range is
     /// compacted.
     async fn first_within_limit(
-        &self,
+        self: &Rc<Self>,
         range: OffsetRange,
         later_bytes: u64,
         limit: SizeLimit,

@@ -103,20 +103,22 @@ impl Store {
         .detach();
     }
 
-    /// Writes the footers of sealed segments whose index is complete, and frees those indexes. A
-    /// later read loads the index from the footer.
-    async fn write_footers(&self) {
+    /// Writes the footers of sealed segments, and frees their indexes. A later read loads the index
+    /// from the footer.
+    pub(super) async fn write_footers(&self) {
         let sealed: Vec<_> = {
             let state = self.state.borrow();
             state
                 .sealed()
                 .iter()
-                .filter(|segment| !segment.has_footer && segment.unindexed == 0)
-                .map(|segment| (segment.id, segment.totals.len, segment.index.clone()))
+                .filter_map(|segment| {
+                    let points = segment.unsaved_footer()?;
+                    Some((segment.id, segment.totals.len, segment.unindexed, points))
+                })
                 .collect()
         };
 
-        for (id, len, index) in sealed {
+        for (id, len, unindexed, index) in sealed {
             let result = match self.segment_file(id).await {
                 Ok(Some(file)) => write_footer(&file, self.ident(id).seed(), len, &index).await,
                 Ok(None) => continue,
@@ -127,11 +129,13 @@ impl Store {
                 continue;
             }
 
+            // A scan may have completed the index meanwhile. It has asked for another write then.
             let mut state = self.state.borrow_mut();
-            if let Some(position) = state.position_of(id) {
-                state.segments[position].has_footer = true;
-                state.segments[position].index = Vec::new();
-                state.segments[position].unindexed = len;
+            if let Some(segment) = state.segment_mut(id)
+                && segment.unindexed == unindexed
+            {
+                segment.has_footer = true;
+                segment.drop_saved_index();
             }
         }
     }

@@ -6,8 +6,8 @@ use super::index::{footer_at, write_footer};
 use super::{Segment, State, Store};
 use crate::disk::{self, DiskFile};
 use crate::error::StorageError;
-use crate::format::segment::file_name;
-use crate::limits::PAGE_BYTES;
+use crate::format::segment::{Owner, file_name};
+use crate::limits::{PAGE_BYTES, SEAL_AT_CLOSE_BYTES};
 use crate::removal::{self, Tombstone};
 use futures::future::LocalBoxFuture;
 use glommio::sync::Permit;
@@ -28,7 +28,7 @@ impl State {
 
 impl Store {
     /// Frees the space that a move reserved after its last segment.
-    pub(crate) async fn trim_copied(&self) -> Result<(), StorageError> {
+    pub(crate) async fn trim_copied(self: &Rc<Self>) -> Result<(), StorageError> {
         let last = {
             let state = self.state.borrow();
             state
@@ -46,20 +46,15 @@ impl Store {
             return Ok(());
         }
 
-        self.ensure_index(id).await?;
-        let (durable_len, index) = {
-            let state = self.state.borrow();
-            let Some(position) = state.position_of(id) else {
-                return Ok(());
-            };
-            (
-                state.segments[position].totals.len,
-                state.segments[position].index.clone(),
-            )
+        self.ensure_index(id, &|_| false).await?;
+        let index = match self.state.borrow().segment(id) {
+            Some(segment) if segment.unindexed == 0 => segment.index.clone(),
+            // It is gone, or its footer has just been written.
+            Some(_) | None => return Ok(()),
         };
 
         if let Some(file) = self.segment_file(id).await? {
-            write_footer(&file, self.ident(id).seed(), durable_len, &index).await?;
+            write_footer(&file, self.ident(id).seed(), len, &index).await?;
         }
         Ok(())
     }
@@ -86,6 +81,7 @@ impl Store {
             || !state.read_aheads.is_empty()
             || !state.pieces.is_empty()
             || !state.cache.is_empty()
+            || state.segments.iter().any(Segment::is_open)
             || self.has_open_files()
     }
 
@@ -115,7 +111,7 @@ impl Store {
     /// Drops the file handles. Operations in flight keep theirs, and later ones reopen the files.
     pub(crate) fn close_files(&self) {
         for segment in &mut self.state.borrow_mut().segments {
-            segment.file = None;
+            segment.close();
         }
         *self.meta_file.borrow_mut() = None;
     }
@@ -147,6 +143,7 @@ impl Store {
 
             // Trim first: it may free the space that the list and the meta file need.
             self.trim().await?;
+            self.save_active_index().await;
             if !self.state.borrow().segments.is_empty() {
                 self.persist_list().await?;
             }
@@ -159,6 +156,24 @@ impl Store {
             self.waiters.wake_all();
             Ok(())
         })
+    }
+
+    /// Seals a partition's large active segment, so that the next start finds its index.
+    async fn save_active_index(&self) {
+        let is_worth_sealing =
+            |active: &Segment| active.totals.len >= SEAL_AT_CLOSE_BYTES && !active.index.is_empty();
+
+        if matches!(self.owner, Owner::Partition(_))
+            && self
+                .state
+                .borrow()
+                .active_segment()
+                .is_some_and(is_worth_sealing)
+        {
+            self.state.borrow_mut().seal_active();
+            self.write_footers().await;
+            self.close_files();
+        }
     }
 
     /// Closes without saving or trimming.

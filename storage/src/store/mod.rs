@@ -72,6 +72,7 @@ use crate::format::segment::{Owner, SegmentIdent, file_name};
 use crate::limits::OPEN_SEGMENTS;
 use crate::options::Options;
 use cache::Cache;
+use futures::lock::Mutex;
 use glommio::sync::Semaphore;
 use narad_core::ids::{Epoch, Offset};
 use narad_core::manifest::SegmentId;
@@ -82,6 +83,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
+use std::sync::Arc;
 use wait::Waiters;
 
 /// One segment of an open log.
@@ -94,7 +96,10 @@ pub(crate) struct Segment {
     pub(crate) index: Vec<IndexPoint>,
     /// Bytes at the start for which the index has no points yet.
     pub(crate) unindexed: u64,
+    /// The file's footer is known to hold every point of `index`.
     pub(crate) has_footer: bool,
+    /// A scan is finding the points before those of `index`, so these must stay in memory.
+    pub(crate) is_being_indexed: bool,
     /// `None` while the file is closed. [`Store::segment_file`] opens it on demand.
     pub(crate) file: Option<Rc<DiskFile>>,
 }
@@ -205,6 +210,8 @@ pub(crate) struct Store {
     /// Held by retention and compaction from choosing segments until the list omits them, so that
     /// neither deletes a segment on which the other is working.
     pub(crate) retention_lock: Semaphore,
+    /// Held to rebuild an index, so that concurrent readers cause only one scan.
+    index_scan_lock: Arc<Mutex<()>>,
     pub(crate) meta_file: RefCell<Option<Rc<DiskFile>>>,
     /// Called after each durable group.
     pub(crate) on_durable: RefCell<Option<OnDurable>>,
@@ -290,6 +297,14 @@ impl State {
         self.segments.binary_search_by_key(&id, |s| s.id).ok()
     }
 
+    fn segment(&self, id: SegmentId) -> Option<&Segment> {
+        self.position_of(id).map(|at| &self.segments[at])
+    }
+
+    fn segment_mut(&mut self, id: SegmentId) -> Option<&mut Segment> {
+        self.position_of(id).map(|at| &mut self.segments[at])
+    }
+
     pub(crate) fn check_open(&self) -> Result<(), AppendError> {
         match &self.closed {
             None => Ok(()),
@@ -304,14 +319,15 @@ impl State {
     /// flight is not affected, because it holds its own reference to the file.
     pub(crate) fn close_others(&mut self, keep: SegmentId) {
         let sealed = self.sealed().len();
-        let open = self.sealed().iter().filter(|s| s.file.is_some());
+        let open = self.sealed().iter().filter(|s| s.is_open());
         let mut surplus = open.count().saturating_sub(OPEN_SEGMENTS);
 
         for segment in &mut self.segments[..sealed] {
             if surplus == 0 {
                 return;
             }
-            if segment.id != keep && segment.file.take().is_some() {
+            if segment.id != keep && segment.is_open() {
+                segment.close();
                 surplus -= 1;
             }
         }
@@ -338,6 +354,7 @@ impl Store {
             meta_lock: Semaphore::new(1),
             list_lock: Semaphore::new(1),
             retention_lock: Semaphore::new(1),
+            index_scan_lock: Arc::default(),
             meta_file: RefCell::new(None),
             on_durable: RefCell::new(None),
         })

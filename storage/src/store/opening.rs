@@ -219,6 +219,7 @@ impl Recovery<'_> {
             index: Vec::new(),
             unindexed: entry.totals.len,
             has_footer: false,
+            is_being_indexed: false,
             file: None,
         });
     }
@@ -433,6 +434,7 @@ impl Recovery<'_> {
             index: scanned.index,
             unindexed: from.len,
             has_footer: false,
+            is_being_indexed: false,
             file: None,
         });
     }

@@ -14,6 +14,7 @@ use crate::limits::{IO_DEPTH, OPEN_SEGMENTS, READ_AHEAD_BYTES};
 use narad_core::ids::{Offset, WallMs};
 use narad_core::leases::OffsetRange;
 use narad_core::manifest::SegmentId;
+use std::rc::Rc;
 
 /// The result of a read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -103,7 +104,7 @@ impl ReadBatch {
 impl Store {
     /// Reads from `from` on; see [`crate::Log::read`].
     pub(crate) async fn read(
-        &self,
+        self: &Rc<Self>,
         from: Offset,
         max_records: usize,
         max_bytes: usize,
@@ -114,7 +115,7 @@ impl Store {
 
     /// As [`Self::read`], with the given handling of read errors.
     pub(crate) async fn read_as(
-        &self,
+        self: &Rc<Self>,
         from: Offset,
         max_records: usize,
         max_bytes: usize,
@@ -170,7 +171,7 @@ impl Store {
 
     /// Adds records to the batch from the segment that holds its next offset.
     async fn serve_stored(
-        &self,
+        self: &Rc<Self>,
         batch: &mut ReadBatch,
         limits: &mut ReadLimits,
     ) -> Result<(), StorageError> {
@@ -302,7 +303,7 @@ impl Store {
     /// The cheapest reader for the next records of a batch. Only a read that continues another, or
     /// asks for much, reads ahead.
     async fn reader_at(
-        &self,
+        self: &Rc<Self>,
         id: SegmentId,
         batch: &ReadBatch,
         limits: &ReadLimits,
@@ -321,7 +322,7 @@ impl Store {
             return Ok(reader);
         }
 
-        match self.ensure_index(id).await {
+        match self.ensure_index(id, &|first| first.base <= next).await {
             // The index needs the unreadable blocks, so read from an earlier position without it.
             Err(error) if on_error != OnReadError::Skip => return Err(error),
             Err(_) | Ok(()) => {}
@@ -396,7 +397,7 @@ impl Store {
 
     /// First visible offset whose record is at or after `time`; the high-watermark when there is
     /// none.
-    pub(crate) async fn offset_at(&self, time: WallMs) -> Result<Offset, StorageError> {
+    pub(crate) async fn offset_at(self: &Rc<Self>, time: WallMs) -> Result<Offset, StorageError> {
         let (candidate, start, hwm) = {
             let state = self.state.borrow();
             let segment = state
@@ -408,7 +409,8 @@ impl Store {
         let Some(id) = candidate else {
             return Ok(hwm);
         };
-        self.ensure_index(id).await?;
+        self.ensure_index(id, &|first| first.time_before < time)
+            .await?;
         let mut next = self.locate_time(id, time).max(start);
         while next < hwm {
             let batch = self.read(next, 1024, READ_AHEAD_BYTES).await?;

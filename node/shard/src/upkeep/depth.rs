@@ -4,18 +4,22 @@
 use crate::Shard;
 use crate::partition::Partition;
 use crate::partition::scheduling::due_time_of_record;
+use futures::future::{Either, select};
+use glommio::timer::Timer;
 use narad_base::clock::wall_ms;
 use narad_base::metrics::PartitionDepth;
+use narad_base::task;
 use narad_core::ids::{Offset, TopicId};
 use narad_core::retention::Retention;
 use narad_wire::client::PartitionView;
+use narad_wire::runtime::cold;
 use narad_wire::runtime::slices::give_way;
 use std::collections::HashSet;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-/// How long one statistics request may read record timestamps; short enough to meet a peer's
-/// timeout. The times are cached, so the next request gets further.
+/// How long one statistics request waits for record timestamps; short enough to meet a peer's
+/// timeout. The times are cached for the next request.
 const READING: Duration = Duration::from_millis(crate::limits::PEER_STATS_TIMEOUT_MS / 3);
 
 impl Partition {
@@ -50,23 +54,34 @@ impl Partition {
     }
 }
 
-/// Reads the ages of these partitions' oldest records, and updates which records are due.
-pub(crate) async fn load_oldest_record_ages(partitions: &[Rc<Partition>]) {
-    let reading = async {
-        for partition in partitions {
-            partition.finish_recomputing_due_times().await;
-            partition.read_first_stored().await;
-            give_way().await;
-        }
-        Ok::<_, glommio::GlommioError<()>>(())
-    };
-    let _ = glommio::timer::timeout(READING, reading).await;
-}
-
 impl Shard {
+    /// Reads the ages of these partitions' oldest records, and updates which records are due.
+    pub(super) async fn load_oldest_record_ages(self: &Rc<Self>, partitions: &[Rc<Partition>]) {
+        // The reading may take long, and must not keep closed partitions in memory.
+        let partitions: Vec<_> = partitions.iter().map(Rc::downgrade).collect();
+        let reading = cold::spawn(async move {
+            for partition in partitions.iter().filter_map(Weak::upgrade) {
+                partition.finish_recomputing_due_times().await;
+                partition.read_first_stored().await;
+                give_way().await;
+            }
+        });
+
+        // One late reading goes on, or each slow partition would take a scrape of its own.
+        if let Either::Right((_, reading)) = select(reading, Timer::new(READING)).await
+            && !self.upkeep.is_reading_ages.replace(true)
+        {
+            let shard = self.clone();
+            task::spawn("reading the ages of jobs", async move {
+                reading.await;
+                shard.upkeep.is_reading_ages.set(false);
+            });
+        }
+    }
+
     /// Publishes this shard's counts to the metrics, and returns the depth of each partition that
     /// it serves.
-    pub(crate) async fn queue_depths(&self) -> Vec<(TopicId, PartitionDepth)> {
+    pub(crate) async fn queue_depths(self: &Rc<Self>) -> Vec<(TopicId, PartitionDepth)> {
         for (topic, flow) in self.upkeep.flows.borrow().iter() {
             self.ctx.metrics.topics.add_counts(*topic, flow);
         }
@@ -74,7 +89,7 @@ impl Shard {
         self.ctx.metrics.work.add_thread_cost_counts();
         let partitions = self.all_open_partitions();
         let mut depths = Vec::new();
-        load_oldest_record_ages(&partitions).await;
+        self.load_oldest_record_ages(&partitions).await;
 
         let state = self.ctx.applied_metadata();
         let dead_letter_topics: HashSet<TopicId> = state

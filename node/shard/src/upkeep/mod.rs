@@ -42,6 +42,8 @@ pub(super) struct ShardMaintenanceState {
     pub(super) flows: RefCell<HashMap<TopicId, Rc<narad_base::metrics::TopicEventCounts>>>,
     /// The shard has tried to open every owned log since startup.
     pub(super) started: Cell<bool>,
+    /// A reading of the oldest jobs' ages has outlived its request.
+    is_reading_ages: Cell<bool>,
     /// The partitions that were seen to have failed. Some may have recovered since.
     suspects: RefCell<BTreeSet<PartitionKey>>,
     /// Partitions to reconcile because of a local event rather than a metadata change.
@@ -63,7 +65,9 @@ pub(super) async fn handle_maintenance_request(shard: Rc<Shard>, request: ShardA
             answer,
         } => {
             if let Some(topic) = topic {
-                depth::load_oldest_record_ages(&shard.open_partitions_of_topic(topic)).await;
+                shard
+                    .load_oldest_record_ages(&shard.open_partitions_of_topic(topic))
+                    .await;
             }
             let _ = answer.send(narad_base::messages::TopicStats {
                 partitions: shard.partition_stats(topic, retention),
