@@ -10,8 +10,10 @@ pub mod steps;
 
 use narad_core::meta::Command;
 use nix::sys::signal::Signal;
+use std::path::PathBuf;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Poll;
 
 /// Leaves 50 ms between two rounds of the most frequent sweep.
 const SWEEP_SPEEDUP_MAX: u64 = 100;
@@ -99,4 +101,26 @@ pub fn sweep_speedup() -> u64 {
     });
 
     if cfg!(debug_assertions) { *SPEEDUP } else { 1 }
+}
+
+/// Awaits a read of a log. One that goes to the disk is held there for as long as the file exists
+/// that `NARAD_HOLD_READS` names.
+pub async fn hold_read<F: Future + Unpin>(mut read: F) -> F::Output {
+    if cfg!(debug_assertions) && are_reads_held() {
+        if let Poll::Ready(output) = futures::poll!(&mut read) {
+            return output;
+        }
+
+        tracing::warn!("a read is held on purpose");
+        while are_reads_held() {
+            glommio::timer::sleep(std::time::Duration::from_millis(10)).await;
+        }
+    }
+    read.await
+}
+
+fn are_reads_held() -> bool {
+    static FILE: LazyLock<Option<PathBuf>> =
+        LazyLock::new(|| std::env::var_os("NARAD_HOLD_READS").map(PathBuf::from));
+    FILE.as_ref().is_some_and(|file| file.exists())
 }

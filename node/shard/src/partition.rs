@@ -29,18 +29,19 @@ use memory::TableMemory;
 use narad_base::boards::ReadinessMark;
 use narad_base::clock::mono_ms;
 use narad_base::context::NodeContext;
-use narad_base::faults;
 use narad_base::messages::{ReplayBatch, ReplayRange};
 use narad_base::names::PartitionLabel;
+use narad_base::{failpoint, faults};
 use narad_core::ids::{CopyId, PartitionKey, RaftIndex, WallMs};
 use narad_core::leases::{LeaseTable, LeaseUpdateReceiver, OffsetRange};
 use narad_core::moves::{MoveSourceInput, MoveSourceMachine};
 use narad_core::retention::SizeLimit;
-use narad_storage::Log;
+use narad_storage::{Log, StorageError};
 use narad_wire::error::WireFault;
 use saving::TableSaving;
 use source::MoveSource;
 use std::cell::{Cell, RefCell};
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
@@ -203,7 +204,7 @@ impl Partition {
     /// Whether this node may deliver the partition's records to consumers now.
     pub(crate) fn may_consume(self: &Rc<Self>) -> bool {
         self.apply_latest_metadata();
-        self.source.machine().may_consume() && !self.leases.borrow().is_closed()
+        self.source.machine().may_consume() && !self.is_closed()
     }
 
     /// Reads stored records for a replay, without leasing them.
@@ -211,15 +212,29 @@ impl Partition {
         self: &Rc<Self>,
         range: ReplayRange,
     ) -> Result<ReplayBatch, WireFault> {
+        let not_owner = || faults::not_owner(&self.ctx.applied_metadata(), self.key());
         if !self.may_consume() {
-            return Err(faults::not_owner(&self.ctx.applied_metadata(), self.key()));
+            return Err(not_owner());
         }
 
+        // The files of a copy that has moved or was deleted may vanish under a read.
+        let outcome = self.read_range(range).await;
+        let is_whole = outcome.as_ref().is_ok_and(|batch| batch.skipped == 0);
+        if !is_whole && self.is_closed() {
+            return Err(not_owner());
+        }
+        outcome.map_err(|error| faults::read_failed(&self.label(), &error))
+    }
+
+    /// Whether this opening of the partition has ended for good.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.leases.borrow().is_closed()
+    }
+
+    async fn read_range(&self, range: ReplayRange) -> Result<ReplayBatch, StorageError> {
         let mut from = range.from.max(self.log.start());
         if range.from_time > WallMs(0) {
-            let offset_at_time = self.log.offset_at(range.from_time).await;
-            from = from
-                .max(offset_at_time.map_err(|error| faults::read_failed(&self.label(), &error))?);
+            from = from.max(self.log.offset_at(range.from_time).await?);
         }
 
         let hwm = self.log.hwm();
@@ -244,20 +259,15 @@ impl Partition {
         }
 
         let records_in_range = usize::try_from(end.0 - from.0).unwrap_or(usize::MAX);
-        let read = self
-            .log
-            .read(
-                from,
-                range.max_records.min(records_in_range),
-                range.max_bytes,
-            )
-            .await
-            .map_err(|error| faults::read_failed(&self.label(), &error))?;
+        let max_records = range.max_records.min(records_in_range);
+        let read = pin!(self.log.read(from, max_records, range.max_bytes));
+        let read = failpoint::hold_read(read).await?;
 
+        batch.start = read.start;
         batch.next = read.next.min(end);
         // A read that passes gaps can find damage beyond the range.
         let expected_count = read.stored_within(OffsetRange {
-            from,
+            from: from.max(read.start).min(batch.next),
             to: batch.next,
         });
         batch.records = read.records;

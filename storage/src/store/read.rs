@@ -23,6 +23,8 @@ pub struct ReadBatch {
     pub records: Vec<(Offset, StoredRecord)>,
     /// The offset for the next read.
     pub next: Offset,
+    /// The log's start as the read met it. Only offsets below it were skipped as deleted.
+    pub start: Offset,
     /// The number of records below `next` that are damaged, missing or deleted.
     pub skipped: u64,
     /// Offsets below `next` whose records were acked and then removed by compaction, ascending.
@@ -124,7 +126,8 @@ impl Store {
         let mut batch = ReadBatch::default();
         let mut limits = {
             let state = self.state.borrow();
-            batch.next = from.max(state.meta.start());
+            batch.start = state.meta.start();
+            batch.next = from.max(batch.start);
             batch.skipped = batch.next.0 - from.0;
             ReadLimits {
                 on_error,
@@ -140,6 +143,17 @@ impl Store {
             }
             // Boxed, so that the future of a read from the cache stays small.
             Box::pin(self.serve_stored(&mut batch, &mut limits)).await?;
+
+            // A deletion may have overtaken the read. A gap inside a batch would look like damage,
+            // so the batch either ends before the deleted records or begins after them.
+            let start = self.state.borrow().meta.start();
+            if start > batch.next {
+                if batch.next > from.max(batch.start) {
+                    break;
+                }
+                batch.start = start;
+                skip_to(&mut batch, start);
+            }
         }
 
         if batch.skipped > 0 {

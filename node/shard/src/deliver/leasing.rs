@@ -11,8 +11,8 @@ use crate::partition::Partition;
 use crate::partition::read_failures::unreadable_partition_error;
 use crate::partition::scheduling::due_time_of_record;
 use narad_base::clock::{mono_ms, wall_ms};
-use narad_base::faults;
 use narad_base::messages::{DeliveredRecord, LeaseRef, LeaseRequest};
+use narad_base::{failpoint, faults};
 use narad_core::ids::{MonoMs, Offset, PartitionKey};
 use narad_core::leases::{LeaseTable, OffsetRange};
 use narad_core::meta::Topic;
@@ -20,6 +20,7 @@ use narad_core::reclaim::partition_log_was_created;
 use narad_storage::{ReadBatch, StorageError};
 use narad_wire::error::WireFault;
 use narad_wire::runtime::slices::give_way;
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -52,7 +53,8 @@ impl Drop for ReservedRuns<'_> {
 impl Partition {
     /// Skips offsets for which a read has found no record.
     pub(super) fn skip_missing_offsets(&self, read: &ReadBatch, from: Offset, to: Offset) {
-        if from >= to {
+        // A closed partition's files may have been deleted under the read.
+        if from >= to || self.is_closed() {
             return;
         }
         // Records that retention has deleted count as expired. Neither they nor acked ones count as
@@ -279,11 +281,15 @@ impl Partition {
         if lost {
             return self.log.read_skipping_bad_blocks(at, count, left).await;
         }
-        self.log.read_without_retry(at, count, left).await
+        failpoint::hold_read(pin!(self.log.read_without_retry(at, count, left))).await
     }
 
     /// Records a failed read, so that consumers get its error instead of an empty response.
     pub(super) fn set_consumer_read_error(&self, at: Offset, error: &StorageError) {
+        if self.is_closed() {
+            return;
+        }
+
         self.record_read_failure(at, error);
         let fault = unreadable_partition_error(faults::read_failed(&self.label(), error));
         self.delivery.set_consumer_error(at, fault);
@@ -309,8 +315,12 @@ impl Partition {
         is_unfinished.then(|| fault.clone())
     }
 
-    /// Records that a read at `at` has failed.
+    /// Records that a read at `at` has failed, unless the partition and its files have gone.
     pub(crate) fn record_read_failure(&self, at: Offset, error: &StorageError) {
+        if self.is_closed() {
+            return;
+        }
+
         self.ctx.metrics.failed_reads.inc();
         // The reconcile loop notes the failure for the node's readiness.
         self.signals.reconcile_queue.add(self.key());

@@ -373,7 +373,7 @@ impl Partition {
         };
 
         // The table and the window are looked up anew after each pause.
-        while !self.dedup.rule.get().is_until_done && !self.leases.borrow().is_closed() {
+        while !self.dedup.rule.get().is_until_done && !self.is_closed() {
             let before = self.dedup.memory_bytes();
             let is_short = !self.is_within_memory_budget(DELAY_AND_DEDUP_MEMORY_PERCENT);
             if let Some(table) = &mut *self.dedup.table.borrow_mut() {

@@ -135,7 +135,7 @@ impl Partition {
         }
         self.dedup.swept_at.set(done);
         for _ in 0..ids.div_ceil(DEDUP_STEP_IDS) {
-            if self.leases.borrow().is_closed() {
+            if self.is_closed() {
                 return;
             }
             self.sweep_some(DEDUP_STEP_IDS);
