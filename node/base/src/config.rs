@@ -110,8 +110,9 @@ pub struct StorageSettings {
     pub cache_bytes: Option<u64>,
     /// Most bytes of all ingress WALs of this node; `None`: 10 % of the disk.
     pub wal_cap_bytes: Option<u64>,
-    /// Bytes/s at which each shard scrubs sealed segments for corruption; 0: never.
-    pub scrub_bytes_per_s: u64,
+    /// Bytes/s at which each shard scrubs sealed segments for corruption; 0: never. Without it,
+    /// the shards share the default rate.
+    pub scrub_bytes_per_s: Option<u64>,
     /// Interval between the starts of two scrub rounds, in ms.
     pub scrub_every_ms: u64,
     /// The number of Raft log entries after which the log is compacted into a snapshot.

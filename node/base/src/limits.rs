@@ -117,7 +117,7 @@ pub const SALVAGE_GIVE_UP_MS: u64 = 60_000;
 /// Pause between attempts to send records salvaged from a removed node's disk, in ms.
 pub const SALVAGE_RETRY_PAUSE_MS: u64 = 500;
 
-/// Default rate for scrubbing sealed segments, in bytes/s a shard: a hundredth of what a disk does,
+/// Default rate for scrubbing sealed segments, in bytes/s a node: a hundredth of what a disk does,
 /// and a partition of 256 GiB in less than half a day.
 pub const SCRUB_BYTES_PER_S: u64 = 8 << 20;
 

@@ -128,6 +128,10 @@ pub(crate) const PAUSE_AFTER_CLOSING_FILES_MS: u64 = 5;
 pub(crate) const SCRUB_STARTUP_DELAY_MS: u64 = 60_000;
 /// Pause between the scrubs of two partitions, so that many small ones do not run in a burst.
 pub(crate) const SCRUB_PAUSE_MS: u64 = 20;
+/// The least time between two saves of the scrub's place, so that small segments cause few writes.
+pub(crate) const SCRUB_SAVE_INTERVAL_MS: u64 = 500;
+/// The file with the scrub's place holds four numbers.
+pub(crate) const SCRUB_PLACE_MAX_BYTES: u64 = 4_096;
 /// Interval at which a scrub checks that its partition is still open.
 pub(crate) const SCRUB_CANCEL_CHECK_MS: u64 = 1_000;
 /// How long closing the logs may take when the node stops: most of the default `stop_timeout_ms`.

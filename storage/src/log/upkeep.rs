@@ -111,15 +111,25 @@ impl Log {
         }
     }
 
-    /// Reads every sealed segment at no more than `bytes_per_s` and checks its digest. A corrupt
+    /// The segments that take no more appends, in offset order.
+    pub fn sealed_segments(&self) -> Vec<SegmentId> {
+        let state = self.0.state.borrow();
+        state.sealed().iter().map(|segment| segment.id).collect()
+    }
+
+    /// Reads sealed segments at no more than `bytes_per_s` and checks their digests. A corrupt
     /// segment gets new totals: its damaged records count as missing, and a move copies it as it
     /// is. The future may be dropped at any time.
     ///
     /// # Errors
     /// The disk's error; [`StorageError::Closed`] when the log has been closed or has stopped
     /// meanwhile.
-    pub async fn scrub(&self, bytes_per_s: u64) -> Result<ScrubReport, StorageError> {
-        self.0.scrub(bytes_per_s).await
+    pub async fn scrub(
+        &self,
+        sealed: &[SegmentId],
+        bytes_per_s: u64,
+    ) -> Result<ScrubReport, StorageError> {
+        self.0.scrub(sealed, bytes_per_s).await
     }
 
     /// Scrubs one segment at full speed, sealing it first if it is active. Known damage is reported

@@ -62,14 +62,14 @@ impl RateLimiter {
 }
 
 impl Store {
-    /// Reads every sealed segment once; see [`crate::Log::scrub`].
+    /// See [`crate::Log::scrub`].
     pub(crate) async fn scrub(
         self: &Rc<Self>,
+        sealed: &[SegmentId],
         bytes_per_s: u64,
     ) -> Result<ScrubReport, StorageError> {
-        let sealed: Vec<_> = self.state.borrow().sealed().iter().map(|s| s.id).collect();
         let mut report = self
-            .scrub_segments(&sealed, bytes_per_s, OnBadBlock::Fail)
+            .scrub_segments(sealed, bytes_per_s, OnBadBlock::Fail)
             .await?;
         report
             .damage
@@ -101,8 +101,12 @@ impl Store {
         };
 
         for id in sealed {
-            self.scrub_one(*id, on_bad_block, &mut limiter, &mut report)
-                .await?;
+            let outcome = self
+                .scrub_one(*id, on_bad_block, &mut limiter, &mut report)
+                .await;
+            if !self.is_gone(*id) {
+                outcome?;
+            }
         }
 
         self.ensure_open()?;
@@ -153,7 +157,7 @@ impl Store {
             }
         };
 
-        while scanner.fed() < known_totals.len {
+        while scanner.fed() < known_totals.len && !self.is_gone(id) {
             let position = scanner.fed();
             let page_start = position - position % PAGE_BYTES;
             let read_len = (known_totals.len - page_start).min(self.options.io_chunk_bytes as u64);

@@ -215,7 +215,13 @@ fn readers_miss_no_kept_record_while_their_segments_are_replaced() {
         };
         let scrub = async {
             while !is_over.get() {
-                assert_eq!(log.scrub(u64::MAX).await.unwrap().damage, []);
+                assert_eq!(
+                    log.scrub(&log.sealed_segments(), u64::MAX)
+                        .await
+                        .unwrap()
+                        .damage,
+                    []
+                );
             }
         };
 

@@ -140,7 +140,7 @@ async fn use_log(root: PathBuf, forged: bool, written: fn(u64, usize) -> Record)
         assert!(hidden || last.records.len() == 2, "{last:?} from {at:?}");
     }
 
-    let _ = log.scrub(u64::MAX).await;
+    let _ = log.scrub(&log.sealed_segments(), u64::MAX).await;
     let _ = log.retain(None, Some(4096)).await;
     let _ = log.close().await;
     true

@@ -52,7 +52,7 @@ async fn reopen_and_append(root: &Path, from: u64, to: u64) {
     expect_numbers(&log, 0..to, LEN).await;
     log.wait_idle().await;
     // The scrub checks the segments' digests against the files.
-    let report = log.scrub(u64::MAX).await.unwrap();
+    let report = log.scrub(&log.sealed_segments(), u64::MAX).await.unwrap();
     assert_eq!(report.changed, []);
 }
 

@@ -89,7 +89,14 @@ fn a_promoted_copy_verifies_and_its_whole_segments_equal_the_sources() {
 
             let (promoted, found) = Log::open(at, copy(2), &small()).await.unwrap();
             assert_eq!((found.damage.len(), found.cut), (0, None), "{at:?}");
-            assert_eq!(promoted.scrub(u64::MAX).await.unwrap().changed, []);
+            assert_eq!(
+                promoted
+                    .scrub(&promoted.sealed_segments(), u64::MAX)
+                    .await
+                    .unwrap()
+                    .changed,
+                []
+            );
             expect_numbers(&promoted, 0..hwm.0, RECORD_BYTES).await;
             assert_eq!(promoted.mark(WAL), WalSeq(hwm.0));
 

@@ -511,13 +511,13 @@ fn dump_and_verify_describe_the_files() {
 fn a_scrub_finds_corruption_and_updates_the_totals() {
     run("rec-scrub", |root| async move {
         let log = many_segments(&root, 300).await;
-        let clean = log.scrub(1 << 30).await.unwrap();
+        let clean = log.scrub(&log.sealed_segments(), 1 << 30).await.unwrap();
         assert_eq!((clean.changed.len(), clean.damage.len()), (0, 0));
         assert_eq!(clean.segments, log.stats().segments - 1);
 
         let bad = log.manifest().segments[1];
         patch(&log.segment_path(bad.id).unwrap(), 9000, &[0xdd; 8]);
-        let found = log.scrub(1 << 30).await.unwrap();
+        let found = log.scrub(&log.sealed_segments(), 1 << 30).await.unwrap();
         assert_eq!(
             (found.changed.as_slice(), found.damage.len()),
             (&[bad.id][..], 1),
@@ -531,7 +531,13 @@ fn a_scrub_finds_corruption_and_updates_the_totals() {
             now.digest,
             crc32c::crc32c(&bytes[..now.durable_len as usize])
         );
-        assert_eq!(log.scrub(1 << 30).await.unwrap().changed, []);
+        assert_eq!(
+            log.scrub(&log.sealed_segments(), 1 << 30)
+                .await
+                .unwrap()
+                .changed,
+            []
+        );
 
         log.close().await.unwrap();
         let (log, _) = Log::open(&root, copy(1), &options()).await.unwrap();

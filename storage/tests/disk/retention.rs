@@ -370,7 +370,8 @@ fn a_scrub_says_and_writes_nothing_about_a_log_that_was_closed() {
 
         // At this rate the scrub takes a second or more.
         let reading = log.clone();
-        let scrub = tasks::spawn(async move { reading.scrub(128 << 10).await });
+        let scrub =
+            tasks::spawn(async move { reading.scrub(&reading.sealed_segments(), 128 << 10).await });
         glommio::timer::sleep(Duration::from_millis(5)).await;
         log.close().await.unwrap();
 

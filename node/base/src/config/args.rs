@@ -193,7 +193,7 @@ serve_args! {
     #[arg(long, value_name = "BYTES", value_parser = parse_size, help_heading = "Storage", env = "NARAD_WAL_CAP_BYTES")]
     wal_cap_bytes: Option<u64>,
     /// Bytes/s at which each shard reads sealed segments again, to find corruption early; 0: never;
-    /// default: 8 MiB/s.
+    /// default: 8 MiB/s for all shards together.
     #[arg(long, value_name = "BYTES/S", value_parser = parse_byte_rate, help_heading = "Storage", env = "NARAD_SCRUB_BYTES_PER_S")]
     scrub_bytes_per_s: Option<u64>,
     /// Time between the starts of two scrub rounds; default: a day.

@@ -425,7 +425,7 @@ fn storage(args: &ServeArgs, problems: &mut ConfigProblemCollector) -> StorageSe
         segment_bytes: args.segment_bytes.unwrap_or(defaults::SEGMENT_BYTES),
         cache_bytes: args.cache_bytes,
         wal_cap_bytes: args.wal_cap_bytes,
-        scrub_bytes_per_s: args.scrub_bytes_per_s.unwrap_or(limits::SCRUB_BYTES_PER_S),
+        scrub_bytes_per_s: args.scrub_bytes_per_s,
         scrub_every_ms: args.scrub_every_ms.unwrap_or(limits::SCRUB_EVERY_MS),
         snapshot_entries: args
             .snapshot_entries

@@ -1,88 +1,195 @@
 //! The scrub: rereads sealed segments slowly, to find disk corruption before a move or a consumer
 //! does.
 //!
-//! Invariants: the scrub stays below the configured rate and reads one partition at a time; it
-//! does not keep a closed partition alive.
+//! A round over a large disk takes days, so each shard saves its place and resumes there after a
+//! restart. The place is only a hint: without it, the round begins anew.
+//!
+//! Invariants: the scrub stays below its rate; it does not keep a closed partition alive; neither
+//! an unreadable segment nor a growing log keeps a round from ending.
 
-use crate::limits::{SCRUB_CANCEL_CHECK_MS, SCRUB_PAUSE_MS, SCRUB_STARTUP_DELAY_MS};
+use crate::limits::{
+    SCRUB_CANCEL_CHECK_MS, SCRUB_PAUSE_MS, SCRUB_PLACE_MAX_BYTES, SCRUB_SAVE_INTERVAL_MS,
+    SCRUB_STARTUP_DELAY_MS,
+};
 use crate::partition::Partition;
 use crate::{Shard, sleep_ms};
-use futures::future::{Either, select};
-use narad_core::ids::CopyId;
+use futures::future::select;
+use narad_base::clock::mono_ms;
+use narad_base::limits::SCRUB_BYTES_PER_S;
+use narad_core::ids::{MonoMs, Offset, PartitionKey};
+use narad_core::manifest::SegmentId;
 use narad_storage::StorageError;
+use narad_wire::runtime::wakers::blocking;
+use nix::libc::{EMFILE, ENFILE, ENOMEM};
+use serde::{Deserialize, Serialize};
+use std::fs::{self, File};
+use std::io::{self, Read as _};
+use std::path::PathBuf;
 use std::pin::pin;
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use tokio::sync::Mutex;
+
+/// At the default rate the shards take turns, a segment each. With an equal part of the rate
+/// instead, a shard that holds most of the node's bytes would hardly advance.
+static NODE_TURN: Mutex<()> = Mutex::const_new(());
+
+/// What a round has still to read of a partition: the segments that begin in `from..to`.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct Place {
+    key: PartitionKey,
+    from: Offset,
+    to: Offset,
+}
+
+struct Scrubber {
+    shard: Rc<Shard>,
+    place_file: PathBuf,
+    saved_at: MonoMs,
+}
 
 /// Scrubs the open partitions one by one, in endless rounds.
 pub(crate) async fn run_segment_scrub_loop(shard: Rc<Shard>) {
-    let rate = shard.ctx.config.storage.scrub_bytes_per_s;
-    if rate == 0 {
+    let config = &shard.ctx.config;
+    if config.storage.scrub_bytes_per_s == Some(0) {
         return;
     }
-    let every_ms = shard.ctx.config.storage.scrub_every_ms;
+
+    let every_ms = config.storage.scrub_every_ms;
     sleep_ms(SCRUB_STARTUP_DELAY_MS.min(every_ms)).await;
+    // A round passes over logs that are not open, and would give up its place.
+    while !shard.upkeep.started.get() {
+        sleep_ms(SCRUB_CANCEL_CHECK_MS).await;
+    }
+
+    let mut scrubber = Scrubber {
+        place_file: config
+            .data_dir
+            .join(format!("shards/{}/scrub.json", shard.index)),
+        shard: shard.clone(),
+        saved_at: mono_ms(),
+    };
+    let mut resumed = scrubber.read_place().await;
     loop {
-        let began = Instant::now();
-        let mut done: Option<CopyId> = None;
-        while let Some(partition) = next(&shard, done) {
-            done = Some(partition.copy);
-            scrub_one(&shard, &partition, rate).await;
-            sleep_ms(SCRUB_PAUSE_MS).await;
-        }
-        let round = Duration::from_millis(every_ms);
-        glommio::timer::sleep(round.saturating_sub(began.elapsed())).await;
+        let next_round = mono_ms().plus_ms(every_ms);
+        scrubber.run_round(resumed.take()).await;
+        sleep_ms(next_round.since(mono_ms())).await;
     }
 }
 
-/// The next open partition after `done` that has sealed segments.
-fn next(shard: &Shard, done: Option<CopyId>) -> Option<Rc<Partition>> {
-    shard.next_open(done.map(|done| done.key), |open| {
-        open.log.stats().sealed > 0
-    })
+impl Scrubber {
+    async fn run_round(&mut self, resumed: Option<Place>) {
+        let mut next = resumed.or_else(|| self.place_after(None));
+        while let Some(place) = next {
+            self.scrub_partition(place).await;
+            sleep_ms(SCRUB_PAUSE_MS).await;
+            next = self.place_after(Some(place.key));
+        }
+
+        // A short round has saved no place.
+        let file = self.place_file.clone();
+        let _ = blocking(|| fs::remove_file(file)).await;
+    }
+
+    /// All of the next open partition that has sealed segments.
+    fn place_after(&self, done: Option<PartitionKey>) -> Option<Place> {
+        let partition = self
+            .shard
+            .next_open(done, |open| open.log.stats().sealed > 0)?;
+        Some(Place {
+            key: partition.key(),
+            from: Offset(0),
+            to: partition.log.end(),
+        })
+    }
+
+    async fn scrub_partition(&mut self, mut place: Place) {
+        let slot = self.shard.existing_partition_slot(place.key);
+        let Some(partition) = slot.and_then(|slot| slot.partition_if_open()) else {
+            return;
+        };
+        let mut segments = partition.log.sealed_segments();
+        segments.retain(|segment| (place.from..place.to).contains(&segment.base));
+
+        let scrubbing = async {
+            for segment in segments {
+                partition.scrub_segment(segment).await;
+                place.from = segment.base.plus(1);
+                self.save_place(place).await;
+            }
+        };
+        let until_closed = async {
+            while !partition.is_closed() {
+                sleep_ms(SCRUB_CANCEL_CHECK_MS).await;
+            }
+        };
+        // A scrub is safe to cancel at any point.
+        select(pin!(scrubbing), pin!(until_closed)).await;
+    }
+
+    async fn read_place(&self) -> Option<Place> {
+        let path = self.place_file.clone();
+        blocking(move || {
+            let file = File::open(&path).ok()?.take(SCRUB_PLACE_MAX_BYTES);
+let text = io::read_to_string(file).unwrap_or_default();
+let place = serde_json::from_str(&text);
+            if let Err(error) = &place {
+                tracing::warn!(file = %path.display(), %error, "the scrub's place is unreadable; it begins a new round");
+            }
+            place.ok()
+        })
+        .await
+    }
+
+    async fn save_place(&mut self, place: Place) {
+        if mono_ms().since(self.saved_at) < SCRUB_SAVE_INTERVAL_MS {
+            return;
+        }
+        self.saved_at = mono_ms();
+
+        let file = self.place_file.clone();
+        let bytes = serde_json::to_vec(&place).expect("a place has only numbers");
+        if let Err(error) = blocking(|| fs::write(file, bytes)).await {
+            tracing::debug!(%error, "the scrub's place is not saved");
+        }
+    }
 }
 
-/// Reads a partition's sealed segments to find damage, and gives up if the partition is closed.
-async fn scrub_one(shard: &Shard, partition: &Rc<Partition>, rate: u64) {
-    let until_closed = async {
-        while is_open(shard, partition) {
-            sleep_ms(SCRUB_CANCEL_CHECK_MS).await;
-        }
-    };
-    // A scrub is safe to cancel at any point.
-    let outcome = match select(pin!(partition.log.scrub(rate)), pin!(until_closed)).await {
-        Either::Left((outcome, _)) => outcome,
-        Either::Right(_) => return,
-    };
+impl Partition {
+    /// Reads one sealed segment, and reports its damage.
+    async fn scrub_segment(&self, segment: SegmentId) {
+        let (rate, _turn) = match self.ctx.config.storage.scrub_bytes_per_s {
+            Some(shard_rate) => (shard_rate, None),
+            None => (SCRUB_BYTES_PER_S, Some(NODE_TURN.lock().await)),
+        };
 
-    let metrics = &shard.ctx.metrics;
-    match outcome {
-        Ok(report) => {
-            metrics.scrubbed_bytes.inc_by(report.bytes);
-            if !report.changed.is_empty() {
-                metrics.decayed_segments.inc_by(report.changed.len() as u64);
-                tracing::error!(
-                    copy = %partition.copy,
-                    segments = report.changed.len(),
-                    damage = ?report.damage,
-                    "sealed segments are not what was written: the disk has lost records; run narad verify"
-                );
+        let metrics = &self.ctx.metrics;
+        match self.log.scrub(&[segment], rate).await {
+            Ok(report) => {
+                metrics.scrubbed_bytes.inc_by(report.bytes);
+                if !report.changed.is_empty() {
+                    metrics.decayed_segments.inc();
+                    tracing::error!(
+                        copy = %self.copy,
+                        damage = ?report.damage,
+                        "sealed segments are not what was written: the disk has lost records; run narad verify"
+                    );
+                }
+            }
+            // The log has stopped or was closed, so its files may be gone.
+            Err(_) if self.is_closed() || self.log.failed().is_some() => {}
+            Err(error) if is_shortage(&error) => {
+                tracing::warn!(copy = %self.copy, %error, "a segment is left to the next round of the scrub");
+            }
+            Err(error) => {
+                metrics.decayed_segments.inc();
+                tracing::error!(copy = %self.copy, %error, "a sealed segment cannot be read; run narad verify");
             }
         }
-        // The log has stopped or was closed, so its files may be gone.
-        Err(error)
-            if matches!(error, StorageError::Closed { .. }) || !is_open(shard, partition) =>
-        {
-            tracing::debug!(copy = %partition.copy, %error, "not read to its end: it was closed");
-        }
-        Err(error) => {
-            tracing::error!(copy = %partition.copy, %error, "sealed segments cannot be read");
-        }
     }
 }
 
-fn is_open(shard: &Shard, partition: &Rc<Partition>) -> bool {
-    let slot = shard.existing_partition_slot(partition.key());
-    slot.and_then(|slot| slot.partition_if_open())
-        .is_some_and(|open| Rc::ptr_eq(&open, partition))
+/// Whether the process lacked descriptors or memory, which says nothing about the disk.
+fn is_shortage(error: &StorageError) -> bool {
+    let code = error.os_error().and_then(io::Error::raw_os_error);
+    matches!(code, Some(EMFILE | ENFILE | ENOMEM))
 }
