@@ -19,11 +19,15 @@ use crate::limits::MAX_LIST_BYTES;
 use crate::removal;
 use narad_core::ids::{CopyId, Epoch, MoveId, Offset, PartitionIndex, PartitionKey, TopicId};
 use narad_core::manifest::{InstallMark, SegmentId};
+use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 pub(crate) const STAGED_FILE: &str = "staged.json";
 const PARTITIONS: &str = "partitions";
+const DELETING: &str = "deleting";
 const STAGING: &str = "staging";
 pub(crate) const ASIDE: &str = "aside";
 pub(crate) const DAMAGED: &str = "damaged";
@@ -32,6 +36,10 @@ pub(crate) const SALVAGE_FILE: &str = "salvage.json";
 pub(crate) const REROUTED_FILE: &str = "rerouted";
 pub(crate) const LIST_FILE: &str = "segments.list";
 pub(crate) const META_FILE: &str = "meta";
+
+/// Ends the names of what this process deletes, so that none is that of an interrupted deletion.
+static OWN_TRASH_SUFFIX: LazyLock<String> =
+    LazyLock::new(|| format!("-{:016x}", RandomState::new().hash_one(())));
 
 /// Directory of a real copy.
 pub fn partition_dir(root: &Path, copy: CopyId) -> PathBuf {
@@ -277,8 +285,7 @@ pub async fn delete_asides(root: &Path, key: PartitionKey) -> Result<(), Storage
     let prefix = format!("t{}-p{}-m", key.topic, key.partition);
     for name in disk::list_dir(&dir).await? {
         if name.starts_with(&prefix) {
-            let trash = root.join("deleting").join(format!("{ASIDE}-{name}"));
-            delete_via_trash(&dir.join(name), &trash).await?;
+            delete_via_trash(root, &dir.join(name)).await?;
         }
     }
     Ok(())
@@ -309,11 +316,7 @@ pub async fn delete_copy(root: &Path, copy: CopyId) -> Result<(), StorageError> 
     if !disk::exists(&path).await? {
         return Err(StorageError::NoSuchCopy { copy, path });
     }
-    let trash = root.join("deleting").join(format!(
-        "t{}-p{}-e{}",
-        copy.key.topic, copy.key.partition, copy.epoch
-    ));
-    delete_via_trash(&path, &trash).await?;
+    delete_via_trash(root, &path).await?;
     copy_index::remove(root, copy);
     Ok(())
 }
@@ -379,30 +382,34 @@ pub async fn delete_staging(
     if !disk::exists(&path).await? {
         return Ok(());
     }
-    let trash = root
-        .join("deleting")
-        .join(format!("t{}-p{}-m{move_id}", key.topic, key.partition));
-    delete_via_trash(&path, &trash).await
+    delete_via_trash(root, &path).await
 }
 
-async fn delete_via_trash(path: &Path, trash: &Path) -> Result<(), StorageError> {
-    if disk::exists(trash).await? {
-        removal::remove_tree(trash).await?;
-    }
-    if let Some(parent) = trash.parent() {
-        disk::create_dir(parent).await?;
-    }
-    disk::rename(path, trash).await?;
-    removal::remove_tree(trash).await
+async fn delete_via_trash(root: &Path, path: &Path) -> Result<(), StorageError> {
+    static DELETIONS: AtomicU64 = AtomicU64::new(0);
+    let number = DELETIONS.fetch_add(1, Ordering::Relaxed);
+    let name = path.file_name().unwrap_or_default().display();
+    let dir = root.join(DELETING);
+    let trash = dir.join(format!("{name}-{number}{}", *OWN_TRASH_SUFFIX));
+
+    disk::create_dir(&dir).await?;
+    disk::rename(path, &trash).await?;
+    removal::remove_tree(&trash).await
 }
 
-/// Finishes deletions that a crash has interrupted; call once at start.
+/// Finishes the deletions of earlier processes. New deletions may run meanwhile.
+///
+/// # Errors
+/// The disk's first error, after everything else has been tried.
 pub async fn finish_deletions(root: &Path) -> Result<(), StorageError> {
-    let dir = root.join("deleting");
+    let dir = root.join(DELETING);
+    let mut outcome = Ok(());
     for name in disk::list_dir(&dir).await? {
-        removal::remove_tree(&dir.join(name)).await?;
+        if !name.ends_with(&*OWN_TRASH_SUFFIX) {
+            outcome = outcome.and(removal::remove_tree(&dir.join(name)).await);
+        }
     }
-    Ok(())
+    outcome
 }
 
 #[cfg(test)]

@@ -189,6 +189,7 @@ async fn lead(
         Duration::from_millis(limits::STAGING_CLEANUP_INTERVAL_MS / sweep_speedup());
     let mut swept_at = Instant::now();
     let _rescues = cold::spawn(mover.clone().run_rescues());
+    let _deletions = cold::spawn(finish_deletions(mover.root.clone()));
 
     loop {
         if *stop.borrow_and_update() || stop.has_changed().is_err() {
@@ -232,6 +233,13 @@ async fn lead(
     Ok(())
 }
 
+/// Deleting a large copy takes minutes, so no move waits for this.
+async fn finish_deletions(root: PathBuf) {
+    if let Err(error) = layout::finish_deletions(&root).await {
+        tracing::warn!(%error, "an old copy is not deleted; tried again at the next start");
+    }
+}
+
 /// Waits for a new value. Pends forever once the sender is gone, because shutdown has its own
 /// channel.
 async fn next_value<T>(values: &mut watch::Receiver<T>) {
@@ -243,7 +251,6 @@ async fn next_value<T>(values: &mut watch::Receiver<T>) {
 /// Finds the partition copies on disk whose marker file shows that a move installed them and has
 /// not finished.
 async fn find_installed(root: &Path) -> Result<Vec<InstalledCopyAtStartup>, StorageError> {
-    layout::finish_deletions(root).await?;
     let mut out = Vec::new();
     for copy in layout::scan(root).await?.copies {
         let Some(mark) = copy.install else {

@@ -46,5 +46,5 @@ pub async fn keep_for_operator(root: &Path, found: &FoundStaging) -> Result<Path
 
 /// Durably deletes a rescued copy. One is deleted at a time.
 pub async fn delete_rescued(root: &Path, rescued: &FoundStaging) -> Result<(), StorageError> {
-    delete_via_trash(&rescued.path, &root.join("deleting").join(RESCUED)).await
+    delete_via_trash(root, &rescued.path).await
 }
