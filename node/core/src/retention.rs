@@ -160,6 +160,8 @@ pub const UNDELETABLE_ACKED_WARN_BYTES: u64 = 64 << 20;
 /// Deleting costs a new segment.
 const DELETE_BYTES: u64 = 8 << 20;
 const DELETE_WAIT_MS: u64 = 60_000;
+/// Acked records then stay for at most a quarter longer than their dedup window.
+const SEALS_PER_DEDUP_WINDOW: u64 = 4;
 
 /// The offset below which all records are acked and copied to every child topic.
 ///
@@ -178,6 +180,12 @@ pub fn deletable_end_offset(
 /// look.
 pub const fn should_delete_acked_now(bytes: u64, is_quiet: bool, waited_ms: u64) -> bool {
     is_quiet || bytes >= DELETE_BYTES || waited_ms >= DELETE_WAIT_MS
+}
+
+/// Whether an active segment is sealed although the dedup window keeps it. Sealing it at each look
+/// would leave thousands of tiny files. Never sealing it would let steady ids keep a whole segment.
+pub fn should_seal_within_dedup_window(since_last_seal_ms: Option<u64>, window_ms: u64) -> bool {
+    since_last_seal_ms.is_none_or(|waited_ms| waited_ms >= window_ms / SEALS_PER_DEDUP_WINDOW)
 }
 
 /// Estimates the bytes of the `acked` records among `records` that take `bytes` in total.

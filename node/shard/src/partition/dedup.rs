@@ -15,6 +15,7 @@ use crate::limits::{
 use crate::partition::Partition;
 use crate::sleep_ms;
 use futures::future::select;
+use narad_base::clock::mono_ms;
 use narad_base::faults;
 use narad_base::messages::{AppendFailure, AppendedOffsets};
 use narad_base::task;
@@ -23,8 +24,9 @@ use narad_core::dedup::{
     TimestampedIdHash,
 };
 use narad_core::defaults::DEDUP_WINDOW_MS;
-use narad_core::ids::{Offset, Origin, WallMs};
+use narad_core::ids::{MonoMs, Offset, Origin, WallMs};
 use narad_core::meta::PurgedDedupRange;
+use narad_core::retention::should_seal_within_dedup_window;
 use narad_storage::{Batch, Pin, RecordRef};
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::runtime::slices::give_way;
@@ -76,6 +78,8 @@ pub(crate) struct DedupState {
     gave_up: Cell<Option<WallMs>>,
     /// Notified when an append or a load of the dedup id table ends.
     changed: Notify,
+    /// When the log was last sealed for a deletion that the dedup window put off.
+    sealed_at: Cell<Option<MonoMs>>,
     /// The number of duplicates that were dropped.
     dropped: Cell<u64>,
 }
@@ -246,7 +250,7 @@ impl Partition {
         batch: &Batch,
     ) -> Result<(Vec<AssignedOffset>, AdmittedBatch), AppendFailure> {
         let reroutable = |fault| AppendFailure::reroutable(fault, batch.to_records());
-        let deadline = narad_base::clock::mono_ms().plus_ms(DEDUP_LOAD_WAIT_MS);
+        let deadline = mono_ms().plus_ms(DEDUP_LOAD_WAIT_MS);
 
         loop {
             let changed = self.dedup.changed.notified();
@@ -269,7 +273,7 @@ impl Partition {
                 .unwrap_or_default();
             let window_start = DedupTable::window_start(oldest_accepted, self.window_ms());
 
-            let left_ms = deadline.since(narad_base::clock::mono_ms());
+            let left_ms = deadline.since(mono_ms());
             if !self.knows_ids(rule, window_start) {
                 self.load_ids(window_start);
                 if rule.is_until_done && self.dedup.is_too_large.get() {
@@ -395,6 +399,28 @@ impl Partition {
         let mut recent = self.log.with_ids(since).into_iter();
         let first = recent.find(|run| !rule.forgets(Offset(run.to.0.saturating_sub(1)), since));
         first.map(|run| run.from)
+    }
+
+    /// How far acked records below `end` are worth deleting now. That reaches into the dedup window
+    /// only when it is time to seal the active segment.
+    pub(crate) fn limit_deletion_by_dedup(&self, end: Offset) -> Offset {
+        let waited_ms = self.dedup.sealed_at.get().map(|at| mono_ms().since(at));
+        if should_seal_within_dedup_window(waited_ms, self.window_ms()) {
+            return end;
+        }
+        self.dedup_window_start_offset()
+            .map_or(end, |kept| kept.min(end))
+    }
+
+    /// Seals the active segment if it has a record below `end`, since only sealed ones are deleted.
+    pub(crate) async fn seal_for_deletion(&self, end: Offset) {
+        if self
+            .dedup_window_start_offset()
+            .is_some_and(|kept| kept < end)
+        {
+            self.dedup.sealed_at.set(Some(mono_ms()));
+        }
+        self.log.seal_below(end).await;
     }
 
     /// Pins the segments with ids inside the dedup window, since the next owner rebuilds its id

@@ -76,8 +76,8 @@ impl Partition {
         // ones later.
         if may_delete && topic.settings.delete_acked && self.source.is_idle() {
             let end = self.deletable_end_offset(topic, self.log.frontier().min(hwm));
-            // Only sealed segments can be deleted.
-            self.log.seal_below(end).await;
+            let end = self.limit_deletion_by_dedup(end);
+            self.seal_for_deletion(end).await;
             self.delete_before(barrier, end).await?;
         }
 
@@ -165,6 +165,7 @@ pub(crate) async fn run_delete_acked_loop(shard: Rc<Shard>) {
                 let is_quiet = last_hwm == hwm;
                 let should_delete = topic.settings.delete_acked
                     && end > log.start()
+                    && partition.limit_deletion_by_dedup(end) > log.start()
                     && should_delete_acked_now(deletable_bytes, is_quiet, now.since(deleted_at));
                 let deleted_at = if should_delete { now } else { deleted_at };
                 last_checks.insert(partition.copy, (hwm, deleted_at));
