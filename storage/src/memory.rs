@@ -10,6 +10,7 @@ use nix::sys::mman::{MmapAdvise, madvise};
 use std::alloc::{GlobalAlloc, Layout};
 use std::ffi::{c_long, c_void};
 use std::ptr::NonNull;
+use std::sync::atomic::{AtomicI64, Ordering};
 
 /// mimalloc, with huge pages only from [`HUGE_PAGES_FROM_BYTES`] on, the size of an executor's
 /// registered copy buffers. Elsewhere a client's call would be the first to touch a huge page, and
@@ -21,6 +22,7 @@ pub struct Allocator;
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         narad_hooks::counts::add(|counts| &mut counts.allocations);
+        count_live(1, layout.size() as i64);
         if layout.size() >= HUGE_PAGES_FROM_BYTES {
             return on_huge_pages(layout);
         }
@@ -34,21 +36,44 @@ unsafe impl GlobalAlloc for Allocator {
     }
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        count_live(-1, -(layout.size() as i64));
         // SAFETY: as above; every block came from `MiMalloc`.
         unsafe { MiMalloc.dealloc(block, layout) }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         narad_hooks::counts::add(|counts| &mut counts.allocations);
+        count_live(1, layout.size() as i64);
         // SAFETY: as above.
         unsafe { MiMalloc.alloc_zeroed(layout) }
     }
 
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         narad_hooks::counts::add(|counts| &mut counts.allocations);
+        count_live(0, size as i64 - layout.size() as i64);
         // SAFETY: as above.
         unsafe { MiMalloc.realloc(block, layout, size) }
     }
+}
+
+static LIVE_BLOCKS: AtomicI64 = AtomicI64::new(0);
+static LIVE_BYTES: AtomicI64 = AtomicI64::new(0);
+
+/// A release build does not count, because all threads would contend for the counters.
+#[inline(always)]
+fn count_live(blocks: i64, bytes: i64) {
+    if cfg!(debug_assertions) {
+        LIVE_BLOCKS.fetch_add(blocks, Ordering::Relaxed);
+        LIVE_BYTES.fetch_add(bytes, Ordering::Relaxed);
+    }
+}
+
+/// The blocks that a debug build has allocated and not freed, and their bytes.
+pub fn live_blocks_and_bytes() -> (i64, i64) {
+    (
+        LIVE_BLOCKS.load(Ordering::Relaxed),
+        LIVE_BYTES.load(Ordering::Relaxed),
+    )
 }
 
 /// Allocates whole huge pages; falls back to small pages if the system refuses.

@@ -124,3 +124,13 @@ fn are_reads_held() -> bool {
         LazyLock::new(|| std::env::var_os("NARAD_HOLD_READS").map(PathBuf::from));
     FILE.as_ref().is_some_and(|file| file.exists())
 }
+
+/// Further metrics for a test that looks for leaks: `NARAD_SHOW=allocations`.
+pub(crate) fn live_allocation_samples() -> String {
+    if !wanted("NARAD_SHOW", Some("allocations")) {
+        return String::new();
+    }
+
+    let (blocks, bytes) = narad_storage::memory::live_blocks_and_bytes();
+    format!("live_blocks {blocks}\nlive_bytes {bytes}\n")
+}

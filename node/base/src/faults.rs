@@ -19,6 +19,10 @@ use narad_text::units;
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use std::path::Path;
 
+/// Trimming frees nothing behind an unfinished job, and retention deletes unfinished jobs too.
+const FULL_DISK_HINT: &str = "free disk space or add a node; narad topic alter TOPIC --delete-acked \
+                              frees all finished jobs, also those behind an unfinished one";
+
 /// Fails if a name in a request exceeds the length limit.
 pub fn check_name_length(name: &str) -> Result<(), WireFault> {
     if name.len() > NAME_MAX_BYTES {
@@ -265,7 +269,7 @@ pub fn append_failed(partition: &PartitionLabel, error: &AppendError) -> WireFau
             ErrorCode::DiskFull,
             format!("no room for partition {partition}: its owner's disk is full"),
         )
-        .hint("free disk space, lower the retention, or add a node")
+        .hint(FULL_DISK_HINT)
         .retry_after_ms(1_000),
         AppendError::Busy { .. } => WireFault::new(
             ErrorCode::Busy,
@@ -320,10 +324,7 @@ pub fn wal_append_failed(error: &AppendError, data_dir: &Path) -> WireFault {
             match DiskSpace::of(data_dir).ok().and_then(warning_if_disk_full) {
                 Some(warning) => {
                     cause = warning;
-                    (
-                        ErrorCode::DiskFull,
-                        "free disk space, lower the retention, or add a node",
-                    )
+                    (ErrorCode::DiskFull, FULL_DISK_HINT)
                 }
                 None => {
                     cause = "it is at its cap, with records that their owners have not taken yet"

@@ -316,7 +316,7 @@ impl Metrics {
 
     /// Renders all metrics in the OpenMetrics text format.
     pub fn render(&self) -> String {
-        let mut text = String::new();
+        let mut text = crate::failpoint::live_allocation_samples();
         prometheus_client::encoding::text::encode(&mut text, &self.registry)
             .expect("writing to a string succeeds");
         text

@@ -308,7 +308,7 @@ fn notes(member: &FullMemberView) -> String {
     let older =
         (!features.is_empty()).then(|| format!("{id} holds back until it is upgraded: {features}"));
     let full = member.is_disk_full().then(|| {
-        format!("{id} refuses records that need new space, because its disk is full: free space there, as with narad topic trim")
+        format!("{id} refuses records that need new space, because its disk is full: free space there, as with narad topic alter TOPIC --delete-acked")
     });
     let hung = member.disk_hung.then(|| {
         format!("{id} refuses produce and gets no partitions, because its disk hangs: it goes on by itself when the disk does")

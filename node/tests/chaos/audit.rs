@@ -52,7 +52,7 @@ fn known(path: &[&str]) -> bool {
             "meta" | "segments.list" | "acked" | "staged.json" | "deliveries.0" | "deliveries.1",
         ]
         | ["partitions", _, "salvage.json"]
-        | ["shards", _, "wal"]
+        | ["shards", _, "wal" | "scrub.json"]
         | [
             "shards",
             _,

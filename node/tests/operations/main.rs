@@ -19,6 +19,7 @@ mod recovery;
 mod releases;
 mod security;
 mod surface;
+mod uptime;
 
 use futures::future::{Either, select};
 use narad_launch::http;

@@ -8,9 +8,10 @@ pub(crate) mod details;
 pub(crate) mod failures;
 mod ingress_wal;
 pub(crate) mod jobs;
+mod rerouted;
 pub(crate) mod users;
 
-use crate::releases::{V0_3, V0_9, V0_12, V0_16, V0_17, printed};
+use crate::releases::{V0_3, V0_9, V0_12, V0_16, V0_17, V0_18, printed};
 use crate::support::{Cluster, Node, founders, wait_for};
 use crate::{json, numbered, ok, produce, wait_consumed};
 use compacted::OldJobs;
@@ -181,8 +182,17 @@ fn reasons_and_a_rate_go_on_from_the_directory_and_the_backup_of_release_0_16() 
 
 #[test]
 fn a_stack_trace_is_found_in_the_directory_and_the_backup_of_release_0_17() {
-    write_if_asked(V0_17, fill_0_17);
-    go_on_from(V0_17, |node| {
+    go_on_with_details(V0_17);
+}
+
+#[test]
+fn all_jobs_go_on_from_the_directory_and_the_backup_of_release_0_18() {
+    go_on_with_details(V0_18);
+}
+
+fn go_on_with_details(commit: &str) {
+    write_if_asked(commit, fill_0_17);
+    go_on_from(commit, |node| {
         jobs::gather(node, &failures::TOPICS, "n1");
         failures::go_on(node);
         jobs::gather(node, &[details::TOPIC], "n1");

@@ -18,6 +18,7 @@ mod freeze_cost;
 mod full_disk;
 mod fuzz;
 mod fuzz_dirs;
+mod indexes;
 mod integrity;
 mod journal;
 mod large;

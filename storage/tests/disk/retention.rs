@@ -265,7 +265,8 @@ async fn lengths_while<T>(
     let mut work = pin!(work);
     let done = poll_fn(|cx| {
         let polled = work.as_mut().poll(cx);
-        for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
+        let list = |dir: &std::path::Path| std::fs::read_dir(dir).into_iter().flatten().flatten();
+        for entry in list(dir).flat_map(|entry| list(&entry.path()).chain([entry])) {
             let len = entry.metadata().map_or(0, |meta| meta.len());
             if wanted(entry.file_name().to_str().unwrap()) && lengths.last() != Some(&len) {
                 lengths.push(len);
@@ -348,7 +349,7 @@ fn a_deleted_copy_gives_its_space_back_in_steps() {
         let first = segment_files(log.dir()).remove(0);
         let name = first.file_name().unwrap().to_str().unwrap().to_owned();
         log.close().await.unwrap();
-        let trash = root.join("deleting").join("t7-p3-e1");
+        let trash = root.join("deleting");
         let work = narad_storage::layout::delete_copy(&root, copy(1));
         let (lengths, done) = lengths_while(&trash, |file| file == name, work).await;
         done.unwrap();
@@ -356,7 +357,22 @@ fn a_deleted_copy_gives_its_space_back_in_steps() {
             lengths.len() >= 3 && lengths.is_sorted_by(|a, b| a > b),
             "{lengths:?}"
         );
-        assert!(!trash.exists());
+        assert_eq!(trash.read_dir().unwrap().count(), 0);
+    });
+}
+
+#[test]
+fn an_interrupted_deletion_ends_beside_a_new_one_of_the_same_copy() {
+    run("delete-twice", |root| async move {
+        let log = large(&root).await;
+        log.clone().close().await.unwrap();
+        let trash = root.join("deleting");
+        copy_tree(log.dir(), &trash.join("t7-p3-e1"));
+
+        let old = narad_storage::layout::finish_deletions(&root);
+        let new = narad_storage::layout::delete_copy(&root, copy(1));
+        futures::try_join!(old, new).unwrap();
+        assert_eq!(trash.read_dir().unwrap().count(), 0);
     });
 }
 

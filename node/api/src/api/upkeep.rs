@@ -104,7 +104,7 @@ impl Api {
             .collect();
 
         let mut advice = format!(
-            "; narad topic trim TOPIC frees acknowledged records (largest on {}: {})",
+            "; narad topic trim TOPIC frees those at the front once (largest on {}: {})",
             self.ctx().id,
             if largest.is_empty() {
                 "none".into()

@@ -226,7 +226,7 @@ impl Shard {
         };
 
         for partition in listing::still_served(partitions) {
-            outcome.partitions.push(partition.key().partition);
+            outcome.partitions.insert(partition.key().partition);
             let now = mono_ms();
             partition.expire_leases(now);
             for job in partition.leases.borrow().list_leased_jobs(Offset(0), now) {

@@ -107,7 +107,7 @@ impl Shard {
 
     /// Whether the shard has tried to open every owned log since startup, and has read each as far
     /// as a first delivery needs. Once true it stays true, even when more partitions arrive.
-    fn has_finished_startup(&self) -> bool {
+    pub(super) fn has_finished_startup(&self) -> bool {
         if !self.upkeep.started.get() && *self.ctx.confirmed.borrow() {
             let state = self.ctx.applied_metadata();
             let tried = |slot: Rc<PartitionSlot>| match &*slot.state.borrow() {

@@ -28,7 +28,7 @@ pub(super) async fn list_jobs(
 
     for partition in still_served(partitions) {
         let index = partition.key().partition;
-        outcome.partitions.push(index);
+        outcome.partitions.insert(index);
         let left = max.min(LISTED_JOBS_MAX + 1) - outcome.jobs.len();
         if (from.0..=last).contains(&index) {
             let first = if index == from.0 { from.1 } else { Offset(0) };
@@ -51,7 +51,7 @@ pub(super) async fn list_newest_jobs(
 
     for partition in still_served(partitions) {
         let index = partition.key().partition;
-        outcome.partitions.push(index);
+        outcome.partitions.insert(index);
         if let Some((_, end)) = below.iter().find(|place| place.0 == index) {
             let max = max_each.min(LISTED_JOBS_MAX - outcome.jobs.len());
             partition.list_newest_jobs(state, *end, max, &mut outcome);

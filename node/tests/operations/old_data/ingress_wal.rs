@@ -15,7 +15,7 @@ fn entry_and_owner() -> Cluster {
     crate::voter_and_learner("saved-wal")
 }
 
-fn back_up_and_stop(cluster: &mut Cluster, id: &str) {
+pub(super) fn back_up_and_stop(cluster: &mut Cluster, id: &str) {
     let backup = cluster.dir.join("backup");
     let node = cluster.node(id);
     printed(own_command(node, &format!("backup --node {id}")).arg(backup));
@@ -47,8 +47,22 @@ fn write_archive() {
     wait_metric(&cluster.nodes[0], "narad_undispatched_records 4");
     back_up_and_stop(&mut cluster, "n1");
 
+    pack(&cluster, ARCHIVE);
+}
+
+pub(super) fn pack(cluster: &Cluster, archive: &str) {
     std::fs::write(cluster.dir.join(NOTES), now_ms().to_string()).unwrap();
-    tar("-czf", ARCHIVE, &cluster.dir, &["--exclude=./n?.log", "."]);
+    tar("-czf", archive, &cluster.dir, &["--exclude=./n?.log", "."]);
+}
+
+pub(super) fn unpack(cluster: &mut Cluster, archive: &str, from_backup: bool) {
+    tar("-xzf", archive, &cluster.dir, &[]);
+    let notes = std::fs::read_to_string(cluster.dir.join(NOTES)).unwrap();
+    let written_ms: i64 = notes.parse().unwrap();
+    for node in &mut cluster.nodes {
+        restore(node, from_backup);
+        set_clock(node, written_ms + HOUR_MS);
+    }
 }
 
 #[test]
@@ -59,13 +73,7 @@ fn they_reach_their_owner_once_from_the_directory_and_the_backup() {
 
     for from_backup in [false, true] {
         let mut cluster = entry_and_owner();
-        tar("-xzf", ARCHIVE, &cluster.dir, &[]);
-        let notes = std::fs::read_to_string(cluster.dir.join(NOTES)).unwrap();
-        let written_ms: i64 = notes.parse().unwrap();
-        for node in &mut cluster.nodes {
-            restore(node, from_backup);
-            set_clock(node, written_ms + HOUR_MS);
-        }
+        unpack(&mut cluster, ARCHIVE, from_backup);
 
         cluster.nodes[0].start_ready();
         wait_metric(&cluster.nodes[0], "narad_undispatched_records 4");

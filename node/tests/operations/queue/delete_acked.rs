@@ -110,6 +110,32 @@ fn records_stay_for_a_consumer_and_for_a_child_and_a_feeding_topic_has_no_backlo
 }
 
 #[test]
+fn a_dedup_window_keeps_few_segments_and_lets_them_go_at_its_end() {
+    let mut cluster = sweeping_founders("space-dedup", 1);
+    let server = with_topic(&mut cluster);
+    run(&server, "topic alter t --delete-acked --dedup-window 24h");
+    run(
+        &server,
+        "topic create witness --partitions 1 --delete-acked",
+    );
+
+    for id in 0..5 {
+        run(
+            &server,
+            &format!("produce t --count 1 --size 1 --dedup-id {id}"),
+        );
+        run(&server, "consume t --follow --count 1");
+        wait_round(&server);
+    }
+    wait_for("one sealed segment and the active one are left", || {
+        (crate::uptime::segment_files(&cluster.nodes[0]).len() == 2).then_some(())
+    });
+
+    run(&server, "topic alter t --dedup-window 1s");
+    wait_start(&server, 5);
+}
+
+#[test]
 fn an_owner_without_a_leader_deletes_nothing() {
     let mut cluster = sweeping_founders("space-cut-off", 3);
     let server = with_topic(&mut cluster);
@@ -186,7 +212,10 @@ fn the_record_that_keeps_a_disk_full_is_named_and_compaction_frees_the_disk_as_r
         let (_, told) = node.send("POST", "/v1/topics/t/produce", "", &value)?;
         told.contains("diskFull").then_some(told)
     });
-    says(&told, &["the unfinished record 0 of t/0 keeps"]);
+    says(
+        &told,
+        &["the unfinished record 0 of t/0 keeps", "--delete-acked"],
+    );
 
     says(
         &run(&server, "topic describe t"),
