@@ -62,6 +62,15 @@ impl Cursor {
         }
     }
 
+    /// The cursor with its stream ended, so that no child takes its next records for duplicates.
+    #[must_use]
+    pub const fn without_stream(self) -> Self {
+        Self {
+            stream_end: self.next,
+            ..self
+        }
+    }
+
     /// The cursor to use for the next batch, which must end by `stream_end`. `own` is the stream id
     /// drawn when the log was opened.
     #[must_use]

@@ -5,6 +5,7 @@
 //! a run is a setup and a list of actions.
 
 pub mod action;
+pub mod backups;
 pub mod barrier;
 pub mod bound;
 pub mod bytes;

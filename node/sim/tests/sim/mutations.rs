@@ -117,6 +117,22 @@ fn a_source_that_went_back_in_time_loses_no_staged_or_new_record() {
 }
 
 #[test]
+fn a_backup_has_every_earlier_job_and_each_of_its_rules_is_needed() {
+    use narad_sim::backups::{Mutation, check};
+    let mutations = [
+        Mutation::PinnedWalIsCleaned,
+        Mutation::WalIsCutWithLogs,
+        Mutation::LogIsCutEarly,
+        Mutation::NewLogIsNotPinned,
+        Mutation::LostPinIsIgnored,
+        Mutation::DetourKeepsStream,
+        Mutation::DisconnectionIsIgnored,
+        Mutation::BeginsBeforeSalvage,
+    ];
+    holds_only_with_each_rule("backups", check, &mutations.map(|off| (off, "lost:")));
+}
+
+#[test]
 fn a_forgotten_disk_hands_over_exactly_what_the_cluster_lacks() {
     use narad_sim::salvaging::{Mutation, check};
     let mutations = [
