@@ -177,7 +177,7 @@ interface Node {
 
   backup @37 (dir :Text) -> (backup :Backup, error :Common.Error);
   # Begins a backup of this very node in dir/ID on its machine, and saves its consumers' positions. Until the
-  # capability is released no partition leaves the node and retention deletes nothing. busy while a move runs.
+  # capability is released no partition leaves the node, and a log deletes nothing until it is copied. busy while a move runs.
 
   previewRemoval @38 (name :Text, detach :Bool) -> (touches :List(Touch), error :Common.Error);
   # What deleteTopic, or with detach detachChild, would touch. Nothing is changed. It is refused where those would be.
@@ -309,8 +309,12 @@ struct Touch {
 
 interface Backup {
   finish @0 () -> (records :UInt64, bytes :UInt64, damaged :List(Text), error :Common.Error, warning :Text);
-  # Cuts every log at its durable end, copies and verifies. For a cluster, call it after all nodes have begun.
-  # warning: why the directory may not last.
+  # Cuts the ingress WALs, copies and verifies. For a cluster, call it after all nodes have answered cutLogs. Without that
+  # call it cuts the logs too, and a cluster's backup may lack records. warning: says so, or why the directory may not last.
+
+  cutLogs @1 (wholeCluster :Bool) -> (error :Common.Error);
+  # Cuts every partition's log at its durable end. For a cluster, call it after all nodes have begun, and with wholeCluster,
+  # so that finish fails if a partition has moved between any two nodes. Since 0.19.0.
 }
 
 struct User {

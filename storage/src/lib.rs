@@ -11,6 +11,7 @@
 narad_hooks::runtime_hooks!();
 
 pub mod access;
+pub mod backup;
 pub mod error;
 pub mod fault;
 mod files;

@@ -3,6 +3,7 @@
 //! Invariants: an acked append is durable, and visible unless a fence hides it. The manifest
 //! describes only durable bytes.
 
+use crate::backup::BackupPin;
 use crate::disk;
 use crate::error::{AppendError, StorageError};
 use crate::format::batch::Batch;
@@ -30,6 +31,7 @@ mod leases;
 mod salvage;
 mod upkeep;
 
+pub use crate::store::pins::Pin;
 pub use leases::Saved;
 pub use salvage::{SalvageBatch, SalvageReader};
 
@@ -407,11 +409,12 @@ impl Log {
     /// Keeps retention and compaction from deleting records at or above `from` while the pin lives.
     #[must_use]
     pub fn pin(&self, from: Offset) -> Pin {
-        self.0.state.borrow_mut().pins.add(from);
-        Pin {
-            store: self.0.clone(),
-            from,
-        }
+        Pin::new(&self.0, from)
+    }
+
+    /// Pins all records for a backup.
+    pub fn pin_for_backup(&self) -> BackupPin {
+        BackupPin::new(&self.0)
     }
 
     /// Sets whether the last durable bytes stay in memory, for [`Self::tail_after`].
@@ -492,18 +495,5 @@ impl Log {
     /// The disk's error; the next open recovers.
     pub async fn close(self) -> Result<(), StorageError> {
         self.0.close().await
-    }
-}
-
-/// Keeps retention away from records at or above an offset.
-#[derive(Debug)]
-pub struct Pin {
-    store: Rc<Store>,
-    from: Offset,
-}
-
-impl Drop for Pin {
-    fn drop(&mut self) {
-        self.store.state.borrow_mut().pins.remove(self.from);
     }
 }

@@ -11,6 +11,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
+pub mod backup;
 pub mod commands;
 mod requests;
 mod shard;
@@ -19,10 +20,10 @@ pub use requests::{
     MoveStepRequest, ShardAdminRequest, ShardAppendRequest, ShardConsumerRequest, ShardRequest,
 };
 pub use shard::{
-    AppendFailure, AppendedOffsets, BackupLogPin, CopySessionInfo, DeliveredRecord,
-    FrozenLogSnapshot, LeaseRef, LeaseRequest, LocalPartitionCopyState, PartitionCounters,
-    PartitionSize, PartitionStat, ReplayBatch, ReplayRange, SegmentDamageReport, SegmentFileList,
-    Settle, SettleAction, ShardHealth, ShardHeartbeatSummary, TopicStats, WalSequencedBatch,
+    AppendFailure, AppendedOffsets, CopySessionInfo, DeliveredRecord, FrozenLogSnapshot, LeaseRef,
+    LeaseRequest, LocalPartitionCopyState, PartitionCounters, PartitionSize, PartitionStat,
+    ReplayBatch, ReplayRange, SegmentDamageReport, Settle, SettleAction, ShardHealth,
+    ShardHeartbeatSummary, TopicStats, WalSequencedBatch,
 };
 
 /// The channel for a request's response.

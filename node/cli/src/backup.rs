@@ -6,13 +6,15 @@ use crate::terminal::output::{ProgressDisplay, print_result, render_table, table
 use futures::future::join_all;
 use narad_text::units;
 use narad_text::user_input::tilde_path_parser;
-use narad_wire::client::Backup;
-use narad_wire::client::MemberView;
+use narad_wire::client::{Backup, BackupView, MemberView};
 use narad_wire::error::{ErrorCode, WireError};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
+
+const OLD_NODE_WARNING: &str = "this node is older than 0.19.0, so the backup may lack jobs that were on \
+    their way between nodes; upgrade it, and take a new backup";
 
 /// `narad backup`.
 #[derive(Debug, clap::Args)]
@@ -61,14 +63,15 @@ async fn begin<'a>(
     .collect()
 }
 
-pub(super) async fn run_backup_command(session: &CliSession, args: BackupArgs) -> CliResult {
-    let dir = std::path::absolute(&args.dir)?.display().to_string();
+/// A node cannot begin while it is busy, as with a move, so all are asked again for up to `--wait`.
+async fn begin_when_ready(
+    session: &CliSession,
+    args: &BackupArgs,
+    dir: &str,
+    progress: &ProgressDisplay,
+) -> Result<(Vec<MemberView>, Vec<Backup>), CliError> {
     let began = Instant::now();
-    let progress = ProgressDisplay::new(session.json);
-
-    // A node cannot begin while it is busy, as with a move, so all are asked again for up to
-    // --wait.
-    let (members, backups) = loop {
+    loop {
         let mut members = session.members().await?.members;
         members.retain(|member| args.node.as_ref().is_none_or(|id| *id == member.id));
         if members.is_empty() {
@@ -79,10 +82,12 @@ pub(super) async fn run_backup_command(session: &CliSession, args: BackupArgs) -
             ));
         }
 
-        match begin(session, &members, &dir).await {
+        match begin(session, &members, dir).await {
             Err((member, error))
-                if matches!(error.code(), Some(ErrorCode::Busy | ErrorCode::Unavailable))
-                    && began.elapsed() < args.wait =>
+                if matches!(
+                    error.code(),
+                    Some(ErrorCode::Busy | ErrorCode::Unavailable | ErrorCode::NotLeader)
+                ) && began.elapsed() < args.wait =>
             {
                 progress.set_message(format!(
                     "waiting: {}",
@@ -91,18 +96,66 @@ pub(super) async fn run_backup_command(session: &CliSession, args: BackupArgs) -
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
             Err((member, error)) => return Err(failed_at(member, error)),
-            Ok(backups) => break (members, backups),
+            // A node that has joined meanwhile may have got a partition before moves were blocked.
+            Ok(_) if args.node.is_none() && has_new_member(session, &members).await? => {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+            Ok(backups) => return Ok((members, backups)),
         }
-    };
+    }
+}
+
+async fn has_new_member(session: &CliSession, known: &[MemberView]) -> Result<bool, WireError> {
+    let members = session.members().await?.members;
+    Ok(members
+        .iter()
+        .any(|member| known.iter().all(|other| other.id != member.id)))
+}
+
+/// Takes the second and the third step on all nodes.
+async fn finish(
+    session: &CliSession,
+    members: &[MemberView],
+    backups: Vec<Backup>,
+    is_whole_cluster: bool,
+) -> Result<Vec<BackupView>, CliError> {
+    let nodes = members.iter().zip(&backups);
+    let cuts = nodes.clone().map(async |(member, backup)| {
+        match session.cut_backup_logs(backup, is_whole_cluster).await {
+            Ok(()) => Ok(None),
+            Err(error) if error.code() == Some(ErrorCode::Unsupported) => {
+                Ok(Some(OLD_NODE_WARNING))
+            }
+            Err(error) => Err(failed_at(member, error)),
+        }
+    });
+    let warnings: Result<Vec<_>, _> = join_all(cuts).await.into_iter().collect();
+
+    let copies = nodes
+        .zip(warnings?)
+        .map(async |((member, backup), warning)| {
+            let finished = session.finish_backup(backup).await;
+            let mut view = finished.map_err(|error| failed_at(member, error))?;
+
+            let own_warning = Some(view.warning.as_str()).filter(|text| !text.is_empty());
+            view.warning = Vec::from_iter(warning.into_iter().chain(own_warning)).join("; ");
+            Ok(view)
+        });
+    join_all(copies).await.into_iter().collect()
+}
+
+pub(super) async fn run_backup_command(session: &CliSession, args: BackupArgs) -> CliResult {
+    let dir = std::path::absolute(&args.dir)?.display().to_string();
+    let progress = ProgressDisplay::new(session.json);
+    let (members, backups) = begin_when_ready(session, &args, &dir, &progress).await?;
 
     progress.set_message("copying and verifying");
-    let outcomes = join_all(backups.iter().map(|backup| session.finish_backup(backup))).await;
-    drop((progress, backups));
+    let views = finish(session, &members, backups, args.node.is_none()).await?;
+    drop(progress);
 
     let mut rows = table_with_headers(&["node", "directory", ">records", ">size"]);
     let mut nodes = BTreeMap::new();
-    for (member, view) in members.iter().zip(outcomes) {
-        let view = view.map_err(|error| failed_at(member, error))?;
+    for (member, view) in members.iter().zip(views) {
         if !view.warning.is_empty() {
             stderr_line!("narad: warning: {}: {}", member.id, view.warning);
         }

@@ -167,6 +167,7 @@ impl Shard {
                 // is stale from now on.
                 self.logs.installed.borrow_mut().remove(&copy);
 
+                self.pin_new_log_for_backups(&partition);
                 self.ctx.metrics.open_partitions.inc();
                 partition.publish_readiness();
                 partition.signals.topic.changes.notify_waiters();

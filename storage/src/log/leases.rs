@@ -57,7 +57,7 @@ impl Log {
         let state = self.0.state.borrow();
         table.track_changes_for(LeaseUpdateReceiver::Journal);
         let is_saved = |journal: crate::store::journal::Journal| {
-            journal.whole_at.is_some() && !journal.is_due_for_compaction(false)
+            journal.whole_at.is_some() && !journal.is_due_for_compaction()
         };
         if !state.journal.map_or(is_new, is_saved) {
             table.start_full_sync(LeaseUpdateReceiver::Journal);
@@ -84,8 +84,7 @@ impl Log {
         self.0.state.borrow_mut().acked = AckedRanges::of_table(&table);
     }
 
-    /// Makes the table's next update and the meta file durable. While the journal is `pinned`, its
-    /// files are only appended to, so that they can be copied. A save that is cancelled loses its
+    /// Makes the table's next update and the meta file durable. A save that is cancelled loses its
     /// update.
     ///
     /// # Errors
@@ -93,11 +92,9 @@ impl Log {
     pub async fn save_leases(
         &self,
         table: &RefCell<LeaseTable>,
-        pinned: bool,
         clock: impl Fn() -> (MonoMs, WallMs),
     ) -> Result<Saved, StorageError> {
-        self.save_leases_with(table, pinned, clock, Flush::Own)
-            .await
+        self.save_leases_with(table, clock, Flush::Own).await
     }
 
     /// As [`Self::save_leases`]. Logs that are saved at the same time ask for [`Flush::Shared`].
@@ -107,7 +104,6 @@ impl Log {
     pub async fn save_leases_with(
         &self,
         table: &RefCell<LeaseTable>,
-        pinned: bool,
         clock: impl Fn() -> (MonoMs, WallMs),
         flush: Flush,
     ) -> Result<Saved, StorageError> {
@@ -120,7 +116,7 @@ impl Log {
         let journal = || store.state.borrow().journal;
         // A full disk must not keep the frontier from being saved. The old file takes the update
         // then.
-        if journal().is_some_and(|journal| journal.is_due_for_compaction(pinned))
+        if journal().is_some_and(|journal| journal.is_due_for_compaction())
             && store.begin_journal_file().await.is_ok()
         {
             table
@@ -148,7 +144,7 @@ impl Log {
                 time,
                 update: encode_update(&update),
             };
-            append_result = store.append_journal(frame, whole, pinned, flush).await;
+            append_result = store.append_journal(frame, whole, flush).await;
         }
 
         if append_result.is_err() {

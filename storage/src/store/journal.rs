@@ -68,15 +68,15 @@ pub(crate) struct Journal {
 }
 
 impl Journal {
-    /// Whether the next generation should start. The journal is `pinned` while a backup copies it.
-    pub(crate) fn is_due_for_compaction(&self, pinned: bool) -> bool {
+    /// Whether the next generation should start.
+    pub(crate) fn is_due_for_compaction(&self) -> bool {
         // The next generation replaces the older file, which is needed until this file's snapshot
         // is complete.
         let Some(whole_at) = self.whole_at else {
             return false;
         };
 
-        // Recovery reads a file only up to a maximum size, so this limit overrides a pin.
+        // Recovery reads a file only up to a maximum size.
         if self.end > JOURNAL_MAX_BYTES as u64 / 2 {
             return true;
         }
@@ -85,7 +85,7 @@ impl Journal {
         // to the changes. A damaged file is replaced early, because an ordered topic would ignore
         // every frame that is appended behind the damage.
         let has_grown = self.end > 2 * whole_at + JOURNAL_SLACK_BYTES;
-        !pinned && (has_grown || self.is_damaged)
+        has_grown || self.is_damaged
     }
 
     /// Whether a frame of this length would overwrite only synced zeros. The sector size is unknown
@@ -122,6 +122,20 @@ impl RecoveredFrames {
 impl Store {
     fn journal_path(&self, generation: u64) -> PathBuf {
         self.dir.join(FILES[(generation % 2) as usize])
+    }
+
+    /// The files of the journal, each with the length beyond which it may still change. The caller
+    /// holds the journal lock.
+    pub(crate) fn journal_files(&self) -> Vec<(PathBuf, u64)> {
+        let Some(journal) = self.state.borrow().journal else {
+            return Vec::new();
+        };
+
+        let mut files = vec![(self.journal_path(journal.generation), journal.end)];
+        if journal.has_older_file {
+            files.push((self.journal_path(journal.generation + 1), u64::MAX));
+        }
+        files
     }
 
     /// Reads the journal's files, and removes those that are unusable. `present` says which of the
@@ -298,7 +312,6 @@ impl Store {
         &self,
         mut frame: Frame,
         is_snapshot_complete: bool,
-        pinned: bool,
         wanted_flush: Flush,
     ) -> Result<(), StorageError> {
         if self.state.borrow().journal.is_none() {
@@ -352,9 +365,9 @@ impl Store {
             journal.whole_at = Some(journal.end);
         }
 
-        // The older file may go only now that the snapshot is durable, and only if no backup is
-        // copying it. The previous generation has the same path as the next generation.
-        if is_snapshot_complete && journal.has_older_file && !pinned {
+        // The older file may go only now that the snapshot is durable. The previous generation has
+        // the same path as the next generation.
+        if is_snapshot_complete && journal.has_older_file {
             disk::remove_file(&self.journal_path(journal.generation + 1)).await?;
             journal.has_older_file = false;
         }

@@ -48,7 +48,7 @@ impl ListWriter {
 }
 
 impl State {
-    fn list(&self, store: &Store) -> SegmentList {
+    pub(crate) fn list(&self, store: &Store) -> SegmentList {
         let last = self.segments.len().wrapping_sub(1);
         SegmentList {
             owner: store.owner,

@@ -220,6 +220,24 @@ impl Store {
         Ok(file)
     }
 
+    /// What a save would write now.
+    pub(crate) fn next_meta(&self) -> Meta {
+        let state = self.state.borrow();
+        Meta {
+            owner: self.owner,
+            epoch: self.epoch,
+            generation: state.meta.generation + 1,
+            start: state.meta.start,
+            hwm: state.hwm(),
+            durable_end: state.meta.durable,
+            frontier: state.meta.frontier,
+            fence: state.meta.fence,
+            install: state.meta.install,
+            cursors: state.meta.cursors.clone(),
+            has_journal: state.journal.is_some(),
+        }
+    }
+
     /// Makes frontier, cursors, start, fence, install mark and durable end durable. A failure
     /// leaves the old slot intact, and the call may be repeated.
     pub(crate) fn persist_meta(&self) -> LocalBoxFuture<'_, Result<(), StorageError>> {
@@ -245,25 +263,8 @@ impl Store {
                 Flush::Shared => self.open_meta_file_for_sharing().await?,
             };
 
-            let meta = {
-                let mut state = self.state.borrow_mut();
-                state.meta.is_dirty = false;
-                Meta {
-                    owner: self.owner,
-                    epoch: self.epoch,
-                    generation: state.meta.generation + 1,
-                    start: state.meta.start,
-                    hwm: state.hwm(),
-                    durable_end: state.meta.durable,
-                    frontier: state.meta.frontier,
-                    fence: state.meta.fence,
-                    install: state.meta.install,
-                    cursors: state.meta.cursors.clone(),
-                    has_journal: state.journal.is_some(),
-                }
-            };
-
-            let slot = meta.encode();
+            self.state.borrow_mut().meta.is_dirty = false;
+            let slot = self.next_meta().encode();
             let buffer = disk::buffer_of(&slot, file.block());
             let result = file
                 .write_and_flush(buffer, FORMAT.position(&slot), flush)

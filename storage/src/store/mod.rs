@@ -52,7 +52,7 @@ pub(crate) mod maintenance;
 pub(crate) mod meta;
 pub(crate) mod opening;
 mod pieces;
-mod pins;
+pub(crate) mod pins;
 pub(crate) mod queued;
 pub(crate) mod read;
 pub(crate) mod read_ahead;

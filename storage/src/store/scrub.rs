@@ -10,14 +10,16 @@ use super::Store;
 use super::bad_blocks::read_blocks;
 use super::report::Damage;
 use super::scanning::scan_error;
+use crate::disk;
 use crate::error::StorageError;
 use crate::format::list::Totals;
 use crate::limits::{MAX_HOLES, PAGE_BYTES};
 use crate::scan::{FrameScanner, ScanEvent};
 use narad_core::manifest::SegmentId;
 use std::borrow::Cow;
+use std::fs::File;
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 /// The findings of a scrub.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -218,6 +220,11 @@ impl Store {
         if scanner.digest() != known_totals.digest {
             report.changed.push(id);
             self.replace_totals(id, known_totals, scanner.totals());
+
+            // Backups pass the time on, and tools take a file with its old time for unchanged.
+            let path = self.path_of(id);
+            let touch = || File::open(path)?.set_modified(SystemTime::now());
+            let _ = disk::blocking("touch", &self.dir, touch).await;
         }
         Ok(())
     }

@@ -9,6 +9,7 @@
 //! entry and the rerouted ones, so a crash redelivers the others, and their partitions recognise
 //! the duplicates by their marks.
 
+mod deletion;
 mod entry;
 mod lost;
 mod ranges;
@@ -27,10 +28,10 @@ use crate::format::segment::Owner;
 use crate::limits::READ_AHEAD_BYTES;
 use crate::options::Options;
 use crate::store::report::RecoveryReport;
-use crate::store::{LogStats, Segment, Store};
+use crate::store::{LogStats, Store};
 use entry::{ROUTE_BYTES, identity};
+use futures::lock::Mutex;
 use narad_core::ids::{Epoch, Offset, PartitionIndex, TopicId, WalId, WalSeq};
-use narad_core::manifest::SegmentId;
 use narad_core::senders::WalSenders;
 use narad_hooks::cold;
 use ranges::RangeSet;
@@ -122,6 +123,8 @@ struct Inner {
     reroute_bytes: u64,
     done: RefCell<DoneEntries>,
     rerouted: rerouted::ReroutedEntries,
+    /// Held while segments are deleted, so that a backup can wait for a deletion that has begun.
+    delete_lock: Mutex<()>,
 }
 
 /// An open WAL. Clones share it; it lives on one executor.
@@ -155,6 +158,7 @@ impl Wal {
             cap_bytes: options.cap_bytes,
             reroute_bytes: options.reroute_bytes,
             rerouted: rerouted::ReroutedEntries::new(),
+            delete_lock: Mutex::default(),
             done: RefCell::new(DoneEntries {
                 low: frontier,
                 above: RangeSet::default(),
@@ -331,7 +335,7 @@ impl Wal {
         }
 
         self.0.advance();
-        if self.0.has_finished_segment() {
+        if self.has_deletable_segment() {
             let mut done = self.0.done.borrow_mut();
             // Only one cleaning runs at a time.
             if !std::mem::replace(&mut done.cleaning, true) {
@@ -359,11 +363,7 @@ impl Wal {
         if inner.store.state.borrow().meta.is_dirty() {
             inner.store.persist_meta().await?;
         }
-        inner.seal_if_done().await;
-        while let Some(id) = inner.finished_segment() {
-            inner.retire_segment(id).await?;
-            inner.advance();
-        }
+        inner.delete_finished_segments().await?;
 
         // This needs space, so it comes after the deletions.
         self.save_rerouted().await
@@ -380,14 +380,7 @@ impl Wal {
         if !over() && inner.store.state.borrow().meta.is_dirty() {
             inner.store.persist_meta().await?;
         }
-        if !over() {
-            inner.seal_if_done().await;
-        }
-        while let Some(id) = inner.finished_segment().filter(|_| !over()) {
-            inner.retire_segment(id).await?;
-            inner.advance();
-        }
-        Ok(())
+        inner.delete_finished_segments().await
     }
 
     /// The entries that are not done.
@@ -408,11 +401,6 @@ impl Wal {
     /// The WAL's directory.
     pub fn dir(&self) -> PathBuf {
         self.0.store.dir.clone()
-    }
-
-    /// Each segment's file with its durable length. The files stay until the next checkpoint.
-    pub fn durable_files(&self) -> Vec<(PathBuf, u64)> {
-        self.0.store.durable_files(Offset(0))
     }
 
     /// Stops appends, waits for those in flight, and saves the WAL's state.
@@ -468,39 +456,6 @@ impl Inner {
             return 0;
         }
         end - from - done.above.count(from, end)
-    }
-
-    fn finished(done: &DoneEntries, s: &Segment) -> bool {
-        done.above.covers(s.id.base.0.max(done.low), s.totals.end.0)
-    }
-
-    fn finished_segment(&self) -> Option<SegmentId> {
-        let state = self.store.state.borrow();
-        let done = self.done.borrow();
-        state
-            .sealed()
-            .iter()
-            .find(|s| Self::finished(&done, s))
-            .map(|s| s.id)
-    }
-
-    fn has_finished_segment(&self) -> bool {
-        self.finished_segment().is_some()
-    }
-
-    /// Seals a large active segment whose entries are all done, so that it can be deleted.
-    async fn seal_if_done(&self) {
-        let Ok(_permit) = self.store.write_lock.acquire_permit(1).await else {
-            return;
-        };
-        self.store.wait_for_fill(u64::MAX).await;
-        let mut state = self.store.state.borrow_mut();
-        let done = self.done.borrow();
-        let large = self.store.options.segment_bytes / 4;
-        let active = state.active_segment();
-        if active.is_some_and(|s| s.totals.len >= large && Self::finished(&done, s)) {
-            state.seal_active();
-        }
     }
 
     fn pending(&self) -> WalPending {

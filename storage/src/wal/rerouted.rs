@@ -94,7 +94,11 @@ impl Wal {
         Ok(())
     }
 
-    fn encode_rerouted(&self) -> Vec<u8> {
+    pub(super) fn has_rerouted(&self) -> bool {
+        self.0.rerouted.ranges.borrow().iter().next().is_some()
+    }
+
+    pub(super) fn encode_rerouted(&self) -> Vec<u8> {
         let last = WalSeq(self.end().0 - 1);
         let mut header = [0; HEADER_BYTES];
         put(

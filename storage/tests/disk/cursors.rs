@@ -72,7 +72,7 @@ fn records_that_a_child_lacks_count_as_unacked_for_a_salvage() {
             from: Offset(23),
             to: Offset(40),
         });
-        log.save_leases(&table.into(), false, Default::default)
+        log.save_leases(&table.into(), Default::default)
             .await
             .unwrap();
         log.close().await.unwrap();

@@ -165,7 +165,7 @@ async fn write_extras(root: &Path) {
     table.settle(first, nonce, nack, NOW).unwrap();
     table.record_failure_reason(first, REASON);
     let table = table.into();
-    let saved = log.save_leases(&table, false, || (NOW, STORED));
+    let saved = log.save_leases(&table, || (NOW, STORED));
     assert!(!saved.await.unwrap().more);
     log.close().await.unwrap();
 

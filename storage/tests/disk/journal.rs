@@ -57,7 +57,7 @@ impl Queue {
     }
 
     async fn save_once(&self, pinned: bool) -> bool {
-        let saved = self.log.save_leases(&self.table, pinned, || (NOW, TIME));
+        let saved = self.log.save_leases(&self.table, || (NOW, TIME));
         saved.await.unwrap().more
     }
 
@@ -265,7 +265,7 @@ fn a_failed_save_is_made_up_for_by_the_next() {
         let queue = Queue::open(&root).await;
         queue.work(10).await;
         fault::set(Box::new(FullDisk));
-        let failed = queue.log.save_leases(&queue.table, false, || (NOW, TIME));
+        let failed = queue.log.save_leases(&queue.table, || (NOW, TIME));
         assert!(failed.await.unwrap_err().is_full());
         fault::clear();
         queue.work(2).await;

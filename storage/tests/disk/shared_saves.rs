@@ -60,7 +60,7 @@ impl Queue {
     }
 
     async fn save(&self, flush: Flush) -> Result<Saved, StorageError> {
-        let saving = self.log.save_leases_with(&self.table, false, || NOW, flush);
+        let saving = self.log.save_leases_with(&self.table, || NOW, flush);
         saving.await
     }
 

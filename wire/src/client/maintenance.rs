@@ -61,8 +61,23 @@ impl<R: Runtime> Client<R> {
         answer!(self, DISK_WORK, request, |r| Ok(Backup(r.get_backup()?)))
     }
 
-    /// Fixes the backup's point in time, then copies and verifies the data. For a cluster, begin
-    /// the backup on every node first.
+    /// Fixes which records of its partitions a node backs up. For a whole cluster, begin the backup
+    /// on every node first.
+    ///
+    /// # Errors
+    /// [`WireError`]; `unsupported` from a release before 0.19.0, whose backup can still finish.
+    pub async fn cut_backup_logs(
+        &self,
+        backup: &Backup,
+        is_whole_cluster: bool,
+    ) -> Result<(), WireError> {
+        let mut request = backup.0.cut_logs_request();
+        request.get().set_whole_cluster(is_whole_cluster);
+        answer!(self, DISK_WORK, request, |r| Ok(()))
+    }
+
+    /// Copies and verifies the data. For a cluster, call [`Self::cut_backup_logs`] on every node
+    /// first, or the backup may lack records that were on their way between nodes.
     ///
     /// # Errors
     /// [`WireError`]; the node then discards the partial backup.

@@ -1,78 +1,54 @@
-//! A backup of a running node, in two steps.
+//! A backup of a running node, in three steps. In a cluster, no node takes a step before all have
+//! taken the previous one. `node/sim/src/backups.rs` checks why that loses no job.
 //!
-//! Records flow between logs: from WALs to partitions, to dead-letter topics and to children. So
-//! every node first saves its positions (frontiers, cursors, WAL checkpoints), and only then does
-//! any node cut its logs. A record that a saved position has passed is then inside the cut of the
-//! log that it went to.
+//! 1. Pin the logs and WALs, and save their *positions*: frontiers, journals, cursors and
+//!    checkpoints. Records flow from WALs to partitions, to dead-letter topics and to children. A
+//!    record that a saved position has passed is then inside a later cut of where it went.
+//! 2. *Cut* the logs: note their durable ends.
+//! 3. Cut the WALs, and copy everything. A partition drops a WAL's records below its mark, and that
+//!    mark passes rerouted ones too. Their new entries are older, so this cut has them.
+
+mod writer;
 
 use super::Api;
 use futures::future::try_join_all;
-use narad_base::data_dir::VolatileStorageKind;
-use narad_base::data_dir::copying::DirectoryCopy;
+use narad_base::context::NodeContext;
 use narad_base::faults;
 use narad_base::messages::ShardAdminRequest;
-use narad_base::messages::{BackupLogPin, SegmentFileList};
+use narad_base::messages::backup::PinnedShard;
 use narad_core::access::Operation;
-use narad_core::ids::NodeId;
+use narad_core::backup::{disconnected_topic, has_any_log_moved, has_ownership_changed};
 use narad_core::meta::MetaState;
 use narad_wire::client::BackupView;
 use narad_wire::error::{ErrorCode, WireFault};
-use std::cell::{Cell, RefCell};
-use std::io;
-use std::path::{Path, PathBuf};
+use std::cell::Cell;
+use std::path::Path;
 use std::sync::Arc;
-use tokio::sync::oneshot;
+use std::time::{Duration, Instant};
+use writer::BackupWriter;
 
-/// A node's backup after its first step: ack frontiers, cursors and WAL checkpoints are saved, the
-/// logs not yet.
+/// How long a backup that has begun waits for a leader: many elections, or a link that flaps.
+const LEADER_WAIT: Duration = Duration::from_secs(60);
+const LEADER_RETRY: Duration = Duration::from_millis(200);
+
+const TWO_STEPS_WARNING: &str = "the command is older than 0.19.0, so a backup of the whole cluster may lack \
+    jobs that were on their way between nodes; upgrade it, and take a new backup";
+
+/// A node's backup after its first step.
 pub(crate) struct NodeBackupInProgress {
     api: Api,
     began: Arc<MetaState>,
-    parts: Cell<Option<(DirectoryCopy, Vec<BackupLogPin>)>>,
-    /// Guards that block partition moves until the caller drops the backup, after all nodes have
-    /// finished.
-    holds: RefCell<Vec<Box<dyn std::any::Any>>>,
+    /// A step takes this out, so one that fails or is cancelled releases everything.
+    progress: Cell<Option<Progress>>,
+    /// Blocks moves until the caller drops the backup, after all nodes have finished.
+    finished_shards: Cell<Vec<PinnedShard>>,
 }
 
-/// Runs blocking file work on its own thread. The work can check whether its caller still waits.
-async fn on_thread<T: Send + 'static>(
-    work: impl FnOnce(&dyn Fn() -> bool) -> io::Result<T> + Send + 'static,
-) -> Result<T, WireFault> {
-    let failed = |error: io::Error| {
-        WireFault::new(ErrorCode::Refused, format!("no backup was made: {error}"))
-            .hint("name a new directory on a disk with room, which the node's user may write (under systemd: ReadWritePaths=)")
-    };
-    let (answer, done) = oneshot::channel();
-    std::thread::Builder::new()
-        .name("backup".into())
-        .spawn(move || {
-            narad_storage::unpin_thread();
-            let outcome = work(&|| !answer.is_closed());
-            let _ = answer.send(outcome);
-        })
-        .map_err(failed)?;
-    done.await
-        .map_err(|_| faults::shutting_down())?
-        .map_err(failed)
-}
-
-fn check_place(dir: &Path) -> io::Result<()> {
-    match VolatileStorageKind::detect(dir).filter(|danger| danger.is_unfit_for_backup()) {
-        Some(danger) => Err(io::Error::other(format!("{} is {danger}", dir.display()))),
-        None => Ok(()),
-    }
-}
-
-/// Whether `node` has got or lost a partition. The first step of a backup has saved nothing of the
-/// former, and the second finds no log of the latter.
-fn has_ownership_changed(node: &NodeId, before: &MetaState, now: &MetaState) -> bool {
-    now.assignments().any(|(key, assignment)| {
-        let earlier = before.assignment(key);
-        let first_epoch = earlier.map_or(assignment.born, |earlier| earlier.epoch);
-        let was_owner = earlier.is_some_and(|earlier| earlier.owner == *node);
-
-        first_epoch != assignment.epoch && (was_owner || assignment.owner == *node)
-    })
+struct Progress {
+    shards: Vec<PinnedShard>,
+    writer: BackupWriter,
+    /// In a backup of all nodes, the metadata at the second step.
+    cluster_at_cut: Option<Arc<MetaState>>,
 }
 
 fn moving() -> WireFault {
@@ -82,8 +58,7 @@ fn moving() -> WireFault {
 }
 
 impl Api {
-    /// The first step of a backup: blocks moves, and copies the ack frontiers, cursors and WAL
-    /// checkpoints into `dir`.
+    /// The first step of a backup: blocks moves, and copies the positions into `dir`.
     pub(crate) async fn begin_backup(&self, dir: &Path) -> Result<NodeBackupInProgress, WireFault> {
         let _permit = self.enter(Operation::Order, "").await?;
         let ctx = self.ctx();
@@ -109,7 +84,7 @@ impl Api {
         ctx.raft_read_barrier().await?;
         metadata_without_moves()?;
 
-        let pins = try_join_all(ctx.shards.iter().map(async |shard| {
+        let shards = try_join_all(ctx.shards.iter().map(async |shard| {
             shard
                 .send_and_await_reply(|answer| ShardAdminRequest::PinForBackup { answer })
                 .await?
@@ -121,111 +96,103 @@ impl Api {
         self.audit(serde_json::json!({ "command": "backup", "dir": dir }));
         let from = ctx.config.data_dir.clone();
         let to = dir.join(ctx.id.as_str());
-        let dirs: Vec<PathBuf> = pins.iter().flat_map(|pin| pin.dirs.clone()).collect();
-
-        let copy = on_thread(move |_| {
-            check_place(&to)?;
-            let copy = DirectoryCopy::begin(&from, &to)?;
-            // A path with `..` after a new directory can be resolved only now that the directory
-            // exists.
-            check_place(&copy.partial)?;
-
-            for dir in dirs {
-                copy.copy_files_when_stable(&dir, |name| {
-                    ["meta", "acked", "segments.list", "identity", "rerouted"].contains(&name)
-                        || narad_storage::format::journal::FILES.contains(&name)
-                })?;
-            }
-            Ok(copy)
-        })
-        .await?;
+        let writer = BackupWriter::save_positions(from, to, &shards).await?;
 
         Ok(NodeBackupInProgress {
             api: self.clone(),
             began: metadata_at_start,
-            parts: Cell::new(Some((copy, pins))),
-            holds: RefCell::default(),
+            progress: Cell::new(Some(Progress {
+                shards,
+                writer,
+                cluster_at_cut: None,
+            })),
+            finished_shards: Cell::default(),
         })
     }
 }
 
+async fn patient_barrier(ctx: &NodeContext) -> Result<(), WireFault> {
+    let began = Instant::now();
+    while let Err(error) = ctx.raft_read_barrier().await {
+        if began.elapsed() > LEADER_WAIT || *ctx.stop.borrow() {
+            return Err(error.into());
+        }
+        glommio::timer::sleep(LEADER_RETRY).await;
+    }
+    Ok(())
+}
+
+/// Fails if the metadata that was just copied may not fit the logs.
+fn check_metadata(
+    ctx: &NodeContext,
+    began: &MetaState,
+    cluster_at_cut: Option<&MetaState>,
+) -> Result<(), WireFault> {
+    let now = ctx.applied_metadata();
+    let has_moved = has_ownership_changed(&ctx.id, began, &now)
+        || cluster_at_cut.is_some_and(|at_cut| has_any_log_moved(at_cut, &now));
+
+    let change = match disconnected_topic(began, &now) {
+        Some(name) => format!("the topic {name} was deleted or has lost a child"),
+        None if has_moved => "a partition has moved".into(),
+        None => return Ok(()),
+    };
+    let message = format!("no backup was made: {change} meanwhile");
+    Err(WireFault::new(ErrorCode::Refused, message).hint("take a new backup"))
+}
+
 impl NodeBackupInProgress {
-    /// The second step of a backup: copies the metadata, the WALs and the logs, verifies the copy,
+    fn take_progress(&self) -> Result<Progress, WireFault> {
+        self.progress
+            .take()
+            .ok_or_else(|| faults::invalid("this backup is over", "begin another"))
+    }
+
+    /// The second step of a backup. Repeating it changes nothing.
+    pub(crate) async fn cut_logs(&self, is_whole_cluster: bool) -> Result<(), WireFault> {
+        let _permit = self.api.enter(Operation::Order, "").await?;
+        let ctx = self.api.ctx();
+        let mut progress = self.take_progress()?;
+
+        if !progress.writer.has_cut_logs() {
+            patient_barrier(ctx).await?;
+            progress.cluster_at_cut = is_whole_cluster.then(|| ctx.applied_metadata());
+            progress.writer = progress.writer.cut_logs().await?;
+        }
+        self.progress.set(Some(progress));
+        Ok(())
+    }
+
+    /// The third step of a backup: copies the metadata, the WALs and the logs, verifies the copy,
     /// and gives it its final name.
     pub(crate) async fn complete(&self) -> Result<BackupView, WireFault> {
         let _permit = self.api.enter(Operation::Order, "").await?;
         let ctx = self.api.shard().ctx.clone();
-        let (copy, pins) = self
-            .parts
-            .take()
-            .ok_or_else(|| faults::invalid("this backup is over", "begin another"))?;
+        let Progress {
+            shards,
+            mut writer,
+            cluster_at_cut,
+        } = self.take_progress()?;
 
-        // The backed-up metadata must include every topic that got records before any node saved
-        // its positions.
-        ctx.raft_read_barrier().await?;
+        // The metadata must have every partition that had records when any log was cut.
+        patient_barrier(&ctx).await?;
 
-        let mut wals = SegmentFileList::new();
-        let mut logs = SegmentFileList::new();
-        let mut wal_holds = Vec::new();
-        for pin in pins {
-            let (answer, file_lists) = oneshot::channel();
-            let _ = pin.list_files.send(answer).await;
-            let [wal_files, log_files] =
-                file_lists.await.map_err(|_| faults::shutting_down())??;
-            wals.extend(wal_files);
-            logs.extend(log_files);
-            wal_holds.push(pin.wal_guard);
-            self.holds.borrow_mut().push(Box::new(pin.list_files));
+        let mut warnings = Vec::new();
+        if !writer.has_cut_logs() {
+            writer = writer.cut_logs().await?;
+            if self.began.members.len() > 1 {
+                tracing::warn!("{TWO_STEPS_WARNING}");
+                warnings.push(TWO_STEPS_WARNING.to_owned());
+            }
         }
 
-        let metadata_at_start = self.began.clone();
-        on_thread(move |is_caller_waiting| {
-            let root = &ctx.config.data_dir;
-            copy.check_free_space(wals.iter().chain(&logs).map(|(_, bytes)| *bytes))?;
+        // Raft's log may have entries that are not applied yet, and a restore would apply them.
+        let writer = writer.copy_metadata(ctx.config.data_dir.clone()).await?;
+        patient_barrier(&ctx).await?;
+        check_metadata(&ctx, &self.began, cluster_at_cut.as_deref())?;
 
-            copy.copy_files_when_stable(root, |name| name.ends_with(".json"))?;
-            copy.copy_files_when_stable(&root.join("raft"), |name| {
-                name != "spare" && !name.ends_with(".tmp")
-            })?;
-
-            if has_ownership_changed(&ctx.id, &metadata_at_start, &ctx.applied_metadata()) {
-                return Err(io::Error::other(
-                    "a partition has moved here or away meanwhile; try again",
-                ));
-            }
-
-            // The WALs come first, so that they are released before the long copy of the logs.
-            wals.iter()
-                .try_for_each(|(path, bytes)| copy.copy_file(path, *bytes, is_caller_waiting))?;
-            drop(wal_holds);
-            logs.iter()
-                .try_for_each(|(path, bytes)| copy.copy_file(path, *bytes, is_caller_waiting))?;
-
-            let logs = narad_storage::offline::verify(&copy.partial)
-                .map_err(io::Error::other)?
-                .logs;
-            narad_base::data_dir::contents::save_backup_totals(&copy.partial)
-                .map_err(io::Error::other)?;
-
-            let volatility = VolatileStorageKind::detect(&copy.partial);
-            copy.sync_and_rename()?;
-
-            let damaged = logs.iter().filter_map(|log| {
-                Some(format!(
-                    "{}: {}",
-                    log.path.strip_prefix(&copy.partial).ok()?.display(),
-                    log.problems.first()?
-                ))
-            });
-            Ok(BackupView {
-                records: logs.iter().map(|log| log.records).sum(),
-                bytes: logs.iter().map(|log| log.bytes).sum(),
-                damaged: damaged.collect(),
-                warning: volatility.map_or_else(String::new, |volatility| {
-                    format!("the backup is {volatility}")
-                }),
-            })
-        })
-        .await
+        let view = writer.finish(warnings).await?;
+        self.finished_shards.set(shards);
+        Ok(view)
     }
 }

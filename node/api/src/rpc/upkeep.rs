@@ -43,7 +43,15 @@ pub(super) async fn backup(
 }
 
 impl backup::Server for NodeBackupInProgress {
-    methods! { backup: finish => finish, }
+    methods! { backup: finish => finish, cut_logs => cut_logs, }
+}
+
+async fn cut_logs(
+    backup: &NodeBackupInProgress,
+    params: backup::CutLogsParams,
+    _: &mut backup::CutLogsResults,
+) -> RpcResult {
+    backup.cut_logs(params.get()?.get_whole_cluster()).await
 }
 
 async fn finish(

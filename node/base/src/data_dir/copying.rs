@@ -3,6 +3,7 @@
 //! The copy gets its name only when it is whole and synced. Files are cloned where the file system
 //! can, else copied. Hard links would not do, because a node truncates files in place.
 
+use narad_storage::backup::{BackupFile, FileContent};
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::fd::AsRawFd;
@@ -176,17 +177,50 @@ impl DirectoryCopy {
         Ok(())
     }
 
-    /// Copies a file's first `bytes_left` bytes. Aborts once `is_still_wanted` reports that
-    /// the requester has gone.
-    pub fn copy_file(
+    /// Writes one file of a log. A segment keeps its time, so that tools such as rsync know it for
+    /// unchanged. Its bytes change only together with its length.
+    pub fn add(&self, file: &BackupFile, is_still_wanted: &dyn Fn() -> bool) -> io::Result<()> {
+        let path = &file.path;
+        self.create_parent(path)?;
+
+        match &file.content {
+            FileContent::Bytes(bytes) => fs::write(self.place(path)?, bytes),
+            FileContent::Open(from, len) => {
+                self.copy_front(from, path, *len, is_still_wanted).map(drop)
+            }
+            FileContent::Segment(len) => {
+                let from = File::open(path).map_err(at(path))?;
+                let modified = from.metadata()?.modified()?;
+                let to = self.copy_front(&from, path, *len, is_still_wanted)?;
+                // A file system that refuses this only makes the file look new.
+                let _ = to.set_modified(modified);
+                Ok(())
+            }
+        }
+    }
+
+    /// Copies a whole file.
+    pub fn copy_file(&self, path: &Path) -> io::Result<()> {
+        self.create_parent(path)?;
+        let from = File::open(path).map_err(at(path))?;
+        self.copy_front(&from, path, from.metadata()?.len(), &|| true)
+            .map(drop)
+    }
+
+    fn create_parent(&self, path: &Path) -> io::Result<()> {
+        path.parent()
+            .map_or(Ok(()), |dir| self.create_directory(dir))
+    }
+
+    /// Copies a file's first `bytes_left` bytes, and returns the copy. Aborts once
+    /// `is_still_wanted` reports that the requester has gone.
+    fn copy_front(
         &self,
+        from: &File,
         path: &Path,
         mut bytes_left: u64,
         is_still_wanted: &dyn Fn() -> bool,
-    ) -> io::Result<()> {
-        path.parent()
-            .map_or(Ok(()), |dir| self.create_directory(dir))?;
-        let from = File::open(path).map_err(at(path))?;
+    ) -> io::Result<File> {
         let mut to = File::create_new(self.place(path)?)?;
 
         while bytes_left > 0 {
@@ -196,16 +230,14 @@ impl DirectoryCopy {
 
             // Other writers use the disk too, and a file system may refuse to clone one file.
             self.check_free_space([bytes_left])?;
-            match io::copy(&mut (&from).take(bytes_left.min(STEP_BYTES)), &mut to)
-                .map_err(at(path))?
-            {
+            match io::copy(&mut from.take(bytes_left.min(STEP_BYTES)), &mut to).map_err(at(path))? {
                 0 => return Err(at(path)(io::ErrorKind::UnexpectedEof.into())),
                 copied => bytes_left -= copied,
             }
             to.sync_data()?;
 
             // Cached pages would slow the node's direct writes.
-            for file in [&from, &to] {
+            for file in [from, &to] {
                 let _ = nix::fcntl::posix_fadvise(
                     file,
                     0,
@@ -214,7 +246,7 @@ impl DirectoryCopy {
                 );
             }
         }
-        Ok(())
+        Ok(to)
     }
 
     /// Syncs everything and renames the copy to its final path.

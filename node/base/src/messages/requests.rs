@@ -3,12 +3,12 @@
 //! Invariants: only its own shard touches a partition, so other executors must send these requests.
 
 use super::ReplySender;
+use super::backup::PinnedShard;
 use super::commands::{QueueCommandOutcome, QueueCommandRequest};
 use super::shard::{
-    AppendFailure, AppendedOffsets, BackupLogPin, CopySessionInfo, DeliveredRecord,
-    FrozenLogSnapshot, LeaseRef, LeaseRequest, LocalPartitionCopyState, ReplayBatch, ReplayRange,
-    SegmentDamageReport, SettleAction, ShardHealth, ShardHeartbeatSummary, TopicStats,
-    WalSequencedBatch,
+    AppendFailure, AppendedOffsets, CopySessionInfo, DeliveredRecord, FrozenLogSnapshot, LeaseRef,
+    LeaseRequest, LocalPartitionCopyState, ReplayBatch, ReplayRange, SegmentDamageReport,
+    SettleAction, ShardHealth, ShardHeartbeatSummary, TopicStats, WalSequencedBatch,
 };
 use narad_core::ids::{
     CopyId, Epoch, HandoffId, MoveId, NodeId, Offset, PartitionKey, TopicId, WalId,
@@ -123,7 +123,7 @@ pub enum ShardAdminRequest {
     /// Pin every log for a backup.
     PinForBackup {
         /// The guard that keeps the logs pinned.
-        answer: ReplySender<Result<BackupLogPin, WireFault>>,
+        answer: ReplySender<Result<PinnedShard, WireFault>>,
     },
     /// Update the per-topic metric counters, and report each partition's backlog.
     Depths {

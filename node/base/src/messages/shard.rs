@@ -416,19 +416,6 @@ pub struct PartitionSize {
     pub spared_bytes: u64,
 }
 
-/// Segment files with their durable lengths.
-pub type SegmentFileList = Vec<(std::path::PathBuf, u64)>;
-
-/// A shard's part in a backup. The shard's logs stay pinned until `list_files` is dropped.
-pub struct BackupLogPin {
-    /// The directories of the shard's logs and WALs.
-    pub dirs: Vec<std::path::PathBuf>,
-    /// Requests the current files of the WALs and of the partitions, in that order.
-    pub list_files: tokio::sync::mpsc::Sender<ReplySender<Result<[SegmentFileList; 2], WireFault>>>,
-    /// Dropping this lets the WALs delete segments again.
-    pub wal_guard: ReplySender<()>,
-}
-
 impl SegmentDamageReport {
     /// The number of records lost to corruption in the segment.
     pub fn lost_records(&self) -> u64 {

@@ -69,7 +69,7 @@ fn copy(from: &Path, to: &Path) -> io::Result<DirectoryCopy> {
         if path.is_dir() {
             copying.create_directory(path)?;
         } else {
-            copying.copy_file(path, path.metadata()?.len(), &|| true)?;
+            copying.copy_file(path)?;
         }
     }
     Ok(copying)

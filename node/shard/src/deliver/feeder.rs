@@ -289,14 +289,16 @@ impl Feeder {
                 epoch: assignment.epoch,
             };
 
-            self.shard
-                .append_at_owner(
-                    &assignment.owner,
-                    copy,
-                    mapping.dedup_sender_id(cursor, home),
-                    &part,
-                )
-                .await?;
+            // A backup may begin or end during the send, and has to notice it in both cases.
+            let sender = mapping.dedup_sender_id(cursor, home);
+            self.partition.feeders.count_detour(partition != home);
+            let sent = self
+                .shard
+                .append_at_owner(&assignment.owner, copy, sender, &part)
+                .await;
+            self.partition.feeders.count_detour(partition != home);
+
+            sent?;
             Ok(())
         });
 

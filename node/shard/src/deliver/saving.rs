@@ -63,9 +63,8 @@ impl Shard {
             leases
                 .borrow_mut()
                 .set_clock(self.ctx.clock.time_for_lease_table());
-            let is_pinned = self.upkeep.journal_pins.get() > 0;
             let clock = || self.ctx.clock.mono_and_trusted_wall();
-            let saved = log.save_leases_with(leases, is_pinned, clock, flush).await;
+            let saved = log.save_leases_with(leases, clock, flush).await;
 
             // A failed save of the lease table must not block the removal of the partition's
             // previous owner.

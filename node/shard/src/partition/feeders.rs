@@ -22,20 +22,33 @@ pub(crate) struct ChildFeederProgress {
 
 /// The tasks that copy one partition's records to child topics.
 #[derive(Default)]
-pub(crate) struct ChildFeeders(RefCell<BTreeMap<AttachEpoch, ChildFeederHandle>>);
+pub(crate) struct ChildFeeders {
+    running: RefCell<BTreeMap<AttachEpoch, ChildFeederHandle>>,
+    detour_count: Cell<u64>,
+}
 
 impl ChildFeeders {
+    /// Grows whenever a send to another partition than the records' own begins or ends.
+    pub(crate) fn detour_count(&self) -> u64 {
+        self.detour_count.get()
+    }
+
+    pub(crate) fn count_detour(&self, is_detour: bool) {
+        self.detour_count
+            .update(|count| count + u64::from(is_detour));
+    }
+
     pub(crate) fn running(&self) -> Ref<'_, BTreeMap<AttachEpoch, ChildFeederHandle>> {
-        self.0.borrow()
+        self.running.borrow()
     }
 
     pub(crate) fn add(&self, epoch: AttachEpoch, handle: ChildFeederHandle) {
-        self.0.borrow_mut().insert(epoch, handle);
+        self.running.borrow_mut().insert(epoch, handle);
     }
 
     /// Removes all handles. The tasks of those that are not added again stop.
     pub(crate) fn take(&self) -> BTreeMap<AttachEpoch, ChildFeederHandle> {
-        self.0.take()
+        self.running.take()
     }
 }
 

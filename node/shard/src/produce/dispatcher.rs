@@ -51,8 +51,6 @@ use tokio::sync::Notify;
 /// directs.
 pub(crate) struct IngressWalDispatcher {
     pub(crate) wal: Wal,
-    /// Locked by a checkpoint, which deletes segments, and by a backup, which copies them.
-    pub(crate) delete_lock: Arc<tokio::sync::Mutex<()>>,
     /// The inputs that the state machine has not seen yet.
     inputs: RefCell<VecDeque<DispatchInput>>,
     wake: Notify,
@@ -144,7 +142,6 @@ impl IngressWalDispatcher {
 
         Rc::new(Self {
             wal,
-            delete_lock: Arc::default(),
             inputs: RefCell::default(),
             wake: Notify::new(),
             has_new_records: Cell::new(false),
@@ -466,12 +463,12 @@ impl IngressWalDispatcher {
 
             // The flag is cleared before the write, so that entries which finish during the write
             // get another checkpoint. A failed WAL is left alone, as it will be reopened with a new
-            // dispatcher.
-            if !self.needs_checkpoint.replace(false) || self.wal.failed().is_some() {
+            // dispatcher. Segments are left over when a backup has released them.
+            let is_due = self.needs_checkpoint.replace(false) || self.wal.has_deletable_segment();
+            if !is_due || self.wal.failed().is_some() {
                 continue;
             }
 
-            let _guard = self.delete_lock.lock().await;
             if let Err(error) = self.wal.checkpoint().await {
                 tracing::warn!(%error, "the checkpoint of the ingress WAL is not written; tried again");
                 self.needs_checkpoint.set(true);

@@ -156,7 +156,6 @@ impl Shard {
         // Checkpoint, or after a crash the WAL would dispatch the records again, perhaps to another
         // partition. Records with dedup ids take no other.
         for dispatcher in wals.iter().filter(|_| wait && ids_in.is_none()) {
-            let _delete_guard = dispatcher.delete_lock.lock().await;
             let saved = dispatcher.wal.checkpoint().await;
             saved.map_err(|error| faults::wal_recovering(&error.to_string()))?;
         }

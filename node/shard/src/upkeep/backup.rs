@@ -1,15 +1,23 @@
-//! A shard's part in a backup. While the backup runs, no segment of its logs is deleted and no copy
-//! session opens.
+//! A shard's part in a backup: it pins its logs and WALs, and names their files at each step.
+//!
+//! Invariants: a log deletes nothing from before its positions are saved until it is copied, or the
+//! backup fails; no copy session opens until the backup ends; a dropped backup holds nothing.
 
 use crate::Shard;
 use crate::partition::Partition;
 use narad_base::faults;
-use narad_base::messages::{BackupLogPin, ReplySender, SegmentFileList};
-use narad_core::ids::Offset;
+use narad_base::messages::ReplySender;
+use narad_base::messages::backup::{BackupRequest, LogCut, PinnedShard, WalCuts};
 use narad_core::reclaim::partition_log_was_created;
+use narad_storage::Wal;
+use narad_storage::backup::{BackupFile, BackupPin};
 use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::runtime::slices::give_way;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
 pub(crate) fn backup_running_error() -> WireFault {
     WireFault::new(ErrorCode::Busy, "the owner is making a backup")
@@ -17,142 +25,206 @@ pub(crate) fn backup_running_error() -> WireFault {
         .retry_after_ms(1_000)
 }
 
-/// A guard that keeps a shard's lease journal files in place while a backup copies them.
-struct JournalPin<'a>(&'a Shard);
+/// What one backup holds on one shard.
+#[derive(Default)]
+pub(super) struct ShardBackup {
+    /// The logs and WALs that are not copied yet, by directory.
+    held: RefCell<BTreeMap<PathBuf, Rc<Held>>>,
+    are_logs_cut: Cell<bool>,
+}
 
-impl<'a> JournalPin<'a> {
-    fn new(shard: &'a Shard) -> Self {
-        shard.upkeep.journal_pins.update(|count| count + 1);
-        Self(shard)
+struct Held {
+    pin: BackupPin,
+    source: Source,
+}
+
+enum Source {
+    Partition {
+        partition: Rc<Partition>,
+        /// That of its feeders when it was pinned.
+        detour_count: u64,
+    },
+    Wal(Wal),
+}
+
+impl Held {
+    fn check(&self) -> Result<(), WireFault> {
+        self.pin.check_held().map_err(|error| {
+            let message = format!("no backup was made: a log was closed before it was copied: {error}");
+            WireFault::new(ErrorCode::Refused, message)
+                .hint("its topic was deleted, its disk has failed, or the node is stopping; take a new backup")
+        })
+    }
+
+    fn cut(&self, is_deleting: bool) -> Result<LogCut, WireFault> {
+        self.check()?;
+        Ok(LogCut {
+            dir: self.pin.dir().to_owned(),
+            files: self.pin.cut(),
+            is_deleting,
+        })
     }
 }
 
-impl Drop for JournalPin<'_> {
-    fn drop(&mut self) {
-        self.0.upkeep.journal_pins.update(|count| count - 1);
+impl ShardBackup {
+    /// A log that was opened again keeps its lost pin, which fails the backup.
+    fn hold(&self, pin: BackupPin, source: Source) {
+        let mut held = self.held.borrow_mut();
+        held.entry(pin.dir().to_owned())
+            .or_insert(Rc::new(Held { pin, source }));
+    }
+
+    fn hold_partition(&self, partition: &Rc<Partition>) {
+        let source = Source::Partition {
+            partition: partition.clone(),
+            detour_count: partition.feeders.detour_count(),
+        };
+        self.hold(partition.log.pin_for_backup(), source);
+    }
+
+    fn all(&self) -> Vec<Rc<Held>> {
+        self.held.borrow().values().cloned().collect()
+    }
+
+    async fn positions(&self, shard: &Shard, dir: &Path) -> Result<Vec<BackupFile>, WireFault> {
+        let held = self.held.borrow()[dir].clone();
+        let files = match &held.source {
+            Source::Wal(wal) => wal.positions(&held.pin).await,
+            Source::Partition { partition, .. } => {
+                match shard.save_leases(partition, usize::MAX).await {
+                    Ok(_) => held.pin.positions().await,
+                    Err(error) => Err(error),
+                }
+            }
+        };
+
+        held.check()?;
+        files.map_err(|error| faults::internal("backup", error))
+    }
+
+    async fn cut_logs(&self, shard: &Shard) -> Result<Vec<LogCut>, WireFault> {
+        shard.check_logs_are_open()?;
+        self.are_logs_cut.set(true);
+        let state = shard.ctx.applied_metadata();
+
+        let mut cuts = Vec::new();
+        for held in self.all() {
+            if let Source::Partition { partition, .. } = &held.source {
+                let is_deleting = state
+                    .topics
+                    .get(&partition.key().topic)
+                    .is_some_and(|topic| {
+                        let settings = &topic.settings;
+                        settings.delete_acked
+                            || settings.retention_bytes.is_some()
+                            || settings.retention_ms.is_some()
+                    });
+                cuts.push(held.cut(is_deleting)?);
+                give_way().await;
+            }
+        }
+        Ok(cuts)
+    }
+
+    fn cut_wals(&self) -> Result<WalCuts, WireFault> {
+        let mut cuts = WalCuts::default();
+        for held in self.all() {
+            match &held.source {
+                Source::Wal(_) => cuts.wals.push(held.cut(true)?),
+                // A child's partition may have been cut with a mark above a record that went to
+                // another one. After a restore it would drop that record, unless the stream is new.
+                Source::Partition {
+                    partition,
+                    detour_count,
+                } if partition.feeders.detour_count() != *detour_count => {
+                    cuts.corrected.extend(held.pin.meta_without_streams());
+                }
+                Source::Partition { .. } => {}
+            }
+        }
+        Ok(cuts)
+    }
+
+    fn release(&self, dir: &Path) -> Result<(), WireFault> {
+        let held = self.held.borrow_mut().remove(dir);
+        held.expect("a log is released once").check()
+    }
+
+    async fn answer(&self, shard: &Shard, request: BackupRequest) {
+        // Nobody takes the answer if the backup has been dropped.
+        match request {
+            BackupRequest::Positions { dir, answer } => {
+                let _ = answer.send(self.positions(shard, &dir).await);
+            }
+            BackupRequest::CutLogs { answer } => {
+                let _ = answer.send(self.cut_logs(shard).await);
+            }
+            BackupRequest::CutWals { answer } => {
+                let _ = answer.send(self.cut_wals());
+            }
+            BackupRequest::Release { dir, answer } => {
+                let _ = answer.send(self.release(&dir));
+            }
+        }
     }
 }
 
 impl Shard {
-    /// Answers with a [`BackupLogPin`], and keeps the logs pinned until that is dropped.
+    /// Answers with a [`PinnedShard`], and serves its requests until it is dropped.
     pub(crate) async fn pin_logs_for_backup(
         &self,
-        answer: ReplySender<Result<BackupLogPin, WireFault>>,
+        answer: ReplySender<Result<PinnedShard, WireFault>>,
     ) {
-        self.upkeep.backups.update(|count| count + 1);
-        self.run_hold(answer).await;
-        self.upkeep.backups.update(|count| count - 1);
+        let backup = Rc::<ShardBackup>::default();
+        self.upkeep.backups.borrow_mut().push(backup.clone());
+
+        let (requests, mut received) = mpsc::channel(1);
+        let dirs = self.pin_all(&backup).await;
+        let _ = answer.send(dirs.map(|dirs| PinnedShard { dirs, requests }));
+        while let Some(request) = received.recv().await {
+            backup.answer(self, request).await;
+        }
+
+        self.upkeep
+            .backups
+            .borrow_mut()
+            .retain(|other| !Rc::ptr_eq(other, &backup));
     }
 
-    /// Every partition with a log that this shard owns. Fails if one of them is not open.
-    fn owned_logs(&self) -> Result<Vec<Rc<Partition>>, WireFault> {
+    /// An earlier job may pass through a new log, and leave a mark there that drops its copy in a
+    /// WAL's backup. So that log must not delete the job either.
+    pub(crate) fn pin_new_log_for_backups(&self, partition: &Rc<Partition>) {
+        let backups = self.upkeep.backups.borrow();
+        for backup in backups.iter().filter(|backup| !backup.are_logs_cut.get()) {
+            backup.hold_partition(partition);
+        }
+    }
+
+    /// Returns the directories of the pinned logs and WALs.
+    async fn pin_all(&self, backup: &ShardBackup) -> Result<Vec<PathBuf>, WireFault> {
+        // A backup has only served logs and WALs.
+        if self.has_unsalvaged_records() {
+            return Err(faults::salvage_running());
+        }
+        self.check_logs_are_open()?;
+
+        for partition in self.all_open_partitions() {
+            if !partition.has_moved_or_been_deleted() {
+                backup.hold_partition(&partition);
+            }
+        }
+        for dispatcher in self.dispatchers.active_dispatchers() {
+            let wal = dispatcher.wal.clone();
+            backup.hold(wal.pin_for_backup().await, Source::Wal(wal));
+        }
+        Ok(backup.held.borrow().keys().cloned().collect())
+    }
+
+    fn check_logs_are_open(&self) -> Result<(), WireFault> {
         let state = self.ctx.applied_metadata();
         state
             .partitions_owned_by(&self.ctx.id)
             .filter(|(key, now)| self.hashes_to_this_shard(*key) && partition_log_was_created(now))
-            .map(|(key, _)| self.get_open_partition(key))
-            .collect()
-    }
-
-    /// Keeps this shard's logs and WALs from deleting files during a backup, and lists their files
-    /// on request. Ends when the backup drops its handles.
-    async fn run_hold(&self, answer: ReplySender<Result<BackupLogPin, WireFault>>) {
-        // A backup has only served logs and WALs.
-        if self.has_unsalvaged_records() {
-            let _ = answer.send(Err(faults::salvage_running()));
-            return;
-        }
-
-        let partitions = match self.owned_logs() {
-            Ok(partitions) => partitions,
-            Err(fault) => {
-                let _ = answer.send(Err(fault));
-                return;
-            }
-        };
-
-        let mut pins: Vec<_> = partitions
-            .iter()
-            .map(|partition| partition.log.pin(partition.log.start()))
-            .collect();
-        let mut journal_pin = Some(JournalPin::new(self));
-
-        for partition in &partitions {
-            let save = async {
-                self.save_leases(partition, usize::MAX).await?;
-                // Also persist the log's start, which retention may have advanced and not written
-                // yet.
-                if partition.log.start() > Offset(0) {
-                    partition.log.persist_meta().await?;
-                }
-                Ok::<_, narad_storage::StorageError>(())
-            };
-            if let Err(error) = save.await {
-                let _ = answer.send(Err(faults::internal("backup", error)));
-                return;
-            }
-        }
-
-        let dispatchers = self.dispatchers.active_dispatchers();
-        let mut wal_delete_locks = Vec::new();
-        for dispatcher in &dispatchers {
-            wal_delete_locks.push(dispatcher.delete_lock.lock().await);
-        }
-
-        let dirs = partitions
-            .iter()
-            .map(|partition| partition.log.dir().to_owned())
-            .chain(dispatchers.iter().map(|dispatcher| dispatcher.wal.dir()))
-            .collect();
-        let (list_files, mut listing_requests) = mpsc::channel(1);
-        let (wal_guard, wals_copied) = oneshot::channel();
-        let _ = answer.send(Ok(BackupLogPin {
-            dirs,
-            list_files,
-            wal_guard,
-        }));
-
-        let listings = async {
-            while let Some(answer) = listing_requests.recv().await {
-                // A backup copies the lease journals before it lists the log segments.
-                journal_pin.take();
-
-                // A WAL that failed and was reopened has a new dispatcher, whose lock is not held.
-                let are_wals_unchanged = self
-                    .dispatchers
-                    .active_dispatchers()
-                    .iter()
-                    .zip(&dispatchers)
-                    .all(|(current, held)| Rc::ptr_eq(current, held));
-                let logs = if are_wals_unchanged {
-                    self.owned_logs()
-                } else {
-                    Err(faults::wal_recovering("it failed during the backup"))
-                };
-
-                let _ = answer.send(logs.map(|logs| {
-                    pins.extend(
-                        logs.iter()
-                            .map(|partition| partition.log.pin(partition.log.start())),
-                    );
-                    let wal_files: SegmentFileList = dispatchers
-                        .iter()
-                        .flat_map(|dispatcher| dispatcher.wal.durable_files())
-                        .collect();
-                    let log_files = logs
-                        .iter()
-                        .flat_map(|partition| partition.log.durable_files())
-                        .collect();
-                    [wal_files, log_files]
-                }));
-            }
-        };
-
-        // The WALs are released as soon as they are copied; the logs stay pinned while listings may
-        // come.
-        futures::join!(listings, async {
-            let _ = wals_copied.await;
-            drop(wal_delete_locks);
-        });
+            .try_for_each(|(key, _)| self.get_open_partition(key).map(drop))
     }
 }

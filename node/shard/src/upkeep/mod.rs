@@ -34,10 +34,8 @@ use std::rc::Rc;
 /// A shard's state for background work and reports.
 #[derive(Default)]
 pub(super) struct ShardMaintenanceState {
-    /// The number of backups that pin this shard's logs.
-    backups: Cell<u32>,
-    /// The number of backups that are copying this shard's lease journals.
-    pub(super) journal_pins: Cell<u32>,
+    /// The backups that are running.
+    backups: RefCell<Vec<Rc<backup::ShardBackup>>>,
     /// Each topic's counts since the metrics were last read.
     pub(super) flows: RefCell<HashMap<TopicId, Rc<narad_base::metrics::TopicEventCounts>>>,
     /// The shard has tried to open every owned log since startup.
@@ -52,7 +50,7 @@ pub(super) struct ShardMaintenanceState {
 
 impl ShardMaintenanceState {
     pub(super) fn is_backing_up(&self) -> bool {
-        self.backups.get() > 0
+        !self.backups.borrow().is_empty()
     }
 }
 
