@@ -55,6 +55,11 @@ pub fn crash_or_pause_before_redrive() {
     at(Some("redrive"));
 }
 
+/// The same for the step between salvaging a rescued copy and deleting or keeping it.
+pub fn crash_or_pause_before_end_of_rescue() {
+    at(Some("end_rescue"));
+}
+
 fn at(name: Option<&str>) {
     static STOPPED: AtomicBool = AtomicBool::new(false);
     if wanted("NARAD_DIE_BEFORE", name) {

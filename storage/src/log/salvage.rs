@@ -18,7 +18,7 @@ use narad_core::reclaim::first_offset_to_salvage;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
-/// The note has three numbers.
+/// The note has three numbers and a flag.
 const NOTE_MAX_BYTES: usize = 4_096;
 
 /// `salvage.json` in a copy's directory.
@@ -29,6 +29,8 @@ struct SalvageNote {
     reopened_at: Option<Offset>,
     /// Offsets above the frontier that the cluster has.
     handed_over: Range<Offset>,
+    /// A salvage has passed records that it could not read.
+    has_damage: bool,
 }
 
 impl Log {
@@ -68,15 +70,28 @@ impl Log {
         self.write_note(&note).await
     }
 
+    /// Durably notes that a salvage has met damage, before its progress hides that.
+    pub async fn note_salvage_damage(&self) -> Result<(), StorageError> {
+        let mut note = self.read_note().await?;
+        note.has_damage = true;
+        self.write_note(&note).await
+    }
+
+    /// Whether any salvage of this copy has met damage.
+    pub async fn has_salvage_damage(&self) -> Result<bool, StorageError> {
+        Ok(self.read_note().await?.has_damage)
+    }
+
     async fn read_note(&self) -> Result<SalvageNote, StorageError> {
         let bytes = disk::read_small(&self.dir().join(SALVAGE_FILE), NOTE_MAX_BYTES).await?;
         let Some(bytes) = bytes else {
             return Ok(SalvageNote::default());
         };
 
-        // A damaged note counts as the one that salvages most.
+        // A damaged note counts as the one that salvages and keeps most.
         Ok(serde_json::from_slice(&bytes).unwrap_or(SalvageNote {
             reopened_at: Some(self.frontier()),
+            has_damage: true,
             ..SalvageNote::default()
         }))
     }

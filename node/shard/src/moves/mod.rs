@@ -35,8 +35,6 @@ pub(super) struct ShardMoveState {
     salvage_at: RefCell<BTreeMap<CopyId, (EpochEndCause, Offset)>>,
     /// Old partition copies with damaged records that could not be salvaged.
     damaged: RefCell<HashSet<CopyId>>,
-    /// Rescued copies with such records.
-    damaged_rescues: RefCell<HashSet<std::path::PathBuf>>,
     /// Partition copies on disk that the metadata does not account for, kept here so that each is
     /// logged once.
     strays: RefCell<HashSet<CopyId>>,

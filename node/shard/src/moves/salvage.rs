@@ -8,7 +8,7 @@ use crate::limits::{
 };
 use crate::{Shard, sleep_ms};
 use narad_base::clock::mono_ms;
-use narad_base::failpoint::steps;
+use narad_base::failpoint::{self, steps};
 use narad_core::ids::{CopyId, PartitionKey};
 use narad_core::meta::EpochEndCause;
 use narad_core::reclaim::{PartitionCopyStatus, classify_partition_copy};
@@ -122,20 +122,18 @@ impl Shard {
             }
 
             let outcome = self.drain_rescued_copy(&log).await;
+            let has_damage = log.has_salvage_damage().await;
             close(log).await;
 
             let records = outcome?;
             tracing::warn!(%key, records, "records that a move had copied before its source lost them are salvaged");
-        }
 
-        if self.moves.damaged_rescues.borrow().contains(&rescued.path) {
-            let kept = layout::keep_for_operator(&self.root, rescued).await?;
-            self.moves
-                .damaged_rescues
-                .borrow_mut()
-                .remove(&rescued.path);
-            tracing::error!(%key, kept = %kept.display(), "some copied records could not be read; narad verify shows which");
-            return Ok(());
+            failpoint::crash_or_pause_before_end_of_rescue();
+            if has_damage? {
+                let kept = layout::keep_for_operator(&self.root, rescued).await?;
+                tracing::error!(%key, kept = %kept.display(), "some copied records could not be read; narad verify shows which");
+                return Ok(());
+            }
         }
         Ok(barrier.delete_rescued_copy(&self.root, rescued).await?)
     }
@@ -149,10 +147,7 @@ impl Shard {
             .await?
         {
             if batch.damaged > 0 {
-                self.moves
-                    .damaged_rescues
-                    .borrow_mut()
-                    .insert(log.dir().to_owned());
+                log.note_salvage_damage().await?;
             }
 
             self.wait_for_spare_wal_room().await?;

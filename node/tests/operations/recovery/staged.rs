@@ -170,6 +170,42 @@ fn an_heir_that_has_not_salvaged_yet_says_so_to_purge_and_cancel_and_does_it_aft
     wait_exactly(&server, "t", &jobs);
 }
 
+#[test]
+fn a_damaged_rescued_copy_is_kept_although_its_node_dies_behind_the_damage() {
+    let (mut cluster, server, jobs) = with_jobs("staged-damaged", &[NO_PROMOTION]);
+    let later = numbered("later", 50);
+    append(&server, &later, jobs.len() + later.len());
+    let _steps = fail_salvages(cluster.node("n2"));
+    cluster.node("n2").restart();
+    move_until_source_dies(&mut cluster);
+    forget(&mut cluster, "n1");
+
+    let node = cluster.node("n2");
+    let segment = wait_for("the copy is rescued", || {
+        let files =
+            narad_base::data_dir::copying::list_recursively(&node.dir.join("rescued")).ok()?;
+        files
+            .into_iter()
+            .find(|file| file.extension().is_some_and(|ending| ending == "seg"))
+    });
+    node.kill();
+    let mut bytes = std::fs::read(&segment).unwrap();
+    let first_job = bytes
+        .windows(jobs[0].len())
+        .position(|text| text == jobs[0].as_bytes());
+    bytes[first_job.unwrap()] ^= 1;
+    std::fs::write(&segment, bytes).unwrap();
+
+    node.next_env
+        .push(("NARAD_DIE_BEFORE".into(), "end_rescue".into()));
+    node.start();
+    node.wait_end();
+    node.start_ready();
+    wait_salvaged(node);
+    assert_eq!(node.dir.join("damaged").read_dir().unwrap().count(), 1);
+    crate::wait_consumed(&server, "t", &later);
+}
+
 /// The source dies during its move, and its disk goes back to when it had only `jobs`. Returns the
 /// later jobs, which the target has copied.
 pub(super) fn go_back_during_move(cluster: &mut Cluster, jobs: &[String]) -> Vec<String> {
