@@ -60,6 +60,11 @@ pub fn crash_or_pause_before_end_of_rescue() {
     at(Some("end_rescue"));
 }
 
+/// The same for the second step of a backup.
+pub fn crash_or_pause_before_cutting_logs() {
+    at(Some("cut_logs"));
+}
+
 fn at(name: Option<&str>) {
     static STOPPED: AtomicBool = AtomicBool::new(false);
     if wanted("NARAD_DIE_BEFORE", name) {

@@ -26,7 +26,7 @@ pub(crate) fn segment_files(node: &Node) -> Vec<PathBuf> {
 }
 
 /// Gives the empty topic `t` records that each take a segment of 1 MiB.
-fn fill_segments(server: &str, count: usize) {
+pub(crate) fn fill_segments(server: &str, count: usize) {
     for records in 1..=count {
         run(server, "produce t --count 1 --size 600KiB");
         wait_appended(server, records);

@@ -5,6 +5,7 @@ use crate::common::power::{Recorder, acked, image, images, seeded_rng, store};
 use crate::common::*;
 use narad_core::ids::{MonoMs, Nonce, Offset, WallMs};
 use narad_core::leases::{DeliveryPolicy, LeaseTable, OffsetRange, Settle};
+use narad_storage::backup::FileContent;
 use narad_storage::fault::{self, Op, Probe};
 use narad_storage::format::journal::FILES;
 use narad_storage::limits::{JOURNAL_GROWTH_BYTES, JOURNAL_SLACK_BYTES};
@@ -12,6 +13,7 @@ use narad_storage::{Log, RecoveryReport, offline};
 use rand::Rng as _;
 use std::cell::RefCell;
 use std::fs;
+use std::io::Read;
 use std::path::Path;
 
 const NOW: MonoMs = MonoMs(1_000);
@@ -56,13 +58,13 @@ impl Queue {
         }
     }
 
-    async fn save_once(&self, pinned: bool) -> bool {
+    async fn save_once(&self) -> bool {
         let saved = self.log.save_leases(&self.table, || (NOW, TIME));
         saved.await.unwrap().more
     }
 
     async fn save(&self) {
-        while self.save_once(false).await {}
+        while self.save_once().await {}
     }
 
     /// The numbers of waiting and of acked records. Fails if one counts as acked that was not.
@@ -276,19 +278,18 @@ fn a_failed_save_is_made_up_for_by_the_next() {
 }
 
 #[test]
-fn a_journal_stays_near_the_size_of_its_table_unless_it_is_pinned() {
+fn a_journal_stays_near_the_size_of_its_table() {
     run("journal-size", |root| async move {
         let queue = Queue::open(&root).await;
-        let most = JOURNAL_SLACK_BYTES + 2 * JOURNAL_GROWTH_BYTES;
-        while queue.files()[0] <= Some(most) {
+        // The table takes several frames, and a stop after the first leaves both files.
+        while queue.files()[1].is_none() {
             queue.work(2_000).await;
-            queue.save_once(true).await;
-            assert_eq!(queue.files()[1], None);
+            queue.save_once().await;
+            queue.save_once().await;
         }
         let figures = queue.figures();
         let grown = queue.files()[0];
-        // The table takes several frames, and a stop after the first leaves both files.
-        assert!(queue.save_once(false).await);
+        assert!(grown.unwrap() <= JOURNAL_SLACK_BYTES + 2 * JOURNAL_GROWTH_BYTES);
         queue.log.abandon().await;
         let queue = Queue::open(&root).await;
         assert_eq!((queue.figures(), queue.files()[0]), (figures, grown));
@@ -296,6 +297,44 @@ fn a_journal_stays_near_the_size_of_its_table_unless_it_is_pinned() {
         assert_eq!(queue.files()[0], None);
         queue.log.abandon().await;
         assert_eq!(Queue::open(&root).await.figures(), figures);
+    });
+}
+
+#[test]
+fn a_backup_has_the_journal_of_its_moment_although_the_file_is_replaced() {
+    run("journal-backup", |root| async move {
+        let queue = Queue::open(&root.join("live")).await;
+        queue.work(2_000).await;
+        queue.save().await;
+        let figures = queue.figures();
+        let pin = queue.log.pin_for_backup();
+        let mut files = pin.positions().await.unwrap();
+
+        while queue.files()[0].is_some() {
+            queue.work(2_000).await;
+            queue.save().await;
+        }
+        files.extend(pin.cut());
+
+        let dir = narad_storage::layout::partition_dir(&root, copy(1));
+        fs::create_dir_all(&dir).unwrap();
+        for file in files {
+            let mut bytes = vec![0; file.bytes() as usize];
+            match file.content {
+                FileContent::Bytes(own) => bytes = own,
+                FileContent::Open(mut open, _) => open.read_exact(&mut bytes).unwrap(),
+                FileContent::Segment(_) => fs::File::open(&file.path)
+                    .unwrap()
+                    .read_exact(&mut bytes)
+                    .unwrap(),
+            }
+            fs::write(dir.join(file.path.file_name().unwrap()), bytes).unwrap();
+        }
+
+        let restored = Queue::open(&root).await;
+        assert_eq!(restored.report.notes, [""; 0]);
+        assert_eq!(restored.figures(), figures);
+        assert_eq!(restored.log.hwm(), queue.log.hwm());
     });
 }
 

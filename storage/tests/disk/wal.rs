@@ -478,3 +478,27 @@ fn no_earlier_run_claims_the_entries_of_a_wal_that_has_lost_all_but_its_list() {
         }
     });
 }
+
+#[test]
+fn a_pin_waits_for_a_running_deletion_and_stops_later_ones_but_no_checkpoint() {
+    run("wal-pinned", |root| async move {
+        let (wal, _) = Wal::open(&root, &small()).await.unwrap();
+        for first in (0..500).step_by(50) {
+            wal.append(entries(first, 50)).await.unwrap();
+        }
+
+        wal.done(&seqs(1..=250));
+        let pin = wal.pin_for_backup().await;
+        let pinned = segment_files(&root);
+        assert!(pinned.len() > 1 && pin.cut().len() == pinned.len() + 1);
+
+        wal.done(&seqs(251..=500));
+        wal.checkpoint().await.unwrap();
+        assert_eq!(segment_files(&root), pinned);
+
+        drop(pin);
+        assert!(wal.has_deletable_segment());
+        wal.checkpoint().await.unwrap();
+        assert!(segment_files(&root).len() <= 1);
+    });
+}

@@ -13,9 +13,9 @@ mod writer;
 use super::Api;
 use futures::future::try_join_all;
 use narad_base::context::NodeContext;
-use narad_base::faults;
 use narad_base::messages::ShardAdminRequest;
 use narad_base::messages::backup::PinnedShard;
+use narad_base::{failpoint, faults};
 use narad_core::access::Operation;
 use narad_core::backup::{disconnected_topic, has_any_log_moved, has_ownership_changed};
 use narad_core::meta::MetaState;
@@ -155,6 +155,7 @@ impl NodeBackupInProgress {
         let mut progress = self.take_progress()?;
 
         if !progress.writer.has_cut_logs() {
+            failpoint::crash_or_pause_before_cutting_logs();
             patient_barrier(ctx).await?;
             progress.cluster_at_cut = is_whole_cluster.then(|| ctx.applied_metadata());
             progress.writer = progress.writer.cut_logs().await?;

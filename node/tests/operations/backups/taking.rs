@@ -81,7 +81,9 @@ fn nothing_moves_or_is_deleted_during_a_backup_and_an_abandoned_one_leaves_nothi
     wait_for("it moves", || {
         (partition(&server)["owner"] == "n2").then_some(())
     });
-    assert_eq!(dir.read_dir().unwrap().count(), 0);
+    wait_for("its files are removed", || {
+        (dir.read_dir().unwrap().count() == 0).then_some(())
+    });
 }
 
 #[test]

@@ -23,7 +23,7 @@ fn three(name: &str) -> Cluster {
     founders(name, 3, &[])
 }
 
-fn three_machines(name: &str) -> (Cluster, Arc<Network>) {
+pub(crate) fn three_machines(name: &str) -> (Cluster, Arc<Network>) {
     let network = Network::new(3, Shape::default());
     let mut cluster = no_nodes(name);
     cluster.network = Some(network.clone());

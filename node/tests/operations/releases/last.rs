@@ -58,3 +58,23 @@ fn a_salvage_into_its_cluster_tells_lost_topics_from_deleted_ones() {
 fn new_jobs_go_around_an_old_node_that_is_paused() {
     crate::cluster::sick_peers::pause_an_owner(Some(&super::program(LAST)));
 }
+
+#[test]
+fn a_backup_with_its_node_or_its_command_says_what_it_cannot_promise() {
+    let cluster = super::mixed_pair("mixed-backup", LAST, "n1");
+
+    for (program, warning) in [
+        (crate::support::program(), "n1: this node is older"),
+        (&super::program(LAST), "n2: the command is older"),
+    ] {
+        let mut command = std::process::Command::new(program);
+        command.arg("backup").arg(cluster.dir.join(&warning[..2]));
+        let output = command
+            .env("NARAD_SERVER", cluster.nodes[1].addr())
+            .output()
+            .unwrap();
+
+        assert!(output.status.success(), "{}", crate::text(&output));
+        crate::says(&crate::text(&output), &[warning, "may lack jobs"]);
+    }
+}
