@@ -4,7 +4,8 @@
 //! Frames are found as `storage/FORMAT.md` describes them, not with the code under test.
 
 use crate::disk::{list, name};
-use crate::history::{Key, Recorder, id_at, say};
+use crate::history::{Key, Recorder, id_at, now, say};
+use crate::job_control::number_at;
 use crate::machine::key_of;
 use rand::prelude::*;
 use std::fs::{self, File};
@@ -131,6 +132,11 @@ pub(crate) fn flip_at(path: &Path, at: usize, bit: u8, recorder: &Recorder) -> O
                 .collect();
 
             let mut history = recorder.get();
+            for number in frame.bytes.clone().filter_map(|at| number_at(&bytes[at..])) {
+                if let Some(job) = history.waiting.get_mut(number) {
+                    job.destroyed.get_or_insert(now());
+                }
+            }
             match key_of(dir) {
                 Some((topic, _)) if history.is_child(topic) => {
                     history.destroyed_in_child.extend(ids)

@@ -1,6 +1,7 @@
 //! The recorder: what clients sent and were told, and the events after which the contract allows a
 //! duplicate or a loss.
 
+use crate::breaches::Breach;
 use crate::extras::Extras;
 use crate::upkeep::Order;
 use narad_core::record::header::SALVAGED;
@@ -95,8 +96,12 @@ pub(crate) struct WaitingJob {
     /// `None`: it is delayed.
     pub(crate) lease: Option<Lease>,
     pub(crate) is_cancel_sent: bool,
-    pub(crate) is_cancelled: bool,
-    pub(crate) breach: Option<&'static str>,
+    /// The latest call that cancelled it.
+    pub(crate) cancelled: Option<Span>,
+    /// When the test first flipped a bit in a frame with this job or its dead letter.
+    pub(crate) destroyed: Option<Time>,
+    /// Each with the time at which it was seen.
+    pub(crate) breaches: Vec<(Breach, Time)>,
 }
 
 /// What was acked in a partition within `acks` may be delivered again after `event`, unless the

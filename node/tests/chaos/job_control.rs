@@ -4,7 +4,8 @@
 //! They are repeated, cancelled and rejected while the faults go on. In the end each must be
 //! accounted for.
 
-use crate::history::{PROMOTION, Recorder, UNANSWERED, WaitingJob};
+use crate::breaches::Breach;
+use crate::history::{History, Key, PROMOTION, Recorder, Span, WaitingJob, now};
 use crate::load::Job;
 use crate::machine::Machine;
 use crate::setup::{Client, WAITING};
@@ -26,22 +27,26 @@ const FILLERS: usize = 24;
 const FILLER_BYTES: usize = 5_000;
 const HOUR_MS: u32 = 3_600_000;
 
-const BACK: &str = "back after its cancel";
+/// Begins a job's value, so that it can be found in a damaged frame.
+const TAG: &str = "waiting#";
+const DIGITS: usize = 3;
 
 pub(crate) const TOLD: &str = "waiting jobs: repeats told";
 pub(crate) const CANCELLED: &str = "waiting jobs: cancelled";
 pub(crate) const REJECTED: &str = "waiting jobs: rejected";
 
 fn record(number: usize) -> FullRecord {
-    let record = FullRecord::new(number.to_string()).dedup_id(number.to_string());
+    let record = FullRecord::new(format!("{TAG}{number:0DIGITS$}")).dedup_id(number.to_string());
     match number % 2 {
         0 => record.delay(Duration::from_millis(HOUR_MS.into())),
         _ => record,
     }
 }
 
-fn number_of(record: &FullRecord) -> Option<usize> {
-    str::from_utf8(&record.value).ok()?.parse().ok()
+/// The number of the job whose value begins here.
+pub(crate) fn number_at(bytes: &[u8]) -> Option<usize> {
+    let digits = bytes.strip_prefix(TAG.as_bytes())?.get(..DIGITS)?;
+    str::from_utf8(digits).ok()?.parse().ok()
 }
 
 async fn fill(client: &Client) -> Result<Vec<WaitingJob>, WireError> {
@@ -88,7 +93,7 @@ async fn fill(client: &Client) -> Result<Vec<WaitingJob>, WireError> {
 
         let mut fillers = Vec::new();
         for delivery in got {
-            match number_of(&delivery.record) {
+            match number_at(&delivery.record.value) {
                 Some(number) => jobs[number].lease = Some(delivery.lease),
                 None => fillers.push(delivery.lease),
             }
@@ -117,7 +122,9 @@ pub(crate) async fn touch(
         let mut history = recorder.get();
         history.count(TOLD, stored.is_duplicate.into());
         if stored.place != Produced::Accepted && !stored.is_duplicate {
-            history.waiting[number].breach = Some("stored twice despite its id");
+            history.waiting[number]
+                .breaches
+                .push((Breach::StoredTwice, now()));
         }
     } else if let Some(lease) = lease {
         client.reject(WAITING, &[lease], "never").await?.remove(0)?;
@@ -131,6 +138,7 @@ pub(crate) async fn touch(
 /// The first cancel must find its job, and none may find it after one was answered.
 async fn cancel(client: &Client, recorder: &Recorder, number: usize) -> Result<(), WireError> {
     let was_tried = std::mem::replace(&mut recorder.get().waiting[number].is_cancel_sent, true);
+    let began = now();
     let is_found = client
         .cancel(WAITING, number.to_string().as_bytes(), None)
         .await?
@@ -138,12 +146,11 @@ async fn cancel(client: &Client, recorder: &Recorder, number: usize) -> Result<(
     let mut history = recorder.get();
     history.count(CANCELLED, is_found.into());
     let job = &mut history.waiting[number];
-    match is_found {
-        true if job.is_cancelled => job.breach = Some(BACK),
-        false if !was_tried => job.breach = Some("lost"),
-        _ => {}
+    if is_found && let Some(earlier) = job.cancelled.replace(Span(began, now())) {
+        job.breaches.push((Breach::BackAfterCancel(earlier), now()));
+    } else if !is_found && !was_tried {
+        job.breaches.push((Breach::Lost, now()));
     }
-    job.is_cancelled |= is_found;
     Ok(())
 }
 
@@ -171,7 +178,7 @@ async fn end_all(
     options.visibility_ms = 10_000;
     let handler = async |task: Task| {
         if let Some(number) =
-            number_of(&task.record).filter(|number| seen.borrow_mut().insert(*number))
+            number_at(&task.record.value).filter(|number| seen.borrow_mut().insert(*number))
         {
             let job = &mut recorder.get().waiting[number];
             if task.topic() == WAITING
@@ -179,12 +186,12 @@ async fn end_all(
                     .lease
                     .is_some_and(|lease| lease.offset != task.lease.offset)
             {
-                job.breach = Some("at another offset");
+                job.breaches.push((Breach::AtAnotherOffset, now()));
             } else if task.topic() == WAITING
                 && postponed.contains(&task.lease.offset)
                 && task.deliveries > 1
             {
-                job.breach = Some("counted despite its postpone");
+                job.breaches.push((Breach::CountedDespitePostpone, now()));
             }
         }
         Ok(())
@@ -195,6 +202,32 @@ async fn end_all(
         .run(handler, pending())
         .await
         .1
+}
+
+/// Damage keeps its segment, and a promotion may have lost the acks of the fillers.
+fn must_be_compacted(history: &History, key: Key) -> bool {
+    let is_promoted = history
+        .excuses
+        .iter()
+        .any(|excuse| excuse.key == key && excuse.reason == PROMOTION);
+    !is_promoted && history.holes.iter().all(|hole| hole.0 != key)
+}
+
+fn judge_breaches(history: &mut History, key: Key) {
+    for (number, job) in std::mem::take(&mut history.waiting).into_iter().enumerate() {
+        for (breach, seen) in job.breaches {
+            let events = Vec::from_iter(history.excuses.iter().filter(|excuse| excuse.key == key));
+            let name = breach.name();
+
+            if breach.is_excused(seen, job.destroyed, &events) {
+                history.count(format!("waiting jobs: {name}, with an excuse"), 1);
+            } else {
+                history.violations.push(format!(
+                    "{name}: waiting job {number} at {seen}, {breach:?}"
+                ));
+            }
+        }
+    }
 }
 
 impl World {
@@ -228,59 +261,22 @@ impl World {
         }
 
         self.machines.iter().for_each(Machine::note_unanswered);
-        let mut is_damaged = false;
-        let mut events = BTreeSet::new();
-        for name in [WAITING, DEAD] {
-            let key = (
-                self.until(|world| world.ask(async |client| client.describe_topic(name).await))?
-                    .id,
-                0,
-            );
-            let history = recorder.get();
-            is_damaged |= history.holes.iter().any(|hole| hole.0 == key);
-            let excuses = history.excuses.iter().filter(|excuse| excuse.key == key);
-            events.extend(excuses.map(|excuse| excuse.reason));
-        }
-
-        let is_excused = is_damaged || events.contains(PROMOTION);
-        if !is_excused {
+        let topic =
+            self.until(|world| world.ask(async |client| client.describe_topic(WAITING).await))?;
+        let key = (topic.id, 0);
+        if must_be_compacted(&recorder.get(), key) {
             self.await_compaction()?;
         }
 
-        // A dead letter may have waited in an ingress WAL.
-        let may_lose = is_damaged || recorder.get().counts.contains_key("faults: Flip(Wal)");
         self.until(|world| {
             world.ask(async |client| end_all(client, &recorder, &seen).await)?;
-            let mut lost = (1..JOBS)
-                .step_by(2)
-                .filter(|number| !seen.borrow().contains(number));
-            let lost = lost.find(|number| {
-                !if number.is_multiple_of(3) {
-                    is_damaged
-                } else {
-                    may_lose
-                }
+            let history = recorder.get();
+            let lost = (1..JOBS).step_by(2).find(|number| {
+                !seen.borrow().contains(number) && history.waiting[*number].destroyed.is_none()
             });
             lost.map_or(Ok(()), |number| Err(format!("lost: waiting job {number}")))
         })?;
-
-        let jobs = std::mem::take(&mut recorder.get().waiting);
-        for (number, breach) in jobs
-            .iter()
-            .enumerate()
-            .filter_map(|(number, job)| Some((number, job.breach?)))
-        {
-            // A cancel has the exceptions of a purge.
-            match is_excused || (breach == BACK && events.contains(UNANSWERED)) {
-                true => recorder
-                    .get()
-                    .count(format!("waiting jobs: {breach}, with an excuse"), 1),
-                false => recorder
-                    .get()
-                    .violations
-                    .push(format!("{breach}: waiting job {number}")),
-            }
-        }
+        judge_breaches(&mut recorder.get(), key);
 
         for name in [WAITING, DEAD] {
             self.until(|world| {

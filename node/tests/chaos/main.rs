@@ -6,6 +6,7 @@ mod support;
 
 mod access;
 mod audit;
+mod breaches;
 mod cases;
 mod check;
 mod damage;
