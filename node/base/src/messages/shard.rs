@@ -1,6 +1,5 @@
 //! The parameters and answers of a shard's requests.
 
-use super::ReplySender;
 use narad_core::consumers::LeaseHolderHash;
 use narad_core::dedup::AssignedOffset;
 use narad_core::defaults::{NACK_DETAIL_MAX_BYTES, NACK_REASON_MAX_BYTES};
