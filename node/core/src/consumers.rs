@@ -113,6 +113,11 @@ impl ConsumerActivityTable {
         entry
     }
 
+    /// Forgets the consumers of deleted topics.
+    pub fn retain_topics(&mut self, keep: &dyn Fn(TopicId) -> bool) {
+        self.0.retain(|(topic, _), _| keep(*topic));
+    }
+
     /// Records that a consumer has sent a request, which keeps it listed as active.
     pub fn record_request(
         &mut self,

@@ -108,6 +108,14 @@ impl Store {
         Ok(())
     }
 
+    /// For a WAL, which never reads an entry again that is done.
+    pub(crate) fn drop_cache_if_all_done(&self) {
+        let mut state = self.state.borrow_mut();
+        if state.meta.frontier() >= state.meta.durable() {
+            state.cache.clear();
+        }
+    }
+
     /// Drops the file handles. Operations in flight keep theirs, and later ones reopen the files.
     pub(crate) fn close_files(&self) {
         for segment in &mut self.state.borrow_mut().segments {

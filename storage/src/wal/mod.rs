@@ -363,6 +363,7 @@ impl Wal {
         if inner.store.state.borrow().meta.is_dirty() {
             inner.store.persist_meta().await?;
         }
+        inner.store.drop_cache_if_all_done();
         inner.delete_finished_segments().await?;
 
         // This needs space, so it comes after the deletions.

@@ -69,6 +69,7 @@ impl ShardDeliveryState {
     pub(super) fn drop_deleted_topics(&self, keep: impl Fn(TopicId) -> bool) {
         let mut topics = self.topics.borrow_mut();
         topics.retain(|topic, signals| keep(*topic) || Rc::strong_count(signals) > 1);
+        self.consumers.borrow_mut().retain_topics(&keep);
     }
 }
 

@@ -254,7 +254,7 @@ fn back_up_scheduled_jobs_beside_a_worker(count: usize) {
     restore_all(&mut cluster, &dir);
     wait_metric(
         &cluster.nodes[0],
-        &format!("narad_topic_delayed_records{{topic=\"t\"}} {count}"),
+        &format!("narad_topic_scheduled_records{{topic=\"t\"}} {count}"),
     );
 }
 

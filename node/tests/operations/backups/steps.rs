@@ -83,6 +83,10 @@ fn a_log_that_is_created_meanwhile_deletes_nothing_and_an_older_command_is_warne
 #[test]
 fn a_log_or_a_wal_that_loses_its_pin_fails_the_backup() {
     let mut cluster = voter_and_learner("backup-lost-pin");
+    // A write beyond the limit then fails, and does not end the node.
+    cluster.nodes[0].starter = ["sh", "-c", "trap '' XFSZ; exec \"$@\"", "sh"]
+        .map(String::from)
+        .into();
     let server = with_topic(&mut cluster);
     run(&server, "topic create far --partitions 1");
     gather(&cluster.nodes[0], &["far"], "n2");
@@ -131,7 +135,7 @@ fn cursors_keep_their_streams_unless_a_feed_takes_a_detour() {
     let mut cluster = voter_and_learner("backup-detour");
     let server = with_topic(&mut cluster);
     run(&server, "topic create child --partitions 8");
-    run(&server, "topic attach child --parent t");
+    run(&server, "topic attach child --to t");
     run(&server, "topic create late --parent t --delay 1d");
     produce(&server, "t", &numbered("first", 1));
     wait_consumed(&server, "child", &numbered("first", 1));

@@ -83,7 +83,7 @@ fn reads_and_feeds_of_a_topic_that_is_deleted_report_no_damage() {
     ]
     .concat();
     let outputs = read_beside("overtaken-topic", &commands, |server| {
-        run(server, "topic delete t --yes --accept-loss");
+        run(server, "topic delete t");
     });
 
     for told in outputs.iter().map(text) {
