@@ -71,12 +71,9 @@ impl BackupPin {
         &self.store.dir
     }
 
-    /// Checks that the pin has held so far. The next opening of a log knows nothing of it.
-    ///
-    /// # Errors
-    /// [`StorageError::Closed`] if the log has stopped or was closed.
-    pub fn check_held(&self) -> Result<(), StorageError> {
-        self.store.ensure_open()
+    /// False once the log has stopped or was closed. Its next opening knows nothing of this pin.
+    pub fn is_held(&self) -> bool {
+        self.store.ensure_open().is_ok()
     }
 
     pub(crate) fn file_of(&self, name: &str, bytes: Vec<u8>) -> BackupFile {

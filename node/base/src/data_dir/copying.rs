@@ -32,6 +32,15 @@ fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
+fn explain_leftover(error: io::Error) -> io::Error {
+    let advice =
+        "it exists: another copy is being made there, or a crash has left it and you can delete it";
+    match error.kind() {
+        io::ErrorKind::AlreadyExists => io::Error::new(error.kind(), advice),
+        _ => error,
+    }
+}
+
 fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut all = fs::read_dir(dir)
         .map_err(at(dir))?
@@ -80,6 +89,7 @@ impl DirectoryCopy {
         fs::DirBuilder::new()
             .mode(0o700)
             .create(&partial)
+            .map_err(explain_leftover)
             .map_err(at(&partial))?;
 
         let mut copy = Self {

@@ -53,7 +53,7 @@ pub(super) async fn run_topic_trim_command(session: &CliSession, name: &str) -> 
         bytes += deleted_bytes;
     }
     let text = format!(
-        "{} deleted ({}); a segment stays while a consumer or child lacks one of its records, or its dedup ids count",
+        "{} deleted ({}); a segment stays while a consumer or child lacks one of its records, its dedup ids count, or a move or a backup needs it",
         count_with_noun(
             units::format_count(records),
             "acknowledged record is",

@@ -34,6 +34,8 @@ pub(super) struct ShardBackup {
 }
 
 struct Held {
+    /// Taken at the start, since a deleted topic has no name.
+    name: String,
     pin: BackupPin,
     source: Source,
 }
@@ -49,11 +51,16 @@ enum Source {
 
 impl Held {
     fn check(&self) -> Result<(), WireFault> {
-        self.pin.check_held().map_err(|error| {
-            let message = format!("no backup was made: a log was closed before it was copied: {error}");
-            WireFault::new(ErrorCode::Refused, message)
-                .hint("its topic was deleted, its disk has failed, or the node is stopping; take a new backup")
-        })
+        if self.pin.is_held() {
+            return Ok(());
+        }
+
+        let message = format!(
+            "no backup was made: {} was closed before it was copied",
+            self.name
+        );
+        let hint = "its topic was deleted, its disk has failed, or the node is stopping; take a new backup";
+        Err(WireFault::new(ErrorCode::Refused, message).hint(hint))
     }
 
     fn cut(&self, is_deleting: bool) -> Result<LogCut, WireFault> {
@@ -68,10 +75,10 @@ impl Held {
 
 impl ShardBackup {
     /// A log that was opened again keeps its lost pin, which fails the backup.
-    fn hold(&self, pin: BackupPin, source: Source) {
+    fn hold(&self, name: String, pin: BackupPin, source: Source) {
         let mut held = self.held.borrow_mut();
         held.entry(pin.dir().to_owned())
-            .or_insert(Rc::new(Held { pin, source }));
+            .or_insert(Rc::new(Held { name, pin, source }));
     }
 
     fn hold_partition(&self, partition: &Rc<Partition>) {
@@ -79,7 +86,8 @@ impl ShardBackup {
             partition: partition.clone(),
             detour_count: partition.feeders.detour_count(),
         };
-        self.hold(partition.log.pin_for_backup(), source);
+        let name = format!("partition {}", partition.label());
+        self.hold(name, partition.log.pin_for_backup(), source);
     }
 
     fn all(&self) -> Vec<Rc<Held>> {
@@ -215,7 +223,8 @@ impl Shard {
         }
         for dispatcher in self.dispatchers.active_dispatchers() {
             let wal = dispatcher.wal.clone();
-            backup.hold(wal.pin_for_backup().await, Source::Wal(wal));
+            let pin = wal.pin_for_backup().await;
+            backup.hold("an ingress WAL".into(), pin, Source::Wal(wal));
         }
         Ok(backup.held.borrow().keys().cloned().collect())
     }

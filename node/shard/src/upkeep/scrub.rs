@@ -130,8 +130,8 @@ impl Scrubber {
         let path = self.place_file.clone();
         blocking(move || {
             let file = File::open(&path).ok()?.take(SCRUB_PLACE_MAX_BYTES);
-let text = io::read_to_string(file).unwrap_or_default();
-let place = serde_json::from_str(&text);
+            let text = io::read_to_string(file).unwrap_or_default();
+            let place = serde_json::from_str(&text);
             if let Err(error) = &place {
                 tracing::warn!(file = %path.display(), %error, "the scrub's place is unreadable; it begins a new round");
             }

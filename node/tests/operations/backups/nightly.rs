@@ -46,6 +46,10 @@ fn a_queue_is_released_once_it_is_copied_and_all_else_when_the_command_is_killed
     command.kill().unwrap();
     command.wait().unwrap();
     wait_for("the other log is released", || (trim() == 3).then_some(()));
+    says(
+        &fails(&server, &["backup", dir.to_str().unwrap()]),
+        &["n1.partial", "another copy is being made"],
+    );
 }
 
 /// The segments that have their size and second in both backups. No such file has changed.

@@ -91,7 +91,7 @@ fn a_log_or_a_wal_that_loses_its_pin_fails_the_backup() {
     run(&server, "topic create far --partitions 1");
     gather(&cluster.nodes[0], &["far"], "n2");
 
-    for (topic, lost) in [("t", "/partitions/"), ("far", "/wal")] {
+    for (topic, lost) in [("t", "partition t/0"), ("far", "an ingress WAL")] {
         let pid = cluster.nodes[0].pid();
         let addr = cluster.nodes[0].http_addr();
         let call = format!("POST /v1/topics/{topic}/produce");
