@@ -345,6 +345,8 @@ pub(crate) const MOVE_METADATA_WAIT_MS: u64 = 50;
 /// Full reconcile passes are this many times their own duration apart, which limits their cost on a
 /// shard with very many partitions.
 pub(crate) const RECONCILE_PAUSE_FACTOR: u32 = 200;
+/// Partitions that a full reconcile pass checks before it gives way: under half a millisecond.
+pub(crate) const RECONCILE_STEP_PARTITIONS: usize = 256;
 /// Interval at which newly opened logs and deleted partition copies are reported to Raft together.
 /// Moving a partition back waits for two such intervals.
 pub(crate) const RAFT_PROPOSAL_BATCHING_MS: u64 = 100;

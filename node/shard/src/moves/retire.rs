@@ -11,7 +11,6 @@ use crate::limits::{PEER_CALL_TIMEOUT_MS, RECONCILE_RETRY_MS};
 use narad_base::barrier::RaftReadBarrier;
 use narad_base::failpoint::steps;
 use narad_core::ids::{CopyId, Epoch, PartitionKey};
-use narad_core::manifest::InstallMark;
 use narad_core::meta::{Assignment, Command, MetaState, Reply};
 use narad_core::reclaim::{
     PartitionCopyStatus, ReclaimProgress, ReclaimStep, classify_partition_copy, next_reclaim_step,
@@ -42,15 +41,8 @@ enum RetireError {
 }
 
 impl Shard {
-    /// Starts cleaning up this shard's copies of partitions that have changed owner or whose topic
-    /// is deleted.
-    pub(crate) fn retire_unowned_copies(self: &Rc<Self>) {
-        let copies = self.logs.copies.borrow().clone();
-        self.retire_these(copies.into_iter());
-    }
-
-    /// Starts cleaning up one partition's obsolete local copies; see
-    /// [`Shard::retire_unowned_copies`].
+    /// Starts cleaning up the local copies of a partition that has changed owner or whose topic is
+    /// deleted.
     pub(crate) fn retire_copies_of_partition(self: &Rc<Self>, key: PartitionKey) {
         let copy = |epoch| CopyId {
             key,
@@ -60,10 +52,7 @@ impl Shard {
         let known = self.logs.copies.borrow();
         let copies: Vec<_> = known.range(all).map(|(c, i)| (*c, *i)).collect();
         drop(known);
-        self.retire_these(copies.into_iter());
-    }
 
-    fn retire_these(self: &Rc<Self>, copies: impl Iterator<Item = (CopyId, Option<InstallMark>)>) {
         let state = self.ctx.applied_metadata();
         for (copy, install) in copies {
             match classify_partition_copy(&self.ctx.id, &state, copy, install) {

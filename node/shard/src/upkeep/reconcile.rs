@@ -5,11 +5,15 @@
 //! touches; a periodic full pass covers all partitions.
 
 use crate::Shard;
-use crate::limits::{RECONCILE_PAUSE_FACTOR, RECONCILE_RETRY_MS, RECONCILE_TICK_MS};
+use crate::limits::{
+    RECONCILE_PAUSE_FACTOR, RECONCILE_RETRY_MS, RECONCILE_STEP_PARTITIONS, RECONCILE_TICK_MS,
+};
 use futures::FutureExt;
 use narad_core::ids::PartitionKey;
 use narad_core::meta::MetaState;
 use narad_storage::layout;
+use narad_wire::runtime::cold;
+use narad_wire::runtime::slices::give_way;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -26,61 +30,90 @@ pub(crate) async fn run_partition_reconcile_loop(shard: Rc<Shard>) {
         shard.set_aside_moved_partitions().await;
     }
 
+    let state = shard.ctx.applied_metadata();
+    for key in all_keys(&shard) {
+        reconcile_one(&shard, &state, key);
+    }
+
+    let _repairs = cold::spawn(repair_missed_events(shard.clone()));
+    follow_changes(&shard, state).await;
+}
+
+/// Reconciles what has changed since `last_state`, and what local events ask for.
+async fn follow_changes(shard: &Rc<Shard>, mut last_state: Arc<MetaState>) {
     let mut meta = shard.ctx.meta.clone();
-    let tick = Duration::from_millis(RECONCILE_TICK_MS);
-    // The metadata that was reconciled last.
-    let mut last_state: Option<Arc<MetaState>> = None;
-    let mut full_pass_at = Instant::now();
 
     loop {
         let wakeup = shard.upkeep.reconcile_queue.wait();
         let state = meta.borrow_and_update().clone();
         let mut keys = shard.upkeep.reconcile_queue.take();
 
-        // Usually only what has changed is reconciled. The first pass is a full one, and so is one
-        // from time to time, which repairs missed events.
-        let changed = last_state
-            .as_ref()
-            .filter(|_| Instant::now() < full_pass_at)
-            .map(|last_state| state.partitions_changed_since(last_state));
-        match changed {
-            Some(changed) => {
-                keys.extend(
-                    changed
-                        .into_iter()
-                        .filter(|key| shard.hashes_to_this_shard(*key)),
-                );
-                for key in &keys {
-                    reconcile_one(&shard, &state, *key);
-                }
-                shard.dispatchers.notify_metadata_changed();
-                // New settings may release records for which consumers wait.
-                last_state
-                    .iter()
-                    .flat_map(|last_state| state.topics_with_new_policy_since(last_state))
-                    .flat_map(|topic| shard.open_partitions_of_topic(topic))
-                    .for_each(|partition| partition.apply_latest_metadata());
-            }
-            None => {
-                let began = Instant::now();
-                reconcile_all(&shard);
-                // The pause grows with the duration of a pass, which limits its cost with many
-                // partitions.
-                full_pass_at =
-                    began + (began.elapsed() * RECONCILE_PAUSE_FACTOR).clamp(tick, 30 * tick);
+        let changed = state.partitions_changed_since(&last_state).into_iter();
+        keys.extend(changed.filter(|key| shard.hashes_to_this_shard(*key)));
+        for key in keys {
+            reconcile_one(shard, &state, key);
+        }
+        shard.dispatchers.notify_metadata_changed();
+
+        // New settings may release records for which consumers wait.
+        for topic in state.topics_with_new_policy_since(&last_state) {
+            for partition in shard.open_partitions_of_topic(topic) {
+                partition.apply_latest_metadata();
             }
         }
 
-        last_state = Some(state);
-        let until_full_pass = full_pass_at.saturating_duration_since(Instant::now());
+        last_state = state;
         futures::select_biased! {
             changed = Box::pin(meta.changed()).fuse() => if changed.is_err() {
                 return;
             },
             () = Box::pin(wakeup).fuse() => {}
-            () = Box::pin(glommio::timer::sleep(until_full_pass)).fuse() => {}
         }
     }
+}
+
+/// Reconciles every partition from time to time. It gives way, so it has a task of its own: a flip
+/// must not wait for it.
+async fn repair_missed_events(shard: Rc<Shard>) {
+    let tick = Duration::from_millis(RECONCILE_TICK_MS);
+    let mut busy_time = Duration::ZERO;
+
+    loop {
+        // The pause grows with the work of a pass, which limits its cost with many partitions.
+        glommio::timer::sleep((busy_time * RECONCILE_PAUSE_FACTOR).clamp(tick, 30 * tick)).await;
+
+        let mut step_began = Instant::now();
+        busy_time = Duration::ZERO;
+        for (index, step) in all_keys(&shard)
+            .chunks(RECONCILE_STEP_PARTITIONS)
+            .enumerate()
+        {
+            if index > 0 {
+                give_way().await;
+                step_began = Instant::now();
+            }
+
+            let state = shard.ctx.applied_metadata();
+            for key in step {
+                reconcile_one(&shard, &state, *key);
+            }
+            busy_time += step_began.elapsed();
+        }
+
+        forget_leftovers(&shard);
+    }
+}
+
+/// This shard's partitions in the metadata, and those of which it has only a copy.
+fn all_keys(shard: &Shard) -> Vec<PartitionKey> {
+    let state = shard.ctx.applied_metadata();
+    let assigned = state.assignments().map(|(key, _)| key);
+    let mut keys = Vec::from_iter(assigned.filter(|key| shard.hashes_to_this_shard(*key)));
+
+    let copies = shard.logs.copies.borrow();
+    let stored = copies.keys().map(|copy| copy.key);
+    keys.extend(stored.filter(|key| state.assignment(*key).is_none()));
+    keys
 }
 
 /// Scans the disk for this shard's partition directories. Retries until it succeeds, because
@@ -132,32 +165,9 @@ fn reconcile_one(shard: &Rc<Shard>, state: &MetaState, key: PartitionKey) {
     shard.retire_copies_of_partition(key);
 }
 
-/// Checks every partition of this shard against the metadata, and forgets what deleted topics and
-/// removed members have left.
-fn reconcile_all(shard: &Rc<Shard>) {
-    // The partitions' state machines for outgoing moves must see the applied metadata before any
-    // other check.
-    for partition in shard.all_open_partitions() {
-        partition.apply_latest_metadata();
-    }
-    for partition in shard.all_open_partitions() {
-        shard.close_if_ownership_ended(&partition);
-    }
-
+/// Forgets what deleted topics and removed members have left.
+fn forget_leftovers(shard: &Shard) {
     let state = shard.ctx.applied_metadata();
-    for (key, assignment) in state.assignments() {
-        if shard.hashes_to_this_shard(key) {
-            shard.open_if_owned(key, assignment);
-        }
-    }
-
-    shard.retire_unowned_copies();
-    for (key, assignment) in state.assignments() {
-        if shard.hashes_to_this_shard(key) {
-            shard.report_deleted_copies(key, assignment);
-        }
-    }
-
     shard.dispatchers.notify_metadata_changed();
     shard.logs.installed.borrow_mut().retain(|copy, _| {
         let assignment = state.assignment(copy.key);

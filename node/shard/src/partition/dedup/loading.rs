@@ -11,8 +11,8 @@ use crate::limits::{
 use crate::partition::Partition;
 use crate::sleep_ms;
 use narad_base::task;
-use narad_core::dedup::{DedupTable, EXPIRY_GRACE_MS};
-use narad_core::ids::WallMs;
+use narad_core::dedup::{DedupTable, EXPIRY_GRACE_MS, TimestampedIdHash};
+use narad_core::ids::{Offset, WallMs};
 use narad_core::retention::CLOCK_JUMP_MS;
 use narad_storage::StorageError;
 use narad_wire::runtime::slices::give_way;
@@ -89,6 +89,29 @@ impl Partition {
         });
     }
 
+    /// Passes the ids of one read to `insert`, and returns the offset for the next read.
+    pub(super) async fn read_batch_of_ids(
+        &self,
+        from: Offset,
+        insert: &mut dyn FnMut(TimestampedIdHash, Offset),
+    ) -> Result<Offset, StorageError> {
+        let scope = self.dedup.rule.get().scope;
+        let read = self
+            .read_for_delivery(from, LOG_SCAN_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES)
+            .await;
+        let batch = read.inspect_err(|error| self.record_read_failure(from, error))?;
+
+        for step in batch.records.chunks(DEDUP_STEP_IDS) {
+            give_way().await;
+            for (offset, record) in step {
+                if let Some(id) = id_of(record.get(), scope) {
+                    insert(id, *offset);
+                }
+            }
+        }
+        Ok(batch.next.max(from.plus(1)))
+    }
+
     /// Builds the dedup id table from the log. Returns `None` if the partition has moved away
     /// meanwhile.
     async fn read_ids(self: &Rc<Self>, since: WallMs) -> Result<Option<DedupTable>, StorageError> {
@@ -114,22 +137,12 @@ impl Partition {
                     return Ok(None);
                 }
 
-                let read = self
-                    .read_for_delivery(next_offset, LOG_SCAN_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES)
-                    .await;
-                let batch =
-                    read.inspect_err(|error| self.record_read_failure(next_offset, error))?;
-                for step in batch.records.chunks(DEDUP_STEP_IDS) {
-                    give_way().await;
-                    for (offset, record) in step {
-                        if let Some(id) = id_of(record.get(), rule.scope)
-                            && !rule.forgets(*offset, id.accepted)
-                        {
-                            table.insert_from_log(id, *offset);
-                        }
+                let mut insert = |id: TimestampedIdHash, offset| {
+                    if !rule.forgets(offset, id.accepted) {
+                        table.insert_from_log(id, offset);
                     }
-                }
-                next_offset = batch.next.max(next_offset.plus(1));
+                };
+                next_offset = self.read_batch_of_ids(next_offset, &mut insert).await?;
 
                 let is_memory_short = !self.is_within_memory_budget(DELAY_AND_DEDUP_MEMORY_PERCENT);
                 if is_memory_short {

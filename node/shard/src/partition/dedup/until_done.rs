@@ -4,10 +4,10 @@
 //! Invariants: the table has the ids of all unfinished records, or there is no table; a cancel is
 //! answered after its save, under the checks of an append.
 
-use super::{DEDUP_MEMORY_FULL_DETAIL, discard, hashed, id_of};
+use super::{DEDUP_MEMORY_FULL_DETAIL, discard, hashed};
 use crate::limits::{
     DEDUP_LOAD_MEMORY_PERCENT, DEDUP_LOAD_RETRY_MS, DEDUP_STEP_IDS, DEDUP_SWEEP_FOR_ROOM_IDS,
-    DELAY_AND_DEDUP_MEMORY_PERCENT, LOG_SCAN_BATCH_BYTES, LOG_SCAN_BATCH_RECORDS,
+    DELAY_AND_DEDUP_MEMORY_PERCENT, LOG_SCAN_BATCH_RECORDS,
 };
 use crate::partition::Partition;
 use crate::sleep_ms;
@@ -56,7 +56,6 @@ impl Partition {
         self: &Rc<Self>,
     ) -> Result<Option<DedupTable>, StorageError> {
         let mut table = DedupTable::new(WallMs(0));
-        let scope = self.dedup.rule.get().scope;
 
         for mut run in self.log.with_ids(WallMs(0)) {
             while let Some(next_offset) = self.next_unfinished(run) {
@@ -74,21 +73,11 @@ impl Partition {
                     return Ok(None);
                 }
 
-                let read = self
-                    .read_for_delivery(next_offset, LOG_SCAN_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES)
-                    .await;
-                let batch =
-                    read.inspect_err(|error| self.record_read_failure(next_offset, error))?;
-                for step in batch.records.chunks(DEDUP_STEP_IDS) {
-                    give_way().await;
-                    for (offset, record) in step {
-                        if let Some(id) = id_of(record.get(), scope) {
-                            table.insert_from_log_if_unfinished(id, *offset, &self.leases.borrow());
-                        }
-                    }
-                }
+                let mut insert = |id, offset| {
+                    table.insert_from_log_if_unfinished(id, offset, &self.leases.borrow())
+                };
+                run.from = self.read_batch_of_ids(next_offset, &mut insert).await?;
 
-                run.from = batch.next.max(next_offset.plus(1));
                 self.dedup.loading.set(Some(table.memory_bytes()));
                 self.on_lease_table_changed();
             }
