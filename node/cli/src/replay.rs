@@ -83,12 +83,12 @@ pub(crate) async fn run_replay_command(
         skipped: 0,
         at: args.from.unwrap_or(0),
     };
+    let located = interrupt
+        .run_abortable_query(session.locate(&args.topic))
+        .await?;
     let partitions = match args.partition {
         Some(partition) => partition..=partition,
         None => {
-            let located = interrupt
-                .run_abortable_query(session.locate(&args.topic))
-                .await?;
             let partition_count = located.topic.partitions.len() as u32;
             0..=partition_count.saturating_sub(1)
         }
@@ -107,6 +107,21 @@ pub(crate) async fn run_replay_command(
     let next_offset = args.partition.map(|_| tally.at);
     report(session.json, &tally, next_offset, began.elapsed());
     result?;
+
+    // Each request names the topic, so the later ones may have read its successor.
+    let now = interrupt
+        .run_abortable_query(session.locate(&args.topic))
+        .await;
+    if now.is_ok_and(|now| now.topic.id != located.topic.id) {
+        return Err(CliError::new(
+            "unknownTopic",
+            format!(
+                "the topic {} was deleted and created again during the replay",
+                args.topic
+            ),
+            "the output may have records of both; replay it again",
+        ));
+    }
     fail_if_records_skipped(tally.skipped)
 }
 

@@ -6,6 +6,7 @@
 
 use crate::limits::{PARTITION_OPEN_WAIT_MS, RECONCILE_RETRY_MS};
 use crate::partition::Partition;
+use crate::upkeep::scrub::count_recovered_damage;
 use crate::{PartitionOpenState, PartitionSlot, Shard, sleep_ms};
 use futures::future::{Either, pending, select};
 use narad_base::clock::mono_ms;
@@ -274,6 +275,7 @@ impl Shard {
                 return Err(faults::outdated_partition_copy(&self.ctx.label(copy.key)));
             }
             log_opening(copy, &report, began, is_from_before_start);
+            count_recovered_damage(&self.ctx, copy, &report);
             log
         } else if partition_log_was_created(assignment) && !self.is_lost_to_a_restore(assignment) {
             // The metadata says that this log exists, so an empty one would hide the loss of its

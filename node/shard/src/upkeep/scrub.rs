@@ -15,10 +15,11 @@ use crate::partition::Partition;
 use crate::{Shard, sleep_ms};
 use futures::future::select;
 use narad_base::clock::mono_ms;
+use narad_base::context::NodeContext;
 use narad_base::limits::SCRUB_BYTES_PER_S;
-use narad_core::ids::{MonoMs, Offset, PartitionKey};
+use narad_core::ids::{CopyId, MonoMs, Offset, PartitionKey};
 use narad_core::manifest::SegmentId;
-use narad_storage::StorageError;
+use narad_storage::{RecoveryReport, StorageError};
 use narad_wire::runtime::wakers::blocking;
 use nix::libc::{EMFILE, ENFILE, ENOMEM};
 use serde::{Deserialize, Serialize};
@@ -168,11 +169,11 @@ impl Partition {
                 metrics.scrubbed_bytes.inc_by(report.bytes);
                 if !report.changed.is_empty() {
                     metrics.decayed_segments.inc();
-                    tracing::error!(
-                        copy = %self.copy,
-                        damage = ?report.damage,
-                        "sealed segments are not what was written: the disk has lost records; run narad verify"
-                    );
+                    let loss = match report.lost_records {
+                        0 => "no record is lost",
+                        _ => "the disk has lost records",
+                    };
+                    tracing::error!(copy = %self.copy, first_offset = %segment.base, records = report.lost_records, "a sealed segment is not what was written: {loss}; run narad verify");
                 }
             }
             // The log has stopped or was closed, so its files may be gone.
@@ -185,6 +186,24 @@ impl Partition {
                 tracing::error!(copy = %self.copy, %error, "a sealed segment cannot be read; run narad verify");
             }
         }
+    }
+}
+
+/// Reports what has happened to a log while it was closed. Recovery takes the segments as it finds
+/// them, so no scrub would notice that later.
+pub(crate) fn count_recovered_damage(ctx: &NodeContext, copy: CopyId, report: &RecoveryReport) {
+    // A missing file is reported once more, as a gap between its neighbours.
+    let mut gaps = Vec::new();
+    for damage in &report.damage {
+        let gap = damage.from.0..damage.until.0;
+        if !gap.is_empty() && !gaps.contains(&gap) {
+            gaps.push(gap);
+        }
+    }
+
+    if !gaps.is_empty() {
+        ctx.metrics.decayed_segments.inc_by(gaps.len() as u64);
+        tracing::error!(%copy, offsets = ?gaps, "a log was opened with damaged or missing records; run narad verify");
     }
 }
 

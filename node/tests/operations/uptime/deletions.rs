@@ -3,6 +3,7 @@
 use super::{fill_segments, segment_files};
 use crate::support::{Node, founders, sweeping_founders, wait_for};
 use crate::{move_to, narad, run, says, text, with_topic, words};
+use std::io::Read;
 use std::process::{Output, Stdio};
 
 /// Holds a read of each command at the disk of n1, while `delete` takes its first segments away.
@@ -89,6 +90,36 @@ fn reads_and_feeds_of_a_topic_that_is_deleted_report_no_damage() {
     for told in outputs.iter().map(text) {
         assert!(!told.contains("be read"), "{told}");
     }
+}
+
+#[test]
+fn a_replay_says_that_its_topic_was_replaced() {
+    let mut cluster = founders("replay-replaced", 1, &[]);
+    let server = with_topic(&mut cluster);
+    fill_segments(&server, 1);
+
+    // The record is larger than the pipe, so the command waits.
+    let mut replay = narad(&server, &["replay", "t"]);
+    let mut replay = replay
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    replay
+        .stdout
+        .as_mut()
+        .unwrap()
+        .read_exact(&mut [0])
+        .unwrap();
+    run(&server, "topic delete t");
+    run(&server, "topic create t --partitions 1");
+
+    let output = replay.wait_with_output().unwrap();
+    assert!(!output.status.success());
+    says(
+        &String::from_utf8_lossy(&output.stderr),
+        &["deleted and created again"],
+    );
 }
 
 #[test]

@@ -61,6 +61,24 @@ fn an_unreadable_segment_is_counted_and_passed() {
 }
 
 #[test]
+fn segments_that_are_lost_or_cut_short_while_the_node_is_stopped_are_counted() {
+    let mut cluster = with_late_damage("scrub-stopped");
+    let node = &mut cluster.nodes[0];
+    let files = segment_files(node);
+    std::fs::remove_file(&files[2]).unwrap();
+    std::fs::File::options()
+        .write(true)
+        .open(&files[6])
+        .unwrap()
+        .set_len(8_192)
+        .unwrap();
+
+    node.set("--scrub-bytes-per-s", "0");
+    node.start_ready();
+    crate::wait_metric(node, "narad_decayed_segments_total 2");
+}
+
+#[test]
 fn the_shards_share_the_default_rate() {
     let mut cluster = founders("scrub-shards", 1, &["--segment-bytes=1MiB", "--shards=6"]);
     cluster.start_ready();
