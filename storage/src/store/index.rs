@@ -49,7 +49,7 @@ impl Segment {
         }
 
         // What is left of a lost tail lies where the footer would go.
-        if self.unindexed > 0 && self.totals.missing > 0 {
+        if self.totals.missing > 0 {
             return None;
         }
 
@@ -246,9 +246,8 @@ impl Store {
         };
         let index = &state.segments[i].index;
         match index.partition_point(|p| p.base <= offset) {
-            // An incomplete index may lack points for the first frames.
-            0 if state.segments[i].unindexed > 0 => 0,
-            0 => index.first().map_or(0, |p| p.pos),
+            // The index is incomplete, or its scan has misread the first frames.
+            0 => 0,
             n => index[n - 1].pos,
         }
     }

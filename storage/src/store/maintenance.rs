@@ -170,14 +170,13 @@ impl Store {
     async fn save_active_index(&self) {
         let is_worth_sealing =
             |active: &Segment| active.totals.len >= SEAL_AT_CLOSE_BYTES && !active.index.is_empty();
+        let is_due = self
+            .state
+            .borrow()
+            .active_segment()
+            .is_some_and(is_worth_sealing);
 
-        if matches!(self.owner, Owner::Partition(_))
-            && self
-                .state
-                .borrow()
-                .active_segment()
-                .is_some_and(is_worth_sealing)
-        {
+        if is_due && matches!(self.owner, Owner::Partition(_)) {
             self.state.borrow_mut().seal_active();
             self.write_footers().await;
             self.close_files();
