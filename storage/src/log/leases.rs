@@ -49,9 +49,11 @@ impl Log {
             // The bytes were checked by the recovery.
             if let Ok(update) = decode_update(&frame.update) {
                 let age_ms = now.1.0.saturating_sub(frame.time.0);
-                table.apply_sync_update(&update, frame.hwm, now.0, age_ms);
+                for step in 0..update.step_count() {
+                    table.apply_sync_step(&update, step, frame.hwm, now.0, age_ms);
+                    give_way().await;
+                }
             }
-            give_way().await;
         }
 
         let state = self.0.state.borrow();

@@ -84,6 +84,16 @@ fn merge<'a>(
     })
 }
 
+/// Applying so many changes takes a third of a millisecond, and a whole update up to twenty.
+const STEP_CHANGES: usize = 128;
+
+impl LeaseTableUpdate {
+    /// The number of calls of [`LeaseTable::apply_sync_step`] that apply this update.
+    pub fn step_count(&self) -> usize {
+        self.changes.len().div_ceil(STEP_CHANGES).max(1)
+    }
+}
+
 impl LeaseTable {
     /// Starts tracking lease changes for a receiver that already has the table's current state.
     pub fn track_changes_for(&mut self, receiver: LeaseUpdateReceiver) {
@@ -207,12 +217,32 @@ impl LeaseTable {
         now: MonoMs,
         age_ms: u64,
     ) {
+        for step in 0..update.step_count() {
+            self.apply_sync_step(update, step, end, now, age_ms);
+        }
+    }
+
+    /// One step of [`Self::apply_sync_update`]. The steps are applied in order, and each leaves the
+    /// table as a shorter update would.
+    pub fn apply_sync_step(
+        &mut self,
+        update: &LeaseTableUpdate,
+        step: usize,
+        end: Offset,
+        now: MonoMs,
+        age_ms: u64,
+    ) {
         // `unseen` must keep a last range that reaches `END`, even if the update is malformed. A
         // scan ends only when it reaches that range.
         let end = end.min(Offset(END.0 - 1));
         self.mark_done_below(update.frontier.min(end));
 
-        for change in &update.changes {
+        for change in update
+            .changes
+            .iter()
+            .skip(step * STEP_CHANGES)
+            .take(STEP_CHANGES)
+        {
             match change {
                 &JobStateChange::Done(OffsetRange { from, to }) => self.mark_done(OffsetRange {
                     from,

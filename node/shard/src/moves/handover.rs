@@ -13,7 +13,7 @@ use crate::{Shard, peers, sleep_ms};
 use narad_base::clock::mono_ms;
 use narad_core::defaults::LEASE_HANDOVER_TIMEOUT_MS;
 use narad_core::features::Feature;
-use narad_core::ids::{CopyId, NodeId, Offset, PartitionKey};
+use narad_core::ids::{CopyId, MonoMs, NodeId, Offset, PartitionKey};
 use narad_core::leases::{
     LeaseHandoverSource, LeaseSyncCursor, LeaseSyncRequest, LeaseTable, LeaseTableUpdate,
     LeaseUpdateReceiver,
@@ -22,6 +22,7 @@ use narad_core::meta::Assignment;
 use narad_storage::Log;
 use narad_storage::format::update::encode_update;
 use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::runtime::slices::give_way;
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::rc::Rc;
@@ -58,6 +59,33 @@ pub(crate) struct HandoverSource {
     node: NodeId,
     source: CopyId,
     stream: LeaseSyncCursor,
+}
+
+impl Standby {
+    /// Applies one step of the response to the latest request, and returns whether that ends it.
+    ///
+    /// Only a whole update is confirmed to the source. If the handover begins between two steps,
+    /// the source therefore sends these changes again, as after a lost response.
+    fn apply_step(
+        &mut self,
+        request: LeaseSyncRequest,
+        update: &LeaseTableUpdate,
+        step: usize,
+        received_at: MonoMs,
+    ) -> bool {
+        let mut confirmed = self.stream;
+        if !confirmed.accept_response(request) {
+            return false;
+        }
+        self.table
+            .apply_sync_step(update, step, Offset(u64::MAX), received_at, 0);
+
+        let is_last = step + 1 == update.step_count();
+        if is_last {
+            self.stream = confirmed;
+        }
+        is_last
+    }
 }
 
 fn no_table(partition: &narad_base::names::PartitionLabel) -> WireFault {
@@ -127,24 +155,29 @@ impl Shard {
         for _ in 0..LEASE_SYNC_UPDATES_MAX {
             let is_handover = false;
             let mut request = None;
-            let mut has_more = false;
             with_standby(&mut |standby| request = Some(standby.stream.next_request(is_handover)));
             let Some(request) = request else { return };
 
             let response = self.ask_for_update(&assignment.owner, source, bulk_token, request);
-            match response.await {
-                Ok(update) => with_standby(&mut |standby| {
-                    if standby.stream.accept_response(request) {
-                        standby
-                            .table
-                            .apply_sync_update(&update, Offset(u64::MAX), mono_ms(), 0);
-                        has_more = update.more;
-                    }
-                }),
-                Err(fault) => tracing::debug!(%source, %fault, "the lease table is not copied now"),
+            let update = match response.await {
+                Ok(update) => update,
+                Err(fault) => {
+                    return tracing::debug!(%source, %fault, "the lease table is not copied now");
+                }
+            };
+
+            let received_at = mono_ms();
+            let mut is_applied = false;
+            for step in 0..update.step_count() {
+                if step > 0 {
+                    give_way().await;
+                }
+                with_standby(&mut |standby| {
+                    is_applied = standby.apply_step(request, &update, step, received_at)
+                });
             }
 
-            if !has_more {
+            if !is_applied || !update.more {
                 return;
             }
         }
