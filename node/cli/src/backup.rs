@@ -8,6 +8,7 @@ use narad_text::units;
 use narad_text::user_input::tilde_path_parser;
 use narad_wire::client::{Backup, BackupView, MemberView};
 use narad_wire::error::{ErrorCode, WireError};
+use narad_wire::limits::TCP_USER_TIMEOUT_MS;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -112,45 +113,69 @@ async fn has_new_member(session: &CliSession, known: &[MemberView]) -> Result<bo
         .any(|member| known.iter().all(|other| other.id != member.id)))
 }
 
-/// Takes the second and the third step on all nodes.
-async fn finish(
+/// The second step on all nodes. Returns a warning for each node that is too old for it.
+async fn cut_logs<'a>(
     session: &CliSession,
-    members: &[MemberView],
-    backups: Vec<Backup>,
+    members: &'a [MemberView],
+    backups: &[Backup],
     is_whole_cluster: bool,
-) -> Result<Vec<BackupView>, CliError> {
-    let nodes = members.iter().zip(&backups);
-    let cuts = nodes.clone().map(async |(member, backup)| {
+) -> Result<Vec<Option<&'static str>>, (&'a MemberView, WireError)> {
+    let cuts = members.iter().zip(backups).map(async |(member, backup)| {
         match session.cut_backup_logs(backup, is_whole_cluster).await {
             Ok(()) => Ok(None),
             Err(error) if error.code() == Some(ErrorCode::Unsupported) => {
                 Ok(Some(OLD_NODE_WARNING))
             }
-            Err(error) => Err(failed_at(member, error)),
+            Err(error) => Err((member, error)),
         }
     });
-    let warnings: Result<Vec<_>, _> = join_all(cuts).await.into_iter().collect();
+    join_all(cuts).await.into_iter().collect()
+}
 
-    let copies = nodes
-        .zip(warnings?)
-        .map(async |((member, backup), warning)| {
-            let finished = session.finish_backup(backup).await;
-            let mut view = finished.map_err(|error| failed_at(member, error))?;
+/// The third step on all nodes.
+async fn finish(
+    session: &CliSession,
+    members: &[MemberView],
+    backups: Vec<Backup>,
+    warnings: Vec<Option<&str>>,
+) -> Result<Vec<BackupView>, CliError> {
+    let nodes = members.iter().zip(&backups).zip(warnings);
+    let copies = nodes.map(async |((member, backup), warning)| {
+        let finished = session.finish_backup(backup).await;
+        let mut view = finished.map_err(|error| failed_at(member, error))?;
 
-            let own_warning = Some(view.warning.as_str()).filter(|text| !text.is_empty());
-            view.warning = Vec::from_iter(warning.into_iter().chain(own_warning)).join("; ");
-            Ok(view)
-        });
+        let own_warning = Some(view.warning.as_str()).filter(|text| !text.is_empty());
+        view.warning = Vec::from_iter(warning.into_iter().chain(own_warning)).join("; ");
+        Ok(view)
+    });
     join_all(copies).await.into_iter().collect()
 }
 
 pub(super) async fn run_backup_command(session: &CliSession, args: BackupArgs) -> CliResult {
     let dir = std::path::absolute(&args.dir)?.display().to_string();
     let progress = ProgressDisplay::new(session.json);
-    let (members, backups) = begin_when_ready(session, &args, &dir, &progress).await?;
+
+    // No record is copied before the third step, so a second attempt costs little.
+    let mut may_begin_again = true;
+    let (members, backups, warnings) = loop {
+        let (members, backups) = begin_when_ready(session, &args, &dir, &progress).await?;
+        match cut_logs(session, &members, &backups, args.node.is_none()).await {
+            Ok(warnings) => break (members, backups, warnings),
+            Err((member, error)) if error.connection_lost() && may_begin_again => {
+                let id = &member.id;
+                progress.print_notice(&format!("the connection to {id} was lost; beginning again"));
+            }
+            Err((member, error)) => return Err(failed_at(member, error)),
+        }
+
+        // That node gives up its first attempt once it has noticed the loss too.
+        drop(backups);
+        may_begin_again = false;
+        tokio::time::sleep(Duration::from_millis(TCP_USER_TIMEOUT_MS.into())).await;
+    };
 
     progress.set_message("copying and verifying");
-    let views = finish(session, &members, backups, args.node.is_none()).await?;
+    let views = finish(session, &members, backups, warnings).await?;
     drop(progress);
 
     let mut rows = table_with_headers(&["node", "directory", ">records", ">size"]);

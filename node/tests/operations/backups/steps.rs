@@ -55,6 +55,31 @@ fn no_wal_is_cut_before_the_last_node_has_cut_its_logs() {
 }
 
 #[test]
+fn a_connection_that_is_lost_before_the_copy_begins_the_backup_again() {
+    let mut cluster = voter_and_learner("backup-again");
+    cluster.nodes[1]
+        .next_env
+        .push(("NARAD_STOP_BEFORE".into(), "cut_logs".into()));
+    let server = with_topic(&mut cluster);
+
+    let dir = cluster.dir.join("backup");
+    let mut command = narad(&server, &["backup", dir.to_str().unwrap()])
+        .spawn()
+        .unwrap();
+    wait_dead(&mut cluster, 0, "n2");
+
+    // The command is to find nothing but a connection that has ended.
+    narad_launch::process::signal(&command, Signal::SIGSTOP);
+    cluster.nodes[1].kill();
+    std::fs::remove_dir_all(dir.join("n2.partial")).unwrap();
+    cluster.nodes[1].start_ready();
+    narad_launch::process::signal(&command, Signal::SIGCONT);
+
+    assert!(command.wait().unwrap().success());
+    assert!(dir.join("n1").exists() && dir.join("n2").exists());
+}
+
+#[test]
 fn a_log_that_is_created_meanwhile_deletes_nothing_and_an_older_command_is_warned() {
     let mut cluster = voter_and_learner("backup-new-log");
     with_topic(&mut cluster);
