@@ -63,12 +63,13 @@ fn new_jobs_go_around_an_old_node_that_is_paused() {
 fn a_backup_with_its_node_or_its_command_says_what_it_cannot_promise() {
     let cluster = super::mixed_pair("mixed-backup", LAST, "n1");
 
-    for (program, warning) in [
-        (crate::support::program(), "n1: this node is older"),
-        (&super::program(LAST), "n2: the command is older"),
+    for (name, program, warning) in [
+        ("new", crate::support::program(), "n1: this node is older"),
+        ("old", &super::program(LAST), "n2: the command is older"),
     ] {
+        let backup = cluster.dir.join(name);
         let mut command = std::process::Command::new(program);
-        command.arg("backup").arg(cluster.dir.join(&warning[..2]));
+        command.arg("backup").arg(backup);
         let output = command
             .env("NARAD_SERVER", cluster.nodes[1].addr())
             .output()
