@@ -323,6 +323,9 @@ report_stages() {
 # The exit code of a check that this machine does not allow, as automake's.
 SKIPPED=77
 
+# Only the end of a long log may be kept, so .ci/run collects the failures in this file and prints them last.
+export NARAD_FAILURES="${NARAD_FAILURES:-/dev/null}"
+
 # side_by_side SCRIPT...: runs these scripts, three at a time, with NARAD or the program that the tests have built. They
 # mostly wait for nodes and downloads. Each one's output comes when it has ended.
 side_by_side() {
@@ -330,7 +333,13 @@ side_by_side() {
   printf '%s\n' "$@" | NARAD="${NARAD:-$TARGET_DIR/debug/narad}" xargs -n 1 -P 3 bash -c '
     output="$("$0/scripts/$2.sh" 2>&1)" && result=ok || { (($? == $1)) && result=SKIPPED || result=FAILED; }
     printf "%s\n--- scripts/%s.sh: %s, %d s\n" "$output" "$2" "$result" "$SECONDS"
-    [[ "$result" != FAILED ]]' "$ROOT" "$SKIPPED"
+    [[ "$result" == FAILED ]] || exit 0
+    {
+      printf "%s\n" "--- scripts/$2.sh"
+      grep -aE -A 20 "^ *not ok |^(FAIL|ERROR): |^Timeout " <<<"$output" | head -n 50
+      tail -n 15 <<<"$output"
+    } >>"$NARAD_FAILURES"
+    exit 1' "$ROOT" "$SKIPPED"
 }
 
 # no_arguments ARGS...: for a script that takes none. Its first comment is its help.

@@ -27,8 +27,16 @@ may_mount || skip 'test(/_as_root$/)' "they need root, loop devices and namespac
 may_run_chaos || skip 'binary(chaos) & test(/^(cases|disk|found|limits|power|releases)::/) | test(/_over_a_link$/)' "they need root, FUSE and TUN"
 grep -qw xfs /proc/filesystems || modprobe -qn xfs 2>/dev/null || skip 'test(/its_clones|_on_xfs$/)' "this kernel has no XFS"
 
-RUST_BACKTRACE=1 cargo nextest run --workspace --locked --profile "$1" --filterset "$allowed" "${@:2}"
+# A build leaves gigabytes unwritten, behind which the first nodes' syncs would wait for seconds.
+[[ ! -d "$TARGET_DIR" ]] || sync --file-system "$TARGET_DIR"
+
+report="target/nextest/$1/junit.xml"
+rm -f "$report"
+if ! RUST_BACKTRACE=1 cargo nextest run --workspace --locked --profile "$1" --filterset "$allowed" "${@:2}"; then
+  grep -as -B 1 -A 5 '<failure' "$report" | sed -n 1,80p >>"$NARAD_FAILURES"
+  exit 1
+fi
 
 # Only after a success, so that the last lines of a failed run are its failures.
 printf '\nThe slowest tests:\n'
-sed -n 's/.*<testcase name="\([^"]*\)".* time="\([0-9]*\).*/\2 s\t\1/p' "target/nextest/$1/junit.xml" | sort -rn | sed -n 1,20p
+sed -n 's/.*<testcase name="\([^"]*\)".* time="\([0-9]*\).*/\2 s\t\1/p' "$report" | sort -rn | sed -n 1,20p
