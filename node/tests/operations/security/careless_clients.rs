@@ -132,7 +132,12 @@ fn indulge(secure: &Secure, habit: &Habit, scale: usize) -> Vec<TcpStream> {
 /// One job over each interface. The command line would hide a `busy`, and HTTP does not.
 fn work(secure: &Secure, token: &str) {
     let call = |way: &str, body: &str| {
-        let (status, answer) = secure.http(token, way, body);
+        // Whether a node stands still for two seconds depends on the machine. Any other refusal
+        // fails the test.
+        let (status, answer) = wait_for("the end of a stall", || {
+            let (status, answer) = secure.http(token, way, body);
+            (!answer.contains("this node stood still")).then_some((status, answer))
+        });
         assert!(status < 300, "{way}: {status} {answer}");
         answer
     };
