@@ -11,7 +11,9 @@ function compile(...flags) {
 // `npm install DIRECTORY` brings no tools. The flags overrule what that command passes down.
 if (!existsSync(COMPILER)) {
   const flags = "--prefix . --no-global --package-lock --include dev --ignore-scripts --no-audit";
-  execSync(`npm ci ${flags}`, { stdio: ["ignore", process.stderr, process.stderr] });
+
+  // The optional packages are the large programs of the linter and the bundler.
+  execSync(`npm ci ${flags} --omit optional`, { stdio: ["ignore", process.stderr, process.stderr] });
 }
 
 compile();

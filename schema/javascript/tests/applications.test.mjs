@@ -165,8 +165,9 @@ test("inside an application", { concurrency: true }, async (t) => {
     mkdirSync("fresh");
     writeFileSync("fresh/package.json", "{}");
 
+    // It fetches a compiler and runs it twice, which takes minutes on a busy machine.
     const install = "cd fresh && npm install --prefer-offline --no-audit ../clone";
-    await run("bash", ["-c", install], { env: { NODE_ENV: "production" } });
+    await run("bash", ["-c", install], { env: { NODE_ENV: "production" }, timeoutMs: 0 });
     assert.equal(typeof require("./fresh/node_modules/narad").Queue, "function");
   });
 

@@ -13,7 +13,7 @@ const PATIENCE_MS = 120_000;
 
 export async function run(program, args, options = {}) {
   const env = { ...process.env, ...options.env };
-  const limits = { timeout: PATIENCE_MS, maxBuffer: 1 << 28 };
+  const limits = { timeout: options.timeoutMs ?? PATIENCE_MS, maxBuffer: 1 << 28 };
   return (await promisify(execFile)(program, args, { ...limits, env })).stdout;
 }
 

@@ -43,6 +43,9 @@ test("an agent without TLS gets no byte of a request for https", async (t) => {
   agent.protocol = "https:";
   agent.createConnection = ({ port, host }, done) => {
     const socket = net.connect(port, host, () => done(null, socket));
+
+    // A retry may still be connecting when the server closes.
+    socket.on("error", () => {});
   };
 
   const controller = new AbortController();
