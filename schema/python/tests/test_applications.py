@@ -188,6 +188,7 @@ class Idle(Case):
             at_it.produce(self.topic, records)
             await beside_it.produce(self.topic, records)
         self.patch("narad._client.spread._MAX_AGE_S", 3_600)
+        self.patch("narad._client.spread._CALM_MAX_AGE_S", 3_600)
 
         await run(CLUSTER, "pause", away.id)
         try:

@@ -1,6 +1,7 @@
 """Records without a key go to every owner."""
 
 import asyncio
+import random
 from unittest import mock
 
 from support import CLUSTER, Case, numbered, run
@@ -42,12 +43,24 @@ class Spread(Case):
         self.assertEqual(await self.counts(), [8, 8, 8])
 
     async def test_clients_that_send_little_begin_at_any_owner(self):
+        self.addCleanup(random.seed)
         for _ in range(60):
+            random.seed(1)  # as a program does that wants repeatable results
             async with narad.Client(self.servers[:1]) as client:
                 await client.produce(self.topic, numbered(1))
             if all(await self.counts()):
                 return
         self.fail(await self.counts())
+
+    async def test_a_long_turn_follows_its_partition(self):
+        routes = self.client._here().spread.routes(self.topic)
+        routes.at = 1
+        await self.client.produce(self.topic, numbered(1))
+        await self.move(1)
+
+        routes.asked -= 60
+        await self.client.produce(self.topic, numbered(1))
+        self.assertEqual(routes.layout.owners[1].id, (await self.described())[1].owner)
 
     async def test_an_address_that_leads_to_another_cluster_gets_nothing(self):
         with mock.patch.object(self.client._line.roster, "admits", return_value=False):

@@ -23,8 +23,8 @@ from .owners import Layout, OwnerLines, look_up, partition_for_key
 _TURN_BYTES = 1 << 20
 #: The owners are looked up again after this long, since no answer of an old owner tells of a new one.
 _MAX_AGE_S = 1.0
-#: The same for records with a key, while no owner is avoided and no answer shows a detour.
-_KEYED_MAX_AGE_S = 30.0
+#: The same within a turn and for records with a key, while there is no sign of trouble.
+_CALM_MAX_AGE_S = 30.0
 #: To hash a longer key here takes more time than the detour does.
 _KEY_MAX_BYTES = 256
 #: Beyond so many topics the turns start anew, which forgets the deleted ones.
@@ -43,8 +43,8 @@ class Routes:
     owner_ids: frozenset[str] = frozenset()
     #: The ids of the owners that live, by partition; none if there is only one.
     turns: list[str] = field(default_factory=list)
-    #: The turn that is next.
-    at: int = field(default_factory=lambda: random.getrandbits(16))
+    #: The turn that is next. Processes that seed `random` alike must still begin at different ones.
+    at: int = field(default_factory=lambda: random.SystemRandom().getrandbits(16))
     taken_bytes: int = 0
     asked: float | None = None
     #: A record with a key was not stored by the node that it was sent to.
@@ -110,8 +110,8 @@ class Spread:
         routes.at += is_over
         at = routes.at
 
-        if routes.asked is None or is_over or routes.layout.avoided:
-            await self._refresh(topic, routes, _MAX_AGE_S)
+        # A turn of small records can last for days, and its partition may move meanwhile.
+        await self._refresh(topic, routes, _MAX_AGE_S if is_over or routes.layout.avoided else _CALM_MAX_AGE_S)
         if not routes.turns:
             return None
 
@@ -120,7 +120,7 @@ class Spread:
 
     async def line_to(self, topic: str, routes: Routes, owner: str) -> Line | None:
         """For records with a key or an id. It also keeps `routes` fresh."""
-        await self._refresh(topic, routes, _MAX_AGE_S if routes.is_stale or routes.layout.avoided else _KEYED_MAX_AGE_S)
+        await self._refresh(topic, routes, _MAX_AGE_S if routes.is_stale or routes.layout.avoided else _CALM_MAX_AGE_S)
         if not owner:
             return None
 
