@@ -4,6 +4,7 @@
 // that this is harmless, so a false alarm stores nothing twice.
 
 import { setTimeout as sleep } from "node:timers/promises";
+import { Contacts } from "./contacts.js";
 import type { Answer, Endpoint, Request } from "./endpoint.js";
 import {
   asValue,
@@ -77,6 +78,9 @@ export function clusterOf(options: ConnectionOptions = {}): Cluster {
 
 export class Cluster {
   readonly roster: Roster;
+  readonly contacts: Contacts;
+  /** Whether jobs go straight to the owners. A URL may be a proxy, which must not be bypassed. */
+  readonly callsOwners: boolean;
   readonly callMs: number;
   /** The logs of the running workers. */
   readonly logs = new Set<(message: string) => void>();
@@ -85,6 +89,8 @@ export class Cluster {
 
   constructor(settings: Settings) {
     this.roster = new Roster(settings, () => this.#leaveSuspects());
+    this.contacts = new Contacts(this.roster);
+    this.callsOwners = settings.addresses.every((address) => address.isNode);
     this.callMs = settings.callMs;
   }
 

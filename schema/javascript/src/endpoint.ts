@@ -42,7 +42,7 @@ export interface Answer {
   lines: unknown[];
 }
 
-type OnOpen = (exchange: Exchange) => void;
+export type OnOpen = (exchange: Exchange) => void;
 
 export class Endpoint {
   readonly address: Address;

@@ -2,7 +2,8 @@
 //
 // A lane has one batch under way, and its next takes all that waits. A node may hold a job until
 // its owner answers if it has a dedup id or its topic is ordered, so those have a lane for each
-// owner. The rest shares one lane. So do jobs with automatic ids before their first send, which
+// owner. Jobs without key and id have a lane that goes to the owners in turn, except behind a
+// proxy. The rest shares one lane. So do jobs with automatic ids before their first send, which
 // have no owner yet and are then given one that is believed to be healthy.
 //
 // A key changes its lane when its partition moves, and a lane goes on without a batch that is stuck
@@ -18,6 +19,9 @@ import type { Owners } from "./owners.js";
 const REQUEST_MAX_LINES = 5_000;
 const REQUEST_MAX_CHARS = 1 << 20;
 
+/** Stands for the owner of the lane that takes turns. No node can have this name. */
+export const IN_TURN = "(in turn)";
+
 interface Lane extends Trail {
   /** Undefined for the shared lane. */
   owner: string | undefined;
@@ -30,6 +34,7 @@ interface Lane extends Trail {
 export interface Batch {
   lane: Lane;
   lines: Line[];
+  chars: number;
   holdsKeys: boolean;
   /** Its owner's address, if it goes straight there. */
   to?: Endpoint | undefined;
@@ -40,6 +45,7 @@ export class Lanes {
   /** Whether a job has had a key or an id since the lanes were last empty. */
   needsOwners = false;
   readonly #owners: Owners;
+  readonly #takesTurns: boolean;
   readonly #lanes: Lane[] = [];
   readonly #open: Batch[] = [];
   #unplaced: Line[] = [];
@@ -50,8 +56,9 @@ export class Lanes {
   /** The version of the owners by which the jobs are placed; undefined to place them anew. */
   #version: number | undefined;
 
-  constructor(owners: Owners) {
+  constructor(owners: Owners, takesTurns: boolean) {
     this.#owners = owners;
+    this.#takesTurns = takesTurns;
     this.#version = owners.version;
   }
 
@@ -101,7 +108,9 @@ export class Lanes {
   #ownerOf({ key, id, mayRedraw }: Line): string | undefined {
     const owners = this.#owners;
     if (owners.nodes.length < 2 || mayRedraw) return undefined;
-    if (key === undefined) return id === undefined ? undefined : owners.ownerOf(id);
+
+    if (key === undefined && id !== undefined) return owners.ownerOf(id);
+    if (key === undefined) return this.#takesTurns ? IN_TURN : undefined;
 
     return this.#hasPinnedKeys || owners.layout?.ordered ? owners.ownerOf(key) : undefined;
   }
@@ -162,7 +171,7 @@ export class Lanes {
     }
 
     this.waitingChars -= chars;
-    lane.open = { lane, lines: lane.waiting.splice(0, count), holdsKeys: false };
+    lane.open = { lane, lines: lane.waiting.splice(0, count), chars, holdsKeys: false };
     this.#open.push(lane.open);
     return lane.open;
   }

@@ -4,6 +4,7 @@ import { setMaxListeners } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
 import { type Cluster, type Plan, pauseMs } from "./cluster.js";
 import { replaceDedupId } from "./codec.js";
+import type { Endpoint } from "./endpoint.js";
 import {
   asValue,
   errorOf,
@@ -14,7 +15,7 @@ import {
   UnknownOutcomeError,
   UnsentError,
 } from "./errors.js";
-import { type Batch, Lanes } from "./lanes.js";
+import { type Batch, IN_TURN, Lanes } from "./lanes.js";
 import type { Owners } from "./owners.js";
 import type { Added } from "./types.js";
 
@@ -63,7 +64,7 @@ export class Outbox {
     this.#path = `${topicPath}/records`;
     this.#giveUpMs = giveUpMs;
     this.#owners = cluster.ownersOf(topicPath);
-    this.#lanes = new Lanes(this.#owners);
+    this.#lanes = new Lanes(this.#owners, cluster.callsOwners);
   }
 
   /** Gives up after a time in which none of these jobs got its result, or at the signal. */
@@ -118,7 +119,7 @@ export class Outbox {
 
   async #dispatch(): Promise<void> {
     // Jobs wait here and not in a batch, where they would be in doubt and their ids fixed.
-    const lookup = this.#lanes.needsOwners && this.#owners.refresh();
+    const lookup = (this.#cluster.callsOwners || this.#lanes.needsOwners) && this.#owners.refresh();
     if (lookup) await lookup;
     const search = this.#cluster.roster.prepare();
     if (search) await search;
@@ -129,12 +130,7 @@ export class Outbox {
 
   async #run(batch: Batch): Promise<void> {
     const { lane, lines } = batch;
-    const { roster } = this.#cluster;
-
-    // An ordered batch cannot be repeated early, so it should depend on no node but its owner.
-    if (lane.owner && !lane.failedAt && this.#owners.layout?.ordered) {
-      batch.to = roster.connected(lane.owner) ?? (await roster.reach([lane.owner]));
-    }
+    if (lane.owner && !lane.failedAt) batch.to = await this.#route(batch, lane.owner);
 
     if (this.#lanes.needsOwners) this.#redrawIds(lines);
     await this.#send(batch, lines);
@@ -147,6 +143,26 @@ export class Outbox {
 
     this.#lanes.end(batch);
     this.#schedule();
+  }
+
+  /** Undefined stands for the preferred node. */
+  async #route({ lane, lines, chars }: Batch, laneOwner: string): Promise<Endpoint | undefined> {
+    const { roster, contacts, callsOwners } = this.#cluster;
+    const { layout } = this.#owners;
+
+    // An ordered batch cannot be repeated early, so it should depend on no node but its owner.
+    if (layout?.ordered) return roster.connected(laneOwner) ?? (await roster.reach([laneOwner]));
+
+    // What an owner refuses, the preferred node may take, so retries alternate between them.
+    if (!callsOwners || lane.failures % 2 === 1) return undefined;
+
+    // Without an id, a key's earlier jobs may still be on their way from the preferred node.
+    if (lines.some((line) => line.key !== undefined && line.id === undefined)) return undefined;
+
+    const owner = laneOwner === IN_TURN ? this.#owners.takeTurn(chars) : laneOwner;
+    if (!owner || layout?.avoided.includes(owner)) return undefined;
+
+    return await contacts.reach(owner);
   }
 
   #redrawIds(lines: Line[]): void {
@@ -171,7 +187,7 @@ export class Outbox {
   }
 
   #plan(batch: Batch, lines: Line[]): Plan {
-    if (this.#mayRepeatEarly(lines)) return { atSuspect: "fail", trail: batch.lane };
+    if (this.#mayRepeatEarly(lines)) return { atSuspect: "fail", trail: batch.lane, to: batch.to };
 
     const onSuspect = (): void => {
       this.#lanes.bypass(batch);

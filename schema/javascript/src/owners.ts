@@ -1,9 +1,12 @@
-// Which node owns the partition of a key or a dedup id, and which owners new ids should avoid.
+// Which node owns the partition of a key or a dedup id, whose turn it is to take the other jobs,
+// and which owners new ids should avoid.
 
-import { randomUUID } from "node:crypto";
+import { randomInt, randomUUID } from "node:crypto";
 import type { Cluster } from "./cluster.js";
 import { asValue, NaradError } from "./errors.js";
 
+/** What an owner gets for each of its partitions in one round: enough for large writes. */
+const TURN_CHARS = 1 << 20;
 /** With one healthy owner in ten, one id in a thousand still misses it. */
 const ID_DRAWS_MAX = 64;
 /** How often the owners are looked up while they are used, and how often while one is away. */
@@ -60,6 +63,9 @@ export class Owners {
   #lookedUpMs = -Infinity;
   #ageMs = AGE_MS;
   #isUnsupported = false;
+  /** It begins anywhere, so that processes which add little spread too. */
+  #turn = randomInt(1 << 24);
+  #turnChars = 0;
 
   constructor(cluster: Cluster, topicPath: string) {
     this.#cluster = cluster;
@@ -79,6 +85,18 @@ export class Owners {
   ownerOf(key: string | Buffer): string | undefined {
     const owners = this.layout?.owners;
     return owners?.[partitionForKey(key, owners.length)];
+  }
+
+  /** The owner for a batch of jobs without key and id. */
+  takeTurn(chars: number): string | undefined {
+    if (this.#turnChars + chars > TURN_CHARS) {
+      this.#turn += 1;
+      this.#turnChars = 0;
+    }
+    this.#turnChars += chars;
+
+    const owners = this.layout?.owners;
+    return owners?.[this.#turn % owners.length];
   }
 
   /** A job with this key or id has not reached its owner, which the node may soon avoid. */

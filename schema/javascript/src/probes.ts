@@ -11,9 +11,9 @@ export const PROBE_INTERVAL_MS = 1_000;
 /** A probed node that shows no life for so long, and for some round trips, is silent. */
 const PROBE_TIMEOUT_MS = 600;
 /** How long one address is waited for before the next is tried. */
-const NEXT_DIAL_MS = 250;
+export const NEXT_DIAL_MS = 250;
 /** A connection, its handshake and the request take three, and one is to spare. */
-const ROUND_TRIPS = 4;
+export const ROUND_TRIPS = 4;
 /** Silence is counted in such steps, so that a blocked event loop counts as only one. */
 const STEP_MS = 50;
 

@@ -3,7 +3,7 @@
 // A suspect is left only for a stand-in: a node that has just answered a probe. Calls then stay
 // with that one until it is a suspect itself.
 
-import { Endpoint, IDLE_MS } from "./endpoint.js";
+import { Endpoint, IDLE_MS, type OnOpen } from "./endpoint.js";
 import { PROBE_AFTER_MS, PROBE_INTERVAL_MS, Probes, type Verdict } from "./probes.js";
 import type { Settings } from "./settings.js";
 import { Suspects } from "./suspects.js";
@@ -18,6 +18,19 @@ interface Member {
   addr: string;
   http_addr: string;
   status: string;
+  /** Tells it from another cluster's node of the same name; 0 until it has started. */
+  incarnation: number;
+}
+
+/** The members as this node knows them. The request keeps no process alive. */
+export async function listMembers(endpoint: Endpoint, onOpen?: OnOpen): Promise<Member[]> {
+  const path = "/v1/cluster/members?local=true";
+  const { lines } = await endpoint.send({ method: "GET", path, expects: "members" }, (open) => {
+    open.unref();
+    onOpen?.(open);
+  });
+
+  return (lines[0] as { members: Member[] }).members;
 }
 
 export class Roster {
@@ -30,6 +43,8 @@ export class Roster {
   readonly #probes = new Probes((endpoint, verdict) => this.judge(endpoint, verdict));
   readonly #onStandIn: () => void;
   #endpoints: Endpoint[];
+  #incarnations = new Set<number>();
+  #listing: Promise<void> | undefined;
   #listedMs = -Infinity;
   #search: Promise<void> | undefined;
   #searchedMs = -Infinity;
@@ -104,6 +119,22 @@ export class Roster {
     return undefined;
   }
 
+  /** An address of this node that is no suspect. A given one is the most likely to be in reach. */
+  async addressOf(id: string): Promise<Endpoint | undefined> {
+    await this.#listing;
+
+    // Only a probe tells where an address leads that no member advertises.
+    const unnamed = this.#given.filter((other) => !other.id && !other.hidesCondition);
+    await Promise.all(unnamed.map((other) => this.#isReady(other)));
+
+    return this.#endpoints.find((other) => other.id === id && !this.suspects.causeOf(other));
+  }
+
+  /** Whether a node that lists these members belongs to this cluster. */
+  knowsAny(members: Member[]): boolean {
+    return members.some(({ incarnation }) => incarnation && this.#incarnations.has(incarnation));
+  }
+
   /** Where to retry a call that has failed at this address, unless at the preferred one. */
   async detour(failed: Endpoint): Promise<Endpoint | undefined> {
     const others = this.#after(failed);
@@ -123,10 +154,8 @@ export class Roster {
     if (!endpoint.address.isNode || endpoint.heardMs < this.#listedMs + MEMBERS_AGE_MS) return;
 
     this.#listedMs = performance.now();
-    const path = "/v1/cluster/members?local=true";
-    endpoint
-      .send({ method: "GET", path, expects: "members" }, (open) => open.unref())
-      .then(({ lines }) => this.#setMembers((lines[0] as { members: Member[] }).members, endpoint))
+    this.#listing = listMembers(endpoint)
+      .then((members) => this.#setMembers(members, endpoint))
       .catch(() => {
         // The known addresses stay.
       });
@@ -152,6 +181,7 @@ export class Roster {
 
     for (const former of this.#endpoints) if (!listed.has(former)) this.suspects.delete(former);
     this.#endpoints = [...listed];
+    this.#incarnations = new Set(members.map((member) => member.incarnation));
     this.hasChoice ||= members.length > 1 && listed.size > 1;
   }
 

@@ -1,12 +1,33 @@
 import assert from "node:assert/strict";
 import { readFileSync, statSync, writeFileSync } from "node:fs";
+import http from "node:http";
+import net from "node:net";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Queue, Worker } from "narad";
 import { partitionForKey } from "./node_modules/narad/dist/owners.js";
-import { Balancer, Nodes, numbered, start, until } from "./support.mjs";
+import { Balancer, Nodes, numbered, run, start, until } from "./support.mjs";
 
 const JOBS = process.env.NARAD_LONG === "1" ? 100_000 : 20_000;
+/** Two of these do not fit into one turn. */
+const TURN = { data: "x".repeat(600_000) };
+
+async function ownersOf(nodes, topic) {
+  const { partitions } = JSON.parse(await nodes.narad(`narad topic describe ${topic} --json`));
+  return partitions.map((partition) => partition.owner);
+}
+
+/** Adds a turn for each partition. Returns the nodes that were called and have stored one. */
+async function addRound(queue, owners) {
+  const added = await queue.addBulk(owners.map(() => TURN));
+  const stored = added.filter((job) => job.offset !== undefined);
+  return stored.map((job) => owners[job.partition]).sort();
+}
+
+/** On a busy machine, an owner can be late for its turn. */
+function untilEvenRound(queue, owners) {
+  return until(async () => (await addRound(queue, owners)).join() === [...owners].sort().join());
+}
 
 test("no job is lost through a killed worker, a restart and a drain", async (t) => {
   const nodes = await Nodes.start(t, "3", "--secure");
@@ -92,6 +113,47 @@ test("a node that hangs or dies holds up no other", async (t) => {
   }
 });
 
+test("a user who may only produce spreads to a node that has joined later", async (t) => {
+  const nodes = await Nodes.start(t, "1", "--secure");
+  await nodes.narad("narad cluster pause && narad topic create t --partitions 3");
+  await nodes.narad("narad user add ann produce:t --no-password && narad cert user ann");
+
+  const { servers, certsDir } = nodes.connection;
+  const connection = { servers, certsDir, user: "ann" };
+  const queue = new Queue("t", { connection });
+  await queue.add(0);
+
+  const owners = ["n1", "n2", "n2"];
+  await nodes.script(["add"]);
+  for (const partition of [1, 2]) {
+    await until(() => nodes.narad(`narad cluster move t/${partition} --to n2`).catch(() => false));
+    await until(async () => (await ownersOf(nodes, "t"))[partition] === "n2");
+  }
+
+  await t.test("from a process that was idle, with a turn for each partition", async (t) => {
+    const now = performance.now.bind(performance);
+    t.mock.method(performance, "now", () => now() + 60_000);
+    await untilEvenRound(queue, owners);
+  });
+
+  await t.test("from processes that add one job", async () => {
+    // Their clocks stand still and their timers are slow, so no owner is late.
+    const source = `
+      const wait = setTimeout;
+      performance.now = () => 0;
+      globalThis.setTimeout = (action, ms) => wait(action, 100 * ms);
+
+      const queue = new (require("narad").Queue)("t", ${JSON.stringify({ connection })});
+      queue.add(1).then((job) => console.log(String(job.partition)));`;
+
+    const missing = new Set(owners);
+    for (let runs = 0; runs < 60 && missing.size > 0; runs++) {
+      missing.delete(owners[Number(await run(process.execPath, ["-e", source]))]);
+    }
+    assert.deepEqual([...missing], []);
+  });
+});
+
 // The rules that all clients share are in the table of outage cases.
 test("owners and suspects", async (t) => {
   const nodes = await Nodes.start(t, "3");
@@ -107,6 +169,65 @@ test("owners and suspects", async (t) => {
       added.map((job) => job.partition),
       keys.map((key) => partitionForKey(key, 7)),
     );
+  });
+
+  await nodes.narad("narad cluster pause && narad topic create spread --partitions 3");
+  const owners = await ownersOf(nodes, "spread");
+  const servers = nodes.connection.servers.slice(0, 1);
+
+  await t.test("a key keeps its way during the turns, and an id goes to its owner", async (t) => {
+    const queue = new Queue("spread", { connection: { servers } });
+    const { mock } = t.mock.method(http.ClientRequest.prototype, "end");
+
+    async function urlsCalledFor(options) {
+      mock.resetCalls();
+      await queue.addBulk(owners.flatMap(() => [{ data: "marked", ...options }, TURN]));
+
+      const calls = mock.calls.filter((call) => call.arguments[0]?.includes("marked"));
+      return [...new Set(calls.map((call) => `http://${call.this.getHeader("host")}`))];
+    }
+
+    await untilEvenRound(queue, owners);
+    await until(async () => (await urlsCalledFor({ key: "a" })).length === 1);
+
+    for (const [partition, owner] of owners.entries()) {
+      const dedupId = [..."abcdefghij"].find((id) => partitionForKey(id, 3) === partition);
+      await until(async () => (await urlsCalledFor({ dedupId })).join() === nodes.url(owner));
+    }
+  });
+
+  await t.test("URLs take no turns", async (t) => {
+    const balancer = await Balancer.start(t, urls.slice(0, 1));
+    await addRound(new Queue("spread", { connection: balancer.connection }), owners);
+    assert.deepEqual([...new Set(balancer.paths)], ["/v1/topics/spread/records"]);
+  });
+
+  await t.test("an owner's address gets no job if it is silent or another cluster's", async (t) => {
+    const [silent, stranger] = [await Balancer.start(t, []), await Balancer.start(t, [])];
+    const members = JSON.stringify({ members: [{ id: "n3", incarnation: 1 }] });
+    const [held, answered] = [[], []];
+
+    silent.intercept = (path) => held.push(path);
+    stranger.intercept = (path, outgoing) => {
+      // Failing probes keep a false alarm about n1 from making this the preferred node.
+      const status = path === "/healthz" ? 503 : 200;
+      outgoing.writeHead(status, { "content-type": "application/json" }).end(members);
+      return answered.push(path);
+    };
+
+    const { connect } = net;
+    const portOf = (url) => Number(new URL(url).port);
+    const ports = {
+      [portOf(urls[1])]: portOf(silent.connection.servers[0]),
+      [portOf(urls[2])]: portOf(stranger.connection.servers[0]),
+    };
+    t.mock.method(net, "connect", (port, host) => connect(ports[port] ?? port, host));
+
+    const queue = new Queue("spread", { connection: { servers, callMs: 600_000 } });
+    const areGreeted = () => [held, answered].every((paths) => /members/.test(paths.join()));
+    await until(() => addRound(queue, owners).then(areGreeted));
+    await addRound(queue, owners);
+    assert.doesNotMatch([...held, ...answered].join(), /records/);
   });
 
   await t.test("queues behind a proxy share one lookup, and send no probes", async (t) => {
