@@ -83,11 +83,12 @@ class LostLeases(Leases):
 
     async def test_another_consumer_gets_the_record_meanwhile(self):
         relay = await self.start_relay()
-        client = self.connect([relay.address, self.servers[0]])
+        # With a second address, the worker could fail over and extend the lease before the other consumer comes.
+        client = self.connect([relay.address])
         async with self.working(client, visibility_ms=600) as ((delivery,), log):
             relay.silence()
             self.assertTrue(await self.client.consume(self.topic, wait_ms=60_000))
-            relay.refuse()
+            relay.cut()
             await self.told(delivery, log, "lost its lease: it ran out")
 
     async def test_work_that_was_dropped_is_not_acked(self):
