@@ -12,6 +12,7 @@ use crate::format::meta::Meta;
 use crate::layout::{ACKED_FILE, LIST_FILE, META_FILE};
 use crate::log::Pin;
 use crate::store::Store;
+use crate::wal::IDENTITY_FILE;
 use std::cell::RefCell;
 use std::fs::File;
 use std::io;
@@ -89,7 +90,7 @@ impl BackupPin {
         let _permit = self.store.journal_lock.acquire_permit(1).await;
         let meta = self.store.next_meta();
         let mut wanted = self.store.journal_files();
-        wanted.extend([ACKED_FILE, "identity"].map(|name| (self.dir().join(name), u64::MAX)));
+        wanted.extend([ACKED_FILE, IDENTITY_FILE].map(|name| (self.dir().join(name), u64::MAX)));
 
         let mut files = disk::blocking("open", self.dir(), || open_existing(wanted)).await?;
         files.push(self.file_of(META_FILE, meta.encode_file()));

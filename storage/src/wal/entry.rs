@@ -15,7 +15,7 @@ use narad_core::ids::{PartitionIndex, TopicId, WalId};
 use std::io::{Read as _, Write as _};
 use std::path::Path;
 
-const IDENTITY_FILE: &str = "identity";
+pub(crate) const IDENTITY_FILE: &str = "identity";
 const IDENTITY_MAGIC: &[u8; 8] = b"NARADWID";
 /// Bytes of the route in front of the key.
 pub(super) const ROUTE_BYTES: usize = 14;

@@ -103,6 +103,15 @@ impl Drop for DedupState {
     }
 }
 
+/// A table that is being loaded. It is [discarded](discard) unless the load gets to take it out.
+struct LoadingTable(Option<DedupTable>);
+
+impl Drop for LoadingTable {
+    fn drop(&mut self) {
+        self.0.take().into_iter().for_each(discard);
+    }
+}
+
 /// Frees a table. A large one gets a thread, because a task cannot be started while the executor
 /// ends. If there is no thread to be had, the table is freed here.
 fn discard(table: DedupTable) {

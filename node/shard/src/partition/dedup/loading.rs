@@ -3,7 +3,7 @@
 //! A load gives way to other work, so the settings may change or the topic may be purged meanwhile.
 //! The table keeps the rule that it was loaded under, and is loaded again if that is outdated.
 
-use super::{discard, id_of};
+use super::{LoadingTable, discard, id_of};
 use crate::limits::{
     DEDUP_STEP_IDS, DELAY_AND_DEDUP_MEMORY_PERCENT, LOG_SCAN_BATCH_BYTES, LOG_SCAN_BATCH_RECORDS,
     RECONCILE_RETRY_MS,
@@ -117,10 +117,11 @@ impl Partition {
     async fn read_ids(self: &Rc<Self>, since: WallMs) -> Result<Option<DedupTable>, StorageError> {
         // The accepting node's clock may be ahead of the one that stamped the log.
         let stored_since = WallMs(since.0.saturating_sub(CLOCK_JUMP_MS));
-        let mut table = DedupTable::new(since);
+        let mut loading = LoadingTable(None);
+        let table = loading.0.insert(DedupTable::new(since));
         let runs = self.log.with_ids(stored_since);
         if runs.is_empty() {
-            return Ok(Some(table));
+            return Ok(loading.0.take());
         }
         let mut next_offset = self
             .log
@@ -133,7 +134,6 @@ impl Partition {
             next_offset = next_offset.max(run.from);
             while next_offset < run.to.min(self.log.hwm()) {
                 if !self.may_consume() {
-                    discard(table);
                     return Ok(None);
                 }
 
@@ -168,6 +168,6 @@ impl Partition {
         if !has_all_ids {
             tracing::warn!(copy = %self.copy, "memory is too short for the dedup ids of records that have waited long in an ingress WAL: those may be stored twice");
         }
-        Ok(Some(table))
+        Ok(loading.0.take())
     }
 }

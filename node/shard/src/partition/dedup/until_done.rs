@@ -4,7 +4,7 @@
 //! Invariants: the table has the ids of all unfinished records, or there is no table; a cancel is
 //! answered after its save, under the checks of an append.
 
-use super::{DEDUP_MEMORY_FULL_DETAIL, discard, hashed};
+use super::{DEDUP_MEMORY_FULL_DETAIL, LoadingTable, hashed};
 use crate::limits::{
     DEDUP_LOAD_MEMORY_PERCENT, DEDUP_LOAD_RETRY_MS, DEDUP_STEP_IDS, DEDUP_SWEEP_FOR_ROOM_IDS,
     DELAY_AND_DEDUP_MEMORY_PERCENT, LOG_SCAN_BATCH_RECORDS,
@@ -55,12 +55,12 @@ impl Partition {
     pub(super) async fn load_unfinished_dedup_ids(
         self: &Rc<Self>,
     ) -> Result<Option<DedupTable>, StorageError> {
-        let mut table = DedupTable::new(WallMs(0));
+        let mut loading = LoadingTable(None);
+        let table = loading.0.insert(DedupTable::new(WallMs(0)));
 
         for mut run in self.log.with_ids(WallMs(0)) {
             while let Some(next_offset) = self.next_unfinished(run) {
                 if !self.may_consume() {
-                    discard(table);
                     return Ok(None);
                 }
                 // Keep loading a small dedup id table even if other partitions have used up the
@@ -68,7 +68,7 @@ impl Partition {
                 if table.ids_per_full_sweep() > LOG_SCAN_BATCH_RECORDS
                     && !self.is_within_memory_budget(DEDUP_LOAD_MEMORY_PERCENT)
                 {
-                    discard(table);
+                    drop(loading);
                     self.give_up_reading().await;
                     return Ok(None);
                 }
@@ -84,7 +84,7 @@ impl Partition {
         }
 
         self.dedup.is_too_large.set(false);
-        Ok(Some(table))
+        Ok(loading.0.take())
     }
 
     async fn give_up_reading(&self) {
