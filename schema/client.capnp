@@ -246,6 +246,10 @@ interface Node {
   # case) in their value, key, reason or producer's headers; empty: all. newest: by falling time, of a dead letter's death or else
   # of the record, and within a partition by falling offset. A call looks at a bounded number of jobs, which is `scanned`, so a
   # page may be empty: go on with nextPageToken and the same arguments until it is empty. Unsupported until every member is of 0.17.0.
+  planEvenOut @53 (hasBegun :Bool = false) -> (plan :EvenOut, error :Common.Error);
+  # The moves that would even out the nodes' load; it starts none. Start the plan's steps with moveTo, and ask again with
+  # hasBegun until there are no more. Without hasBegun, a plan that would gain little is empty. Refused during a pause, and
+  # while a member is dead or draining. Unsupported until every member is of 0.19.0.
 }
 
 enum CancelOutcome {
@@ -519,6 +523,12 @@ struct Member {
   diskWarning @20 :Text;   # why its disk can lose records, a sentence; empty: no reason is known
   diskHung @21 :Bool;      # it is alive, but its disk ends no writes: it is not ready and refuses produce
   suspects @22 :List(Unreached);  # the living members that it routes around
+  load @23 :Load;          # of the partitions that it owns; absent if the leader does not know it
+}
+
+struct Load {
+  bytes @0 :UInt64;
+  recordsPerHour @1 :UInt64;  # appended, on average over about five minutes; 0 from a node before 0.19.0
 }
 
 struct Hold {
@@ -594,6 +604,22 @@ struct PlanStep {
   to @3 :Text;
   reason @4 :Text;
   bytes @5 :UInt64;        # size of the partition as its owner last reported; 0: empty (older nodes: or unknown)
+}
+
+struct EvenOut {
+  steps @0 :List(PlanStep);   # moves to start now
+  later @1 :List(PlanStep);   # moves that are expected to follow, the leader's own included
+  nodes @2 :List(NodeOutlook);
+  partial @3 :Bool;           # more moves may follow than one plan can find
+  notes @4 :List(Text);       # about nodes that moves cannot relieve
+  waitsFor @5 :Text;          # why there is no plan yet, such as running moves; empty if there is one
+}
+
+struct NodeOutlook {
+  node @0 :Text;
+  fair @1 :Load;
+  now @2 :Load;
+  after @3 :Load;
 }
 
 struct Loss {

@@ -132,6 +132,7 @@ struct Heartbeat {
   diskWarning @11 :Text;       # why its disk can lose records; empty: no reason is known
   diskHung @12 :Bool;          # its disk ends no writes
   suspects @13 :List(Suspect); # the members that it routes around; only shown, never acted on
+  recordsPerHour @14 :List(UInt64);  # of the first partitions of partitionBytes; the others are idle
 }
 
 struct Suspect {

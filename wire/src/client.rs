@@ -55,11 +55,12 @@ pub use crate::credentials::Credentials;
 pub use crate::record::{FullRecord, Record};
 pub use crate::view::{
     Attach, AttachedView, Bottleneck, CancelOutcome, ChildView, ConsumerView, ConsumersView,
-    CopyTimesView, FoundJobs, FreezeSplitView, FullJobView, FullJobsView, FullMemberView,
-    FullMembersView, FullMoveView, FullMovesView, FullTopicView, JobAction, JobSearch, JobState,
-    JobView, JobsQuery, JobsView, LocationView, LossView, LostCopyView, LostPartitionView,
-    MemberView, MembersView, MoveView, MovesView, NodeView, PartitionView, PauseView, PlanStepView,
-    PlanView, PurgeView, Settings, TopicSettingsView, TopicView, TouchView, Unreached,
+    CopyTimesView, EvenOutView, FoundJobs, FreezeSplitView, FullJobView, FullJobsView,
+    FullMemberView, FullMembersView, FullMoveView, FullMovesView, FullTopicView, JobAction,
+    JobSearch, JobState, JobView, JobsQuery, JobsView, LoadView, LocationView, LossView,
+    LostCopyView, LostPartitionView, MemberView, MembersView, MoveView, MovesView, NodeOutlookView,
+    NodeView, PartitionView, PauseView, PlanStepView, PlanView, PurgeView, Settings,
+    TopicSettingsView, TopicView, TouchView, Unreached,
 };
 pub use consumer::worker::{Failure, SlotGuard, Task, Topics, Worker, WorkerOptions, WorkerStats};
 pub use consumer::{Consumer, ConsumerOptions, Settled};

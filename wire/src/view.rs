@@ -12,6 +12,7 @@ mod full_moves;
 mod full_topics;
 mod holds;
 mod job_search;
+mod load;
 mod queues;
 mod removal_impact;
 mod schemas;
@@ -24,6 +25,7 @@ pub use full_moves::{Bottleneck, CopyTimesView, FullMoveView, FullMovesView};
 pub use full_topics::FullTopicView;
 pub use holds::{DrainBlockerView, HoldKind};
 pub use job_search::{FoundJobs, JobSearch};
+pub use load::{EvenOutView, LoadView, NodeOutlookView};
 pub use queues::{
     CancelOutcome, ConsumerView, ConsumersView, JobAction, JobView, JobsQuery, JobsView, PauseView,
     PurgeView, Unreached,

@@ -15,6 +15,7 @@ use narad_core::ids::{
 use narad_core::meta::{Command, MetaState};
 use narad_core::moves::{Steer, WriteSteering};
 use narad_core::routing::PartitionRotation;
+use narad_core::shard_table::ShardTable;
 use narad_schema::client_capnp::NodeCondition;
 use narad_wire::error::WireFault;
 use narad_wire::pool::{PeerPool, PoolOptions};
@@ -214,6 +215,8 @@ pub struct NodeContext {
     pub control: ExecutorRequestSender<ControlPlaneRequest>,
     /// The request channels to the shard threads, by shard index.
     pub shards: Vec<ExecutorRequestSender<ShardRequest>>,
+    /// Which shard has which partition.
+    pub shard_table: std::sync::Mutex<ShardTable>,
     /// The handle for requests to the mover, which copies partitions to this node.
     pub mover: ExecutorRequestSender<MoverStatusRequest>,
     /// The sessions in which other nodes copy partitions from this one.
@@ -328,10 +331,15 @@ impl NodeContext {
         self.metrics.render()
     }
 
-    /// Which shard owns a partition on this node.
+    pub fn lock_shard_table(&self) -> std::sync::MutexGuard<'_, ShardTable> {
+        let locked = self.shard_table.lock();
+        locked.unwrap_or_else(std::sync::PoisonError::into_inner)
+    }
+
+    /// Which shard owns a partition on this node. It takes a lock, so shards keep its answers.
     pub fn shard_index_for_partition(&self, key: PartitionKey) -> ShardIndex {
-        let shards = u32::try_from(self.shards.len()).expect("shards fit u32");
-        narad_core::routing::shard_for_partition(key, shards)
+        let state = self.applied_metadata();
+        self.lock_shard_table().shard_of(key, &state)
     }
 
     /// The handle of the shard that owns a partition on this node.

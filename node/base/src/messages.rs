@@ -209,6 +209,13 @@ pub enum ControlPlaneRequest {
         /// The response channel.
         answer: ReplySender<Result<narad_wire::client::PlanView, WireFault>>,
     },
+    /// Show the moves that would even out the nodes' load.
+    PlanEvenOut {
+        /// The caller has made the moves of an earlier plan.
+        has_begun: bool,
+        /// The response channel.
+        answer: ReplySender<Result<narad_wire::client::EvenOutView, WireFault>>,
+    },
     /// Preview the data that forgetting a dead node would lose.
     Loss {
         /// The dead node that would be removed for good.

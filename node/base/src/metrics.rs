@@ -33,6 +33,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 use std::sync::OnceLock;
+use std::sync::atomic::AtomicU64;
 
 declare! {
     /// All metrics of one node. Clones of a metric share its value.
@@ -111,6 +112,10 @@ declare! {
         pub commit_seconds: CallDurations = "commit" in Seconds;
         /// Partitions open for appending
         pub open_partitions: Gauge = "open_partitions";
+        /// Size of the partitions that this node owns
+        pub load_bytes: Gauge = "load_bytes";
+        /// Records appended to those partitions, on average over about five minutes
+        pub load_records_per_second: Gauge<f64, AtomicU64> = "load_records_per_second";
         /// Owned partitions that cannot be opened, written or read
         pub failed_partitions: Gauge = "failed_partitions";
         /// 1 while retention by age is suspended because the clock has jumped

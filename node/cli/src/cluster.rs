@@ -6,7 +6,9 @@
 mod args;
 mod clock;
 mod decommission;
+mod even_out;
 mod forget;
+mod load;
 mod moves;
 mod plan;
 
@@ -60,6 +62,9 @@ pub(crate) async fn run_cluster_command(
         ClusterCommand::Plan => {
             let view = session.plan().await?;
             print(session, &mut out, &view, format_move_plan)?;
+        }
+        ClusterCommand::EvenOut { dry_run } => {
+            even_out::run_even_out_command(session, dry_run, interrupt, &mut out).await?;
         }
         ClusterCommand::Move { partition, to } => {
             let id = session
@@ -276,8 +281,9 @@ fn members(view: &FullMembersView) -> String {
     };
 
     format!(
-        "{}\n{hold_notes}{notes}\n{leader}{stale_warning}",
-        render_table(&rows)
+        "{}\n{}{hold_notes}{notes}\n{leader}{stale_warning}",
+        render_table(&rows),
+        load::format_member_loads(&view.members)
     )
 }
 

@@ -376,6 +376,7 @@ fn read_beat(params: &peer::HeartbeatParams) -> Result<NodeHeartbeat, WireFault>
         partitions.len() as usize,
         narad_base::limits::HEARTBEAT_PARTITIONS_MAX,
     )?;
+    let mut rates = beat.get_records_per_hour()?.iter();
     let mut partition_bytes = Vec::with_capacity(partitions.len() as usize);
     for partition in partitions.iter() {
         let key = read_partition_key(partition.get_partition()?);
@@ -383,6 +384,7 @@ fn read_beat(params: &peer::HeartbeatParams) -> Result<NodeHeartbeat, WireFault>
             key,
             bytes: partition.get_bytes(),
             spared_bytes: partition.get_spared_bytes(),
+            records_per_hour: rates.next().unwrap_or(0),
         });
     }
 

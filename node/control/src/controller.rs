@@ -244,7 +244,7 @@ fn outcome(proposed: &Result<(), String>) -> &str {
 }
 
 impl ControlCore {
-    fn plan_limits(&self) -> ConcurrentMoveLimits {
+    pub(super) fn plan_limits(&self) -> ConcurrentMoveLimits {
         let moves = &self.ctx.config.moves;
         ConcurrentMoveLimits {
             max_in_flight: moves.max_in_flight,

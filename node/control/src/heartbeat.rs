@@ -29,6 +29,7 @@ use narad_base::messages::{
 };
 use narad_core::defaults::MEMBERS_MAX;
 use narad_core::ids::{MonoMs, NodeId, RaftIndex};
+use narad_core::load::records_per_second;
 use narad_core::moves::MoveWriteLease;
 use narad_wire::error::{ErrorCode, WireError};
 use narad_wire::runtime::cold;
@@ -226,6 +227,14 @@ fn update_gauges(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) {
     let metrics = &core.ctx.metrics;
     let gauge = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
 
+    let sizes = summaries
+        .iter()
+        .flat_map(|summary| &summary.partition_bytes);
+    let bytes = sizes.clone().map(|size| size.bytes).sum();
+    let rate = records_per_second(sizes.map(|size| size.records_per_hour).sum());
+    metrics.load_bytes.set(gauge(bytes));
+    metrics.load_records_per_second.set(rate);
+
     metrics.undispatched_records.set(gauge(
         summaries.iter().map(|summary| summary.undispatched).sum(),
     ));
@@ -269,6 +278,9 @@ fn build_heartbeat(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) -> N
         partition_bytes.rotate_left(first_index);
         partition_bytes.truncate(limits::HEARTBEAT_PARTITIONS_MAX);
     }
+
+    // Rates are sent up to the last busy partition, so idle ones cost no traffic.
+    partition_bytes.sort_by_key(|size| size.records_per_hour == 0);
 
     let mut waiting_for: BTreeMap<NodeId, u64> = BTreeMap::new();
     for (owner, records) in summaries.iter().flat_map(|summary| &summary.waiting_for) {

@@ -9,12 +9,13 @@ use crate::ControlCore;
 use narad_base::clock::mono_ms;
 use narad_base::config::ClusterTimings;
 use narad_base::limits;
-use narad_base::messages::{HeartbeatResponse, NodeHeartbeat, PartitionSize, ProposeError};
+use narad_base::messages::{HeartbeatResponse, NodeHeartbeat, ProposeError};
 use narad_core::ids::{MonoMs, NodeId, NodeIncarnation, PartitionKey, RaftIndex};
 use narad_core::liveness::{
     FailureDetectorMachine, ForcedPromotionRefusal, HeartbeatId, LeadershipCheckId, LivenessEffect,
     LivenessInput, ProposalResult,
 };
+use narad_core::load::{Load, ReportedRates};
 use narad_core::meta::{Command, MetaState};
 use narad_core::planner::{DiskCondition, RebalancePlan, RemainingDataReport, ReportedDiskUsage};
 use narad_wire::runtime::cold;
@@ -37,6 +38,8 @@ pub(super) struct NodeReport {
     disk_condition: DiskCondition,
     pub(super) suspects: Vec<narad_wire::view::Unreached>,
     pub(super) failed_partitions: u32,
+    /// The load of all its partitions, if the heartbeat had room for them.
+    load: Option<Load>,
 }
 
 /// The heartbeat reports that the leader keeps; empty on a follower.
@@ -44,6 +47,7 @@ pub(super) struct NodeReport {
 pub(super) struct HeartbeatReports {
     reports: BTreeMap<NodeId, NodeReport>,
     sizes: Arc<BTreeMap<PartitionKey, u64>>,
+    rates: ReportedRates,
     /// The part of each size that a quota does not count.
     spared: BTreeMap<PartitionKey, u64>,
     /// A version of the metadata that has every partition in `sizes`.
@@ -60,6 +64,7 @@ impl HeartbeatReports {
     pub(super) fn clear(&mut self) {
         self.reports.clear();
         Arc::make_mut(&mut self.sizes).clear();
+        self.rates = ReportedRates::default();
         self.spared.clear();
         self.sized_in = MetaState::default();
         self.leaving.clear();
@@ -128,7 +133,14 @@ impl HeartbeatReports {
         let hung = told
             .clone()
             .filter(|(_, told)| told.disk_condition == DiskCondition::Hung);
+        let capacities = told.clone().filter_map(|(id, told)| {
+            let bytes = told.disk_free_bytes.saturating_add(told.disk_used_bytes);
+            (bytes > 0).then(|| (id.clone(), bytes))
+        });
+
         DiskUsageSnapshot {
+            rates: self.rates.by_partition().clone(),
+            capacities: capacities.collect(),
             hung: hung.map(|(id, _)| id.clone()).collect(),
             sizes: self.sizes.clone(),
             free: told
@@ -148,6 +160,7 @@ impl HeartbeatReports {
         for key in state.partitions_changed_since(&self.sized_in) {
             if state.assignment(key).is_none() {
                 Arc::make_mut(&mut self.sizes).remove(&key);
+                self.rates.forget(key);
                 self.spared.remove(&key);
             }
         }
@@ -178,6 +191,10 @@ impl HeartbeatReports {
         self.leaving.retain(|id, _| state.members.contains_key(id));
         self.forget_deleted_partitions(state);
 
+        let known_sizes = self.sizes.len();
+        let load = self.note_partitions(beat, state);
+        let has_first_size = self.sizes.len() > known_sizes;
+
         let drain = RemainingDataReport {
             undispatched: beat.undispatched,
             waiting_for: beat.waiting_for.iter().cloned().collect(),
@@ -196,13 +213,16 @@ impl HeartbeatReports {
                 disk_condition,
                 suspects: beat.suspects.clone(),
                 failed_partitions: beat.failed_partitions,
+                load: (beat.partition_bytes.len() < limits::HEARTBEAT_PARTITIONS_MAX)
+                    .then_some(load),
             },
         );
 
-        let mut news = News {
-            for_planner: previous
-                .as_ref()
-                .is_none_or(|previous| previous.disk_condition != disk_condition),
+        let news = News {
+            for_planner: has_first_size
+                || previous
+                    .as_ref()
+                    .is_none_or(|previous| previous.disk_condition != disk_condition),
             for_removal: previous.is_none_or(|previous| {
                 previous.incarnation != beat.incarnation
                     || previous.drain != drain
@@ -210,35 +230,61 @@ impl HeartbeatReports {
             }),
         };
 
-        let sizes = beat
-            .partition_bytes
-            .iter()
-            .take(limits::HEARTBEAT_PARTITIONS_MAX);
-        for &PartitionSize {
-            key,
-            bytes,
-            spared_bytes,
-        } in sizes
-        {
-            // Only its owner knows how large a partition is.
-            if state
-                .assignment(key)
-                .is_some_and(|assignment| assignment.owner == beat.node)
-            {
-                let is_first_size = Arc::make_mut(&mut self.sizes).insert(key, bytes).is_none();
-                news.for_planner |= is_first_size;
-                match spared_bytes {
-                    0 => self.spared.remove(&key),
-                    _ => self.spared.insert(key, spared_bytes),
-                };
-            }
-        }
-
         if news.for_planner {
             // The cached plan was made without this news.
             self.found = None;
         }
         news
+    }
+
+    /// Stores the sizes and rates in a heartbeat, and returns their sum.
+    fn note_partitions(&mut self, beat: &NodeHeartbeat, state: &MetaState) -> Load {
+        let now = mono_ms();
+        let mut sum = Load::default();
+
+        for size in beat
+            .partition_bytes
+            .iter()
+            .take(limits::HEARTBEAT_PARTITIONS_MAX)
+        {
+            // Only its owner knows how large a partition is.
+            let key = size.key;
+            let Some(assignment) = state.assignment(key).filter(|now| now.owner == beat.node)
+            else {
+                continue;
+            };
+
+            Arc::make_mut(&mut self.sizes).insert(key, size.bytes);
+            match size.spared_bytes {
+                0 => self.spared.remove(&key),
+                spared_bytes => self.spared.insert(key, spared_bytes),
+            };
+
+            let meter = (assignment.epoch, beat.incarnation);
+            self.rates.note(now, key, meter, size.records_per_hour);
+            sum = sum.plus(self.partition_load(key));
+        }
+        sum
+    }
+
+    fn partition_load(&self, key: PartitionKey) -> Load {
+        Load {
+            bytes: self.sizes.get(&key).copied().unwrap_or(0),
+            records_per_hour: self.rates.by_partition().get(&key).copied().unwrap_or(0),
+        }
+    }
+
+    /// The load of a living member that has reported.
+    pub(super) fn node_load(&self, id: &NodeId, state: &MetaState) -> Option<Load> {
+        let report = self
+            .latest_report(id, state)
+            .filter(|_| state.is_alive(id))?;
+        let add_up = || {
+            let owned = state.partitions_owned_by(id);
+            owned.map(|(key, _)| self.partition_load(key)).sum()
+        };
+
+        Some(report.load.unwrap_or_else(add_up))
     }
 }
 
@@ -255,6 +301,8 @@ struct News {
 /// Partition sizes and free disk space, as reported to the leader.
 pub(super) struct DiskUsageSnapshot {
     sizes: Arc<BTreeMap<PartitionKey, u64>>,
+    rates: Arc<BTreeMap<PartitionKey, u64>>,
+    capacities: BTreeMap<NodeId, u64>,
     free: BTreeMap<NodeId, u64>,
     full: BTreeSet<(PartitionKey, NodeId)>,
     hung: BTreeSet<NodeId>,
@@ -264,6 +312,8 @@ impl DiskUsageSnapshot {
     pub(super) fn as_reported_usage(&self) -> ReportedDiskUsage<'_> {
         ReportedDiskUsage {
             sizes: &self.sizes,
+            rates: &self.rates,
+            capacities: &self.capacities,
             free: &self.free,
             full: &self.full,
             hung: &self.hung,

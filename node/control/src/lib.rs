@@ -18,6 +18,7 @@ pub mod calls;
 mod clock_watch;
 mod controller;
 mod decommission;
+mod even_out;
 mod founding;
 mod heartbeat;
 mod heartbeat_reports;

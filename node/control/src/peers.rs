@@ -10,7 +10,7 @@ use narad_base::messages::{HeartbeatResponse, JoinRequest, NodeHeartbeat};
 use narad_core::ids::{ClusterId, NodeId, RaftIndex, RaftTerm, WallMs};
 use narad_core::meta::{Command, Reply};
 use narad_schema::peer_capnp::{heartbeat, join_request, peer};
-use narad_wire::client::{FullMembersView, LossView, PlanView};
+use narad_wire::client::{EvenOutView, FullMembersView, LossView, PlanView};
 use narad_wire::convert;
 use narad_wire::error::WireError;
 use narad_wire::pool::PeerPool;
@@ -200,6 +200,26 @@ impl ControlCore {
         noted(&self.pool, addr, answer.await)
     }
 
+    /// Fetches from the leader the moves that would even out the load.
+    pub(super) async fn fetch_even_out_plan(
+        &self,
+        (leader, addr): &(NodeId, String),
+        has_begun: bool,
+    ) -> Result<EvenOutView, WireError> {
+        let mut call = self
+            .pool
+            .member(leader, addr)
+            .await?
+            .plan_even_out_request();
+        call.get().set_has_begun(has_begun);
+
+        let answer = rpc::call(deadline(), call.send(), |results| {
+            convert::check(results.has_error(), results.get_error())?;
+            convert::read_even_out(results.get_plan()?)
+        });
+        noted(&self.pool, addr, answer.await)
+    }
+
     /// Fetches the rebalance plan from the leader, or a dry run of draining the node `draining`.
     pub(super) async fn fetch_rebalance_plan(
         &self,
@@ -277,6 +297,15 @@ fn write_beat(mut builder: heartbeat::Builder<'_>, beat: &NodeHeartbeat) {
     for (slot, suspect) in (0..).zip(&beat.suspects) {
         narad_wire::write_fields!(list.reborrow().get(slot), suspect; node, reason);
     }
+
+    let rates = beat
+        .partition_bytes
+        .iter()
+        .map(|size| size.records_per_hour);
+    let rates = Vec::from_iter(rates.take_while(|rate| *rate > 0));
+    builder
+        .set_records_per_hour(&rates[..])
+        .expect("a list of plain values");
 
     let mut list = builder.init_partition_bytes(convert::list_len(beat.partition_bytes.len()));
     for (slot, size) in (0..).zip(&beat.partition_bytes) {

@@ -41,6 +41,7 @@ pub(super) fn spawn_control_request_dispatcher(
                 | ControlPlaneRequest::Restored { .. }
                 | ControlPlaneRequest::Members { .. }
                 | ControlPlaneRequest::Plan { .. }
+                | ControlPlaneRequest::PlanEvenOut { .. }
                 | ControlPlaneRequest::Loss { .. }
                 | ControlPlaneRequest::TransferLeader { .. }
                 | ControlPlaneRequest::ProbeCopyRate { .. }
@@ -112,6 +113,7 @@ fn refuse(request: ControlPlaneRequest, why: &str) {
         ControlPlaneRequest::Restored { answer, .. } => send(answer, Err(busy())),
         ControlPlaneRequest::Members { answer } => send(answer, Err(busy())),
         ControlPlaneRequest::Plan { answer, .. } => send(answer, Err(busy())),
+        ControlPlaneRequest::PlanEvenOut { answer, .. } => send(answer, Err(busy())),
         ControlPlaneRequest::Loss { answer, .. } => send(answer, Err(busy())),
         ControlPlaneRequest::HandOver { answer } => send(answer, ()),
         ControlPlaneRequest::TransferLeader { answer, .. } => send(answer, Err(busy())),
@@ -183,6 +185,9 @@ async fn answer(core: &Rc<ControlCore>, request: ControlPlaneRequest) {
         ControlPlaneRequest::Members { answer } => reply(answer, core.list_cluster_members()).await,
         ControlPlaneRequest::Plan { draining, answer } => {
             reply(answer, core.rebalance_plan_view(draining)).await;
+        }
+        ControlPlaneRequest::PlanEvenOut { has_begun, answer } => {
+            reply(answer, core.even_out_view(has_begun)).await;
         }
         ControlPlaneRequest::Loss { node, answer } => {
             reply(answer, core.preview_forget_data_loss(node)).await

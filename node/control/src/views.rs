@@ -78,7 +78,9 @@ impl ControlCore {
     /// The id and address of a remote leader, unless too many status requests are already being
     /// forwarded. The limit stops an endless loop between two nodes that each believe the other
     /// leads.
-    fn whom_to_ask(&self) -> Option<((NodeId, String), tokio::sync::SemaphorePermit<'_>)> {
+    pub(super) fn whom_to_ask(
+        &self,
+    ) -> Option<((NodeId, String), tokio::sync::SemaphorePermit<'_>)> {
         if self.leads() {
             return None;
         }
@@ -130,6 +132,11 @@ impl ControlCore {
                 view.disk_warning = self.disk_warning(&state, &member.id);
                 view.disk_hung = self.has_hung_disk(&state, &member.id);
                 view.suspects = self.suspects_of(&state, &member.id);
+                view.load = self
+                    .beats
+                    .borrow()
+                    .node_load(&member.id, &state)
+                    .map(Into::into);
                 view
             })
             .collect();
@@ -218,20 +225,28 @@ impl ControlCore {
             return response.map_err(plans::plan_request_fault);
         }
 
-        // Check leadership twice: to fail fast, and because the barrier may have gone through a new
-        // leader.
-        if !self.leads() || !self.confirmed().await || !self.leads() {
-            return Err(plans::no_leader_fault());
+        self.require_leadership().await?;
+        if let Some(node) = &draining {
+            return Ok(self.drain_plan_view(node));
         }
 
-        Ok(match &draining {
-            Some(node) => self.drain_plan_view(node),
-            None => {
-                let state = self.state();
-                let plan = self.rebalance_plan_for_display(&state);
-                plans::move_plan_to_view(&state, &plan, self.beats.borrow().partition_sizes())
-            }
-        })
+        let state = self.state();
+        let plan = self.rebalance_plan_for_display(&state);
+        let mut view =
+            plans::move_plan_to_view(&state, &plan, self.beats.borrow().partition_sizes());
+        if plan.is_balanced() {
+            view.notes.extend(self.skew_notes(state).await);
+        }
+        Ok(view)
+    }
+
+    /// Checks leadership twice: to fail fast, and because the barrier may have gone through a new
+    /// leader.
+    pub(super) async fn require_leadership(&self) -> Result<(), WireFault> {
+        match self.leads() && self.confirmed().await && self.leads() {
+            true => Ok(()),
+            false => Err(plans::no_leader_fault()),
+        }
     }
 
     /// Previews the data that forgetting `node` would lose. Forwarded to the leader, which has the

@@ -56,11 +56,13 @@ pub enum Feature {
     SalvagePoints,
     /// The metadata keeps who votes in the place of an absent voter.
     LentVotes,
+    /// Owners report the rates of their partitions, and new partitions are spread by topic.
+    LoadSpreading,
 }
 
 impl Feature {
     /// Every feature, with the name that operators see and the first version that supports it.
-    const ALL: [(Self, &str, [u32; 3]); 20] = [
+    const ALL: [(Self, &str, [u32; 3]); 21] = [
         (Self::AckedRanges, "acked_ranges", [0, 2, 0]),
         (Self::StoredTimes, "stored_times", [0, 2, 0]),
         (Self::PlacementByRoom, "placement_by_room", [0, 2, 0]),
@@ -85,6 +87,7 @@ impl Feature {
         (Self::JobSearch, "job_search", [0, 17, 0]),
         (Self::SalvagePoints, "salvage_points", [0, 18, 0]),
         (Self::LentVotes, "lent_votes", [0, 18, 0]),
+        (Self::LoadSpreading, "load_spreading", [0, 19, 0]),
     ];
 
     /// The features that a version does not support, with their names.

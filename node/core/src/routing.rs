@@ -1,41 +1,21 @@
-//! Maps keys to partitions and partitions to shards, and routes produced records.
+//! Maps keys to partitions, and routes produced records.
 //!
-//! Invariants: the hashes are part of the data format and never change, so a key keeps its
-//! partition and a partition its shard across versions and machines; a record is never refused
+//! Invariants: a key keeps its partition across versions and machines; a record is never refused
 //! because its partition is frozen or moving or its owner is away, but goes to another open
 //! partition of the topic or to the ingress WAL; a partition that the client named is never
 //! replaced.
 
 mod detours;
 
+pub use crate::hash::stable_hash;
 pub use detours::Detours;
 
+use crate::hash::bucket;
 use crate::ids::{NodeId, PartitionIndex, PartitionKey, ShardIndex};
 use crate::meta::{MetaState, Topic};
 use crate::suspicion::Suspects;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
-
-/// The one hash: FNV-1a over the bytes, 64 bits, then the finaliser of MurmurHash3 (two rounds of
-/// xor-shift and multiply), because FNV alone leaves the high bits of short keys poorly mixed.
-pub fn stable_hash(bytes: &[u8]) -> u64 {
-    let mut hash = 0xcbf2_9ce4_8422_2325_u64;
-    for byte in bytes {
-        hash ^= u64::from(*byte);
-        hash = hash.wrapping_mul(0x0000_0100_0000_01b3);
-    }
-    hash ^= hash >> 33;
-    hash = hash.wrapping_mul(0xff51_afd7_ed55_8ccd);
-    hash ^= hash >> 33;
-    hash = hash.wrapping_mul(0xc4ce_b9fe_1a85_ec53);
-    hash ^ (hash >> 33)
-}
-
-/// Maps a hash onto `0..buckets` by its high bits: `floor(hash * buckets / 2^64)`.
-fn bucket(hash: u64, buckets: u32) -> u32 {
-    let scaled = (u128::from(hash) * u128::from(buckets)) >> 64;
-    u32::try_from(scaled).expect("below the number of buckets")
-}
 
 /// The partition of a key in a topic of `partitions` partitions.
 ///
@@ -46,12 +26,12 @@ pub fn partition_for_key(key: &[u8], partitions: u32) -> PartitionIndex {
     PartitionIndex(bucket(stable_hash(key), partitions))
 }
 
-/// The shard that owns a partition on a node with `shards` shards: the hash of topic incarnation
-/// and index, little endian.
+/// The shard that a partition gets in the [table](crate::shard_table), unless another has fewer
+/// partitions of its topic.
 ///
 /// # Panics
 /// When `shards` is 0.
-pub fn shard_for_partition(key: PartitionKey, shards: u32) -> ShardIndex {
+pub fn preferred_shard(key: PartitionKey, shards: u32) -> ShardIndex {
     assert!(shards > 0, "a node has shards");
     let mut bytes = [0; 12];
     bytes[..8].copy_from_slice(&key.topic.0.to_le_bytes());
@@ -191,8 +171,8 @@ pub struct RouteContext<'a> {
     pub node: &'a NodeId,
     /// This shard. Its own partitions are preferred, because they need no hop to another executor.
     pub shard: ShardIndex,
-    /// Number of shards of this node.
-    pub shards: u32,
+    /// The shard of one of this node's partitions.
+    pub shard_of: &'a dyn Fn(PartitionKey) -> ShardIndex,
     /// Whether a partition accepts appends here now: owned, not frozen, not stopped, and holding
     /// the owner's lease if it needs one.
     pub open: &'a dyn Fn(PartitionIndex) -> bool,
@@ -364,12 +344,9 @@ impl RouteContext<'_> {
         // Rotate the list to begin at `first`, which then wins a tie. The sort is stable.
         let first = self.next_of(&open, sticky);
         open.sort_by_key(|candidate| *candidate < first);
-        let open = open.into_iter().map(|candidate| {
-            (
-                candidate,
-                shard_for_partition(self.key(candidate), self.shards),
-            )
-        });
+        let open = open
+            .into_iter()
+            .map(|candidate| (candidate, (self.shard_of)(self.key(candidate))));
         let partition = (self.take_turn)(&open.collect::<Vec<_>>());
 
         *sticky = StickyPartition {

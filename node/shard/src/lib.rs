@@ -32,6 +32,7 @@ mod moves;
 mod open;
 pub mod partition;
 mod partition_queue;
+mod partition_shards;
 pub mod peers;
 pub mod placed;
 pub mod probes;
@@ -152,6 +153,8 @@ pub struct Shard {
     metadata: Rc<ShardMetadataCache>,
     /// Created at their first use: most pairs of shards never exchange a request.
     mail: Vec<OnceCell<ExecutorRequestSender<ShardRequest>>>,
+    /// The entries of the node's shard table that this shard has looked up.
+    known_shards: RefCell<BTreeMap<PartitionKey, ShardIndex>>,
     /// Rotates starting points, so that no partition is always served first.
     rotation: Cell<u32>,
     pub memory: Rc<ShardMemory>,
@@ -177,6 +180,7 @@ impl Shard {
             dispatchers,
             metadata: ShardMetadataCache::new(ctx.meta.clone()),
             mail: ctx.shards.iter().map(|_| OnceCell::new()).collect(),
+            known_shards: RefCell::default(),
             rotation: Cell::new(0),
             memory: ShardMemory::for_current_shard(&ctx),
             logs: Logs {
@@ -240,11 +244,6 @@ impl Shard {
     /// it.
     pub fn wal(&self) -> Wal {
         self.dispatchers.own_wal()
-    }
-
-    /// Whether the partition hashes to this shard, regardless of which node owns it.
-    pub(crate) fn hashes_to_this_shard(&self, key: PartitionKey) -> bool {
-        self.ctx.shard_index_for_partition(key) == self.index
     }
 
     /// Whether an assignment names this node as the owner.

@@ -12,7 +12,7 @@ use futures::future::{Either, pending, select};
 use narad_base::clock::mono_ms;
 use narad_base::faults;
 use narad_base::task;
-use narad_core::ids::{CopyId, MoveId, PartitionKey};
+use narad_core::ids::{CopyId, MoveId, PartitionKey, ShardIndex};
 use narad_core::leases::Readiness;
 use narad_core::meta::{Assignment, Command, Reply};
 use narad_core::reclaim::{
@@ -274,7 +274,7 @@ impl Shard {
                 log.abandon().await;
                 return Err(faults::outdated_partition_copy(&self.ctx.label(copy.key)));
             }
-            log_opening(copy, &report, began, is_from_before_start);
+            log_opening(self.index, copy, &report, began, is_from_before_start);
             count_recovered_damage(&self.ctx, copy, &report);
             log
         } else if partition_log_was_created(assignment) && !self.is_lost_to_a_restore(assignment) {
@@ -288,7 +288,7 @@ impl Shard {
             let log = Log::create(&self.root, copy, &self.options)
                 .await
                 .map_err(open_failed)?;
-            tracing::info!(%copy, "log made");
+            tracing::info!(%copy, shard = %self.index, "log made");
             log
         };
 
@@ -539,14 +539,20 @@ async fn note_reopening(log: &Log) -> Result<(), narad_storage::StorageError> {
 }
 
 /// Logs that a log was opened. A start opens thousands, so it names only those with findings.
-fn log_opening(copy: CopyId, report: &RecoveryReport, began: Instant, is_from_before_start: bool) {
+fn log_opening(
+    shard: ShardIndex,
+    copy: CopyId,
+    report: &RecoveryReport,
+    began: Instant,
+    is_from_before_start: bool,
+) {
     let elapsed_us = began.elapsed().as_micros();
     let is_clean = report.cut.is_none() && report.damage.is_empty() && report.notes.is_empty();
 
     if is_from_before_start && is_clean {
-        tracing::debug!(%copy, ?report, elapsed_us, "log opened");
+        tracing::debug!(%copy, ?report, elapsed_us, %shard, "log opened");
     } else {
-        tracing::info!(%copy, ?report, elapsed_us, "log opened");
+        tracing::info!(%copy, ?report, elapsed_us, %shard, "log opened");
     }
 }
 

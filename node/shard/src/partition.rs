@@ -34,6 +34,7 @@ use narad_base::names::PartitionLabel;
 use narad_base::{failpoint, faults};
 use narad_core::ids::{CopyId, PartitionKey, RaftIndex, WallMs};
 use narad_core::leases::{LeaseTable, LeaseUpdateReceiver, OffsetRange};
+use narad_core::load::RateMeter;
 use narad_core::moves::{MoveSourceInput, MoveSourceMachine};
 use narad_core::retention::SizeLimit;
 use narad_storage::{Log, StorageError};
@@ -76,6 +77,7 @@ pub(crate) struct Partition {
     pub(crate) saving: TableSaving,
     pub(crate) feeders: ChildFeeders,
     pub(crate) dedup: DedupState,
+    pub(crate) rate_meter: RefCell<RateMeter>,
     memory: TableMemory,
     timer: PartitionTimer,
     /// Tells the consumers of all shards what the partition has for them.
@@ -112,6 +114,7 @@ impl Partition {
 
         let partition = Rc::new(Self {
             copy,
+            rate_meter: RateMeter::new(mono_ms(), log.end()).into(),
             log,
             opened_at: Instant::now(),
             signals,

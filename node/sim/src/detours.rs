@@ -185,7 +185,7 @@ impl World {
             suspects: &self.suspects,
             node: &here(),
             shard: ShardIndex(0),
-            shards: 1,
+            shard_of: &|_| ShardIndex(0),
             open: &|_| true,
             take_turn: &|open| open[0].0,
         };

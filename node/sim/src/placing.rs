@@ -175,6 +175,8 @@ impl World {
         decide(ReportedDiskUsage {
             sizes: &self.state.assignments().map(|(key, _)| (key, 0)).collect(),
             free: &free.collect(),
+            rates: &BTreeMap::new(),
+            capacities: &BTreeMap::new(),
             full: &BTreeSet::new(),
             hung: &hung.cloned().collect(),
         })
@@ -299,12 +301,14 @@ impl World {
                 topic: first.id,
                 partitions: first.partitions.len() as u32 + 2,
                 full: Vec::new(),
+                spreads: false,
             }],
             vec![Command::CreateChild {
                 name: TopicName(name),
                 partitions: 2,
                 settings: TopicSettings::default(),
                 full: Vec::new(),
+                spreads: false,
                 attachment: ChildAttachmentSpec {
                     parent: first.id,
                     delay_ms: 0,

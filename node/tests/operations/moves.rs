@@ -1,4 +1,4 @@
-//! Drains, as an operator orders and cancels them. The protocol of one move is tested in
+//! Joins and drains, as an operator sees them. The protocol of one move is tested in
 //! `node/tests/moving`.
 
 mod cancelled_drains;
@@ -6,3 +6,4 @@ pub(crate) mod drain_confirmation;
 mod drains;
 mod five_node_script;
 mod leaving_nodes;
+mod spreading;

@@ -7,16 +7,17 @@ use super::handle::Client;
 use super::handle::answer;
 use super::settings_check::check_settings_applied;
 use crate::convert::{
-    check, list_len, read_full_topic, read_loss, read_node, read_topic, setting_to_wire,
-    write_settings_view,
+    check, list_len, read_even_out, read_full_topic, read_loss, read_node, read_topic,
+    setting_to_wire, write_settings_view,
 };
 use crate::error::{ErrorCode, WireError, denied};
 use crate::read_fields;
 use crate::rpc::call_on;
 use crate::runtime::Runtime;
 use crate::view::{
-    FarewellView, FullMembersView, FullMovesView, FullTopicView, LocationView, LossView,
-    MembersView, MovesView, NodeView, PlanView, Retention, Settings, TopicSettingsView, TopicView,
+    EvenOutView, FarewellView, FullMembersView, FullMovesView, FullTopicView, LocationView,
+    LossView, MembersView, MovesView, NodeView, PlanView, Retention, Settings, TopicSettingsView,
+    TopicView,
 };
 use narad_core::ids::{ClusterId, PartitionIndex, RecoveryId};
 use narad_core::meta::Setting;
@@ -314,6 +315,17 @@ impl<R: Runtime> Client<R> {
             answer!(self, time, request, |r| {
                 Ok(read_fields!(r, PlanView; steps[plan_step], later[plan_step], notes[], total_steps, total_bytes))
             })
+        })
+        .await
+    }
+
+    /// The moves that would even out the nodes' load. Start its steps with [`Client::move_to`], and
+    /// ask again with `has_begun` until there are no more.
+    pub async fn plan_even_out(&self, has_begun: bool) -> Result<EvenOutView, WireError> {
+        self.call_idempotent(async |node, _, time| {
+            let mut request = node.plan_even_out_request();
+            request.get().set_has_begun(has_begun);
+            answer!(self, time, request, |r| read_even_out(r.get_plan()?))
         })
         .await
     }

@@ -4,15 +4,16 @@ use super::fields::mirror;
 use super::text;
 use crate::error::WireError;
 use crate::view::{
-    Backlog, Bottleneck, ConsumerView, CopyTimesView, DrainBlockerView, FreezeSplitView,
-    FullMemberView, FullMoveView, FullTopicView, HoldKind, JobAction, JobState, LossView,
-    LostCopyView, LostPartitionView, MemberView, MoveView, NodeView, PartitionView, PlanStepView,
-    TopicView, TouchView, Unreached, UserView,
+    Backlog, Bottleneck, ConsumerView, CopyTimesView, DrainBlockerView, EvenOutView,
+    FreezeSplitView, FullMemberView, FullMoveView, FullTopicView, HoldKind, JobAction, JobState,
+    LoadView, LossView, LostCopyView, LostPartitionView, MemberView, MoveView, NodeOutlookView,
+    NodeView, PartitionView, PlanStepView, TopicView, TouchView, Unreached, UserView,
 };
 use crate::{read_fields, write_fields};
 use narad_schema::client_capnp::{
-    self, consumer, copy_times, freeze_split, loss, lost_copy, lost_partition, member, move_,
-    node_info, partition_info, plan_step, topic, touch, unreached, user,
+    self, consumer, copy_times, even_out, freeze_split, load, loss, lost_copy, lost_partition,
+    member, move_, node_info, node_outlook, partition_info, plan_step, topic, touch, unreached,
+    user,
 };
 
 mirror!(node, node_info, NodeView;
@@ -30,6 +31,10 @@ mirror!(move, move_, MoveView;
 mirror!(copy_times, copy_times, CopyTimesView;
     throttle_us, source_disk_us, link_us, target_disk_us, processor_us, source_or_link_us);
 mirror!(plan_step, plan_step, PlanStepView; topic, partition, from, to, reason, bytes);
+mirror!(load, load, LoadView; bytes, records_per_hour);
+mirror!(node_outlook, node_outlook, NodeOutlookView; node, fair(load), now(load), after(load));
+mirror!(even_out, even_out, EvenOutView;
+    steps[plan_step], later[plan_step], nodes[node_outlook], partial, notes[], waits_for);
 mirror!(user, user, UserView; name, login, grants[], created_ms, updated_ms, quota_partitions);
 mirror!(lost_copy, lost_copy, LostCopyView; topic, partition, epoch, end, from);
 mirror!(loss, loss, LossView;
@@ -235,6 +240,10 @@ pub fn write_member(mut builder: member::Builder<'_>, view: &MemberView) {
 pub fn read_full_member(reader: member::Reader<'_>) -> Result<FullMemberView, WireError> {
     Ok(FullMemberView {
         member: read_member(reader)?,
+        load: reader
+            .has_load()
+            .then(|| read_load(reader.get_load()?))
+            .transpose()?,
         disk_hung: reader.get_disk_hung(),
         suspects: reader
             .get_suspects()?
@@ -249,6 +258,9 @@ pub fn read_full_member(reader: member::Reader<'_>) -> Result<FullMemberView, Wi
 pub fn write_full_member(mut builder: member::Builder<'_>, view: &FullMemberView) {
     if let Some(warning) = &view.disk_warning {
         builder.set_disk_warning(warning);
+    }
+    if let Some(load) = &view.load {
+        write_load(builder.reborrow().init_load(), load);
     }
     write_fields!(builder.reborrow(), view; disk_hung, suspects[unreached]);
     write_member(builder, view);

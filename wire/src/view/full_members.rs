@@ -2,7 +2,7 @@
 //!
 //! In JSON and OpenAPI these types are [`MemberView`] and [`MembersView`] with more fields.
 
-use super::{MemberView, MembersView, Unreached, schemas};
+use super::{LoadView, MemberView, MembersView, Unreached, schemas};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::borrow::Borrow;
@@ -29,6 +29,10 @@ pub struct FullMemberView {
     /// node, and on the leader unless the node itself is asked.
     #[serde(default)]
     pub suspects: Vec<Unreached>,
+    /// The load of the partitions that the node owns; absent if it is dead or has not reported. It
+    /// takes release 0.19.0 on the leader, and on the node that is asked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub load: Option<LoadView>,
 }
 
 impl From<MemberView> for FullMemberView {
@@ -38,6 +42,7 @@ impl From<MemberView> for FullMemberView {
             disk_warning: None,
             disk_hung: false,
             suspects: Vec::new(),
+            load: None,
         }
     }
 }

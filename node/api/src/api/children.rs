@@ -57,6 +57,7 @@ impl Api {
                     },
                     settings: settings.clone(),
                     full: Vec::new(),
+                    spreads: false,
                     attachment,
                 }
             })
@@ -139,6 +140,7 @@ impl Api {
             topic,
             partitions,
             full: Vec::new(),
+            spreads: false,
         })
         .await?;
         let state = self.ctx().applied_metadata();

@@ -6,9 +6,10 @@ use narad_base::messages::ControlPlaneRequest;
 use narad_control::pacing::UNLIMITED_COPY_RATE;
 use narad_control::views;
 use narad_core::access::Operation;
+use narad_core::features::Feature;
 use narad_core::ids::{DeathGeneration, MoveId, NodeId, WallMs};
 use narad_core::meta::{Command, Refusal, Reply};
-use narad_wire::client::{FullMembersView, LossView, PlanView};
+use narad_wire::client::{EvenOutView, FullMembersView, LossView, PlanView};
 use narad_wire::error::WireFault;
 use std::sync::atomic::Ordering;
 
@@ -30,6 +31,15 @@ impl Api {
         let _permit = self.enter(Operation::Look, "").await?;
         let request = |answer| ControlPlaneRequest::Plan { draining, answer };
         Ok(self.redact_plan(self.ctx().control.send_and_await_reply(request).await??))
+    }
+
+    /// The moves that would even out the nodes' load.
+    pub(crate) async fn plan_even_out(&self, has_begun: bool) -> Result<EvenOutView, WireFault> {
+        let _permit = self.enter(Operation::Look, "").await?;
+        self.require(Feature::LoadSpreading).await?;
+
+        let request = |answer| ControlPlaneRequest::PlanEvenOut { has_begun, answer };
+        Ok(self.redact_even_out(self.ctx().control.send_and_await_reply(request).await??))
     }
 
     /// The rebalancing plan to show when a decommission is started or cancelled.

@@ -7,7 +7,8 @@
 use super::Api;
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::{
-    FullMembersView, FullMovesView, HIDDEN_TOPIC, LossView, PlanView, TopicView, TouchView,
+    EvenOutView, FullMembersView, FullMovesView, HIDDEN_TOPIC, LossView, PlanView, TopicView,
+    TouchView,
 };
 
 impl Api {
@@ -86,6 +87,17 @@ impl Api {
         for notes in [&mut plan.notes, &mut plan.blocked] {
             notes.retain(|note| self.may_read(note));
         }
+        plan
+    }
+
+    /// The moves of hidden topics stay listed, or a skewed cluster would look even.
+    pub(super) fn redact_even_out(&self, mut plan: EvenOutView) -> EvenOutView {
+        for step in plan.steps.iter_mut().chain(&mut plan.later) {
+            if !self.may_see_topic(&step.topic) {
+                step.topic = HIDDEN_TOPIC.into();
+            }
+        }
+        plan.notes.retain(|note| self.may_read(note));
         plan
     }
 

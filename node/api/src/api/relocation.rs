@@ -133,7 +133,7 @@ impl Api {
     pub(super) fn note_call(&self, topic: TopicId, partition: Option<PartitionIndex>) {
         if self.ctx().config.move_connections {
             let key = partition.map(|partition| PartitionKey { topic, partition });
-            let owner = key.map(|key| self.ctx().shard_index_for_partition(key));
+            let owner = key.map(|key| self.shard().shard_of(key));
             let is_alone = !self.connection.has_concurrent_calls();
             self.placement
                 .affinity

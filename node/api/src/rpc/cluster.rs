@@ -5,7 +5,7 @@ use narad_base::faults::{self, parse_node_id};
 use narad_base::methods::RpcResult;
 use narad_schema::client_capnp::node;
 use narad_wire::client::PlanView;
-use narad_wire::convert::write_loss;
+use narad_wire::convert::{write_even_out, write_loss};
 use narad_wire::write_fields;
 
 pub(super) async fn members(
@@ -38,6 +38,16 @@ pub(super) async fn plan(
 ) -> RpcResult {
     let plan = api.preview_rebalance_plan(None).await?;
     write_fields!(results.get(), plan; steps[plan_step], later[plan_step], notes[], total_steps, total_bytes);
+    Ok(())
+}
+
+pub(super) async fn plan_even_out(
+    api: &Api,
+    params: node::PlanEvenOutParams,
+    results: &mut node::PlanEvenOutResults,
+) -> RpcResult {
+    let plan = api.plan_even_out(params.get()?.get_has_begun()).await?;
+    write_even_out(results.get().init_plan(), &plan);
     Ok(())
 }
 

@@ -76,12 +76,13 @@ impl PeerServer {
             .charge(MemoryShare::Requests, cost_bytes as u64);
         let _permit = self.gate.acquire_call_permit().await?;
 
-        let ctx = self.shard.ctx.clone();
+        let shard = self.shard.clone();
         // Run in a separate task, so that the whole batch is appended even if the sender
         // disconnects.
         let appending = task::spawn_detached_and_wait("a dispatched append", async move {
             let _reservation = reservation;
-            ctx.shard_for_partition(key)
+            shard
+                .channel_of(key)
                 .send_and_await_reply(|answer| ShardAppendRequest::Dispatched {
                     key,
                     epoch,

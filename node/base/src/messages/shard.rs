@@ -403,7 +403,7 @@ pub struct ShardHeartbeatSummary {
     pub lags: Vec<Lag>,
 }
 
-/// The size of a partition's log.
+/// The size of a partition's log, and how fast it grows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PartitionSize {
     /// The partition.
@@ -413,6 +413,8 @@ pub struct PartitionSize {
     /// The part of `bytes` that a quota does not count; see
     /// [`narad_core::retention::SizeLimit::spared_bytes`].
     pub spared_bytes: u64,
+    /// The average rate of appends.
+    pub records_per_hour: u64,
 }
 
 impl SegmentDamageReport {

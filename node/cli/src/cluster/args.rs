@@ -8,12 +8,21 @@ use std::time::Duration;
 /// `narad cluster`.
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
-    /// Members: status, drain flag, owned partitions and moves
+    /// Members: status, drain flag, owned partitions, moves and load
     Members(MembersArgs),
     /// Running and latest finished moves
     Moves(MovesArgs),
     /// What the planner would move now, and what holds it back
     Plan,
+    /// Move large and busy partitions off the nodes that have far more than their share
+    ///
+    /// It starts a few ordinary moves at a time, and the leader keeps the counts of partitions
+    /// equal. You can interrupt it at any time, and run it again later.
+    EvenOut {
+        /// Only show the moves, the bytes to copy and the expected load
+        #[arg(long)]
+        dry_run: bool,
+    },
     /// Move one partition to a node
     Move {
         /// Which, as TOPIC/P

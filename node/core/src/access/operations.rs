@@ -55,7 +55,7 @@ operations! {
     ];
     /// Reads topics, members, moves and plans; never records.
     Look: RequiredPermission::Login, [
-        "listTopics", "describeTopic", "members", "moves", "plan",
+        "listTopics", "describeTopic", "members", "moves", "plan", "planEvenOut",
         "GET /v1/topics", "GET /v1/topics/{topic}", "GET /v1/topics/{topic}/age", "GET /v1/topics/{topic}/children",
         "GET /v1/cluster/members", "GET /v1/cluster/moves", "GET /v1/cluster/plan", "GET /v1/cluster/pause", "GET /v1/cluster/throttle",
         "GET /v1/cluster/members/{id}/decommission", "GET /v1/cluster/members/{id}/forget",

@@ -193,8 +193,8 @@ impl MetaState {
         Ok(())
     }
 
-    /// Refuses a node whose release could not read what the metadata keeps about absent nodes.
-    fn check_release_knows_absences(&self, member: &Member) -> Result<(), Refusal> {
+    /// Refuses a node whose release could not read where partitions and votes have gone.
+    fn check_release_knows_placement(&self, member: &Member) -> Result<(), Refusal> {
         let lacks = |feature: Feature| !feature.is_supported_by_version(&member.version);
         let lacks_points = !self.salvage_points.is_empty() && lacks(Feature::SalvagePoints);
         let lacks_votes = !self.lent_votes.is_empty() && lacks(Feature::LentVotes);
@@ -202,6 +202,13 @@ impl MetaState {
         if lacks_points || lacks_votes {
             return Err(bad_settings_refusal(format!(
                 "this cluster has salvage points or lent votes, which release {} does not know; upgrade the node",
+                member.version
+            )));
+        }
+
+        if self.spreads_partitions && lacks(Feature::LoadSpreading) {
+            return Err(bad_settings_refusal(format!(
+                "this cluster has placed partitions by a rule that release {} does not know; upgrade the node",
                 member.version
             )));
         }
@@ -216,7 +223,7 @@ impl MetaState {
             return Err(Refusal::MemberRemoved);
         }
         self.check_release(&new)?;
-        self.check_release_knows_absences(&new)?;
+        self.check_release_knows_placement(&new)?;
 
         let Some(old) = self.members.get(&new.id) else {
             if self.members.len() >= MEMBERS_MAX {

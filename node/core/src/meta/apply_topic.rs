@@ -7,7 +7,7 @@
 
 use super::apply::{ApplyResult, bad_settings_refusal};
 use super::children::check_retention_covers_delay;
-use super::placement;
+use super::placement::{self, PlacementRules};
 use crate::defaults::{
     ALL_PARTITIONS_MAX, CONFIGURABLE_LEASES_MAX, DEDUP_WINDOW_MAX_MS, PARTITIONS_MAX,
     RECORD_MAX_BYTES, TOPICS_MAX, VISIBILITY_MAX_MS,
@@ -41,14 +41,21 @@ impl MetaState {
                 partitions,
                 parent,
                 settings,
-            } => self.create_topic(index, name, *partitions, parent.as_ref(), settings, &[]),
+            } => {
+                let rules = PlacementRules::default();
+                self.create_topic(index, name, *partitions, parent.as_ref(), settings, rules)
+            }
             Command::CreateTopicAvoiding {
                 name,
                 partitions,
                 parent,
                 settings,
                 full,
-            } => self.create_topic(index, name, *partitions, parent.as_ref(), settings, full),
+                spreads,
+            } => {
+                let rules = PlacementRules::new(full, *spreads);
+                self.create_topic(index, name, *partitions, parent.as_ref(), settings, rules)
+            }
             Command::SetTopicSettings {
                 topic,
                 settings,
@@ -93,7 +100,13 @@ impl MetaState {
                 topic,
                 partitions,
                 full,
-            } => self.grow_topic(index, *topic, *partitions, full),
+                spreads,
+            } => self.grow_topic(
+                index,
+                *topic,
+                *partitions,
+                PlacementRules::new(full, *spreads),
+            ),
             Command::DeleteTopic { topic } => {
                 self.detach_parent_and_children(*topic);
                 self.at_quota.remove(topic);
@@ -124,7 +137,7 @@ impl MetaState {
         partitions: u32,
         parent: Option<&TopicName>,
         settings: &TopicSettings,
-        full: &[NodeId],
+        rules: PlacementRules<'_>,
     ) -> ApplyResult {
         check_topic_name(name)?;
         if self.names.contains_key(name) {
@@ -154,7 +167,7 @@ impl MetaState {
             forgotten_ids: None,
             partitions: Default::default(),
         };
-        self.store_grown(index, topic, partitions, full)?;
+        self.store_grown(index, topic, partitions, rules)?;
         self.names.insert(name.clone(), id);
         Ok(index)
     }
@@ -184,7 +197,7 @@ impl MetaState {
         index: RaftIndex,
         id: TopicId,
         partitions: u32,
-        full: &[NodeId],
+        rules: PlacementRules<'_>,
     ) -> ApplyResult {
         let topic = Topic::clone(self.topics.get(&id).ok_or(Refusal::UnknownTopic)?);
         if topic.partitions.len() == partitions as usize {
@@ -203,7 +216,7 @@ impl MetaState {
         }
 
         self.check_partitions(topic.partitions.len(), partitions)?;
-        self.store_grown(index, topic, partitions, full)
+        self.store_grown(index, topic, partitions, rules)
     }
 
     /// Checks that a topic may be created with `partitions` partitions, or grow to that number from
@@ -239,13 +252,13 @@ impl MetaState {
         index: RaftIndex,
         mut topic: Topic,
         partitions: u32,
-        full: &[NodeId],
+        rules: PlacementRules<'_>,
     ) -> ApplyResult {
         let owners = placement::choose_partition_owners(
             self,
             &topic,
             partitions as usize - topic.partitions.len(),
-            full,
+            rules,
         );
         if owners.is_empty() {
             return Err(Refusal::NoReceiver);
@@ -263,6 +276,7 @@ impl MetaState {
                 born: Assignment::first_epoch(),
             }));
         self.topics.insert(topic.id, Arc::new(topic));
+        self.spreads_partitions |= rules.spreads;
         Ok(index)
     }
 

@@ -5,6 +5,7 @@
 //! attach.
 
 use super::apply::{ApplyResult, bad_settings_refusal};
+use super::placement::PlacementRules;
 use super::state::{AttachedChildTopic, ChildAttachmentSpec};
 use super::{Command, MetaState, Refusal, Topic, TopicSettings};
 use crate::defaults::{CHILD_TOPICS_MAX, DELAY_MAX_MS, DELAY_MIN_MS, RETENTION_BEYOND_DELAY_MS};
@@ -44,11 +45,13 @@ impl MetaState {
                 partitions,
                 settings,
                 full,
+                spreads,
                 attachment,
             } => {
                 let parent = self.guard_parent(attachment)?.name.clone();
                 check_unordered(settings)?;
-                self.create_topic(index, name, *partitions, Some(&parent), settings, full)?;
+                let rules = PlacementRules::new(full, *spreads);
+                self.create_topic(index, name, *partitions, Some(&parent), settings, rules)?;
                 self.attach(index, self.topic_id_for_raft_index(index), attachment);
             }
             Command::AttachChild { child, attachment } => {

@@ -124,6 +124,9 @@ pub enum Command {
         settings: TopicSettings,
         /// Members that get none of the topic's partitions, unless no other can.
         full: Vec<NodeId>,
+        /// Place the partitions by the rule of [`crate::features::Feature::LoadSpreading`].
+        #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+        spreads: bool,
     },
     /// Atomically create a topic and attach it to a parent as its child.
     CreateChild {
@@ -135,6 +138,9 @@ pub enum Command {
         settings: TopicSettings,
         /// Members that get none of the topic's partitions, unless no other can.
         full: Vec<NodeId>,
+        /// Place the partitions by the rule of [`crate::features::Feature::LoadSpreading`].
+        #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+        spreads: bool,
         /// The parent topic, delay and start offsets.
         attachment: ChildAttachmentSpec,
     },
@@ -160,6 +166,9 @@ pub enum Command {
         partitions: u32,
         /// Members that get none of the new partitions, unless no other can.
         full: Vec<NodeId>,
+        /// Place the partitions by the rule of [`crate::features::Feature::LoadSpreading`].
+        #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+        spreads: bool,
     },
     /// Change some settings of a topic. Which ones is part of the command, so that two changes at
     /// the same time do not undo each other.

@@ -1,22 +1,41 @@
 //! Chooses the owner nodes of new partitions.
 //!
 //! Invariants: only living, non-draining members receive; the topic is spread with counts within
-//! one; what is left over goes to the nodes with the smallest load, so a balanced cluster stays
-//! balanced; a child partition is off its parent's node wherever the counts allow it; the same
-//! state gives the same placement on every node.
+//! one; what is left over goes to the nodes with the fewest partitions, so a new topic keeps a
+//! cluster balanced; a child partition is off its parent's node wherever the counts allow it; the
+//! same state and command give the same placement on every node.
 
+use crate::hash::stable_hash;
 use crate::ids::NodeId;
 use crate::meta::{MetaState, Topic};
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BinaryHeap};
+use alloc::format;
 use alloc::vec;
 use alloc::vec::Vec;
+use core::cmp::Reverse;
+
+/// What the leader has written into a command about the owners of its partitions.
+#[derive(Clone, Copy, Default)]
+pub(super) struct PlacementRules<'a> {
+    /// Members that get none of the partitions, unless no other can.
+    full: &'a [NodeId],
+    /// The topic's existing partitions count, and a hash breaks ties. Commands in older logs lack
+    /// this mark, and must give the same owners as they did then.
+    pub(super) spreads: bool,
+}
+
+impl<'a> PlacementRules<'a> {
+    pub(super) const fn new(full: &'a [NodeId], spreads: bool) -> Self {
+        Self { full, spreads }
+    }
+}
 
 /// The owner of each of `count` more partitions of a topic; empty when nobody can receive.
 pub(super) fn choose_partition_owners(
     state: &MetaState,
     topic: &Topic,
     count: usize,
-    full: &[NodeId],
+    PlacementRules { full, spreads }: PlacementRules<'_>,
 ) -> Vec<NodeId> {
     let mut receivers: Vec<&NodeId> = state
         .members
@@ -37,9 +56,12 @@ pub(super) fn choose_partition_owners(
         .map(|(slot, id)| (*id, slot))
         .collect();
     let avoided_slots = related_slots(state, topic, count, &slot_of);
-    let quota = quotas(state, count, &slot_of, &avoided_slots);
+    let mut claims = claims(state, &receivers, &avoided_slots);
+    if spreads {
+        spread_topic(&mut claims, topic, &slot_of);
+    }
 
-    assign(&quota, &avoided_slots)
+    assign(&quotas(claims, count), &avoided_slots)
         .into_iter()
         .map(|slot| receivers[slot].clone())
         .collect()
@@ -73,32 +95,64 @@ fn related_slots(
         .collect()
 }
 
-/// How many partitions each eligible node gets: the same number, and one more for those with the
-/// smallest load (counting moves at their target).
-fn quotas(
-    state: &MetaState,
-    count: usize,
-    slot_of: &BTreeMap<&NodeId, usize>,
-    avoid: &[Option<usize>],
-) -> Vec<usize> {
-    let receivers = slot_of.len();
-    let mut load = vec![0_usize; receivers];
-    for (node, slot) in slot_of {
-        let counts = state.partition_counts(node);
-        load[*slot] = counts.owned + counts.inbound - counts.outbound;
-    }
+/// A node's claim to the next partition. The smallest wins, by the fields in order.
+#[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Claim {
+    of_topic: usize,
+    /// All of its partitions, with moves counted at their targets.
+    of_all: usize,
+    conflicts: usize,
+    lot: u64,
+    slot: usize,
+}
 
-    let mut conflicts = vec![0_usize; receivers];
+fn claims(state: &MetaState, receivers: &[&NodeId], avoid: &[Option<usize>]) -> Vec<Claim> {
+    let claim = |slot: usize| {
+        let counts = state.partition_counts(receivers[slot]);
+        Claim {
+            of_all: counts.owned + counts.inbound - counts.outbound,
+            slot,
+            ..Claim::default()
+        }
+    };
+
+    let mut claims = Vec::from_iter((0..receivers.len()).map(claim));
     for slot in avoid.iter().flatten() {
-        conflicts[*slot] += 1;
+        claims[*slot].conflicts += 1;
+    }
+    claims
+}
+
+/// Counts the topic's existing partitions, and draws lots among the nodes.
+///
+/// Users create topics in patterns, such as each queue after its dead-letter topic. If ties went by
+/// the order of the nodes, all queues would land on the same ones. Empty nodes are all alike, so
+/// they are still filled in order.
+fn spread_topic(claims: &mut [Claim], topic: &Topic, slot_of: &BTreeMap<&NodeId, usize>) {
+    for assignment in topic.partitions.iter() {
+        let target = assignment.target.as_ref().map(|target| &target.node);
+        if let Some(slot) = slot_of.get(target.unwrap_or(&assignment.owner)) {
+            claims[*slot].of_topic += 1;
+        }
     }
 
-    let mut order: Vec<usize> = (0..receivers).collect();
-    order.sort_by_key(|slot| (load[*slot], conflicts[*slot], *slot));
+    for (node, slot) in slot_of {
+        if claims[*slot].of_all > 0 {
+            claims[*slot].lot = stable_hash(format!("{}/{node}", topic.name).as_bytes());
+        }
+    }
+}
 
-    let mut quota = vec![count / receivers; receivers];
-    for slot in order.into_iter().take(count % receivers) {
-        quota[slot] += 1;
+/// How many of `count` partitions each node gets.
+fn quotas(claims: Vec<Claim>, count: usize) -> Vec<usize> {
+    let mut quota = vec![0; claims.len()];
+    let mut claims = BinaryHeap::from_iter(claims.into_iter().map(Reverse));
+
+    for _ in 0..count {
+        let Reverse(best) = &mut *claims.peek_mut().expect("a node receives");
+        quota[best.slot] += 1;
+        best.of_topic += 1;
+        best.of_all += 1;
     }
     quota
 }
@@ -115,12 +169,7 @@ fn assign(quota: &[usize], avoid: &[Option<usize>]) -> Vec<usize> {
         let chosen = (0..quota_left.len())
             .map(|step| (start + step) % quota_left.len())
             .filter(|slot| quota_left[*slot] > 0)
-            .min_by_key(|slot| {
-                (
-                    Some(*slot) == *avoided_slot,
-                    core::cmp::Reverse(quota_left[*slot]),
-                )
-            })
+            .min_by_key(|slot| (Some(*slot) == *avoided_slot, Reverse(quota_left[*slot])))
             .expect("the quotas add up to the count");
         quota_left[chosen] -= 1;
         slots.push(chosen);

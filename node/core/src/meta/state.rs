@@ -261,6 +261,9 @@ pub struct MetaState {
     /// Segments may be compacted, so every member must support that format.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub allows_compaction: bool,
+    /// The log has commands that spread their partitions, so every member must know that rule.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub spreads_partitions: bool,
     /// Answers questions about all topics; see [`Self::update_index`].
     #[serde(skip)]
     pub index: super::TopicIndex,

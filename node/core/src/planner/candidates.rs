@@ -12,11 +12,54 @@ pub(super) fn largest_size_if_unconstrained(items: &VecDeque<MovablePartition>) 
     })
 }
 
+/// The indexes of a topic's smallest partition, which is the cheapest to copy, and of those that
+/// relieve their owner most.
+#[derive(Clone, Copy)]
+struct Extremes {
+    smallest: usize,
+    largest: usize,
+    busiest: usize,
+}
+
+impl Extremes {
+    const fn new(index: usize) -> Self {
+        Self {
+            smallest: index,
+            largest: index,
+            busiest: index,
+        }
+    }
+
+    fn add(&mut self, items: &VecDeque<MovablePartition>, index: usize) {
+        let item = &items[index];
+
+        if item.bytes < items[self.smallest].bytes {
+            self.smallest = index;
+        }
+        if item.bytes > items[self.largest].bytes {
+            self.largest = index;
+        }
+        if item.records_per_hour > items[self.busiest].records_per_hour {
+            self.busiest = index;
+        }
+    }
+
+    fn offer(self, candidates: &mut Vec<usize>) {
+        let start = candidates.len();
+
+        for index in [self.smallest, self.largest, self.busiest] {
+            if !candidates[start..].contains(&index) {
+                candidates.push(index);
+            }
+        }
+    }
+}
+
 /// Returns the indexes of the partitions worth comparing, and how many partitions were scanned.
 ///
-/// Among a topic's interchangeable partitions, the smallest is the cheapest on every target. So a
-/// node with thousands of them costs one visit per partition, not one per partition and target. The
-/// scan stops after `topics_left` topics if `largest` ([`largest_size_if_unconstrained`]) fits
+/// A topic's interchangeable partitions are represented by their [`Extremes`]. So a node with
+/// thousands of them costs one visit per partition, not one per partition and target. The scan
+/// stops after `topics_left` topics if `largest` ([`largest_size_if_unconstrained`]) fits
 /// everywhere.
 pub(super) fn select_move_candidates(
     items: &VecDeque<MovablePartition>,
@@ -25,12 +68,12 @@ pub(super) fn select_move_candidates(
     mut topics_left: usize,
 ) -> (Vec<usize>, usize) {
     let mut candidates = Vec::new();
-    let mut smallest: Option<usize> = None;
+    let mut extremes: Option<Extremes> = None;
     for (index, item) in items.iter().enumerate() {
         // A topic's partitions are adjacent, so the previous topic ends here.
-        if smallest.is_some_and(|smallest_index| items[smallest_index].key.topic != item.key.topic)
-        {
-            candidates.extend(smallest.take());
+        let is_other_topic = |seen: &mut Extremes| items[seen.smallest].key.topic != item.key.topic;
+        if let Some(ended) = extremes.take_if(is_other_topic) {
+            ended.offer(&mut candidates);
             topics_left -= 1;
             if topics_left == 0 && largest.is_some() && largest <= room_everywhere {
                 return (candidates, index);
@@ -40,14 +83,16 @@ pub(super) fn select_move_candidates(
         // A partition with constraints, or one that may not fit, is always compared.
         if !item.interchangeable || room_everywhere.is_none_or(|room| item.bytes > room) {
             candidates.push(index);
-        } else if topics_left > 0
-            && smallest.is_none_or(|smallest_index| item.bytes < items[smallest_index].bytes)
-        {
-            smallest = Some(index);
+        } else if topics_left > 0 {
+            extremes
+                .get_or_insert(Extremes::new(index))
+                .add(items, index);
         }
     }
 
-    candidates.extend(smallest);
+    if let Some(last) = extremes {
+        last.offer(&mut candidates);
+    }
     (candidates, items.len())
 }
 
@@ -70,6 +115,8 @@ mod tests {
                 withheld: false,
                 bytes: if n == 99 { bytes } else { 1 },
                 size_known: true,
+                records_per_hour: 0,
+                is_latest_arrival: false,
                 interchangeable: interchangeable || n != 99,
                 barred: Vec::new(),
                 full: Vec::new(),

@@ -5,172 +5,32 @@
 //! the cheapest by [`Cost`] is taken. The one exception: a node is filled above its ceiling if a
 //! draining node would otherwise keep a partition that fits there. Later moves restore the balance.
 
-use super::candidates::{largest_size_if_unconstrained, select_move_candidates};
+use super::candidates::select_move_candidates;
+use super::shares::Shares;
 use super::view::{ChosenPartitionMove, MovablePartition, PlacementModel, PlacementObstacle};
 use super::{MoveReason, PlanNote};
 use crate::ids::PartitionKey;
 use alloc::vec;
 use alloc::vec::Vec;
-use core::cell::Cell;
 use core::cmp::Reverse;
 
-/// Each node's fair share of partitions: the mean rounded down (the floor), or one more (the
-/// ceiling).
-struct Shares {
-    floor: usize,
-    /// The node has a share. Any other receiver keeps what it has.
-    has_share: Vec<bool>,
-    /// The node's share of partitions is certainly the mean rounded up.
-    has_ceiling: Vec<bool>,
-    /// The node is one of several with equal load, of which only some can keep one partition above
-    /// the rounded-down mean.
-    tied: Vec<bool>,
-    /// How many of the equally loaded nodes must shed partitions down to the rounded-down mean.
-    tied_down: usize,
-    /// How many more nodes may take one partition above the rounded-down mean.
-    spare_ceilings: usize,
-    /// Pairs of partition and target compared so far.
-    comparisons: Cell<usize>,
-    /// For each node, the size of its largest movable partition, if none has placement constraints.
-    largest: Vec<Option<u64>>,
+/// Ranks candidate moves by its fields in order; smaller is better.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Cost {
+    colocation: i64,
+    undoes_latest_arrival: bool,
+    topic_spread: i64,
+    is_new_move: bool,
+    excess: i64,
+    bytes: u64,
+    target_crowding: i64,
+    target_count: usize,
+    tie_break: (PartitionKey, usize),
 }
-
-/// The receivers that share the partitions, and how many those are.
-///
-/// A node that hangs can neither give nor take. A full one can only give, so it has a share only
-/// while it is above it.
-fn sharing_nodes(view: &PlacementModel<'_>) -> (Vec<usize>, usize) {
-    let all = 0..view.nodes.len();
-    let leaving = all.clone().filter(|n| !view.receives[*n]);
-    let to_shed: usize = leaving.map(|n| view.movable[n].len()).sum();
-    let mut sharing: Vec<usize> = all
-        .filter(|n| view.receives[*n] && !view.is_hung(*n))
-        .collect();
-
-    // Each node that is left out raises the share of the others.
-    loop {
-        let count = sharing.len();
-        let total = to_shed + sharing.iter().map(|n| view.load[*n]).sum::<usize>();
-        sharing.retain(|n| view.has_good_disk(*n) || view.load[*n] > total / count);
-        if sharing.len() == count {
-            return (sharing, total);
-        }
-    }
-}
-
-impl Shares {
-    /// Works out each node's share; `None` if no node can receive.
-    fn new(view: &PlacementModel<'_>) -> Option<Self> {
-        if !view.receives.contains(&true) {
-            return None;
-        }
-
-        let node_count = view.nodes.len();
-        let (mut receivers, total) = sharing_nodes(view);
-        let floor = total / receivers.len().max(1);
-        let ceilings = total % receivers.len().max(1);
-
-        // Inbound partitions cannot leave yet. A node that they keep above the mean gets a
-        // rounded-up share before fuller nodes that can shed.
-        let rank = |node: usize| {
-            let pinned = view.load[node].saturating_sub(view.movable[node].len());
-            (pinned > floor, view.load[node])
-        };
-        receivers.sort_by_key(|node| (Reverse(rank(*node)), *node));
-        let above_floor: Vec<usize> = receivers
-            .iter()
-            .copied()
-            .filter(|node| view.load[*node] > floor)
-            .collect();
-
-        let mut shares = Self {
-            floor,
-            has_share: vec![false; node_count],
-            has_ceiling: vec![false; node_count],
-            tied: vec![false; node_count],
-            tied_down: 0,
-            spare_ceilings: ceilings.saturating_sub(above_floor.len()),
-            comparisons: Cell::new(0),
-            largest: view
-                .movable
-                .iter()
-                .map(largest_size_if_unconstrained)
-                .collect(),
-        };
-        for &node in &receivers {
-            shares.has_share[node] = true;
-        }
-
-        if above_floor.len() <= ceilings {
-            for &node in &above_floor {
-                shares.has_ceiling[node] = true;
-            }
-            return Some(shares);
-        }
-
-        // More nodes exceed the mean than there are rounded-up shares. The fullest nodes get those
-        // shares, and ties are decided later.
-        if ceilings == 0 {
-            return Some(shares);
-        }
-        let boundary = rank(above_floor[ceilings - 1]);
-        for node in above_floor {
-            shares.has_ceiling[node] = rank(node) > boundary;
-            shares.tied[node] = rank(node) == boundary;
-        }
-
-        let certain_count = shares
-            .has_ceiling
-            .iter()
-            .filter(|has_ceiling| **has_ceiling)
-            .count();
-        let tied_count = shares.tied.iter().filter(|is_tied| **is_tied).count();
-        shares.tied_down = tied_count - (ceilings - certain_count);
-        Some(shares)
-    }
-
-    /// The fewest partitions that `node` must shed.
-    fn surplus(&self, view: &PlacementModel<'_>, node: usize) -> usize {
-        if !view.receives[node] {
-            return view.movable[node].len();
-        }
-        if !self.has_share[node] {
-            return 0;
-        }
-        let share = self.floor + usize::from(self.has_ceiling[node] || self.tied[node]);
-        view.load[node].saturating_sub(share)
-    }
-
-    fn count_comparisons(&self, comparisons: usize) {
-        self.comparisons
-            .set(self.comparisons.get().saturating_add(comparisons));
-    }
-
-    /// Gives `node` a spare rounded-up share if its new partition put it above the rounded-down
-    /// mean.
-    fn filled(&mut self, view: &PlacementModel<'_>, node: usize) {
-        if view.load[node] == self.floor + 1 && self.spare_ceilings > 0 && !self.has_ceiling[node] {
-            self.spare_ceilings -= 1;
-            self.has_ceiling[node] = true;
-        }
-    }
-
-    /// Whether `node` has fewer partitions than its fair share.
-    fn is_below_share(&self, view: &PlacementModel<'_>, node: usize) -> bool {
-        self.has_share[node]
-            && (view.load[node] < self.floor
-                || (view.load[node] == self.floor && self.spare_ceilings > 0))
-    }
-}
-
-/// Ranks candidate moves; smaller is better. In order: sharing a node with a parent or child topic,
-/// topic spread, preferring a partition that already moves, bytes, the target's load, and a fixed
-/// tie-break.
-type Cost = (i64, i64, bool, u64, usize, PartitionKey, usize);
 
 /// Orders the partitions of a draining node: fewest possible targets first, then largest, since the
-/// remaining space may still suit smaller ones. Partitions that fit everywhere tie, so [`Cost`]
-/// decides.
+/// remaining space may still suit smaller ones. Of those that fit everywhere, the heaviest goes
+/// first.
 type Tightness = (usize, Reverse<u64>);
 
 /// A source node and an index into its movable partitions.
@@ -189,7 +49,7 @@ const COMPARISONS_MAX: usize = 2_000_000;
 const SCANNED_PER_COMPARISON: usize = 16;
 
 /// How many topics the planner compares to choose a draining node's next move. All partitions
-/// leave, so their order hardly matters.
+/// leave, and the heaviest are at the front.
 const DRAINED_TOPICS_MAX: usize = 16;
 
 #[derive(Default)]
@@ -247,7 +107,7 @@ pub(super) fn choose_rebalance_moves(
     while shares.tied_down > 0 && !is_pass_full(&shares, &steps) {
         let ceiling = shares.floor + 1;
         let sources: Vec<usize> = (0..view.nodes.len())
-            .filter(|node| shares.tied[*node] && view.load[*node] == ceiling)
+            .filter(|node| shares.tied[*node] && view.counts[*node] == ceiling)
             .collect();
         let Some((item_index, target)) = best(view, &shares, &sources) else {
             break;
@@ -357,8 +217,10 @@ fn best(
                 .copied()
                 .filter(|target| view.partition_fits_on_node(item, *target))
                 .collect();
-            let tightness = if view.receives[*source] || fitting_targets.len() == targets.len() {
+            let tightness = if view.receives[*source] {
                 (targets.len(), Reverse(0))
+            } else if fitting_targets.len() == targets.len() {
+                (targets.len(), item.drain_order(&view.loads))
             } else {
                 (fitting_targets.len(), Reverse(item.bytes))
             };
@@ -386,15 +248,17 @@ fn best(
 }
 
 fn cost(view: &PlacementModel<'_>, item: &MovablePartition, target: usize) -> Cost {
-    (
-        view.parent_child_colocation_cost(item, target),
-        view.topic_spread_cost(item, target),
-        item.replaces.is_none(),
-        item.bytes,
-        view.load[target],
-        item.key,
-        target,
-    )
+    Cost {
+        colocation: view.parent_child_colocation_cost(item, target),
+        undoes_latest_arrival: item.is_latest_arrival,
+        topic_spread: view.topic_spread_cost(item, target),
+        is_new_move: item.replaces.is_none(),
+        excess: view.loads.move_cost(item.load(), item.owner, target),
+        bytes: item.bytes,
+        target_crowding: view.loads.crowding(item.load(), target),
+        target_count: view.counts[target],
+        tie_break: (item.key, target),
+    }
 }
 
 /// Redirects an earlier step to another node, so that a partition of `source` fits on that step's
@@ -419,7 +283,7 @@ fn redirect_step(
                     && (!within_share || shares.is_below_share(view, *new_target))
                     && view.partition_fits_on_node(&step.item, *new_target)
             });
-            let new_target = new_targets.min_by_key(|new_target| view.load[*new_target])?;
+            let new_target = new_targets.min_by_key(|new_target| view.counts[*new_target])?;
             Some((step_index, new_target))
         });
 
@@ -435,7 +299,7 @@ fn redirect_step(
     false
 }
 
-/// Plans a move to the least loaded node with disk space, even though that exceeds its fair share.
+/// Plans a move to the node with disk space and the fewest partitions, even beyond its share.
 fn overfill(
     view: &mut PlacementModel<'_>,
     shares: &mut Shares,
@@ -445,14 +309,14 @@ fn overfill(
     let pairs = view.movable[source].len().saturating_mul(view.nodes.len());
     shares.count_comparisons(pairs);
 
-    // The least loaded target wins, and of its moves the cheapest.
+    // The target with the fewest partitions wins, and of its moves the cheapest.
     let mut best_move = None;
     for (item_index, item) in view.movable[source].iter().enumerate() {
         for target in 0..view.nodes.len() {
             if !view.partition_fits_on_node(item, target) {
                 continue;
             }
-            let rank = (view.load[target], cost(view, item, target));
+            let rank = (view.counts[target], cost(view, item, target));
             if best_move.is_none_or(|(best_rank, _, _)| rank < best_rank) {
                 best_move = Some((rank, item_index, target));
             }
@@ -494,19 +358,26 @@ fn take(
     }
 }
 
-/// The number of partitions that must move beyond the chosen steps, and their bytes.
+/// The number of partitions that must move beyond the chosen steps, and an estimate of their bytes.
 fn remaining_moves(view: &PlacementModel<'_>, shares: &Shares, stuck: &[bool]) -> (usize, u64) {
     let mut count = 0;
     let mut bytes = 0_u64;
     for node in (0..view.nodes.len()).filter(|n| !stuck[*n]) {
+        let leaving = shares.surplus(view, node).min(view.movable[node].len());
+        if leaving == 0 {
+            continue;
+        }
+
         let mut sizes: Vec<u64> = view.movable[node].iter().map(|item| item.bytes).collect();
-        // A node that can choose sheds its smallest partitions.
         sizes.sort_unstable();
-        sizes.truncate(shares.surplus(view, node));
-        count += sizes.len();
-        bytes = sizes
-            .iter()
-            .fold(bytes, |sum, size| sum.saturating_add(*size));
+        let sum = |sizes: &[u64]| sizes.iter().copied().fold(0, u64::saturating_add);
+        let least_bytes = sum(&sizes[..leaving]);
+        let most_bytes = sum(&sizes[sizes.len() - leaving..]);
+
+        // A node sheds what it has beyond its share, as far as so many partitions allow.
+        let surplus_bytes = view.loads.surplus_bytes(node);
+        count += leaving;
+        bytes = bytes.saturating_add(surplus_bytes.clamp(least_bytes, most_bytes));
     }
     (count, bytes)
 }

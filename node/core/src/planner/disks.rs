@@ -10,6 +10,10 @@ pub struct ReportedDiskUsage<'a> {
     /// Partition sizes in bytes, from their owners. A partition that has a log is not placed until
     /// its size is here.
     pub sizes: &'a BTreeMap<PartitionKey, u64>,
+    /// The records per hour of the partitions that are not idle.
+    pub rates: &'a BTreeMap<PartitionKey, u64>,
+    /// The size of each node's disk in bytes, where it is known.
+    pub capacities: &'a BTreeMap<NodeId, u64>,
     /// Free bytes per node, of which copies leave [`MOVE_MIN_FREE_DISK_BYTES`] unused. A node
     /// receives nothing until it is listed here.
     ///

@@ -1,7 +1,7 @@
 //! The controller's policy: which partitions should move where.
 //!
 //! Invariants:
-//! * a plan is a pure function of the metadata and the last reported sizes and free space, so it
+//! * a plan is a pure function of the metadata and the last reported loads and free space, so it
 //!   can be recomputed at any time;
 //! * a plan has the fewest moves that bring every living, non-draining member to the floor or the
 //!   ceiling of its share, as far as old copies and disk space allow; a draining node is emptied to
@@ -9,16 +9,20 @@
 //! * a node whose disk is full or hangs receives nothing, and the others share what it cannot take;
 //! * a moving partition counts at its target and is left alone;
 //! * every step gets closer to balance, so replanning reaches a fixpoint and never oscillates;
-//! * preferences (child apart from its parent, topics spread, fewest bytes) choose among equally
-//!   short plans and never lengthen one.
+//! * preferences (child apart from its parent, topics spread, even load, fewest bytes) choose
+//!   among equally short plans and never lengthen one, so load alone starts no move.
 
 mod candidates;
 mod choose;
 mod disks;
 mod drain;
+mod even_out;
+mod loads;
 mod notes;
 mod preview;
 mod queue;
+mod shares;
+mod skew;
 mod slots;
 mod stuck;
 mod verdict;
@@ -32,9 +36,11 @@ pub use drain::{
     BlockerNeedingOperator, NodeRemovalObstacle, RaftMembershipView, RemainingDataReport,
     blockers_needing_operator, list_node_removal_obstacles,
 };
+pub use even_out::{EvenOutObstacle, EvenOutPlan, EvenOutStep, NodeOutlook, plan_even_out};
 pub use notes::{AWAITS_REPORTS, HumanReadableBytes, PlanNote, write_dead_target_note};
 pub use preview::{DrainTotals, preview_drain};
 pub use queue::PendingMoveQueue;
+pub use skew::{Cure, Skew};
 pub use slots::{ConcurrentMoveLimits, ConcurrentMoveSlots, move_weight_for_size};
 pub use stuck::{DrainState, StuckDrains};
 pub use verdict::{PlacementVerdict, judge_placement, places_partitions};
@@ -198,7 +204,7 @@ pub struct RebalancePlan {
     pub later: Vec<PlannedMove>,
     /// The number of partitions that must move beyond the computed steps.
     pub more: usize,
-    /// The known bytes of the partitions that must move but have no planned move yet.
+    /// The estimated bytes of the partitions that must move but have no planned move yet.
     pub more_bytes: u64,
     /// Explanations of delays, or of an empty plan.
     pub notes: Vec<PlanNote>,

@@ -19,7 +19,7 @@ use alloc::vec::Vec;
 pub enum PlacementVerdict {
     /// Propose the command as it is.
     Propose,
-    /// Propose this instead, which names the nodes to avoid.
+    /// Propose this instead, which says how to choose the owners.
     ProposeInstead(Box<Command>),
     /// Refuse the command.
     Refuse(Refusal),
@@ -75,14 +75,20 @@ pub fn judge_placement(
         return PlacementVerdict::AllDisksHang;
     }
 
+    let receiver_count = receivers.clone().count();
     let worse_receivers = receivers.filter(|id| Some(disks.condition(id)) > best_condition);
     let avoided: Vec<NodeId> = worse_receivers.cloned().collect();
-    if avoided.is_empty() {
+
+    // An older node cannot join once the log has the mark, so it is left out where it changes
+    // nothing.
+    let spreads = state.all_members_support(Feature::LoadSpreading)
+        && leaves_a_choice(command, receiver_count - avoided.len());
+    if avoided.is_empty() && !spreads {
         return PlacementVerdict::Propose;
     }
 
     let mut command = Box::new(command.clone());
-    match name_avoided_nodes(&mut command, avoided) {
+    match write_rules(&mut command, avoided, spreads) {
         Some(feature) if state.all_members_support(feature) => {
             PlacementVerdict::ProposeInstead(command)
         }
@@ -90,12 +96,30 @@ pub fn judge_placement(
     }
 }
 
-/// Writes the nodes to avoid into a command, and returns the feature that a member needs to apply
-/// it then.
-fn name_avoided_nodes(command: &mut Command, avoided: Vec<NodeId>) -> Option<Feature> {
+/// Whether a command's new partitions can be divided among so many nodes in several ways.
+fn leaves_a_choice(command: &Command, nodes: usize) -> bool {
     match command {
         Command::WithinQuota { change, .. } | Command::WithQueue { change, .. } => {
-            name_avoided_nodes(change, avoided)
+            leaves_a_choice(change, nodes)
+        }
+        Command::CreateTopic { partitions, .. }
+        | Command::CreateTopicAvoiding { partitions, .. }
+        | Command::CreateChild { partitions, .. } => !(*partitions as usize).is_multiple_of(nodes),
+        Command::GrowTopic { .. } => nodes > 1,
+        _ => false,
+    }
+}
+
+/// Writes the nodes to avoid and the rule of placement into a command. Returns the feature that a
+/// member needs to avoid those nodes.
+fn write_rules(
+    command: &mut Command,
+    avoided: Vec<NodeId>,
+    should_spread: bool,
+) -> Option<Feature> {
+    match command {
+        Command::WithinQuota { change, .. } | Command::WithQueue { change, .. } => {
+            write_rules(change, avoided, should_spread)
         }
         Command::CreateTopic {
             name,
@@ -109,13 +133,15 @@ fn name_avoided_nodes(command: &mut Command, avoided: Vec<NodeId>) -> Option<Fea
                 parent: parent.clone(),
                 settings: settings.clone(),
                 full: avoided,
+                spreads: should_spread,
             };
             Some(Feature::PlacementByRoom)
         }
-        Command::CreateTopicAvoiding { full, .. }
-        | Command::CreateChild { full, .. }
-        | Command::GrowTopic { full, .. } => {
+        Command::CreateTopicAvoiding { full, spreads, .. }
+        | Command::CreateChild { full, spreads, .. }
+        | Command::GrowTopic { full, spreads, .. } => {
             *full = avoided;
+            *spreads = should_spread;
             Some(Feature::PlacementByRoom)
         }
         Command::ForgetMember { full, .. } => {

@@ -6,13 +6,19 @@
 //! partitions; a partition of unreported size fits nowhere; nothing fits on a disk that is not in
 //! good condition.
 
+mod fitting;
+mod weighing;
+
+use super::loads::NodeLoads;
 use super::slots::MoveInSlot;
 use super::{
     CancelReason, DiskCondition, MoveCancelScope, MoveReason, PlanNote, PlannedMoveCancellation,
     ReportedDiskUsage,
 };
 use crate::defaults::MOVE_MIN_FREE_DISK_BYTES;
+use crate::features::Feature;
 use crate::ids::{Epoch, MoveId, NodeId, PartitionIndex, PartitionKey, RaftIndex, TopicId};
+use crate::load::Load;
 use crate::meta::{Assignment, MetaState, MoveTarget};
 use crate::reclaim::partition_log_was_created;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -34,13 +40,26 @@ pub(super) struct MovablePartition {
     /// The partition's size; 0 until its owner has reported it.
     pub(super) bytes: u64,
     pub(super) size_known: bool,
+    pub(super) records_per_hour: u64,
+    /// The partition is the last that has moved to its owner. An operator may have put it there, so
+    /// the owner gives another one away.
+    pub(super) is_latest_arrival: bool,
     /// The partition may go to any receiver with room and has no parent or child, so it differs
-    /// from others of its topic only in size.
+    /// from others of its topic only in load.
     pub(super) interchangeable: bool,
     /// Nodes that still keep an old copy (rule R1).
     pub(super) barred: Vec<usize>,
     /// Nodes that ran out of space for the partition despite their reports.
     pub(super) full: Vec<usize>,
+}
+
+impl MovablePartition {
+    pub(super) const fn load(&self) -> Load {
+        Load {
+            bytes: self.bytes,
+            records_per_hour: self.records_per_hour,
+        }
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -69,12 +88,16 @@ pub(super) struct PlacementModel<'a> {
     pub(super) nodes: Vec<&'a NodeId>,
     pub(super) receives: Vec<bool>,
     condition: Vec<DiskCondition>,
-    pub(super) load: Vec<usize>,
+    /// The number of partitions of each receiver.
+    pub(super) counts: Vec<usize>,
+    pub(super) loads: NodeLoads,
     pub(super) movable: Vec<VecDeque<MovablePartition>>,
     pub(super) holders: Vec<(PartitionKey, MoveInSlot)>,
     /// Each node's disk space for inbound partitions; `None` until the node has reported.
     room: Vec<Option<u64>>,
     disks: Option<ReportedDiskUsage<'a>>,
+    /// An older node reports no rates, and would look idle. Beside it, only bytes count.
+    uses_rates: bool,
     home: BTreeMap<PartitionKey, usize>,
     of_topic: BTreeMap<(TopicId, usize), i64>,
     parent: BTreeMap<PartitionKey, PartitionKey>,
@@ -107,8 +130,10 @@ impl<'a> PlacementModel<'a> {
                 .collect(),
             room: nodes.iter().map(room_of).collect(),
             disks,
+            uses_rates: state.all_members_support(Feature::LoadSpreading),
             nodes,
-            load: vec![0; node_count],
+            counts: vec![0; node_count],
+            loads: NodeLoads::default(),
             movable: vec![VecDeque::new(); node_count],
             holders: Vec::new(),
             home: BTreeMap::new(),
@@ -162,6 +187,9 @@ impl<'a> PlacementModel<'a> {
         for node in 0..node_count {
             view.note_node(node, dead_owned[node], dead_moving[node]);
         }
+
+        view.weigh_nodes(state);
+        view.mark_latest_arrivals(state);
         view
     }
 
@@ -326,6 +354,7 @@ impl<'a> PlacementModel<'a> {
 
         let has_relatives = self.parent.contains_key(&key) || self.children.contains_key(&key);
         let size_known = self.partition_size_bytes(key, assignment).is_some();
+        let records_per_hour = self.reported_load(key).records_per_hour;
 
         self.count_at(key, owner, bytes, false);
         self.movable[owner].push_back(MovablePartition {
@@ -336,6 +365,8 @@ impl<'a> PlacementModel<'a> {
             withheld: stale.is_some_and(|target| target.handoff.is_some()),
             bytes,
             size_known,
+            records_per_hour,
+            is_latest_arrival: false,
             interchangeable: size_known
                 && stale.is_none()
                 && !has_relatives
@@ -351,7 +382,7 @@ impl<'a> PlacementModel<'a> {
         self.home.insert(key, node);
         *self.of_topic.entry((key.topic, node)).or_default() += 1;
         if self.receives[node] {
-            self.load[node] += 1;
+            self.counts[node] += 1;
         }
         if inbound {
             // Bytes already copied are counted twice, which only delays a further move.
@@ -377,66 +408,6 @@ impl<'a> PlacementModel<'a> {
         self.nodes
             .binary_search(&id)
             .expect("owners, targets and old owners are members")
-    }
-
-    /// Whether the partition may go to `node`, ignoring disk space.
-    pub(super) fn is_eligible_target(&self, item: &MovablePartition, node: usize) -> bool {
-        self.receives[node] && node != item.owner && !item.barred.contains(&node)
-    }
-
-    /// Whether the partition may go to `node` and fits there.
-    pub(super) fn partition_fits_on_node(&self, item: &MovablePartition, node: usize) -> bool {
-        self.fits_after_freeing_bytes(item, node, 0)
-    }
-
-    /// Like [`PlacementModel::partition_fits_on_node`], but with `less` fewer bytes inbound to
-    /// `node`.
-    pub(super) fn fits_after_freeing_bytes(
-        &self,
-        item: &MovablePartition,
-        node: usize,
-        less: u64,
-    ) -> bool {
-        self.is_eligible_target(item, node)
-            && self.has_good_disk(node)
-            && item.size_known
-            && !item.full.contains(&node)
-            && self.room[node].is_some_and(|room| item.bytes <= room.saturating_add(less))
-    }
-
-    /// Why the partition can go to none of `nodes`.
-    pub(super) fn why_unplaceable(
-        &self,
-        item: &MovablePartition,
-        nodes: impl Iterator<Item = usize>,
-    ) -> PlacementObstacle {
-        let eligible: Vec<usize> = nodes
-            .filter(|node| self.is_eligible_target(item, *node))
-            .collect();
-        if eligible.is_empty() {
-            return PlacementObstacle::NoPlace;
-        }
-
-        let is_unreported = |node: &usize| self.room[*node].is_none() && !item.full.contains(node);
-        if !item.size_known || eligible.iter().any(is_unreported) {
-            return PlacementObstacle::Unreported;
-        }
-        if let Some(hung) = eligible.iter().find(|node| self.is_hung(**node)) {
-            return PlacementObstacle::Hung(*hung);
-        }
-
-        let room = |node: usize| {
-            // A node that ran out of space had less than it reported.
-            let reported = self.room[node].unwrap_or(0);
-            let cap = match item.full.contains(&node) {
-                true => item.bytes.saturating_sub(1),
-                false => u64::MAX,
-            };
-            reported.min(cap)
-        };
-        let roomiest = eligible.into_iter().map(|node| (room(node), node)).max();
-        let (room, node) = roomiest.expect("some could take it");
-        PlacementObstacle::NoRoom(node, room)
     }
 
     /// A node's remaining disk space for inbound partitions; `None` while unknown.
@@ -470,10 +441,15 @@ impl<'a> PlacementModel<'a> {
         *self.of_topic.entry((item.key.topic, from)).or_default() -= 1;
         *self.of_topic.entry((item.key.topic, to)).or_default() += 1;
         if self.receives[from] {
-            self.load[from] -= 1;
+            self.counts[from] -= 1;
         }
-        self.load[to] += 1;
-        self.take_room(to, item.bytes);
+        self.counts[to] += 1;
+        self.loads.held[from] = self.loads.held[from].minus(item.load());
+        self.loads.held[to] = self.loads.held[to].plus(item.load());
+
+        if to != item.owner {
+            self.take_room(to, item.bytes);
+        }
         if from != item.owner {
             self.room[from] = self.room[from].map(|room| room.saturating_add(item.bytes));
         }

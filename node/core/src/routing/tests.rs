@@ -37,10 +37,10 @@ fn partitions_and_shards_of_keys_never_change() {
         .collect();
     assert_eq!(partitions, [11, 6, 5, 3, 8, 4]);
     let shards: Vec<u32> = (0..8)
-        .map(|p| shard_for_partition(key(TopicId(42), p), 4).0)
+        .map(|p| preferred_shard(key(TopicId(42), p), 4).0)
         .collect();
     assert_eq!(shards, [2, 1, 3, 1, 2, 2, 2, 0]);
-    assert_eq!(shard_for_partition(key(TopicId(42), 7), 1), ShardIndex(0));
+    assert_eq!(preferred_shard(key(TopicId(42), 7), 1), ShardIndex(0));
 }
 
 #[test]
@@ -56,7 +56,7 @@ fn keys_and_partitions_spread_evenly() {
     let mut counts = [0_u32; 3];
     for topic in 1..31 {
         for partition in 0..100 {
-            counts[shard_for_partition(key(TopicId(topic), partition), 3).0 as usize] += 1;
+            counts[preferred_shard(key(TopicId(topic), partition), 3).0 as usize] += 1;
         }
     }
     assert!(
@@ -107,7 +107,7 @@ impl Fixture {
             topic: &self.topic,
             node: &node(1),
             shard: ShardIndex(0),
-            shards: 1,
+            shard_of: &|_| ShardIndex(0),
             open: &open,
             take_turn: &|open| open[0].0,
         };
@@ -278,7 +278,7 @@ fn an_own_shards_partition_is_preferred() {
             topic: &topic,
             node: &node(1),
             shard: ShardIndex(shard),
-            shards: 4,
+            shard_of: &|key| preferred_shard(key, 4),
             open: &|_| true,
             take_turn: &|open| {
                 PartitionRotation::default().next_partition(ShardIndex(shard), 4, open)
@@ -290,7 +290,7 @@ fn an_own_shards_partition_is_preferred() {
         else {
             panic!("all are open");
         };
-        assert_eq!(shard_for_partition(key(id, at.0), 4), ShardIndex(shard));
+        assert_eq!(preferred_shard(key(id, at.0), 4), ShardIndex(shard));
     }
 }
 

@@ -24,6 +24,7 @@ use narad_control as control;
 use narad_control::ControlCoreChannels;
 use narad_core::ids::NodeIncarnation;
 use narad_core::meta::MetaState;
+use narad_core::shard_table::ShardTable;
 use narad_wire::bulk::{BulkOptions, BulkServer, CopyPath, SessionTable};
 use nix::sys::signal::Signal;
 use std::future::Future;
@@ -124,6 +125,7 @@ impl NodeExecutors {
 
         let ctx = Arc::new(NodeContext {
             unkeyed_rotations: Default::default(),
+            shard_table: ShardTable::new(config.node_id.clone(), config.shards).into(),
             boards: Default::default(),
             watches: Default::default(),
             rescues: Default::default(),

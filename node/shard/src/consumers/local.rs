@@ -45,9 +45,7 @@ fn flagged_shards(shard: &Shard, request: &LeaseRequest) -> Vec<ShardIndex> {
     }
     let only = request.partition.map(|partition| {
         let topic = request.topic;
-        shard
-            .ctx
-            .shard_index_for_partition(PartitionKey { topic, partition })
+        shard.shard_of(PartitionKey { topic, partition })
     });
     let signals = shard.topic_signals(request.topic);
     let mut flagged: Vec<_> = signals

@@ -126,7 +126,7 @@ async fn settle_at_owners(
             .partitions
             .get(key.partition.0 as usize)
             .map(|assignment| &assignment.owner);
-        owner == Some(&shard.ctx.id) && shard.hashes_to_this_shard(key)
+        owner == Some(&shard.ctx.id) && shard.is_shard_of(key)
     };
 
     match leases.iter().all(is_here) {
@@ -170,7 +170,7 @@ async fn settle_at_several_owners(
         // A caller that names this node as the owner may have seen the ownership change first.
         if assignment.owner == shard.ctx.id || (local_only && shard.is_handoff_target(&state, key))
         {
-            let shard_index = shard.ctx.shard_index_for_partition(key);
+            let shard_index = shard.shard_of(key);
             groups
                 .entry(Owner::Shard(shard_index))
                 .or_default()
@@ -306,11 +306,7 @@ pub async fn replay_from_owner(
     let state = shard.ctx.applied_metadata();
     if assignment.owner == shard.ctx.id {
         let request = |answer| ShardConsumerRequest::Replay { key, range, answer };
-        return shard
-            .ctx
-            .shard_for_partition(key)
-            .send_and_await_reply(request)
-            .await?;
+        return shard.channel_of(key).send_and_await_reply(request).await?;
     }
 
     let owner = state.members.get(&assignment.owner).filter(|_| !local_only);

@@ -47,7 +47,7 @@ impl Shard {
         let state = self.ctx.applied_metadata();
         self.ctx
             .rescues
-            .any(&state, |key| self.hashes_to_this_shard(key) && wanted(key))
+            .any(&state, |key| self.is_shard_of(key) && wanted(key))
     }
 
     /// Salvages a copy whose epoch has ended. Only a restart of the node repeats records.

@@ -16,13 +16,13 @@ pub(super) async fn append_to_local_partition(
     key: PartitionKey,
     records: Batch,
 ) -> Result<AppendedOffsets, AppendFailure> {
-    if !shard.hashes_to_this_shard(key) {
+    if !shard.is_shard_of(key) {
         let request = |answer| ShardAppendRequest::Append {
             key,
             records,
             answer,
         };
-        let owning_shard = shard.shard_handle(shard.ctx.shard_index_for_partition(key));
+        let owning_shard = shard.shard_handle(shard.shard_of(key));
         let reply = Box::pin(owning_shard.send_and_await_reply(request)).await;
         return reply
             .unwrap_or_else(|_| Err(AppendFailure::not_reroutable(faults::shutting_down())));

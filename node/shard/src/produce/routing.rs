@@ -133,7 +133,7 @@ impl Shard {
 
     /// Lets a producer that has followed a partition to this shard go on filling it.
     pub fn note_producer_arrived(&self, key: PartitionKey) {
-        if self.hashes_to_this_shard(key) {
+        if self.is_shard_of(key) {
             let mut sticky = self.produce.sticky.borrow_mut();
             sticky.entry(key.topic).or_default().stick_to(key.partition);
         }
@@ -157,7 +157,7 @@ impl Shard {
             suspects: &self.pool.suspects(),
             node: &self.ctx.id,
             shard: self.index,
-            shards: shard_count,
+            shard_of: &|key| self.shard_of(key),
             take_turn: &|open| {
                 let mut turns = self.ctx.lock_keyless_rotations();
                 turns

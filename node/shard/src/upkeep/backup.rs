@@ -233,7 +233,7 @@ impl Shard {
         let state = self.ctx.applied_metadata();
         state
             .partitions_owned_by(&self.ctx.id)
-            .filter(|(key, now)| self.hashes_to_this_shard(*key) && partition_log_was_created(now))
+            .filter(|(key, now)| self.is_shard_of(*key) && partition_log_was_created(now))
             .try_for_each(|(key, _)| self.get_open_partition(key).map(drop))
     }
 }

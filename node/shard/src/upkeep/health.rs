@@ -117,9 +117,7 @@ impl Shard {
             };
             let mut logs = state
                 .partitions_owned_by(&self.ctx.id)
-                .filter(|(key, now)| {
-                    self.hashes_to_this_shard(*key) && partition_log_was_created(now)
-                });
+                .filter(|(key, now)| self.is_shard_of(*key) && partition_log_was_created(now));
             self.upkeep
                 .started
                 .set(logs.all(|(key, _)| self.existing_partition_slot(key).is_some_and(tried)));

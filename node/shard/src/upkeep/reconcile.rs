@@ -10,7 +10,7 @@ use crate::limits::{
 };
 use futures::FutureExt;
 use narad_core::ids::PartitionKey;
-use narad_core::meta::MetaState;
+use narad_core::meta::{Assignment, MetaState};
 use narad_storage::layout;
 use narad_wire::runtime::cold;
 use narad_wire::runtime::slices::give_way;
@@ -48,8 +48,7 @@ async fn follow_changes(shard: &Rc<Shard>, mut last_state: Arc<MetaState>) {
         let state = meta.borrow_and_update().clone();
         let mut keys = shard.upkeep.reconcile_queue.take();
 
-        let changed = state.partitions_changed_since(&last_state).into_iter();
-        keys.extend(changed.filter(|key| shard.hashes_to_this_shard(*key)));
+        keys.extend(state.partitions_changed_since(&last_state));
         for key in keys {
             reconcile_one(shard, &state, key);
         }
@@ -107,13 +106,28 @@ async fn repair_missed_events(shard: Rc<Shard>) {
 /// This shard's partitions in the metadata, and those of which it has only a copy.
 fn all_keys(shard: &Shard) -> Vec<PartitionKey> {
     let state = shard.ctx.applied_metadata();
-    let assigned = state.assignments().map(|(key, _)| key);
-    let mut keys = Vec::from_iter(assigned.filter(|key| shard.hashes_to_this_shard(*key)));
+    let assigned = state
+        .assignments()
+        .filter(|(key, assignment)| names_this_node(shard, assignment) && shard.is_shard_of(*key));
+    let mut keys = Vec::from_iter(assigned.map(|(key, _)| key));
 
+    let is_listed = |key| {
+        state
+            .assignment(key)
+            .is_some_and(|assignment| names_this_node(shard, assignment))
+    };
     let copies = shard.logs.copies.borrow();
     let stored = copies.keys().map(|copy| copy.key);
-    keys.extend(stored.filter(|key| state.assignment(*key).is_none()));
+    keys.extend(stored.filter(|key| !is_listed(*key)));
     keys
+}
+
+/// Whether this node owns the partition, or has to give up an old copy. No other partition's shard
+/// is looked up here: that would fix it before it is known which partitions move in.
+fn names_this_node(shard: &Shard, assignment: &Assignment) -> bool {
+    let mut former_owners = assignment.ended.iter().map(|ended| &ended.owner);
+
+    shard.node_owns_partition(assignment) || former_owners.any(|owner| *owner == shard.ctx.id)
 }
 
 /// Scans the disk for this shard's partition directories. Retries until it succeeds, because
@@ -131,7 +145,7 @@ async fn find_copies(shard: &Rc<Shard>) {
 
                 let mut copies = shard.logs.copies.borrow_mut();
                 for on_disk in scan.copies {
-                    if shard.hashes_to_this_shard(on_disk.copy.key) {
+                    if shard.is_shard_of(on_disk.copy.key) {
                         copies.insert(on_disk.copy, on_disk.install);
                     }
                 }
@@ -147,6 +161,14 @@ async fn find_copies(shard: &Rc<Shard>) {
 }
 
 fn reconcile_one(shard: &Rc<Shard>, state: &MetaState, key: PartitionKey) {
+    let is_for_this_shard = match state.assignment(key) {
+        Some(assignment) if names_this_node(shard, assignment) => shard.is_shard_of(key),
+        Some(_) | None => shard.has_anything_of(key),
+    };
+    if !is_for_this_shard {
+        return;
+    }
+
     shard.note_if_failed(key);
 
     // A partition's state machine for outgoing moves must see the applied metadata before any other
@@ -175,5 +197,6 @@ fn forget_leftovers(shard: &Shard) {
     });
 
     shard.drop_deleted_topics(|topic| state.topics.contains_key(&topic));
+    shard.forget_shards_of_deleted_topics(&state);
     shard.pool.retain_members(&state.members);
 }

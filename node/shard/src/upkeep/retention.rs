@@ -9,6 +9,7 @@ use crate::limits::RETENTION_TICK_MS;
 use crate::partition::Partition;
 use crate::{Shard, sleep_ms};
 use narad_base::barrier::RaftReadBarrier;
+use narad_base::clock::mono_ms;
 use narad_base::failpoint::sweep_speedup;
 use narad_base::lookup::read_barrier_with_timeout;
 use narad_base::messages::PartitionSize;
@@ -63,7 +64,7 @@ impl Partition {
         topic.settings.retention_bytes.map(SizeLimit)
     }
 
-    /// The partition's size, as the leader needs it for plans and quotas.
+    /// The partition's size and rate, as the leader needs them for plans and quotas.
     pub(crate) fn size(&self) -> PartitionSize {
         let bytes = self.log.stats().bytes;
         let spared = |limit: SizeLimit| limit.spared_bytes(bytes, self.log.first_segment_bytes());
@@ -71,6 +72,10 @@ impl Partition {
             key: self.key(),
             bytes,
             spared_bytes: self.size_limit().map_or(0, spared),
+            records_per_hour: self
+                .rate_meter
+                .borrow_mut()
+                .sample(mono_ms(), self.log.end()),
         }
     }
 

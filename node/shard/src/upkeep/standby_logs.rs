@@ -54,5 +54,5 @@ fn wanted_log(shard: &Shard, topic: TopicId) -> Option<PartitionKey> {
     let partition = state.topics.get(&topic)?.standby_partition(&shard.ctx.id)?;
     let key = PartitionKey { topic, partition };
 
-    shard.hashes_to_this_shard(key).then_some(key)
+    shard.is_shard_of(key).then_some(key)
 }

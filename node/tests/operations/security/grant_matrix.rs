@@ -23,7 +23,7 @@ async fn rpc(node: &node::Client, method: &str) -> String {
     }
 
     calls! { p;
-        listTopics {} members {} moves {} plan {} throttle {} pauseRebalance {} confirmClock {} listUsers {}
+        listTopics {} members {} moves {} plan {} planEvenOut {} throttle {} pauseRebalance {} confirmClock {} listUsers {}
         produce { p.set_topic("x") } consume { p.set_topic("x") } ack { p.set_topic("x") } nack { p.set_topic("x") }
         replay { p.set_topic("x") } locate { p.set_topic("x") } cancelMove { p.set_topic("x") }
         extend { p.set_topic("x"); p.set_visibility_ms(1) } moveTo { p.set_topic("x"); p.set_to("x") }

@@ -29,6 +29,8 @@ const state = {
 
 // --- Nodes and moves
 
+const reportsRate = (node) => node.version.localeCompare("0.19", "en", { numeric: true }) >= 0;
+
 function nodeRow(node) {
   const { disk_used_bytes: used, disk_free_bytes: free } = node;
   const alive = node.status === "alive";
@@ -49,6 +51,8 @@ function nodeRow(node) {
       node.disk_warning && small(node.disk_warning, "bad cause"),
     ],
     count(node.owned),
+    node.load ? size(node.load.bytes) : UNKNOWN,
+    node.load && reportsRate(node) ? count(node.load.records_per_hour / 3_600) : UNKNOWN,
   ];
 }
 
@@ -56,7 +60,7 @@ function showNodes() {
   const { members, local } = state.cluster;
   show("nodes",
     local && note("No leader answers. This is what this node knew last.", "warn"),
-    table(["Node", "State", "Role", "Version", "Disk", ">Partitions"], members.map(nodeRow)));
+    table(["Node", "State", "Role", "Version", "Disk", ">Partitions", ">Stored", ">Jobs/s"], members.map(nodeRow)));
 }
 
 function bottleneckCell({ bottleneck, copy_times: times }) {

@@ -63,6 +63,7 @@ fn a_child_too_many_is_not_created() {
         partitions: 1,
         settings: TopicSettings::default(),
         full: vec![],
+        spreads: false,
         attachment: to(parent, 0),
     };
     for n in 0..CHILD_TOPICS_MAX {
@@ -102,6 +103,7 @@ fn growing_keeps_balance_and_a_child_off_its_parents_nodes() {
             topic,
             partitions,
             full: vec![],
+            spreads: false,
         };
 
         // To a node that has not applied it yet, a new partition does not look deleted.

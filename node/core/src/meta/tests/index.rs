@@ -106,6 +106,7 @@ fn the_index_follows_topics_and_their_creators() {
                 topic,
                 partitions: 1 + rng.below(4) as u32,
                 full: Vec::new(),
+                spreads: false,
             },
             2 if rng.chance(20) => change_user(user, AccessChange::Delete),
             2..=6 => change_user(user, AccessChange::Created { topic }),

@@ -128,6 +128,7 @@ fn a_command_names_the_worse_disks_once_every_member_can_apply_that() {
             topic: crate::ids::TopicId(1),
             partitions: 2,
             full,
+            spreads: false,
         }),
     };
     let commands: [(&dyn Fn(Vec<NodeId>) -> Command, _); 2] =

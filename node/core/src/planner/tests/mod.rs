@@ -3,7 +3,10 @@
 mod cases;
 mod conditions;
 mod drains;
+mod even_out;
+mod fleet;
 mod histories;
+mod loads;
 mod optimum;
 mod queue;
 mod rooms;
@@ -26,6 +29,8 @@ fn whole(state: &MetaState) -> RebalancePlan {
 #[derive(Default)]
 struct DiskReports {
     sizes: BTreeMap<PartitionKey, u64>,
+    rates: BTreeMap<PartitionKey, u64>,
+    capacities: BTreeMap<NodeId, u64>,
     free: BTreeMap<NodeId, u64>,
     full: BTreeSet<(PartitionKey, NodeId)>,
     hung: BTreeSet<NodeId>,
@@ -50,12 +55,16 @@ impl DiskReports {
     fn disks(&self) -> Option<ReportedDiskUsage<'_>> {
         let Self {
             sizes,
+            rates,
+            capacities,
             free,
             full,
             hung,
         } = self;
         Some(ReportedDiskUsage {
             sizes,
+            rates,
+            capacities,
             free,
             full,
             hung,

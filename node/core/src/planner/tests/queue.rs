@@ -88,6 +88,8 @@ fn small_partitions_share_slots_and_one_that_stalls_keeps_only_its_part() {
         let disks = ReportedDiskUsage {
             sizes: &state.assignments().map(|(key, _)| (key, bytes)).collect(),
             free: &(1..=4).map(|n| (node(n), 1 << 40)).collect(),
+            rates: &BTreeMap::new(),
+            capacities: &BTreeMap::new(),
             full: &BTreeSet::new(),
             hung: &BTreeSet::new(),
         };

@@ -136,11 +136,7 @@ impl Shard {
                 records: WalSequencedBatch::from_wal_records(records),
                 answer,
             };
-            let reply = self
-                .ctx
-                .shard_for_partition(key)
-                .send_and_await_reply(request)
-                .await;
+            let reply = self.channel_of(key).send_and_await_reply(request).await;
             return reply
                 .unwrap_or_else(|_| Err(faults::internal("append", "its shard has not answered")))
                 .map_err(WireError::Fault);

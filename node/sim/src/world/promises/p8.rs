@@ -34,7 +34,7 @@ impl World {
                     topic,
                     node: &node.id,
                     shard: ShardIndex(0),
-                    shards: 1,
+                    shard_of: &|_| ShardIndex(0),
                     open: &open,
                     take_turn: &|open| open[0].0,
                 };

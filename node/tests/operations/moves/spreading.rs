@@ -1,0 +1,142 @@
+//! Joins and `cluster even-out` spread the load, and a node spreads a topic over its shards.
+
+use crate::support::commands::run;
+use crate::support::{Cluster, founders, started, wait_for};
+use crate::{fails, json, numbered, produce, says, wait_consumed, words};
+use std::collections::BTreeSet;
+
+/// Each member's figure at this JSON pointer.
+fn figures(cluster: &Cluster, pointer: &str) -> Option<Vec<u64>> {
+    let view = cluster.nodes[0].get("/v1/cluster/members")?;
+    let members = view["members"].as_array()?.iter();
+    members
+        .map(|member| member.pointer(pointer)?.as_u64())
+        .collect()
+}
+
+fn wait_for_megabytes(cluster: &Cluster, expected: &[u64]) {
+    wait_for("the nodes' bytes", || {
+        let bytes = figures(cluster, "/load/bytes")?;
+        let megabytes = Vec::from_iter(bytes.iter().map(|bytes| bytes / 1_000_000));
+        (megabytes == expected).then_some(())
+    });
+}
+
+#[test]
+fn a_new_node_takes_a_large_and_a_busy_partition() {
+    let mut cluster = started("join-by-load", 1, &[]);
+    let server = cluster.nodes[0].addr();
+    let lines = numbered("job", 2_000);
+    run(&server, "topic create idle --partitions 4");
+    for name in ["a", "b"] {
+        for kind in ["large", "busy", "empty"] {
+            run(
+                &server,
+                &format!("topic create {kind}-{name} --partitions 1"),
+            );
+        }
+    }
+
+    // The busy partitions have more bytes than the empty ones, so only their rate makes one move.
+    for topic in ["busy-a", "busy-b"] {
+        produce(&server, topic, &lines);
+    }
+    for topic in ["large-a", "large-b"] {
+        run(
+            &server,
+            &format!("produce {topic} --count 2 --size 1000000"),
+        );
+    }
+    wait_for_megabytes(&cluster, &[4]);
+    wait_for("the rate", || {
+        (figures(&cluster, "/load/records_per_hour")?[0] > 10_000).then_some(())
+    });
+    assert!(cluster.nodes[0].metric("narad_load_bytes").unwrap() > 4_000_000);
+
+    let joined = cluster.add("n2", &[&format!("--join={server}")]);
+    cluster.nodes[joined].start_ready();
+    wait_for("equal counts", || {
+        (figures(&cluster, "/owned")? == [5, 5]).then_some(())
+    });
+
+    wait_for_megabytes(&cluster, &[2, 2]);
+    let owner = |topic| crate::described(&server, topic)["partitions"][0]["owner"].clone();
+    assert_ne!(owner("busy-a"), owner("busy-b"));
+    wait_for("the rate outlives the move", || {
+        (figures(&cluster, "/load/records_per_hour")?[1] > 5_000).then_some(())
+    });
+    for topic in ["busy-a", "busy-b"] {
+        wait_consumed(&server, topic, &lines);
+    }
+}
+
+#[test]
+fn a_skewed_cluster_is_named_and_evened_out_once() {
+    let mut cluster = started("even-out", 3, &[]);
+    cluster.lead("n1");
+    let server = cluster.nodes[1].addr();
+    for topic in ["a", "b", "c"] {
+        run(&server, &format!("topic create {topic}"));
+        run(
+            &server,
+            &format!("produce {topic} --partition 0 --count 2 --size 1000000"),
+        );
+    }
+    wait_for_megabytes(&cluster, &[6, 0, 0]);
+
+    says(
+        &run(&server, "cluster members"),
+        &["stored", "5.7 MiB", "jobs/s"],
+    );
+    wait_for("the plan's advice", || {
+        let advice = "n1 has 3.0 times its share of the bytes; narad cluster even-out";
+        run(&server, "cluster plan").contains(advice).then_some(())
+    });
+    let dry_run = run(&server, "cluster even-out --dry-run");
+    says(&dry_run, &["4 partitions to move, 3.8 MiB", "3.00   1.00"]);
+
+    run(&server, "cluster pause");
+    says(
+        &fails(&server, &words("cluster even-out")),
+        &["paused", "narad cluster resume"],
+    );
+    run(&server, "cluster resume");
+
+    says(&run(&server, "cluster even-out"), &["done after"]);
+    wait_for_megabytes(&cluster, &[2, 2, 2]);
+    assert_eq!(figures(&cluster, "/owned").unwrap(), [3, 3, 3]);
+    assert_eq!(
+        json(&server, &words("cluster even-out"))["started"],
+        serde_json::json!([])
+    );
+}
+
+#[test]
+fn each_shard_gets_one_partition_after_a_creation_and_after_a_start() {
+    let mut cluster = founders("even-shards", 1, &[]);
+    let node = &mut cluster.nodes[0];
+    node.set("--shards", "7");
+    node.env
+        .push(("NARAD_LOG".into(), "info,narad::shard::open=debug".into()));
+    node.start_ready();
+
+    run(&node.addr(), "topic create t --partitions 7");
+    for partition in 0..7 {
+        run(
+            &node.addr(),
+            &format!("produce t --partition {partition} --count 1 --size 1"),
+        );
+    }
+    node.restart();
+
+    for event in ["log made", "log opened"] {
+        wait_for(event, || {
+            let log = node.log();
+            let lines = log.lines().filter(|line| line.contains(event));
+            let shards = lines
+                .flat_map(words)
+                .filter(|word| word.starts_with("shard="));
+            (BTreeSet::from_iter(shards).len() == 7).then_some(())
+        });
+    }
+}
