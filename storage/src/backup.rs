@@ -9,10 +9,9 @@
 use crate::disk;
 use crate::error::StorageError;
 use crate::format::meta::Meta;
-use crate::layout::{ACKED_FILE, LIST_FILE, META_FILE};
+use crate::layout::{ACKED_FILE, IDENTITY_FILE, LIST_FILE, META_FILE};
 use crate::log::Pin;
 use crate::store::Store;
-use crate::wal::IDENTITY_FILE;
 use std::cell::RefCell;
 use std::fs::File;
 use std::io;

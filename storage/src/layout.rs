@@ -32,6 +32,8 @@ const STAGING: &str = "staging";
 pub(crate) const ASIDE: &str = "aside";
 pub(crate) const DAMAGED: &str = "damaged";
 pub(crate) const ACKED_FILE: &str = "acked";
+/// The id of an ingress WAL.
+pub(crate) const IDENTITY_FILE: &str = "identity";
 pub(crate) const SALVAGE_FILE: &str = "salvage.json";
 pub(crate) const REROUTED_FILE: &str = "rerouted";
 pub(crate) const LIST_FILE: &str = "segments.list";

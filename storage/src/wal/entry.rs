@@ -10,12 +10,12 @@ use crate::format::batch::Batch;
 use crate::format::record::{Record, RecordRef};
 use crate::format::segment::{Owner, SegmentHeader, parse_file_name};
 use crate::format::{FormatError, put, u32_at, u64_at};
+use crate::layout::IDENTITY_FILE;
 use crate::limits::PLAIN_VERSION;
 use narad_core::ids::{PartitionIndex, TopicId, WalId};
 use std::io::{Read as _, Write as _};
 use std::path::Path;
 
-pub(crate) const IDENTITY_FILE: &str = "identity";
 const IDENTITY_MAGIC: &[u8; 8] = b"NARADWID";
 /// Bytes of the route in front of the key.
 pub(super) const ROUTE_BYTES: usize = 14;

@@ -16,7 +16,7 @@ mod ranges;
 mod rerouted;
 mod runs;
 
-pub(crate) use entry::{IDENTITY_FILE, known_identity};
+pub(crate) use entry::known_identity;
 #[cfg(feature = "failpoints")]
 pub(crate) use entry::{batch as entry_batch, decode_identity, encode_identity};
 pub(crate) use lost::DAMAGED;
