@@ -25,8 +25,8 @@ impl ControlCore {
 
         let hint = match obstacle {
             EvenOutObstacle::Paused => "narad cluster resume ends the pause",
-            EvenOutObstacle::Unfit(_) => {
-                "try again when it is healthy or has left; narad cluster members shows its state"
+            EvenOutObstacle::Dead(_) | EvenOutObstacle::Draining(_) | EvenOutObstacle::Hung(_) => {
+                "try again when it is healthy or has left; narad cluster moves shows any move that waits for it"
             }
             EvenOutObstacle::Moving | EvenOutObstacle::Unreported(_) => {
                 let mut view = EvenOutView::default();

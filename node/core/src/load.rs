@@ -11,7 +11,7 @@ use alloc::sync::Arc;
 const RATE_WINDOW_MS: u64 = 300_000;
 
 /// The shortest time that a rate is taken over, so that a first batch does not look like a flood.
-const RATE_SPAN_MIN_MS: u64 = 1_000;
+const RATE_SPAN_MIN_MS: u64 = 60_000;
 
 const MS_PER_HOUR: f64 = 3_600_000.0;
 
@@ -67,7 +67,7 @@ impl core::iter::Sum for Load {
 /// nothing for it.
 ///
 /// The result is the plain mean until the log has been open for a whole window, and a moving
-/// average after that. A node that has just started therefore does not look idle.
+/// average after that. A node that has started a minute ago therefore does not look idle.
 #[derive(Clone, Copy, Debug)]
 pub struct RateMeter {
     sampled_at: MonoMs,
@@ -82,7 +82,7 @@ impl RateMeter {
         Self {
             sampled_at: now,
             sampled_end: end,
-            span_ms: RATE_SPAN_MIN_MS,
+            span_ms: 1,
             records_per_ms: 0.0,
         }
     }
@@ -98,7 +98,8 @@ impl RateMeter {
         self.span_ms = (self.span_ms + elapsed_ms).min(RATE_WINDOW_MS.max(elapsed_ms));
         self.records_per_ms += (appended - expected) / self.span_ms as f64;
 
-        (self.records_per_ms * MS_PER_HOUR) as u64
+        let observed = (self.span_ms as f64 / RATE_SPAN_MIN_MS as f64).min(1.0);
+        (self.records_per_ms * observed * MS_PER_HOUR) as u64
     }
 }
 
@@ -112,7 +113,7 @@ struct RateSource {
     inherited: Option<(MonoMs, u64)>,
 }
 
-/// The leader's table of the partitions' rates. An idle partition has no entry.
+/// The leader's table of the partitions' rates.
 ///
 /// A new meter knows only its first seconds, in which the producers may not even have found the
 /// new owner. The planner would take the target of a move for idle, and send it all busy
@@ -128,7 +129,7 @@ impl ReportedRates {
     pub fn note(&mut self, now: MonoMs, key: PartitionKey, meter: MeterId, reported: u64) {
         let inherited = match self.sources.get(&key) {
             Some(source) if source.meter == meter => source.inherited,
-            Some(_) => Some((now, self.rates[&key])),
+            Some(_) => Some((now, self.rates.get(&key).copied().unwrap_or(0))),
             None => None,
         };
         let rate = inherited.map_or(reported, |(since, earlier)| {
@@ -136,11 +137,12 @@ impl ReportedRates {
             (covered * reported as f64 + (1.0 - covered) * earlier as f64) as u64
         });
 
-        if rate == 0 {
-            return self.forget(key);
-        }
         self.sources.insert(key, RateSource { meter, inherited });
-        Arc::make_mut(&mut self.rates).insert(key, rate);
+        let rates = Arc::make_mut(&mut self.rates);
+        match rate {
+            0 => rates.remove(&key),
+            _ => rates.insert(key, rate),
+        };
     }
 
     /// Drops a partition's entry.
@@ -170,7 +172,7 @@ mod tests {
         for second in 1..=3_600 {
             let now = MonoMs(second * 1_000);
             let rate = steady.sample(now, Offset(5_000 + second));
-            assert!(second < 20 || rate.abs_diff(3_600) < 180, "{rate}");
+            assert!(second < 60 || rate.abs_diff(3_600) < 180, "{rate}");
 
             let rate = bursty.sample(now, Offset(second / 60 * 6));
             assert!(second < 900 || rate.abs_diff(360) < 50, "{rate}");
@@ -179,6 +181,24 @@ mod tests {
         let idle = (61..120).map(|minute| steady.sample(MonoMs(minute * 60_000), Offset(8_600)));
         assert_eq!(idle.min(), Some(0));
         assert_eq!(bursty.sample(MonoMs(7_200_000), Offset(360)), 0);
+    }
+
+    #[test]
+    fn a_burst_just_after_a_restart_is_no_flood() {
+        let reported = RateMeter::new(MonoMs(0), Offset(0)).sample(MonoMs(3_000), Offset(600));
+        assert!(reported.abs_diff(36_000) <= 1, "{reported}");
+
+        let key = key(TopicId(1), 0);
+        let mut rates = ReportedRates::default();
+        for (ms, incarnation, rate) in [(0, 1, 0), (0, 2, 0), (60_000, 2, reported)] {
+            rates.note(
+                MonoMs(ms),
+                key,
+                (Epoch(1), NodeIncarnation(incarnation)),
+                rate,
+            );
+        }
+        assert!(rates.by_partition()[&key].abs_diff(600 * 12) <= 1);
     }
 
     #[test]

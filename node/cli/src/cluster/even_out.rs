@@ -34,11 +34,11 @@ pub(super) async fn run_even_out_command(
     interrupt: &mut Interrupt,
     out: &mut BufferedStdout,
 ) -> CliResult {
-    let mut plan = await_plan(session, false, interrupt).await?;
     if is_dry_run {
-        return print_dry_run(session, &plan, out);
+        return print_dry_run(session, &session.plan_even_out(false).await?, out);
     }
 
+    let mut plan = await_plan(session, false, interrupt).await?;
     let mut started = Vec::new();
     let mut orders = BTreeMap::<(String, u32), u32>::new();
     while !plan.steps.is_empty() {
@@ -68,7 +68,7 @@ pub(super) async fn run_even_out_command(
     let summary = match started.len() {
         0 => "nothing to move".to_owned(),
         count => format!(
-            "done after {} with {}, besides those that kept the counts equal",
+            "done after starting {} with {}, besides those that kept the counts equal",
             count_with_noun(count, "move", "moves"),
             units::format_size(total_bytes(&started))
         ),
@@ -142,7 +142,7 @@ fn unsettled_error(step: &PlanStepView) -> CliError {
     CliError::new(
         "still_moving",
         format!(
-            "{}/{} should move again after {ORDERS_MAX} tries: its moves fail, or the load keeps shifting",
+            "{}/{} should move again after {ORDERS_MAX} tries: its moves fail or are cancelled, or the load keeps shifting",
             step.topic, step.partition
         ),
         "narad cluster moves --history shows how its moves ended",
@@ -157,6 +157,12 @@ fn total_bytes<'a>(steps: impl IntoIterator<Item = &'a PlanStepView>) -> u64 {
 }
 
 fn print_dry_run(session: &CliSession, plan: &EvenOutView, out: &mut BufferedStdout) -> CliResult {
+    if !plan.waits_for.is_empty() {
+        let message = format!("there is no plan yet, because {}", plan.waits_for);
+        let hint = "try again after narad cluster moves --wait";
+        return Err(CliError::new("still_moving", message, hint));
+    }
+
     let total_bytes = total_bytes(plan.steps.iter().chain(&plan.later));
     if session.json {
         let mut json = json!(plan);

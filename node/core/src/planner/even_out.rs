@@ -47,8 +47,12 @@ const RELIEF_MIN: f64 = 0.1;
 pub enum EvenOutObstacle {
     /// Rebalancing is paused, so the counts would not be restored.
     Paused,
-    /// The member is dead or draining, or its disk hangs, so the shares are about to change.
-    Unfit(NodeId),
+    /// The member is dead, so the shares are about to change.
+    Dead(NodeId),
+    /// The member is draining.
+    Draining(NodeId),
+    /// The member's disk hangs.
+    Hung(NodeId),
     /// Moves are running, or the controller is about to start some.
     Moving,
     /// The member has not reported all of its load.
@@ -59,8 +63,10 @@ impl fmt::Display for EvenOutObstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Paused => f.write_str("rebalancing is paused"),
-            Self::Unfit(node) => write!(f, "{node} is dead or draining, or its disk hangs"),
-            Self::Moving => f.write_str("partitions are moving"),
+            Self::Dead(node) => write!(f, "{node} is dead"),
+            Self::Draining(node) => write!(f, "{node} is draining"),
+            Self::Hung(node) => write!(f, "the disk of {node} hangs"),
+            Self::Moving => f.write_str("partitions are moving, as narad cluster moves shows"),
             Self::Unreported(node) => {
                 write!(
                     f,
@@ -170,9 +176,14 @@ fn model_at_rest<'a>(
     if state.rebalance_paused {
         return Err(EvenOutObstacle::Paused);
     }
-    let is_unfit = |id: &&NodeId| !state.can_receive_partitions(id) || disks.hung.contains(*id);
-    if let Some(id) = state.members.keys().find(is_unfit) {
-        return Err(EvenOutObstacle::Unfit(id.clone()));
+    for (id, member) in state.members.iter() {
+        if !state.is_alive(id) {
+            return Err(EvenOutObstacle::Dead(id.clone()));
+        } else if member.draining {
+            return Err(EvenOutObstacle::Draining(id.clone()));
+        } else if disks.hung.contains(id) {
+            return Err(EvenOutObstacle::Hung(id.clone()));
+        }
     }
     if !state.moving_partitions().is_empty() {
         return Err(EvenOutObstacle::Moving);

@@ -15,8 +15,8 @@ pub(super) struct Shares {
     has_share: Vec<bool>,
     /// The node's share of partitions is certainly the mean rounded up.
     has_ceiling: Vec<bool>,
-    /// The node is one of several with equal counts, of which only some can keep one partition above
-    /// the rounded-down mean.
+    /// The node is one of several with equal counts, of which only some can keep one partition
+    /// above the rounded-down mean.
     pub(super) tied: Vec<bool>,
     /// How many of the tied nodes must shed partitions down to the rounded-down mean.
     pub(super) tied_down: usize,

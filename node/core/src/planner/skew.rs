@@ -79,9 +79,15 @@ impl fmt::Display for Skew {
                 "{topic} needs more partitions but cannot grow: replace it by a topic with \
                  {partitions}"
             ),
+            // The bytes may be from before the topic grew, so the producers need not be at fault.
+            Cure::SpreadRecords(topic, partition) if bytes >= rate => write!(
+                f,
+                "{topic}/{partition} stores far more than the other partitions of its topic, and \
+                 stored jobs stay in their partition: narad topic trim {topic} deletes the acked ones"
+            ),
             Cure::SpreadRecords(topic, partition) => write!(
                 f,
-                "{topic}/{partition} has far more than the other partitions of its topic: look \
+                "{topic}/{partition} gets far more than the other partitions of its topic: look \
                  for a frequent key, or a producer that calls only one node"
             ),
             Cure::Unknown => {

@@ -124,7 +124,7 @@ fn only_a_healthy_cluster_at_rest_gets_a_plan() {
     );
 
     fleet.world.done(drain(2, true));
-    assert_eq!(plan(&fleet, true), Err(EvenOutObstacle::Unfit(node(2))));
+    assert_eq!(plan(&fleet, true), Err(EvenOutObstacle::Draining(node(2))));
 
     fleet
         .world
