@@ -1,6 +1,6 @@
 //! Jobs keep their leases, counts, delays and reasons through restarts and moves.
 
-use crate::client::{ask, leases, text, topic, with_client};
+use crate::client::{ask, eventually, leases, only_if, text, topic, with_client};
 use crate::stage::{TOPIC, order, partitions};
 use crate::support::commands::ok;
 use crate::support::{Cluster, Node, PATIENCE, started, wait_for};
@@ -72,14 +72,27 @@ fn busy(addrs: &[String]) -> Vec<Lease> {
             let (leases, _) = take(&client, 1_000).await;
             let (even, odd): (Vec<_>, Vec<_>) =
                 leases.iter().partition(|lease| lease.offset.0 % 2 == 0);
-            let nacked = client.nack_with_reason(TOPIC, &even, HOUR_MS, REASON).await;
-            assert!(nacked.unwrap().iter().all(Result::is_ok));
-            settle(&client, &odd, Settle::Ack).await;
+            client
+                .nack_with_reason(TOPIC, &even, HOUR_MS, REASON)
+                .await
+                .unwrap();
+            client.settle_once(TOPIC, &odd, Settle::Ack).await.unwrap();
         }
+
         let (first, _) = take(&client, RUNNING).await;
-        settle(&client, &first, Settle::Nack { delay_ms: 0 }).await;
+        let nack = Settle::Nack { delay_ms: 0 };
+        client.settle_once(TOPIC, &first, nack).await.unwrap();
         let (running, deliveries) = take(&client, RUNNING).await;
         assert_eq!(deliveries, [2; RUNNING]);
+
+        // The client repeats a call whose node seems stalled, and is then told that the leases are
+        // stale. So only the state shows whether each call took effect.
+        eventually(async || {
+            let backlog = partitions(&client).await[0].backlog;
+            let figures = [backlog.delayed, backlog.acked_ahead];
+            only_if(figures, |figures| *figures == [WAITING as u64; 2])
+        })
+        .await;
         running
     })
 }
