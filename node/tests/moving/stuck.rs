@@ -1,7 +1,7 @@
 //! What operators see of moves and drains that get no further.
 
-use crate::stage::{Steps, begin, check_end, order_planned};
-use crate::support::commands::ok;
+use crate::stage::{Steps, TOPIC, begin, check_end, order_planned};
+use crate::support::commands::{ok, run};
 use crate::support::{Node, wait_for};
 
 fn wait_metric(node: &Node, name: &str, value: Option<u64>) {
@@ -52,4 +52,18 @@ fn the_leader_names_why_a_drain_cannot_finish_until_it_is_cancelled() {
     for node in &cluster.nodes {
         wait_metric(node, name, None);
     }
+}
+
+#[test]
+fn a_repeated_order_leaves_its_move_running() {
+    let (mut cluster, addrs, plan, acked) = begin("repeated-order", 1);
+    let steps = Steps::of_target(&mut cluster, &plan);
+    order_planned(&addrs, &plan);
+    let held = steps.hold("pass");
+
+    let line = format!("cluster move {TOPIC}/{} --to {}", plan.partition, plan.to);
+    assert_eq!(run(&addrs[0], &line), run(&addrs[1], &line));
+
+    drop((held, steps));
+    check_end(&mut cluster, &addrs, &plan, acked);
 }

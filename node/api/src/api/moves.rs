@@ -240,6 +240,15 @@ impl super::Api {
         let named = look_up_partition(ctx, topic, partition).await?;
         check_move_may_begin(&named, topic, &target)?;
 
+        // A new move would replace the running one, so a script that repeats its order until the
+        // partition has arrived could keep it from ever arriving.
+        if let Some(running) = &named.assignment.target
+            && running.manual
+            && running.node == target
+        {
+            return Ok(running.move_id);
+        }
+
         let command = Command::SetTarget {
             key: named.key,
             owner: named.assignment.owner.clone(),

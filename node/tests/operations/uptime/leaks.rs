@@ -205,14 +205,15 @@ fn moves() {
 async fn gather(client: &Client, to: &str) {
     eventually(async || {
         let topic = eventually(async || client.describe_topic("m").await).await;
-        let elsewhere = topic
-            .partitions
-            .iter()
-            .filter(|partition| partition.owner != to);
-        // An order is refused while the partition moves, or the node still has an old copy.
+        let mut elsewhere = topic.partitions;
+        elsewhere.retain(|partition| partition.owner != to);
+
+        // An order is refused while the node still has an old copy.
+        let resting = elsewhere.iter().filter(|partition| partition.target != to);
         let orders =
-            elsewhere.map(|partition| client.move_to("m", PartitionIndex(partition.index), to));
-        only_if(join_all(orders).await, Vec::is_empty)
+            resting.map(|partition| client.move_to("m", PartitionIndex(partition.index), to));
+        join_all(orders).await;
+        only_if(elsewhere, Vec::is_empty)
     })
     .await;
 }
