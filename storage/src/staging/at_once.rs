@@ -111,7 +111,7 @@ impl Staging {
             .segments
             .iter()
             .filter(|segment| segment.is_dirty())
-            .map(|segment| &*segment.file);
+            .map(|segment| &**segment.file());
         let overwritten_files = overwrites.iter().map(|overwrite| &*overwrite.file);
         let dir_sync = async {
             match self.dir_dirty {

@@ -47,7 +47,7 @@ impl Staging {
         let dirty = self.segments.iter().filter(|s| s.is_dirty());
         self.checkpoint = Some(Checkpoint {
             upto: self.writes_started,
-            files: dirty.map(|s| s.file.clone()).collect(),
+            files: dirty.map(|s| s.file().clone()).collect(),
             dir: std::mem::take(&mut self.dir_dirty),
             progress: self.progress_to_save().encode(),
             running: None,

@@ -31,10 +31,16 @@ impl Staging {
         self.check_usable()?;
 
         for segment in std::mem::take(&mut self.segments) {
-            match find_segment(keep, segment.id()) {
-                Some(kept) if kept.durable_len >= segment.len() => self.segments.push(segment),
-                Some(kept) => self.segments.push(segment.cut(kept.durable_len).await?),
-                None => self.remove_segment(&segment).await?,
+            let Some(kept) = find_segment(keep, segment.id()) else {
+                self.remove_segment(&segment).await?;
+                continue;
+            };
+
+            let index = self.segments.len();
+            self.segments.push(segment);
+            if kept.durable_len < self.segments[index].len() {
+                self.ensure_open(index).await?;
+                self.segments[index].cut(kept.durable_len).await?;
             }
         }
         self.drop_high_marks();

@@ -93,6 +93,8 @@ impl Staging {
         self.check_usable()?;
 
         let result = async {
+            self.close_sealed().await?;
+
             // Write zeros where the tail will go, so that its sync during the freeze is cheaper.
             self.prepare_tail().await?;
             Ok::<_, StageError>(self.prepare_files(next, reported).await?)
@@ -365,8 +367,9 @@ impl Staging {
             self.remove_segment(&empty).await?;
         }
 
-        if let Some(last) = self.segments.last_mut() {
-            last.drop_incomplete_frame().await?;
+        if let Some(last) = self.segments.len().checked_sub(1) {
+            self.ensure_open(last).await?;
+            self.segments[last].drop_incomplete_frame().await?;
         }
         Ok(())
     }
@@ -469,10 +472,9 @@ impl Staging {
             &mut self.meta_file,
             &mut self.list_file,
             &mut self.acked_file,
-        ]
-        .into_iter()
-        .flatten();
-        for file in small_files.chain(self.segments.iter_mut().map(|segment| &mut segment.file)) {
+        ];
+        let segment_files = self.segments.iter_mut().map(|segment| &mut segment.file);
+        for file in small_files.into_iter().chain(segment_files).flatten() {
             DiskFile::set_dir(file, &target_dir);
         }
         self.dir = target_dir;

@@ -34,6 +34,7 @@
 mod at_once;
 mod buffer;
 mod checkpoint;
+mod closing;
 mod compare;
 mod discard;
 mod finish;
@@ -65,7 +66,7 @@ use narad_core::leases::OffsetRange;
 use narad_core::manifest::{SegmentId, SegmentState};
 use narad_hooks::tasks;
 use segment::{BadBytes, FrameMark, StagedSegment, Verdict};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
@@ -78,6 +79,8 @@ pub struct Staging {
     options: Options,
     /// Sorted by id, which is offset order.
     segments: Vec<StagedSegment>,
+    /// The segments whose files are open: the last ones, and those with I/O in flight.
+    open_segments: BTreeSet<SegmentId>,
     /// The deduplication marks of the staged frames: the highest sequence number from each ingress
     /// WAL. The new owner uses them to drop records that a WAL sends again.
     marks: Marks,
@@ -152,6 +155,7 @@ impl Staging {
             move_id,
             options: options.bounded(),
             segments: Vec::new(),
+            open_segments: BTreeSet::new(),
             marks: Marks::new(),
             pending: VecDeque::new(),
             gate: None,
@@ -171,7 +175,9 @@ impl Staging {
             dir_dirty: false,
         };
 
-        staging.resume().await?;
+        let resumed = staging.resume().await;
+        staging.wait_for_writes().await?;
+        resumed?;
         Ok(staging)
     }
 
@@ -324,6 +330,8 @@ impl Staging {
             return Ok(());
         }
 
+        self.ensure_open(index).await?;
+
         // Reserve space before verifying, because verifying advances the staged length. A full disk
         // then leaves the segment unchanged, and the caller can repeat the call.
         let end = at + bytes.len() as u64;
@@ -417,7 +425,7 @@ impl Staging {
             });
         }
 
-        // The ids come from another node, and each segment costs an open file and a list entry.
+        // The ids come from another node, and each segment costs a file and a list entry.
         if self.segments.len() >= MAX_SEGMENTS {
             return Err(StorageError::damaged(&self.dir, "too many segments").into());
         }
@@ -425,6 +433,7 @@ impl Staging {
         let file = DiskFile::create(&self.dir.join(file_name(id))).await?;
         let ident = self.ident(id);
         self.segments.insert(index, StagedSegment::new(ident, file));
+        self.open_segments.insert(id);
         self.dir_dirty = true;
         Ok(index)
     }
@@ -466,13 +475,8 @@ impl Staging {
 
     /// Syncs the segments, and then saves the progress that describes them.
     async fn sync_all(&mut self) -> Result<(), StageError> {
-        let count = self.segments.len();
-        for (index, segment) in self.segments.iter_mut().enumerate() {
-            // Only the last segment still grows at the source. Writing the other footers now keeps
-            // that work out of the freeze.
-            if index + 1 < count {
-                segment.write_footer().await?;
-            }
+        self.close_sealed().await?;
+        for segment in &mut self.segments {
             segment.sync().await?;
         }
 

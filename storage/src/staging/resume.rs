@@ -8,7 +8,7 @@ use super::Staging;
 use super::segment::StagedSegment;
 use crate::disk::{self, DiskFile};
 use crate::error::StageError;
-use crate::format::progress::Progress;
+use crate::format::progress::{Progress, SegmentProgress};
 use crate::format::segment::{file_name, parse_file_name};
 use crate::layout::{self, ACKED_FILE, LIST_FILE, META_FILE};
 use std::collections::BTreeSet;
@@ -24,7 +24,7 @@ impl Staging {
             return Ok(());
         }
 
-        let progress = match disk::read_small(&path, max_bytes).await? {
+        let mut progress = match disk::read_small(&path, max_bytes).await? {
             Some(bytes) => Progress::decode(&path, &bytes)?,
             None => Progress::default(),
         };
@@ -46,30 +46,44 @@ impl Staging {
             }
         }
 
-        for saved_segment in &progress.segments {
-            let path = self.dir.join(file_name(saved_segment.id()));
-
+        progress.segments.sort_by_key(SegmentProgress::id);
+        progress.segments.dedup_by_key(|saved| saved.id());
+        let names = BTreeSet::from_iter(names);
+        for saved in &progress.segments {
             // A segment whose file is missing or too short must be copied again. Its saved digest
             // would match the source although the bytes are gone.
-            if !disk::exists(&path).await? {
-                continue;
+            if names.contains(&file_name(saved.id())) {
+                self.resume_segment(saved).await?;
             }
-            let file = DiskFile::open(&path).await?;
-            if file.len()? < saved_segment.totals().len {
-                continue;
-            }
-
-            let ident = self.ident(saved_segment.id());
-            let mut segment = StagedSegment::resume(ident, file, saved_segment.totals()).await?;
-            if let Some((len, digest)) = saved_segment.staged {
-                segment.resume_inside_group(len, digest).await?;
-            }
-            self.segments.push(segment);
         }
 
-        self.segments.sort_by_key(StagedSegment::id);
         self.marks = progress.marks();
         self.drop_high_marks();
         Ok(())
+    }
+
+    async fn resume_segment(&mut self, saved: &SegmentProgress) -> Result<(), StageError> {
+        let id = saved.id();
+        let file = DiskFile::open(&self.dir.join(file_name(id))).await?;
+        if file.len()? < saved.totals().len {
+            return Ok(());
+        }
+
+        let mut segment = StagedSegment::resume(self.ident(id), file, saved.totals()).await?;
+        if let Some((len, digest)) = saved.staged {
+            segment.resume_inside_group(len, digest).await?;
+        }
+
+        // The previous segment is now known not to be the last.
+        if let Some(previous) = self.segments.last_mut()
+            && previous.close_if_trimmed().await
+        {
+            self.open_segments.remove(&previous.id());
+        }
+        self.segments.push(segment);
+        self.open_segments.insert(id);
+
+        self.close_all_but_last(1);
+        Ok(self.wait_for_room().await?)
     }
 }

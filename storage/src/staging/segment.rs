@@ -23,16 +23,18 @@
 //! drops staged bytes must therefore reset the scanner too. Otherwise the digest would vouch for
 //! bytes that the file lacks. The tests are `staging.rs` and `promotion.rs` in `tests/disk`.
 
+mod footer;
+
 use crate::disk::{self, DiskFile};
 use crate::error::{StageError, StorageError};
-use crate::format::list::{IndexPoint, Totals, encode_footer};
+use crate::format::list::{IndexPoint, Totals};
 use crate::format::segment::SegmentIdent;
 use crate::limits::{FIRST_EXTENT_BYTES, MAX_HOLES, MIN_BLOCK_BYTES, PAGE_BYTES};
 use crate::options::Options;
 use crate::scan::{FrameScanner, ScanEvent};
 use crate::staging::StageBuf;
 use crate::store::append::push_point;
-use crate::store::index::{footer_at, write_footer};
+use crate::store::index::footer_at;
 use crate::store::opening::pad;
 use crate::store::repair;
 use crate::store::scanning::scan_file;
@@ -46,12 +48,13 @@ use std::rc::Rc;
 #[derive(Debug)]
 pub(super) struct StagedSegment {
     ident: SegmentIdent,
-    pub(super) file: Rc<DiskFile>,
+    /// `None` once the segment is closed.
+    pub(super) file: Option<Rc<DiskFile>>,
     pub(super) scanner: FrameScanner,
     resume_point: Totals,
     index: Vec<IndexPoint>,
     /// Whether `index` covers the whole segment. The index is not saved with the progress, so a
-    /// resumed segment gets no footer, and the log rebuilds the index when a read needs it.
+    /// segment that is resumed midway gets no footer. The log rebuilds its index for a read.
     has_full_index: bool,
     /// The staged bytes of the last block, if that block is incomplete. O_DIRECT writes whole
     /// blocks, so the next write must repeat these bytes.
@@ -62,9 +65,7 @@ pub(super) struct StagedSegment {
     /// before a restart or a rewind.
     stale_to: u64,
     dirty: bool,
-    /// Whether [`Self::write_footer`] has run since the last change. The file has no spare space.
-    trimmed: bool,
-    /// Whether [`Self::complete`] has run since the last change. The file may have spare space.
+    /// Whether the segment was completed or closed since its last change.
     completed: bool,
     /// The sequence number of this segment's latest write, among all writes of the staging.
     pub(super) last_write: u64,
@@ -110,7 +111,7 @@ impl StagedSegment {
     pub(super) fn new(ident: SegmentIdent, file: Rc<DiskFile>) -> Self {
         Self {
             ident,
-            file,
+            file: Some(file),
             scanner: FrameScanner::new(ident),
             resume_point: Totals::empty(ident.id.base),
             index: Vec::new(),
@@ -119,7 +120,6 @@ impl StagedSegment {
             allocated: 0,
             stale_to: 0,
             dirty: false,
-            trimmed: false,
             completed: false,
             last_write: 0,
         }
@@ -132,7 +132,7 @@ impl StagedSegment {
         saved: Totals,
     ) -> Result<Self, StorageError> {
         let mut segment = Self::new(ident, file);
-        let len = segment.file.len()?;
+        let len = segment.file().len()?;
         segment.allocated = len;
         segment.stale_to = len;
 
@@ -159,7 +159,7 @@ impl StagedSegment {
         }
 
         let from = self.resume_point;
-        let scanned = scan_file(&self.file, self.ident, from, len, &mut |_| {}).await;
+        let scanned = scan_file(self.file(), self.ident, from, len, &mut |_| {}).await;
         let Ok((scanner, _)) = scanned else {
             return Ok(());
         };
@@ -174,12 +174,15 @@ impl StagedSegment {
 
     /// Loads `partial_block` from the file.
     async fn read_partial_block(&mut self) -> Result<(), StorageError> {
-        let block = self.file.block();
+        let block = self.file().block();
         let partial = self.len() % block;
 
         self.partial_block.clear();
         if partial > 0 {
-            let bytes = self.file.read(self.len() - partial, block as usize).await?;
+            let bytes = self
+                .file()
+                .read(self.len() - partial, block as usize)
+                .await?;
             self.partial_block = bytes[..bytes.len().min(partial as usize)].to_vec();
         }
         Ok(())
@@ -195,15 +198,23 @@ impl StagedSegment {
         }
 
         let edge = *self.scanner.edge();
-        self.allocated = repair::clear_from(&self.file, edge.len, self.file.len()?).await?;
+        self.allocated = repair::clear_from(self.file(), edge.len, self.file().len()?).await?;
         self.stale_to = self.allocated;
-        self.trimmed = false;
         self.completed = false;
 
         // A segment's length must be a multiple of the block. `clear_from` has zeroed the padding.
         self.resume_point = pad(edge, MIN_BLOCK_BYTES);
         self.scanner = FrameScanner::resume(self.ident, self.resume_point);
         self.read_partial_block().await
+    }
+
+    pub(super) const fn file(&self) -> &Rc<DiskFile> {
+        self.file.as_ref().expect("the segment is open")
+    }
+
+    /// Whether a write or a checkpoint holds the open file.
+    pub(super) fn is_in_use(&self) -> bool {
+        Rc::strong_count(self.file()) > 1
     }
 
     pub(super) const fn id(&self) -> SegmentId {
@@ -315,7 +326,6 @@ impl StagedSegment {
     fn rewind(&mut self) {
         self.scanner = FrameScanner::resume(self.ident, self.resume_point);
         self.stale_to = self.stale_to.max(self.allocated);
-        self.trimmed = false;
         self.completed = false;
 
         let len = self.resume_point.len;
@@ -325,7 +335,7 @@ impl StagedSegment {
         // On a disk with blocks above 512 bytes, the resume point may lie inside a block. The next
         // write would need the start of that block, which is no longer in memory. The segment is
         // then copied again from its beginning.
-        if !len.is_multiple_of(self.file.block()) {
+        if !len.is_multiple_of(self.file().block()) {
             self.resume_point = Totals::empty(self.ident.id.base);
             self.scanner = FrameScanner::new(self.ident);
             self.index.clear();
@@ -369,11 +379,11 @@ impl StagedSegment {
             .next_multiple_of(PAGE_BYTES);
 
         let mut reserved_end = preferred_end;
-        let mut result = self.file.allocate(preferred_end).await;
+        let mut result = self.file().allocate(preferred_end).await;
         if result.as_ref().is_err_and(StorageError::is_full) {
             // The whole step does not fit, but this write alone may.
             reserved_end = end.next_multiple_of(PAGE_BYTES);
-            result = self.file.allocate(reserved_end).await;
+            result = self.file().allocate(reserved_end).await;
         }
 
         match result {
@@ -389,7 +399,7 @@ impl StagedSegment {
 
     /// Whether the bytes can be written without merging them with the partial last block.
     pub(super) fn is_aligned(&self, at: u64, len: usize) -> bool {
-        let block = self.file.block();
+        let block = self.file().block();
         self.partial_block.is_empty()
             && at.is_multiple_of(block)
             && (len as u64).is_multiple_of(block)
@@ -403,10 +413,9 @@ impl StagedSegment {
 
         // The segment grows, so a footer that was already written is no longer valid.
         self.dirty = true;
-        self.trimmed = false;
         self.completed = false;
 
-        let file = self.file.clone();
+        let file = self.file().clone();
         if self.is_aligned(at, bytes.len()) {
             let mut buffer = bytes.buffer;
             buffer.trim_to_size(bytes.len);
@@ -430,99 +439,10 @@ impl StagedSegment {
     /// Makes the staged bytes durable. No write may be in flight, because the sync could miss it.
     pub(super) async fn sync(&mut self) -> Result<(), StorageError> {
         if self.dirty {
-            self.file.sync().await?;
+            self.file().sync().await?;
             self.dirty = false;
         }
         Ok(())
-    }
-
-    /// Finishes a segment that is not expected to grow. Writes the footer if the index is complete,
-    /// and truncates the file to release its spare space and stale bytes.
-    pub(super) async fn write_footer(&mut self) -> Result<(), StorageError> {
-        if self.trimmed || self.len() == 0 {
-            return Ok(());
-        }
-
-        if self.has_full_index {
-            write_footer(&self.file, self.ident.seed(), self.len(), &self.index).await?;
-        } else {
-            self.file.truncate(footer_at(self.len())).await?;
-        }
-
-        self.allocated = footer_at(self.len());
-        self.stale_to = 0;
-        self.trimmed = true;
-        Ok(())
-    }
-
-    /// Whether the file needs no further write before the log can use it as a sealed segment.
-    pub(super) const fn is_complete(&self) -> bool {
-        self.trimmed || self.completed
-    }
-
-    /// Writes the footer if the index is complete, and removes stale bytes behind it.
-    ///
-    /// This can run during the freeze. Unlike [`Self::write_footer`], it therefore leaves the sync
-    /// to the caller, and does not truncate the file merely to release space.
-    pub(super) async fn complete(&mut self) -> Result<(), StorageError> {
-        if self.is_complete() {
-            return Ok(());
-        }
-
-        let footer_start = footer_at(self.len());
-        let mut footer_end = footer_start;
-        let mut footer = None;
-        if self.has_full_index && self.len() > 0 {
-            let bytes = encode_footer(self.ident.seed(), self.len(), &self.index);
-            let buffer = disk::buffer_of(&bytes, PAGE_BYTES);
-            footer_end += buffer.len() as u64;
-            footer = Some(buffer);
-        }
-
-        // Stale bytes can hold intact frames, which a recovery without the list would take for part
-        // of the log. An earlier footer alone needs no truncation: the segment and its index have
-        // only grown since, so the earlier footer does not reach beyond the new footer.
-        if self.stale_to > footer_end {
-            self.file.truncate(footer_start).await?;
-            self.allocated = footer_start;
-            self.dirty = true;
-        }
-        self.stale_to = footer_end;
-
-        if let Some(bytes) = footer {
-            self.file.write(bytes, footer_start).await?;
-            self.allocated = self.allocated.max(footer_end);
-            self.dirty = true;
-        }
-        self.completed = true;
-        Ok(())
-    }
-
-    /// Completes the segment, and writes zeros behind its footer for a tail of `bytes`. The tail
-    /// then overwrites existing blocks, so its sync during the freeze needs no commit of the file
-    /// system. The zeros only save time, so they are left out if the disk is full.
-    pub(super) async fn zero_fill(
-        &mut self,
-        dir: &Path,
-        bytes: u64,
-        options: &Options,
-    ) -> Result<(), StageError> {
-        if self.trimmed || self.len() == 0 {
-            return Ok(());
-        }
-
-        // `complete` leaves `stale_to` at the end of the footer.
-        self.complete().await?;
-        let from = self.stale_to;
-        let bytes = bytes.next_multiple_of(PAGE_BYTES) + PAGE_BYTES;
-        let is_large = false;
-        match self.reserve(dir, from + bytes, is_large, options).await {
-            Err(StageError::Full { .. }) => return Ok(()),
-            reserved => reserved?,
-        }
-
-        self.dirty = true;
-        Ok(self.file.write(disk::buffer_of(&[0], bytes), from).await?)
     }
 
     /// Records that the staging's writes up to number `upto` are durable. A segment that was
@@ -541,13 +461,19 @@ impl StagedSegment {
 
     /// Keeps only the first `len` bytes, and scans them again to compute their digest. If `len` is
     /// not between two frames, the scan cannot resume there and the segment becomes empty.
-    pub(super) async fn cut(self, len: u64) -> Result<Self, StageError> {
+    pub(super) async fn cut(&mut self, len: u64) -> Result<(), StageError> {
         let mut resume_point = Totals::empty(self.ident.id.base);
         let from = resume_point;
-        let (scanner, _) = scan_file(&self.file, self.ident, from, len, &mut |_| {}).await?;
+        let (scanner, _) = scan_file(self.file(), self.ident, from, len, &mut |_| {}).await?;
         if scanner.between_frames() && scanner.fed() == len {
             resume_point = scanner.totals();
         }
-        Ok(Self::resume(self.ident, self.file, resume_point).await?)
+
+        let resumed = Self::resume(self.ident, self.file().clone(), resume_point).await?;
+        *self = Self {
+            dirty: self.dirty,
+            ..resumed
+        };
+        Ok(())
     }
 }

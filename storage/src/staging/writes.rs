@@ -23,9 +23,7 @@ impl Staging {
             // This write shares a block with the previous one and must not overtake it.
             self.wait_for_writes().await?;
         }
-        while self.pending.len() >= STAGE_DEPTH {
-            self.wait_oldest().await?;
-        }
+        self.wait_for_room().await?;
         let permit = match &self.gate {
             Some(gate) => Some(gate.acquire(bytes.len() as u64).await),
             None => None,
@@ -42,7 +40,17 @@ impl Staging {
         }));
 
         self.reap()?;
+
+        // A short tail may begin a new segment. The freeze must not wait for the old one to close.
+        self.close_all_but_last(if self.prepared.is_some() { 2 } else { 1 });
         self.poll_checkpoint()
+    }
+
+    pub(super) async fn wait_for_room(&mut self) -> Result<(), StorageError> {
+        while self.pending.len() >= STAGE_DEPTH {
+            self.wait_oldest().await?;
+        }
+        Ok(())
     }
 
     /// Collects finished writes without waiting. A slow copy seldom fills its queue, and a

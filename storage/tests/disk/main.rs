@@ -23,6 +23,7 @@ mod integrity;
 mod journal;
 mod large;
 mod log;
+mod long_copies;
 mod model;
 mod other_disks;
 mod power;

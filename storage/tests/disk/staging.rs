@@ -20,7 +20,7 @@ use std::time::Duration;
 
 pub(crate) const MOVE: MoveId = MoveId(40);
 
-fn mark() -> InstallMark {
+pub(crate) fn mark() -> InstallMark {
     InstallMark {
         move_id: MOVE,
         handoff_id: Some(HandoffId(41)),
