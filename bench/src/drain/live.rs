@@ -42,6 +42,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 const COUNTED_WITHIN: Duration = Duration::from_secs(30);
 /// The adaptive throttle promises this much of the speed.
 const SPEED_MIN: f64 = 0.5;
+/// What that should buy of the clients' p99, in a drain of 20 s or more.
+const P99_MAX: f64 = 0.5;
 /// The wait after the last move, over the time of copying.
 const WAIT_MAX: f64 = 0.5;
 
@@ -128,6 +130,14 @@ fn bars(adaptive: &[Drained], unlimited: &[Drained]) -> Vec<Bar> {
         speed("the drain", |drain| drain.whole_s),
         speed("its copying", |drain| drain.copying_s),
     ];
+
+    let p99s = |drains| each(drains, |drain: &Drained| drain.p99_beside_ms);
+    let shares = ratios(&p99s(adaptive), &p99s(unlimited));
+    bars.push(Bar::paired(
+        "clients' p99, adaptive / unlimited",
+        &shares,
+        Bound::AtMost(P99_MAX),
+    ));
 
     for (throttle, drains) in [("adaptive", adaptive), ("unlimited", unlimited)] {
         let waits = each(drains, |drain| drain.whole_s / drain.copying_s - 1.0);

@@ -6,6 +6,7 @@
 
 use crate::ControlCore;
 use futures::future::select;
+use narad_core::features::Feature;
 use narad_core::ids::NodeId;
 use narad_core::throttle::{
     AdaptiveCopyThrottle, CopyThrottleLimits, MovePattern, ProbeAnswer, THROTTLE_WINDOW_MS,
@@ -103,6 +104,7 @@ fn update(
     if invitations.is_some() {
         // This node has joined a probe, so the throttled part of its window must not count.
         windows.end(core, bulk);
+        windows.copying = true;
     } else if windows.left().is_zero() || windows.should_end_early(core, bulk, &machine) {
         let window = windows.end(core, bulk);
         machine.end_window(&window, MovePattern::of(&state, core.id()));
@@ -158,7 +160,7 @@ struct Windows {
     /// Bytes of moved partitions' old copies that were deleted before the current measurement
     /// window.
     removed_before: u64,
-    /// Whether any bytes were copied in the previous window.
+    /// Whether any bytes were copied in the previous window, or a probe has begun since.
     copying: bool,
 }
 
@@ -197,7 +199,7 @@ impl Windows {
     }
 
     /// Whether the window ends early, because client requests have begun to compete with the
-    /// copies.
+    /// copies, or because it belongs to a probe.
     fn should_end_early(
         &self,
         core: &ControlCore,
@@ -205,6 +207,12 @@ impl Windows {
         machine: &AdaptiveCopyThrottle,
     ) -> bool {
         let copied_bytes = self.copied_bytes(copied(core, bulk));
+        let elapsed_ms = self.began.elapsed().as_millis() as u64;
+        if machine.should_end_probe_window(elapsed_ms, copied_bytes) {
+            // An older peer measures for a whole second, and would find too low a peak.
+            return core.state().all_members_support(Feature::ShortProbes);
+        }
+
         copied_bytes > 0 && {
             let calls = core.ctx.pace.foreground.calls_since(&self.calls_before);
             machine.should_end_window_early(calls, copied_bytes)

@@ -58,11 +58,16 @@ pub enum Feature {
     LentVotes,
     /// Owners report the rates of their partitions, and new partitions are spread by topic.
     LoadSpreading,
+    /// A probe of the copy rate ends early if it hurts clients.
+    ShortProbes,
+    /// Several nodes begin or cancel their drains in one step:
+    /// [`crate::meta::Command::SetDrainingTogether`].
+    JointDrains,
 }
 
 impl Feature {
     /// Every feature, with the name that operators see and the first version that supports it.
-    const ALL: [(Self, &str, [u32; 3]); 21] = [
+    const ALL: [(Self, &str, [u32; 3]); 23] = [
         (Self::AckedRanges, "acked_ranges", [0, 2, 0]),
         (Self::StoredTimes, "stored_times", [0, 2, 0]),
         (Self::PlacementByRoom, "placement_by_room", [0, 2, 0]),
@@ -88,6 +93,8 @@ impl Feature {
         (Self::SalvagePoints, "salvage_points", [0, 18, 0]),
         (Self::LentVotes, "lent_votes", [0, 18, 0]),
         (Self::LoadSpreading, "load_spreading", [0, 19, 0]),
+        (Self::ShortProbes, "short_probes", [0, 19, 0]),
+        (Self::JointDrains, "joint_drains", [0, 19, 0]),
     ];
 
     /// The features that a version does not support, with their names.

@@ -133,6 +133,13 @@ impl AdaptiveCopyThrottle {
             && copied_bytes > 0
     }
 
+    /// Whether a window with this length and these bytes so far is over, because a probe runs.
+    pub const fn should_end_probe_window(&self, elapsed_ms: u64, copied_bytes: u64) -> bool {
+        self.probe.is_some()
+            && elapsed_ms >= probe::SHORT_WINDOW_MS
+            && copied_bytes >= probe::SHORT_WINDOW_BYTES
+    }
+
     /// Takes the operator's setting, which applies at once.
     pub fn set(&mut self, setting: ThrottleSetting) {
         self.setting = setting;
@@ -167,7 +174,9 @@ impl AdaptiveCopyThrottle {
     pub fn end_window(&mut self, window: &ThrottleWindowStats, moves: MovePattern) {
         let has_yielded = self.limits().yields_to_clients;
         self.moves = moves;
-        self.probe_budget.earn();
+        if self.probe.is_none() {
+            self.probe_budget.earn();
+        }
         self.note_clients(window);
 
         if window.copied_bytes == 0 {
@@ -205,8 +214,8 @@ impl AdaptiveCopyThrottle {
 
     /// Answers a peer that has begun a probe: whether this node has lifted its limits too.
     pub fn join_probe(&mut self, moves: MovePattern) -> bool {
-        if let Some(probe) = &self.probe {
-            return probe.has_just_begun();
+        if let Some(probe) = &mut self.probe {
+            return probe.admit_peer();
         }
 
         let is_affordable = !self.is_protecting() || self.probe_budget.has_one();
@@ -382,8 +391,9 @@ impl AdaptiveCopyThrottle {
     }
 
     fn step_probe(&mut self, window: &ThrottleWindowStats, has_widened: bool) {
+        let clients = self.is_protecting().then_some(&self.latency);
         if let Some(probe) = &mut self.probe
-            && !probe.step(window, &self.moves, has_widened)
+            && !probe.step(window, &self.moves, has_widened, clients)
         {
             self.end_probe();
         }

@@ -8,6 +8,8 @@ const BASELINE_WINDOWS: usize = 16;
 const RECENT_WINDOWS: usize = 3;
 /// Copies slow down when the p99 reaches this percentage of the baseline.
 const HIGH_PERCENT: u64 = 130;
+/// A p99 of this percentage of the baseline has jumped: requests queue behind the copies.
+const JUMP_PERCENT: u64 = 400;
 /// Copies speed up when the p99 stays below this percentage of the baseline.
 const CALM_PERCENT: u64 = 115;
 /// Calm windows in a row before an increase. One window's p99 rests on its slowest call or two, and
@@ -46,6 +48,10 @@ impl ClientLatency {
 
     pub(super) fn is_calm(&self, p99_us: u64) -> bool {
         self.percent_of_baseline(p99_us) < CALM_PERCENT
+    }
+
+    pub(super) fn has_jumped(&self, p99_us: u64) -> bool {
+        self.percent_of_baseline(p99_us) >= JUMP_PERCENT
     }
 
     fn percent_of_baseline(&self, p99_us: u64) -> u64 {

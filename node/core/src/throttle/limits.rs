@@ -55,7 +55,8 @@ pub enum ThrottleSetting {
 /// A node's measurements over one window.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ThrottleWindowStats {
-    /// The window's length: [`THROTTLE_WINDOW_MS`], more if the node was late, or less after
+    /// The window's length: [`THROTTLE_WINDOW_MS`], more if the node was late, or less in a probe
+    /// and after
     /// [`AdaptiveCopyThrottle::should_end_window_early`](super::AdaptiveCopyThrottle::should_end_window_early).
     pub elapsed_ms: u64,
     /// Client calls completed in the measurement window.

@@ -31,6 +31,7 @@ pub(super) struct PeakCopyRate {
     low_result: Option<Measurement>,
     is_confirmed: bool,
     had_absent_peer: bool,
+    has_probe_hurt_clients: bool,
     windows_since_probe: u32,
     recent_bytes_per_s: Recent<RAISING_WINDOWS>,
 }
@@ -42,6 +43,7 @@ impl Default for PeakCopyRate {
             low_result: None,
             is_confirmed: false,
             had_absent_peer: false,
+            has_probe_hurt_clients: false,
             windows_since_probe: ROUTINE_PROBE_WINDOWS,
             recent_bytes_per_s: Recent::default(),
         }
@@ -84,6 +86,7 @@ impl PeakCopyRate {
     pub(super) fn record(&mut self, outcome: ProbeOutcome) {
         self.windows_since_probe = 0;
         self.had_absent_peer = outcome.has_absent_peer;
+        self.has_probe_hurt_clients = outcome.has_hurt_clients;
 
         let Some(result) = outcome.measurement else {
             return;
@@ -121,6 +124,11 @@ impl PeakCopyRate {
         let Some(peak) = estimate.filter(|peak| peak.load.has_peers_of(load)) else {
             return Some(ProbeNeed::Essential);
         };
+
+        // The estimate errs on the high side meanwhile, so waiting costs the copies nothing.
+        if self.has_probe_hurt_clients && !may_repeat {
+            return None;
+        }
 
         let has_grown = peak.load.growth_percent(load) >= GROWN_PERCENT;
         let is_doubted = has_grown || is_out_of_reach || (may_repeat && !self.is_confirmed);

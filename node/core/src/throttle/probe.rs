@@ -1,5 +1,8 @@
 //! A probe: about a second in which copies run unthrottled at both ends, to measure their peak.
 //!
+//! A few such seconds would set the clients' p99 of a whole drain. So a probe has short windows,
+//! and once the latency has jumped, it ends as soon as the rate has stopped rising.
+//!
 //! A node that begins or joins a probe invites the peers of its moves. So the probe spreads to all
 //! nodes that copy with each other, and each learns which of its own peers take part. The result
 //! counts only for the moves with those peers.
@@ -7,7 +10,8 @@
 //! Invariants: a node with clients pays for every probe from its own budget, so no peer can keep
 //! its limits lifted.
 
-use super::limits::ThrottleWindowStats;
+use super::latency::ClientLatency;
+use super::limits::{DISK_REQUEST_MAX_BYTES, THROTTLE_WINDOW_MS, ThrottleWindowStats};
 use super::pattern::{CopyLoad, MovePattern};
 use crate::ids::NodeId;
 use alloc::collections::BTreeSet;
@@ -15,11 +19,16 @@ use alloc::vec::Vec;
 
 /// The first window of a probe begins before the peers have lifted their limits.
 const PROBE_MIN_WINDOWS: u32 = 2;
+/// The length of a probe that does clients little harm.
+const PROBE_MS: u64 = 2 * THROTTLE_WINDOW_MS;
 /// Enough for the disk queue to grow to its bound.
-const PROBE_MAX_WINDOWS: u32 = 5;
+const PROBE_MAX_MS: u64 = 5 * THROTTLE_WINDOW_MS;
+/// A window of a probe may end after this time, if it has enough bytes to tell a rate.
+pub(super) const SHORT_WINDOW_MS: u64 = 100;
+pub(super) const SHORT_WINDOW_BYTES: u64 = 4 * DISK_REQUEST_MAX_BYTES;
 /// A probe goes on while a window exceeds this percentage of those before. The peer's disk queue is
 /// probably still growing then.
-const RISING_PERCENT: u64 = 125;
+const RISING_PERCENT: u64 = 115;
 /// Windows that earn one probe. Probes hurt clients, and this keeps them out of the p99 of a long
 /// drain.
 pub(super) const WINDOWS_PER_PROBE: u32 = 240;
@@ -89,6 +98,7 @@ pub(super) struct ProbeOutcome {
     pub(super) measurement: Option<Measurement>,
     pub(super) has_absent_peer: bool,
     pub(super) worst_p99_us: u64,
+    pub(super) has_hurt_clients: bool,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -100,6 +110,10 @@ pub(super) struct Probe {
     participants: BTreeSet<NodeId>,
     has_invited: bool,
     windows: u32,
+    /// The windows that have ended since a peer last lifted its limits.
+    joint_windows: u32,
+    elapsed_ms: u64,
+    has_hurt_clients: bool,
     range_bytes: u64,
     worst_p99_us: u64,
 }
@@ -112,9 +126,13 @@ impl Probe {
         }
     }
 
-    /// Whether the limits stay lifted for a whole window from now.
-    pub(super) const fn has_just_begun(&self) -> bool {
-        self.windows == 0
+    /// Lets a peer's probe share this one, if the limits can stay lifted for long enough.
+    pub(super) const fn admit_peer(&mut self) -> bool {
+        let has_just_begun = self.elapsed_ms < THROTTLE_WINDOW_MS;
+        if has_just_begun {
+            self.joint_windows = 0;
+        }
+        has_just_begun
     }
 
     pub(super) fn take_invitations(&mut self) -> Option<Vec<NodeId>> {
@@ -129,28 +147,38 @@ impl Probe {
 
     pub(super) fn add_participant(&mut self, peer: NodeId) {
         self.participants.insert(peer);
+        self.joint_windows = 0;
+    }
+
+    fn has_absent_peer(&self) -> bool {
+        let mut peers = self.first_moves.peers();
+        peers.any(|peer| !self.participants.contains(peer))
     }
 
     /// Takes a window, and returns whether the probe goes on. The best window counts. Socket
     /// buffers can raise it, but only up to the speed of this node's own disk, and the slower end
-    /// still measures the move's real speed.
+    /// still measures the move's real speed. `clients` is `None` if there are none to protect.
     pub(super) fn step(
         &mut self,
         window: &ThrottleWindowStats,
         moves: &MovePattern,
         has_widened: bool,
+        clients: Option<&ClientLatency>,
     ) -> bool {
         if moves.is_empty() {
             return false;
         }
 
         self.windows += 1;
+        self.joint_windows += 1;
+        self.elapsed_ms = self.elapsed_ms.saturating_add(window.elapsed_ms);
         self.range_bytes = self.range_bytes.max(window.longest_range_bytes);
         self.worst_p99_us = match window.samples {
             // The calls may all be stalled.
             0 => u64::MAX,
             _ => self.worst_p99_us.max(window.p99_us),
         };
+        self.has_hurt_clients |= clients.is_some_and(|usual| usual.has_jumped(self.worst_p99_us));
 
         let bytes_per_s = window.settled_bytes_per_s();
         let is_rising = bytes_per_s / RISING_PERCENT > self.best_bytes_per_s / 100;
@@ -159,8 +187,15 @@ impl Probe {
             self.best_moves = moves.clone();
         }
 
-        let may_gain = is_rising || has_widened;
-        self.windows < PROBE_MIN_WINDOWS || (may_gain && self.windows < PROBE_MAX_WINDOWS)
+        if self.windows < PROBE_MIN_WINDOWS {
+            return true;
+        }
+        if is_rising || has_widened {
+            return self.elapsed_ms < PROBE_MAX_MS;
+        }
+
+        let is_measured = self.joint_windows >= PROBE_MIN_WINDOWS && !self.has_absent_peer();
+        self.elapsed_ms < PROBE_MS && !(is_measured && self.has_hurt_clients)
     }
 
     pub(super) fn outcome(self) -> ProbeOutcome {
@@ -171,7 +206,8 @@ impl Probe {
         let bytes_per_s = self.best_bytes_per_s;
         ProbeOutcome {
             measurement: (!load.is_empty()).then_some(Measurement { bytes_per_s, load }),
-            has_absent_peer: !self.first_moves.peers().all(takes_part),
+            has_absent_peer: self.has_absent_peer(),
+            has_hurt_clients: self.has_hurt_clients,
             worst_p99_us: self.worst_p99_us,
         }
     }

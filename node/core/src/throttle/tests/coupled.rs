@@ -176,3 +176,20 @@ fn no_peer_can_keep_the_limits_lifted() {
     let hour = cluster.run_with(HOUR, invite);
     assert!(hour.lifted_steps * 100 < hour.steps, "{hour:?}");
 }
+
+#[test]
+fn a_short_drain_beside_suffering_clients_has_one_short_probe() {
+    let mut cluster = alike(4);
+    for target in [1, 2, 3, 1] {
+        cluster.begin(0, target);
+    }
+
+    // The targets' parts of the source change as moves end and begin.
+    let mut steps = 0;
+    let drain = cluster.run_with(20, |cluster| {
+        steps += 1;
+        cluster.moves[3].ends[1] = 1 + steps / 50 % 3;
+    });
+    assert_at_floor(&drain);
+    assert!((1..=4).contains(&drain.lifted_steps), "{drain:?}");
+}

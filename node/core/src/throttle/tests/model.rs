@@ -122,7 +122,8 @@ impl Node {
 
     fn is_window_over(&self) -> bool {
         let window = &self.window;
-        let is_early = (self.throttle).should_end_window_early(window.samples, window.copied_bytes);
+        let is_early = (self.throttle).should_end_window_early(window.samples, window.copied_bytes)
+            || (self.throttle).should_end_probe_window(window.elapsed_ms, window.copied_bytes);
         window.elapsed_ms >= THROTTLE_WINDOW_MS || (is_early && self.release != Release::Older)
     }
 
