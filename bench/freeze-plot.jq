@@ -6,7 +6,7 @@ def shown: if . < 20 then tenths else round end;
 
 def measured($is_steered): [
   .figures.points[]
-  | select(.bandwidth_bytes_per_s > 0 and .sibling == $is_steered and .target != "leader")
+  | select(.bandwidth_bytes_per_s > 0 and .sibling == $is_steered and .target != "leader" and (.segments // 0) == 0)
   | {
       ratio: .wanted_ratio,
       ms: (.moves.freeze_us.p50 / 1000),

@@ -250,6 +250,10 @@ interface Node {
   # The moves that would even out the nodes' load; it starts none. Start the plan's steps with moveTo, and ask again with
   # hasBegun until there are no more. Without hasBegun, a plan that would gain little is empty. Refused during a pause, and
   # while a member is dead or draining. Unsupported until every member is of 0.19.0.
+  decommissionNodes @54 (nodes :List(Text), cancel :Bool = false, dryRun :Bool = false)
+      -> (steps :List(PlanStep), notes :List(Text), error :Common.Error, blocked :List(Text),
+          later :List(PlanStep), totalSteps :UInt64, totalBytes :UInt64);
+  # As decommission, for all of the nodes or none. Unsupported for several until every member is of 0.19.0.
 }
 
 enum CancelOutcome {

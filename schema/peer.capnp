@@ -133,6 +133,15 @@ struct Heartbeat {
   diskHung @12 :Bool;          # its disk ends no writes
   suspects @13 :List(Suspect); # the members that it routes around; only shown, never acted on
   recordsPerHour @14 :List(UInt64);  # of the first partitions of partitionBytes; the others are idle
+  stuckMoves @15 :List(StuckMove);   # the moves into it that get no further; bounded
+}
+
+struct StuckMove {
+  moveId @0 :UInt64;
+  reason @1 :Text;             # a label of narad_stuck_moves; a move with an unknown one is ignored
+  stagedBytes @2 :UInt64;
+  hasMetDamage @3 :Bool;       # on the source's disk, known or suspected
+  error @4 :Text;              # for people
 }
 
 struct Suspect {

@@ -10,6 +10,7 @@ mod jobs;
 mod outcome;
 mod partition;
 mod point;
+mod segments;
 
 pub use outcome::Outcome;
 pub use point::Point;
@@ -113,6 +114,9 @@ pub struct FreezeArgs {
         value_name = "SIZE,…"
     )]
     pub sizes: Vec<u64>,
+    /// Segments of further partitions, which are moved in turns at W/B 0.5, on loopback
+    #[arg(long, default_value = "16,2000", value_delimiter = ',', num_args = 0.., value_name = "N,…", conflicts_with_all = ["server", "rtt"], value_parser = clap::value_parser!(u32).range(1..=60_000))]
+    pub segments: Vec<u32>,
     /// Leases of a further partition, which is moved in turns with one that has no jobs
     #[arg(long, default_value_t = 1_000, value_name = "N", value_parser = clap::value_parser!(u32).range(..=64_000))]
     pub leases: u32,
@@ -193,13 +197,14 @@ pub async fn run(args: &FreezeArgs, stop: &Stop) -> Result<Outcome, RigError> {
     let _mounted = MemoryDisk::replace(&mut disk, args.in_memory, args.room_bytes())?;
     let machine = Machine::of(&disk);
 
-    let cluster = ClusterArgs {
+    let place = ClusterArgs {
         narad: args.narad.clone(),
         dir: disk,
         server: args.server.clone(),
         keep: args.keep,
     };
-    let cluster = Measured::start_on(link, &cluster, count, &[]).await?;
+    let by_segments = segments::measure(args, &place, &lines, stop).await?;
+    let cluster = Measured::start_on(link, &place, count, &[]).await?;
     let mover = Mover::new(cluster.servers(), stop).await?;
 
     // The bare steps are those of this machine's disk and loopback: of no meaning beside nodes
@@ -221,6 +226,7 @@ pub async fn run(args: &FreezeArgs, stop: &Stop) -> Result<Outcome, RigError> {
             .cmp(&(b.throttled, b.sibling, b.size))
             .then(a.ratio.total_cmp(&b.ratio))
     });
+    points.extend(by_segments);
     Ok(Outcome::new(args, link, machine, points, jobs))
 }
 

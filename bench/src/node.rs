@@ -70,7 +70,8 @@ impl Cluster {
         Ok(cluster)
     }
 
-    fn start_from(&mut self, first: usize) -> Result<(), RigError> {
+    /// Starts the nodes from this index on, and waits until they are ready.
+    pub(crate) fn start_from(&mut self, first: usize) -> Result<(), RigError> {
         let nodes = &mut self.launched.nodes[first..];
         for node in &mut *nodes {
             node.has_own_group = true;
@@ -95,6 +96,17 @@ impl Cluster {
         node.signal(Signal::SIGTERM);
         node.try_wait_end().map_err(RigError::Node)?;
         node.try_start().map_err(RigError::Node)
+    }
+
+    /// Stops all nodes in order, and returns their data directories.
+    pub(crate) fn stop_all(&mut self) -> Result<Vec<std::path::PathBuf>, RigError> {
+        let mut dirs = Vec::new();
+        for node in &mut self.launched.nodes {
+            node.signal(Signal::SIGTERM);
+            node.try_wait_end().map_err(RigError::Node)?;
+            dirs.push(node.dir.clone());
+        }
+        Ok(dirs)
     }
 
     /// Ends a node at once, if it still runs.

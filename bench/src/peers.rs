@@ -265,6 +265,7 @@ async fn moves(cluster: &ClusterArgs, stop: &Stop) -> Result<Vec<[String; 2]>, R
         link: crate::link::LinkArgs::default(),
         leases: 0,
         waiting: 0,
+        segments: Vec::new(),
         narad: cluster.narad.clone(),
         dir: cluster.dir.clone(),
         nodes: 3,

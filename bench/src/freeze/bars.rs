@@ -38,7 +38,10 @@ pub(super) fn of(points: &[Point]) -> Vec<Bar> {
         }
     }
 
-    let ratios: Vec<&Point> = points.iter().filter(|p| p.throttled).collect();
+    let ratios: Vec<&Point> = points
+        .iter()
+        .filter(|p| p.throttled && p.segments == 0)
+        .collect();
     let at_rest = ratios.iter().find(|p| p.ratio == 0.0);
     if let Some(at_rest) = at_rest {
         let wanted = |p: &&&Point| p.ratio == 0.5 || p.ratio == 0.9 || p.ratio >= 1.0;
@@ -74,6 +77,7 @@ pub(super) fn of(points: &[Point]) -> Vec<Bar> {
         bars.push(tails(&converging));
     }
 
+    bars.extend(over_segments(points));
     bars.extend(failures(points));
     bars
 }
@@ -179,6 +183,34 @@ fn over_size(small: &Point, large: &Point) -> Bar {
         mib(small.size)
     );
     Bar::paired(name, &ratios, Bound::AtMost(1.2))
+}
+
+/// Compares each partition with many segments to the first of those points.
+fn over_segments(points: &[Point]) -> Vec<Bar> {
+    let mut points = points.iter().filter(|point| point.segments > 0);
+    let Some(few) = points.next() else {
+        return Vec::new();
+    };
+
+    let mut bars = Vec::new();
+    for many in points {
+        let name = format!(
+            "freeze with {} segments / with {}",
+            many.segments, few.segments
+        );
+        bars.push(Bar::paired(
+            name,
+            &freezes_over(few, many),
+            Bound::AtMost(2.5),
+        ));
+
+        // A move reports itself as not converged if it froze with more than that bound.
+        let name = format!("tails over lag_bound_max_bytes, {} segments", many.segments);
+        bars.push(count(&name, std::slice::from_ref(many), |point| {
+            point.flipped().filter(|moved| !moved.converged).count() as u64
+        }));
+    }
+    bars
 }
 
 /// Freeze over the freeze at rest in the same round and the time that the tail needs at B.

@@ -126,6 +126,7 @@ impl Outcome {
     fn ratios(&self) -> impl Iterator<Item = &Point> {
         self.points
             .iter()
+            .filter(|point| point.segments == 0)
             .filter(|point| point.throttled && !point.sibling && point.route != Route::Leader)
     }
 

@@ -64,13 +64,23 @@ impl<'a> Partition<'a> {
         ratio: f64,
         bandwidth: u64,
     ) -> Self {
+        Self::of_point(mover, lines, topic, Point::new(size, ratio, bandwidth))
+    }
+
+    /// Adds its moves to `point`. If that has segments, the topic exists already.
+    pub(super) fn of_point(
+        mover: &'a Mover,
+        lines: &'a Lines,
+        topic: String,
+        point: Point,
+    ) -> Self {
         Self {
             mover,
             lines,
             topic,
             filled: None,
             lives: 0,
-            point: Point::new(size, ratio, bandwidth),
+            point,
         }
     }
 
@@ -223,10 +233,14 @@ impl<'a> Partition<'a> {
     async fn fill(&mut self) -> Result<Rc<Load>, RigError> {
         let settings = TopicSettingsView::default();
         let servers = &self.mover.servers;
-        let created = servers
-            .next()
-            .create_topic(&self.topic, self.partitions(), None, &settings);
-        call("creating the topic", created.await)?;
+        if self.point.segments == 0 {
+            let created =
+                servers
+                    .next()
+                    .create_topic(&self.topic, self.partitions(), None, &settings);
+            call("creating the topic", created.await)?;
+        }
+        let earlier_bytes = self.mover.log_bytes(&self.topic).await?;
         let (owner, _) = self.mover.owner(&self.topic).await?;
         self.prefer(&owner);
 
@@ -254,7 +268,11 @@ impl<'a> Partition<'a> {
         }
 
         let bytes = load.acked_bytes.get();
-        let log_bytes = self.mover.log_bytes(&self.topic).await?;
+        let log_bytes = self
+            .mover
+            .log_bytes(&self.topic)
+            .await?
+            .saturating_sub(earlier_bytes);
         self.filled = Some(Filled {
             load: load.clone(),
             bytes,
@@ -266,7 +284,11 @@ impl<'a> Partition<'a> {
     /// Waits until every acknowledged record is in the partition: those that another node took come
     /// through its ingress WAL.
     async fn settled(&self, load: &Load) -> Result<(), RigError> {
-        let acked = load.ledger.borrow().progress().0;
+        let earlier_records = match self.point.segments {
+            0 => 0,
+            segments => 1 + u64::from(segments),
+        };
+        let acked = earlier_records + load.ledger.borrow().progress().0;
         let began = Instant::now();
         loop {
             let (_, hwm) = self.mover.owner(&self.topic).await?;

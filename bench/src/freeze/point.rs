@@ -25,6 +25,8 @@ pub struct Point {
     pub throttled: bool,
     /// The topic has a second partition, elsewhere, and the writer names none.
     pub sibling: bool,
+    /// The tiny segments with which the partition begins; 0 if it begins empty.
+    pub segments: u32,
     /// Where its moves go.
     pub(crate) route: Route,
     /// The moves, as their targets told.
@@ -52,6 +54,7 @@ impl Point {
             bandwidth,
             throttled: bandwidth > 0,
             sibling: false,
+            segments: 0,
             route: Route::Next,
             moves: Vec::new(),
             bare_us: Vec::new(),
@@ -65,6 +68,10 @@ impl Point {
 
     /// Its W/B, for people.
     pub(crate) fn label(&self) -> String {
+        if self.segments > 0 {
+            return format!("{}, {} segments", self.ratio, self.segments);
+        }
+
         let remark = match (self.sibling, self.route) {
             (true, _) => " steered",
             (false, Route::Leader) => " to the leader",
@@ -125,6 +132,7 @@ impl Point {
         json!({
             "size_bytes": self.size,
             "wanted_ratio": self.ratio,
+            "segments": self.segments,
             "sibling": self.sibling,
             "target": self.route,
             "reached_ratio": self.reached(),

@@ -206,6 +206,8 @@ pub struct NodeContext {
     pub watches: crate::watches::OwnerWatches,
     /// The partitions whose staged records wait to be salvaged.
     pub rescues: crate::rescues::PendingRescues,
+    /// The moves into this node that get no further.
+    pub stuck_moves: crate::stuck_moves::StuckInboundMoves,
     /// The peers that this node routes around.
     pub suspects: crate::suspects::SuspectList,
     /// The wall clock for retention, checked for jumps.

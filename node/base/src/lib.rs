@@ -36,6 +36,7 @@ pub mod pace;
 pub mod process;
 pub mod rescues;
 pub mod security;
+pub mod stuck_moves;
 pub mod suspects;
 pub mod task;
 pub mod watches;

@@ -77,6 +77,8 @@ pub struct NodeHeartbeat {
     pub disk_warning: Option<String>,
     /// Whether the sender's disk hangs.
     pub is_disk_hung: bool,
+    /// The moves into the sender that get no further.
+    pub stuck_moves: Vec<narad_core::moves::target::StuckMoveReport>,
     /// The peers that the sender routes around. The leader only shows them.
     pub suspects: Vec<narad_wire::view::Unreached>,
     /// Owned partitions that cannot be opened, written or read.
@@ -204,8 +206,8 @@ pub enum ControlPlaneRequest {
     },
     /// Show the moves that the planner would start now, and what blocks others.
     Plan {
-        /// Plan the moves as if this node were being decommissioned.
-        draining: Option<NodeId>,
+        /// Plan the moves as if these nodes were being decommissioned.
+        draining: Vec<NodeId>,
         /// The response channel.
         answer: ReplySender<Result<narad_wire::client::PlanView, WireFault>>,
     },

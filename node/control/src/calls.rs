@@ -10,10 +10,12 @@ use narad_base::faults::{self, check_size_limit, parse_node_id};
 use narad_base::messages::{ControlPlaneRequest, JoinRequest, NodeHeartbeat, PeerIdentity};
 use narad_base::methods;
 use narad_base::methods::RpcResult;
+use narad_base::stuck_moves;
 use narad_base::task;
 use narad_core::access::{Operation, Principal};
 use narad_core::ids::{ClusterId, NodeId, NodeIncarnation, RaftIndex, RaftTerm, RecoveryId};
 use narad_core::meta::{Command, MetadataProvenance, ProvenanceMismatch, RaftLogPosition};
+use narad_core::moves::target::{StuckMoveReport, StuckReason};
 use narad_schema::client_capnp::node;
 use narad_schema::peer_capnp::peer;
 use narad_wire::convert::{read_partition_key, write_node};
@@ -415,6 +417,7 @@ fn read_beat(params: &peer::HeartbeatParams) -> Result<NodeHeartbeat, WireFault>
         failed_partitions: beat.get_failed_partitions(),
         is_disk_hung: beat.get_disk_hung(),
         suspects: read_suspects(beat)?,
+        stuck_moves: read_stuck_moves(beat)?,
         disk_free_bytes: beat.get_disk_free_bytes(),
         disk_used_bytes: beat.get_disk_used_bytes(),
         partition_bytes,
@@ -437,6 +440,31 @@ fn read_suspects(
             })
         });
     views.collect()
+}
+
+fn read_stuck_moves(
+    beat: narad_schema::peer_capnp::heartbeat::Reader<'_>,
+) -> Result<Vec<StuckMoveReport>, WireFault> {
+    let mut reports = Vec::new();
+
+    for stuck in beat
+        .get_stuck_moves()?
+        .iter()
+        .take(stuck_moves::REPORTED_MAX)
+    {
+        let label = stuck.get_reason()?;
+        let mut reasons = StuckReason::ALL.into_iter();
+        if let Some(reason) = reasons.find(|reason| label == reason.label()) {
+            reports.push(StuckMoveReport {
+                move_id: narad_core::ids::MoveId(stuck.get_move_id()),
+                reason,
+                staged_bytes: stuck.get_staged_bytes(),
+                has_met_damage: stuck.get_has_met_damage(),
+                error: stuck_moves::shorten_error(stuck.get_error()?.to_str()?),
+            });
+        }
+    }
+    Ok(reports)
 }
 
 fn cluster(id: u64) -> Option<ClusterId> {

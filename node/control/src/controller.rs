@@ -160,6 +160,7 @@ async fn pass(core: &Rc<ControlCore>) -> Option<(Rc<RebalancePlan>, Option<Pendi
 
     core.reconcile_raft_membership(&state).await;
 
+    core.watch_stuck_moves(&state);
     let started_at = Instant::now();
     let plan = Rc::new(core.plan_aside(state.clone()).await);
     core.beats
@@ -290,14 +291,14 @@ impl ControlCore {
         found.unwrap_or_else(|| Rc::new(self.plan_rebalance(state)))
     }
 
-    /// The complete plan of partition moves that draining `node` would cause.
+    /// The complete plan of partition moves that draining `nodes` would cause.
     pub(super) fn preview_drain(
         &self,
         state: &MetaState,
-        node: &narad_core::ids::NodeId,
+        nodes: &[narad_core::ids::NodeId],
     ) -> RebalancePlan {
         let known = self.disk_usage();
-        planner::preview_drain(state, node, Some(known.as_reported_usage()))
+        planner::preview_drain(state, nodes, Some(known.as_reported_usage()))
     }
 
     /// Updates the disk figures from a command, before the controller pass that it triggers: a move

@@ -305,6 +305,7 @@ fn build_heartbeat(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) -> N
         disk_used_bytes: space.used_bytes,
         is_disk_hung: core.ctx.disk_watch.is_hung(),
         suspects: core.ctx.suspects.views(),
+        stuck_moves: core.ctx.stuck_moves.reports(),
         partition_bytes,
         disk_warning: core.ctx.disk_warning.clone(),
         failed_partitions: failed_partition_count(summaries),

@@ -1,28 +1,25 @@
-//! The leader's side of heartbeats: failure detection (decided in the core crate) and each node's
-//! latest report.
+//! What the leader keeps of each node's latest heartbeat.
 //!
-//! Invariants: a heartbeat counts only when a quorum round that began after its arrival has
-//! confirmed this leader; reports from an earlier term, or from a node's earlier process, are
-//! discarded.
+//! Invariants: reports from an earlier term, or from a node's earlier process, are discarded.
 
 use crate::ControlCore;
 use narad_base::clock::mono_ms;
-use narad_base::config::ClusterTimings;
 use narad_base::limits;
-use narad_base::messages::{HeartbeatResponse, NodeHeartbeat, ProposeError};
+use narad_base::messages::NodeHeartbeat;
 use narad_core::ids::{MonoMs, NodeId, NodeIncarnation, PartitionKey, RaftIndex};
-use narad_core::liveness::{
-    FailureDetectorMachine, ForcedPromotionRefusal, HeartbeatId, LeadershipCheckId, LivenessEffect,
-    LivenessInput, ProposalResult,
-};
 use narad_core::load::{Load, ReportedRates};
-use narad_core::meta::{Command, MetaState};
-use narad_core::planner::{DiskCondition, RebalancePlan, RemainingDataReport, ReportedDiskUsage};
-use narad_wire::runtime::cold;
+use narad_core::meta::MetaState;
+use narad_core::moves::target::{StuckMoveReport, StuckReason};
+use narad_core::planner::{
+    DiskCondition, HeardFromNode, RebalancePlan, RemainingDataReport, ReportedDiskUsage,
+    StuckMoveWatch, StuckMoves,
+};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
-use tokio::sync::oneshot;
+
+/// A heartbeat is fresh for this many intervals, which allows for a lost and a late one.
+const FRESH_HEARTBEATS: u64 = 3;
 
 /// The status that a node reported in its latest heartbeat.
 #[derive(Clone, Debug)]
@@ -38,6 +35,7 @@ pub(super) struct NodeReport {
     disk_condition: DiskCondition,
     pub(super) suspects: Vec<narad_wire::view::Unreached>,
     pub(super) failed_partitions: u32,
+    stuck_moves: Vec<StuckMoveReport>,
     /// The load of all its partitions, if the heartbeat had room for them.
     load: Option<Load>,
 }
@@ -53,6 +51,8 @@ pub(super) struct HeartbeatReports {
     /// A version of the metadata that has every partition in `sizes`.
     sized_in: MetaState,
     no_room: NoRoom,
+    stuck_watch: StuckMoveWatch,
+    stuck: Arc<StuckMoves>,
     /// For each leaving node, the metadata index at which this leader first saw it leaving.
     leaving: BTreeMap<NodeId, RaftIndex>,
     /// The controller's latest plan, and the metadata index that it was computed from.
@@ -62,14 +62,7 @@ pub(super) struct HeartbeatReports {
 impl HeartbeatReports {
     /// Discards all reports, because this node has gained or lost leadership.
     pub(super) fn clear(&mut self) {
-        self.reports.clear();
-        Arc::make_mut(&mut self.sizes).clear();
-        self.rates = ReportedRates::default();
-        self.spared.clear();
-        self.sized_in = MetaState::default();
-        self.leaving.clear();
-        self.no_room = NoRoom::default();
-        self.found = None;
+        *self = Self::default();
     }
 
     /// The bytes of a partition that count against its topic's quota, as its owner last reported
@@ -143,6 +136,7 @@ impl HeartbeatReports {
             capacities: capacities.collect(),
             hung: hung.map(|(id, _)| id.clone()).collect(),
             sizes: self.sizes.clone(),
+            stuck: self.stuck.clone(),
             free: told
                 .map(|(id, told)| (id.clone(), told.disk_free_bytes))
                 .collect(),
@@ -186,7 +180,7 @@ impl HeartbeatReports {
     }
 
     /// Stores a heartbeat's report, and returns which of the controller's decisions it may affect.
-    fn note(&mut self, beat: &NodeHeartbeat, state: &MetaState) -> News {
+    pub(super) fn note(&mut self, beat: &NodeHeartbeat, state: &MetaState) -> News {
         self.reports.retain(|id, _| state.members.contains_key(id));
         self.leaving.retain(|id, _| state.members.contains_key(id));
         self.forget_deleted_partitions(state);
@@ -212,6 +206,7 @@ impl HeartbeatReports {
                 disk_warning: beat.disk_warning.clone(),
                 disk_condition,
                 suspects: beat.suspects.clone(),
+                stuck_moves: beat.stuck_moves.clone(),
                 failed_partitions: beat.failed_partitions,
                 load: (beat.partition_bytes.len() < limits::HEARTBEAT_PARTITIONS_MAX)
                     .then_some(load),
@@ -290,12 +285,12 @@ impl HeartbeatReports {
 
 /// Which of the controller's decisions a heartbeat may affect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct News {
+pub(super) struct News {
     /// The report has changed in a way that may allow its sender's removal.
-    for_removal: bool,
+    pub(super) for_removal: bool,
     /// The planner has learnt a partition's size for the first time, or a new condition of this
     /// node's disk.
-    for_planner: bool,
+    pub(super) for_planner: bool,
 }
 
 /// Partition sizes and free disk space, as reported to the leader.
@@ -306,6 +301,7 @@ pub(super) struct DiskUsageSnapshot {
     free: BTreeMap<NodeId, u64>,
     full: BTreeSet<(PartitionKey, NodeId)>,
     hung: BTreeSet<NodeId>,
+    stuck: Arc<StuckMoves>,
 }
 
 impl DiskUsageSnapshot {
@@ -317,6 +313,7 @@ impl DiskUsageSnapshot {
             free: &self.free,
             full: &self.full,
             hung: &self.hung,
+            stuck: &self.stuck,
         }
     }
 }
@@ -345,38 +342,6 @@ impl NoRoom {
     }
 }
 
-/// The leader's liveness state machine, and the heartbeats that await its response.
-pub(super) struct FailureDetector {
-    machine: FailureDetectorMachine,
-    waiting: BTreeMap<HeartbeatId, oneshot::Sender<Result<HeartbeatResponse, ProposeError>>>,
-    next_beat: u64,
-}
-
-impl FailureDetector {
-    pub(super) fn new(timings: &ClusterTimings) -> Self {
-        Self {
-            machine: FailureDetectorMachine::new(narad_core::liveness::LivenessTimeouts {
-                heartbeat_ms: timings.heartbeat_ms,
-                lease_ms: timings.move_lease_ms,
-                drift_ms: timings.clock_drift_ms,
-                dead_after_ms: timings.dead_after_ms,
-                force_promote_after_ms: timings.force_promote_after_ms,
-                round_spacing_ms: narad_core::liveness::round_spacing_ms(
-                    timings.heartbeat_ms,
-                    timings.move_lease_ms,
-                ),
-            }),
-            waiting: BTreeMap::new(),
-            next_beat: 1,
-        }
-    }
-
-    /// For how long this leader has not heard a member, in ms.
-    pub(super) fn silent_ms(&self, now: MonoMs, node: &NodeId) -> Option<u64> {
-        self.machine.since_last_heartbeat_ms(now, node)
-    }
-}
-
 impl ControlCore {
     /// What this leader knows of the disks. Its own hang counts at once, as its views show it.
     pub(super) fn disk_usage(&self) -> DiskUsageSnapshot {
@@ -394,181 +359,40 @@ impl ControlCore {
         disks
     }
 
-    /// Handles a heartbeat from any node, this one included.
-    pub(super) async fn handle_heartbeat(
-        self: &Rc<Self>,
-        beat: NodeHeartbeat,
-    ) -> Result<HeartbeatResponse, ProposeError> {
-        let (answer, receiver) = oneshot::channel();
-        let id = {
-            let mut clock = self.clock.borrow_mut();
-            let id = HeartbeatId(clock.next_beat);
-            clock.next_beat += 1;
-            clock.waiting.insert(id, answer);
-            id
-        };
+    /// Times the stuck moves by the latest heartbeats. Returns whether the plan may have changed.
+    pub(super) fn watch_stuck_moves(&self, state: &MetaState) -> bool {
+        let timings = &self.ctx.config.timings;
+        let fresh_ms = timings.heartbeat_ms * FRESH_HEARTBEATS;
+        let now = mono_ms();
+        let mut beats = self.beats.borrow_mut();
+        let mut watch = std::mem::take(&mut beats.stuck_watch);
 
-        self.step_failure_detector(LivenessInput::Beat {
-            beat: id,
-            node: &beat.node,
-            incarnation: beat.incarnation,
-        });
-        let answer = receiver.await.unwrap_or_else(|_| {
-            Err(ProposeError::Unavailable {
-                reason: "the node is shutting down".into(),
+        let heard = |id: &NodeId| {
+            let report = beats.latest_report(id, state)?;
+            let silent_ms = self.clock.borrow().silent_ms(now, id);
+            Some(HeardFromNode {
+                applied: report.applied,
+                is_fresh: silent_ms.is_some_and(|silent_ms| silent_ms <= fresh_ms),
+                is_disk_failing: report.disk_condition == DiskCondition::Hung
+                    || report.failed_partitions > 0,
+                stuck: &report.stuck_moves,
             })
-        })?;
-
-        if answer.registered {
-            let state = self.state();
-            let news = self.beats.borrow_mut().note(&beat, &state);
-            // This report may unblock the sender's removal, or a move.
-            if news.for_planner || (news.for_removal && state.is_leaving(&beat.node)) {
-                self.replan.notify_one();
-            }
-        }
-        Ok(answer)
-    }
-
-    /// Feeds an input to the liveness state machine and performs its effects.
-    pub(super) fn step_failure_detector(self: &Rc<Self>, input: LivenessInput<'_>) {
-        let effects = self.clock.borrow_mut().machine.step(mono_ms(), input);
-        for effect in effects {
-            match effect {
-                LivenessEffect::Answer {
-                    beat,
-                    commit,
-                    lease_ms,
-                    term,
-                    registered,
-                } => self.answer(
-                    beat,
-                    Ok(HeartbeatResponse {
-                        time: narad_base::clock::wall_ms(),
-                        commit,
-                        lease_ms: u32::try_from(lease_ms).unwrap_or(u32::MAX),
-                        term,
-                        registered,
-                    }),
-                ),
-                LivenessEffect::Refuse { beat, busy: true } => self.answer(
-                    beat,
-                    Err(ProposeError::Unavailable {
-                        reason: "too many heartbeats wait for a quorum".into(),
-                    }),
-                ),
-                LivenessEffect::Refuse { beat, busy: false } => self.answer(
-                    beat,
-                    Err(ProposeError::NotLeader {
-                        leader: self.leader(),
-                    }),
-                ),
-                LivenessEffect::StartRound { round } => {
-                    let core = self.clone();
-                    cold::spawn(async move { core.run_round(round).await }).detach();
-                }
-                LivenessEffect::HoldRound { until } => {
-                    let core = self.clone();
-                    cold::spawn(async move { core.hold_round(until).await }).detach();
-                }
-                LivenessEffect::Propose { node, command } => {
-                    let core = self.clone();
-                    cold::spawn(async move { core.propose_life(node, command).await }).detach();
-                }
-            }
-        }
-    }
-
-    fn answer(&self, beat: HeartbeatId, answer: Result<HeartbeatResponse, ProposeError>) {
-        if let Some(waiting) = self.clock.borrow_mut().waiting.remove(&beat) {
-            // The heartbeat's sender may have timed out.
-            let _ = waiting.send(answer);
-        }
-    }
-
-    async fn hold_round(self: &Rc<Self>, until: MonoMs) {
-        glommio::timer::sleep(std::time::Duration::from_millis(until.since(mono_ms()))).await;
-        self.step_failure_detector(LivenessInput::RoundDue);
-    }
-
-    /// Asks a quorum to confirm this node's leadership, and feeds the result to the liveness state
-    /// machine.
-    async fn run_round(self: &Rc<Self>, round: LeadershipCheckId) {
-        let term = self.raft.term();
-        let confirmed = self.raft.read_barrier().await;
-        // If this node led in the same term before and after the round, the round belongs to that
-        // term.
-        let commit = match confirmed {
-            Ok(_) if self.leads() && self.raft.term() == term => {
-                // Raft's internal entries change no metadata, so the last applied command's index
-                // covers everything that the quorum has confirmed.
-                let state = self.state();
-                self.step_failure_detector(LivenessInput::Applied(&state));
-                Some(state.applied)
-            }
-            Ok(_) => None,
-            Err(error) => {
-                tracing::debug!(%error, "a quorum round failed");
-                None
-            }
         };
-        self.step_failure_detector(LivenessInput::Round { round, commit });
-    }
+        let stuck = watch.observe(state, &heard, timings.dead_after_ms, now);
+        beats.stuck_watch = watch;
 
-    /// Proposes a command that marks a member dead, or alive again.
-    async fn propose_life(self: &Rc<Self>, node: NodeId, command: Command) {
-        let end = match self.propose_as_leader(&command).await {
-            Ok((index, reply)) => {
-                tracing::info!(?command, %index, ?reply, "a member's life");
-                let state = self.state();
-                self.step_failure_detector(LivenessInput::Applied(&state));
-                ProposalResult::Logged(index)
-            }
-            Err(error) => {
-                tracing::info!(?command, %error, "a member's life");
-                match error {
-                    ProposeError::Unknown { .. } => {
-                        // Voters whose disks hang still confirm the leader, so this warning is the
-                        // only sign that nothing can be committed.
-                        tracing::warn!(
-                            %node,
-                            "this member's status is not committed; a majority of the voters must run on working disks"
-                        );
-                        ProposalResult::Unknown
-                    }
-                    ProposeError::Unavailable { .. } | ProposeError::NotLeader { .. } => {
-                        ProposalResult::NotProposed
-                    }
-                }
-            }
-        };
-        self.step_failure_detector(LivenessInput::Proposed { node, end });
-    }
+        // A target that is behind does not know of its moves, so the leader counts them.
+        let reasons = stuck.moves.values().map(|stuck| stuck.report.reason);
+        let behind = reasons.filter(|reason| *reason == StuckReason::TargetBehind);
+        let gauge = self.ctx.metrics.stuck_moves(StuckReason::TargetBehind);
+        gauge.set(behind.count() as i64);
 
-    /// Whether this leader may propose a command. For a forced promotion, it must itself have seen
-    /// the owner silent for the full timeout.
-    pub(super) fn may_propose(self: &Rc<Self>, command: &Command) -> Result<(), ProposeError> {
-        let Command::ForcePromote { owner, deaths, .. } = command else {
-            return Ok(());
-        };
-        self.step_failure_detector(LivenessInput::Applied(&self.state()));
-        let held = self
-            .clock
-            .borrow()
-            .machine
-            .check_forced_promotion(mono_ms(), owner, *deaths);
-        match held {
-            Ok(()) => Ok(()),
-            // The metadata state machine refuses this forced ownership change itself, with a reason
-            // that the move's target acts on.
-            Err(ForcedPromotionRefusal::NotDead) => Ok(()),
-            Err(ForcedPromotionRefusal::NotLeading) => Err(ProposeError::NotLeader {
-                leader: self.leader(),
-            }),
-            Err(hold @ ForcedPromotionRefusal::Wait { .. }) => Err(ProposeError::Unavailable {
-                reason: hold.to_string(),
-            }),
+        let has_changed = *beats.stuck != stuck;
+        if has_changed {
+            beats.stuck = Arc::new(stuck);
+            beats.found = None;
         }
+        has_changed
     }
 }
 
@@ -576,6 +400,7 @@ impl ControlCore {
 mod tests {
     use super::*;
     use narad_core::ids::{PartitionIndex, TopicId};
+    use narad_core::meta::Command;
 
     fn key(partition: u32) -> PartitionKey {
         PartitionKey {
@@ -611,6 +436,7 @@ mod tests {
             disk_warning: None,
             is_disk_hung: false,
             suspects: Vec::new(),
+            stuck_moves: Vec::new(),
             failed_partitions: 0,
             partition_bytes: Vec::new(),
             cluster: None,

@@ -49,6 +49,10 @@ pub(super) fn spawn_leadership_watchers(core: Rc<ControlCore>, bulk: Arc<BulkSer
                     None => {
                         tracing::info!(term = status.term, "this node follows");
                         core.ctx.metrics.show_stuck_drains(&[]);
+                        core.ctx
+                            .metrics
+                            .stuck_moves(StuckReason::TargetBehind)
+                            .set(0);
                         core.beats.borrow_mut().clear();
                         core.step_failure_detector(LivenessInput::Following);
                     }
@@ -100,6 +104,10 @@ fn tick(core: Rc<ControlCore>, bulk: Arc<BulkServer>) {
 
             if core.leads() {
                 core.step_failure_detector(LivenessInput::Tick);
+                if core.watch_stuck_moves(&core.state()) {
+                    core.replan.notify_one();
+                }
+
                 // Refresh the leader gauge here, since losing the other voters triggers no status
                 // change.
                 show(&core, &core.raft.status());

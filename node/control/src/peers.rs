@@ -220,23 +220,35 @@ impl ControlCore {
         noted(&self.pool, addr, answer.await)
     }
 
-    /// Fetches the rebalance plan from the leader, or a dry run of draining the node `draining`.
+    /// Fetches the rebalance plan from the leader, or a dry run of draining these nodes.
     pub(super) async fn fetch_rebalance_plan(
         &self,
         (leader, addr): &(NodeId, String),
-        draining: Option<&NodeId>,
+        draining: &[NodeId],
     ) -> Result<PlanView, WireError> {
         let node = self.pool.member(leader, addr).await?;
         let timeout = self.status_timeout();
         let answer = match draining {
-            None => {
+            [] => {
                 rpc::call(timeout, node.plan_request().send(), |results| {
                     convert::check(results.has_error(), results.get_error())?;
                     Ok(read_fields!(results, PlanView; steps[plan_step], later[plan_step], notes[], total_steps, total_bytes))
                 })
                 .await
             }
-            Some(id) => {
+            [_, _, ..] => {
+                let ids = Vec::from_iter(draining.iter().map(NodeId::as_str));
+                let mut call = node.decommission_nodes_request();
+                call.get().set_nodes(&ids[..])?;
+                call.get().set_dry_run(true);
+                rpc::call(timeout, call.send(), |results| {
+                    convert::check(results.has_error(), results.get_error())?;
+                    Ok(read_fields!(results, PlanView; steps[plan_step], later[plan_step], notes[], total_steps, total_bytes, blocked[]))
+                })
+                .await
+            }
+            // A leader of any release knows this call.
+            [id] => {
                 let mut call = node.decommission_request();
                 call.get().set_node(id.as_str());
                 call.get().set_dry_run(true);
@@ -298,11 +310,24 @@ fn write_beat(mut builder: heartbeat::Builder<'_>, beat: &NodeHeartbeat) {
         narad_wire::write_fields!(list.reborrow().get(slot), suspect; node, reason);
     }
 
+    let mut list = builder
+        .reborrow()
+        .init_stuck_moves(convert::list_len(beat.stuck_moves.len()));
+    for (slot, stuck) in (0..).zip(&beat.stuck_moves) {
+        let mut entry = list.reborrow().get(slot);
+        entry.set_move_id(stuck.move_id.0);
+        entry.set_reason(stuck.reason.label());
+        entry.set_staged_bytes(stuck.staged_bytes);
+        entry.set_has_met_damage(stuck.has_met_damage);
+        entry.set_error(&stuck.error);
+    }
+
     let rates = beat
         .partition_bytes
         .iter()
         .map(|size| size.records_per_hour);
-    let rates = Vec::from_iter(rates.take_while(|rate| *rate > 0));
+    let last_busy = rates.clone().rposition(|rate| rate > 0);
+    let rates = Vec::from_iter(rates.take(last_busy.map_or(0, |index| index + 1)));
     builder
         .set_records_per_hour(&rates[..])
         .expect("a list of plain values");

@@ -6,17 +6,17 @@
 
 use crate::ControlCore;
 use narad_base::limits;
+use narad_core::defaults::SMALL_PARTITION_BYTES;
 use narad_core::ids::{NodeId, PartitionKey};
 use narad_core::meta::MetaState;
 use narad_core::planner::{
     DrainTotals, NodeRemovalObstacle, PlanNote, PlannedMove, RebalancePlan,
-    blockers_needing_operator, list_node_removal_obstacles, write_dead_target_note,
+    blockers_needing_operator, list_node_removal_obstacles, with_draining, write_dead_target_note,
 };
 use narad_core::plural::count_with_noun;
 use narad_wire::client::{PlanStepView, PlanView};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The error for a plan request when no leader is known, or too many requests are being forwarded.
 pub(super) fn no_leader_fault() -> WireFault {
@@ -39,44 +39,61 @@ pub(super) fn plan_request_fault(error: WireError) -> WireFault {
 }
 
 impl ControlCore {
-    /// The plan for draining `node`, with everything that delays or blocks its removal.
-    pub(super) fn drain_plan_view(&self, node: &NodeId) -> PlanView {
-        let state = self.state();
-        let plan = self.preview_drain(&state, node);
+    /// The plan for draining `nodes`, with everything that delays or blocks their removal.
+    pub(super) fn drain_plan_view(&self, nodes: &[NodeId]) -> PlanView {
+        // In a dry run the nodes are not draining yet, so the obstacles are found as if they were.
+        let state = with_draining(&self.state(), nodes);
+        let plan = self.preview_drain(&state, nodes);
         let beats = self.beats.borrow();
         let mut view = move_plan_to_view(&state, &plan, beats.partition_sizes());
 
-        let totals = DrainTotals::new(&state, node, &plan, beats.partition_sizes());
+        let totals = DrainTotals::new(&state, nodes, &plan, beats.partition_sizes());
         view.total_steps = totals.partitions as u64;
         view.total_bytes = totals.bytes;
         // The planner does not look at the sizes of partitions that have nowhere to go, or whose
         // owner is dead.
         if totals.unknown_sizes > 0 && view.are_all_sizes_known() {
-            let node = node.clone();
+            let dead = nodes.iter().find(|node| !state.is_alive(node));
+            let node = dead.unwrap_or(&nodes[0]).clone();
             let partitions = totals.unknown_sizes;
             view.notes
                 .push(PlanNote::Unreported { node, partitions }.to_string());
         }
 
-        // In a dry run the node is not draining yet, so the obstacles are found as if it were.
-        let mut drained_state = (*state).clone();
-        if let Some(member) = drained_state.members.get_mut(node) {
-            Arc::make_mut(member).draining = true;
+        let steps = plan.steps.iter().chain(&plan.later);
+        let sources = BTreeSet::from_iter(steps.clone().map(|step| &step.owner));
+        let targets = BTreeSet::from_iter(steps.clone().map(|step| &step.target));
+        let at_a_time = self
+            .plan_limits()
+            .moves_at_a_time(sources.len(), targets.len());
+        if steps
+            .filter(|step| step.bytes >= SMALL_PARTITION_BYTES)
+            .count()
+            > at_a_time
+        {
+            view.notes.push(PlanNote::AtATime(at_a_time).to_string());
         }
-        let report = beats
-            .latest_report(node, &state)
-            .map(|report| &report.drain);
-        let group = self.raft_group_members();
-        let mut obstacles = list_node_removal_obstacles(
-            &drained_state,
-            node,
-            report,
-            Some(&plan),
-            group.as_borrowed_view(),
-        );
 
-        let blockers =
-            blockers_needing_operator(&drained_state, node, &obstacles, group.as_borrowed_view());
+        for node in nodes {
+            self.add_removal_obstacles(&state, node, &plan, &mut view);
+        }
+        view
+    }
+
+    fn add_removal_obstacles(
+        &self,
+        state: &MetaState,
+        node: &NodeId,
+        plan: &RebalancePlan,
+        view: &mut PlanView,
+    ) {
+        let beats = self.beats.borrow();
+        let report = beats.latest_report(node, state).map(|report| &report.drain);
+        let group = self.raft_group_members();
+        let mut obstacles =
+            list_node_removal_obstacles(state, node, report, Some(plan), group.as_borrowed_view());
+
+        let blockers = blockers_needing_operator(state, node, &obstacles, group.as_borrowed_view());
         view.blocked
             .extend(blockers.iter().map(|blocker| format!("{node} {blocker}")));
 
@@ -85,6 +102,7 @@ impl ControlCore {
             !matches!(
                 obstacle,
                 NodeRemovalObstacle::Paused
+                    | NodeRemovalObstacle::Stuck(_)
                     | NodeRemovalObstacle::NoRoom { .. }
                     | NodeRemovalObstacle::AwaitsDisk { .. }
                     | NodeRemovalObstacle::NoPlace(_)
@@ -97,7 +115,6 @@ impl ControlCore {
                 .iter()
                 .map(|obstacle| format!("{node} {obstacle}")),
         );
-        view
     }
 }
 

@@ -210,24 +210,24 @@ impl ControlCore {
         }
     }
 
-    /// The partition moves that the planner would start now, or if the node `draining` were
+    /// The partition moves that the planner would start now, or if the nodes `draining` were
     /// drained.
     pub(super) async fn rebalance_plan_view(
         self: &Rc<Self>,
-        draining: Option<NodeId>,
+        draining: Vec<NodeId>,
     ) -> Result<PlanView, WireFault> {
-        if let Some(node) = &draining {
+        for node in &draining {
             require_member(&self.ctx, node, self.raft_read_barrier()).await?;
         }
 
         if let Some((leader, _forward_permit)) = self.whom_to_ask() {
-            let response = self.fetch_rebalance_plan(&leader, draining.as_ref()).await;
+            let response = self.fetch_rebalance_plan(&leader, &draining).await;
             return response.map_err(plans::plan_request_fault);
         }
 
         self.require_leadership().await?;
-        if let Some(node) = &draining {
-            return Ok(self.drain_plan_view(node));
+        if !draining.is_empty() {
+            return Ok(self.drain_plan_view(&draining));
         }
 
         let state = self.state();

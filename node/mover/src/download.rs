@@ -12,7 +12,9 @@ use narad_core::moves::target::SegmentByteRange;
 use narad_storage::StageBuf;
 use narad_storage::limits::PAGE_BYTES;
 use narad_wire::bulk::{BulkError, BulkStream, BulkTls, RangeRequest};
+use std::cell::Cell;
 use std::collections::VecDeque;
+use std::rc::Rc;
 
 /// A segment and a position in it.
 pub(super) type LogPosition = (SegmentId, u64);
@@ -25,6 +27,8 @@ pub(super) struct DownloadSource {
     pub(super) template: RangeRequest,
     /// The source's release answers in pieces.
     pub(super) sends_pieces: bool,
+    /// Shows how much of the next chunk has arrived.
+    pub(super) arriving_bytes: Rc<Cell<usize>>,
 }
 
 /// The sizes in which a download goes on.
@@ -171,7 +175,9 @@ impl Lanes {
             let len =
                 usize::try_from(piece.len).map_or(max_len, |piece_len| piece_len.min(max_len));
             let mut bytes = StageBuf::new(len);
-            let source_times = stream.read_piece(bytes.as_mut()).await?;
+            let source_times = stream
+                .read_piece_counting(bytes.as_mut(), &self.source.arriving_bytes)
+                .await?;
             let is_request_complete = piece.rest == 0 && piece.len == len as u64;
             if is_request_complete {
                 self.asked.pop_front();

@@ -6,6 +6,7 @@
 use crate::history::{CopiedBytesAndTime, MoveFreezeTimings, micros_since};
 use narad_core::moves::bottleneck::CopyTimes;
 use std::cell::Cell;
+use std::rc::Rc;
 use std::time::Instant;
 
 /// The measurements of one move.
@@ -13,6 +14,8 @@ use std::time::Instant;
 pub(super) struct MoveMeasurements {
     /// Bytes that are staged, and of which the state machine has not heard yet.
     live_bytes: Cell<u64>,
+    /// The part of the next chunk that has arrived.
+    pub(super) arriving_bytes: Rc<Cell<usize>>,
     /// When the pass or drain in progress began.
     copy_began: Cell<Option<Instant>>,
     finished_copies: Cell<CopiedBytesAndTime>,
@@ -27,6 +30,7 @@ impl MoveMeasurements {
 
     pub(super) fn count_staged(&self, bytes: u64) {
         self.live_bytes.update(|sum| sum + bytes);
+        self.arriving_bytes.set(0);
     }
 
     /// Returns the bytes that were staged since the last call, and the time of their copy.

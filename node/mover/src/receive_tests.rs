@@ -200,6 +200,7 @@ impl Target {
         let source = DownloadSource {
             addr: addr.to_owned(),
             tls: None,
+            arriving_bytes: Default::default(),
             template: RangeRequest {
                 key: KEY,
                 move_id: MOVE,

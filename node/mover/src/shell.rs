@@ -158,6 +158,11 @@ impl InboundMoveDriver {
         self.damage.borrow().lost_records_summary()
     }
 
+    /// Whether the source's disk has damaged some of the partition, or is suspected of that.
+    pub(super) fn has_met_damage(&self) -> bool {
+        self.damage.borrow().has_any()
+    }
+
     /// Takes the state machine's report of the source before each operation.
     ///
     /// The report is saved before staged bytes are synced. Otherwise a restart could find an older,

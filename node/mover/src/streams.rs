@@ -136,6 +136,7 @@ mod tests {
         let source = DownloadSource {
             addr: String::new(),
             tls: None,
+            arriving_bytes: Default::default(),
             template: RangeRequest {
                 key: PartitionKey {
                     topic: TopicId(1),

@@ -1,24 +1,29 @@
-//! Shows a stuck move in the metrics and in its view.
+//! Shows a stuck move in the metrics, in its view and to the leader.
 //!
 //! Invariants: a move counts under one reason at most, and under none once its task has ended.
 
+use crate::shell::InboundMoveDriver;
 use narad_base::clock::mono_ms;
 use narad_base::context::NodeContext;
+use narad_base::stuck_moves::shorten_error;
+use narad_core::ids::MoveId;
 use narad_core::moves::target::{
-    InboundMoveMachine, MoveProgress, StuckReason, StuckTimer, throttled_pause_ms,
+    InboundMoveMachine, MoveProgress, StuckMoveReport, StuckReason, StuckTimer, throttled_pause_ms,
 };
 use narad_wire::view::FullMoveView;
 
 pub(super) struct StuckWatch<'a> {
     ctx: &'a NodeContext,
+    move_id: MoveId,
     timer: StuckTimer,
     shown: Option<StuckReason>,
 }
 
 impl<'a> StuckWatch<'a> {
-    pub(super) fn new(ctx: &'a NodeContext) -> Self {
+    pub(super) fn new(ctx: &'a NodeContext, move_id: MoveId) -> Self {
         Self {
             ctx,
+            move_id,
             timer: StuckTimer::new(mono_ms()),
             shown: None,
         }
@@ -27,6 +32,7 @@ impl<'a> StuckWatch<'a> {
     pub(super) fn observe(
         &mut self,
         machine: &InboundMoveMachine,
+        shell: &InboundMoveDriver,
         progress: &MoveProgress,
         view: &mut FullMoveView,
     ) {
@@ -47,6 +53,7 @@ impl<'a> StuckWatch<'a> {
         let reason = timer.observe(
             progress,
             view.bytes_done,
+            shell.measurements().arriving_bytes.get() as u64,
             awaited,
             stuck_after_ms,
             mono_ms(),
@@ -54,6 +61,14 @@ impl<'a> StuckWatch<'a> {
         self.show(reason.filter(|_| !machine.has_ended()));
 
         if let Some(reason) = self.shown {
+            self.ctx.stuck_moves.insert(StuckMoveReport {
+                move_id: self.move_id,
+                reason,
+                staged_bytes: view.bytes_done,
+                has_met_damage: shell.has_met_damage(),
+                error: shorten_error(&view.last_error),
+            });
+
             // The figures of the past would promise an end, and name the wrong cause.
             view.progress.bytes_per_s = 0;
             view.bottleneck = None;
@@ -70,8 +85,9 @@ impl<'a> StuckWatch<'a> {
             return;
         }
 
-        if let Some(reason) = reason {
-            self.ctx.metrics.stuck_moves(reason).inc();
+        match reason {
+            Some(reason) => _ = self.ctx.metrics.stuck_moves(reason).inc(),
+            None => self.ctx.stuck_moves.remove(self.move_id),
         }
         if let Some(before) = before {
             self.ctx.metrics.stuck_moves(before).dec();

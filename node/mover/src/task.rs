@@ -13,8 +13,10 @@ use futures::FutureExt;
 use futures::future::{Either, LocalBoxFuture, select};
 use narad_base::clock::mono_ms;
 use narad_base::failpoint::steps;
+use narad_core::ids::MoveId;
 use narad_core::meta::MetaState;
 use narad_core::moves::bottleneck::{Bottleneck, CopyTimes, RecentBottleneck};
+use narad_core::moves::recent_rate::RecentRate;
 use narad_core::moves::target::{
     InboundMoveEffect, InboundMoveInput, InboundMoveMachine, MoveLoggingEvent, MovePhase,
 };
@@ -52,7 +54,7 @@ pub(super) async fn run_inbound_move(mover: Rc<PartitionMover>, mut machine: Inb
         .watch_partition(key, mover.ctx.applied_metadata());
     let mut dead_owner_timer = DeadOwnerTimer::new(mover.ctx.config.timings.force_promote_after_ms);
     let mut event_log = EventLog::default();
-    let mut earlier_views = EarlierViews::new(&mover);
+    let mut earlier_views = EarlierViews::new(&mover, move_id);
     let mut operation: Option<LocalBoxFuture<'_, InboundMoveInput>> = None;
     let mut inputs = VecDeque::from([InboundMoveInput::Start]);
 
@@ -148,6 +150,7 @@ async fn next(
 /// What a move's view keeps from its earlier ones.
 struct EarlierViews<'a> {
     stuck: StuckWatch<'a>,
+    rate: RecentRate,
     recent: RecentBottleneck,
     /// The metadata forgets these when the topic is deleted or the move ends.
     topic: String,
@@ -155,9 +158,10 @@ struct EarlierViews<'a> {
 }
 
 impl<'a> EarlierViews<'a> {
-    fn new(mover: &'a PartitionMover) -> Self {
+    fn new(mover: &'a PartitionMover, move_id: MoveId) -> Self {
         Self {
-            stuck: StuckWatch::new(&mover.ctx),
+            stuck: StuckWatch::new(&mover.ctx, move_id),
+            rate: RecentRate::default(),
             recent: RecentBottleneck::default(),
             topic: String::new(),
             manual: false,
@@ -207,6 +211,9 @@ fn current_view(
         base_view.bytes_left = base_view.bytes_left.max(bytes_left);
         base_view.write_bytes_per_s = session.write_bytes_per_s;
 
+        let recent_rate = earlier.rate.observe(stats.copied.bytes, stats.copied.us);
+        base_view.bytes_per_s = recent_rate.unwrap_or(base_view.bytes_per_s);
+
         // The state machine forgets an error only at the end of a pass, which may take hours.
         if stats.live_bytes > 0 {
             base_view.last_error.clear();
@@ -220,7 +227,7 @@ fn current_view(
     name_bottleneck(&mut view, bottleneck);
     view.copy_times = (times != CopyTimes::default()).then(|| times.into());
 
-    earlier.stuck.observe(machine, &progress, &mut view);
+    earlier.stuck.observe(machine, shell, &progress, &mut view);
     view
 }
 

@@ -43,6 +43,7 @@ pub mod search;
 pub mod senders;
 pub mod setup;
 pub mod shared;
+pub mod stalling;
 pub mod until_done;
 pub mod verdicts;
 pub mod voters;

@@ -14,7 +14,7 @@ use narad_core::ids::{
 use narad_core::meta::{Assignment, ChildAttachmentSpec, Command, MetaState, TopicSettings};
 use narad_core::planner::{
     ConcurrentMoveLimits, DiskCondition, PlacementVerdict, PlannedMove, RebalancePlan,
-    ReportedDiskUsage, compute_rebalance_plan, judge_placement, places_partitions,
+    ReportedDiskUsage, StuckMoves, compute_rebalance_plan, judge_placement, places_partitions,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -110,6 +110,51 @@ pub(crate) fn create(name: &str, partitions: u32) -> Command {
     }
 }
 
+pub(crate) fn apply(state: &mut MetaState, command: &Command) {
+    state.apply(RaftIndex(state.applied.0 + 1), command);
+}
+
+/// Takes a running move to its flip, and reclaims the old copy.
+pub(crate) fn finish_move(state: &mut MetaState, key: PartitionKey) {
+    let was = state.assignment(key).expect("it moves").clone();
+    let target = was.target.expect("it moves");
+
+    apply(
+        state,
+        &Command::BeginHandoff {
+            key,
+            owner: was.owner.clone(),
+            target: target.node.clone(),
+            move_id: target.move_id,
+        },
+    );
+    let now = state.assignment(key).expect("it moves");
+    let handoff = now.target.as_ref().and_then(|to| to.handoff);
+
+    // A target that has begun to drain gets no handoff.
+    if let Some(handoff_id) = handoff {
+        apply(
+            state,
+            &Command::CompleteMove {
+                key,
+                owner: was.owner.clone(),
+                target: target.node,
+                move_id: target.move_id,
+                handoff_id,
+                captured_end: Offset(0),
+            },
+        );
+        apply(
+            state,
+            &Command::MarkReclaimed {
+                key,
+                epoch: was.epoch,
+                owner: was.owner,
+            },
+        );
+    }
+}
+
 impl World {
     fn new(off: Option<Mutation>) -> Self {
         let good = NODES.map(|id| (NodeId(id.into()), DiskCondition::Good));
@@ -123,9 +168,9 @@ impl World {
         };
 
         for (disk, id) in (1..).zip(NODES) {
-            world.apply(&register(id, disk));
+            apply(&mut world.state, &register(id, disk));
         }
-        world.apply(&create("first", 3));
+        apply(&mut world.state, &create("first", 3));
 
         world
     }
@@ -179,6 +224,7 @@ impl World {
             capacities: &BTreeMap::new(),
             full: &BTreeSet::new(),
             hung: &hung.cloned().collect(),
+            stuck: &StuckMoves::default(),
         })
     }
 
@@ -192,11 +238,6 @@ impl World {
         members.filter(|id| self.state.can_receive_partitions(id))
     }
 
-    fn apply(&mut self, command: &Command) {
-        let index = RaftIndex(self.state.applied.0 + 1);
-        self.state.apply(index, command);
-    }
-
     /// Proposes a command as the leader does, and checks where it has put partitions.
     fn propose(&mut self, command: &Command) -> Result<(), Broken> {
         let is_judged =
@@ -208,8 +249,8 @@ impl World {
 
         let before = self.state.clone();
         match verdict {
-            PlacementVerdict::Propose => self.apply(command),
-            PlacementVerdict::ProposeInstead(other) => self.apply(&other),
+            PlacementVerdict::Propose => apply(&mut self.state, command),
+            PlacementVerdict::ProposeInstead(other) => apply(&mut self.state, &other),
             PlacementVerdict::Refuse(_) | PlacementVerdict::AllDisksHang => {}
         }
 
@@ -258,37 +299,6 @@ impl World {
             .filter(|(_, assignment)| can_end(assignment));
 
         moves.map(|(key, _)| key).collect()
-    }
-
-    fn finish_move(&mut self, key: PartitionKey) {
-        let was = self.state.assignment(key).expect("it moves").clone();
-        let target = was.target.expect("it moves");
-
-        self.apply(&Command::BeginHandoff {
-            key,
-            owner: was.owner.clone(),
-            target: target.node.clone(),
-            move_id: target.move_id,
-        });
-        let now = self.state.assignment(key).expect("it moves");
-        let handoff = now.target.as_ref().and_then(|to| to.handoff);
-
-        // A target that has begun to drain gets no handoff.
-        if let Some(handoff_id) = handoff {
-            self.apply(&Command::CompleteMove {
-                key,
-                owner: was.owner.clone(),
-                target: target.node,
-                move_id: target.move_id,
-                handoff_id,
-                captured_end: Offset(0),
-            });
-            self.apply(&Command::MarkReclaimed {
-                key,
-                epoch: was.epoch,
-                owner: was.owner,
-            });
-        }
     }
 
     /// What the operator can order now, each as the commands that it takes.
@@ -397,7 +407,7 @@ impl World {
 
         for key in self.movable() {
             let mut next = self.clone();
-            next.finish_move(key);
+            finish_move(&mut next.state, key);
             all.push(next);
         }
 
@@ -419,7 +429,7 @@ impl World {
                 self.propose(&step.to_raft_command())?;
             }
             for key in self.movable() {
-                self.finish_move(key);
+                finish_move(&mut self.state, key);
             }
         }
 

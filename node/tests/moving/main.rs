@@ -11,6 +11,7 @@ mod following;
 mod handoffs;
 mod jobs;
 mod long_freeze;
+mod many_segments;
 mod movers;
 mod promotions;
 mod rust_client;

@@ -31,7 +31,7 @@ fn append(
 }
 
 /// Kills the source, and waits until no handoff can be recorded for it any more.
-fn kill_source(cluster: &mut Cluster, plan: &Plan) {
+pub(crate) fn kill_source(cluster: &mut Cluster, plan: &Plan) {
     cluster.node(&plan.from).kill();
 
     let target = cluster.node(&plan.to);

@@ -1,9 +1,11 @@
 //! Joins and drains, as an operator sees them. The protocol of one move is tested in
 //! `node/tests/moving`.
 
+mod bad_links;
 mod cancelled_drains;
 pub(crate) mod drain_confirmation;
 mod drains;
 mod five_node_script;
 mod leaving_nodes;
+mod several_nodes;
 mod spreading;

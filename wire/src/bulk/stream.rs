@@ -14,6 +14,7 @@ use crate::limits;
 use crate::tls::{Stream, TlsMode};
 use futures::io::AsyncWriteExt;
 use narad_core::moves::attribution::SourceTimes;
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::io;
 use std::time::Duration;
@@ -321,6 +322,18 @@ impl BulkStream {
     /// # Panics
     /// If there is no such piece, or `buf` is longer.
     pub async fn read_piece(&mut self, buf: &mut [u8]) -> Result<Option<SourceTimes>, BulkError> {
+        self.read_piece_counting(buf, &Cell::default()).await
+    }
+
+    /// Like [`Self::read_piece`], and shows in `arrived` how much of `buf` is filled meanwhile.
+    ///
+    /// # Errors
+    /// As [`Self::read_into`].
+    pub async fn read_piece_counting(
+        &mut self,
+        buf: &mut [u8],
+        arrived: &Cell<usize>,
+    ) -> Result<Option<SourceTimes>, BulkError> {
         if self.broken {
             return Err(BulkError::Broken);
         }
@@ -334,7 +347,7 @@ impl BulkStream {
 
         // The stream stays broken if a read fails, or this future is dropped.
         self.broken = true;
-        let filled = fill(&mut self.reader, buf).await;
+        let filled = fill(&mut self.reader, buf, arrived).await;
         filled.map_err(|(read_len, message)| head.interrupted(read_len, message))?;
         let read_len = buf.len() as u64;
         piece.from += read_len;
@@ -360,7 +373,11 @@ impl BulkStream {
 }
 
 /// Fills `buf`. An error has the bytes that arrived, and the cause.
-async fn fill(reader: &mut LowWaterReader, buf: &mut [u8]) -> Result<(), (usize, String)> {
+async fn fill(
+    reader: &mut LowWaterReader,
+    buf: &mut [u8],
+    arrived: &Cell<usize>,
+) -> Result<(), (usize, String)> {
     let mut got = 0;
     while got < buf.len() {
         match reader.read(&mut buf[got..]).await {
@@ -368,6 +385,7 @@ async fn fill(reader: &mut LowWaterReader, buf: &mut [u8]) -> Result<(), (usize,
             Ok(n) => got += n,
             Err(error) => return Err((got, error.to_string())),
         }
+        arrived.set(got);
     }
     Ok(())
 }
@@ -392,7 +410,7 @@ impl PendingRange {
         reader: &mut LowWaterReader,
     ) -> Result<[u8; N], BulkError> {
         let mut bytes = [0; N];
-        let filled = fill(reader, &mut bytes).await;
+        let filled = fill(reader, &mut bytes, &Cell::default()).await;
         filled.map_err(|(_, message)| self.interrupted(0, message))?;
         Ok(bytes)
     }

@@ -398,6 +398,38 @@ impl<R: Runtime> Client<R> {
         }
     }
 
+    /// As [`Client::decommission`], for all of these members or none. Several need release 0.19.0
+    /// on every member.
+    pub async fn decommission_nodes(
+        &self,
+        members: &[String],
+        cancel: bool,
+        dry_run: bool,
+    ) -> Result<PlanView, WireError> {
+        if let [member] = members {
+            return self.decommission(member, cancel, dry_run).await;
+        }
+
+        let op = async |node: narad_schema::client_capnp::node::Client, _, time| {
+            let mut request = node.decommission_nodes_request();
+            let mut params = request.get();
+            params.set_nodes(members)?;
+            params.set_cancel(cancel);
+            params.set_dry_run(dry_run);
+            answer!(self, time, request, |r| {
+                Ok(
+                    read_fields!(r, PlanView; steps[plan_step], later[plan_step], notes[], total_steps, total_bytes, blocked[]),
+                )
+            })
+        };
+
+        if dry_run {
+            self.call_idempotent(op).await
+        } else {
+            self.call_non_idempotent(op).await
+        }
+    }
+
     /// The fixed copy rate limit of a node in bytes/s, 0 for none; `Some` sets it first (0:
     /// unlimited).
     pub async fn throttle(&self, set_bytes_per_s: Option<u64>) -> Result<u64, WireError> {

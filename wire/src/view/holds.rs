@@ -19,6 +19,7 @@ impl From<&NodeRemovalObstacle> for DrainBlockerView {
         let (kind, count) = match *hold {
             H::NoReceiver => (HoldKind::NoReceiver, 0),
             H::MinVoters { voters, .. } => (HoldKind::MinVoters, voters as u64),
+            H::Stuck(ref route) => (HoldKind::Other, route.moves as u64),
             H::Owned(count)
             | H::NoRoom {
                 partitions: count, ..

@@ -26,9 +26,13 @@ impl Api {
     /// What the planner would do now, or if `draining` were draining.
     pub(crate) async fn preview_rebalance_plan(
         &self,
-        draining: Option<NodeId>,
+        draining: Vec<NodeId>,
     ) -> Result<PlanView, WireFault> {
         let _permit = self.enter(Operation::Look, "").await?;
+        if draining.len() > 1 {
+            self.require_joint_drains().await?;
+        }
+
         let request = |answer| ControlPlaneRequest::Plan { draining, answer };
         Ok(self.redact_plan(self.ctx().control.send_and_await_reply(request).await??))
     }
@@ -45,35 +49,59 @@ impl Api {
     /// The rebalancing plan to show when a decommission is started or cancelled.
     pub(crate) async fn decommission_plan(
         &self,
-        id: &NodeId,
+        ids: &[NodeId],
         draining: bool,
     ) -> Result<PlanView, WireFault> {
-        let plan = self
-            .preview_rebalance_plan(draining.then(|| id.clone()))
-            .await?;
-        if !draining {
+        if draining {
+            return self.preview_rebalance_plan(ids.to_vec()).await;
+        }
+
+        let plan = self.preview_rebalance_plan(Vec::new()).await?;
+        self.all_known(ids).await?;
+        Ok(plan)
+    }
+
+    async fn require_joint_drains(&self) -> Result<(), WireFault> {
+        let what = "a decommission of several nodes";
+        narad_base::lookup::require_cluster_feature(self.ctx(), Feature::JointDrains, what).await
+    }
+
+    async fn all_known(&self, ids: &[NodeId]) -> Result<(), WireFault> {
+        for id in ids {
             self.known(id).await?;
         }
-        Ok(plan)
+        Ok(())
     }
 
     async fn known(&self, id: &NodeId) -> Result<(), WireFault> {
         views::require_member(self.ctx(), id, self.ctx().raft_read_barrier()).await
     }
 
-    /// Starts or cancels a decommission.
-    pub(crate) async fn set_draining(&self, id: &NodeId, draining: bool) -> Result<(), WireFault> {
+    /// Starts or cancels the decommission of all these nodes, or of none.
+    pub(crate) async fn set_draining(
+        &self,
+        ids: &[NodeId],
+        draining: bool,
+    ) -> Result<(), WireFault> {
         let _permit = self.enter(Operation::Order, "").await?;
-        self.known(id).await?;
-        let reply = self
-            .propose(Command::SetDraining {
+        self.all_known(ids).await?;
+
+        let command = if let [id] = ids {
+            Command::SetDraining {
                 id: id.clone(),
                 draining,
-            })
-            .await?;
-        if let Err(fault) = refusal::applied_index_or_fault(reply) {
-            // The node may have left meanwhile, which callers count as done.
-            self.known(id).await?;
+            }
+        } else {
+            self.require_joint_drains().await?;
+            Command::SetDrainingTogether {
+                ids: ids.to_vec(),
+                draining,
+            }
+        };
+
+        if let Err(fault) = refusal::applied_index_or_fault(self.propose(command).await?) {
+            // A node may have left meanwhile, which callers count as done.
+            self.all_known(ids).await?;
             return Err(fault);
         }
         Ok(())

@@ -17,7 +17,7 @@ use narad_shard::peers;
 use narad_wire::client::{FullMovesView, MoveView};
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::runtime::cold;
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,23 +37,29 @@ async fn all(shard: &Rc<Shard>) -> FullMovesView {
     let state = shard.ctx.applied_metadata();
     let requests = state.members.values().map(|member| async move {
         if member.id == shard.ctx.id {
-            return inbound_moves(&shard.ctx).await;
+            return Ok(inbound_moves(&shard.ctx).await);
         }
         if member.status == MemberStatus::Dead {
-            return FullMovesView::default();
+            return Err((&member.id, "the target is dead".to_owned()));
         }
         let timeout = Duration::from_millis(PEER_STATS_TIMEOUT_MS);
         peers::fetch_inbound_moves(&shard.pool, member, timeout)
             .await
-            .unwrap_or_default()
+            .map_err(|error| (&member.id, format!("the target cannot be called: {error}")))
     });
 
     let mut all = FullMovesView::default();
-    for view in cold::join_all(requests).await {
-        all.moves.extend(view.moves);
-        all.finished.extend(view.finished);
+    let mut unasked = BTreeMap::new();
+    for answer in cold::join_all(requests).await {
+        match answer {
+            Ok(view) => {
+                all.moves.extend(view.moves);
+                all.finished.extend(view.finished);
+            }
+            Err((id, why)) => _ = unasked.insert(id, why),
+        }
     }
-    add_unreported_moves(&state, &mut all);
+    add_unreported_moves(&state, &unasked, &mut all);
 
     all.moves
         .sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
@@ -63,7 +69,11 @@ async fn all(shard: &Rc<Shard>) -> FullMovesView {
 
 /// Adds moves that are in the metadata but whose target did not report them: it is dead,
 /// unreachable or has not begun.
-fn add_unreported_moves(state: &MetaState, all: &mut FullMovesView) {
+fn add_unreported_moves(
+    state: &MetaState,
+    unasked: &BTreeMap<&NodeId, String>,
+    all: &mut FullMovesView,
+) {
     let reported_ids: HashSet<u64> = all.moves.iter().map(|view| view.move_id).collect();
     for (key, assignment) in state.moving_partitions() {
         let Some(target) = &assignment.target else {
@@ -73,10 +83,6 @@ fn add_unreported_moves(state: &MetaState, all: &mut FullMovesView) {
             continue;
         }
 
-        let is_target_alive = state
-            .members
-            .get(&target.node)
-            .is_some_and(|member| member.status == MemberStatus::Alive);
         let unreported = MoveView {
             topic: state
                 .topics
@@ -89,10 +95,9 @@ fn add_unreported_moves(state: &MetaState, all: &mut FullMovesView) {
             handoff_id: target.handoff.map_or(0, |id| id.0),
             phase: "waiting".into(),
             manual: target.manual,
-            last_error: if is_target_alive {
-                "the target has not reported on it yet".into()
-            } else {
-                "the target is dead".into()
+            last_error: match unasked.get(&target.node) {
+                Some(why) => why.clone(),
+                None => "the target has not reported on it yet".into(),
             },
             ..MoveView::default()
         };

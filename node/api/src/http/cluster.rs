@@ -15,6 +15,7 @@ use narad_wire::error::refused;
 use narad_wire::error::{ErrorCode, WireFault};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use std::slice;
 
 #[derive(Serialize, JsonSchema)]
 pub(super) struct Health {
@@ -124,7 +125,7 @@ pub(super) async fn plan(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResu
     Ok(Json(
         call.caller_api_session()
             .await?
-            .preview_rebalance_plan(None)
+            .preview_rebalance_plan(Vec::new())
             .await?,
     ))
 }
@@ -137,7 +138,7 @@ pub(super) async fn dry_run(
     Ok(Json(
         call.caller_api_session()
             .await?
-            .preview_rebalance_plan(Some(node(call)?))
+            .preview_rebalance_plan(vec![node(call)?])
             .await?,
     ))
 }
@@ -175,7 +176,7 @@ pub(super) async fn decommission(
     let removed = || Ok(Either::Left(Json(drain_status(true))));
 
     if query.if_possible {
-        let blockers = match api.decommission_plan(&id, true).await {
+        let blockers = match api.decommission_plan(slice::from_ref(&id), true).await {
             Err(fault) if fault.detail == refused::REASON_NODE_REMOVED => return removed(),
             plan => plan?.blocked,
         };
@@ -191,7 +192,7 @@ pub(super) async fn decommission(
         }
     }
 
-    match api.set_draining(&id, true).await {
+    match api.set_draining(slice::from_ref(&id), true).await {
         Ok(()) => Ok(Either::Right(Json(drain_status(false)))),
         Err(fault) if fault.detail == refused::REASON_NODE_REMOVED => removed(),
         Err(fault) => Err(operator_problem(fault)),
@@ -201,7 +202,7 @@ pub(super) async fn decommission(
 pub(super) async fn keep(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<Drain>> {
     let api = call.caller_api_session().await?;
     let id = node(call)?;
-    api.set_draining(&id, false)
+    api.set_draining(slice::from_ref(&id), false)
         .await
         .map_err(operator_problem)?;
     Ok(Json(Drain {

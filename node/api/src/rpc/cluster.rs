@@ -3,9 +3,12 @@
 use crate::api::Api;
 use narad_base::faults::{self, parse_node_id};
 use narad_base::methods::RpcResult;
+use narad_core::defaults::MEMBERS_MAX;
+use narad_core::ids::NodeId;
 use narad_schema::client_capnp::node;
 use narad_wire::client::PlanView;
 use narad_wire::convert::{write_even_out, write_loss};
+use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::write_fields;
 
 pub(super) async fn members(
@@ -36,7 +39,7 @@ pub(super) async fn plan(
     _: node::PlanParams,
     results: &mut node::PlanResults,
 ) -> RpcResult {
-    let plan = api.preview_rebalance_plan(None).await?;
+    let plan = api.preview_rebalance_plan(Vec::new()).await?;
     write_fields!(results.get(), plan; steps[plan_step], later[plan_step], notes[], total_steps, total_bytes);
     Ok(())
 }
@@ -83,25 +86,56 @@ pub(super) async fn decommission(
 ) -> RpcResult {
     let params = params.get()?;
     let id = parse_node_id(params.get_node()?.to_str()?)?;
-    let draining = !params.get_cancel();
-    let dry_run = params.get_dry_run();
 
-    if !dry_run {
-        api.set_draining(&id, draining).await?;
-    }
-
-    let plan = match api.decommission_plan(&id, draining).await {
-        Ok(plan) => plan,
-        Err(fault) if dry_run => return Err(fault),
-        // The command has taken effect, so the call must not report a failure.
-        Err(fault) => PlanView {
-            notes: vec![format!("done; the plan cannot be shown now: {fault}")],
-            ..PlanView::default()
-        },
-    };
-
+    let plan = decommission_all(api, &[id], params.get_cancel(), params.get_dry_run()).await?;
     write_fields!(results.get(), plan; steps[plan_step], later[plan_step], notes[], blocked[], total_steps, total_bytes);
     Ok(())
+}
+
+pub(super) async fn decommission_nodes(
+    api: &Api,
+    params: node::DecommissionNodesParams,
+    results: &mut node::DecommissionNodesResults,
+) -> RpcResult {
+    let params = params.get()?;
+    let nodes = params.get_nodes()?;
+    if !(1..=MEMBERS_MAX).contains(&(nodes.len() as usize)) {
+        let message = format!("a decommission takes 1 to {MEMBERS_MAX} nodes");
+        return Err(WireFault::new(ErrorCode::Invalid, message)
+            .hint("see narad cluster members for the ids"));
+    }
+
+    let mut ids = Vec::new();
+    for node in nodes {
+        let id = parse_node_id(node?.to_str()?)?;
+        if !ids.contains(&id) {
+            ids.push(id);
+        }
+    }
+
+    let plan = decommission_all(api, &ids, params.get_cancel(), params.get_dry_run()).await?;
+    write_fields!(results.get(), plan; steps[plan_step], later[plan_step], notes[], blocked[], total_steps, total_bytes);
+    Ok(())
+}
+
+async fn decommission_all(
+    api: &Api,
+    ids: &[NodeId],
+    cancel: bool,
+    dry_run: bool,
+) -> Result<PlanView, WireFault> {
+    if !dry_run {
+        api.set_draining(ids, !cancel).await?;
+    }
+
+    match api.decommission_plan(ids, !cancel).await {
+        // The command has taken effect, so the call must not report a failure.
+        Err(fault) if !dry_run => Ok(PlanView {
+            notes: vec![format!("done; the plan cannot be shown now: {fault}")],
+            ..PlanView::default()
+        }),
+        plan => plan,
+    }
 }
 
 pub(super) async fn throttle(

@@ -45,6 +45,7 @@ impl node::Server for Api {
         members => cluster::members,
         moves => cluster::moves,
         plan => cluster::plan,
+        decommission_nodes => cluster::decommission_nodes,
         plan_even_out => cluster::plan_even_out,
         move_to => cluster::move_to,
         cancel_move => cluster::cancel_move,

@@ -37,7 +37,7 @@ pub enum ClusterCommand {
         /// Which, as TOPIC/P
         partition: PartitionName,
     },
-    /// Drain a node and remove it from the cluster
+    /// Drain nodes and remove them from the cluster
     Decommission(DecommissionArgs),
     /// Give up a dead node that never comes back; --dry-run shows what is lost, --accept-loss does
     /// it
@@ -117,12 +117,13 @@ pub struct MovesArgs {
 /// `narad cluster decommission`.
 #[derive(Debug, Args)]
 pub struct DecommissionArgs {
-    /// The node's id
-    pub node: String,
-    /// Cancel the drain: the node stays
+    /// The nodes' ids. If one of them is refused, none is drained
+    #[arg(value_name = "NODE", required = true)]
+    pub nodes: Vec<String>,
+    /// Cancel the drain and its copies: the nodes stay
     #[arg(long, conflicts_with_all = ["wait", "dry_run"])]
     pub cancel: bool,
-    /// Show progress and the time left until the node is removed, or say what blocks it
+    /// Show progress and the time left until the nodes are removed, or say what blocks that
     #[arg(long, conflicts_with = "dry_run")]
     pub wait: bool,
     /// Only show what would be moved where

@@ -92,7 +92,7 @@ operations! {
     ];
     /// Runs an operator's command on the cluster. A dry run counts as [`Self::Look`].
     Order: RequiredPermission::Admin, [
-        "moveTo", "cancelMove", "decommission", "throttle", "pauseRebalance", "forget", "confirmClock",
+        "moveTo", "cancelMove", "decommission", "decommissionNodes", "throttle", "pauseRebalance", "forget", "confirmClock",
         "backup", "report",
         "POST /v1/cluster/members/{id}/decommission", "DELETE /v1/cluster/members/{id}/decommission",
         "POST /v1/cluster/members/{id}/forget", "POST /v1/cluster/pause", "DELETE /v1/cluster/pause",

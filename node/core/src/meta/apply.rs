@@ -38,6 +38,7 @@ impl MetaState {
             | Command::MarkDead { .. }
             | Command::MarkAlive { .. }
             | Command::SetDraining { .. }
+            | Command::SetDrainingTogether { .. }
             | Command::RemoveMember { .. }
             | Command::SetLentVotes { .. }
             | Command::ForgetMember { .. } => self.apply_member_command(index, command),

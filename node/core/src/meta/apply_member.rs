@@ -67,13 +67,10 @@ impl MetaState {
                 Ok(index)
             }
             Command::SetDraining { id, draining } => {
-                self.member_status(id)?;
-                let member = self.member_mut(id);
-                if member.draining != *draining {
-                    member.draining = *draining;
-                    member.draining_changed = index;
-                }
-                Ok(index)
+                self.set_draining(index, core::slice::from_ref(id), *draining)
+            }
+            Command::SetDrainingTogether { ids, draining } => {
+                self.set_draining(index, ids, *draining)
             }
             Command::RemoveMember { id, drain } => self.remove_member(index, id, *drain),
             Command::ForgetMember {
@@ -88,6 +85,21 @@ impl MetaState {
             }
             _ => unreachable!("not a command about members"),
         }
+    }
+
+    fn set_draining(&mut self, index: RaftIndex, ids: &[NodeId], draining: bool) -> ApplyResult {
+        for id in ids {
+            self.member_status(id)?;
+        }
+
+        for id in ids {
+            let member = self.member_mut(id);
+            if member.draining != draining {
+                member.draining = draining;
+                member.draining_changed = index;
+            }
+        }
+        Ok(index)
     }
 
     /// The member, if its incarnation, death count and status are still those that the command

@@ -71,6 +71,13 @@ pub enum Command {
         /// Whether the node is to be drained.
         draining: bool,
     },
+    /// Start or cancel draining several nodes. If one of them is refused, none changes.
+    SetDrainingTogether {
+        /// The nodes whose drains start or are cancelled.
+        ids: Vec<NodeId>,
+        /// Whether the nodes are to be drained.
+        draining: bool,
+    },
     /// Remove a drained member (it owns nothing, nothing moves to it, no ended copy is on it).
     RemoveMember {
         /// The node to remove.

@@ -63,6 +63,14 @@ const PROBE_SHARE: u64 = 8;
 /// either.
 const STEERED_THROTTLED_MS: u64 = WRITE_STEERING_MAX_MS * 3 / 4;
 
+/// How often a catch-up goes on after a slow preparation. The first syncs the bulk of the copy. If
+/// the next ones are slow too, the disk is, and no further one would be quicker.
+const REPEATED_PREPARATIONS_MAX: u32 = 3;
+/// A tail this short comes with the capture, and costs the freeze hardly anything.
+pub(super) const HARMLESS_TAIL_BYTES: u64 = 512 << 10;
+/// After so long a preparation, the last reported write rate says little.
+const WRITE_RATE_STALE_US: u64 = 1_000_000;
+
 const _: () = {
     assert!(1 < GROWING_PASSES && GROWING_PASSES <= FLAT_PASSES);
     assert!(STEERED_THROTTLED_MS + SHORT_PASS_MS < WRITE_STEERING_MAX_MS);
@@ -98,6 +106,8 @@ pub enum CatchUpStallReason {
     TailNotShrinking,
     /// Too many passes have failed to shrink the uncopied tail.
     Passes,
+    /// The tail was short when the catch-up ended, and long by the freeze.
+    LateTail,
 }
 
 /// The operator's settings for a catch-up.
@@ -164,6 +174,7 @@ pub struct CatchUpTracker {
     unproductive_passes: u32,
     /// How many of the unproductive passes left a tail well above the shortest tail.
     burst_passes: u32,
+    repeated_preparations: u32,
 }
 
 impl CatchUpTracker {
@@ -190,6 +201,32 @@ impl CatchUpTracker {
     /// otherwise look like a writer that is faster than the copy.
     pub fn record_pause(&mut self) {
         self.previous_tail = None;
+    }
+
+    /// Decides whether to look at the tail again, after the copy has stood still for `elapsed_us`
+    /// to prepare its handoff.
+    pub fn decide_to_look_again(&mut self, elapsed_us: u64, write_bytes_per_s: u64) -> bool {
+        let written_bytes = write_bytes_per_s.saturating_mul(elapsed_us) / 1_000_000;
+
+        let harmless_bytes = self.max_lag_for_freeze().max(HARMLESS_TAIL_BYTES);
+        let has_grown = written_bytes > harmless_bytes || self.exceeds_lag_bound_max(written_bytes);
+        let may_have_grown = elapsed_us >= WRITE_RATE_STALE_US && self.repeated_preparations == 0;
+        if !(has_grown || may_have_grown) || self.repeated_preparations == REPEATED_PREPARATIONS_MAX
+        {
+            return false;
+        }
+
+        // The trend begins anew. Beside the short tail before, each further pass would count as
+        // one without progress.
+        self.repeated_preparations += 1;
+        self.shortest_tail = None;
+        self.record_pause();
+        true
+    }
+
+    /// Whether a tail is longer than the operator allows a converged move, however fast the copy.
+    pub fn exceeds_lag_bound_max(&self, tail: u64) -> bool {
+        tail > self.limits.lag_bound_max_bytes
     }
 
     /// Drops the measurements, so that model checks can merge states that differ only in timing.

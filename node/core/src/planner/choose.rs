@@ -17,6 +17,7 @@ use core::cmp::Reverse;
 /// Ranks candidate moves by its fields in order; smaller is better.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Cost {
+    is_route_avoided: bool,
     colocation: i64,
     undoes_latest_arrival: bool,
     topic_spread: i64,
@@ -68,12 +69,12 @@ pub(super) fn choose_rebalance_moves(
     max_steps: usize,
     drains_first: bool,
 ) -> ChosenRebalanceMoves {
+    let mut steps = view.retarget_stuck_moves();
     let unplaceable = remove_unplaceable(view);
     let Some(mut shares) = Shares::new(view) else {
         return ChosenRebalanceMoves::default();
     };
 
-    let mut steps = Vec::new();
     let mut is_stuck = vec![false; view.nodes.len()];
     let is_pass_full = |shares: &Shares, steps: &[ChosenPartitionMove]| {
         steps.len() >= max_steps
@@ -249,6 +250,7 @@ fn best(
 
 fn cost(view: &PlacementModel<'_>, item: &MovablePartition, target: usize) -> Cost {
     Cost {
+        is_route_avoided: view.is_route_avoided(item.owner, target),
         colocation: view.parent_child_colocation_cost(item, target),
         undoes_latest_arrival: item.is_latest_arrival,
         topic_spread: view.topic_spread_cost(item, target),

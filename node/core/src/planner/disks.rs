@@ -1,5 +1,6 @@
-//! What the leader knows of the nodes' disks from their heartbeats.
+//! What the leader knows of the nodes' disks and copies from their heartbeats.
 
+use super::stuck_moves::StuckMoves;
 use crate::defaults::{DISK_FULL_BYTES, PLACEMENT_MIN_FREE_DISK_BYTES};
 use crate::ids::{NodeId, PartitionKey};
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -24,6 +25,8 @@ pub struct ReportedDiskUsage<'a> {
     pub full: &'a BTreeSet<(PartitionKey, NodeId)>,
     /// The nodes whose disks hang.
     pub hung: &'a BTreeSet<NodeId>,
+    /// The moves that get no further.
+    pub stuck: &'a StuckMoves,
 }
 
 /// How well a node's disk can store a further partition, from best to worst.

@@ -6,7 +6,7 @@
 //! nodes involved.
 
 use super::notes::HumanReadableBytes;
-use super::{PlanNote, RebalancePlan};
+use super::{PlanNote, RebalancePlan, StuckRoute};
 use crate::ids::NodeId;
 use crate::meta::{MemberStatus, MetaState};
 use crate::plural::count_with_noun;
@@ -52,6 +52,8 @@ pub enum NodeRemovalObstacle {
     NoReceiver,
     /// The node owns this many partitions.
     Owned(usize),
+    /// Moves off the node get no further.
+    Stuck(StuckRoute),
     /// Rebalancing is paused, which also pauses node drains.
     Paused,
     /// No other node has disk space for some of the node's partitions.
@@ -134,6 +136,7 @@ impl fmt::Display for NodeRemovalObstacle {
                 "owns {}",
                 count_with_noun(count, "partition", "partitions")
             ),
+            Self::Stuck(route) => route.fmt(f),
             Self::Paused => f.write_str("is not drained while rebalancing is paused: resume it"),
             Self::NoRoom {
                 partitions,
@@ -289,6 +292,9 @@ pub fn list_node_removal_obstacles(
 /// Converts a plan note about `node`'s unplaced partitions to an obstacle to the node's removal.
 fn obstacle_for_note(node: &NodeId, note: &PlanNote) -> Option<NodeRemovalObstacle> {
     match note {
+        PlanNote::Stuck(route) if route.source == *node => {
+            Some(NodeRemovalObstacle::Stuck(route.clone()))
+        }
         PlanNote::NoRoom {
             node: subject,
             partitions,
@@ -455,6 +461,7 @@ impl NodeRemovalObstacle {
             | Self::Quorum { .. } => true,
             Self::NotDraining
             | Self::Owned(_)
+            | Self::Stuck(_)
             | Self::AwaitsDisk { .. }
             | Self::NoPlace(_)
             | Self::SizesUnreported(_)

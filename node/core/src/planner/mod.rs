@@ -7,7 +7,8 @@
 //!   ceiling of its share, as far as old copies and disk space allow; a draining node is emptied to
 //!   any node with space, even above a ceiling;
 //! * a node whose disk is full or hangs receives nothing, and the others share what it cannot take;
-//! * a moving partition counts at its target and is left alone;
+//! * a moving partition counts at its target and is left alone, unless it is stuck or its drain
+//!   was cancelled;
 //! * every step gets closer to balance, so replanning reaches a fixpoint and never oscillates;
 //! * preferences (child apart from its parent, topics spread, even load, fewest bytes) choose
 //!   among equally short plans and never lengthen one, so load alone starts no move.
@@ -24,7 +25,8 @@ mod queue;
 mod shares;
 mod skew;
 mod slots;
-mod stuck;
+mod stuck_drains;
+mod stuck_moves;
 mod verdict;
 mod view;
 
@@ -37,12 +39,16 @@ pub use drain::{
     blockers_needing_operator, list_node_removal_obstacles,
 };
 pub use even_out::{EvenOutObstacle, EvenOutPlan, EvenOutStep, NodeOutlook, plan_even_out};
-pub use notes::{AWAITS_REPORTS, HumanReadableBytes, PlanNote, write_dead_target_note};
-pub use preview::{DrainTotals, preview_drain};
+pub use notes::{
+    AWAITS_REPORTS, GETS_OTHER_TARGET, HumanReadableBytes, PlanNote, RUN_AT_A_TIME, StuckOutlook,
+    StuckRoute, write_dead_target_note,
+};
+pub use preview::{DrainTotals, preview_drain, with_draining};
 pub use queue::PendingMoveQueue;
 pub use skew::{Cure, Skew};
 pub use slots::{ConcurrentMoveLimits, ConcurrentMoveSlots, move_weight_for_size};
-pub use stuck::{DrainState, StuckDrains};
+pub use stuck_drains::{DrainState, StuckDrains};
+pub use stuck_moves::{HeardFromNode, Route, StuckMove, StuckMoveWatch, StuckMoves};
 pub use verdict::{PlacementVerdict, judge_placement, places_partitions};
 
 use crate::ids::{Epoch, HandoffId, MoveId, NodeId, PartitionKey, RaftIndex};
@@ -62,6 +68,8 @@ pub const PLAN_STEPS_MAX: usize = 4_096;
 pub enum MoveReason {
     /// The target of the partition's running move is dead or draining, or its disk hangs.
     Retarget,
+    /// The partition's running move gets no further.
+    Stuck,
     /// The owner is draining.
     Drain,
     /// The owner holds more than its share.
@@ -72,6 +80,7 @@ impl fmt::Display for MoveReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Retarget => "the former target cannot receive any more",
+            Self::Stuck => "the move to the former target is stuck",
             Self::Drain => "the owner is being drained",
             Self::Balance => "the owner holds more than its share",
         })
@@ -154,6 +163,8 @@ pub enum CancelReason {
     TargetDraining,
     /// The target's disk hangs.
     TargetHangs,
+    /// The owner's drain was cancelled.
+    DrainCancelled,
 }
 
 impl fmt::Display for CancelReason {
@@ -163,6 +174,7 @@ impl fmt::Display for CancelReason {
             Self::TargetDead => "the target is dead",
             Self::TargetDraining => "the target is being drained",
             Self::TargetHangs => "the target's disk hangs",
+            Self::DrainCancelled => "the owner's drain was cancelled",
         })
     }
 }
@@ -299,7 +311,7 @@ fn emit(
     plan: &mut RebalancePlan,
 ) {
     chosen.sort_by_key(|step| step.reason);
-    plan.slots = ConcurrentMoveSlots::new(limits);
+    plan.slots = ConcurrentMoveSlots::new(limits, view.blocked_routes());
     for (key, holder) in view.holders.drain(..) {
         plan.slots.add_running_move(key, holder);
     }

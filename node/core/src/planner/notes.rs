@@ -5,12 +5,94 @@
 
 use crate::defaults::PLACEMENT_MIN_FREE_DISK_BYTES;
 use crate::ids::{NodeId, PartitionKey};
+use crate::moves::target::StuckReason;
 use crate::plural::count_with_noun;
+use alloc::string::String;
 use core::fmt;
 
 /// The end of [`PlanNote::Unreported`] in every release. Clients know from it that a plan's size
 /// may be incomplete.
 pub const AWAITS_REPORTS: &str = "until sizes and free space are reported to this leader";
+
+/// The words of [`StuckOutlook::OtherTarget`] in every release. Clients know from them that a
+/// drain goes on by itself.
+pub const GETS_OTHER_TARGET: &str = "gets another target if this lasts";
+
+/// What follows the number in [`PlanNote::AtATime`] in every release.
+pub const RUN_AT_A_TIME: &str = " of the moves can run at a time";
+
+/// What becomes of a stuck move.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StuckOutlook {
+    /// The planner will give it another target.
+    OtherTarget,
+    /// No other node can take the partition, or needs it.
+    NoOtherTarget,
+    /// An operator has chosen the target.
+    Manual,
+    /// The copy may be the best one left.
+    SourceInDoubt,
+    /// Another target would not help, or rebalancing is paused.
+    Retried,
+}
+
+/// The stuck moves from one node to another, and what holds up the first of them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StuckRoute {
+    /// The owner.
+    pub source: NodeId,
+    /// The target.
+    pub target: NodeId,
+    /// The number of stuck moves.
+    pub moves: usize,
+    /// The partition, as operators name it.
+    pub partition: String,
+    /// What its move waits for.
+    pub reason: StuckReason,
+    /// That move's last error, if it has one.
+    pub error: String,
+    /// What becomes of that move.
+    pub outlook: StuckOutlook,
+}
+
+impl fmt::Display for StuckRoute {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            source,
+            target,
+            partition,
+            ..
+        } = self;
+        write!(
+            f,
+            "the move of {partition} from {source} to {target} is stuck"
+        )?;
+        if self.moves > 1 {
+            write!(f, ", with {} more", self.moves - 1)?;
+        }
+
+        write!(f, ": {}", self.reason.explain())?;
+        if !self.error.is_empty() {
+            write!(f, " ({})", self.error)?;
+        }
+
+        match self.outlook {
+            StuckOutlook::OtherTarget => write!(f, "; it {GETS_OTHER_TARGET}"),
+            StuckOutlook::NoOtherTarget => {
+                f.write_str("; it keeps trying, since there is no other target")
+            }
+            StuckOutlook::Manual => write!(
+                f,
+                "; it was started by hand, and narad cluster cancel-move {partition} ends it"
+            ),
+            StuckOutlook::SourceInDoubt => write!(
+                f,
+                "; it keeps its copy, since {source} is silent or its disk is failing"
+            ),
+            StuckOutlook::Retried => f.write_str("; it keeps trying"),
+        }
+    }
+}
 
 /// A remark on a plan, for operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,6 +143,10 @@ pub enum PlanNote {
         /// The dead target.
         target: NodeId,
     },
+    /// Moves get no further.
+    Stuck(StuckRoute),
+    /// The limits let only so many large moves of a drain run together.
+    AtATime(usize),
     /// Further planned moves wait until running moves end.
     Waiting {
         /// The number of planned moves that the concurrency limit holds back.
@@ -155,6 +241,8 @@ impl fmt::Display for PlanNote {
                 count_with_noun(moves, "move waits for its", "moves wait for their")
             ),
             Self::ManualTargetDead { key, target } => write_dead_target_note(f, key, target),
+            Self::Stuck(route) => route.fmt(f),
+            Self::AtATime(moves) => write!(f, "{moves}{RUN_AT_A_TIME}"),
             Self::Waiting { steps } => write!(
                 f,
                 "{} for running ones to end",

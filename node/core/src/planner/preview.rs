@@ -12,17 +12,25 @@ use crate::reclaim::partition_log_was_created;
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 
-/// The whole plan, without limits, as if `node` were draining. While rebalancing is paused, all its
-/// moves are for later.
+/// The metadata as it would be if `nodes` were draining.
+pub fn with_draining(state: &MetaState, nodes: &[NodeId]) -> MetaState {
+    let mut state = state.clone();
+    for node in nodes {
+        if let Some(member) = state.members.get_mut(node) {
+            Arc::make_mut(member).draining = true;
+        }
+    }
+    state
+}
+
+/// The whole plan, without limits, as if `nodes` were draining. While rebalancing is paused, all
+/// its moves are for later.
 pub fn preview_drain(
     state: &MetaState,
-    node: &NodeId,
+    nodes: &[NodeId],
     disks: Option<ReportedDiskUsage<'_>>,
 ) -> RebalancePlan {
-    let mut state = state.clone();
-    if let Some(member) = state.members.get_mut(node) {
-        Arc::make_mut(member).draining = true;
-    }
+    let mut state = with_draining(state, nodes);
     let is_paused = core::mem::take(&mut state.rebalance_paused);
     let mut plan = compute_rebalance_plan(&state, disks, ConcurrentMoveLimits::UNLIMITED);
     if is_paused {
@@ -44,15 +52,16 @@ pub struct DrainTotals {
 }
 
 impl DrainTotals {
-    /// The totals for the drain of `node`, whose [`preview_drain`] is `plan`.
+    /// The totals for the drain of `nodes`, whose [`preview_drain`] is `plan`.
     pub fn new(
         state: &MetaState,
-        node: &NodeId,
+        nodes: &[NodeId],
         plan: &RebalancePlan,
         sizes: &BTreeMap<PartitionKey, u64>,
     ) -> Self {
-        let is_draining =
-            |id: &NodeId| id == node || state.members.get(id).is_some_and(|member| member.draining);
+        let is_draining = |id: &NodeId| {
+            nodes.contains(id) || state.members.get(id).is_some_and(|member| member.draining)
+        };
         let leaving = state
             .assignments()
             .filter(|(_, assignment)| is_draining(&assignment.owner));

@@ -3,9 +3,10 @@
 //! A large partition takes a whole slot, since its copy uses disk and wire. A small one mostly
 //! waits for syncs and Raft writes, which moves can share, so it takes a part of a slot.
 
+use super::stuck_moves::Route;
 use crate::defaults::{MAX_IN_FLIGHT_MOVES, MAX_MOVES_IN, MAX_MOVES_OUT, SMALL_PARTITION_BYTES};
 use crate::ids::{NodeId, PartitionKey};
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 
 /// How many moves may run at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,6 +40,14 @@ impl ConcurrentMoveLimits {
         max_out: usize::MAX,
         small_per_slot: 1,
     };
+
+    /// How many large moves can run together between so many sources and targets.
+    pub fn moves_at_a_time(self, sources: usize, targets: usize) -> usize {
+        let outbound = self.max_out.saturating_mul(sources);
+        let inbound = self.max_in.saturating_mul(targets);
+
+        self.max_in_flight.min(outbound).min(inbound)
+    }
 }
 
 /// The weight of a partition's move against the concurrency limits; a small partition weighs 1.
@@ -63,15 +72,18 @@ pub(super) struct MoveInSlot {
 pub struct ConcurrentMoveSlots {
     limits: ConcurrentMoveLimits,
     pub(super) running: BTreeMap<PartitionKey, MoveInSlot>,
+    /// The routes on which moves are stuck, and no other starts.
+    blocked: BTreeSet<Route>,
     all: usize,
     inbound: BTreeMap<NodeId, usize>,
     outbound: BTreeMap<NodeId, usize>,
 }
 
 impl ConcurrentMoveSlots {
-    pub(super) fn new(limits: ConcurrentMoveLimits) -> Self {
+    pub(super) fn new(limits: ConcurrentMoveLimits, blocked: BTreeSet<Route>) -> Self {
         Self {
             limits,
+            blocked,
             ..Self::default()
         }
     }
@@ -85,6 +97,7 @@ impl ConcurrentMoveSlots {
         fits(Some(&self.all), limits.max_in_flight)
             && fits(self.outbound.get(owner), limits.max_out)
             && fits(self.inbound.get(target), limits.max_in)
+            && !self.blocked.contains(&(owner.clone(), target.clone()))
     }
 
     pub(super) fn add_running_move(&mut self, key: PartitionKey, holder: MoveInSlot) {

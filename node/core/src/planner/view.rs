@@ -6,7 +6,9 @@
 //! partitions; a partition of unreported size fits nowhere; nothing fits on a disk that is not in
 //! good condition.
 
+mod detours;
 mod fitting;
+mod running;
 mod weighing;
 
 use super::loads::NodeLoads;
@@ -25,6 +27,7 @@ use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::string::String;
 use alloc::vec;
 use alloc::vec::Vec;
+use detours::StuckPartition;
 
 /// A partition that may move.
 #[derive(Clone, Debug)]
@@ -32,7 +35,7 @@ pub(super) struct MovablePartition {
     pub(super) key: PartitionKey,
     pub(super) owner: usize,
     pub(super) epoch: Epoch,
-    /// The partition's running move, whose target can no longer receive.
+    /// The partition's running move, which a new one would replace.
     pub(super) replaces: Option<MoveId>,
     /// The running move's handoff must be cancelled first, so a new move waits for the next
     /// planning pass.
@@ -47,7 +50,7 @@ pub(super) struct MovablePartition {
     /// The partition may go to any receiver with room and has no parent or child, so it differs
     /// from others of its topic only in load.
     pub(super) interchangeable: bool,
-    /// Nodes that still keep an old copy (rule R1).
+    /// Nodes that still keep an old copy (rule R1), or whose route a drain avoids.
     pub(super) barred: Vec<usize>,
     /// Nodes that ran out of space for the partition despite their reports.
     pub(super) full: Vec<usize>,
@@ -103,6 +106,10 @@ pub(super) struct PlacementModel<'a> {
     parent: BTreeMap<PartitionKey, PartitionKey>,
     children: BTreeMap<PartitionKey, Vec<PartitionKey>>,
     stale: Vec<(PartitionKey, MoveTarget, CancelReason)>,
+    /// Sorted by route.
+    stuck: Vec<StuckPartition<'a>>,
+    /// For each source, the targets that it avoids.
+    avoided: Vec<Vec<usize>>,
     dead_handoffs: Vec<PlannedMoveCancellation>,
     notes: Vec<PlanNote>,
 }
@@ -141,6 +148,8 @@ impl<'a> PlacementModel<'a> {
             parent: BTreeMap::new(),
             children: BTreeMap::new(),
             stale: Vec::new(),
+            stuck: Vec::new(),
+            avoided: vec![Vec::new(); node_count],
             dead_handoffs: Vec::new(),
             notes: Vec::new(),
         };
@@ -149,48 +158,54 @@ impl<'a> PlacementModel<'a> {
             view.add_plan_note(PlanNote::NoReceiver);
         }
         view.families(state);
+        view.count_partitions(state);
 
+        view.weigh_nodes(state);
+        view.mark_latest_arrivals(state);
+        view.avoid_routes();
+        view.note_stuck_routes(state.rebalance_paused);
+        view
+    }
+
+    fn count_partitions(&mut self, state: &MetaState) {
+        let node_count = self.nodes.len();
         let mut dead_owned = vec![0; node_count];
         let mut dead_moving = vec![0; node_count];
         for (key, assignment) in state.assignments() {
-            let size = view.partition_size_bytes(key, assignment);
+            let size = self.partition_size_bytes(key, assignment);
             let bytes = size.unwrap_or(0);
-            let owner = view.index(&assignment.owner);
+            let owner = self.index(&assignment.owner);
             let is_owner_alive = state.is_alive(&assignment.owner);
             match &assignment.target {
-                None if is_owner_alive => view.may_move(key, assignment, owner, bytes, None),
+                None if is_owner_alive => self.may_move(key, assignment, None),
                 None => {
                     dead_owned[owner] += 1;
-                    view.count_at(key, owner, bytes, false);
+                    self.count_at(key, owner, bytes, false);
                 }
                 Some(target) if is_owner_alive => {
-                    view.running(state, key, assignment, target, bytes);
-                    if size.is_none() && !view.has_reported(&assignment.owner) {
+                    self.running(state, key, assignment, target, bytes);
+                    if size.is_none() && !self.has_reported(&assignment.owner) {
                         // Without the size, the target's remaining room is unknown too. But if the
                         // owner has reported other sizes, this log does not open: the move is
                         // stalled and should not block other moves to its target.
-                        let target_node = view.index(&target.node);
-                        view.room[target_node] = None;
+                        let target_node = self.index(&target.node);
+                        self.room[target_node] = None;
                     }
                 }
                 Some(target) => {
                     dead_moving[owner] += 1;
                     // The move waits for its source (R14 leaves it alone). It uses no bandwidth, so
                     // it holds no slot.
-                    let target_node = view.index(&target.node);
-                    view.count_at(key, target_node, bytes, true);
-                    view.dead_handoff(key, target, CancelReason::OwnerDead);
+                    let target_node = self.index(&target.node);
+                    self.count_at(key, target_node, bytes, true);
+                    self.dead_handoff(key, target, CancelReason::OwnerDead);
                 }
             }
         }
 
         for node in 0..node_count {
-            view.note_node(node, dead_owned[node], dead_moving[node]);
+            self.note_node(node, dead_owned[node], dead_moving[node]);
         }
-
-        view.weigh_nodes(state);
-        view.mark_latest_arrivals(state);
-        view
     }
 
     /// Notes what keeps a node from taking part: its disk, or its death with so many partitions and
@@ -271,71 +286,21 @@ impl<'a> PlacementModel<'a> {
         }
     }
 
-    /// Counts a moving partition whose owner is alive.
-    fn running(
-        &mut self,
-        state: &MetaState,
-        key: PartitionKey,
-        assignment: &Assignment,
-        target: &MoveTarget,
-        bytes: u64,
-    ) {
-        let owner = self.index(&assignment.owner);
-        let target_node = self.index(&target.node);
-        // A target whose disk has filled up ends the move itself. One that hangs cannot.
-        if self.receives[target_node] && !self.is_hung(target_node) {
-            let holder = MoveInSlot {
-                owner: assignment.owner.clone(),
-                target: target.node.clone(),
-                bytes: self
-                    .partition_size_bytes(key, assignment)
-                    .unwrap_or(u64::MAX),
-            };
-            self.holders.push((key, holder));
-            self.count_at(key, target_node, bytes, true);
-            return;
-        }
-
-        let reason = if self.receives[target_node] {
-            CancelReason::TargetHangs
-        } else if state
-            .members
-            .get(&target.node)
-            .is_some_and(|member| member.draining)
-        {
-            CancelReason::TargetDraining
-        } else {
-            CancelReason::TargetDead
-        };
-        self.dead_handoff(key, target, reason);
-
-        if target.manual && reason != CancelReason::TargetDraining {
-            // The operator chose this target, and it may come back.
-            self.count_at(key, owner, bytes, false);
-            if reason == CancelReason::TargetDead {
-                self.add_plan_note(PlanNote::ManualTargetDead {
-                    key,
-                    target: target.node.clone(),
-                });
-            }
-            return;
-        }
-
-        // The move is stale, so the partition is planned anew from its owner.
-        self.stale.push((key, target.clone(), reason));
-        self.may_move(key, assignment, owner, bytes, Some(target));
-    }
-
     /// Counts a partition at its owner, and lists it as movable. `stale` is its running move, which
     /// a new one would replace.
-    fn may_move(
-        &mut self,
+    fn may_move(&mut self, key: PartitionKey, assignment: &Assignment, stale: Option<&MoveTarget>) {
+        let item = self.movable_partition(key, assignment, stale);
+
+        self.count_at(key, item.owner, item.bytes, false);
+        self.movable[item.owner].push_back(item);
+    }
+
+    fn movable_partition(
+        &self,
         key: PartitionKey,
         assignment: &Assignment,
-        owner: usize,
-        bytes: u64,
         stale: Option<&MoveTarget>,
-    ) {
+    ) -> MovablePartition {
         let barred = assignment
             .ended
             .iter()
@@ -353,17 +318,17 @@ impl<'a> PlacementModel<'a> {
         let full: Vec<usize> = full.collect();
 
         let has_relatives = self.parent.contains_key(&key) || self.children.contains_key(&key);
-        let size_known = self.partition_size_bytes(key, assignment).is_some();
+        let size = self.partition_size_bytes(key, assignment);
+        let size_known = size.is_some();
         let records_per_hour = self.reported_load(key).records_per_hour;
 
-        self.count_at(key, owner, bytes, false);
-        self.movable[owner].push_back(MovablePartition {
+        MovablePartition {
             key,
-            owner,
+            owner: self.index(&assignment.owner),
             epoch: assignment.epoch,
             replaces: stale.map(|target| target.move_id),
             withheld: stale.is_some_and(|target| target.handoff.is_some()),
-            bytes,
+            bytes: size.unwrap_or(0),
             size_known,
             records_per_hour,
             is_latest_arrival: false,
@@ -374,7 +339,7 @@ impl<'a> PlacementModel<'a> {
                 && full.is_empty(),
             barred,
             full,
-        });
+        }
     }
 
     /// Counts the partition at `node`, its current or future owner.
@@ -392,16 +357,6 @@ impl<'a> PlacementModel<'a> {
 
     fn take_room(&mut self, node: usize, bytes: u64) {
         self.room[node] = self.room[node].map(|room| room.saturating_sub(bytes));
-    }
-
-    fn dead_handoff(&mut self, key: PartitionKey, target: &MoveTarget, reason: CancelReason) {
-        if let Some(handoff) = target.handoff {
-            self.dead_handoffs.push(PlannedMoveCancellation {
-                key,
-                what: MoveCancelScope::Handoff(handoff),
-                reason,
-            });
-        }
     }
 
     fn index(&self, id: &NodeId) -> usize {

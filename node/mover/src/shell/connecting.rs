@@ -105,6 +105,7 @@ impl InboundMoveDriver {
                 drain: !mode.is_throttled,
             },
             sends_pieces: session.sends_pieces,
+            arriving_bytes: self.measurements.arriving_bytes.clone(),
         };
         Ok(Download::new(source, streams, ranges, mode.follows))
     }

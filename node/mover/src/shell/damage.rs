@@ -119,6 +119,11 @@ impl SegmentDamageTracker {
         !self.suspects.is_empty()
     }
 
+    pub(super) fn has_any(&self) -> bool {
+        let mut reports = self.declared.values();
+        !self.suspects.is_empty() || reports.any(|report| !report.damaged.is_empty())
+    }
+
     /// The number of lost records, and a description of where they were.
     pub(crate) fn lost_records_summary(&self) -> (u64, String) {
         let records = self

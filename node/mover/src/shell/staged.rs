@@ -167,11 +167,16 @@ impl InboundMoveDriver {
         }
         self.follow_to_report(missing).await;
 
+        let began = Instant::now();
         let preparing = self.prepare_staged_copy(next);
-        match self.measurements.on_target_disk(preparing).await {
-            Ok(()) => InboundMoveInput::InstallPrepared,
-            Err(error) => failed(error),
+        if let Err(error) = self.measurements.on_target_disk(preparing).await {
+            return failed(error);
         }
+
+        let us = micros_since(began);
+        self.events
+            .push(InboundMoveInput::PreparationMeasured { us });
+        InboundMoveInput::InstallPrepared
     }
 
     async fn prepare_staged_copy(&self, next: CopyId) -> Result<(), StagedCopyError> {

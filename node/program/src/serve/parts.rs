@@ -129,6 +129,7 @@ impl NodeExecutors {
             boards: Default::default(),
             watches: Default::default(),
             rescues: Default::default(),
+            stuck_moves: Default::default(),
             suspects: Default::default(),
             id: config.node_id.clone(),
             incarnation: NodeIncarnation(rand::random_range(1..limits::JSON_SAFE_INTEGER_LIMIT)),

@@ -260,9 +260,11 @@ impl World {
             | InboundMoveEffect::ResetStaging { .. }
             | InboundMoveEffect::TrimStaging { .. } => &[How::Ok],
             InboundMoveEffect::PrepareInstall { missing, .. } if missing.is_empty() => {
-                &[How::Ok, How::Late, How::Fail]
+                &[How::Ok, How::Late, How::Twice, How::Fail]
             }
-            InboundMoveEffect::PrepareInstall { .. } => &[How::Ok, How::Late, How::Fail, How::Lost],
+            InboundMoveEffect::PrepareInstall { .. } => {
+                &[How::Ok, How::Late, How::Twice, How::Fail, How::Lost]
+            }
             InboundMoveEffect::Interrupt
             | InboundMoveEffect::Log(_)
             | InboundMoveEffect::Done { .. } => &[],

@@ -202,6 +202,12 @@ impl World {
             InboundMoveEffect::PrepareInstall { .. } if how == How::Late => {
                 Some(InboundMoveInput::WaitedForPermit)
             }
+            // It takes so long that the worker looks at the tail again, and prepares twice.
+            InboundMoveEffect::PrepareInstall { missing, .. } if how == How::Twice => {
+                self.prepare_install(n, p, &missing, How::Ok);
+                self.feed_worker(n, p, InboundMoveInput::PreparationMeasured { us: u64::MAX });
+                Some(InboundMoveInput::InstallPrepared)
+            }
             InboundMoveEffect::PrepareInstall { missing, .. } => {
                 self.prepare_install(n, p, &missing, how);
                 Some(InboundMoveInput::InstallPrepared)

@@ -11,3 +11,4 @@ mod placing;
 mod promises;
 mod scenarios;
 mod spent;
+mod stalling;

@@ -37,6 +37,7 @@ async fn rpc(node: &node::Client, method: &str) -> String {
         attachChild { p.set_name("x"); p.init_attach().set_parent("parent") }
         alterTopic { p.set_name("x"); p.init_change(1).set(0, Setting::MaxLeases) }
         decommission { p.set_node("x") } farewell { p.set_node("x") } peer { p.set_node("n1") }
+        decommissionNodes { p.init_nodes(1).set(0, "x") }
         forget { p.set_node("x"); p.set_accept_loss(true) }
         addUser { p.set_name("x") } changeGrants { p.set_name("x") } setSecret { p.set_name("x") } setAccessKey { p.set_name("x") } deleteUser { p.set_name("x") }
     }

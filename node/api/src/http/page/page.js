@@ -90,21 +90,23 @@ function moveRow(move) {
   ];
 }
 
-function moveSentence({ topic, partition, source, target, percent, bytes_done: done, bytes_left: left, eta_ms: etaMs }) {
+function moveSentence({ topic, partition, source, target, percent, bytes_done: done, bytes_left: left, eta_ms: etaMs, last_error: error }) {
   return note([
     element("strong", {}, `${topic}/${partition} is moving`),
     ` from ${source} to ${target}`,
     percent != null && `: ${size(done)} of ${size(done + left)} copied`,
     etaMs && `, ${duration(etaMs)} left`,
     ".",
+    small(error, "bad"),
   ], "");
 }
 
 // A topic's dialog covers the page, so it has a banner of its own.
 function showBanners(moves) {
   const more = moves.length - BANNER_MOVES_MAX;
+  const heldUpFirst = [...moves].sort((a, b) => !a.last_error - !b.last_error);
   for (const id of ["moving", "topic-moving"]) {
-    show(id, moves.slice(0, BANNER_MOVES_MAX).map(moveSentence), more > 0 && note(`${counted(more, "more partition is", "more partitions are")} moving.`));
+    show(id, heldUpFirst.slice(0, BANNER_MOVES_MAX).map(moveSentence), more > 0 && note(`${counted(more, "more partition is", "more partitions are")} moving.`));
   }
 }
 

@@ -1,23 +1,14 @@
-//! Polls a draining node until it is removed from the cluster.
+//! Judges from one poll after another whether a node's drain still gets on.
 //!
-//! Invariants: the wait succeeds only when the cluster confirms the decommission; a node missing
-//! from a member list may be unknown there, or forgotten. The wait fails only on a blocker that
-//! needs an operator, and names it. State that no leader has confirmed is ignored.
+//! Invariants: the wait fails only on a blocker that needs an operator, and names it. State that no
+//! leader has confirmed is ignored.
 
-use super::departure::{DamageFoundByMoves, confirm_node_removed};
-use super::time_left::{DrainForecast, DrainPace};
-use crate::cluster::moves::{format_bytes_left, wait_interrupted_error};
-use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
-use crate::terminal::interrupt::Interrupt;
-use crate::terminal::output::ProgressDisplay;
+use narad_core::planner::GETS_OTHER_TARGET;
 use narad_wire::client::{FullMovesView, MemberView};
 use narad_wire::view::{DrainBlockerView, HoldKind};
-use serde_json::json;
 use std::time::{Duration, Instant};
 
-/// Interval between polls of the draining node's status.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// A drain counts as stuck when its blockers are unchanged and no move has progressed for this
 /// long.
 const STUCK_AFTER: Duration = Duration::from_secs(60);
@@ -27,14 +18,6 @@ const MIN_VOTERS_LOOKS: u32 = 6;
 /// Consecutive polls that must show a dead node or a missing move target before the drain counts as
 /// blocked. A restart or a cancelled decommission may be clearing the blocker.
 const OTHERS_LOOKS: u32 = 20;
-/// Interval at which unchanged blockers are printed again.
-const TELL_EVERY: Duration = Duration::from_secs(5);
-/// Shortest interval between forecasts of the time left, each of which costs the leader a whole
-/// plan.
-const FORECAST_EVERY: Duration = Duration::from_secs(2);
-/// After a slow plan the next forecast waits this many times as long, so that it never keeps the
-/// leader busy.
-const FORECAST_REST_FACTOR: u32 = 5;
 
 /// The state of the drain at one poll.
 #[derive(Debug, PartialEq, Eq)]
@@ -117,7 +100,12 @@ const FREED_BYTES: u64 = 16 << 20;
 
 /// `least_used` is the draining node's lowest disk usage seen so far, in bytes.
 fn trace(member: &MemberView, moves: &FullMovesView, least_used: u64) -> Trace {
-    let done = moves.moves.iter().map(|running| running.bytes_done).sum();
+    // The node may be waiting for its turn, while others' empty partitions come and go.
+    let marks = moves
+        .moves
+        .iter()
+        .flat_map(|running| [running.bytes_done, running.move_id]);
+    let done = marks.fold(0, u64::wrapping_add);
     (
         member.owned,
         member.inbound,
@@ -130,8 +118,8 @@ fn trace(member: &MemberView, moves: &FullMovesView, least_used: u64) -> Trace {
 }
 
 /// The state of a drain, tracked across polls.
-struct Drain<'a> {
-    node: &'a str,
+pub(super) struct Drain<'a> {
+    pub(super) node: &'a str,
     /// The current blocker, and the number of consecutive polls that have shown it.
     stuck: Option<(Stuck, u32)>,
     holds: Vec<DrainBlockerView>,
@@ -142,7 +130,7 @@ struct Drain<'a> {
 }
 
 impl<'a> Drain<'a> {
-    fn of(node: &'a str) -> Self {
+    pub(super) fn of(node: &'a str) -> Self {
         Self {
             node,
             stuck: None,
@@ -155,7 +143,7 @@ impl<'a> Drain<'a> {
 
     /// Records a poll without a leader, which says nothing about the drain. Fails if there is no
     /// leader for too long.
-    fn unconfirmed(&mut self, now: Instant) -> CliResult {
+    pub(super) fn unconfirmed(&mut self, now: Instant) -> CliResult {
         self.stuck = None;
         self.last = None;
         let since = *self.unled.get_or_insert(now);
@@ -175,7 +163,7 @@ impl<'a> Drain<'a> {
 
     /// Records a poll that the leader confirmed. Returns whether the blockers have changed. Fails
     /// if the drain is stuck.
-    fn look(
+    pub(super) fn look(
         &mut self,
         member: &MemberView,
         moves: &FullMovesView,
@@ -226,7 +214,9 @@ impl<'a> Drain<'a> {
         self.least_used = self.least_used.min(used_bytes);
         let snapshot = trace(member, moves, self.least_used);
         match &self.last {
-            Some((last_snapshot, since)) if *last_snapshot == snapshot => {
+            Some((last_snapshot, since))
+                if *last_snapshot == snapshot && !member.held.contains(GETS_OTHER_TARGET) =>
+            {
                 if !member.held.is_empty() && now - *since >= STUCK_AFTER {
                     return Err(self.standstill(&member.held));
                 }
@@ -247,112 +237,6 @@ impl<'a> Drain<'a> {
             ),
         )
     }
-}
-
-/// Keeps the forecast of a drain's time left up to date.
-#[derive(Default)]
-struct Forecaster {
-    pace: DrainPace,
-    latest: DrainForecast,
-    due: Option<Instant>,
-}
-
-impl Forecaster {
-    async fn forecast(
-        &mut self,
-        session: &CliSession,
-        member: &MemberView,
-        moves: &FullMovesView,
-    ) -> DrainForecast {
-        let began = Instant::now();
-        if member.owned == 0 {
-            return DrainForecast::NOTHING_TO_MOVE;
-        }
-        if self.due.is_none_or(|due| due <= began) {
-            let preview = session.decommission(&member.id, false, true);
-            self.latest = match futures::join!(preview, session.copy_limit_since()) {
-                (Ok(plan), Ok((limit, _))) => self.pace.observe(member, &plan, moves, limit, began),
-                // The drain does not depend on its forecast, and the next poll meets any lasting
-                // error.
-                _ => DrainForecast::default(),
-            };
-            self.due = Some(began + FORECAST_EVERY.max(began.elapsed() * FORECAST_REST_FACTOR));
-        }
-        self.latest
-    }
-}
-
-/// Waits until the draining node has left the cluster. Returns the partition moves that found
-/// damage on its disk.
-///
-/// # Errors
-/// [`CliError`] of a call; what blocks the removal; that it was cancelled, or the user does not
-/// want to wait any more.
-pub(super) async fn wait_until_node_removed(
-    session: &CliSession,
-    node: &str,
-    interrupt: &mut Interrupt,
-    progress: &ProgressDisplay,
-) -> CliResult<DamageFoundByMoves> {
-    // Collect disk damage at every poll, because a node keeps only its latest moves in its history.
-    let mut damaged = DamageFoundByMoves::default();
-    let mut drain = Drain::of(node);
-    let mut forecaster = Forecaster::default();
-    let mut last_notice = Instant::now();
-
-    loop {
-        let view = session.members().await?;
-        let member = view.members.iter().find(|member| member.id == node);
-        // Only the leader's view counts, since a node's own may be stale.
-        if view.local {
-            drain.unconfirmed(Instant::now())?;
-            progress.set_message_if_terminal(format!(
-                "{node}: waiting for a leader to confirm the progress"
-            ));
-        } else if let Some(member) = member {
-            let moves = session.full_moves().await?;
-            damaged.add_moves_off_node(node, &moves);
-            let forecast = forecaster.forecast(session, member, &moves).await;
-            let text = message(member, &moves, forecast);
-            let holds_changed = drain.look(member, &moves, Instant::now());
-            if matches!(holds_changed, Ok(true)) || last_notice.elapsed() >= TELL_EVERY {
-                let fields = json!({"partitions_left": member.owned, "bytes_left": forecast.bytes, "eta_ms": forecast.eta_ms});
-                progress.print_notice_with_fields(&text, fields);
-                last_notice = Instant::now();
-            }
-            progress.set_message_if_terminal(text);
-            // A stuck drain fails only here, after its progress has been shown.
-            holds_changed?;
-        } else if confirm_node_removed(session, node).await? {
-            return Ok(damaged.with_latest_moves(session, node).await);
-        }
-
-        if interrupt.interruptible_sleep(LOOK_EVERY).await {
-            return Err(wait_interrupted_error());
-        }
-    }
-}
-
-fn message(member: &MemberView, moves: &FullMovesView, left: DrainForecast) -> String {
-    let mut text = format!(
-        "{}: {} owned, {} moving away",
-        member.id, member.owned, member.outbound
-    );
-    if member.outbound > 0 {
-        let own = moves
-            .moves
-            .iter()
-            .filter(|running| running.source == member.id);
-        text += &format!(" ({})", format_bytes_left(own, member.outbound as usize));
-    }
-    if member.owned > 0 {
-        text += &format!("; {left}");
-    }
-    if !member.held.is_empty() {
-        text.push_str("; held: ");
-        text.push_str(&member.held);
-    }
-    text
 }
 
 fn held(node: &str, why: &str, state: &str, hint: String) -> CliError {

@@ -29,9 +29,8 @@ fn step(blocked: bool, if_possible: bool, yes: bool, person: bool) -> Step {
     }
 }
 
-/// Prints what blocks the drain of `node`. Fails if the drain should therefore not start.
+/// Prints what blocks the drain. Fails if it should therefore not start.
 pub(super) async fn confirm_drain_if_blocked(
-    node: &str,
     blocked: &[String],
     args: &DecommissionArgs,
     progress: &ProgressDisplay,
@@ -41,6 +40,12 @@ pub(super) async fn confirm_drain_if_blocked(
         progress.print_notice(&format!("will not end as things are: {blocker}"));
     }
 
+    let node = &args.nodes.join(", ");
+    let stays = if args.nodes.len() == 1 {
+        "stays"
+    } else {
+        "may stay"
+    };
     let is_interactive = std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
     match step(
         !blocked.is_empty(),
@@ -56,7 +61,7 @@ pub(super) async fn confirm_drain_if_blocked(
         )),
         Step::Ask => {
             progress.print_notice(&format!(
-                "start it all the same? {node} stays until that is over [y/N]"
+                "start it all the same? {node} {stays} until that is over [y/N]"
             ));
             match interrupt.unless_interrupted(answer()).await {
                 Some(line) if is_yes(&line) => Ok(()),

@@ -91,6 +91,8 @@ pub(super) struct DrainPace {
     /// Oldest first. All were taken under `limit`.
     samples: VecDeque<(Instant, u64)>,
     limit: u64,
+    /// The drain stood still at the last look.
+    has_stood_still: bool,
 }
 
 impl DrainPace {
@@ -171,7 +173,13 @@ impl DrainPace {
             .iter()
             .rfind(|sample| is_older(sample, STANDSTILL));
         if standstill_sample.is_some_and(|&(_, earlier_work)| earlier_work <= work) {
+            self.has_stood_still = true;
             return None;
+        }
+
+        // The pace after a stall does not include the stall.
+        if std::mem::take(&mut self.has_stood_still) {
+            self.samples.drain(..self.samples.len().saturating_sub(1));
         }
 
         let throttled_ms = self.throttled_ms(bytes);

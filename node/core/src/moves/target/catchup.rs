@@ -30,7 +30,7 @@ use super::{
 };
 use crate::ids::RaftIndex;
 use crate::manifest::{Manifest, SegmentId, SegmentState};
-use crate::moves::convergence::CatchUpDecision;
+use crate::moves::convergence::{CatchUpDecision, CatchUpStallReason};
 use crate::moves::following::should_follow;
 use crate::moves::source::SourceRefusal;
 use alloc::format;
@@ -269,15 +269,24 @@ impl InboundMoveMachine {
                 self.prepare(effects);
             }
             CatchUpDecision::NotConverged { why } => {
-                self.catch_up_result = Some(Err(why));
-                self.progress.stall = Some(why);
-                effects.push(InboundMoveEffect::Log(MoveLoggingEvent::NotConverged {
-                    tail,
-                    why,
-                }));
+                self.note_not_converged(tail, why, effects);
                 self.prepare(effects);
             }
         }
+    }
+
+    pub(super) fn note_not_converged(
+        &mut self,
+        tail: u64,
+        why: CatchUpStallReason,
+        effects: &mut Vec<InboundMoveEffect>,
+    ) {
+        self.catch_up_result = Some(Err(why));
+        self.progress.stall = Some(why);
+        effects.push(InboundMoveEffect::Log(MoveLoggingEvent::NotConverged {
+            tail,
+            why,
+        }));
     }
 
     /// Ends the catch-up and prepares a handoff.

@@ -30,10 +30,11 @@ use super::verdict::ConfirmedAssignment;
 use super::{
     CopyInstallStage, FAILED_HANDOFF_BACKOFF_MS, FREEZE_REQUEST_ATTEMPTS_MAX, FREEZE_RETRY_MS,
     InboundMoveEffect, InboundMoveInput, InboundMoveMachine, InboundMoveStep, OwnershipAttempt,
-    ProposeOutcome, SourcePartitionReport, next_backoff_ms,
+    ProposeOutcome, SourcePartitionReport, next_backoff_ms, staged,
 };
 use crate::ids::{HandoffId, Offset};
 use crate::manifest::{InstallMark, Manifest, SegmentState};
+use crate::moves::convergence::CatchUpStallReason;
 use crate::moves::source::SourceRefusal;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -87,15 +88,7 @@ impl InboundMoveMachine {
     ) {
         match (step, input) {
             (InboundMoveStep::Prepare, InboundMoveInput::InstallPrepared) => {
-                self.local_failures = 0;
-                if self.attempt_lost() {
-                    self.abandon_attempt("the owner lives again".into(), effects);
-                } else if self.attempt.is_some() {
-                    // Only a forced promotion has an attempt this early, and it needs no handoff.
-                    self.install(effects);
-                } else {
-                    self.begin_step(InboundMoveStep::Begin, effects);
-                }
+                self.on_prepared(effects)
             }
             (InboundMoveStep::Prepare, InboundMoveInput::WaitedForPermit) => {
                 self.on_permit_wait_ended(effects)
@@ -166,6 +159,27 @@ impl InboundMoveMachine {
                 self.retry_local(InboundMoveStep::OpenStaging, why, effects);
             }
             (_, other) => self.on_unexpected_input(step, &other, effects),
+        }
+    }
+
+    fn on_prepared(&mut self, effects: &mut Vec<InboundMoveEffect>) {
+        self.local_failures = 0;
+        let elapsed_us = core::mem::take(&mut self.preparation_us);
+        let write_bytes_per_s = self.progress.write_bytes_per_s;
+
+        if self.attempt_lost() {
+            self.abandon_attempt("the owner lives again".into(), effects);
+        } else if self.attempt.is_some() {
+            // Only a forced promotion has an attempt this early, and it needs no handoff.
+            self.install(effects);
+        } else if self.catch_up_result == Some(Ok(()))
+            && self
+                .convergence
+                .decide_to_look_again(elapsed_us, write_bytes_per_s)
+        {
+            self.begin_step(InboundMoveStep::Refresh, effects);
+        } else {
+            self.begin_step(InboundMoveStep::Begin, effects);
         }
     }
 
@@ -307,7 +321,19 @@ impl InboundMoveMachine {
             attempt.hwm = capture.hwm;
             attempt.capture = Some(capture);
         }
+
+        self.note_late_tail(effects);
         self.begin_step(InboundMoveStep::CopyTail, effects);
+    }
+
+    /// Counts the move as not converged if its tail has outgrown the bound since the catch-up.
+    fn note_late_tail(&mut self, effects: &mut Vec<InboundMoveEffect>) {
+        let tail = staged::bytes_left_to_copy(&self.manifest, &self.staged);
+
+        if self.catch_up_result == Some(Ok(())) && self.convergence.exceeds_lag_bound_max(tail) {
+            self.progress.tails.push(tail);
+            self.note_not_converged(tail, CatchUpStallReason::LateTail, effects);
+        }
     }
 
     fn on_tail_copied(&mut self, staged: Vec<SegmentState>, effects: &mut Vec<InboundMoveEffect>) {

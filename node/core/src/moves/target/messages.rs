@@ -73,6 +73,11 @@ pub enum InboundMoveInput {
         /// The source's manifest, which may be newer than the ranges of the pass.
         manifest: Manifest,
     },
+    /// The staged copy was synced and prepared for its install.
+    PreparationMeasured {
+        /// How long no bytes could be staged.
+        us: u64,
+    },
     /// A call to the source was answered.
     RoundTripMeasured {
         /// The duration of the call.

@@ -57,8 +57,8 @@ pub struct MoveProgress {
     pub write_bytes_per_s: u64,
     /// The number of copy passes in the latest catch-up phase.
     pub passes: u32,
-    /// The bytes left to copy, before each copy pass and at the end of the catch-up; at most the
-    /// passes plus one.
+    /// The bytes left to copy, before each copy pass and at the end of the catch-up, and at the
+    /// freeze if they exceed the bound by then.
     pub tails: Vec<u64>,
     /// Whether the latest catch-up converged, once it ended.
     pub converged: Option<bool>,

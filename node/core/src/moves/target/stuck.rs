@@ -1,12 +1,14 @@
-//! Tells operators when a move is stuck, and why.
+//! Tells operators and the leader when a move is stuck, and why.
 //!
-//! A move retries for ever, so it never fails by itself. It counts as stuck when it has staged no
-//! new byte for some time.
+//! A move retries for ever, so it never fails by itself. It counts as stuck when it has received
+//! no new byte for some time.
 //!
-//! Invariants: no decision of a move depends on this.
+//! Invariants: no decision of the target depends on this. The leader may give a stuck move
+//! another target, so a copy that is merely slow must not count.
 
 use super::{InboundMoveMachine, InboundMoveStep, MovePhase, MoveProgress, MoveWorkerState};
-use crate::ids::MonoMs;
+use crate::ids::{MonoMs, MoveId};
+use alloc::string::String;
 
 /// A move whose handoffs keep failing still stages the new records of its partition. Beyond this
 /// many handoffs, that is no progress.
@@ -41,11 +43,28 @@ pub enum StuckReason {
     Leader,
     /// One handoff after another is cancelled.
     Handoff,
+    /// The target has not applied the metadata that began the move. Only the leader sees that.
+    TargetBehind,
+}
+
+/// What a target tells the leader of a stuck move.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StuckMoveReport {
+    /// The stuck move.
+    pub move_id: MoveId,
+    /// What it waits for.
+    pub reason: StuckReason,
+    /// The bytes that another target would have to copy again.
+    pub staged_bytes: u64,
+    /// The source's disk has damaged some of the partition, or is suspected of that.
+    pub has_met_damage: bool,
+    /// The move's last error, if it has one.
+    pub error: String,
 }
 
 impl StuckReason {
     /// Every reason.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::OldCopy,
         Self::SourceDead,
         Self::TargetDead,
@@ -53,6 +72,7 @@ impl StuckReason {
         Self::TargetDisk,
         Self::Leader,
         Self::Handoff,
+        Self::TargetBehind,
     ];
 
     /// The value of the metric's label.
@@ -65,6 +85,7 @@ impl StuckReason {
             Self::TargetDisk => "target_disk",
             Self::Leader => "leader",
             Self::Handoff => "handoff",
+            Self::TargetBehind => "target_behind",
         }
     }
 
@@ -78,6 +99,7 @@ impl StuckReason {
             Self::TargetDisk => "the target's disk does not take the copy",
             Self::Leader => "no leader confirms the handoff",
             Self::Handoff => "its handoffs keep failing",
+            Self::TargetBehind => "the target gets no metadata from the leader",
         }
     }
 }
@@ -126,6 +148,7 @@ impl InboundMoveMachine {
 pub struct StuckTimer {
     progressed_at: MonoMs,
     most_bytes: u64,
+    most_received_bytes: u64,
     has_begun_again: bool,
 }
 
@@ -135,16 +158,19 @@ impl StuckTimer {
         Self {
             progressed_at: now,
             most_bytes: 0,
+            most_received_bytes: 0,
             has_begun_again: false,
         }
     }
 
     /// Takes the move's state, and returns the reason if it is stuck. `staged_bytes` includes those
-    /// of a running pass.
+    /// of a running pass. `arriving_bytes` are those of a chunk that is not whole yet, which can
+    /// take minutes on a slow link.
     pub fn observe(
         &mut self,
         progress: &MoveProgress,
         staged_bytes: u64,
+        arriving_bytes: u64,
         awaited: StuckReason,
         stuck_after_ms: u64,
         now: MonoMs,
@@ -153,11 +179,14 @@ impl StuckTimer {
         if staged_bytes < self.most_bytes && !self.has_begun_again {
             self.has_begun_again = true;
             self.most_bytes = staged_bytes;
+            self.most_received_bytes = staged_bytes;
         }
 
+        let received_bytes = staged_bytes.saturating_add(arriving_bytes);
         let is_copying = matches!(progress.phase, MovePhase::CatchUp | MovePhase::Finalizing);
         let are_handoffs_failing = progress.handoffs > HANDOFFS_MAX;
-        if is_copying && !are_handoffs_failing && staged_bytes > self.most_bytes {
+        if is_copying && !are_handoffs_failing && received_bytes > self.most_received_bytes {
+            self.most_received_bytes = received_bytes;
             self.most_bytes = staged_bytes;
             self.progressed_at = now;
         }
@@ -175,7 +204,7 @@ impl StuckTimer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::{MoveId, NodeId, PartitionIndex, PartitionKey, TopicId};
+    use crate::ids::{NodeId, PartitionIndex, PartitionKey, TopicId};
 
     /// The verdict after these staged bytes, which are seen a second apart.
     fn verdict(phase: MovePhase, handoffs: u32, staged_bytes: &[u64]) -> Option<StuckReason> {
@@ -193,7 +222,7 @@ mod tests {
         let mut verdict = None;
         for (second, bytes) in (0..).zip(staged_bytes) {
             let now = MonoMs(second * 1_000);
-            verdict = timer.observe(&progress, *bytes, StuckReason::Transfer, 3_000, now);
+            verdict = timer.observe(&progress, *bytes, 0, StuckReason::Transfer, 3_000, now);
         }
         verdict
     }

@@ -3,6 +3,7 @@
 mod disk;
 mod flip;
 mod following;
+mod preparation;
 mod promote;
 mod room;
 

@@ -10,6 +10,7 @@ mod loads;
 mod optimum;
 mod queue;
 mod rooms;
+mod stuck;
 
 use super::*;
 use crate::meta::tests::*;
@@ -34,6 +35,7 @@ struct DiskReports {
     free: BTreeMap<NodeId, u64>,
     full: BTreeSet<(PartitionKey, NodeId)>,
     hung: BTreeSet<NodeId>,
+    stuck: StuckMoves,
 }
 
 impl DiskReports {
@@ -60,6 +62,7 @@ impl DiskReports {
             free,
             full,
             hung,
+            stuck,
         } = self;
         Some(ReportedDiskUsage {
             sizes,
@@ -68,6 +71,7 @@ impl DiskReports {
             free,
             full,
             hung,
+            stuck,
         })
     }
 }

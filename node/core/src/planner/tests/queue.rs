@@ -92,6 +92,7 @@ fn small_partitions_share_slots_and_one_that_stalls_keeps_only_its_part() {
             capacities: &BTreeMap::new(),
             full: &BTreeSet::new(),
             hung: &BTreeSet::new(),
+            stuck: &StuckMoves::default(),
         };
         for (key, now) in state.assignments() {
             world.done(Command::MarkOpened {

@@ -160,3 +160,11 @@ fn a_drain_that_does_not_advance_has_no_time_left() {
     let fails = |drain: &mut Draining| drain.moves.moves[0].progress.last_error = "dead".into();
     assert_eq!(after(fails), None);
 }
+
+#[test]
+fn the_pace_after_a_stall_leaves_the_stall_out() {
+    let copied_mib = |second: u64| 100 * (second.min(10) + second.saturating_sub(50));
+    let left = forecasts(60, |second| (large(copied_mib(second)), 0));
+
+    assert_eq!([left[20], left[30]], [None, Some(80)]);
+}

@@ -1,4 +1,4 @@
-//! Tells operators when a drain is stuck, and why. Its moves speak for themselves.
+//! Tells operators when a drain is stuck, and why.
 //!
 //! Invariants: no decision of the controller depends on this.
 
@@ -49,7 +49,9 @@ impl StuckDrains {
                     NodeRemovalObstacle::Leader => drain.obstacles.len() == 1,
                     _ => !has_partitions || keeps_partitions(obstacle),
                 };
-                let is_overdue = is_due && is_unchanged;
+                // A stuck move has been timed already.
+                let is_overdue =
+                    (is_due && is_unchanged) || matches!(obstacle, NodeRemovalObstacle::Stuck(_));
                 if let Some(reason) = label(obstacle)
                     && (obstacle.needs_operator() || is_overdue)
                 {
@@ -78,6 +80,7 @@ const fn label(obstacle: &NodeRemovalObstacle) -> Option<&'static str> {
         Obstacle::NotMember | Obstacle::NotDraining | Obstacle::Owned(_) | Obstacle::Inbound(_) => {
             return None;
         }
+        Obstacle::Stuck(_) => "stuck_move",
         Obstacle::Dead => "dead",
         Obstacle::NoReceiver => "no_receiver",
         Obstacle::Paused => "paused",

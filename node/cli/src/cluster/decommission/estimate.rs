@@ -1,0 +1,198 @@
+//! Estimates the duration of a drain before it begins.
+
+use crate::cluster::plan::{format_totals, totals};
+use narad_core::planner::{ConcurrentMoveLimits, RUN_AT_A_TIME};
+use narad_text::units;
+use narad_wire::client::{FullMovesView, PlanStepView, PlanView};
+use std::collections::BTreeMap;
+
+/// How much has to move, and how long that takes, as text and in ms. The pace is that of the moves
+/// after `since_move_id`, which ran under the present `limit` of a node (0: none).
+pub(super) fn estimate(
+    plan: &PlanView,
+    moves: &FullMovesView,
+    limit: u64,
+    since_move_id: u64,
+) -> (String, Option<u64>) {
+    let text = format_totals(plan);
+    let (_, bytes, is_whole) = totals(plan);
+    if bytes == 0 && is_whole {
+        return (text, Some(0));
+    }
+
+    let pace = median_pace(moves, since_move_id);
+    if !is_whole || (pace.is_none() && limit == 0) {
+        return (text + "; the time that this takes is not known yet", None);
+    }
+
+    let shape = Shape::of(plan, bytes);
+    let limited_ms = (limit > 0).then(|| time_ms(shape.busiest_node_bytes, limit));
+    let paced_ms = pace.map(|pace| time_ms(shape.longest_lane_bytes, pace));
+    let ms = limited_ms.max(paced_ms).unwrap_or(0);
+
+    let mut text = format!("{text}; about {}, at the ", units::format_millis(ms));
+    let Some(pace) = pace.filter(|_| paced_ms >= limited_ms) else {
+        text += &format!("{} that copies are limited to", units::format_rate(limit));
+        return (text, Some(ms));
+    };
+    text += &format!("{} of the latest moves", units::format_rate(pace));
+
+    // Those moves may have had a disk to themselves, which the next ones must share.
+    let serial_ms = time_ms(bytes, pace);
+    if serial_ms > ms + ms / 2 {
+        let serial = units::format_millis(serial_ms);
+        text += &format!(", or up to {serial} if parallel moves have to share that rate");
+    }
+    (text, Some(ms))
+}
+
+/// The pace at which the middle byte was copied. Tiny partitions are many, and say nothing about
+/// the bandwidth.
+fn median_pace(moves: &FullMovesView, since_move_id: u64) -> Option<u64> {
+    let all = moves.moves.iter().chain(&moves.finished);
+    let comparable = all.filter(|view| view.move_id > since_move_id && view.bytes_per_s > 0);
+    let mut paces =
+        Vec::from_iter(comparable.map(|view| (view.bytes_per_s, view.bytes_done.max(1))));
+    paces.sort_unstable();
+
+    let sizes = paces.iter().map(|(_, bytes)| *bytes);
+    let mut rest_bytes = sizes.fold(0, u64::saturating_add) / 2;
+    for (pace, bytes) in paces {
+        if bytes > rest_bytes {
+            return Some(pace);
+        }
+        rest_bytes -= bytes;
+    }
+    None
+}
+
+fn time_ms(bytes: u64, bytes_per_s: u64) -> u64 {
+    (bytes.saturating_mul(1_000) / bytes_per_s).max(1)
+}
+
+/// How a plan's bytes are divided.
+struct Shape {
+    /// The most that one node sends or receives.
+    busiest_node_bytes: u64,
+    /// The most that is copied one after the other, while moves run side by side.
+    longest_lane_bytes: u64,
+}
+
+impl Shape {
+    fn of(plan: &PlanView, total_bytes: u64) -> Self {
+        let steps = || plan.steps.iter().chain(&plan.later);
+        let sums_by = |node: fn(&PlanStepView) -> &String| {
+            let mut sums = BTreeMap::<&String, u64>::new();
+            for step in steps() {
+                let sum = sums.entry(node(step)).or_default();
+                *sum = sum.saturating_add(step.bytes);
+            }
+            sums
+        };
+        let sent = sums_by(|step| &step.from);
+        let received = sums_by(|step| &step.to);
+
+        // A long plan lists only its first steps.
+        let narrower_side = sent.len().min(received.len()).max(1) as u64;
+        let listed_sums = sent.values().chain(received.values()).copied();
+
+        // An older leader does not say what its limits allow.
+        let mut notes = plan.notes.iter();
+        let said = notes.find_map(|note| note.strip_suffix(RUN_AT_A_TIME)?.parse().ok());
+        let by_default =
+            ConcurrentMoveLimits::default().moves_at_a_time(sent.len(), received.len());
+        let lanes = said.unwrap_or(by_default).max(1) as u64;
+
+        Self {
+            busiest_node_bytes: listed_sums.fold(total_bytes / narrower_side, u64::max),
+            longest_lane_bytes: steps()
+                .map(|step| step.bytes)
+                .fold(total_bytes / lanes, u64::max),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use narad_wire::client::MoveView;
+
+    #[test]
+    fn moves_run_side_by_side_as_far_as_the_limits_and_the_largest_partition_allow() {
+        let step = |number: u64| PlanStepView {
+            from: format!("old{}", number % 2),
+            to: format!("new{}", number % 4),
+            bytes: 1_000,
+            ..PlanStepView::default()
+        };
+        let mut plan = PlanView {
+            steps: (0..16).map(step).collect(),
+            ..PlanView::default()
+        };
+        let earlier = MoveView {
+            move_id: 1,
+            bytes_per_s: 1_000,
+            ..MoveView::default()
+        };
+        let moves = FullMovesView::new(Vec::new(), vec![earlier.into()]);
+        let seconds = |plan: &PlanView, limit| estimate(plan, &moves, limit, 0).1.unwrap() / 1_000;
+
+        assert_eq!([seconds(&plan, 0), seconds(&plan, 2_000)], [2, 4]);
+        plan.notes.push(format!("2{RUN_AT_A_TIME}"));
+        assert_eq!(seconds(&plan, 0), 8);
+        plan.steps[0].bytes = 60_000;
+        assert_eq!(seconds(&plan, 0), 60);
+    }
+
+    #[test]
+    fn the_estimate_goes_by_the_median_pace_and_says_what_it_does_not_know() {
+        const UNKNOWN: &str = "the time that this takes is not known yet";
+        let plan = PlanView {
+            total_steps: 5_000,
+            total_bytes: 1_000 << 20,
+            ..PlanView::default()
+        };
+        let of = |(move_id, mib): (u64, u64)| MoveView {
+            move_id,
+            bytes_per_s: mib << 20,
+            ..MoveView::default()
+        };
+        let finished = (1..).zip([0, 10, 100, 900]).map(of);
+        let moves = FullMovesView::new(Vec::new(), finished.map(Into::into).collect());
+
+        let says = |plan: &PlanView, limit, since_move_id, words: &str| {
+            let (text, ms) = estimate(plan, &moves, limit, since_move_id);
+            assert_eq!(ms.is_some(), text.contains("about"), "{text}");
+            assert!(text.contains(words), "{text}");
+        };
+
+        says(&plan, 0, 0, "5000 partitions to move, 1000 MiB; about 10");
+        says(&plan, 10 << 20, 0, "10.0 MiB/s that copies are limited to");
+        // The limit has changed after the third move, or after the last.
+        says(&plan, 0, 3, "900 MiB/s of the latest moves");
+        says(&plan, 0, 4, UNKNOWN);
+
+        let unreported = |total_bytes| PlanView {
+            total_bytes,
+            notes: vec![format!("wait {}", narad_core::planner::AWAITS_REPORTS)],
+            ..plan.clone()
+        };
+        says(
+            &unreported(0),
+            1,
+            0,
+            &format!("move, size not known yet; {UNKNOWN}"),
+        );
+        says(&unreported(2), 0, 0, &format!("at least 2 B; {UNKNOWN}"));
+
+        let step = |bytes| PlanStepView {
+            bytes,
+            ..PlanStepView::default()
+        };
+        let of_old_node = PlanView {
+            steps: vec![step(2), step(0)],
+            ..PlanView::default()
+        };
+        says(&of_old_node, 0, 0, "2 partitions to move, at least 2 B");
+    }
+}
