@@ -266,9 +266,6 @@ pub const REMOVE_PAUSE_FACTOR: u32 = 4;
 /// The longest pause, so that a copy of 10 GiB is gone within two minutes even if steps are slow.
 pub const REMOVE_PAUSE_MAX: Duration = Duration::from_millis(40);
 
-/// Bytes that one step frees on a leaving node. At 0.4 ms a MiB, a sync of Raft waits 13 ms.
-pub const REMOVE_LEAVING_STEP_BYTES: u64 = 32 << 20;
-
 /// Bytes that one low-priority step frees. One disk took 0.4 ms for each freed MiB, so a normal
 /// step delayed small writes by 1.8 ms.
 pub const REMOVE_LOW_PRIORITY_STEP_BYTES: u64 = 512 << 10;

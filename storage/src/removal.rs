@@ -12,10 +12,9 @@ use crate::disk::{blocking, with_low_priority};
 use crate::error::StorageError;
 use crate::fault::{self, Op};
 use crate::limits::{
-    REMOVE_LEAVING_STEP_BYTES, REMOVE_LOCK_POLL_INTERVAL, REMOVE_LOCK_POLLS,
-    REMOVE_LOW_PRIORITY_PAUSE_FACTOR, REMOVE_LOW_PRIORITY_PAUSE_MAX,
-    REMOVE_LOW_PRIORITY_STEP_BYTES, REMOVE_LOW_PRIORITY_STEPS, REMOVE_PAUSE_FACTOR,
-    REMOVE_PAUSE_MAX, REMOVE_STEP_BYTES,
+    REMOVE_LOCK_POLL_INTERVAL, REMOVE_LOCK_POLLS, REMOVE_LOW_PRIORITY_PAUSE_FACTOR,
+    REMOVE_LOW_PRIORITY_PAUSE_MAX, REMOVE_LOW_PRIORITY_STEP_BYTES, REMOVE_LOW_PRIORITY_STEPS,
+    REMOVE_PAUSE_FACTOR, REMOVE_PAUSE_MAX, REMOVE_STEP_BYTES,
 };
 use futures::future::LocalBoxFuture;
 use std::fs;
@@ -51,7 +50,7 @@ pub enum RemovalPace {
     /// A fifth.
     Normal,
     /// All of it: the node owns nothing, and its drain waits for the removals. They still go in
-    /// steps, between which the node's Raft log is synced.
+    /// steps, between which the node's Raft log and other nodes on its disk are served.
     Leaving,
 }
 
@@ -64,8 +63,7 @@ impl RemovalPace {
     const fn step_bytes(self) -> u64 {
         match self {
             Self::BesideClients => REMOVE_LOW_PRIORITY_STEP_BYTES,
-            Self::Normal => REMOVE_STEP_BYTES,
-            Self::Leaving => REMOVE_LEAVING_STEP_BYTES,
+            Self::Normal | Self::Leaving => REMOVE_STEP_BYTES,
         }
     }
 
@@ -321,8 +319,8 @@ mod tests {
         assert_eq!(free_step(&file, 5, true).unwrap().0, 0);
 
         set_removal_pace(RemovalPace::Leaving);
-        let step = free_step(&file, 3 * REMOVE_LEAVING_STEP_BYTES, true).unwrap();
-        assert_eq!(step, (2 * REMOVE_LEAVING_STEP_BYTES, Duration::ZERO));
+        let step = free_step(&file, 3 * REMOVE_STEP_BYTES, true).unwrap();
+        assert_eq!(step, (2 * REMOVE_STEP_BYTES, Duration::ZERO));
 
         set_removal_pace(RemovalPace::Normal);
         dir.close().unwrap();
