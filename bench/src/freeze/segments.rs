@@ -104,6 +104,9 @@ async fn add_segments(dir: &Path, segments: u32, stop: &Stop) -> Result<usize, R
             let record = narad_storage::Record::new(vec![b'x'; RECORD_BYTES]);
             log.append(vec![record], None).await?;
         }
+
+        // The consumer would otherwise fall behind the writer before the move.
+        log.set_frontier(log.hwm());
         log.close().await?;
     }
     Ok(copies.len())

@@ -23,6 +23,8 @@ pub(super) struct RunningMove {
     /// The least that this move counts towards the limit on concurrent moves, in fractions of a
     /// slot.
     parts: usize,
+    /// A stuck move does not count towards that limit, or it would hold up those from other nodes.
+    is_stuck: bool,
     /// The move's progress as operators see it; `None` until its task has begun.
     pub(super) view: Option<FullMoveView>,
 }
@@ -51,7 +53,7 @@ pub(super) struct InboundMoves {
     /// Limits concurrent handoffs; see [`crate::permit`].
     pub(super) handoff_permits: Arc<Semaphore>,
     pub(super) bucket: Arc<CopyTokenBucket>,
-    pub(super) ended: Notify,
+    pub(super) slot_freed: Notify,
     /// Whoever searches, rescues or adopts stagings holds this lock meanwhile.
     pub(super) orphans: tokio::sync::Mutex<Orphans>,
     pub(super) rescue_wanted: Notify,
@@ -70,7 +72,7 @@ impl InboundMoves {
                 CONCURRENT_HANDOFFS_MAX * SMALL_PARTITIONS_PER_PERMIT,
             )),
             bucket: CopyTokenBucket::new(pace),
-            ended: Notify::new(),
+            slot_freed: Notify::new(),
             orphans: Default::default(),
             rescue_wanted: Notify::new(),
         };
@@ -102,6 +104,7 @@ impl InboundMoves {
                 mover,
                 move_id: machine.move_id(),
                 parts,
+                is_stuck: false,
                 view: None,
             },
         );
@@ -120,7 +123,19 @@ impl InboundMoves {
                 .map_or(0, |view| view.bytes_done.saturating_add(view.bytes_left));
             move_weight_for_size(bytes, per_slot).max(running.parts)
         };
-        self.lock().running.values().map(parts).sum()
+
+        let moves = self.lock();
+        let working = moves.running.values().filter(|running| !running.is_stuck);
+        working.map(parts).sum()
+    }
+
+    pub(super) fn set_stuck(&self, key: PartitionKey, is_stuck: bool) {
+        if let Some(running) = self.lock().running.get_mut(&key) {
+            running.is_stuck = is_stuck;
+        }
+        if is_stuck {
+            self.slot_freed.notify_one();
+        }
     }
 
     pub(super) fn running_moves(&self) -> Vec<(PartitionKey, MoveId)> {
@@ -135,7 +150,7 @@ impl InboundMoves {
         let mut moves = self.lock();
         moves.running.remove(&key);
         self.count_busy(&moves);
-        self.ended.notify_one();
+        self.slot_freed.notify_one();
     }
 
     fn count_busy(&self, moves: &InboundMoveTable) {

@@ -213,11 +213,11 @@ async fn lead(
             let meta = pin!(next_value(&mut meta));
             let confirmed = pin!(next_value(&mut confirmed));
             let stop = pin!(stop.changed());
-            let move_ended = pin!(mover.inbound.ended.notified());
+            let slot_freed = pin!(mover.inbound.slot_freed.notified());
             let sweep_timer = pin!(glommio::timer::sleep(sweep_interval));
             select(
                 select(meta, confirmed),
-                select(select(stop, move_ended), sweep_timer),
+                select(select(stop, slot_freed), sweep_timer),
             )
             .await;
         };
@@ -300,7 +300,7 @@ impl PartitionMover {
                 > self.ctx.config.moves.max_in * parts_per_slot
             {
                 // The limit on concurrent moves is reached. The rest are tried again when a running
-                // move ends.
+                // move ends or gets stuck.
                 break;
             }
 

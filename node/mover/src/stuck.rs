@@ -2,11 +2,13 @@
 //!
 //! Invariants: a move counts under one reason at most, and under none once its task has ended.
 
+use crate::PartitionMover;
+use crate::inbound::InboundMoves;
 use crate::shell::InboundMoveDriver;
 use narad_base::clock::mono_ms;
 use narad_base::context::NodeContext;
 use narad_base::stuck_moves::shorten_error;
-use narad_core::ids::MoveId;
+use narad_core::ids::{MoveId, PartitionKey};
 use narad_core::moves::target::{
     InboundMoveMachine, MoveProgress, StuckMoveReport, StuckReason, StuckTimer, throttled_pause_ms,
 };
@@ -14,15 +16,19 @@ use narad_wire::view::FullMoveView;
 
 pub(super) struct StuckWatch<'a> {
     ctx: &'a NodeContext,
+    inbound: &'a InboundMoves,
+    key: PartitionKey,
     move_id: MoveId,
     timer: StuckTimer,
     shown: Option<StuckReason>,
 }
 
 impl<'a> StuckWatch<'a> {
-    pub(super) fn new(ctx: &'a NodeContext, move_id: MoveId) -> Self {
+    pub(super) fn new(mover: &'a PartitionMover, key: PartitionKey, move_id: MoveId) -> Self {
         Self {
-            ctx,
+            ctx: &mover.ctx,
+            inbound: &mover.inbound,
+            key,
             move_id,
             timer: StuckTimer::new(mono_ms()),
             shown: None,
@@ -85,6 +91,7 @@ impl<'a> StuckWatch<'a> {
             return;
         }
 
+        self.inbound.set_stuck(self.key, reason.is_some());
         match reason {
             Some(reason) => _ = self.ctx.metrics.stuck_moves(reason).inc(),
             None => self.ctx.stuck_moves.remove(self.move_id),

@@ -65,6 +65,11 @@ def test_from_an_empty_node_through_a_move_to_an_outage(browser: Browser, tmp_pa
             page.evaluate("scrollTo(0, 0)")
             expect(page.locator("#moving")).to_be_in_viewport()
             look(page, "moving")
+            held_up = node.get("/v1/cluster/moves")
+            held_up["moves"][0]["last_error"] = MARKUP
+            page.route("**/v1/cluster/moves", lambda route: route.fulfill(json=held_up))
+            expect(page.locator("#moving")).to_contain_text(MARKUP)
+            page.unroute("**/v1/cluster/moves")
             page.get_by_role("link", name="reminders").click()
             expect(page.locator("#topic-moving")).to_have_text(banner)
             expect(page.locator("#topic-moving")).to_be_in_viewport()

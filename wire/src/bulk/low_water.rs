@@ -1,8 +1,8 @@
 //! Reads a bulk stream with a receive low-water mark, to reduce wake-ups.
 //!
 //! Invariants: a reader wakes when the requested bytes or [`BULK_WAKE_BYTES`] have arrived, or the
-//! connection ends. If the idle timeout passes first, the available bytes are read, so only a
-//! stream that delivers nothing times out.
+//! connection ends. If [`MARK_WAIT`] or the idle timeout passes first, the available bytes are
+//! read, so only a stream that delivers nothing times out.
 //!
 //! Without the mark, the kernel wakes the reader for every TCP segment: a dozen wake-ups for a
 //! piece that is useful only as a whole.
@@ -11,12 +11,18 @@
 
 use crate::limits::BULK_WAKE_BYTES;
 use crate::tls::Stream;
+use futures::future::{Either, select};
 use futures::io::AsyncReadExt;
 use glommio::net::TcpStream;
 use nix::libc::{self, c_int};
 use nix::sys::socket::{MsgFlags, recv};
 use std::io;
 use std::os::fd::AsRawFd;
+use std::pin::pin;
+use std::time::Duration;
+
+/// The longest wait for the mark. On a slow link, a move would otherwise seem to get no bytes.
+const MARK_WAIT: Duration = Duration::from_secs(3);
 
 /// A connection and the current `SO_RCVLOWAT` of its socket.
 pub(super) struct LowWaterReader {
@@ -37,13 +43,17 @@ impl LowWaterReader {
     /// `TimedOut` if nothing arrived within the idle time, or the socket's error.
     pub(super) async fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         self.wake_at(into.len().clamp(1, BULK_WAKE_BYTES));
-        match self.stream.read(into).await {
-            Err(error) if self.trickles(&error) => {
-                self.wake_at(1);
-                self.stream.read(into).await
+        if self.mark > 1 {
+            let timer = pin!(glommio::timer::sleep(MARK_WAIT));
+            if let Either::Left((result, _)) = select(self.stream.read(into), timer).await
+                && !result.as_ref().is_err_and(|error| self.trickles(error))
+            {
+                return result;
             }
-            other => other,
         }
+
+        self.wake_at(1);
+        self.stream.read(into).await
     }
 
     /// Whether `error` is a timeout during which bytes arrived, but fewer than the socket's
@@ -54,7 +64,6 @@ impl LowWaterReader {
         };
         let flags = MsgFlags::MSG_PEEK | MsgFlags::MSG_DONTWAIT;
         error.kind() == io::ErrorKind::TimedOut
-            && self.mark > 1
             && recv(stream.as_raw_fd(), &mut [0], flags).is_ok_and(|bytes| bytes > 0)
     }
 

@@ -254,8 +254,8 @@ async fn serves(
     };
     let request = |answer| MoveStepRequest::Serves { copy, answer };
     let serves = server
-        .ctx()
-        .shard_for_partition(copy.key)
+        .shard
+        .channel_of(copy.key)
         .send_and_await_reply(request)
         .await?;
     results.get().set_serves(serves);

@@ -19,7 +19,7 @@ use crate::terminal::interrupt::Interrupt;
 use crate::terminal::output::{BufferedStdout, ProgressDisplay};
 use departure::{check_decommissioned, confirm_node_removed, print_already_removed};
 use narad_wire::client::{MembersView, PlanView};
-use narad_wire::error::{ErrorCode, WireError};
+use narad_wire::error::{ErrorCode, WireError, WireFault};
 use std::collections::BTreeSet;
 
 /// Runs `narad cluster decommission`.
@@ -44,7 +44,8 @@ pub(super) async fn run_decommission_command(
 
         let (limit, since_move_id) = session.copy_limit_since().await?;
         let moves = session.full_moves().await?;
-        let (estimate, estimated_ms) = estimate::estimate(&preview, &moves, limit, since_move_id);
+        let (estimate, estimated_ms) =
+            estimate::estimate(&args.nodes, &preview, &moves, limit, since_move_id);
         if args.dry_run {
             return print_dry_run(session, &preview, &estimate, estimated_ms, out);
         }
@@ -65,14 +66,12 @@ pub(super) async fn run_decommission_command(
     if args.wait {
         return waiting::wait_until_removed(session, &args.nodes, interrupt, out).await;
     }
+    if args.cancel {
+        named.retain(|node| !args.nodes.contains(node));
+        return print_cancelled(session, &args.nodes, named, &plan, out);
+    }
     if session.json {
         return out.write_json_line(&plan);
-    }
-    if args.cancel {
-        for node in &args.nodes {
-            out.write_line(format_args!("{node} stays: it is not draining any more"))?;
-        }
-        return Ok(());
     }
 
     let verb = if args.nodes.len() == 1 { "is" } else { "are" };
@@ -100,6 +99,17 @@ async fn request(
             Ok(plan) => return Ok(Some(plan)),
             Err(error) if error.outcome_unknown() && !dry_run => {
                 return found_out(session, args, error).await.map(Some);
+            }
+            Err(error) if error.code() == Some(ErrorCode::Unsupported) => {
+                let mut error = CliError::from(error);
+                error.hint = "several nodes need 0.19.0 on every member; name one at a time, during a narad cluster pause".into();
+                return Err(error);
+            }
+            // It is too late for that node, but the others can still stay.
+            Err(error) if args.cancel && args.nodes.len() > 1 => {
+                args.nodes
+                    .remove(find_removed(session, &args.nodes, error).await?);
+                continue;
             }
             Err(error) if args.cancel || args.dry_run => return Err(error.into()),
             Err(error) => error,
@@ -131,6 +141,34 @@ async fn find_removed(
         }
     }
     Err(error.into())
+}
+
+fn print_cancelled(
+    session: &CliSession,
+    staying: &[String],
+    gone: BTreeSet<String>,
+    plan: &PlanView,
+    out: &mut BufferedStdout,
+) -> CliResult {
+    if session.json {
+        out.write_json_line(plan)?;
+    } else {
+        for node in staying {
+            out.write_line(format_args!("{node} stays: it is not draining any more"))?;
+        }
+    }
+    if gone.is_empty() {
+        return Ok(());
+    }
+
+    out.flush()?;
+    let message = format!(
+        "{} had left the cluster already",
+        Vec::from_iter(gone).join(", ")
+    );
+    let fault =
+        WireFault::new(ErrorCode::NotMember, message).hint("the other drains are cancelled");
+    Err(WireError::from(fault).into())
 }
 
 fn print_dry_run(

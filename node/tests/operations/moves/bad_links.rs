@@ -1,10 +1,11 @@
-//! A drain beside a target that cannot reach the source.
+//! Moves beside a target that cannot reach the source.
 
-use crate::support::{founders, wait_for};
-use crate::{narad, produce_everywhere, run, says, text, wait_consumed, words};
+use crate::support::{Cluster, founders, wait_for};
+use crate::{described, narad, produce_everywhere, run, says, text, wait_consumed, words};
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixListener;
 use std::process::Stdio;
+use tempfile::TempDir;
 
 /// Makes the node that asks this socket lose the answers of n4, whenever it opens a copy there.
 fn cut_off_from_n4(socket: UnixListener) {
@@ -17,14 +18,14 @@ fn cut_off_from_n4(socket: UnixListener) {
     }
 }
 
-#[test]
-fn a_drain_goes_around_an_unreachable_target_and_every_view_names_it_meanwhile() {
+/// Four nodes with six partitions each, of which n3 cannot copy from n4.
+fn with_bad_link(name: &str, limit: &str) -> (Cluster, TempDir) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("steps");
     let socket = UnixListener::bind(&path).unwrap();
     std::thread::spawn(|| cut_off_from_n4(socket));
 
-    let mut cluster = founders("bad-link", 4, &["--max-moves-out=1"]);
+    let mut cluster = founders(name, 4, &[limit]);
     for node in &mut cluster.nodes {
         // A target that seems dead on a busy machine would lose its moves for that reason.
         node.set_all(&["--dead-after-ms=10000", "--force-promote-after-ms=120000"]);
@@ -36,6 +37,39 @@ fn a_drain_goes_around_an_unreachable_target_and_every_view_names_it_meanwhile()
     cluster.leader();
     let server = cluster.nodes[0].addr();
     run(&server, "topic create t --partitions 24");
+    (cluster, dir)
+}
+
+#[test]
+fn a_target_takes_moves_from_other_nodes_beside_a_stuck_one() {
+    let (cluster, _dir) = with_bad_link("bad-link-beside", "--max-moves-in=1");
+    let server = cluster.nodes[0].addr();
+    run(&server, "cluster pause");
+    let partitions = described(&server, "t")["partitions"].clone();
+    let [stuck, healthy] = ["n4", "n1"].map(|owner| {
+        (0..24)
+            .find(|index| partitions[*index]["owner"] == owner)
+            .unwrap()
+    });
+
+    run(&server, &format!("cluster move t/{stuck} --to n3"));
+    wait_for("the first move has the slot", || {
+        cluster.nodes[2]
+            .log()
+            .contains("move held up")
+            .then_some(())
+    });
+
+    run(&server, &format!("cluster move t/{healthy} --to n3"));
+    wait_for("the second move ends", || {
+        (described(&server, "t")["partitions"][healthy]["owner"] == "n3").then_some(())
+    });
+}
+
+#[test]
+fn a_drain_goes_around_an_unreachable_target_and_every_view_names_it_meanwhile() {
+    let (cluster, _dir) = with_bad_link("bad-link", "--max-moves-out=1");
+    let server = cluster.nodes[0].addr();
     let lines = produce_everywhere(&server, "t", 8, 10);
 
     let mut waiting = narad(&server, &words("cluster decommission n4 --wait"));

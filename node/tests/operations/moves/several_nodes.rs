@@ -87,5 +87,9 @@ fn two_nodes_drain_together_or_not_at_all_and_a_cancel_ends_their_copies() {
             &["n4 is out of the cluster", "n5 is out of the cluster"],
         );
     }
+
+    run(&server, "cluster decommission n3 --yes");
+    let too_late = fails(&server, &words("cluster decommission n5 n3 --cancel"));
+    says(&too_late, &["n3 stays", "n5 had left"]);
     wait_consumed(&server, "t", &lines);
 }

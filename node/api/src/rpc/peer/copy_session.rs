@@ -33,8 +33,8 @@ pub(in crate::rpc) async fn open(
         answer,
     };
     let view = server
-        .ctx()
-        .shard_for_partition(key)
+        .shard
+        .channel_of(key)
         .send_and_await_reply(request)
         .await??;
 
@@ -62,8 +62,8 @@ pub(in crate::rpc) async fn refresh(
         answer,
     };
     let view = server
-        .ctx()
-        .shard_for_partition(key)
+        .shard
+        .channel_of(key)
         .send_and_await_reply(request)
         .await??;
 
@@ -98,8 +98,8 @@ pub(in crate::rpc) async fn check_prefix(
         answer,
     };
     let same = server
-        .ctx()
-        .shard_for_partition(key)
+        .shard
+        .channel_of(key)
         .send_and_await_reply(request)
         .await??;
     results.get().set_match(same);
@@ -122,8 +122,8 @@ pub(in crate::rpc) async fn recheck(
         answer,
     };
     let outcome = server
-        .ctx()
-        .shard_for_partition(key)
+        .shard
+        .channel_of(key)
         .send_and_await_reply(request)
         .await??;
 
@@ -153,8 +153,8 @@ pub(in crate::rpc) async fn freeze(
         answer,
     };
     let capture = server
-        .ctx()
-        .shard_for_partition(key)
+        .shard
+        .channel_of(key)
         .send_and_await_reply(request)
         .await??;
 
@@ -187,8 +187,8 @@ pub(in crate::rpc) async fn renew(
         answer,
     };
     server
-        .ctx()
-        .shard_for_partition(key)
+        .shard
+        .channel_of(key)
         .send_and_await_reply(request)
         .await?
 }
@@ -206,8 +206,8 @@ pub(in crate::rpc) async fn close(
         answer,
     };
     server
-        .ctx()
-        .shard_for_partition(key)
+        .shard
+        .channel_of(key)
         .send_and_await_reply(request)
         .await?
 }
@@ -235,8 +235,8 @@ pub(in crate::rpc) async fn lease_update(
         answer,
     };
     let update = server
-        .ctx()
-        .shard_for_partition(copy.key)
+        .shard
+        .channel_of(copy.key)
         .send_and_await_reply(request)
         .await??;
 

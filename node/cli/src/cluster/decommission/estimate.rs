@@ -1,4 +1,4 @@
-//! Estimates the duration of a drain before it begins.
+//! Estimates the duration of a drain from its plan.
 
 use crate::cluster::plan::{format_totals, totals};
 use narad_core::planner::{ConcurrentMoveLimits, RUN_AT_A_TIME};
@@ -6,9 +6,10 @@ use narad_text::units;
 use narad_wire::client::{FullMovesView, PlanStepView, PlanView};
 use std::collections::BTreeMap;
 
-/// How much has to move, and how long that takes, as text and in ms. The pace is that of the moves
-/// after `since_move_id`, which ran under the present `limit` of a node (0: none).
+/// How much has to move off `nodes`, and how long that takes, as text and in ms. The pace is that
+/// of the moves after `since_move_id`, which ran under the present `limit` of a node (0: none).
 pub(super) fn estimate(
+    nodes: &[String],
     plan: &PlanView,
     moves: &FullMovesView,
     limit: u64,
@@ -21,11 +22,27 @@ pub(super) fn estimate(
     }
 
     let pace = median_pace(moves, since_move_id);
-    if !is_whole || (pace.is_none() && limit == 0) {
+    let running = moves
+        .moves
+        .iter()
+        .filter(|view| nodes.contains(&view.source));
+    let is_held_up = running.clone().any(|view| !view.last_error.is_empty());
+    if !is_whole || is_held_up || (pace.is_none() && limit == 0) {
         return (text + "; the time that this takes is not known yet", None);
     }
 
-    let shape = Shape::of(plan, bytes);
+    // The plan's totals include the running moves, and its steps do not.
+    let copied = running.clone().map(|view| view.bytes_done);
+    let bytes = copied.fold(bytes, u64::saturating_sub);
+    let mut plan = plan.clone();
+    plan.steps.extend(running.map(|view| PlanStepView {
+        from: view.source.clone(),
+        to: view.target.clone(),
+        bytes: view.bytes_left,
+        ..PlanStepView::default()
+    }));
+
+    let shape = Shape::of(&plan, bytes);
     let limited_ms = (limit > 0).then(|| time_ms(shape.busiest_node_bytes, limit));
     let paced_ms = pace.map(|pace| time_ms(shape.longest_lane_bytes, pace));
     let ms = limited_ms.max(paced_ms).unwrap_or(0);
@@ -39,7 +56,7 @@ pub(super) fn estimate(
 
     // Those moves may have had a disk to themselves, which the next ones must share.
     let serial_ms = time_ms(bytes, pace);
-    if serial_ms > ms + ms / 2 {
+    if moves.moves.is_empty() && serial_ms > ms + ms / 2 {
         let serial = units::format_millis(serial_ms);
         text += &format!(", or up to {serial} if parallel moves have to share that rate");
     }
@@ -135,13 +152,37 @@ mod tests {
             ..MoveView::default()
         };
         let moves = FullMovesView::new(Vec::new(), vec![earlier.into()]);
-        let seconds = |plan: &PlanView, limit| estimate(plan, &moves, limit, 0).1.unwrap() / 1_000;
+        let seconds =
+            |plan: &PlanView, limit| estimate(&[], plan, &moves, limit, 0).1.unwrap() / 1_000;
 
         assert_eq!([seconds(&plan, 0), seconds(&plan, 2_000)], [2, 4]);
         plan.notes.push(format!("2{RUN_AT_A_TIME}"));
         assert_eq!(seconds(&plan, 0), 8);
         plan.steps[0].bytes = 60_000;
         assert_eq!(seconds(&plan, 0), 60);
+    }
+
+    #[test]
+    fn running_moves_count_with_what_they_have_left_unless_one_is_held_up() {
+        let plan = PlanView {
+            total_steps: 3,
+            total_bytes: 30_000,
+            ..PlanView::default()
+        };
+
+        for (last_error, expected_ms) in [("", Some(4_000)), ("stuck", None)] {
+            let running = MoveView {
+                source: "n4".into(),
+                move_id: 1,
+                bytes_done: 6_000,
+                bytes_left: 4_000,
+                bytes_per_s: 1_000,
+                last_error: last_error.into(),
+                ..MoveView::default()
+            };
+            let moves = FullMovesView::new(vec![running.into(); 3], Vec::new());
+            assert_eq!(estimate(&["n4".into()], &plan, &moves, 0, 0).1, expected_ms);
+        }
     }
 
     #[test]
@@ -161,7 +202,7 @@ mod tests {
         let moves = FullMovesView::new(Vec::new(), finished.map(Into::into).collect());
 
         let says = |plan: &PlanView, limit, since_move_id, words: &str| {
-            let (text, ms) = estimate(plan, &moves, limit, since_move_id);
+            let (text, ms) = estimate(&[], plan, &moves, limit, since_move_id);
             assert_eq!(ms.is_some(), text.contains("about"), "{text}");
             assert!(text.contains(words), "{text}");
         };

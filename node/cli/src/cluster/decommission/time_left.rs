@@ -179,7 +179,7 @@ impl DrainPace {
 
         // The pace after a stall does not include the stall.
         if std::mem::take(&mut self.has_stood_still) {
-            self.samples.drain(..self.samples.len().saturating_sub(1));
+            self.samples.clear();
         }
 
         let throttled_ms = self.throttled_ms(bytes);

@@ -8,7 +8,7 @@ use super::draining::Drain;
 use super::time_left::{DrainForecast, DrainPace};
 use crate::cluster::moves::{format_bytes_left, wait_interrupted_error};
 use crate::connect::CliSession;
-use crate::error::CliResult;
+use crate::error::{CliError, CliResult};
 use crate::terminal::interrupt::Interrupt;
 use crate::terminal::output::{BufferedStdout, ProgressDisplay};
 use narad_wire::client::{FullMovesView, MemberView, MembersView};
@@ -162,10 +162,21 @@ impl Wait<'_> {
         let moves = self.session.full_moves().await?;
         self.update_forecasts(view, &moves).await;
 
+        let has_others = self.leaving.len() > 1;
+        let mention_others = |mut error: CliError| {
+            if has_others {
+                error.hint += "; this does not stop the other nodes' drains";
+            }
+            error
+        };
+
         let mut lines = Vec::new();
         for node in &mut self.leaving {
             if let Some(member) = node.member(view) {
-                lines.push(node.look(member, &moves, &self.progress)?);
+                lines.push(
+                    node.look(member, &moves, &self.progress)
+                        .map_err(mention_others)?,
+                );
             }
         }
         self.progress.set_message_if_terminal(lines.join("\n"));
@@ -186,7 +197,11 @@ impl Wait<'_> {
         for node in &mut self.leaving {
             node.forecast = match (node.member(view), &plan, &limit) {
                 (Some(member), Ok(plan), Ok((limit, _))) => {
-                    node.pace.observe(member, plan, moves, *limit, began)
+                    // What blocks one node leaves the others their forecasts.
+                    let mut plan = plan.clone();
+                    plan.blocked
+                        .retain(|why| why.split(' ').next() == Some(&member.id));
+                    node.pace.observe(member, &plan, moves, *limit, began)
                 }
                 // The drain does not depend on its forecast, and the next poll meets any lasting
                 // error.
