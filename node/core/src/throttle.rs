@@ -62,6 +62,9 @@ const CALIBRATION_WINDOWS: u32 = 2;
 const IDLE_WINDOWS: u32 = 4;
 /// Windows without copies after which the last share and the disk's width are too old to reuse.
 const FORGET_WINDOWS: u32 = 120;
+/// Probes are brief for so many windows with copies. That ends well before the first result is
+/// checked, also at a peer that has begun a little later.
+const BRIEF_PROBE_WINDOWS: u32 = peak::REPEAT_PROBE_WINDOWS * 2 / 3;
 
 const _: () = assert!(
     FLOOR_PERCENT * queue::REACHED_PERCENT >= 50 * 100,
@@ -89,6 +92,8 @@ pub struct AdaptiveCopyThrottle {
     calibration_windows_left: u32,
     windows_without_clients: u32,
     windows_without_copies: u32,
+    /// The windows with copies since the last long rest.
+    busy_windows: u32,
 }
 
 impl Default for AdaptiveCopyThrottle {
@@ -109,6 +114,7 @@ impl Default for AdaptiveCopyThrottle {
             calibration_windows_left: 0,
             windows_without_clients: IDLE_WINDOWS,
             windows_without_copies: 0,
+            busy_windows: 0,
         }
     }
 }
@@ -133,9 +139,9 @@ impl AdaptiveCopyThrottle {
             && copied_bytes > 0
     }
 
-    /// Whether a window with this length and these bytes so far is over, because a probe runs.
+    /// Whether a window with this length and these bytes so far is over, because of a brief probe.
     pub const fn should_end_probe_window(&self, elapsed_ms: u64, copied_bytes: u64) -> bool {
-        self.probe.is_some()
+        matches!(&self.probe, Some(probe) if probe.is_brief)
             && elapsed_ms >= probe::SHORT_WINDOW_MS
             && copied_bytes >= probe::SHORT_WINDOW_BYTES
     }
@@ -184,6 +190,7 @@ impl AdaptiveCopyThrottle {
         }
 
         self.windows_without_copies = 0;
+        self.busy_windows = self.busy_windows.saturating_add(1);
         self.range_bytes = window.longest_range_bytes;
         let has_widened = self.width.observe(window);
         self.peak.observe(window);
@@ -313,6 +320,7 @@ impl AdaptiveCopyThrottle {
         self.windows_without_copies = self.windows_without_copies.saturating_add(1);
         if self.windows_without_copies == FORGET_WINDOWS {
             self.width = DiskWidth::default();
+            self.busy_windows = 0;
             self.older_peers.clear();
             self.slow_down(0);
         }
@@ -387,7 +395,8 @@ impl AdaptiveCopyThrottle {
             self.probe_budget.spend();
         }
         self.calibration_windows_left = 0;
-        self.probe = Some(Probe::new(self.moves.clone()));
+        let is_brief = self.busy_windows < BRIEF_PROBE_WINDOWS;
+        self.probe = Some(Probe::new(self.moves.clone(), is_brief));
     }
 
     fn step_probe(&mut self, window: &ThrottleWindowStats, has_widened: bool) {

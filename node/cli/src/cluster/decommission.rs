@@ -107,17 +107,16 @@ async fn request(
             }
             // It is too late for that node, but the others can still stay.
             Err(error) if args.cancel && args.nodes.len() > 1 => {
-                args.nodes
-                    .remove(find_removed(session, &args.nodes, error).await?);
+                let index = find_removed(session, &args.nodes, error).await?;
+                args.nodes.remove(index);
                 continue;
             }
             Err(error) if args.cancel || args.dry_run => return Err(error.into()),
             Err(error) => error,
         };
 
-        let node = args
-            .nodes
-            .remove(find_removed(session, &args.nodes, error).await?);
+        let index = find_removed(session, &args.nodes, error).await?;
+        let node = args.nodes.remove(index);
         print_already_removed(session, &node, out).await?;
     }
     Ok(None)

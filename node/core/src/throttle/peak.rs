@@ -2,7 +2,8 @@
 //!
 //! An estimate that is too high costs clients some latency, but one that is too low makes a drain
 //! crawl. So the estimate rises on any evidence, and is scaled up for a load beyond the measured
-//! one. It falls only after two low probes in a row, since a single one may have met a hiccup.
+//! one. After a full probe it falls only with two low ones in a row, since a single one may have
+//! met a hiccup.
 
 use super::limits::ThrottleWindowStats;
 use super::pattern::CopyLoad;
@@ -13,7 +14,7 @@ use super::recent::Recent;
 pub(super) const ROUTINE_PROBE_WINDOWS: u32 = 480;
 /// Windows until a first or a low result is checked, and until a peer that took no part is invited
 /// again.
-const REPEAT_PROBE_WINDOWS: u32 = 60;
+pub(super) const REPEAT_PROBE_WINDOWS: u32 = 60;
 /// Fewest windows between two probes, so that moves which begin one after another share one.
 const PROBE_GAP_WINDOWS: u32 = 6;
 /// A result below this percentage of the estimate is low. Probes of one disk differ by less.
@@ -30,6 +31,8 @@ pub(super) struct PeakCopyRate {
     /// The last probe's result, if it was low.
     low_result: Option<Measurement>,
     is_confirmed: bool,
+    /// The last result was that of a brief probe, so the next full one replaces the estimate.
+    is_rough: bool,
     had_absent_peer: bool,
     has_probe_hurt_clients: bool,
     windows_since_probe: u32,
@@ -42,6 +45,7 @@ impl Default for PeakCopyRate {
             estimate: None,
             low_result: None,
             is_confirmed: false,
+            is_rough: false,
             had_absent_peer: false,
             has_probe_hurt_clients: false,
             windows_since_probe: ROUTINE_PROBE_WINDOWS,
@@ -91,14 +95,16 @@ impl PeakCopyRate {
         let Some(result) = outcome.measurement else {
             return;
         };
+        let was_rough = core::mem::replace(&mut self.is_rough, outcome.was_brief);
         let Some(peak) = &mut self.estimate else {
             self.estimate = Some(result);
             return;
         };
 
         let is_low = result.bytes_per_s < peak.bytes_per_s / 100 * LOW_PERCENT;
-        self.is_confirmed = !is_low;
+        self.is_confirmed = !is_low && !self.is_rough;
         match self.low_result.take() {
+            _ if was_rough && !self.is_rough => *peak = result.clone(),
             Some(earlier) if is_low => *peak = earlier,
             None if is_low => self.low_result = Some(result.clone()),
             _ => {}

@@ -1,7 +1,9 @@
 //! A probe: about a second in which copies run unthrottled at both ends, to measure their peak.
 //!
-//! A few such seconds would set the clients' p99 of a whole drain. So a probe has short windows,
-//! and once the latency has jumped, it ends as soon as the rate has stopped rising.
+//! One such second would set the clients' p99 of a short drain. So the first probes after a rest
+//! are *brief*: they have short windows, and once the latency has jumped, they end as soon as the
+//! rate has stopped rising. Buffers and caches then make the result too high, until a full probe
+//! corrects it.
 //!
 //! A node that begins or joins a probe invites the peers of its moves. So the probe spreads to all
 //! nodes that copy with each other, and each learns which of its own peers take part. The result
@@ -23,12 +25,14 @@ const PROBE_MIN_WINDOWS: u32 = 2;
 const PROBE_MS: u64 = 2 * THROTTLE_WINDOW_MS;
 /// Enough for the disk queue to grow to its bound.
 const PROBE_MAX_MS: u64 = 5 * THROTTLE_WINDOW_MS;
-/// A window of a probe may end after this time, if it has enough bytes to tell a rate.
+/// A window of a brief probe may end after this time, if it has enough bytes to tell a rate.
 pub(super) const SHORT_WINDOW_MS: u64 = 100;
 pub(super) const SHORT_WINDOW_BYTES: u64 = 4 * DISK_REQUEST_MAX_BYTES;
 /// A probe goes on while a window exceeds this percentage of those before. The peer's disk queue is
 /// probably still growing then.
-const RISING_PERCENT: u64 = 115;
+const RISING_PERCENT: u64 = 125;
+/// The same in a brief probe, where a further window costs little.
+const BRIEF_RISING_PERCENT: u64 = 115;
 /// Windows that earn one probe. Probes hurt clients, and this keeps them out of the p99 of a long
 /// drain.
 pub(super) const WINDOWS_PER_PROBE: u32 = 240;
@@ -99,10 +103,12 @@ pub(super) struct ProbeOutcome {
     pub(super) has_absent_peer: bool,
     pub(super) worst_p99_us: u64,
     pub(super) has_hurt_clients: bool,
+    pub(super) was_brief: bool,
 }
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Probe {
+    pub(super) is_brief: bool,
     first_moves: MovePattern,
     /// The moves at the end of the best window.
     best_moves: MovePattern,
@@ -119,8 +125,9 @@ pub(super) struct Probe {
 }
 
 impl Probe {
-    pub(super) fn new(first_moves: MovePattern) -> Self {
+    pub(super) fn new(first_moves: MovePattern, is_brief: bool) -> Self {
         Self {
+            is_brief,
             first_moves,
             ..Self::default()
         }
@@ -181,7 +188,12 @@ impl Probe {
         self.has_hurt_clients |= clients.is_some_and(|usual| usual.has_jumped(self.worst_p99_us));
 
         let bytes_per_s = window.settled_bytes_per_s();
-        let is_rising = bytes_per_s / RISING_PERCENT > self.best_bytes_per_s / 100;
+        let rising_percent = if self.is_brief {
+            BRIEF_RISING_PERCENT
+        } else {
+            RISING_PERCENT
+        };
+        let is_rising = bytes_per_s / rising_percent > self.best_bytes_per_s / 100;
         if bytes_per_s > self.best_bytes_per_s {
             self.best_bytes_per_s = bytes_per_s;
             self.best_moves = moves.clone();
@@ -208,6 +220,7 @@ impl Probe {
             measurement: (!load.is_empty()).then_some(Measurement { bytes_per_s, load }),
             has_absent_peer: self.has_absent_peer(),
             has_hurt_clients: self.has_hurt_clients,
+            was_brief: self.is_brief,
             worst_p99_us: self.worst_p99_us,
         }
     }

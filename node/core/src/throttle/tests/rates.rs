@@ -153,3 +153,13 @@ fn clients_that_a_probe_slows_down_are_not_taken_for_gone() {
     });
     assert_at_floor(&outcome);
 }
+
+#[test]
+fn a_burst_that_a_brief_probe_took_for_the_peak_counts_only_until_the_next_probe() {
+    let mut cluster = busy_source();
+    cluster.run(2);
+    cluster.nodes[0].disk.member_bytes_per_s *= 0.7;
+
+    cluster.run(33);
+    assert_at_floor(&cluster.run(20));
+}
