@@ -1,7 +1,8 @@
 //! P6: a plan never undoes or repeats a running one, and reaches a fixpoint.
 //!
-//! Invariants: only a move whose target cannot receive, or whose owner or target is
-//! dead, is touched by a plan; at rest nothing is planned and the counts are within one.
+//! Invariants: a plan takes back the moves of a cancelled drain. Otherwise it touches only a move
+//! whose target cannot receive, or whose owner is dead. At rest nothing is planned and the counts
+//! are within one. Stuck moves have a model of their own, `stalling`.
 
 use crate::check::Check;
 use crate::world::World;
@@ -9,10 +10,36 @@ use narad_core::meta::{Command, MetaState};
 use narad_core::planner::{ConcurrentMoveLimits, compute_rebalance_plan};
 use std::collections::BTreeMap;
 
+/// The commands that end the planned copies of cancelled drains.
+fn due_cancellations(state: &MetaState) -> Vec<Command> {
+    let due = state.assignments().filter_map(|(key, assignment)| {
+        let target = assignment.target.as_ref()?;
+        let owner = &state.members[&assignment.owner];
+        let is_cancelled = !owner.draining && target.move_id.0 < owner.draining_changed.0;
+        let is_copying = target.handoff.is_none()
+            && state.is_alive(&owner.id)
+            && state.can_receive_partitions(&target.node);
+
+        (is_cancelled && is_copying && !target.manual).then_some(Command::ClearTarget {
+            key,
+            move_id: target.move_id,
+            no_room: false,
+        })
+    });
+    due.collect()
+}
+
 fn undone(state: &MetaState) -> Option<String> {
     let plan = compute_rebalance_plan(state, None, ConcurrentMoveLimits::default());
     let commands = plan.cancels.iter().map(|cancel| cancel.to_raft_command());
+    let mut due = due_cancellations(state);
+
     for command in commands.chain(plan.steps.iter().map(|step| step.to_raft_command())) {
+        if let Some(index) = due.iter().position(|cancel| *cancel == command) {
+            due.remove(index);
+            continue;
+        }
+
         let key = match &command {
             Command::SetTarget { key, .. }
             | Command::ClearTarget { key, .. }
@@ -28,7 +55,9 @@ fn undone(state: &MetaState) -> Option<String> {
             return Some(format!("a running move is touched: {command:?}"));
         }
     }
-    None
+
+    let missing = due.first()?;
+    Some(format!("a cancelled drain goes on, without {missing:?}"))
 }
 
 impl World {
