@@ -166,5 +166,6 @@ fn the_pace_after_a_stall_leaves_the_stall_out() {
     let copied_mib = |second: u64| 100 * (second.min(10) + second.saturating_sub(50));
     let left = forecasts(60, |second| (large(copied_mib(second)), 0));
 
-    assert_eq!([left[20], left[30]], [None, Some(80)]);
+    // 8,000 MiB are left at 100 MiB/s. With the weight of the partitions, that is 79.98 s.
+    assert_eq!([left[20], left[30]], [None, Some(79)]);
 }
