@@ -14,6 +14,7 @@ import type { Trail } from "./cluster.js";
 import type { Endpoint } from "./endpoint.js";
 import type { Line } from "./outbox.js";
 import type { Owners } from "./owners.js";
+import type { Turn } from "./turns.js";
 
 /** Within a node's 10,000 records and 4 MiB a call, even at three bytes a character. */
 const REQUEST_MAX_LINES = 5_000;
@@ -38,6 +39,8 @@ export interface Batch {
   holdsKeys: boolean;
   /** Its owner's address, if it goes straight there. */
   to?: Endpoint | undefined;
+  /** The turn that its wait counts for, if one chose its owner. */
+  turn?: Turn;
 }
 
 export class Lanes {

@@ -133,10 +133,18 @@ export class Outbox {
     if (lane.owner && !lane.failedAt) batch.to = await this.#route(batch, lane.owner);
 
     if (this.#lanes.needsOwners) this.#redrawIds(lines);
+
+    // Jobs that were given up are not sent, so they say nothing about the owner.
+    const turn = lines.some((line) => !line.result) && batch.turn;
+    const beganMs = performance.now();
     await this.#send(batch, lines);
 
+    // Not only `busy` counts, or an owner that fails at once would seem the quickest.
+    const hasFailed = lines.some((line) => !line.result);
+    if (turn) this.#owners.turns.note(turn, beganMs, performance.now(), hasFailed);
+
     lane.failures = lines.some((line) => line.result) ? 0 : lane.failures + 1;
-    if (lines.some((line) => !line.result)) {
+    if (hasFailed) {
       // The timers of the waiting calls keep the process alive, and only they should.
       await sleep(pauseMs(lane.failures), undefined, { ref: false });
     }
@@ -146,20 +154,25 @@ export class Outbox {
   }
 
   /** Undefined stands for the preferred node. */
-  async #route({ lane, lines, chars }: Batch, laneOwner: string): Promise<Endpoint | undefined> {
+  async #route(batch: Batch, laneOwner: string): Promise<Endpoint | undefined> {
+    const { lane, lines, chars } = batch;
     const { roster, contacts, callsOwners } = this.#cluster;
-    const { layout } = this.#owners;
+    const { layout, turns } = this.#owners;
+    const isInTurn = laneOwner === IN_TURN;
 
     // An ordered batch cannot be repeated early, so it should depend on no node but its owner.
     if (layout?.ordered) return roster.connected(laneOwner) ?? (await roster.reach([laneOwner]));
 
     // What an owner refuses, the preferred node may take, so retries alternate between them.
-    if (!callsOwners || lane.failures % 2 === 1) return undefined;
+    const isForPreferred =
+      lane.failures % 2 === 1 && !(isInTurn && this.#owners.isSkipped(roster.preferred.id));
+    if (!callsOwners || isForPreferred) return undefined;
 
     // Without an id, a key's earlier jobs may still be on their way from the preferred node.
     if (lines.some((line) => line.key !== undefined && line.id === undefined)) return undefined;
 
-    const owner = laneOwner === IN_TURN ? this.#owners.takeTurn(chars) : laneOwner;
+    if (isInTurn) batch.turn = turns.take(layout?.owners ?? [], chars, performance.now());
+    const owner = batch.turn ? batch.turn.owner : laneOwner;
     if (!owner || layout?.avoided.includes(owner)) return undefined;
 
     return await contacts.reach(owner);

@@ -4,9 +4,8 @@
 import { randomInt, randomUUID } from "node:crypto";
 import type { Cluster } from "./cluster.js";
 import { asValue, NaradError } from "./errors.js";
+import { Turns } from "./turns.js";
 
-/** What an owner gets for each of its partitions in one round: enough for large writes. */
-const TURN_CHARS = 1 << 20;
 /** With one healthy owner in ten, one id in a thousand still misses it. */
 const ID_DRAWS_MAX = 64;
 /** How often the owners are looked up while they are used, and how often while one is away. */
@@ -56,6 +55,8 @@ export class Owners {
   version = 0;
   /** Each owner once. */
   nodes: string[] = [];
+  /** They begin anywhere, so that processes which add little spread too. */
+  readonly turns = new Turns(randomInt(1 << 24));
   readonly #cluster: Cluster;
   readonly #path: string;
   readonly #doubtedUntilMs = new Map<string, number>();
@@ -63,9 +64,6 @@ export class Owners {
   #lookedUpMs = -Infinity;
   #ageMs = AGE_MS;
   #isUnsupported = false;
-  /** It begins anywhere, so that processes which add little spread too. */
-  #turn = randomInt(1 << 24);
-  #turnChars = 0;
 
   constructor(cluster: Cluster, topicPath: string) {
     this.#cluster = cluster;
@@ -87,16 +85,9 @@ export class Owners {
     return owners?.[partitionForKey(key, owners.length)];
   }
 
-  /** The owner for a batch of jobs without key and id. */
-  takeTurn(chars: number): string | undefined {
-    if (this.#turnChars + chars > TURN_CHARS) {
-      this.#turn += 1;
-      this.#turnChars = 0;
-    }
-    this.#turnChars += chars;
-
-    const owners = this.layout?.owners;
-    return owners?.[this.#turn % owners.length];
+  /** Whether jobs without key and id go around this owner, because it was slow or busy. */
+  isSkipped(owner: string | undefined): boolean {
+    return this.turns.skipped(this.nodes, performance.now()).has(owner);
   }
 
   /** A job with this key or id has not reached its owner, which the node may soon avoid. */

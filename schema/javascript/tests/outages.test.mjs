@@ -6,6 +6,7 @@ import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Queue, Worker } from "narad";
 import { partitionForKey } from "./node_modules/narad/dist/owners.js";
+import { Turns } from "./node_modules/narad/dist/turns.js";
 import { Balancer, Nodes, numbered, run, start, until } from "./support.mjs";
 
 const JOBS = process.env.NARAD_LONG === "1" ? 100_000 : 20_000;
@@ -151,6 +152,52 @@ test("a user who may only produce spreads to a node that has joined later", asyn
       missing.delete(owners[Number(await run(process.execPath, ["-e", source]))]);
     }
     assert.deepEqual([...missing], []);
+  });
+});
+
+/** A producer that makes one call at a time on a clock of its own. Each run counts its calls. */
+function modelProducer(owners, chars = 200) {
+  const turns = new Turns(0);
+  let nowMs = 0;
+
+  return (calls, callMs, busy = "") => {
+    const counts = { a: 0, b: 0, c: 0 };
+    for (let call = 0; call < calls; call++) {
+      const turn = turns.take([...owners], chars, nowMs);
+      turns.note(turn, nowMs, nowMs + callMs[turn.owner], busy.includes(turn.owner));
+      nowMs += callMs[turn.owner];
+      counts[turn.owner] += 1;
+    }
+    return Object.values(counts);
+  };
+}
+
+test("turns", async (t) => {
+  const quick = { a: 10, b: 10, c: 10 };
+  const slow = { a: 250, b: 250, c: 250 };
+
+  await t.test("a slow owner gets one second in eleven, until it recovers", () => {
+    const produce = modelProducer("abc");
+    assert.deepEqual(produce(2_008, { ...quick, a: 250 }), [8, 1_000, 1_000]);
+    assert.deepEqual(produce(600, quick), [200, 200, 200]);
+  });
+
+  await t.test("equally slow or busy owners get equal shares", () => {
+    assert.deepEqual(modelProducer("abc")(120, slow), [40, 40, 40]);
+    assert.deepEqual(modelProducer("abc")(30, quick, "abc"), [10, 10, 10]);
+  });
+
+  await t.test("a busy owner is left at once, with all its partitions", () => {
+    assert.deepEqual(modelProducer("aabc")(201, quick, "a"), [1, 100, 100]);
+  });
+
+  await t.test("full turns skip a slow owner, but not a distant one", () => {
+    assert.deepEqual(modelProducer("abc", 1 << 20)(201, { ...quick, a: 250 }), [1, 100, 100]);
+    assert.deepEqual(modelProducer("abc", 1 << 20)(30, { ...quick, a: 1 }), [10, 10, 10]);
+  });
+
+  await t.test("an owner is tried again half a minute after a long stall", () => {
+    assert.deepEqual(modelProducer("abc")(3_002, { ...quick, a: 60_000 }), [2, 1_500, 1_500]);
   });
 });
 

@@ -7,12 +7,13 @@ from unittest import mock
 from support import CLUSTER, Case, numbered, run
 
 import narad
-from narad._client import owners
+from narad._client import owners, turns
 
 QUARTERS = [narad.Record(bytes(1 << 18))] * 2
 
 
 @mock.patch.object(owners, "_REACH_S", 60)  # a busy machine must not look like an owner that is away
+@mock.patch.multiple(turns, _TURN_WAIT_S=600, _SLOW_CALL_S=600)  # nor like a slow one
 class Spread(Case):
     partitions = 3
 
@@ -42,6 +43,21 @@ class Spread(Case):
         await self.produce(5)
         self.assertEqual(await self.counts(), [8, 8, 8])
 
+    async def test_a_busy_owner_gets_neither_the_retry_nor_later_records(self):
+        self.patch("narad._client.turns._SKIP_MIN_S", 600)
+        self.patch("narad._client.turns._SKIP_MAX_S", 600)
+        self.client._here().spread.routes(self.topic).turns.at = 0
+        attempt = self.client._attempt
+
+        async def busy_at_own_node(send, read, line, may_repeat, items):
+            if line in (None, self.client._line):
+                return [narad.NaradError("busy", "the disk is the limit")] * len(items)
+            return await attempt(send, read, line, may_repeat, items)
+
+        with mock.patch.object(self.client, "_attempt", busy_at_own_node):
+            await self.produce(4)
+        self.assertEqual((await self.counts(), self.client.repeated), ([0, 8, 8], {"busy": 2}))
+
     async def test_clients_that_send_little_begin_at_any_owner(self):
         self.addCleanup(random.seed)
         for _ in range(60):
@@ -54,7 +70,7 @@ class Spread(Case):
 
     async def test_a_long_turn_follows_its_partition(self):
         routes = self.client._here().spread.routes(self.topic)
-        routes.at = 1
+        routes.turns.at = 1
         await self.client.produce(self.topic, numbered(1))
         await self.move(1)
 

@@ -86,6 +86,16 @@ class NaradError(Exception):
         return NaradError(code, error.message, error.hint, error.retryAfterMs, error.detail)
 
 
+def errors_of(results: list[Any], codes: frozenset[str]) -> dict[int, NaradError]:
+    """The errors with one of these codes, by their index."""
+    return {at: result for at, result in enumerate(results) if type(result) is NaradError and result.code in codes}
+
+
+def any_failed(results: list[Any]) -> bool:
+    """Faster than a loop in Python, which would show in the time of every record."""
+    return NaradError in set(map(type, results))
+
+
 class ProduceError(NaradError):
     """Records of a batch have failed. `results` has a `Placed` or a `NaradError` for each, in order."""
 

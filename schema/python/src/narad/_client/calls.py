@@ -10,7 +10,7 @@ from typing import Any, Literal, Optional, cast, get_args
 
 from .._connection.connection import TOO_OLD, Send
 from .._details import read_detail
-from .._errors import TRANSIENT, TRY_AGAIN, NaradError, ProduceError, Reason, counted, read_reason, warn
+from .._errors import TRANSIENT, TRY_AGAIN, NaradError, ProduceError, Reason, any_failed, counted, read_reason, warn
 from .._extras import Text, give_id, give_random_ids, id_bytes
 from .._numbers import UINT32_MAX, UINT64_MAX, Millis, count, duration, millis, remaining_ms
 from .._records import (
@@ -32,7 +32,7 @@ from .._records import (
 )
 from .._views import Consumers, FoundJobs, Jobs, Member, Moves, NodeInfo, Topic, Unreached, enumerant, view
 from .listing import JobState, read_found_jobs, read_jobs, schema_state
-from .sender import Sender, Unsettled, any_failed
+from .sender import Sender, Unsettled
 from .settings import Rules, Setting, adopted, has_max_rate, setting_fields
 
 JobAction = Literal["giveBack", "deadLetter", "discard"]

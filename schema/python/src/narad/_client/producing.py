@@ -9,12 +9,14 @@ that has become suspect while they waited.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Hashable
 from functools import partial
 from typing import Any, Optional
 
 from .._connection.line import Line
 from .._connection.waiting import to_event_loop
+from .._errors import TRANSIENT, any_failed, errors_of
 from .._records import Fields, Placed
 from .batching import Attempt
 from .spread import Routes
@@ -53,12 +55,22 @@ class Producing:
             if "key" in item or "dedupId" in item:
                 return self._by_owner(items, failures)
 
-        if failures % 2:
+        if failures % 2 and not self._state.spread.skips_own_node(self._topic):
             return joiner.send((self._topic, self._method, "own"), partial(self._send, None, False), items)
         return joiner.send((self._topic, self._method), self._in_turn, items)
 
     async def _in_turn(self, items: list[Fields]) -> list[Any]:
-        return await self._send(await self._state.spread.owner_for(self._topic, items), False, items)
+        spread = self._state.spread
+        turn, line = await spread.owner_for(self._topic, items)
+
+        began_s = time.monotonic()
+        results = await self._send(line, False, items)
+
+        if turn.owner:
+            # Not only `busy` counts, or an owner that fails at once would seem the quickest.
+            has_failed = any_failed(results) and bool(errors_of(results, TRANSIENT))
+            spread.routes(self._topic).turns.note(turn, began_s, time.monotonic(), has_failed)
+        return results
 
     async def _to_partition(self, is_first: bool, items: list[Fields]) -> list[Any]:
         if not is_first or "dedupId" not in items[0]:

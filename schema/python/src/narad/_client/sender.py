@@ -19,7 +19,7 @@ from .._connection.contexts import resolve
 from .._connection.line import Line, sends_elsewhere
 from .._connection.waiting import to_event_loop
 from .._credentials import Credentials
-from .._errors import TRANSIENT, TRY_AGAIN, UNKNOWN, NaradError
+from .._errors import TRANSIENT, TRY_AGAIN, UNKNOWN, NaradError, any_failed, errors_of
 from .._numbers import Seconds, seconds
 from .._process import fork
 from .._records import Delivery, Fields, lease_fields, read_settled
@@ -230,7 +230,7 @@ class Sender:
             if len(results) == len(items):
                 # The error of a lease is its owner's, and says nothing about this node.
                 if read is not read_settled and any_failed(results):
-                    if refusal := next(filter(sends_elsewhere, _errors_of(results, TRANSIENT).values()), None):
+                    if refusal := next(filter(sends_elsewhere, errors_of(results, TRANSIENT).values()), None):
                         line.note_failure(refusal)
                 return results
             results = NaradError("internal", "the node did not answer every item", "see its log")
@@ -244,7 +244,7 @@ class Sender:
         """Also after `give_up_s`, since the abandoned attempt might still have succeeded."""
         self.repeated["unknownOutcome"] += len(items)
         results = await self._attempt(send, read, None, False, items)
-        for at, error in _errors_of(results, TRY_AGAIN).items():
+        for at, error in errors_of(results, TRY_AGAIN).items():
             results[at] = _in_doubt(error)
         return results
 
@@ -258,7 +258,7 @@ class Sender:
         backoff = _Backoff(began + self._give_up_s)
         failures = 0
         in_doubt: set[int] = set()
-        while left := _errors_of(results, TRANSIENT):
+        while left := errors_of(results, TRANSIENT):
             in_doubt.update(at for at, error in left.items() if error.code in UNKNOWN)
             if not await backoff.wait(max(error.retry_after_ms for error in left.values())):
                 for at in in_doubt.intersection(left):
@@ -303,13 +303,3 @@ def _in_doubt(error: NaradError) -> NaradError:
     error = copy.copy(error)
     error.code = "unknownOutcome"
     return error
-
-
-def _errors_of(results: list[Any], codes: frozenset[str]) -> dict[int, NaradError]:
-    """The errors with one of these codes, by their index."""
-    return {at: result for at, result in enumerate(results) if type(result) is NaradError and result.code in codes}
-
-
-def any_failed(results: list[Any]) -> bool:
-    """Faster than a loop in Python, which would show in the time of every record."""
-    return NaradError in set(map(type, results))

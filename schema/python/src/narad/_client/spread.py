@@ -18,9 +18,8 @@ from .._extras import random_id
 from .._records import Fields
 from .batching import size_bytes
 from .owners import Layout, OwnerLines, look_up, partition_for_key
+from .turns import Turn, Turns
 
-#: What an owner gets for each of its partitions in one round: enough for large writes.
-_TURN_BYTES = 1 << 20
 #: The owners are looked up again after this long, since no answer of an old owner tells of a new one.
 _MAX_AGE_S = 1.0
 #: The same within a turn and for records with a key, while there is no sign of trouble.
@@ -42,10 +41,9 @@ class Routes:
     version: int = 0
     owner_ids: frozenset[str] = frozenset()
     #: The ids of the owners that live, by partition; none if there is only one.
-    turns: list[str] = field(default_factory=list)
-    #: The turn that is next. Processes that seed `random` alike must still begin at different ones.
-    at: int = field(default_factory=lambda: random.SystemRandom().getrandbits(16))
-    taken_bytes: int = 0
+    takers: list[str] = field(default_factory=list)
+    #: Processes that seed `random` alike must still begin at different owners.
+    turns: Turns = field(default_factory=lambda: Turns(random.SystemRandom().getrandbits(16)))
     asked: float | None = None
     #: A record with a key was not stored by the node that it was sent to.
     is_stale: bool = False
@@ -60,7 +58,7 @@ class Routes:
         # With one owner there is nothing to spread, and a change of route would let records
         # overtake others.
         living = [owner.id for owner in layout.owners if not owner.is_dead]
-        self.turns = living if len(set(living)) > 1 else []
+        self.takers = living if len(set(living)) > 1 else []
 
     def by_owner(self, items: list[Fields], avoided: frozenset[str]) -> dict[str, list[int]]:
         """The indexes of each owner's records, in order. Those under "" can go to any node."""
@@ -102,21 +100,23 @@ class Spread:
             return routes.layout.avoided
         return routes.layout.avoided.union(filter(self._lines.is_suspect, routes.owner_ids))
 
-    async def owner_for(self, topic: str, items: list[Fields]) -> Line | None:
+    def skips_own_node(self, topic: str) -> bool:
+        routes = self.routes(topic)
+        return self._own.node_id in routes.turns.skipped(routes.takers, time.monotonic())
+
+    async def owner_for(self, topic: str, items: list[Fields]) -> tuple[Turn, Line | None]:
         """For records without key and id. None stands for the client's own line."""
         routes = self.routes(topic)
-        is_over = routes.taken_bytes >= _TURN_BYTES
-        routes.taken_bytes = size_bytes(items) + (0 if is_over else routes.taken_bytes)
-        routes.at += is_over
-        at = routes.at
 
-        # A turn of small records can last for days, and its partition may move meanwhile.
-        await self._refresh(topic, routes, _MAX_AGE_S if is_over or routes.layout.avoided else _CALM_MAX_AGE_S)
-        if not routes.turns:
-            return None
+        # A turn of rare records can last for days, and its partition may move meanwhile.
+        is_calm = not routes.turns.current.is_over() and not routes.layout.avoided
+        await self._refresh(topic, routes, _CALM_MAX_AGE_S if is_calm else _MAX_AGE_S)
 
-        owner = routes.turns[at % len(routes.turns)]
-        return None if owner in routes.layout.avoided else await self._lines.reach(owner)
+        # A single owner has turns too, since their ends bring the lookups that find a second one.
+        turn = routes.turns.take(routes.takers or [""], size_bytes(items), time.monotonic())
+        if not turn.owner or turn.owner in routes.layout.avoided:
+            return turn, None
+        return turn, await self._lines.reach(turn.owner)
 
     async def line_to(self, topic: str, routes: Routes, owner: str) -> Line | None:
         """For records with a key or an id. It also keeps `routes` fresh."""

@@ -1,0 +1,83 @@
+"""Decides which owner takes the next records without key and id. It reads no clock.
+
+Owners are compared by their latest turns, at the moment when a new turn begins. So the quickest is
+never skipped, and none is skipped any longer once the others have become as slow.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+#: What an owner gets for each of its partitions in one round: enough for large writes.
+_TURN_BYTES = 1 << 20
+#: A turn also ends after this much waiting, since a MiB of small records can take many minutes.
+_TURN_WAIT_S = 1.0
+#: Healthy owners differ by less than this factor.
+_SLOW_FACTOR = 5
+#: Quicker calls never count as slow: distance alone can make them differ many times.
+_SLOW_CALL_S = 0.02
+#: A slow owner is skipped for so many times its turn's wait, so it costs a tenth of the time.
+_SKIP_FACTOR = 10
+#: A refusal can come without any wait, and its cause needs time to pass.
+_SKIP_MIN_S = 1.0
+#: An owner that has recovered should not stay idle for long.
+_SKIP_MAX_S = 30.0
+
+
+@dataclass
+class Turn:
+    owner: str
+    taken_bytes: int = 0
+    calls: int = 0
+    waited_s: float = 0.0
+    answered_s: float = 0.0
+    has_failed: bool = False
+
+    def is_over(self) -> bool:
+        return self.taken_bytes >= _TURN_BYTES or self.waited_s >= _TURN_WAIT_S or self.has_failed
+
+    def mean_call_s(self) -> float:
+        return math.inf if self.has_failed else self.waited_s / self.calls
+
+    def is_recent(self, now_s: float) -> bool:
+        skip_s = min(max(_SKIP_FACTOR * self.waited_s, _SKIP_MIN_S), _SKIP_MAX_S)
+        return now_s < self.answered_s + skip_s
+
+
+class Turns:
+    def __init__(self, at: int) -> None:
+        self.at = at
+        self.current = Turn("")
+        #: By owner, the turn of its last answer.
+        self._latest: dict[str, Turn] = {}
+
+    def take(self, owners: list[str], size_bytes: int, now_s: float) -> Turn:
+        """The turn that a call belongs to. `owners` has an entry for each partition."""
+        is_over = self.current.is_over()
+        self.at += is_over
+
+        if is_over or owners[self.at % len(owners)] != self.current.owner:
+            skipped = self.skipped(owners, now_s)
+            while owners[self.at % len(owners)] in skipped:
+                self.at += 1
+            self.current = Turn(owners[self.at % len(owners)])
+
+        self.current.taken_bytes += size_bytes
+        return self.current
+
+    def note(self, turn: Turn, began_s: float, now_s: float, has_failed: bool) -> None:
+        """A call has ended, possibly after its turn."""
+        turn.calls += 1
+        turn.waited_s += now_s - began_s
+        turn.answered_s = now_s
+        turn.has_failed |= has_failed
+        self._latest[turn.owner] = turn
+
+    def skipped(self, owners: list[str], now_s: float) -> set[str]:
+        """Never all of them. An owner that has had no turn counts as quick."""
+        turns = [self._latest.get(owner) for owner in set(owners)]
+        quickest_s = min((turn.mean_call_s() if turn else 0.0 for turn in turns), default=0.0)
+
+        slow_s = max(_SLOW_FACTOR * quickest_s, _SLOW_CALL_S)
+        return {turn.owner for turn in turns if turn and turn.mean_call_s() > slow_s and turn.is_recent(now_s)}
