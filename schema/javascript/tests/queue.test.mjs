@@ -134,6 +134,23 @@ test("producing", async (t) => {
     balancer.losses = 0;
   });
 
+  await t.test("a job whose time ends in the queue is never sent", async (t) => {
+    const queue = await created("expired", { ordered: true }, { giveUpMs: 600_000 });
+    balancer.holds = /expired\/records/;
+    const first = queue.add(1, { key: "k" });
+    await until(() => !balancer.holds);
+
+    const timers = t.mock.method(globalThis, "setInterval");
+    const second = queue.add(2, { key: "k" });
+    const third = queue.add(3, { key: "k" });
+    const [endTime] = timers.mock.calls.find((call) => call.arguments[1] === 600_000).arguments;
+    endTime();
+    await assert.rejects(second, { code: "unavailable" });
+
+    balancer.release();
+    assert.deepEqual([(await first).offset, (await third).offset], [0, 1]);
+  });
+
   await t.test("a job that was never sent is not in doubt", async () => {
     const away = { servers: ["http://127.0.0.1:1"] };
     await assert.rejects(new Queue("t", { connection: away, giveUpMs: 300 }).add(1), {

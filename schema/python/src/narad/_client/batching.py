@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import math
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Hashable, Iterator
 from typing import Any
 
 from .._connection.line import Line
 from .._connection.waiting import spawn
+from .._errors import NaradError
 from .._extras import extras_bytes
 from .._records import Fields
 
@@ -23,6 +26,8 @@ _LARGE_ITEMS = 64
 _LARGE_BYTES = 256 << 10
 #: After so many calls in a row without company, a caller no longer waits a turn of the event loop for it.
 _LONE_CALLS = 8
+
+EXPIRED = "not sent, since its time ran out behind earlier calls of this client"
 
 
 def size_bytes(items: list[Fields]) -> int:
@@ -44,12 +49,24 @@ def split(items: list[Fields]) -> Iterator[list[Fields]]:
         yield items
 
 
-class _Queue(deque[tuple[list[Fields], int, "asyncio.Future[list[Any]]"]]):
-    """The batches that wait behind one call, with their bytes and their callers' futures."""
+def expired(items: list[Fields]) -> list[Any]:
+    error = NaradError("unavailable", EXPIRED, "make fewer calls at once, or raise give_up_s")
+    error.whole_call = True
+    return [error] * len(items)
+
+
+class _Queue(deque[tuple[list[Fields], int, float, "asyncio.Future[list[Any]]"]]):
+    """The batches that wait behind one call, with their bytes, expiry and callers' futures."""
 
     __slots__ = ("attempt", "has_task")
     attempt: Attempt
     has_task: bool
+
+    def fail_expired(self, now_s: float) -> None:
+        """Looks at all, since a retry stands behind batches that have more time left."""
+        for items, _, expires_s, answer in self:
+            if expires_s <= now_s and not answer.done():
+                answer.set_result(expired(items))
 
 
 class Joiner:
@@ -57,6 +74,7 @@ class Joiner:
 
     A lone caller sends by itself. A shared call has a task, so that no caller's cancellation ends it.
     Callers wait for their results, which bounds the queues, and retry by themselves, which holds up nobody else.
+    A batch that has expired in a queue fails when the next call is formed.
     """
 
     def __init__(self, line: Line) -> None:
@@ -70,7 +88,9 @@ class Joiner:
     def is_at_rest(self) -> bool:
         return not self._queues and all(sender.done() for sender in self._senders)
 
-    async def send(self, key: Hashable, attempt: Attempt, items: list[Fields]) -> list[Any]:
+    async def send(
+        self, key: Hashable, attempt: Attempt, items: list[Fields], expires_s: float = math.inf
+    ) -> list[Any]:
         if len(items) >= _LARGE_ITEMS or (size := size_bytes(items)) >= _LARGE_BYTES:
             return await attempt(items)
         if self._first:
@@ -79,7 +99,7 @@ class Joiner:
         answer: asyncio.Future[list[Any]]
         self._lone_calls = 0 if self._queues else self._lone_calls + 1
         if key in self._queues:
-            self._queues[key].append((items, size, answer := asyncio.Future()))
+            self._queues[key].append((items, size, expires_s, answer := asyncio.Future()))
             return await answer
 
         queue = self._add_queue(key, attempt)
@@ -94,10 +114,12 @@ class Joiner:
             if not queue.has_task:
                 self._pass_on(key, queue)
 
-        queue.appendleft((items, size, answer := asyncio.Future()))
+        queue.appendleft((items, size, expires_s, answer := asyncio.Future()))
         return await answer
 
-    def submit(self, key: Hashable, attempt: Attempt, items: list[Fields]) -> asyncio.Future[list[Any]]:
+    def submit(
+        self, key: Hashable, attempt: Attempt, items: list[Fields], expires_s: float
+    ) -> asyncio.Future[list[Any]]:
         """As `send`, for a caller with several batches. Each is queued at once."""
         if len(items) >= _LARGE_ITEMS or (size := size_bytes(items)) >= _LARGE_BYTES:
             return spawn(self.send(key, attempt, items))
@@ -106,7 +128,7 @@ class Joiner:
         answer: asyncio.Future[list[Any]] = asyncio.Future()
         if key not in self._queues:
             self._begin_drain(key, self._add_queue(key, attempt), answer.get_loop())
-        self._queues[key].append((items, size, answer))
+        self._queues[key].append((items, size, expires_s, answer))
         return answer
 
     def bypass_open_calls(self) -> None:
@@ -135,7 +157,7 @@ class Joiner:
         """Ends a lone caller's turn."""
         if self._first and self._first[1] is queue:  # it was cancelled before it could send
             self._first = None
-        for _, _, answer in queue:
+        for _, _, _, answer in queue:
             if not answer.done():
                 self._begin_drain(key, queue, answer.get_loop())
                 return
@@ -165,16 +187,18 @@ class Joiner:
     def _end_drain(self, key: Hashable, queue: _Queue) -> None:
         if self._queues.get(key) is queue:
             del self._queues[key]
-        for _, _, answer in queue:
+        for _, _, _, answer in queue:
             answer.cancel()
 
     async def _send_next(self, queue: _Queue) -> None:
+        queue.fail_expired(time.monotonic())
+
         shares = []
         joined_bytes = 0
         joined: list[Fields] = []
         while queue and len(joined) <= CALL_MAX_ITEMS - _LARGE_ITEMS and joined_bytes <= CALL_MAX_BYTES - _LARGE_BYTES:
-            items, size, answer = queue.popleft()
-            if not answer.cancelled():
+            items, size, _, answer = queue.popleft()
+            if not answer.done():
                 shares.append((answer, slice(len(joined), len(joined) + len(items))))
                 joined += items
                 joined_bytes += size

@@ -16,7 +16,7 @@ from typing import Any
 
 from .._errors import UNKNOWN, NaradError
 from .._records import Fields
-from .batching import Attempt
+from .batching import Attempt, expired
 
 #: How long it is believed that a topic is ordered, or is not. Only a new topic of the same name can differ.
 _KNOWN_S = 10.0
@@ -32,13 +32,16 @@ class Turn:
         #: Those of its queues in which it is not the first.
         self.waits_in = 0
         self._first: asyncio.Event | None = None
+        self._is_expired = False
         #: The keys of which an earlier record has failed, with the result for the later ones.
         self._held: dict[bytes | None, NaradError] = {}
 
-    async def come_first(self) -> None:
+    async def come_first(self, expires_s: float) -> None:
+        """If that takes too long, nothing of it is sent."""
         if self.waits_in:
             self._first = asyncio.Event()
             await self._first.wait()
+            self._is_expired = time.monotonic() >= expires_s
 
     def move_up(self) -> None:
         """It has become the first in one more queue."""
@@ -50,7 +53,7 @@ class Turn:
         """Stores those that would not overtake a record which has failed."""
         held = [self._held.get(item.get("key")) for item in items]
         free = [item for item, error in zip(items, held) if error is None]
-        stored = iter(await store(free) if free else [])
+        stored = iter(await store(free) if free and not self._is_expired else expired(free))
         results = [error or next(stored) for error in held]
         self.note(items, results)
         return results

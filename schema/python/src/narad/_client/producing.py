@@ -30,7 +30,7 @@ _ON_ITS_WAY = Placed()
 
 
 class Producing:
-    __slots__ = ("_drawn", "_method", "_partition", "_send", "_state", "_topic")
+    __slots__ = ("_drawn", "_method", "_partition", "_send", "_state", "_topic", "expires_s", "give_up_at_s")
 
     def __init__(
         self, state: State, topic: str, partition: int, method: str, send: SendRecords, drawn: list[Fields]
@@ -44,20 +44,29 @@ class Producing:
         #: The records whose ids the client has drawn.
         self._drawn = drawn
 
+    def start_clock(self, give_up_s: float) -> None:
+        now_s = time.monotonic()
+        self.give_up_at_s = now_s + give_up_s
+
+        # `give_up_s=0` asks for a single attempt, which may have to wait for the call before it.
+        self.expires_s = now_s + max(give_up_s, self._state.line.call_s)
+
     def attempt(self, items: list[Fields], failures: int) -> Awaitable[list[Any]]:
         """After a failure, the client's own node and the owner take turns."""
         joiner = self._state.joiner
         if self._partition >= 0:
             key = self._topic, self._method, self._partition, not failures
-            return joiner.send(key, partial(self._to_partition, not failures), items)
+            return joiner.send(key, partial(self._to_partition, not failures), items, self.expires_s)
 
         for item in items:
             if "key" in item or "dedupId" in item:
                 return self._by_owner(items, failures)
 
         if failures % 2 and not self._state.spread.skips_own_node(self._topic):
-            return joiner.send((self._topic, self._method, "own"), partial(self._send, None, False), items)
-        return joiner.send((self._topic, self._method), self._in_turn, items)
+            return joiner.send(
+                (self._topic, self._method, "own"), partial(self._send, None, False), items, self.expires_s
+            )
+        return joiner.send((self._topic, self._method), self._in_turn, items, self.expires_s)
 
     async def _in_turn(self, items: list[Fields]) -> list[Any]:
         spread = self._state.spread
@@ -93,7 +102,7 @@ class Producing:
         else:
             owner = next(iter(groups or routes.owner_ids), "")
             key, attempt = self._queue(routes, owner, avoided, failures)
-            results = await state.joiner.send(key, attempt, items)
+            results = await state.joiner.send(key, attempt, items, self.expires_s)
 
         # Each further round needs a new suspect or a new lookup, and those are a second apart.
         if None in results:
@@ -111,7 +120,7 @@ class Producing:
         calls = []
         for owner, indexes in groups.items():
             key, attempt = self._queue(routes, owner, avoided, failures)
-            calls.append(self._state.joiner.submit(key, attempt, [items[at] for at in indexes]))
+            calls.append(self._state.joiner.submit(key, attempt, [items[at] for at in indexes], self.expires_s))
 
         results = [None] * len(items)
         for indexes, answers in zip(groups.values(), await asyncio.gather(*calls)):

@@ -23,7 +23,7 @@ from .._errors import TRANSIENT, TRY_AGAIN, UNKNOWN, NaradError, any_failed, err
 from .._numbers import Seconds, seconds
 from .._process import fork
 from .._records import Delivery, Fields, lease_fields, read_settled
-from .batching import CALL_MAX_BYTES, Attempt, size_bytes, split
+from .batching import CALL_MAX_BYTES, EXPIRED, Attempt, size_bytes, split
 from .floor import Floor
 from .name import chosen_name, process_name
 from .order import Order, unsent
@@ -136,12 +136,23 @@ class Sender:
     ) -> list[Any]:
         state = self._here()
         producing = Producing(state, topic, partition, method, partial(self._attempt, send, read), drawn)
-        store = partial(self._repeat, producing.attempt, self.repeated)
+        producing.start_clock(self._give_up_s)
+
+        store = partial(self._store_part, producing)
         if state.order.is_ordered(topic) is not False and (keys := {item["key"] for item in items if "key" in item}):
-            return await self._store_keyed(topic, keys, items, store)
+            return await self._store_keyed(topic, keys, items, store, producing.expires_s)
         return await _in_parts(items, store)
 
-    async def _store_keyed(self, topic: str, keys: set[bytes], items: list[Fields], store: Attempt) -> list[Any]:
+    async def _store_part(self, producing: Producing, items: list[Fields]) -> list[Any]:
+        results = await self._repeat(producing.attempt, self.repeated, items, producing.give_up_at_s)
+
+        # Each part gets the whole time, so that a call can store any number of records.
+        producing.start_clock(self._give_up_s)
+        return results
+
+    async def _store_keyed(
+        self, topic: str, keys: set[bytes], items: list[Fields], store: Attempt, expires_s: float
+    ) -> list[Any]:
         # The turn is taken before anything is awaited, so it is that of the call of `produce`.
         with self._order.turn(topic, keys) as turn:
             answer: bool | NaradError | None = self._order.is_ordered(topic)
@@ -152,7 +163,7 @@ class Sender:
                 turn.note(items, [answer] * len(items))
                 return [answer] * len(items)
             if answer:
-                await turn.come_first()
+                await turn.come_first(expires_s)
                 results = await _in_parts(items, partial(turn.send, store))
                 turn.note(items, results)  # also the parts that were left out
                 return results
@@ -248,14 +259,16 @@ class Sender:
             results[at] = _in_doubt(error)
         return results
 
-    async def _repeat(self, attempt: Retriable, repeated: Counter[str], items: list[Fields]) -> list[Any]:
+    async def _repeat(
+        self, attempt: Retriable, repeated: Counter[str], items: list[Fields], give_up_at_s: float | None = None
+    ) -> list[Any]:
         """Sends `items`, and again those whose error allows it, until the time is over."""
-        began = time.monotonic()
+        give_up_at_s = give_up_at_s or time.monotonic() + self._give_up_s
         results = await attempt(items, 0)
         if not any_failed(results):
             return results
 
-        backoff = _Backoff(began + self._give_up_s)
+        backoff = _Backoff(give_up_at_s)
         failures = 0
         in_doubt: set[int] = set()
         while left := errors_of(results, TRANSIENT):
@@ -268,7 +281,9 @@ class Sender:
             failures += 1
             repeated.update(error.code for error in left.values())
             for at, result in zip(left, await attempt([items[at] for at in left], failures)):
-                results[at] = result
+                # If a retry was never sent, the node's last error says more.
+                if type(result) is not NaradError or result.message != EXPIRED:
+                    results[at] = result
         return results
 
 
