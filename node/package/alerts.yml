@@ -120,6 +120,15 @@ groups:
           summary: Records accepted by {{ $labels.instance }} do not reach their owner
           description: Look for a dead member, a failed partition or a full disk.
 
+      - alert: NaradWalFilling
+        # Records for an absent owner are refused from three quarters on.
+        expr: max without (shard) (narad_wal_bytes / narad_wal_cap_bytes) > 0.35
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: An ingress WAL of {{ $labels.instance }} is {{ $value | humanizePercentage }} full
+          description: Bring back the owner that narad cluster members shows as away or full, or raise --wal-cap-bytes.
+
       - alert: NaradBacklogOld
         # Dead-letter topics are left out, except at nodes before 0.17.0, which have only the second metric.
         # One paused topic must not hide the rest of "(other)".

@@ -345,6 +345,18 @@ pub fn wal_append_failed(error: &AppendError, data_dir: &Path) -> WireFault {
         .retry_after_ms(if code == ErrorCode::TooLarge { 0 } else { 100 })
 }
 
+/// The records that wait for one owner have used up their room in a node's ingress WAL.
+pub fn wal_full_for_owner(node: &NodeId, owner: &NodeId, waiting_bytes: u64) -> WireFault {
+    let message = format!(
+        "the ingress WAL of {node} has no more room for {owner}: {} of records wait for that node",
+        units::format_size(waiting_bytes)
+    );
+
+    WireFault::new(ErrorCode::DiskFull, message)
+        .hint(format!("narad cluster members shows whether {owner} is away or full; bring it back, or raise --wal-cap-bytes"))
+        .retry_after_ms(100)
+}
+
 /// The node is draining, and no longer accepts records that it would have to dispatch to other
 /// nodes.
 pub fn node_draining(other: Option<&Member>) -> WireFault {

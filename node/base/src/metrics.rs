@@ -17,7 +17,7 @@ pub use access::AccessMetrics;
 pub use children::{ChildLabel, ChildMetrics};
 pub use labels::{
     Call, CallLabel, ConsumeLabel, ConsumeOutcome, DirectionLabel, FreezeLabel, MoveDirection,
-    MoveFreezePhase, MoveLabel, MoveOutcome, PathLabel, ProduceLabel, ProduceOutcome,
+    MoveFreezePhase, MoveLabel, MoveOutcome, PathLabel, ProduceLabel, ProduceOutcome, ShardLabel,
 };
 pub use topics::{PartitionDepth, TopicEventCounts, TopicMetrics};
 
@@ -106,6 +106,10 @@ declare! {
         pub dispatch_lag_seconds: Histogram = "dispatch_lag" in Seconds, long_durations();
         /// Records waiting in the ingress WALs
         pub undispatched_records: Gauge = "undispatched_records";
+        /// Size of each shard's ingress WAL
+        pub wal_bytes: Family<ShardLabel, Gauge> = "wal_bytes";
+        /// Size that each shard's ingress WAL may reach
+        pub wal_cap_bytes: Family<ShardLabel, Gauge> = "wal_cap_bytes";
         /// Group commits
         pub commits: Counter = "commits";
         /// Time until an append is durable: its wait for the group commit, the write and the sync

@@ -49,6 +49,7 @@ pub mod suspicion;
 pub mod throttle;
 pub mod voters;
 pub mod waiters;
+pub mod wal_compaction;
 pub mod watch;
 
 #[cfg(test)]

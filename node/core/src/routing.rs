@@ -8,7 +8,7 @@
 mod detours;
 
 pub use crate::hash::stable_hash;
-pub use detours::Detours;
+pub use detours::{Detours, SiblingCache};
 
 use crate::hash::bucket;
 use crate::ids::{NodeId, PartitionIndex, PartitionKey, ShardIndex};
@@ -178,6 +178,8 @@ pub struct RouteContext<'a> {
     pub open: &'a dyn Fn(PartitionIndex) -> bool,
     /// Calls [`PartitionRotation::next_partition`] with these partitions, under the node's lock.
     pub take_turn: &'a dyn Fn(&[OpenLocalPartition]) -> PartitionIndex,
+    /// May be shared by decisions whose other inputs are the same.
+    pub siblings: &'a SiblingCache,
 }
 
 impl RouteContext<'_> {
@@ -279,23 +281,31 @@ impl RouteContext<'_> {
     /// its sibling as long as the set of siblings is unchanged.
     fn sibling_for(&self, home: PartitionIndex, key_hash: u64) -> Option<PartitionIndex> {
         if self.owner_of(home) == self.node {
-            let open_here = Vec::from_iter(self.all().filter(|sibling| self.is_open(*sibling)));
-            if let Some(sibling) = pick(&open_here, key_hash) {
+            let find = || Vec::from_iter(self.all().filter(|sibling| self.is_open(*sibling)));
+            if let Some(sibling) = pick(self.siblings.open_here.get_or_init(find), key_hash) {
                 return Some(sibling);
             }
         }
 
-        // A sibling that is frozen here is the last resort.
         let takes_now = |sibling| self.is_open(sibling) || self.is_on_usable_peer(sibling);
-        let takes_later = |sibling| {
-            sibling != home
-                && self
-                    .suspects
-                    .can_route_to(self.state, self.owner_of(sibling))
+        let find = || Detours::among(self.topic, self.node, &takes_now);
+        if let Some(detours) = self.siblings.detours.get_or_init(find) {
+            return Some(detours.for_key(self.state, self.topic, key_hash));
+        }
+
+        let is_usable = |sibling| {
+            self.suspects
+                .can_route_to(self.state, self.owner_of(sibling))
         };
-        let detours = Detours::among(self.state, self.topic, self.node, &takes_now)
-            .or_else(|| Detours::among(self.state, self.topic, self.node, &takes_later))?;
-        Some(detours.for_key(key_hash))
+        let find = || self.all().any(is_usable);
+        if !self.siblings.has_usable_owner.get_or_init(find) {
+            return None;
+        }
+
+        // A sibling that is frozen here is the last resort.
+        let takes_later = |sibling| sibling != home && is_usable(sibling);
+        let detours = Detours::among(self.topic, self.node, &takes_later)?;
+        Some(detours.for_key(self.state, self.topic, key_hash))
     }
 
     /// The next partition on any node, if the topic [spreads its

@@ -177,14 +177,12 @@ impl Salvage<'_> {
 
     /// Hands a WAL's undelivered records to the cluster, and marks them done.
     async fn drain_wal(&mut self, wal: &Wal) -> Result<(), SalvageError> {
-        let end = wal.end();
         let mut from = WalSeq(1);
 
         loop {
-            let mut batch = wal
+            let batch = wal
                 .read(from, LOG_SCAN_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES)
                 .await?;
-            batch.retain(|(seq, _)| *seq < end);
             let Some((last, _)) = batch.last() else {
                 return Ok(());
             };
@@ -202,12 +200,10 @@ impl Salvage<'_> {
 
             for ((topic, named), group) in groups {
                 let (seqs, entries): (Vec<WalSeq>, Vec<WalEntry>) = group.into_iter().unzip();
-                let records = entries.iter().map(|entry| entry.record.clone());
+                let records = entries.into_iter().map(|entry| entry.record);
                 let handed = self.hand_over(topic, named, records.collect()).await?;
 
-                // A WAL saves only its first pending entry. Those that stay therefore go to its
-                // end, if there is room, or the next salvage would repeat all that follow them.
-                if handed == Handed::Done || wal.append_rerouted(entries).await.is_ok() {
+                if handed == Handed::Done {
                     wal.done(&seqs);
                 }
             }

@@ -5,6 +5,7 @@
 
 use narad_core::defaults::{HEARTBEAT_MS, MOVE_FREEZE_TIMEOUT_MS, STORED_RECORD_MAX_BYTES};
 use narad_core::dispatch;
+use narad_core::dispatch::{BYTES_PER_WAL_READ, QUEUED_MAX};
 use narad_storage::limits::{GROUP_BYTES, MAX_FRAME_PAYLOAD_BYTES, MAX_FRAME_RECORDS};
 use narad_wire::limits::{BATCH_MAX_BYTES, BATCH_MAX_RECORDS, READ_MAX_BYTES};
 
@@ -212,8 +213,11 @@ pub(crate) const LOOKS_BETWEEN_PROBES: u32 = 2;
 /// appends that producers wait for.
 pub(crate) const STANDBY_LOG_PAUSE_MS: u64 = 20;
 
-/// Bytes read from an ingress WAL at once.
-pub(crate) const WAL_DISPATCH_READ_BYTES: usize = 4 << 20;
+/// How long a stopping dispatcher waits for the responses to its batches. A healthy owner needs one
+/// sync, and an absent one must not delay the stop.
+pub(crate) const WAL_STOP_TIMEOUT_MS: u64 = 1_000;
+/// A WAL's cap holds at least this many segments, since a few always await their compaction.
+pub(crate) const WAL_SEGMENTS_MIN: u64 = 16;
 /// Bytes of records that a dispatcher caches between reading and sending them. Records that do not
 /// fit are read again.
 pub(crate) const WAL_DISPATCH_CACHE_BYTES: usize = 16 << 20;
@@ -282,7 +286,7 @@ const _: () = {
         dispatch::BATCH_BYTES as usize + FULL_RECORD_BYTES <= BATCH_MAX_BYTES
             && dispatch::DISPATCH_BATCH_RECORDS_MAX <= BATCH_MAX_RECORDS
     );
-    assert!(WAL_DISPATCH_READ_BYTES <= WAL_DISPATCH_CACHE_BYTES);
+    assert!(QUEUED_MAX.bytes as usize + 2 * BYTES_PER_WAL_READ <= WAL_DISPATCH_CACHE_BYTES);
     // Every batch that a client may send, and every one that is dispatched, fits the logs' frames.
     assert!(APPEND_SPLIT_BYTES <= GROUP_BYTES && FULL_RECORD_BYTES <= APPEND_SPLIT_BYTES);
     assert!(

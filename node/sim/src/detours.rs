@@ -1,17 +1,20 @@
 //! One node routes and dispatches records while it suspects its peers at random. Calls are lost or
-//! come late, reroutes fail, the node crashes, and in some walks owners die.
+//! come late, reroutes fail, the node stops or crashes, and in some walks owners die. In others the
+//! records are so large that the queues overflow. The WAL is saved and compacted at any time.
 //!
 //! It checks that no record is lost, and that J5, J6 and J13 hold. A record may be stored twice
-//! only if it left a dead owner, or if the node crashed between the two writes of its reroute.
+//! only if it left a dead owner before a checkpoint had it as done, or if the node crashed between
+//! the two writes of its reroute.
 //!
 //! Invariants: routes, sends, reroutes and rates are decided by the code that a node runs.
 
 mod owners;
+mod wal;
 
 use crate::placing::{create, register};
 use crate::rng::Rng;
 use narad_core::dispatch::{
-    DispatchEffect, DispatchInput, SendOutcome, WalDispatchMachine, WalRecordSummary,
+    DispatchEffect, DispatchInput, QUEUED_MAX, SendOutcome, WalDispatchMachine, WalRecordSummary,
 };
 use narad_core::ids::{
     MonoMs, NodeId, PartitionIndex, PartitionKey, RaftIndex, ShardIndex, WalSeq,
@@ -45,6 +48,18 @@ pub enum Mutation {
     OrderedKeyTakesDetour,
     /// The other partitions get a suspect's share of the rate.
     RateShareGrows,
+    /// A queue with overflow takes records from the WAL's end before its refill has got there.
+    RefillJumpsAhead,
+    /// A checkpoint saves only the done records before the first that waits.
+    OnlyFrontierIsSaved,
+    /// A checkpoint saves one mark for each partition, which a reroute raises too.
+    RerouteRaisesMark,
+    /// An orderly stop does not wait for its open sends.
+    StopAbandonsSends,
+    /// Compaction appends the waiting records again, under new sequences.
+    CompactionRenumbers,
+    /// Compaction leaves out the records of open sends.
+    CompactionDropsOpenSends,
 }
 
 const HERE: &str = "n3";
@@ -68,6 +83,11 @@ struct World {
     done: BTreeSet<WalSeq>,
     /// The done records that a crash does not bring back.
     saved: BTreeSet<WalSeq>,
+    /// The records that a crash must not bring back, whatever the mutation saves.
+    promised: BTreeSet<WalSeq>,
+    record_bytes: u64,
+    /// The dispatcher has seen the records below this sequence.
+    read_end: WalSeq,
     /// The reads, sends and reroutes that have not ended.
     open: Vec<DispatchEffect>,
     /// The batches that were given up, and may still reach their owners.
@@ -107,6 +127,11 @@ impl World {
 
         Self {
             off,
+            record_bytes: if rng.percent(50) {
+                1
+            } else {
+                QUEUED_MAX.bytes / 4
+            },
             rng,
             now: MonoMs(0),
             topic,
@@ -117,6 +142,8 @@ impl World {
             wal: BTreeMap::new(),
             done: BTreeSet::new(),
             saved: BTreeSet::new(),
+            promised: BTreeSet::new(),
+            read_end: WalSeq(1),
             open: Vec::new(),
             late: Vec::new(),
             confirmed: Vec::new(),
@@ -137,15 +164,15 @@ impl World {
                 let (partition, batch) = self.late.swap_remove(self.rng.below(self.late.len()));
                 self.owners.append_batch(partition, &batch);
             }
-            87..90 => {
-                let front = self.wal.keys().take_while(|seq| self.done.contains(seq));
-                self.saved.extend(front);
-            }
+            87 => self.save_frontier(),
+            88 => self.checkpoint(),
+            89 => self.compact(),
             90 => self.crash(),
             91..96 if has_deaths => {
                 let dead = PEERS.get(self.rng.below(3)).copied();
                 self.set_dead(dead);
             }
+            96 => self.restart_in_order(),
             _ => self.feed(DispatchInput::Tick),
         }
     }
@@ -180,6 +207,7 @@ impl World {
             (Tie::DedupId(_) | Tie::OrderedKey(_), _) => PartitionAffinity::Pinned(home),
         };
         let context = RouteContext {
+            siblings: &Default::default(),
             state: &self.state,
             topic: &self.topic,
             suspects: &self.suspects,
@@ -213,7 +241,7 @@ impl World {
                 Tie::Key(key) | Tie::OrderedKey(key) => Some(stable_hash(&[key])),
                 Tie::None | Tie::DedupId(_) => None,
             },
-            bytes: 1,
+            bytes: self.record_bytes,
         };
 
         self.wal.insert(summary.seq, (summary, record));
@@ -231,7 +259,8 @@ impl World {
     }
 
     fn excuse(&mut self, seqs: &[WalSeq]) {
-        let numbers = seqs.iter().map(|seq| self.wal[seq].1.number);
+        let unpromised = seqs.iter().filter(|seq| !self.promised.contains(seq));
+        let numbers = unpromised.map(|seq| self.wal[seq].1.number);
         self.owners.excused.extend(numbers);
     }
 
@@ -242,6 +271,7 @@ impl World {
                     self.done.extend(seqs.iter());
                     continue;
                 }
+                DispatchEffect::Evict { .. } => continue,
                 DispatchEffect::Send { to, .. } => {
                     self.has_chosen_suspect |= self.suspects.of(to).is_some()
                 }
@@ -288,16 +318,7 @@ impl World {
         }
 
         match self.open.swap_remove(self.rng.below(self.open.len())) {
-            DispatchEffect::Read { from, .. } => {
-                let entries = self
-                    .pending()
-                    .filter(|summary| summary.seq >= from)
-                    .collect();
-                self.feed(DispatchInput::Read {
-                    entries,
-                    exhausted: true,
-                });
-            }
+            DispatchEffect::Read { from, .. } => self.end_read(from),
             DispatchEffect::Send { key, seqs, .. } => self.end_send(key, &seqs),
             DispatchEffect::Reroute { key, to, seqs } => self.end_reroute(key, &to, &seqs),
             other => unreachable!("no topic is deleted: {other:?}"),
@@ -378,22 +399,6 @@ impl World {
         self.feed(DispatchInput::Applied(self.state.clone()));
     }
 
-    fn crash(&mut self) {
-        for effect in std::mem::take(&mut self.open) {
-            if let DispatchEffect::Send { key, seqs, .. } = effect {
-                self.late.push((key.partition, self.batch(&seqs)));
-            }
-        }
-
-        let recovered_end = match self.off {
-            Some(Mutation::RestartForgetsDoubt) => WalSeq(1),
-            _ => self.wal_end(),
-        };
-        self.done = self.saved.clone();
-        self.dispatcher = WalDispatchMachine::new(here(), self.state.clone(), recovered_end);
-        self.suspect_at_random();
-    }
-
     /// A suspect goes on serving its own consumers.
     fn deliver(&mut self) {
         let partitions = (0..self.topic.partitions.len() as u32).map(PartitionIndex);
@@ -448,10 +453,13 @@ pub fn walk(seed: u64, off: Option<Mutation>) -> Result<(), String> {
 
     if world.has_chosen_suspect {
         return Err("records were sent or rerouted to a suspect".into());
-    } else if let Some(summary) = world.pending().next() {
-        return Err(format!("stranded: {summary:?}"));
     }
-    world.owners.check(&world.confirmed)
+
+    world.owners.check(&world.confirmed)?;
+    match world.pending().next() {
+        Some(summary) => Err(format!("stranded: {summary:?}")),
+        None => Ok(()),
+    }
 }
 
 /// Walks from the first seeds; the number of states passed.

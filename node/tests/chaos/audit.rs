@@ -57,7 +57,7 @@ fn known(path: &[&str]) -> bool {
             "shards",
             _,
             "wal",
-            "meta" | "segments.list" | "identity" | "rerouted",
+            "meta" | "segments.list" | "identity" | "rerouted" | "deliveries.0" | "deliveries.1",
         ] => true,
         ["raft", file] | ["partitions", _, file] | ["shards", _, "wal", file] => {
             file.ends_with(".seg")

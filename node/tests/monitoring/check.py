@@ -87,6 +87,7 @@ def start() -> None:
     create("decaying", n3)
     create("broken", n3)
     create("slow", n1)
+    create("backlog", n3)
     for move in moves:
         move.result()
 
@@ -142,6 +143,9 @@ def node_dies() -> None:
     n1.ask("cluster throttle adaptive")
     n1.ask("topic delete slow")
     fires("RecordsUndispatched", instance=n1.http)
+    n1.ask("produce backlog --count 200 --size 512KiB")
+    fires("WalFilling", instance=n1.http)
+    n1.ask("topic delete backlog")
     fires("ChildBehind", child="audit")
     fires("BacklogOld", topic="orders")
     # The dead letter has waited long enough for the rule, and more than its `for`.

@@ -23,6 +23,16 @@ tests:
       - {series: narad_certificate_expiry_seconds, values: 3000000x30}
     promql_expr_test:
       - {expr: 'count_over_time(ALERTS{alertstate="firing"}[30m])', eval_time: 30m, exp_samples: []}
+  - name: one shard's ingress WAL is told long before it is full, and a burst is not
+    interval: 1m
+    input_series:
+      - {series: 'narad_wal_cap_bytes{shard="0"}', values: 1000x30}
+      - {series: 'narad_wal_cap_bytes{shard="1"}', values: 1000x30}
+      - {series: 'narad_wal_bytes{shard="0"}', values: 0 600 0x28}
+      - {series: 'narad_wal_bytes{shard="1"}', values: 0+20x30}
+    promql_expr_test:
+      - {expr: 'count_over_time(ALERTS{alertstate="firing"}[15m])', eval_time: 15m, exp_samples: []}
+      - {expr: 'count(ALERTS{alertstate="firing"})', eval_time: 21m, exp_samples: [{value: 1}]}
   - name: a disk is low before it is full
     interval: 1m
     input_series:

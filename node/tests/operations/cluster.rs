@@ -11,6 +11,7 @@ mod founding;
 mod full_and_hung_disks;
 mod identity;
 mod logs;
+mod long_outages;
 mod lost_nodes;
 mod membership;
 mod raft_snapshots;

@@ -1,5 +1,6 @@
 //! The bytes of an update of a lease table, in a journal and between nodes.
 
+use narad_core::ids::Offset;
 use narad_core::leases::{JobStateChange, LeaseTableUpdate, ReasonRef};
 
 /// The first byte. A new field needs a new version.
@@ -9,6 +10,8 @@ const WITH_REASONS: u8 = 2;
 /// Begins the reasons of retries. They follow the update, where releases before 0.16.0 do not look,
 /// so they need no version.
 const RETRY_REASONS: u8 = 1;
+/// Begins the done ranges of an ingress WAL, which follow an update without changes.
+const WAL_RANGES: u8 = 2;
 
 /// The bytes are damaged, or of a later version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -59,10 +62,31 @@ pub fn decode_update(bytes: &[u8]) -> Result<LeaseTableUpdate, BadUpdate> {
     Ok(update)
 }
 
+/// The update with an ingress WAL's done ranges. As changes, they would take four times the space.
+pub(crate) fn encode_wal_update(packed_ranges: &[u8], whole: bool) -> Vec<u8> {
+    let mut bytes = encode_update(&LeaseTableUpdate {
+        frontier: Offset(0),
+        whole,
+        more: false,
+        changes: Vec::new(),
+        reasons: Vec::new(),
+    });
+
+    bytes.push(WAL_RANGES);
+    bytes.extend(packed_ranges);
+    bytes
+}
+
+/// The packed ranges of an ingress WAL's update.
+pub(crate) fn decode_wal_update(bytes: &[u8]) -> Option<&[u8]> {
+    let (_, rest) = postcard::take_from_bytes::<LeaseTableUpdate>(bytes.get(1..)?).ok()?;
+    rest.strip_prefix(&[WAL_RANGES])
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use narad_core::ids::{MonoMs, Nonce, Offset};
+    use narad_core::ids::{MonoMs, Nonce};
     use narad_core::leases::{JobSnapshot, LeaseTable, LeaseUpdateReceiver, OffsetRange, Settle};
 
     #[test]

@@ -305,6 +305,22 @@ impl Store {
         Ok(())
     }
 
+    /// Removes the journal, if there is one. The caller holds the journal lock.
+    pub(crate) async fn remove_journal(&self) -> Result<(), StorageError> {
+        if self.state.borrow().journal.is_none() {
+            return Ok(());
+        }
+
+        // The frontier must be durable before the journal is given up. Without the flag in the meta
+        // file, recovery removes what a crash has left.
+        self.persist_meta().await?;
+        self.state.borrow_mut().journal = None;
+        self.persist_meta().await?;
+
+        disk::remove_file(&self.journal_path(0)).await?;
+        disk::remove_file(&self.journal_path(1)).await
+    }
+
     /// Appends a frame to the current file, and makes it durable. `is_snapshot_complete` says that
     /// the file describes the whole table once it has this frame. The caller holds the journal
     /// lock.

@@ -320,12 +320,14 @@ impl Store {
         let mut state = self.state.borrow_mut();
         state.stored.retain(|id, _| !gone.contains(id));
         state.losses.retain(|id, _| !gone.contains(id));
+        state
+            .read_aheads
+            .retain(|reader| !gone.contains(&reader.segment));
+
         let detached = state.segments.extract_if(.., |s| gone.contains(&s.id));
-        let gone = detached
+        detached
             .map(|segment| (segment.id, segment.file.as_ref().map(Rc::downgrade)))
-            .collect();
-        state.read_aheads.clear();
-        gone
+            .collect()
     }
 
     /// Durably unlinks these segments and returns their tombstones. A file that is being read gets

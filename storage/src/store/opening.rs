@@ -325,6 +325,11 @@ impl Recovery<'_> {
             // The bytes after the last frame are the footer or the rest of a lost frame.
             h.until.is_some()
         });
+
+        // A gap between a WAL's segments is normal, so only the list can tell of a lost end.
+        if let Some(entry) = entry.filter(|_| !self.owner_is_partition()) {
+            self.report_lost_end(entry.totals.end);
+        }
         file.sync().await
     }
 
@@ -378,18 +383,7 @@ impl Recovery<'_> {
         // close leaves no space.
         let has_space = len > footer_at(scanned.totals.len);
         self.add_scanned(id, from, scanned, file.sector(), |_| true);
-        if is_tail_lost && let Some(segment) = self.segments.last_mut() {
-            // Durable records are missing at the end. Their offsets must not be used again.
-            let totals = &mut segment.totals;
-            self.report.damage.push(Damage {
-                segment: id,
-                at: totals.len,
-                from: totals.end,
-                until: durable,
-            });
-            totals.missing += durable.0 - totals.end.0;
-            totals.end = durable;
-        }
+        self.report_lost_end(durable);
 
         if has_grown || has_changes || has_space {
             file.sync().await?;
@@ -404,6 +398,24 @@ impl Recovery<'_> {
             self.allocated = len;
         }
         Ok(())
+    }
+
+    /// Reports the durable records that are missing at the end of the last segment, if any. Their
+    /// offsets must not be used again.
+    fn report_lost_end(&mut self, durable: Offset) {
+        let last = self.segments.last_mut();
+        let Some(Segment { id, totals, .. }) = last.filter(|last| last.totals.end < durable) else {
+            return;
+        };
+
+        self.report.damage.push(Damage {
+            segment: *id,
+            at: totals.len,
+            from: totals.end,
+            until: durable,
+        });
+        totals.missing += durable.0 - totals.end.0;
+        totals.end = durable;
     }
 
     /// Adds a scanned segment with its marks, and reports the holes that are damage.

@@ -1,31 +1,30 @@
 //! Deletes the segments of a WAL whose entries are all done, unless a backup needs them.
 //!
 //! An entry that is delivered during a backup may reach its partition after that log was cut. The
-//! WAL then has the only copy that the backup can get. A pin stops deletions and nothing else:
+//! WAL then has the only copy that the backup can get. A pin stops only deletions and compactions:
 //! deliveries, checkpoints and purges go on.
 
 use super::{Inner, Wal};
 use crate::backup::{BackupFile, BackupPin};
 use crate::error::StorageError;
-use crate::layout::REROUTED_FILE;
 use crate::store::Segment;
 use narad_core::manifest::SegmentId;
 
 impl Wal {
-    /// Pins all segments for a backup, after a running deletion has ended.
+    /// Pins all segments for a backup, after a running deletion or compaction has ended.
     pub async fn pin_for_backup(&self) -> BackupPin {
         let pin = BackupPin::new(&self.0.store);
         drop(self.0.delete_lock.lock().await);
         pin
     }
 
-    /// As [`BackupPin::positions`], with the entries that were rerouted.
+    /// As [`BackupPin::positions`], with the entries that are done behind the frontier.
     pub async fn positions(&self, pin: &BackupPin) -> Result<Vec<BackupFile>, StorageError> {
-        let mut files = pin.positions().await?;
-        if self.has_rerouted() {
-            files.push(pin.file_of(REROUTED_FILE, self.encode_rerouted()));
+        // A full disk must not prevent a backup.
+        if let Err(error) = self.0.save_done().await {
+            tracing::warn!(%error, "the latest deliveries are not saved; a restore may store their records twice");
         }
-        Ok(files)
+        pin.positions().await
     }
 
     /// Whether a checkpoint would delete a segment.
@@ -41,15 +40,12 @@ impl Inner {
         self.seal_if_done().await;
         while let Some(id) = self.deletable_segment() {
             self.retire_segment(id).await?;
-            self.advance();
         }
         Ok(())
     }
 
     fn is_finished(&self, segment: &Segment) -> bool {
-        let done = self.done.borrow();
-        done.above
-            .covers(segment.id.base.0.max(done.low), segment.totals.end.0)
+        self.waiting().count_in(segment) == 0
     }
 
     fn deletable_segment(&self) -> Option<SegmentId> {
@@ -73,11 +69,12 @@ impl Inner {
         };
         self.store.wait_for_fill(u64::MAX).await;
 
-        let mut state = self.store.state.borrow_mut();
+        let state = self.store.state.borrow();
         let large = self.store.options.segment_bytes / 4;
         let is_spent = |active: &Segment| active.totals.len >= large && self.is_finished(active);
         if state.closed.is_none() && state.active_segment().is_some_and(is_spent) {
-            state.seal_active();
+            drop(state);
+            self.store.state.borrow_mut().seal_active();
         }
     }
 }

@@ -12,7 +12,7 @@ use crate::format::segment::{Owner, SegmentHeader, parse_file_name};
 use crate::format::{FormatError, put, u32_at, u64_at};
 use crate::layout::IDENTITY_FILE;
 use crate::limits::PLAIN_VERSION;
-use narad_core::ids::{PartitionIndex, TopicId, WalId};
+use narad_core::ids::{PartitionIndex, PartitionKey, TopicId, WalId};
 use std::io::{Read as _, Write as _};
 use std::path::Path;
 
@@ -23,6 +23,14 @@ const FLAG_PINNED: u8 = 1;
 const FLAG_KEY: u8 = 2;
 
 impl WalEntry {
+    /// The destination.
+    pub const fn partition_key(&self) -> PartitionKey {
+        PartitionKey {
+            topic: self.topic,
+            partition: self.partition,
+        }
+    }
+
     pub(crate) fn from_record(record: RecordRef<'_>) -> Option<Self> {
         let (route, key) = record.key?.split_at_checked(ROUTE_BYTES)?;
         Some(Self {

@@ -6,82 +6,50 @@
 //! it, so a restart knows of the loss too.
 
 use super::Inner;
+use super::waiting::span_of;
 use crate::disk;
 use crate::error::StorageError;
-use crate::store::Segment;
 use crate::store::read::ReadBatch;
 use narad_core::ids::Offset;
+use narad_core::leases::OffsetRange;
 use narad_core::manifest::SegmentId;
+use std::ops::Range;
 
 /// Directory of segments with lost entries, in the directory of their WAL.
 pub(crate) const DAMAGED: &str = "damaged";
 
 impl Inner {
-    /// Whether a read from `from` skipped a pending entry.
-    pub(super) fn skips_pending(&self, from: u64, batch: &ReadBatch) -> bool {
-        let mut expected = from;
-        let read = batch.records.iter().map(|(offset, _)| offset.0);
-        read.chain([batch.next.0]).any(|at| {
-            let gap = self.has_pending(expected, at);
-            expected = at + 1;
-            gap
-        })
-    }
-
-    /// Whether any of these offsets is in a segment and not done.
-    fn has_pending(&self, from: u64, until: u64) -> bool {
-        if from >= until {
-            return false;
-        }
-        let state = self.store.state.borrow();
-        let done = self.done.borrow();
-        let first = state.segments.partition_point(|s| s.totals.end.0 <= from);
-        let in_range = |s: &&Segment| s.id.base.0 < until;
-        let mut segments = state.segments[first..].iter().take_while(in_range);
-        segments.any(|s| Self::undone(&done, from.max(s.id.base.0), until.min(s.totals.end.0)) > 0)
-    }
-
-    /// Marks offsets as done that a read found damaged or deleted.
-    pub(super) fn record_lost(&self, from: u64, until: u64) {
-        if from >= until {
+    /// Marks waiting entries as done that a read has passed without finding them.
+    pub(super) fn record_lost(&self, lost: &[Range<u64>], batch: &ReadBatch) {
+        if self.finish(lost) == 0 {
             return;
         }
 
-        {
-            let mut state = self.store.state.borrow_mut();
-            let mut done = self.done.borrow_mut();
-            let from = from.max(done.low);
-            let first_index = state
-                .segments
-                .partition_point(|segment| segment.totals.end.0 <= from);
-            let in_range = |segment: &&mut Segment| segment.id.base.0 < until;
-            for segment in state.segments[first_index..]
-                .iter_mut()
-                .take_while(in_range)
-            {
-                let begin = from.max(segment.id.base.0);
-                let end = until.min(segment.totals.end.0);
-                let lost = done.above.add(begin, end);
-                if lost > 0 {
-                    done.lost += lost;
-                    // A maximum, not a sum: recovery may have counted the same entries.
-                    segment.totals.missing = segment.totals.missing.max(lost);
-                    done.unlisted = true;
-                }
-            }
-        }
+        for segment in &mut self.store.state.borrow_mut().segments {
+            let span = span_of(segment);
+            let within = lost.iter().filter_map(|range| {
+                let from = Offset(range.start.max(span.start));
+                let to = Offset(range.end.min(span.end));
+                (from < to).then_some(OffsetRange { from, to })
+            });
 
-        self.advance();
+            // Without the journal, the ranges include entries that compaction has removed.
+            let lost_count: u64 = within.map(|range| batch.stored_within(range)).sum();
+            self.lost_count.update(|count| count + lost_count);
+
+            // A maximum, not a sum: recovery may have counted the same entries.
+            segment.totals.missing = segment.totals.missing.max(lost_count);
+        }
+        self.has_unlisted_loss.set(true);
     }
 
     /// Saves the list if it lacks some lost entries.
     pub(super) async fn persist_lost(&self) -> Result<(), StorageError> {
-        if !std::mem::take(&mut self.done.borrow_mut().unlisted) {
+        if !self.has_unlisted_loss.take() {
             return Ok(());
         }
         let listed = self.store.persist_list().await;
-        self.done.borrow_mut().unlisted |= listed.is_err();
-        listed
+        listed.inspect_err(|_| self.has_unlisted_loss.set(true))
     }
 
     /// Deletes a sealed segment whose entries are all done, or moves it to `damaged/` if some were

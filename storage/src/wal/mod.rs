@@ -2,19 +2,22 @@
 //!
 //! Invariants: an entry is on the disk from its ack until it is reported done. Sequences ascend and
 //! are never reused under one [sender](narad_core::senders). A segment at any position is deleted
-//! once all its entries are done and none was lost, so an unreachable partition pins only the
-//! segments with its entries.
+//! once all its entries are done and none was lost, and is [compacted](compaction) if most are.
 //!
-//! The set of done entries is exact while the WAL is open. The disk records only the first pending
-//! entry and the rerouted ones, so a crash redelivers the others, and their partitions recognise
-//! the duplicates by their marks.
+//! The set of waiting entries is exact while the WAL is open. A checkpoint saves the first of them,
+//! the *frontier*, and if need be the [done entries behind it](journal). A crash redelivers what was
+//! done since, and the partitions recognise the duplicates by their marks.
 
+mod compaction;
 mod deletion;
 mod entry;
+mod journal;
 mod lost;
 mod ranges;
+mod reading;
 mod rerouted;
 mod runs;
+mod waiting;
 
 pub(crate) use entry::known_identity;
 #[cfg(feature = "failpoints")]
@@ -25,7 +28,6 @@ use crate::disk;
 use crate::error::{AppendError, StorageError};
 use crate::format::record::Record;
 use crate::format::segment::Owner;
-use crate::limits::READ_AHEAD_BYTES;
 use crate::options::Options;
 use crate::store::report::RecoveryReport;
 use crate::store::{LogStats, Store};
@@ -33,11 +35,12 @@ use entry::{ROUTE_BYTES, identity};
 use futures::lock::Mutex;
 use narad_core::ids::{Epoch, Offset, PartitionIndex, TopicId, WalId, WalSeq};
 use narad_core::senders::WalSenders;
+use narad_core::wal_compaction::WalCompactionPlanner;
 use narad_hooks::cold;
-use ranges::RangeSet;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
+use waiting::WaitingEntries;
 
 /// Settings of a WAL.
 #[derive(Clone, Debug)]
@@ -103,27 +106,26 @@ pub struct WalRecovery {
 }
 
 #[derive(Debug)]
-struct DoneEntries {
-    /// Everything below is done.
-    low: u64,
-    /// Done at or above `low`; deleted segments are done.
-    above: RangeSet,
-    lost: u64,
-    /// The list on the disk lacks some lost entries.
-    unlisted: bool,
-    cleaning: bool,
-}
-
-#[derive(Debug)]
 struct Inner {
     store: Rc<Store>,
     id: WalId,
     senders: WalSenders,
     cap_bytes: u64,
     reroute_bytes: u64,
-    done: RefCell<DoneEntries>,
-    rerouted: rerouted::ReroutedEntries,
-    /// Held while segments are deleted, so that a backup can wait for a deletion that has begun.
+    waiting: RefCell<WaitingEntries>,
+    journal: journal::JournalState,
+    planner: RefCell<WalCompactionPlanner>,
+    /// See [`WalPending::lost`].
+    lost_count: Cell<u64>,
+    /// The list on the disk lacks some lost entries.
+    has_unlisted_loss: Cell<bool>,
+    /// The durable end at the last [`Wal::checkpoint_lazily`].
+    checkpoint_end: Cell<u64>,
+    /// A background task is deleting segments.
+    is_cleaning: Cell<bool>,
+    /// Nothing may be written any more, because the directory may have been opened again.
+    is_closed: Cell<bool>,
+    /// Held while segments are deleted or compacted, so that a backup can wait for that.
     delete_lock: Mutex<()>,
 }
 
@@ -150,26 +152,32 @@ impl Wal {
             Store::open(dir, Owner::Wal(id), Epoch(1), &log_options, None).await?;
 
         let senders = runs::begin(&store, id).await?;
-        let frontier = store.state.borrow().meta.frontier().0;
+        let waiting = WaitingEntries::recovered(&store.state.borrow());
+        store
+            .state
+            .borrow_mut()
+            .meta
+            .raise_frontier(Offset(waiting.frontier()));
+
         let wal = Self(Rc::new(Inner {
             store,
             id,
             senders,
             cap_bytes: options.cap_bytes,
             reroute_bytes: options.reroute_bytes,
-            rerouted: rerouted::ReroutedEntries::new(),
+            waiting: RefCell::new(waiting),
+            journal: journal::JournalState::default(),
+            planner: RefCell::default(),
+            lost_count: Cell::new(0),
+            has_unlisted_loss: Cell::new(false),
+            checkpoint_end: Cell::new(0),
+            is_cleaning: Cell::new(false),
+            is_closed: Cell::new(false),
             delete_lock: Mutex::default(),
-            done: RefCell::new(DoneEntries {
-                low: frontier,
-                above: RangeSet::default(),
-                lost: 0,
-                unlisted: false,
-                cleaning: false,
-            }),
         }));
 
+        wal.0.replay_journal();
         wal.restore_rerouted().await;
-        wal.0.advance();
         let pending = wal.pending();
         Ok((wal, WalRecovery { report, pending }))
     }
@@ -204,7 +212,13 @@ impl Wal {
         self.append_within(cap_bytes, entries).await
     }
 
-    fn used_bytes(&self) -> u64 {
+    /// The most bytes that the WAL may hold.
+    pub fn cap_bytes(&self) -> u64 {
+        self.0.cap_bytes
+    }
+
+    /// The bytes that count against the cap: those on the disk, and those on their way there.
+    pub fn used_bytes(&self) -> u64 {
         let state = self.0.store.state.borrow();
         let bytes: u64 = state.segments.iter().map(|s| s.totals.len).sum();
         bytes + state.queue.bytes() as u64
@@ -231,6 +245,12 @@ impl Wal {
             .map(|entry| entry.record.bytes() + ROUTE_BYTES + 16)
             .sum();
         let needed = entries_bytes as u64 + 4096;
+
+        // A running deletion or compaction is about to make room.
+        if self.used_bytes() + needed > cap_bytes {
+            drop(self.0.delete_lock.lock().await);
+        }
+
         let used_bytes = self.used_bytes();
         if used_bytes + needed > cap_bytes {
             return Err(AppendError::Full {
@@ -254,60 +274,6 @@ impl Wal {
         Ok(seq_of(appended.base.0))
     }
 
-    /// Durable entries that are not done, from `from` on, ascending: at most `max_records`, and at
-    /// most `max_bytes` of content but always one.
-    pub async fn read(
-        &self,
-        from: WalSeq,
-        max_records: usize,
-        max_bytes: usize,
-    ) -> Result<Vec<(WalSeq, WalEntry)>, StorageError> {
-        let mut entries = Vec::new();
-        let mut total_bytes = 0;
-        let mut next = Offset(from.0.saturating_sub(1).max(self.0.done.borrow().low));
-        while entries.len() < max_records {
-            let room_bytes = max_bytes
-                .saturating_sub(total_bytes)
-                .clamp(1, READ_AHEAD_BYTES);
-            let room_records = max_records - entries.len();
-            let mut batch = self.0.store.read(next, room_records, room_bytes).await?;
-            if self.0.skips_pending(next.0, &batch) {
-                // A read error may be transient, so entries count as lost only if a second read
-                // misses them too.
-                self.0.store.drop_read_aheads();
-                batch = self.0.store.read(next, room_records, room_bytes).await?;
-            }
-
-            let mut expected_offset = next.0;
-            let end = batch.next.0;
-            for (offset, record) in batch.records {
-                // Offsets that the read has skipped are damaged or deleted.
-                self.0.record_lost(expected_offset, offset.0);
-                expected_offset = offset.0 + 1;
-                if self.0.is_done(offset.0) {
-                    continue;
-                }
-
-                let record_bytes = record.bytes();
-                if total_bytes > 0 && total_bytes + record_bytes > max_bytes {
-                    return Ok(entries);
-                }
-                match WalEntry::from_record(record.get()) {
-                    Some(entry) => entries.push((seq_of(offset.0), entry)),
-                    None => self.0.record_lost(offset.0, offset.0 + 1),
-                }
-                total_bytes += record_bytes;
-            }
-
-            self.0.record_lost(expected_offset, end);
-            if batch.next == next {
-                break;
-            }
-            next = batch.next;
-        }
-        Ok(entries)
-    }
-
     /// The sequence after the last durable entry.
     pub fn end(&self) -> WalSeq {
         seq_of(self.0.store.state.borrow().meta.durable().0)
@@ -315,41 +281,43 @@ impl Wal {
 
     /// Whether an entry is delivered or dropped.
     pub fn is_done(&self, seq: WalSeq) -> bool {
-        self.0.is_done(seq.0.saturating_sub(1))
+        let waiting = self.0.waiting();
+        seq.0 <= waiting.end && waiting.offsets.count(seq.0.saturating_sub(1)..seq.0) == 0
     }
 
     /// Marks entries as delivered or dropped. Durable with the next [`Self::checkpoint`]; a crash
     /// before that delivers them again.
     pub fn done(&self, seqs: &[WalSeq]) {
-        let durable_end = self.0.store.state.borrow().meta.durable().0;
-        {
-            let mut done = self.0.done.borrow_mut();
-            for seq in seqs {
-                let Some(offset) = seq.0.checked_sub(1) else {
-                    continue;
-                };
-                if offset >= done.low && offset < durable_end {
-                    done.above.add(offset, offset + 1);
-                }
-            }
-        }
+        let mut seqs = seqs.to_vec();
+        seqs.sort_unstable();
 
-        self.0.advance();
-        if self.has_deletable_segment() {
-            let mut done = self.0.done.borrow_mut();
-            // Only one cleaning runs at a time.
-            if !std::mem::replace(&mut done.cleaning, true) {
-                drop(done);
-                let wal = self.clone();
-                cold::spawn(async move {
-                    if let Err(error) = wal.clean().await {
-                        tracing::warn!(%error, "WAL not cleaned up");
-                    }
-                    wal.0.done.borrow_mut().cleaning = false;
-                })
-                .detach();
-            }
+        let mut done = Vec::new();
+        for seq in seqs {
+            ranges::push_range(&mut done, seq.0.saturating_sub(1)..seq.0);
         }
+        self.0.finish(&done);
+
+        // Only one cleaning runs at a time.
+        if !self.0.is_cleaning.get() && self.has_deletable_segment() {
+            self.0.is_cleaning.set(true);
+            let inner = self.0.clone();
+            cold::spawn(async move {
+                if let Err(error) = inner.clean().await {
+                    tracing::warn!(%error, "WAL not cleaned up");
+                }
+                inner.is_cleaning.set(false);
+            })
+            .detach();
+        }
+    }
+
+    /// Marks entries as done durably, after their records were appended for other partitions.
+    ///
+    /// # Errors
+    /// The disk's error. The entries are done all the same, and [`Self::checkpoint`] tries again.
+    pub async fn end_rerouted(&self, seqs: &[WalSeq]) -> Result<(), StorageError> {
+        self.done(seqs);
+        self.0.save_done().await
     }
 
     /// Makes the deliveries so far durable and deletes segments whose entries are all done. A
@@ -358,35 +326,53 @@ impl Wal {
     /// # Errors
     /// The disk's error; the call may be repeated.
     pub async fn checkpoint(&self) -> Result<(), StorageError> {
-        let inner = &self.0;
-        inner.persist_lost().await?;
-        if inner.store.state.borrow().meta.is_dirty() {
-            inner.store.persist_meta().await?;
-        }
-        inner.store.drop_cache_if_all_done();
-        inner.delete_finished_segments().await?;
+        self.0.clean().await?;
 
         // This needs space, so it comes after the deletions.
-        self.save_rerouted().await
+        self.0.save_done().await
     }
 
-    /// The background form of [`Self::checkpoint`]. It starts no further step after a close,
-    /// because the WAL may have been reopened.
-    async fn clean(&self) -> Result<(), StorageError> {
+    /// The periodic form of [`Self::checkpoint`]. It saves only the frontier, unless an entry has
+    /// waited since the previous call. Healthy owners respond out of order too, and that is not
+    /// worth a write.
+    ///
+    /// # Errors
+    /// As [`Self::checkpoint`].
+    pub async fn checkpoint_lazily(&self) -> Result<(), StorageError> {
         let inner = &self.0;
-        let over = || inner.store.state.borrow().closed.is_some();
-        if !over() {
-            inner.persist_lost().await?;
+        let previous_end = inner.checkpoint_end.replace(inner.waiting().end);
+
+        if inner.waiting().frontier() < previous_end {
+            return self.checkpoint().await;
         }
-        if !over() && inner.store.state.borrow().meta.is_dirty() {
-            inner.store.persist_meta().await?;
-        }
-        inner.delete_finished_segments().await
+        inner.clean().await
     }
 
     /// The entries that are not done.
     pub fn pending(&self) -> WalPending {
-        self.0.pending()
+        let mut waiting = self.0.waiting();
+        let mut pending = WalPending {
+            oldest: waiting.offsets.first().map(seq_of),
+            lost: self.0.lost_count.get(),
+            ..WalPending::default()
+        };
+
+        for segment in &self.0.store.state.borrow().segments {
+            let totals = segment.totals;
+            let stored_count = totals.records.saturating_add(totals.missing).max(1);
+            let count = waiting.count_in(segment).min(stored_count);
+
+            pending.records = pending.records.saturating_add(count);
+            pending.disk_bytes += totals.len;
+            pending.bytes +=
+                (u128::from(totals.len) * u128::from(count) / u128::from(stored_count)) as u64;
+        }
+        pending
+    }
+
+    /// Whether a checkpoint has work even if no further entry is done.
+    pub fn needs_checkpoint(&self) -> bool {
+        self.0.has_unsaved_ranges() || self.has_deletable_segment()
     }
 
     /// Counts of work.
@@ -411,6 +397,7 @@ impl Wal {
     pub async fn close(self) -> Result<(), StorageError> {
         // Close even after a failed checkpoint, because closing waits for I/O in flight.
         let checkpoint = self.checkpoint().await;
+        self.0.is_closed.set(true);
         self.0.store.close().await?;
         checkpoint
     }
@@ -421,59 +408,31 @@ const fn seq_of(offset: u64) -> WalSeq {
 }
 
 impl Inner {
-    fn is_done(&self, offset: u64) -> bool {
-        let done = self.done.borrow();
-        offset < done.low || done.above.end_of(offset).is_some()
+    /// Comes before each save of done entries. They may include lost ones, and a restart must still
+    /// know of the loss.
+    async fn prepare_save(&self) -> Result<(), StorageError> {
+        if self.is_closed.get() {
+            self.store.ensure_open()?;
+        }
+        self.persist_lost().await
     }
 
-    /// Moves the frontier past done entries and deleted segments.
-    fn advance(&self) {
-        let mut state = self.store.state.borrow_mut();
-        let mut done = self.done.borrow_mut();
-        loop {
-            let low = done.low;
-            if let Some(end) = done.above.end_of(low) {
-                done.low = end;
-                continue;
-            }
-            let at = state.segments.partition_point(|s| s.totals.end.0 <= low);
-            let next = state
-                .segments
-                .get(at)
-                .map_or(state.meta.durable().0, |s| s.id.base.0);
-            if next <= low {
-                break;
-            }
-            done.low = next;
+    async fn save_frontier(&self) -> Result<(), StorageError> {
+        // Another task's save of the same frontier may not have ended yet.
+        drop(self.store.meta_lock.acquire_permit(1).await);
+
+        self.prepare_save().await?;
+        if self.store.state.borrow().meta.is_dirty() {
+            self.store.persist_meta().await?;
         }
-        let low = done.low;
-        done.above.drop_below(low);
-        state.meta.raise_frontier(Offset(low));
+        Ok(())
     }
 
-    fn undone(done: &DoneEntries, base: u64, end: u64) -> u64 {
-        let from = base.max(done.low);
-        if from >= end {
-            return 0;
-        }
-        end - from - done.above.count(from, end)
-    }
-
-    fn pending(&self) -> WalPending {
-        let state = self.store.state.borrow();
-        let done = self.done.borrow();
-        let mut out = WalPending {
-            lost: done.lost,
-            ..WalPending::default()
-        };
-        for s in &state.segments {
-            let undone = Self::undone(&done, s.id.base.0, s.totals.end.0);
-            let all = (s.totals.end.0 - s.id.base.0).max(1);
-            out.records += undone;
-            out.disk_bytes += s.totals.len;
-            out.bytes += (u128::from(s.totals.len) * u128::from(undone) / u128::from(all)) as u64;
-        }
-        out.oldest = (out.records > 0).then(|| seq_of(done.low));
-        out
+    /// Saves the frontier, and frees what is no longer needed.
+    async fn clean(&self) -> Result<(), StorageError> {
+        self.save_frontier().await?;
+        self.store.drop_cache_if_all_done();
+        self.delete_finished_segments().await?;
+        self.remove_spent_journal().await
     }
 }

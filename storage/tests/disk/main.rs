@@ -41,3 +41,4 @@ mod shared_saves;
 mod slot_files;
 mod staging;
 mod wal;
+mod wal_outages;

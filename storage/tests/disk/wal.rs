@@ -67,6 +67,16 @@ fn rerouted_entries_stay_done_behind_one_that_waits() {
     });
 }
 
+/// The file `rerouted` of release 0.18.0, with one range of offsets.
+fn rerouted_file(wal: &Wal, from: u64, until: u64) -> Vec<u8> {
+    let last = WalSeq(wal.end().0 - 1);
+    let numbers = [last.0, wal.sender_of(last).0, from, until].map(u64::to_le_bytes);
+
+    let mut bytes = [b"NARADRRT\x01\0\0\0\x01\0\0\0", numbers.as_flattened()].concat();
+    bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
+    bytes
+}
+
 #[test]
 fn a_list_of_rerouted_entries_ends_none_if_it_is_damaged_or_of_a_lost_tail() {
     run("wal-rerouted-stale", |root| async move {
@@ -74,9 +84,8 @@ fn a_list_of_rerouted_entries_ends_none_if_it_is_damaged_or_of_a_lost_tail() {
         wal.append(entries(0, 2)).await.unwrap();
         crash(&wal, &root.join("short"));
         wal.append(entries(2, 2)).await.unwrap();
-        wal.end_rerouted(&seqs([2, 3])).await.unwrap();
+        let saved = rerouted_file(&wal, 1, 3);
         wal.close().await.unwrap();
-        let saved = std::fs::read(root.join("wal/rerouted")).unwrap();
 
         // The second opening finds the lost sequences in use again.
         std::fs::write(root.join("short/rerouted"), &saved).unwrap();
@@ -97,6 +106,10 @@ fn a_list_of_rerouted_entries_ends_none_if_it_is_damaged_or_of_a_lost_tail() {
                 wal.close().await.unwrap();
             }
         }
+
+        std::fs::write(root.join("wal/rerouted"), saved).unwrap();
+        let (wal, _) = Wal::open(&root.join("wal"), &small()).await.unwrap();
+        assert_eq!(all(&wal).await, [1, 4]);
     });
 }
 
@@ -125,7 +138,7 @@ fn pending_entries_survive_a_crash() {
         assert_eq!(all(&before).await, (1..61).collect::<Vec<_>>());
 
         let (after, _) = Wal::open(&root.join("after"), &small()).await.unwrap();
-        assert_eq!(all(&after).await, (21..61).collect::<Vec<_>>());
+        assert_eq!(all(&after).await, left);
         assert_eq!(after.append(entries(60, 1)).await.unwrap(), WalSeq(61));
         assert_eq!(after.read(WalSeq(40), 3, 1 << 20).await.unwrap().len(), 3);
         assert_eq!(after.read(WalSeq(40), 30, 1).await.unwrap().len(), 1);

@@ -148,3 +148,10 @@ pub struct CallLabel {
     /// `ok`, or the name of the code of the error for the whole call.
     pub outcome: &'static str,
 }
+
+/// The metric label for one of the node's shards.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub struct ShardLabel {
+    /// The shard's index.
+    pub shard: u32,
+}

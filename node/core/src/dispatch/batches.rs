@@ -1,6 +1,6 @@
 //! Begins and ends the dispatcher's sends and reroutes.
 
-use super::queue::OpenSend;
+use super::queue::{OpenSend, seqs_of};
 use super::schedule::Destination;
 use super::{
     BATCHES_IN_FLIGHT_MAX, DispatchEffect, NODE_BATCHES_IN_FLIGHT_MAX, SEND_OVERDUE_MS,
@@ -32,7 +32,7 @@ impl WalDispatchMachine {
             self.reschedule(key, effects);
         }
 
-        while self.sends < BATCHES_IN_FLIGHT_MAX {
+        while self.sends < BATCHES_IN_FLIGHT_MAX && !self.is_stopping {
             let has_room = |to: &Destination| match to {
                 Destination::Reroute => true,
                 Destination::Owner(node) => {
@@ -64,7 +64,8 @@ impl WalDispatchMachine {
 
         let assignment = self.state.assignment(key).expect("a ready queue has one");
         let to = assignment.owner.clone();
-        let seqs = queue.peek_next_batch();
+        let batch = queue.peek_next_batch();
+        let seqs = seqs_of(&batch);
 
         let first = OpenSends {
             count: 0,
@@ -74,7 +75,7 @@ impl WalDispatchMachine {
 
         queue.send = Some(OpenSend {
             to: to.clone(),
-            seqs: seqs.clone(),
+            batch,
         });
         DispatchEffect::Send {
             key,
@@ -90,24 +91,25 @@ impl WalDispatchMachine {
             let owner = &topic.partitions[partition.0 as usize].owner;
             self.suspects.can_route_to(&self.state, owner)
         };
-        let detours = Detours::among(&self.state, topic, &self.node, &is_usable)
+        let detours = Detours::among(topic, &self.node, &is_usable)
             .expect("the queue is ready only while another partition is usable");
 
         let queue = self.queues.get_mut(&key).expect("it is listed");
-        let seqs = Vec::from_iter(queue.reroutable_batch(first).map(|pending| pending.seq));
+        let batch = Vec::from_iter(queue.reroutable_batch(first).copied());
+        let seqs = seqs_of(&batch);
         let batch_hash = stable_hash(&seqs[0].0.to_le_bytes());
 
         let mut unkeyed_count = 0;
         let mut to = Vec::with_capacity(seqs.len());
-        for pending in queue.reroutable_batch(first) {
+        for pending in &batch {
             to.push(match pending.key_hash {
-                Some(key_hash) => detours.for_key(key_hash),
-                None => detours.for_unkeyed(batch_hash, unkeyed_count),
+                Some(key_hash) => detours.for_key(&self.state, topic, key_hash),
+                None => detours.for_unkeyed(topic, batch_hash, unkeyed_count),
             });
             unkeyed_count += usize::from(pending.key_hash.is_none());
         }
 
-        queue.reroute = Some(seqs.clone());
+        queue.reroute = Some(batch);
         DispatchEffect::Reroute { key, to, seqs }
     }
 
@@ -138,8 +140,10 @@ impl WalDispatchMachine {
 
         match outcome {
             SendOutcome::Appended => {
-                self.queued -= queue.finish(&send.seqs);
-                effects.push(DispatchEffect::Done { seqs: send.seqs });
+                self.change_queue(key, |queue| queue.finish(&send.batch));
+                effects.push(DispatchEffect::Done {
+                    seqs: seqs_of(&send.batch),
+                });
             }
             SendOutcome::Again {
                 retry_after_ms,
@@ -173,14 +177,16 @@ impl WalDispatchMachine {
         let Some(queue) = self.queues.get_mut(&key) else {
             return;
         };
-        let Some(seqs) = queue.reroute.take() else {
+        let Some(batch) = queue.reroute.take() else {
             return;
         };
 
         self.sends -= 1;
         if is_durable {
-            self.queued -= queue.finish(&seqs);
-            effects.push(DispatchEffect::Done { seqs });
+            self.change_queue(key, |queue| queue.finish(&batch));
+            effects.push(DispatchEffect::Done {
+                seqs: seqs_of(&batch),
+            });
         } else if queue.attempt_state != owner {
             // The owner's state changed meanwhile, so the backoff is obsolete.
             queue.reset_backoff();

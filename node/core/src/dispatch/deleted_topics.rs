@@ -7,6 +7,7 @@
 //! So the dispatcher first asks for a Raft read barrier, which brings the local metadata up to
 //! date. A topic counts as deleted only if it was missing both before and after the barrier.
 
+use super::queue::{PartitionSendQueue, seqs_of};
 use super::{DispatchEffect, RETRY_MAX_MS, WalDispatchMachine};
 use crate::ids::{MonoMs, PartitionKey};
 use alloc::vec::Vec;
@@ -64,13 +65,8 @@ impl WalDispatchMachine {
         effects: &mut Vec<DispatchEffect>,
     ) {
         let topic = key.topic;
-        let Some(queue) = self.queues.get_mut(&key) else {
-            return;
-        };
-
-        if self.deleted_topics.contains(&topic) && queue.has_batch_to_send() {
-            let seqs = Vec::from_iter(queue.take_all().iter().map(|pending| pending.seq));
-            self.queued -= seqs.len();
+        if self.deleted_topics.contains(&topic) && self.queues[&key].has_batch_to_send() {
+            let seqs = seqs_of(&self.change_queue(key, PartitionSendQueue::discard));
             effects.push(DispatchEffect::Discard { topic, seqs });
         }
     }

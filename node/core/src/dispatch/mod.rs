@@ -52,37 +52,42 @@
 //!   which only its own partition can check, or it was salvaged from an ordered topic.
 //! - A change of owner, epoch or handoff ends a queue's backoff, even if a batch is in flight.
 //! - Memory is bounded however long the WAL is. Records that do not fit are read again later.
+//! - An owner's backlog is read again only once, and new records do not wait behind it.
 //!
 //! `tests/model.rs` checks for loss, order, pinning and memory in random histories. The other
-//! invariants have cases in `tests.rs` and `tests/suspects.rs`.
+//! invariants have cases in `tests.rs`, `tests/suspects.rs` and `tests/backlogs.rs`.
 
 mod batches;
-mod dead_owners;
 mod deleted_topics;
+mod owners;
 mod queue;
 mod reading;
+mod refills;
 mod schedule;
 mod types;
+mod windows;
 
 #[cfg(test)]
 mod tests;
 
 pub use types::{
-    BATCH_BYTES, BATCHES_IN_FLIGHT_MAX, DISPATCH_BATCH_RECORDS_MAX, DispatchEffect, DispatchInput,
-    GUARANTEED_QUEUE_RECORDS, NODE_BATCHES_IN_FLIGHT_MAX, OWNER_RETRY_AFTER_MAX_MS,
-    PARTITION_QUEUED_RECORDS_MAX, RECORDS_PER_WAL_READ, RETRY_MAX_MS, RETRY_MIN_MS,
-    SEND_OVERDUE_MS, SendOutcome, TOTAL_QUEUED_RECORDS_MAX, WalRecordSummary,
+    BATCH_BYTES, BATCHES_IN_FLIGHT_MAX, BYTES_PER_WAL_READ, DISPATCH_BATCH_RECORDS_MAX,
+    DispatchEffect, DispatchInput, NODE_BATCHES_IN_FLIGHT_MAX, OWNER_RETRY_AFTER_MAX_MS,
+    PARTITION_QUEUED_RECORDS_MAX, QUEUED_MAX, RECORDS_PER_WAL_READ, RETRY_MAX_MS, RETRY_MIN_MS,
+    SEND_OVERDUE_MS, SendOutcome, Tally, WalRecordSummary,
 };
 
 use crate::ids::{MonoMs, NodeId, PartitionIndex, PartitionKey, TopicId, WalSeq};
-use crate::meta::MetaState;
+use crate::meta::{Assignment, MetaState};
 use crate::suspicion::Suspects;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::ops::RangeInclusive;
-use dead_owners::DeadOwners;
+use owners::OwnerSums;
 use queue::{PartitionOwnerState, PartitionSendQueue};
+use reading::OpenRead;
+use refills::Refills;
 use schedule::{Destination, SendSchedule};
 
 /// Whether a WAL record is new to a partition that holds this WAL's records up to `mark` (0: none).
@@ -110,21 +115,24 @@ pub struct WalDispatchMachine {
     /// this sequence number, so all of those records are in doubt.
     recovered_end: WalSeq,
     queues: BTreeMap<PartitionKey, PartitionSendQueue>,
-    /// The number of records in all queues.
-    queued: usize,
+    /// The records in all queues.
+    queued: Tally,
     schedule: SendSchedule,
-    dead_owners: DeadOwners,
-    /// The sequence number of the next WAL record to read.
+    /// The space that the waiting records take in the WAL.
+    waiting_bytes: OwnerSums,
+    /// The records that only a dead owner can take.
+    stranded_records: OwnerSums,
+    /// Saves each queue of a topic a look at all its partitions. It holds for one version of the
+    /// metadata and the suspects.
+    has_usable_owner: BTreeMap<TopicId, bool>,
+    /// The sequence number of the first WAL record that was never read.
     cursor: WalSeq,
     /// Whether the WAL may have durable records that the dispatcher has not read yet.
     unread: bool,
-    /// Queues that overflowed and have room again, so their records must be reread from the WAL.
-    refill: BTreeSet<PartitionKey>,
-    /// Queues to visit when the next read ends, even if it has no records for them. An empty queue
-    /// would otherwise never be removed.
-    recheck_after_read: BTreeSet<PartitionKey>,
-    /// Whether a read of the WAL is in flight.
-    reading: bool,
+    refills: Refills,
+    /// Whether the latest read was a refill.
+    has_refilled_last: bool,
+    reading: Option<OpenRead>,
     /// The earliest time of the next read.
     read_at: MonoMs,
     /// The number of sends and reroutes in flight.
@@ -140,6 +148,7 @@ pub struct WalDispatchMachine {
     barrier_topics: Option<BTreeSet<TopicId>>,
     /// The earliest time of the next barrier.
     barrier_at: MonoMs,
+    is_stopping: bool,
 }
 
 impl WalDispatchMachine {
@@ -152,14 +161,16 @@ impl WalDispatchMachine {
             suspects: Suspects::default(),
             recovered_end,
             queues: BTreeMap::new(),
-            queued: 0,
+            queued: Tally::default(),
             schedule: SendSchedule::default(),
-            dead_owners: DeadOwners::default(),
+            waiting_bytes: OwnerSums::default(),
+            stranded_records: OwnerSums::default(),
+            has_usable_owner: BTreeMap::new(),
             cursor: WalSeq(1),
             unread: true,
-            refill: BTreeSet::new(),
-            recheck_after_read: BTreeSet::new(),
-            reading: false,
+            refills: Refills::default(),
+            has_refilled_last: false,
+            reading: None,
             read_at: MonoMs(0),
             sends: 0,
             sends_to: BTreeMap::new(),
@@ -167,6 +178,7 @@ impl WalDispatchMachine {
             missing_topics: BTreeSet::new(),
             barrier_topics: None,
             barrier_at: MonoMs(0),
+            is_stopping: false,
         }
     }
 
@@ -182,7 +194,7 @@ impl WalDispatchMachine {
                 self.on_read(&entries, exhausted, &mut effects);
             }
             DispatchInput::ReadFailed => {
-                self.reading = false;
+                self.reading = None;
                 self.unread = true;
                 // Without a pause, a failing disk would be read in a busy loop.
                 self.read_at = now.plus_ms(RETRY_MAX_MS);
@@ -193,6 +205,7 @@ impl WalDispatchMachine {
             }
             DispatchInput::Barrier { confirmed } => self.on_barrier(now, confirmed, &mut effects),
             DispatchInput::Tick => {}
+            DispatchInput::Stop => self.is_stopping = true,
         }
 
         // Any input can make new work possible. The read is requested last, so that it does not
@@ -203,10 +216,25 @@ impl WalDispatchMachine {
         effects
     }
 
-    /// Counts, by owner, the queued records that only a dead owner can take. These are pinned
-    /// records, and all records of a topic whose owners are all dead or suspects.
-    pub fn records_waiting_for_dead_owners(&self) -> BTreeMap<NodeId, u64> {
-        self.dead_owners.records_by_owner.clone()
+    /// Whether a send or a reroute is in flight.
+    pub const fn has_open_batches(&self) -> bool {
+        self.sends > 0
+    }
+
+    /// Whether a record is queued, so that its content is needed soon.
+    pub fn is_queued(&self, key: PartitionKey, seq: WalSeq) -> bool {
+        self.queues
+            .get(&key)
+            .is_some_and(|queue| queue.contains(seq))
+    }
+
+    /// A sequence number below which all records of a topic, or of one of its partitions, are done.
+    pub fn done_below(&self, topic: TopicId, partition: Option<PartitionIndex>) -> WalSeq {
+        let queues = self.queues.range(keys_of(topic));
+        queues
+            .filter(|(key, _)| partition.is_none_or(|wanted| key.partition == wanted))
+            .map(|(_, queue)| queue.done_below())
+            .fold(self.cursor, WalSeq::min)
     }
 
     /// The number of records that wait for each partition of one topic, or of all topics.
@@ -215,7 +243,7 @@ impl WalDispatchMachine {
             Some(topic) => self.queues.range(keys_of(topic)),
             None => self.queues.range(..),
         };
-        queues.map(|(key, queue)| (key.topic, queue.waiting_count))
+        queues.map(|(key, queue)| (key.topic, queue.waiting.records))
     }
 
     /// When the next tick is due; `None` while no timer is pending.
@@ -241,7 +269,9 @@ impl WalDispatchMachine {
         let mut copy = self.clone();
         copy.state = Arc::new(MetaState::default());
         copy.schedule = SendSchedule::default();
-        copy.dead_owners = DeadOwners::default();
+        copy.waiting_bytes = OwnerSums::default();
+        copy.stranded_records = OwnerSums::default();
+        copy.has_usable_owner.clear();
         copy.sends_to
             .values_mut()
             .for_each(|sends| sends.owed_since = MonoMs(0));
@@ -254,8 +284,8 @@ impl WalDispatchMachine {
     }
 
     /// The number of records in all queues.
-    pub const fn queued_record_count(&self) -> usize {
-        self.queued
+    pub const fn queued_record_count(&self) -> u64 {
+        self.queued.records
     }
 
     fn on_metadata(&mut self, state: Arc<MetaState>, effects: &mut Vec<DispatchEffect>) {
@@ -289,7 +319,7 @@ impl WalDispatchMachine {
     /// Reschedules queues whose owners may have changed, gone away or come back.
     fn recheck_owners(&mut self, keys: Vec<PartitionKey>, effects: &mut Vec<DispatchEffect>) {
         // That cache was computed from the previous metadata and suspects.
-        self.dead_owners.forget_usable_owners();
+        self.has_usable_owner.clear();
 
         for key in keys {
             let owner = self.owner_state(key);
@@ -332,34 +362,18 @@ impl WalDispatchMachine {
         // destination.
         self.discard_if_topic_is_deleted(key, effects);
         let first_reroutable = self.first_reroutable(key);
-        self.skip_or_restore(key, first_reroutable);
+        self.adjust_window(key, first_reroutable, effects);
+        self.count_by_owner(key, first_reroutable.is_some());
 
         let destination = self.find_destination(key, first_reroutable);
-        let Some(queue) = self.queues.get(&key) else {
-            return;
-        };
-
+        let queue = &self.queues[&key];
         match (destination, queue.retry_at) {
             (Some(to), None) => self.schedule.set_ready(key, to),
             (Some(_), Some(at)) => self.schedule.set_due(key, at),
             (None, _) => self.schedule.remove(key),
         }
 
-        if queue.needs_refill_from_wal() {
-            self.refill.insert(key);
-        }
-
-        if !queue.is_finished() {
-            return;
-        }
-
-        // Even an empty queue knows which records it has seen and which are in doubt. A read in
-        // flight may return records that were finished after it began, and a later read may bring
-        // back records in doubt. A new queue would take both kinds as unsent, and rerouting them
-        // would store them twice. So the queue stays until those reads have ended.
-        if self.reading || (self.unread && queue.awaits_records(self.cursor)) {
-            self.recheck_after_read.insert(key);
-        } else {
+        if queue.is_finished() {
             self.queues.remove(&key);
         }
     }
@@ -372,10 +386,10 @@ impl WalDispatchMachine {
         if self.suspects.can_route_to(&self.state, owner) {
             return None;
         }
-        if !self
-            .dead_owners
-            .can_reroute(&self.state, &self.suspects, topic)
-        {
+
+        let is_usable = |at: &Assignment| self.suspects.can_route_to(&self.state, &at.owner);
+        let look = || topic.partitions.iter().any(is_usable);
+        if !*self.has_usable_owner.entry(topic.id).or_insert_with(look) {
             return None;
         }
 
@@ -383,30 +397,34 @@ impl WalDispatchMachine {
         Some(queue.first_reroutable(self.state.is_alive(owner)))
     }
 
-    /// Calls [`PartitionSendQueue::skip_or_restore`], and keeps the total of queued records right.
-    fn skip_or_restore(&mut self, key: PartitionKey, first_reroutable: Option<WalSeq>) {
-        if let Some(queue) = self.queues.get_mut(&key) {
-            let before = queue.len();
-            queue.skip_or_restore(first_reroutable);
-            self.queued -= before - queue.len();
-        }
+    /// Changes a queue, and keeps the total of queued records right.
+    fn change_queue<T>(
+        &mut self,
+        key: PartitionKey,
+        change: impl FnOnce(&mut PartitionSendQueue) -> T,
+    ) -> T {
+        let queue = self.queues.get_mut(&key).expect("it is listed");
+
+        self.queued.subtract(queue.queued);
+        let result = change(queue);
+        self.queued.add(queue.queued);
+        result
     }
 
     /// Where a queue's next batch goes, or `None` if no batch can start. Also notes whether the
-    /// queue's topic is missing, and how many of its records wait for a dead owner.
+    /// queue's topic is missing.
     fn find_destination(
         &mut self,
         key: PartitionKey,
         first_reroutable: Option<WalSeq>,
     ) -> Option<Destination> {
-        // The queue's records are counted again below if its owner is still dead.
-        self.dead_owners.remove(key);
-
         let queue = self.queues.get(&key)?;
         let Some(topic) = self.state.topics.get(&key.topic) else {
             // A topic that was lost in a quorum recovery is missing too, but nobody deleted it. Its
             // records must wait for a salvage, so no barrier may discard them.
-            if queue.has_batch_to_send() && !self.state.was_topic_lost_in_recovery(key.topic) {
+            let is_explained = self.deleted_topics.contains(&key.topic)
+                || self.state.was_topic_lost_in_recovery(key.topic);
+            if queue.is_idle() && !queue.is_finished() && !is_explained {
                 self.missing_topics.insert(key.topic);
             }
             return None;
@@ -420,14 +438,6 @@ impl WalDispatchMachine {
                 return None;
             }
             return Some(Destination::Owner(owner.clone()));
-        }
-
-        if !self.state.is_alive(owner) {
-            let stranded_records = match first_reroutable {
-                Some(_) => queue.pinned_record_count(),
-                None => queue.len(),
-            };
-            self.dead_owners.add(key, owner, stranded_records as u64);
         }
 
         // Records stay queued until their reroute ends, so a second reroute would copy the same

@@ -19,9 +19,9 @@
 //! records in doubt are always a prefix, and the single number `doubt_end` identifies them.
 //!
 //! While the owner is unavailable, pinned records and records in doubt have to wait for it. They
-//! can fill the window, and so block records in the overflow that could be rerouted. The queue then
-//! *skips* the waiting records: it drops them from memory, and reads them again before the next
-//! send. `doubt_end` can therefore also lie among the skipped records.
+//! would take memory from healthy partitions, and block records in the overflow that could be
+//! rerouted. The queue then *skips* the waiting records: it drops them from memory, and reads them
+//! again before the next send. `doubt_end` can therefore also lie among the skipped records.
 //!
 //! # Invariants
 //!
@@ -30,9 +30,10 @@
 //! - At most one send and one reroute are in flight, and they share no record. `tests/suspects.rs`
 //!   checks this.
 
+use super::types::STUCK_AFTER_MS;
 use super::{
-    BATCH_BYTES, DISPATCH_BATCH_RECORDS_MAX, GUARANTEED_QUEUE_RECORDS, OWNER_RETRY_AFTER_MAX_MS,
-    PARTITION_QUEUED_RECORDS_MAX, RETRY_MAX_MS, RETRY_MIN_MS, WalRecordSummary,
+    BATCH_BYTES, DISPATCH_BATCH_RECORDS_MAX, OWNER_RETRY_AFTER_MAX_MS,
+    PARTITION_QUEUED_RECORDS_MAX, RETRY_MAX_MS, RETRY_MIN_MS, Tally, WalRecordSummary,
 };
 use crate::ids::{Epoch, HandoffId, MonoMs, NodeId, PartitionKey, WalSeq};
 use crate::meta::MetaState;
@@ -69,13 +70,13 @@ impl PartitionOwnerState {
 #[derive(Clone, Debug, Hash)]
 pub(super) struct OpenSend {
     pub(super) to: NodeId,
-    pub(super) seqs: Vec<WalSeq>,
+    pub(super) batch: Vec<Pending>,
 }
 
 impl OpenSend {
     /// The sequence number after the batch's last record.
     fn end(&self) -> WalSeq {
-        WalSeq(self.seqs.last().expect("no batch is empty").0 + 1)
+        WalSeq(self.batch.last().expect("no batch is empty").seq.0 + 1)
     }
 }
 
@@ -88,6 +89,10 @@ pub(super) struct Pending {
     pinned: bool,
 }
 
+pub(super) fn seqs_of(batch: &[Pending]) -> Vec<WalSeq> {
+    batch.iter().map(|pending| pending.seq).collect()
+}
+
 /// What is remembered of the skipped records.
 #[derive(Clone, Copy, Debug, Hash)]
 struct Skipped {
@@ -96,7 +101,6 @@ struct Skipped {
     /// The last record that was not pinned. Such a record was in doubt or being sent, and may
     /// become reroutable later, as when the owner is declared dead.
     last_unpinned: Option<WalSeq>,
-    pinned_count: usize,
 }
 
 impl Skipped {
@@ -114,13 +118,16 @@ impl Skipped {
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct PartitionSendQueue {
     pending: VecDeque<Pending>,
+    /// The size of `pending`.
+    pub(super) queued: Tally,
+    /// What is left of the records that the queue held after its last refill.
+    pub(super) refilled: Tally,
     /// The number of pending records that are pinned, and so cannot be rerouted.
     pinned_count: usize,
     /// Each of the partition's records below this sequence number is queued, skipped or done.
     pub(super) known_to: WalSeq,
-    /// Records at or above `known_to` were read and did not fit in the queue, so they must be
-    /// reread from the WAL.
-    pub(super) overflowed: bool,
+    /// The records outside the window have piled up while the queue could not send.
+    pub(super) has_backlog: bool,
     skipped: Option<Skipped>,
     /// The records below this sequence number are in doubt.
     doubt_end: WalSeq,
@@ -129,13 +136,19 @@ pub(super) struct PartitionSendQueue {
     /// As `last_seen`, but only among the records that are not pinned.
     last_unpinned: WalSeq,
     /// The partition's records that were read and are not done, whether they are queued or not.
-    pub(super) waiting_count: u64,
+    pub(super) waiting: Tally,
+    /// How many of the waiting records are pinned.
+    pub(super) waiting_pinned_count: u64,
     pub(super) send: Option<OpenSend>,
     /// The records that are being rewritten to the WAL under other partitions.
-    pub(super) reroute: Option<Vec<WalSeq>>,
+    pub(super) reroute: Option<Vec<Pending>>,
     /// The earliest time of the next attempt; `None` means at once.
     pub(super) retry_at: Option<MonoMs>,
-    pub(super) backoff_ms: u64,
+    backoff_ms: u64,
+    /// The time of the first failure since the last success.
+    failing_since: Option<MonoMs>,
+    /// See [`STUCK_AFTER_MS`].
+    pub(super) is_stuck: bool,
     /// The partition owner's state at the latest send attempt.
     pub(super) attempt_state: Option<PartitionOwnerState>,
 }
@@ -145,6 +158,7 @@ impl PartitionSendQueue {
     pub(super) fn in_doubt_below(doubt_end: WalSeq) -> Self {
         Self {
             doubt_end,
+            known_to: WalSeq(1),
             ..Self::default()
         }
     }
@@ -153,75 +167,79 @@ impl PartitionSendQueue {
         self.pending.len()
     }
 
-    /// The number of queued or skipped records that cannot be rerouted to another partition.
-    pub(super) fn pinned_record_count(&self) -> usize {
-        self.pinned_count + self.skipped.map_or(0, |skipped| skipped.pinned_count)
+    pub(super) fn contains(&self, seq: WalSeq) -> bool {
+        self.pending
+            .binary_search_by_key(&seq, |pending| pending.seq)
+            .is_ok()
     }
 
-    const fn is_idle(&self) -> bool {
+    /// A sequence number below which all of the partition's records are done.
+    pub(super) fn done_below(&self) -> WalSeq {
+        let first_skipped = self.skipped.map(|skipped| skipped.first);
+        let first_queued = self.pending.front().map(|pending| pending.seq);
+        first_skipped.or(first_queued).unwrap_or(self.known_to)
+    }
+
+    pub(super) const fn is_idle(&self) -> bool {
         self.send.is_none() && self.reroute.is_none()
+    }
+
+    /// Whether records from `known_to` on must be read from the WAL again.
+    pub(super) fn has_overflow(&self) -> bool {
+        self.known_to <= self.last_seen
+    }
+
+    /// Whether the window holds all of the waiting records.
+    pub(super) fn is_complete(&self) -> bool {
+        !self.has_overflow() && self.skipped.is_none()
     }
 
     /// Whether the partition has no records left in the part of the WAL that was read.
     pub(super) fn is_finished(&self) -> bool {
-        self.pending.is_empty() && self.is_idle() && !self.overflowed && self.skipped.is_none()
+        self.pending.is_empty() && self.is_idle() && self.is_complete()
     }
 
-    /// Whether reading on from `cursor` may bring back records that the queue had no room for.
-    pub(super) fn awaits_records(&self, cursor: WalSeq) -> bool {
-        self.known_to.max(cursor) <= self.last_seen
-    }
+    /// Counts a record that was read for the first time, and queues it if it fits. Returns whether
+    /// it was queued.
+    pub(super) fn offer_new(&mut self, entry: WalRecordSummary, has_room: bool) -> bool {
+        let had_overflow = self.has_overflow();
 
-    /// Whether the queue has overflowed and is nearly empty again. A refill also rereads other
-    /// partitions' records, so it is too expensive to do whenever a little room appears.
-    pub(super) fn needs_refill_from_wal(&self) -> bool {
-        self.overflowed && self.len() < GUARANTEED_QUEUE_RECORDS / 2
-    }
-
-    /// Queues a record that was read, unless it was seen before or does not fit. Returns whether it
-    /// was queued.
-    pub(super) fn try_enqueue(
-        &mut self,
-        entry: WalRecordSummary,
-        is_dispatcher_full: bool,
-    ) -> bool {
-        // A record can be read many times, but must be counted once, whether it fits or not.
-        if entry.seq > self.last_seen {
-            self.last_seen = entry.seq;
-            self.waiting_count += 1;
-            if !entry.pinned {
-                self.last_unpinned = entry.seq;
-            }
+        self.last_seen = entry.seq;
+        self.waiting.add(Tally::of_record(entry.bytes));
+        if entry.pinned {
+            self.waiting_pinned_count += 1;
+        } else {
+            self.last_unpinned = entry.seq;
         }
 
-        // A refill for another queue also returns records that this queue has seen. And after an
-        // overflow, the queue must refuse later records even if it has room again. They would be
-        // sent first, and the owner would then drop the overflowed records as duplicates.
-        if entry.seq < self.known_to || self.overflowed {
+        // After an overflow, the queue must refuse new records even if it has room again. They
+        // would be sent first, and the owner would then drop the overflowed records as duplicates.
+        if had_overflow {
             return false;
         }
 
-        // Every queue may hold a few records beyond the dispatcher's total limit. Otherwise the
-        // queues of an unavailable owner could take all the room and starve healthy partitions.
-        if self.len() >= PARTITION_QUEUED_RECORDS_MAX
-            || (is_dispatcher_full && self.len() >= GUARANTEED_QUEUE_RECORDS)
-        {
-            self.overflowed = true;
+        if !has_room || self.len() >= PARTITION_QUEUED_RECORDS_MAX {
             self.known_to = entry.seq;
             return false;
         }
 
+        self.push(entry);
+        true
+    }
+
+    /// Queues the partition's next record.
+    pub(super) fn push(&mut self, entry: WalRecordSummary) {
+        assert!(entry.seq >= self.known_to, "a record is queued twice");
+
         self.known_to = WalSeq(entry.seq.0 + 1);
-        if entry.pinned {
-            self.pinned_count += 1;
-        }
+        self.queued.add(Tally::of_record(entry.bytes));
+        self.pinned_count += usize::from(entry.pinned);
         self.pending.push_back(Pending {
             seq: entry.seq,
             key_hash: entry.key_hash,
             bytes: entry.bytes,
             pinned: entry.pinned,
         });
-        true
     }
 
     /// Whether a send may start.
@@ -235,14 +253,15 @@ impl PartitionSendQueue {
 
     /// The next batch for the owner. Records in doubt are sent without any unsent records. If the
     /// owner fails again, the unsent records can then still be rerouted.
-    pub(super) fn peek_next_batch(&self) -> Vec<WalSeq> {
+    pub(super) fn peek_next_batch(&self) -> Vec<Pending> {
         let count = match self.count_below(self.doubt_end) {
             0 => self.len(),
             in_doubt => in_doubt,
         };
 
-        let batch = limit_to_batch(self.pending.range(..count));
-        batch.map(|pending| pending.seq).collect()
+        limit_to_batch(self.pending.range(..count))
+            .copied()
+            .collect()
     }
 
     /// Notes that the owner may have stored the records of `send`. They stay in doubt even if a
@@ -285,80 +304,125 @@ impl PartitionSendQueue {
         )
     }
 
-    /// Moves the window to the records that can make progress, either by skipping the queued
-    /// records or by going back to the skipped records. `first_reroutable` is `None` unless the
-    /// partition's records are being rerouted.
-    pub(super) fn skip_or_restore(&mut self, first_reroutable: Option<WalSeq>) {
+    /// Goes back to the skipped records if they can make progress now, and returns the records that
+    /// leave the window. `first_reroutable` is `None` unless records are being rerouted.
+    pub(super) fn restore_skipped(&mut self, first_reroutable: Option<WalSeq>) -> Vec<Pending> {
         // Going back makes the queue forget which records it has seen. If a batch were in flight,
         // its records could be queued again just after they were finished.
-        if let Some(skipped) = self.skipped
-            && skipped.are_needed(first_reroutable)
-            && self.is_idle()
-        {
-            // Everything from the first skipped record on becomes overflow. The queued records are
-            // dropped too, so that the refill brings all records back in order.
-            self.skipped = None;
-            self.known_to = skipped.first;
-            self.overflowed = true;
-            self.take_all();
-        } else if let Some(first) = first_reroutable
-            && self.blocks_reroutable_overflow(first)
-        {
-            self.skip_all();
+        let is_idle = self.is_idle();
+        let is_due = |skipped: &mut Skipped| is_idle && skipped.are_needed(first_reroutable);
+        let Some(skipped) = self.skipped.take_if(is_due) else {
+            return Vec::new();
+        };
+
+        // Everything from the first skipped record on becomes overflow. The queued records are
+        // dropped too, so that the refill brings all records back in order.
+        self.known_to = skipped.first;
+        self.take_from(0)
+    }
+
+    /// Skips the queued records if none of them can be rerouted and their room is needed. Returns
+    /// the records that leave the window.
+    pub(super) fn skip_waiting(
+        &mut self,
+        first_reroutable: WalSeq,
+        is_crowded: bool,
+    ) -> Vec<Pending> {
+        if self.reroute.is_some() || self.reroutable_batch(first_reroutable).next().is_some() {
+            return Vec::new();
         }
-    }
 
-    /// Whether the overflow has a record that could be rerouted, while no queued record can leave
-    /// to make room for it.
-    fn blocks_reroutable_overflow(&self, first_reroutable: WalSeq) -> bool {
-        self.overflowed
-            && self.last_unpinned >= first_reroutable.max(self.known_to)
-            && self.reroute.is_none()
-            && self.reroutable_batch(first_reroutable).next().is_none()
-    }
-
-    fn skip_all(&mut self) {
-        for pending in self.take_all() {
-            let skipped = self.skipped.get_or_insert(Skipped {
-                first: pending.seq,
-                last_unpinned: None,
-                pinned_count: 0,
-            });
-
-            if pending.pinned {
-                skipped.pinned_count += 1;
-            } else {
-                skipped.last_unpinned = Some(pending.seq);
-            }
+        // The owner's other queues must not wait for these records to leave.
+        self.refilled = Tally::default();
+        if !is_crowded && !self.has_overflow() {
+            return Vec::new();
         }
+
+        let taken = self.take_from(0);
+        for pending in &taken {
+            self.note_skipped(pending.seq, (!pending.pinned).then_some(pending.seq));
+        }
+
+        // An overflow without a record to reroute is skipped unread. Otherwise the next such record
+        // could be reached only by reading the whole backlog.
+        let last_unpinned = Some(self.last_unpinned).filter(|last| *last >= self.known_to);
+        if self.has_overflow() && last_unpinned < Some(first_reroutable) {
+            self.note_skipped(self.known_to, last_unpinned);
+            self.known_to = WalSeq(self.last_seen.0 + 1);
+        }
+        taken
     }
 
-    pub(super) fn take_all(&mut self) -> VecDeque<Pending> {
-        self.pinned_count = 0;
-        core::mem::take(&mut self.pending)
+    fn note_skipped(&mut self, first: WalSeq, last_unpinned: Option<WalSeq>) {
+        let skipped = self.skipped.get_or_insert(Skipped {
+            first,
+            last_unpinned,
+        });
+        skipped.last_unpinned = skipped.last_unpinned.max(last_unpinned);
     }
 
-    /// Removes the records of a successful batch, and returns how many of them were in memory.
-    /// `seqs` must ascend.
+    /// Turns all but the first `kept_count` queued records into overflow, and returns them.
+    pub(super) fn shrink_to(&mut self, kept_count: usize) -> Vec<Pending> {
+        if !self.is_idle() || self.len() <= kept_count {
+            return Vec::new();
+        }
+
+        self.known_to = self.pending[kept_count].seq;
+        self.take_from(kept_count)
+    }
+
+    /// Finishes all queued records unsent, and returns them.
+    pub(super) fn discard(&mut self) -> Vec<Pending> {
+        let discarded = self.take_from(0);
+        self.finish(&discarded);
+        discarded
+    }
+
+    fn take_from(&mut self, index: usize) -> Vec<Pending> {
+        let taken = Vec::from_iter(self.pending.drain(index..));
+        self.pending.shrink_to_fit();
+
+        for pending in &taken {
+            self.uncount(*pending);
+        }
+        taken
+    }
+
+    fn uncount(&mut self, pending: Pending) {
+        self.queued.subtract(Tally::of_record(pending.bytes));
+        self.refilled.subtract(Tally::of_record(pending.bytes));
+        self.pinned_count -= usize::from(pending.pinned);
+    }
+
+    /// Removes the records of a successful batch.
     ///
     /// Removing a prefix instead would drop the wrong records. A reroute takes records from the
     /// middle of the queue, and the records of a send may have been skipped while it was in flight.
-    pub(super) fn finish(&mut self, seqs: &[WalSeq]) -> usize {
-        let before = self.len();
-        let mut finished = seqs.iter().peekable();
+    pub(super) fn finish(&mut self, batch: &[Pending]) {
+        // The records that stay between those of the batch move up, and one gap is closed at the
+        // end.
+        let mut next = self.count_below(batch[0].seq);
+        let mut kept_end = next;
 
-        self.pending.retain(|pending| {
-            while finished.next_if(|seq| **seq < pending.seq).is_some() {}
-            let is_finished = finished.peek() == Some(&&pending.seq);
-            if is_finished && pending.pinned {
-                self.pinned_count -= 1;
+        for finished in batch {
+            self.waiting.subtract(Tally::of_record(finished.bytes));
+            self.waiting_pinned_count -= u64::from(finished.pinned);
+
+            while let Some(&pending) = self.pending.get(next)
+                && pending.seq <= finished.seq
+            {
+                if pending.seq == finished.seq {
+                    self.uncount(pending);
+                } else {
+                    self.pending[kept_end] = pending;
+                    kept_end += 1;
+                }
+                next += 1;
             }
-            !is_finished
-        });
+        }
 
-        self.waiting_count = self.waiting_count.saturating_sub(seqs.len() as u64);
+        self.pending.drain(kept_end..next);
         self.reset_backoff();
-        before - self.len()
     }
 
     fn count_below(&self, seq: WalSeq) -> usize {
@@ -366,8 +430,7 @@ impl PartitionSendQueue {
     }
 
     pub(super) fn clear_timing_state(&mut self) {
-        self.retry_at = None;
-        self.backoff_ms = 0;
+        self.reset_backoff();
         self.attempt_state = None;
     }
 
@@ -375,6 +438,8 @@ impl PartitionSendQueue {
     pub(super) fn reset_backoff(&mut self) {
         self.backoff_ms = 0;
         self.retry_at = None;
+        self.failing_since = None;
+        self.is_stuck = false;
     }
 
     /// Delays the next attempt with exponential backoff. The owner can ask for a longer delay with
@@ -385,6 +450,9 @@ impl PartitionSendQueue {
             .backoff_ms
             .max(retry_after_ms.min(OWNER_RETRY_AFTER_MAX_MS));
         self.retry_at = Some(now.plus_ms(wait_ms));
+
+        let failing_since = *self.failing_since.get_or_insert(now);
+        self.is_stuck = now.since(failing_since) + wait_ms >= STUCK_AFTER_MS;
     }
 }
 

@@ -1,6 +1,7 @@
 //! Tests of the dispatcher: its rules one by one, then random histories over a model of the WAL and
 //! of the owners.
 
+mod backlogs;
 mod model;
 mod suspects;
 
@@ -57,7 +58,7 @@ impl Shell {
 
     /// Answers the next read with these entries: sequence, partition, pinned.
     fn found(&mut self, entries: &[(u64, u32, bool)]) -> Vec<DispatchEffect> {
-        if !self.d.reading {
+        if self.d.reading.is_none() {
             let effects = self.step(DispatchInput::Arrived);
             assert!(matches!(effects[..], [DispatchEffect::Read { .. }]));
         }

@@ -16,17 +16,32 @@ pub const BATCH_BYTES: u64 = 512 << 10;
 pub const BATCHES_IN_FLIGHT_MAX: usize = 64;
 /// The maximum number of batches in flight to one node.
 pub const NODE_BATCHES_IN_FLIGHT_MAX: usize = 8;
-/// The maximum number of queued records of one partition; the rest stay in the WAL until there is
-/// room.
-pub const PARTITION_QUEUED_RECORDS_MAX: usize = 4_096;
-/// Records that a partition may queue even when the dispatcher's total limit is reached. An
-/// overflowed queue is refilled below half of this.
-pub const GUARANTEED_QUEUE_RECORDS: usize = 64;
-/// The maximum number of queued records in all, not counting [`GUARANTEED_QUEUE_RECORDS`] for each
-/// partition.
-pub const TOTAL_QUEUED_RECORDS_MAX: usize = 131_072;
 /// Records read from the WAL at once.
 pub const RECORDS_PER_WAL_READ: usize = 4_096;
+/// Bytes read from the WAL at once.
+pub const BYTES_PER_WAL_READ: usize = 2 << 20;
+/// The maximum number of queued records of one partition; the rest stay in the WAL until there is
+/// room. A queue that is half empty has room for a whole read.
+pub const PARTITION_QUEUED_RECORDS_MAX: usize = 2 * RECORDS_PER_WAL_READ;
+/// What all queues may hold together. An owner that has nothing else to send may exceed this by one
+/// read, so that no owner starves another.
+pub const QUEUED_MAX: Tally = Tally {
+    records: 131_072,
+    bytes: 12 << 20,
+};
+/// Once the queues hold this much, those that cannot send give up their records.
+pub(super) const CROWDED: Tally = Tally {
+    records: QUEUED_MAX.records / 4,
+    bytes: QUEUED_MAX.bytes / 4,
+};
+/// An owner's queues are refilled while they hold less than this, which fills its batches in flight.
+pub(super) const REFILL_WINDOW: Tally = Tally {
+    records: QUEUED_MAX.records / 4,
+    bytes: NODE_BATCHES_IN_FLIGHT_MAX as u64 * BATCH_BYTES,
+};
+/// A queue whose sends fail for this long is *stuck*, and its owner's other queues go on without
+/// it. That is far longer than a move's freeze.
+pub(super) const STUCK_AFTER_MS: u64 = 1_000;
 /// A node that has owed an answer for this long, and has given none, gets no further batch. Its
 /// disk may have stalled, which it can tell only a second later.
 pub const SEND_OVERDUE_MS: u64 = 300;
@@ -38,14 +53,40 @@ pub const RETRY_MAX_MS: u64 = 1_000;
 pub const OWNER_RETRY_AFTER_MAX_MS: u64 = 5_000;
 
 const _: () = {
-    assert!(
-        GUARANTEED_QUEUE_RECORDS > 1
-            && GUARANTEED_QUEUE_RECORDS < PARTITION_QUEUED_RECORDS_MAX
-            && PARTITION_QUEUED_RECORDS_MAX <= TOTAL_QUEUED_RECORDS_MAX
-    );
+    assert!(PARTITION_QUEUED_RECORDS_MAX as u64 <= REFILL_WINDOW.records);
     assert!(NODE_BATCHES_IN_FLIGHT_MAX * 4 <= BATCHES_IN_FLIGHT_MAX);
     assert!(RETRY_MIN_MS > 0 && RETRY_MIN_MS < RETRY_MAX_MS);
 };
+
+/// A number of records, and their size.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Tally {
+    /// The number of records.
+    pub records: u64,
+    /// The bytes of their content.
+    pub bytes: u64,
+}
+
+impl Tally {
+    pub(super) const fn of_record(bytes: u64) -> Self {
+        Self { records: 1, bytes }
+    }
+
+    pub(super) const fn add(&mut self, other: Self) {
+        self.records += other.records;
+        self.bytes += other.bytes;
+    }
+
+    /// Stops at zero.
+    pub(super) const fn subtract(&mut self, other: Self) {
+        self.records = self.records.saturating_sub(other.records);
+        self.bytes = self.bytes.saturating_sub(other.bytes);
+    }
+
+    pub(super) const fn is_below(self, limit: Self) -> bool {
+        self.records < limit.records && self.bytes < limit.bytes
+    }
+}
 
 /// One record of the WAL, without its content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -116,6 +157,8 @@ pub enum DispatchInput {
     },
     /// The time that [`super::WalDispatchMachine::next_wake`] asked for has come.
     Tick,
+    /// The node is stopping, so no further batch may begin.
+    Stop,
 }
 
 /// I/O that the dispatcher asks its caller to perform. The effects of one step must be started in
@@ -161,6 +204,11 @@ pub enum DispatchEffect {
         /// The deleted topic.
         topic: TopicId,
         /// The WAL sequence numbers of the records to discard.
+        seqs: Vec<WalSeq>,
+    },
+    /// Drop these records from memory. They stay in the WAL, and are read again later.
+    Evict {
+        /// The WAL sequence numbers of the records that are no longer queued.
         seqs: Vec<WalSeq>,
     },
     /// Run a Raft read barrier, pass the resulting metadata in as `Applied`, and then report

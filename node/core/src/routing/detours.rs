@@ -7,15 +7,24 @@ use super::{bucket, pick};
 use crate::ids::{NodeId, PartitionIndex};
 use crate::meta::{MetaState, Topic, partition_log_was_created};
 use alloc::vec::Vec;
+use core::cell::OnceCell;
 
 /// The partitions of a topic that can take another one's records. There is at least one.
-pub struct Detours<'a> {
-    state: &'a MetaState,
-    topic: &'a Topic,
+#[derive(Debug)]
+pub struct Detours {
     /// Those that have a log, if any has. A first append needs a leader, and there may be none.
     candidates: Vec<PartitionIndex>,
     /// This node's candidates, if it has any, since a second peer may be failing unnoticed.
     nearest: Vec<PartitionIndex>,
+}
+
+/// What the records of one batch share when they look for other partitions. Finding those visits
+/// the whole topic, which would be too slow for each record.
+#[derive(Debug, Default)]
+pub struct SiblingCache {
+    pub(super) open_here: OnceCell<Vec<PartitionIndex>>,
+    pub(super) detours: OnceCell<Option<Detours>>,
+    pub(super) has_usable_owner: OnceCell<bool>,
 }
 
 /// The preferred partitions, or all if none is.
@@ -29,11 +38,10 @@ fn prefer(all: &[PartitionIndex], is_preferred: &dyn Fn(usize) -> bool) -> Vec<P
     }
 }
 
-impl<'a> Detours<'a> {
+impl Detours {
     /// The detours of `node` among the usable partitions; `None` if there are none.
     pub fn among(
-        state: &'a MetaState,
-        topic: &'a Topic,
+        topic: &Topic,
         node: &NodeId,
         is_usable: &dyn Fn(PartitionIndex) -> bool,
     ) -> Option<Self> {
@@ -46,8 +54,6 @@ impl<'a> Detours<'a> {
         let nearest = prefer(&candidates, &|at| topic.partitions[at].owner == *node);
 
         (!usable.is_empty()).then_some(Self {
-            state,
-            topic,
             candidates,
             nearest,
         })
@@ -57,14 +63,14 @@ impl<'a> Detours<'a> {
     ///
     /// A child's copy goes to the key's partition wherever the original is. So the original avoids
     /// that partition's node where it can, or one lost disk would take both.
-    pub fn for_key(&self, key_hash: u64) -> PartitionIndex {
+    pub fn for_key(&self, state: &MetaState, topic: &Topic, key_hash: u64) -> PartitionIndex {
         let holds_no_copy = |at: usize| {
-            let children = self.topic.children.iter();
-            let mut children = children.filter_map(|child| self.state.topics.get(&child.topic));
+            let children = topic.children.iter();
+            let mut children = children.filter_map(|child| state.topics.get(&child.topic));
 
             children.all(|child| {
                 let copy_at = bucket(key_hash, child.partitions.len() as u32) as usize;
-                child.partitions[copy_at].owner != self.topic.partitions[at].owner
+                child.partitions[copy_at].owner != topic.partitions[at].owner
             })
         };
 
@@ -75,8 +81,8 @@ impl<'a> Detours<'a> {
     }
 
     /// The partition for the `nth` record without a key of the batch with this hash.
-    pub fn for_unkeyed(&self, batch_hash: u64, nth: usize) -> PartitionIndex {
-        if !self.topic.spreads_unkeyed_records() {
+    pub fn for_unkeyed(&self, topic: &Topic, batch_hash: u64, nth: usize) -> PartitionIndex {
+        if !topic.spreads_unkeyed_records() {
             return pick(&self.nearest, batch_hash).expect("there is a candidate");
         }
 

@@ -102,6 +102,7 @@ impl Fixture {
     ) -> RecordDestination {
         let open = |p| !self.closed.contains(&p);
         let context = RouteContext {
+            siblings: &Default::default(),
             suspects: &self.suspects,
             state: &self.world.state,
             topic: &self.topic,
@@ -273,6 +274,7 @@ fn an_own_shards_partition_is_preferred() {
     let topic = world.state.topics[&id].clone();
     for shard in 0..4 {
         let context = RouteContext {
+            siblings: &Default::default(),
             suspects: &Suspects::default(),
             state: &world.state,
             topic: &topic,
@@ -446,17 +448,20 @@ fn a_detour_stays_off_the_node_of_the_childs_copy_where_it_can() {
         }));
 
     let state = &fixture.world.state;
-    let anywhere = Detours::among(state, &fixture.topic, &node(1), &|_| true).unwrap();
-    let only_here = Detours::among(state, &fixture.topic, &node(1), &|at| at.0 == 2).unwrap();
+    let anywhere = Detours::among(&fixture.topic, &node(1), &|_| true).unwrap();
+    let only_here = Detours::among(&fixture.topic, &node(1), &|at| at.0 == 2).unwrap();
     for key in 0..50 {
         let copy = &state.topics[&child].partitions[partition_for_key(&[key], 2).0 as usize];
-        let original = anywhere.for_key(stable_hash(&[key]));
+        let original = anywhere.for_key(state, &fixture.topic, stable_hash(&[key]));
 
         assert_ne!(
             fixture.topic.partitions[original.0 as usize].owner,
             copy.owner
         );
-        assert_eq!(only_here.for_key(stable_hash(&[key])), PartitionIndex(2));
+        assert_eq!(
+            only_here.for_key(state, &fixture.topic, stable_hash(&[key])),
+            PartitionIndex(2)
+        );
     }
 }
 
@@ -467,10 +472,10 @@ fn a_detour_spreads_unkeyed_records_only_under_a_rate() {
     for (rate, partition_count) in [("off", 1), ("6/s", 5)] {
         Arc::make_mut(&mut fixture.topic).settings.max_rate =
             crate::meta::Rate::parse(rate).unwrap();
-        let state = &fixture.world.state;
-        let detours = Detours::among(state, &fixture.topic, &node(1), &|at| at.0 != 3).unwrap();
+        let detours = Detours::among(&fixture.topic, &node(1), &|at| at.0 != 3).unwrap();
 
-        let used = BTreeSet::from_iter((0..5).map(|nth| detours.for_unkeyed(7, nth)));
+        let used =
+            BTreeSet::from_iter((0..5).map(|nth| detours.for_unkeyed(&fixture.topic, 7, nth)));
         assert_eq!(used.len(), partition_count);
     }
 }

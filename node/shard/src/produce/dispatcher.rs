@@ -25,17 +25,17 @@
 //! original partition has not seen the rerouted records. It saves its done marks at once.
 
 mod send;
+mod upkeep;
 
 use crate::Shard;
-use crate::limits::{
-    WAL_APPEND_TIMESTAMPS_KEPT, WAL_CHECKPOINT_MS, WAL_DISPATCH_CACHE_BYTES, WAL_DISPATCH_IDLE_MS,
-    WAL_DISPATCH_READ_BYTES,
-};
+use crate::limits::{WAL_APPEND_TIMESTAMPS_KEPT, WAL_DISPATCH_CACHE_BYTES, WAL_DISPATCH_IDLE_MS};
 use futures::FutureExt;
 use narad_base::clock::mono_ms;
 use narad_base::context::NodeContext;
 use narad_base::task;
-use narad_core::dispatch::{DispatchEffect, DispatchInput, WalDispatchMachine, WalRecordSummary};
+use narad_core::dispatch::{
+    BYTES_PER_WAL_READ, DispatchEffect, DispatchInput, WalDispatchMachine, WalRecordSummary,
+};
 use narad_core::ids::{MonoMs, PartitionIndex, PartitionKey, WalSeq};
 use narad_core::routing::stable_hash;
 use narad_core::suspicion::Suspects;
@@ -54,20 +54,24 @@ pub(crate) struct IngressWalDispatcher {
     /// The inputs that the state machine has not seen yet.
     inputs: RefCell<VecDeque<DispatchInput>>,
     wake: Notify,
+    /// Wakes the upkeep, because the WAL has a sealed segment.
+    has_sealed: Notify,
     /// The WAL has grown. This is a flag so that any number of appends cause a single input.
     has_new_records: Cell<bool>,
     /// Entries were marked as done since the last checkpoint began.
     needs_checkpoint: Cell<bool>,
     cache: RefCell<RecordCache>,
+    /// The records of the latest read, until the state machine has said which of them it queues.
+    last_read: RefCell<Vec<(WalSeq, WalEntry)>>,
     append_times: RefCell<AppendTimes>,
     pub(crate) machine: RefCell<WalDispatchMachine>,
-    /// Held shared by each reroute, and exclusively to close the WAL. A graceful shutdown between a
-    /// reroute's two writes would leave both entries in the WAL, and store the record twice.
-    pub(crate) reroute_lock: tokio::sync::RwLock<()>,
+    /// Held shared by each reroute, checkpoint and compaction, and exclusively to close the WAL. A
+    /// graceful shutdown between a reroute's two writes would store its records twice.
+    pub(crate) write_lock: tokio::sync::RwLock<()>,
 }
 
-/// A bounded cache of records that were read from the WAL and are not dispatched yet. It saves a
-/// second read when they are sent. A record that does not fit is simply read again.
+/// A bounded cache of the records that the state machine has queued. It saves a second read when
+/// they are sent. A record that does not fit is simply read again.
 #[derive(Default)]
 struct RecordCache {
     records: BTreeMap<WalSeq, Arc<Record>>,
@@ -75,20 +79,20 @@ struct RecordCache {
 }
 
 impl RecordCache {
-    fn add(&mut self, seq: WalSeq, record: &Arc<Record>) {
+    fn add(&mut self, seq: WalSeq, record: Record) {
         let bytes = record.bytes();
 
         // A record can be read more than once. Counting its bytes each time would shrink the cache
         // permanently, because they are subtracted only once.
         if self.bytes + bytes <= WAL_DISPATCH_CACHE_BYTES
-            && self.records.insert(seq, record.clone()).is_none()
+            && self.records.insert(seq, Arc::new(record)).is_none()
         {
             self.bytes += bytes;
         }
     }
 
-    fn remove(&mut self, seq: WalSeq) {
-        if let Some(record) = self.records.remove(&seq) {
+    fn remove(&mut self, seqs: &[WalSeq]) {
+        for record in seqs.iter().filter_map(|seq| self.records.remove(seq)) {
             self.bytes -= record.bytes();
         }
     }
@@ -144,12 +148,14 @@ impl IngressWalDispatcher {
             wal,
             inputs: RefCell::default(),
             wake: Notify::new(),
+            has_sealed: Notify::new(),
             has_new_records: Cell::new(false),
             needs_checkpoint: Cell::new(false),
             cache: RefCell::default(),
+            last_read: RefCell::default(),
             append_times: RefCell::default(),
             machine: RefCell::new(machine),
-            reroute_lock: tokio::sync::RwLock::default(),
+            write_lock: tokio::sync::RwLock::default(),
         })
     }
 
@@ -185,9 +191,14 @@ impl IngressWalDispatcher {
             // The tick starts the retries that are due, even if nothing else has happened.
             self.push(DispatchInput::Tick);
             while let Some(input) = self.pop() {
+                let is_read = matches!(input, DispatchInput::Read { .. });
+                let effects = self.machine.borrow_mut().step(mono_ms(), input);
+                if is_read {
+                    self.cache_queued_records();
+                }
+
                 // A spawned task can run at once and push an input, so no `RefCell` may stay
                 // borrowed while the effects are performed.
-                let effects = self.machine.borrow_mut().step(mono_ms(), input);
                 for effect in effects {
                     self.perform(&shard, effect);
                 }
@@ -225,6 +236,10 @@ impl IngressWalDispatcher {
     pub(crate) fn notify_appended(&self) {
         self.has_new_records.set(true);
         self.wake.notify_one();
+
+        if self.wal.has_sealed_segments() {
+            self.has_sealed.notify_one();
+        }
     }
 
     /// Makes the dispatcher check the metadata and the suspects again.
@@ -277,6 +292,7 @@ impl IngressWalDispatcher {
                 });
             }
             DispatchEffect::Done { seqs } => self.mark_done(&seqs),
+            DispatchEffect::Evict { seqs } => self.cache.borrow_mut().remove(&seqs),
             DispatchEffect::Discard { topic, seqs } => {
                 tracing::warn!(%topic, records = seqs.len(), "records for a deleted topic are dropped");
                 self.mark_done(&seqs);
@@ -306,16 +322,23 @@ impl IngressWalDispatcher {
     fn mark_done(&self, seqs: &[WalSeq]) {
         self.wal.done(seqs);
         self.needs_checkpoint.set(true);
+        self.cache.borrow_mut().remove(seqs);
+    }
 
+    fn cache_queued_records(&self) {
+        let machine = self.machine.borrow();
         let mut cache = self.cache.borrow_mut();
-        for seq in seqs {
-            cache.remove(*seq);
+
+        for (seq, entry) in self.last_read.take() {
+            if machine.is_queued(entry.partition_key(), seq) {
+                cache.add(seq, entry.record);
+            }
         }
     }
 
-    /// Reads the WAL's next entries. Their records go to the cache, and the machine gets summaries.
+    /// Reads entries of the WAL, and returns their summaries for the machine.
     async fn read(&self, from: WalSeq, max: usize) -> DispatchInput {
-        let read = self.wal.read(from, max, WAL_DISPATCH_READ_BYTES).await;
+        let read = self.wal.read(from, max, BYTES_PER_WAL_READ).await;
         let wal_entries = match read {
             Ok(wal_entries) => wal_entries,
             Err(error) => {
@@ -324,25 +347,20 @@ impl IngressWalDispatcher {
             }
         };
 
-        // A short read may have stopped at the byte limit, so only an empty read proves the end.
-        let exhausted = wal_entries.is_empty();
+        // A short read may have stopped at the byte limit, so it does not prove the end.
+        let end = self.wal.end();
+        let exhausted = wal_entries.last().is_none_or(|(seq, _)| seq.0 + 1 == end.0);
         let entries = wal_entries
-            .into_iter()
-            .map(|(seq, entry)| {
-                let record = Arc::new(entry.record);
-                self.cache.borrow_mut().add(seq, &record);
-                WalRecordSummary {
-                    seq,
-                    key: PartitionKey {
-                        topic: entry.topic,
-                        partition: entry.partition,
-                    },
-                    pinned: entry.pinned,
-                    key_hash: record.key.as_deref().map(stable_hash),
-                    bytes: record.bytes() as u64,
-                }
+            .iter()
+            .map(|(seq, entry)| WalRecordSummary {
+                seq: *seq,
+                key: entry.partition_key(),
+                pinned: entry.pinned,
+                key_hash: entry.record.key.as_deref().map(stable_hash),
+                bytes: entry.record.bytes() as u64,
             })
             .collect();
+        self.last_read.replace(wal_entries);
 
         DispatchInput::Read { entries, exhausted }
     }
@@ -375,7 +393,7 @@ impl IngressWalDispatcher {
         while let Some(from) = first_missing {
             let count = usize::try_from(last.0 - from.0 + 1).unwrap_or(usize::MAX);
             let count = count.min(narad_core::dispatch::RECORDS_PER_WAL_READ);
-            let read = self.wal.read(from, count, WAL_DISPATCH_READ_BYTES).await?;
+            let read = self.wal.read(from, count, BYTES_PER_WAL_READ).await?;
             let last_read = match read.last() {
                 Some((seq, _)) => *seq,
                 None => last,
@@ -409,7 +427,7 @@ impl IngressWalDispatcher {
         to: &[PartitionIndex],
         seqs: &[WalSeq],
     ) -> bool {
-        let _rerouting = self.reroute_lock.read().await;
+        let _rerouting = self.write_lock.read().await;
         let records = match self.read_records(seqs).await {
             Ok(records) => records,
             Err(error) => {
@@ -454,25 +472,5 @@ impl IngressWalDispatcher {
             tracing::warn!(%key, %error, "a detour is not saved yet; a crash now would store its records twice");
         }
         true
-    }
-
-    /// Periodically writes the WAL's checkpoint, if records were dispatched since the last one.
-    pub(crate) async fn run_checkpoints(self: Rc<Self>) {
-        loop {
-            glommio::timer::sleep(Duration::from_millis(WAL_CHECKPOINT_MS)).await;
-
-            // The flag is cleared before the write, so that entries which finish during the write
-            // get another checkpoint. A failed WAL is left alone, as it will be reopened with a new
-            // dispatcher. Segments are left over when a backup has released them.
-            let is_due = self.needs_checkpoint.replace(false) || self.wal.has_deletable_segment();
-            if !is_due || self.wal.failed().is_some() {
-                continue;
-            }
-
-            if let Err(error) = self.wal.checkpoint().await {
-                tracing::warn!(%error, "the checkpoint of the ingress WAL is not written; tried again");
-                self.needs_checkpoint.set(true);
-            }
-        }
     }
 }

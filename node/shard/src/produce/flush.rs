@@ -4,11 +4,11 @@
 //! Invariants: records that are accepted meanwhile are not waited for, but a rerouted one is, under
 //! its new sequence.
 
-use crate::limits::{WAL_DISPATCH_READ_BYTES, WAL_DRAIN_POLL_MS, WAL_DRAIN_TIMEOUT_MS};
+use crate::limits::{WAL_DRAIN_POLL_MS, WAL_DRAIN_TIMEOUT_MS};
 use crate::{Shard, sleep_ms};
 use narad_base::clock::mono_ms;
 use narad_base::faults;
-use narad_core::dispatch::RECORDS_PER_WAL_READ;
+use narad_core::dispatch::{BYTES_PER_WAL_READ, RECORDS_PER_WAL_READ};
 use narad_core::ids::{MonoMs, PartitionIndex, PartitionKey, TopicId, WalSeq};
 use narad_storage::{StorageError, Wal, WalEntry};
 use narad_wire::error::WireFault;
@@ -29,7 +29,7 @@ async fn undelivered(
 
     while *from < end {
         let entries = wal
-            .read(*from, RECORDS_PER_WAL_READ, WAL_DISPATCH_READ_BYTES)
+            .read(*from, RECORDS_PER_WAL_READ, BYTES_PER_WAL_READ)
             .await?;
         *from = entries
             .last()
@@ -132,10 +132,16 @@ impl Shard {
             sleep_ms(WAL_DRAIN_POLL_MS).await;
         }
 
+        // The backlog of other topics and partitions need not be read.
         let wals = self.dispatchers.active_dispatchers();
         let mut cursors: Vec<_> = wals
             .iter()
-            .map(|dispatcher| (&dispatcher.wal, WalSeq(1)))
+            .map(|dispatcher| {
+                (
+                    &dispatcher.wal,
+                    dispatcher.machine.borrow().done_below(topic, ids_in),
+                )
+            })
             .collect();
 
         let mut total = 0;
@@ -156,8 +162,13 @@ impl Shard {
         // Checkpoint, or after a crash the WAL would dispatch the records again, perhaps to another
         // partition. Records with dedup ids take no other.
         for dispatcher in wals.iter().filter(|_| wait && ids_in.is_none()) {
-            let saved = dispatcher.wal.checkpoint().await;
-            saved.map_err(|error| faults::wal_recovering(&error.to_string()))?;
+            match dispatcher.wal.checkpoint().await {
+                // A purge is a way to free a full disk, so it goes on.
+                Err(error) if error.is_full() => {
+                    tracing::warn!(%error, "the latest deliveries are not saved; a crash now could bring purged records back");
+                }
+                saved => saved.map_err(|error| faults::wal_recovering(&error.to_string()))?,
+            }
         }
 
         Ok(total)

@@ -14,6 +14,7 @@ use crate::placed::ProducedRecordOutcome;
 use narad_base::clock::mono_ms;
 use narad_base::faults;
 use narad_base::messages::ShardHeartbeatSummary;
+use narad_base::metrics::ShardLabel;
 use narad_core::ids::{PartitionIndex, WalSeq};
 use narad_core::meta::{Member, Topic};
 use narad_core::plural::count_with_noun;
@@ -61,9 +62,28 @@ impl Shard {
         Ok(first)
     }
 
+    fn update_wal_gauges(&self) {
+        let metrics = &self.ctx.metrics;
+        let label = ShardLabel {
+            shard: self.index.0,
+        };
+        let gauge = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
+
+        let wal = self.wal();
+        metrics
+            .wal_bytes
+            .get_or_create(&label)
+            .set(gauge(wal.used_bytes()));
+        metrics
+            .wal_cap_bytes
+            .get_or_create(&label)
+            .set(gauge(wal.cap_bytes()));
+    }
+
     /// This shard's totals under the currently applied metadata.
     pub fn summary(&self) -> ShardHeartbeatSummary {
         self.look_for_failures();
+        self.update_wal_gauges();
 
         let state = self.ctx.applied_metadata();
         // Copies that are still on this disk, although their epoch or ownership has ended.
@@ -192,13 +212,41 @@ impl Shard {
 pub(super) async fn write_to_wal_or_forward(
     shard: Rc<Shard>,
     call: Rc<PendingProduce>,
-    entries: Vec<(usize, WalEntry)>,
+    mut entries: Vec<(usize, WalEntry)>,
 ) {
+    refuse_for_owners_without_room(&shard, &call, &mut entries);
+
     for part in split_by_size(entries, |(_, entry)| entry.record.bytes()) {
         let (indexes, entries): (Vec<usize>, Vec<WalEntry>) = part.into_iter().unzip();
         let placed = accept_part(&shard, &call.topic, call.options, entries).await;
         std::iter::zip(indexes, placed)
             .for_each(|(index, outcome)| call.set_record_outcome(index, outcome));
+    }
+}
+
+/// Refuses and removes the entries whose owners have used up their room in the WAL.
+fn refuse_for_owners_without_room(
+    shard: &Shard,
+    call: &PendingProduce,
+    entries: &mut Vec<(usize, WalEntry)>,
+) {
+    let full_owners = shard.dispatchers.owners_without_room();
+    if full_owners.is_empty() || shard.is_node_leaving() {
+        return;
+    }
+
+    let state = shard.applied_metadata();
+    for (owner, waiting_bytes) in full_owners {
+        let fault = faults::wal_full_for_owner(&shard.ctx.id, &owner, waiting_bytes);
+        let is_for_owner = |(_, entry): &mut (usize, WalEntry)| {
+            state
+                .assignment(entry.partition_key())
+                .is_some_and(|at| at.owner == owner)
+        };
+
+        for (index, _) in entries.extract_if(.., is_for_owner) {
+            call.refuse_record(index, fault.clone());
+        }
     }
 }
 

@@ -47,6 +47,7 @@ pub(crate) struct ShardProduceState {
     /// accepted.
     accepted: RefCell<BTreeMap<TopicId, Vec<flush::LastWalEntry>>>,
     /// The nodes that are late in responding to records sent straight to them for deduplication.
+    /// Such a node need not be a suspect, because it may answer its probes in time.
     overdue: RefCell<BTreeSet<NodeId>>,
     /// Records being appended to the WAL, which does not count them yet.
     wal_in_flight: Cell<u64>,

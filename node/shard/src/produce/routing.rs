@@ -7,7 +7,9 @@ use crate::limits::PRODUCE_REROUTES_MAX;
 use narad_core::ids::{NodeId, PartitionIndex, PartitionKey, TopicId, WallMs};
 use narad_core::meta::{MetaState, Topic};
 use narad_core::reclaim::partition_log_was_created;
-use narad_core::routing::{PartitionAffinity, RecordDestination, RouteContext, partition_for_key};
+use narad_core::routing::{
+    PartitionAffinity, RecordDestination, RouteContext, SiblingCache, partition_for_key,
+};
 use narad_storage::RecordRef;
 
 /// Fills `routes` with one route for each record, around the partitions in `closed`. A record that
@@ -31,8 +33,9 @@ pub(super) fn route_records_to_partitions(
             && !closed.contains(&index)
             && (!needs_log || has_log(topic, index))
     };
+    let siblings = SiblingCache::default();
     let route = |affinity: PartitionAffinity<'_>, bytes| {
-        shard.route_one(state, topic, affinity, bytes as u64, is_usable)
+        shard.route_one(state, topic, affinity, bytes as u64, is_usable, &siblings)
     };
     let unkeyed_bytes = || {
         let unkeyed = batch.iter().filter(|record| record.key.is_none());
@@ -148,6 +151,7 @@ impl Shard {
         affinity: PartitionAffinity<'_>,
         bytes: u64,
         usable: impl Fn(PartitionIndex) -> bool,
+        siblings: &SiblingCache,
     ) -> RecordDestination {
         let target = |index: PartitionIndex| topic.partitions[index.0 as usize].target.as_ref();
         let shard_count = u32::try_from(self.ctx.shards.len()).expect("shards fit u32");
@@ -157,6 +161,7 @@ impl Shard {
             suspects: &self.pool.suspects(),
             node: &self.ctx.id,
             shard: self.index,
+            siblings,
             shard_of: &|key| self.shard_of(key),
             take_turn: &|open| {
                 let mut turns = self.ctx.lock_keyless_rotations();

@@ -4,7 +4,7 @@
 //! stopped takes no records until it is recovered, which happens while the node runs; a WAL is
 //! never open twice.
 
-use crate::limits::WAL_RECOVERY_INTERVAL_MS;
+use crate::limits::{WAL_RECOVERY_INTERVAL_MS, WAL_SEGMENTS_MIN};
 use crate::produce::dispatcher::IngressWalDispatcher;
 use crate::{Shard, ShardError};
 use narad_base::context::NodeContext;
@@ -30,7 +30,8 @@ pub struct IngressWalDispatchers {
 /// The dispatcher of one WAL, and its tasks while they run.
 struct RunningDispatcher {
     dispatcher: Rc<IngressWalDispatcher>,
-    tasks: Vec<tasks::Task<()>>,
+    dispatching: Option<tasks::Task<()>>,
+    upkeep: Option<tasks::Task<()>>,
     /// Recovers the WAL after a disk error.
     supervisor: Option<tasks::Task<()>>,
 }
@@ -88,6 +89,10 @@ impl IngressWalDispatchers {
             ..WalOptions::default()
         };
         options.log.max_record_bytes = narad_core::defaults::STORED_RECORD_MAX_BYTES;
+        options.log.segment_bytes = options
+            .log
+            .segment_bytes
+            .min(options.cap_bytes / WAL_SEGMENTS_MIN);
 
         let mut indexes = vec![index.0];
         indexes.extend(orphans(root, ctx.config.shards.max(1), index)?);
@@ -165,14 +170,8 @@ impl IngressWalDispatchers {
         shard: &Rc<Shard>,
         old: &Rc<IngressWalDispatcher>,
     ) -> Result<(), StorageError> {
-        let tasks = std::mem::take(&mut self.all[at].borrow_mut().tasks);
-        for task in tasks {
-            task.cancel().await;
-        }
-        let _no_reroutes = old.reroute_lock.write().await;
-
         // Closing waits for writes in flight. Its error is expected, since the WAL has failed.
-        if let Err(error) = old.wal.clone().close().await {
+        if let Err(error) = close_wal(&self.all[at]).await {
             tracing::debug!(%error, "the stopped WAL did not close cleanly");
         }
         let wal = open_wal(&old.wal.dir(), &self.options).await?;
@@ -183,8 +182,7 @@ impl IngressWalDispatchers {
         Ok(())
     }
 
-    /// Stops the dispatchers and closes the WALs. Batches in flight are resent after the next start
-    /// and recognised as duplicates.
+    /// Stops the dispatchers and closes the WALs.
     pub async fn close(&self) {
         for running in &self.all {
             // Stop the supervisor first, or it could restart the other tasks.
@@ -192,19 +190,8 @@ impl IngressWalDispatchers {
             if let Some(supervisor) = supervisor {
                 supervisor.cancel().await;
             }
-            let (tasks, dispatcher) = {
-                let mut running = running.borrow_mut();
-                (
-                    std::mem::take(&mut running.tasks),
-                    running.dispatcher.clone(),
-                )
-            };
-            for task in tasks {
-                task.cancel().await;
-            }
 
-            let _no_reroutes = dispatcher.reroute_lock.write().await;
-            if let Err(error) = dispatcher.wal.clone().close().await {
+            if let Err(error) = close_wal(running).await {
                 tracing::warn!(%error, "an ingress WAL did not close cleanly; it is recovered at the next start");
             }
         }
@@ -222,6 +209,16 @@ impl IngressWalDispatchers {
     /// The shard's own ingress WAL. Recovery from a disk error replaces it.
     pub(crate) fn own_wal(&self) -> Wal {
         self.all[0].borrow().dispatcher.wal.clone()
+    }
+
+    /// The owners whose records fill their room in the shard's own WAL, each with those bytes.
+    pub(crate) fn owners_without_room(&self) -> BTreeMap<NodeId, u64> {
+        let dispatcher = &self.all[0].borrow().dispatcher;
+        let free_bytes = dispatcher
+            .wal
+            .cap_bytes()
+            .saturating_sub(dispatcher.wal.used_bytes());
+        dispatcher.machine.borrow().owners_without_room(free_bytes)
     }
 
     /// Reports that records from sequence `first` on, accepted at `at`, are durable in the shard's
@@ -285,6 +282,25 @@ impl IngressWalDispatchers {
     }
 }
 
+/// Stops a dispatcher's tasks, and closes its WAL.
+async fn close_wal(running: &RefCell<RunningDispatcher>) -> Result<(), StorageError> {
+    let dispatcher = running.borrow().dispatcher.clone();
+    let dispatching = running.borrow_mut().dispatching.take();
+    if let Some(task) = dispatching {
+        dispatcher.finish_open_batches().await;
+        task.cancel().await;
+    }
+
+    // The lock comes first, so that no checkpoint or compaction is cancelled halfway.
+    let _no_writes = dispatcher.write_lock.write().await;
+    let upkeep = running.borrow_mut().upkeep.take();
+    if let Some(task) = upkeep {
+        task.cancel().await;
+    }
+
+    dispatcher.wal.clone().close().await
+}
+
 /// Opens a WAL and logs any damage.
 async fn open_wal(dir: &Path, options: &WalOptions) -> Result<Wal, StorageError> {
     let (wal, recovery) = Wal::open(dir, options).await?;
@@ -298,16 +314,15 @@ impl RunningDispatcher {
     fn new(ctx: &NodeContext, wal: Wal) -> Self {
         Self {
             dispatcher: IngressWalDispatcher::new(ctx, wal),
-            tasks: Vec::new(),
+            dispatching: None,
+            upkeep: None,
             supervisor: None,
         }
     }
 
     fn start(&mut self, shard: &Rc<Shard>) {
         let dispatcher = &self.dispatcher;
-        self.tasks = vec![
-            cold::spawn(dispatcher.clone().run(shard.clone())),
-            cold::spawn(dispatcher.clone().run_checkpoints()),
-        ];
+        self.dispatching = Some(cold::spawn(dispatcher.clone().run(shard.clone())));
+        self.upkeep = Some(cold::spawn(dispatcher.clone().run_upkeep()));
     }
 }

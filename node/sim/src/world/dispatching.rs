@@ -53,6 +53,7 @@ impl World {
                     DispatchEffect::Done { seqs } | DispatchEffect::Discard { seqs, .. } => {
                         self.wal_done(n, &seqs);
                     }
+                    DispatchEffect::Evict { .. } => {}
                     later => self.node(n).dispatches.push(later),
                 }
             }
@@ -163,6 +164,7 @@ impl World {
             }
             DispatchEffect::Read { .. }
             | DispatchEffect::Done { .. }
+            | DispatchEffect::Evict { .. }
             | DispatchEffect::Discard { .. } => return,
         };
 

@@ -167,6 +167,12 @@ fn a_false_alarm_costs_only_a_detour_and_each_of_its_rules_is_needed() {
         (Mutation::IdTakesDetour, "J5"),
         (Mutation::OrderedKeyTakesDetour, "J6"),
         (Mutation::RateShareGrows, "J13"),
+        (Mutation::RefillJumpsAhead, "lost:"),
+        (Mutation::OnlyFrontierIsSaved, "doubled:"),
+        (Mutation::RerouteRaisesMark, "lost:"),
+        (Mutation::StopAbandonsSends, "doubled:"),
+        (Mutation::CompactionRenumbers, "doubled:"),
+        (Mutation::CompactionDropsOpenSends, "lost:"),
     ];
     holds_only_with_each_rule("detours", check, &mutations);
 }

@@ -4,9 +4,9 @@ use super::*;
 use crate::testing::Rng;
 
 /// A WAL, and owners that store the records they are sent.
-struct Model {
+pub(super) struct Model {
     rng: Rng,
-    s: Shell,
+    pub(super) s: Shell,
     /// The WAL: every record not done.
     wal: BTreeMap<WalSeq, WalRecordSummary>,
     next_seq: u64,
@@ -17,18 +17,23 @@ struct Model {
     marks: BTreeMap<PartitionKey, WalSeq>,
     /// Each record's identity across reroutes: its number when it was first accepted.
     origin: BTreeMap<WalSeq, u64>,
-    delivered: BTreeSet<u64>,
+    pub(super) delivered: BTreeSet<u64>,
     pinned: BTreeMap<u64, PartitionKey>,
     produced: u64,
-    stuck: BTreeSet<u32>,
+    pub(super) stuck: BTreeSet<u32>,
     barriers: usize,
     has_deaths: bool,
     /// The most records that arrive at once.
     burst_max: usize,
+    pub(super) record_max_bytes: usize,
+    /// The number of records that all reads have returned.
+    pub(super) read_count: usize,
+    /// The records whose content a shell would hold.
+    cache: BTreeSet<WalSeq>,
 }
 
 impl Model {
-    fn new(seed: u64) -> Self {
+    pub(super) fn new(seed: u64) -> Self {
         Self {
             rng: Rng::new(seed),
             s: Shell::new(),
@@ -45,6 +50,9 @@ impl Model {
             barriers: 0,
             has_deaths: seed.is_multiple_of(2),
             burst_max: 120,
+            record_max_bytes: 200,
+            read_count: 0,
+            cache: BTreeSet::new(),
         }
     }
 
@@ -56,29 +64,62 @@ impl Model {
             key,
             pinned,
             key_hash: None,
-            bytes: 1 + self.rng.below(200) as u64,
+            bytes: 1 + self.rng.below(self.record_max_bytes) as u64,
         };
         self.wal.insert(seq, entry);
         self.origin.insert(seq, origin);
     }
 
-    fn feed(&mut self, input: DispatchInput) {
+    /// Writes a new record, and returns its number.
+    pub(super) fn produce(&mut self, partition: u32, pinned: bool) -> u64 {
+        let key = key(self.s.topic, partition);
+        self.produced += 1;
+        if pinned {
+            self.pinned.insert(self.produced, key);
+        }
+
+        self.write(key, pinned, self.produced);
+        self.produced
+    }
+
+    fn begin_read(&mut self, from: WalSeq, max: usize) {
+        let mut bytes = 0;
+        let entries = self.wal.range(from..).map(|(_, entry)| *entry).take(max);
+        let found = Vec::from_iter(entries.take_while(|entry| {
+            bytes += entry.bytes;
+            bytes <= BYTES_PER_WAL_READ as u64
+        }));
+
+        let exhausted = found.len() < max && bytes <= BYTES_PER_WAL_READ as u64;
+        self.read_count += found.len();
+        assert!(self.reading.replace((found, exhausted)).is_none());
+    }
+
+    pub(super) fn feed(&mut self, input: DispatchInput) {
+        let mut read = Vec::new();
+        if let DispatchInput::Read { entries, .. } = &input {
+            read.clone_from(entries);
+        }
+
         let effects = self.s.step(input);
+        read.retain(|entry| self.s.d.is_queued(entry.key, entry.seq));
+        self.cache.extend(read.iter().map(|entry| entry.seq));
+
         for effect in effects {
             match effect {
-                DispatchEffect::Read { from, max } => {
-                    assert!(self.reading.is_none());
-                    let found: Vec<WalRecordSummary> =
-                        self.wal.range(from..).take(max).map(|(_, e)| *e).collect();
-                    let exhausted = found.len() < max;
-                    self.reading = Some((found, exhausted));
+                DispatchEffect::Read { from, max } => self.begin_read(from, max),
+                DispatchEffect::Evict { seqs } => {
+                    for seq in seqs {
+                        self.cache.remove(&seq);
+                    }
                 }
                 DispatchEffect::Done { seqs } => {
                     for seq in seqs {
                         assert!(
                             self.delivered.contains(&self.origin[&seq]) || !self.wal[&seq].pinned
                         );
-                        self.wal.remove(&seq);
+                        assert!(self.wal.remove(&seq).is_some(), "{seq} is done twice");
+                        self.cache.remove(&seq);
                     }
                 }
                 DispatchEffect::Barrier => self.barriers += 1,
@@ -89,6 +130,12 @@ impl Model {
                 }
             }
         }
+
+        // The last read may pass the limit, and so may one read for each of the three owners.
+        let queued = self.s.d.queued;
+        assert!(queued.records <= QUEUED_MAX.records + 4 * RECORDS_PER_WAL_READ as u64);
+        assert!(queued.bytes <= QUEUED_MAX.bytes + 4 * BYTES_PER_WAL_READ as u64);
+        assert_eq!(queued.records, self.cache.len() as u64);
     }
 
     fn land(&mut self) {
@@ -168,13 +215,9 @@ impl Model {
         match self.rng.below(12) {
             0..=2 => {
                 for _ in 0..self.rng.below(self.burst_max) {
-                    let key = key(self.s.topic, self.rng.below(3) as u32);
+                    let partition = self.rng.below(3) as u32;
                     let pinned = self.rng.chance(20);
-                    self.produced += 1;
-                    if pinned {
-                        self.pinned.insert(self.produced, key);
-                    }
-                    self.write(key, pinned, self.produced);
+                    self.produce(partition, pinned);
                 }
                 self.feed(DispatchInput::Arrived);
             }
@@ -202,17 +245,15 @@ impl Model {
             _ => self.feed(DispatchInput::Tick),
         }
 
-        assert!(
-            self.s.d.queued_record_count()
-                <= TOTAL_QUEUED_RECORDS_MAX + 3 * GUARANTEED_QUEUE_RECORDS
-        );
+        let oldest = self.wal.keys().next();
+        assert!(oldest.is_none_or(|seq| *seq >= self.s.d.done_below(self.s.topic, None)));
         for queue in self.s.d.queues.values() {
             assert!(queue.len() <= PARTITION_QUEUED_RECORDS_MAX);
         }
         assert_eq!(self.s.d.records_waiting_for_dead_owners(), self.recount());
     }
 
-    fn suspect(&mut self, numbers: &[u64]) {
+    pub(super) fn suspect(&mut self, numbers: &[u64]) {
         let suspects = numbers
             .iter()
             .map(|number| (node(*number), Suspicion::Silent));
@@ -229,12 +270,12 @@ impl Model {
         for (key, queue) in &self.s.d.queues {
             let owner = &state.assignment(*key).unwrap().owner;
             let records = if all_away {
-                queue.len()
+                queue.waiting.records
             } else {
-                queue.pinned_record_count()
+                queue.waiting_pinned_count
             };
             if records > 0 && !state.is_alive(owner) {
-                *waiting.entry(owner.clone()).or_default() += records as u64;
+                *waiting.entry(owner.clone()).or_default() += records;
             }
         }
         waiting
@@ -282,33 +323,43 @@ impl Model {
         self.feed(DispatchInput::Applied(state));
     }
 
-    /// Runs until the dispatcher has nothing left to do, and checks its count of what waits.
-    fn settle(&mut self) {
-        for round in 0.. {
-            assert!(
-                round < 200_000,
-                "{} records stay in the WAL",
-                self.wal.len()
-            );
-            if let Some((entries, exhausted)) = self.reading.take() {
-                self.feed(DispatchInput::Read { entries, exhausted });
-            }
-            self.land();
-            if self.flights.is_empty() && self.reading.is_none() {
-                match self.s.d.next_wake() {
-                    Some(at) => self.s.now = self.s.now.max(at.0),
-                    None => break,
-                }
-                self.feed(DispatchInput::Tick);
-            }
+    /// Ends a read and a batch, or waits for a timer. Returns false if there is nothing left to do.
+    pub(super) fn advance(&mut self) -> bool {
+        if let Some((entries, exhausted)) = self.reading.take() {
+            self.feed(DispatchInput::Read { entries, exhausted });
         }
+        self.land();
+
+        if self.flights.is_empty() && self.reading.is_none() {
+            let Some(at) = self.s.d.next_wake() else {
+                return false;
+            };
+            self.s.now = self.s.now.max(at.0);
+            self.feed(DispatchInput::Tick);
+        }
+        true
+    }
+
+    /// Runs until the dispatcher has nothing left to do, and checks its count of what waits.
+    pub(super) fn settle(&mut self) {
+        let rests = (0..200_000).any(|_| !self.advance());
+        assert!(rests, "{} records stay in the WAL", self.wal.len());
+
+        let pinned = self
+            .s
+            .d
+            .queues
+            .values()
+            .map(|queue| queue.waiting_pinned_count);
+        let pinned_in_wal = self.wal.values().filter(|entry| entry.pinned);
+        assert_eq!(pinned.sum::<u64>(), pinned_in_wal.count() as u64);
 
         let waiting = self.s.d.waiting_records(None).map(|(_, count)| count);
         assert_eq!(waiting.sum::<u64>(), self.wal.len() as u64);
     }
 
     /// Heals all faults, and checks that every record arrives and none stays in the WAL.
-    fn finish(mut self) {
+    pub(super) fn finish(mut self) {
         self.stuck.clear();
         for number in 1..=3 {
             if !self.s.world.state.is_alive(&node(number)) {
@@ -331,7 +382,7 @@ impl Model {
             ),
             (0, 0, 0)
         );
-        assert!(self.s.d.queues.is_empty());
+        assert!(self.s.d.queues.is_empty() && self.s.d.owners_without_room(0).is_empty());
     }
 }
 
@@ -367,7 +418,7 @@ fn a_backlog_beyond_all_bounds_is_delivered_and_delays_no_other_partition() {
     }
     let others = (1..=total).filter(|n| n % 4 == 0);
     assert!(others.into_iter().all(|n| model.delivered.contains(&n)));
-    assert!(model.s.d.queued_record_count() <= PARTITION_QUEUED_RECORDS_MAX);
+    assert!(model.s.d.queued_record_count() <= PARTITION_QUEUED_RECORDS_MAX as u64);
     model.finish();
 }
 
@@ -377,6 +428,19 @@ fn random_histories_with_overflowing_queues_deliver_everything() {
         let mut model = Model::new(seed);
         model.burst_max = PARTITION_QUEUED_RECORDS_MAX;
         for _ in 0..400 {
+            model.act();
+        }
+        model.finish();
+    }
+}
+
+#[test]
+fn random_histories_with_records_that_fill_the_memory_deliver_everything() {
+    for seed in 0..300 {
+        let mut model = Model::new(seed);
+        model.record_max_bytes = 1 << (17 + seed % 3);
+        model.burst_max = 8;
+        for _ in 0..1_500 {
             model.act();
         }
         model.finish();

@@ -29,6 +29,7 @@ impl World {
                     self.may_append(n, self.number_of(key))
                 };
                 let context = RouteContext {
+                    siblings: &Default::default(),
                     suspects: &Default::default(),
                     state,
                     topic,
