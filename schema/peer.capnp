@@ -134,6 +134,7 @@ struct Heartbeat {
   suspects @13 :List(Suspect); # the members that it routes around; only shown, never acted on
   recordsPerHour @14 :List(UInt64);  # of the first partitions of partitionBytes; the others are idle
   stuckMoves @15 :List(StuckMove);   # the moves into it that get no further; bounded
+  damagedMoves @16 :List(UInt64);    # the moves into it, stuck or not, that have met damage; bounded
 }
 
 struct StuckMove {

@@ -79,6 +79,8 @@ pub struct NodeHeartbeat {
     pub is_disk_hung: bool,
     /// The moves into the sender that get no further.
     pub stuck_moves: Vec<narad_core::moves::target::StuckMoveReport>,
+    /// The moves into the sender that have met damage on their source's disk, or suspect it.
+    pub damaged_moves: Vec<narad_core::ids::MoveId>,
     /// The peers that the sender routes around. The leader only shows them.
     pub suspects: Vec<narad_wire::view::Unreached>,
     /// Owned partitions that cannot be opened, written or read.

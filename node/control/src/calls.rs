@@ -13,7 +13,9 @@ use narad_base::methods::RpcResult;
 use narad_base::stuck_moves;
 use narad_base::task;
 use narad_core::access::{Operation, Principal};
-use narad_core::ids::{ClusterId, NodeId, NodeIncarnation, RaftIndex, RaftTerm, RecoveryId};
+use narad_core::ids::{
+    ClusterId, MoveId, NodeId, NodeIncarnation, RaftIndex, RaftTerm, RecoveryId,
+};
 use narad_core::meta::{Command, MetadataProvenance, ProvenanceMismatch, RaftLogPosition};
 use narad_core::moves::target::{StuckMoveReport, StuckReason};
 use narad_schema::client_capnp::node;
@@ -418,6 +420,7 @@ fn read_beat(params: &peer::HeartbeatParams) -> Result<NodeHeartbeat, WireFault>
         is_disk_hung: beat.get_disk_hung(),
         suspects: read_suspects(beat)?,
         stuck_moves: read_stuck_moves(beat)?,
+        damaged_moves: read_damaged_moves(beat)?,
         disk_free_bytes: beat.get_disk_free_bytes(),
         disk_used_bytes: beat.get_disk_used_bytes(),
         partition_bytes,
@@ -456,15 +459,27 @@ fn read_stuck_moves(
         let mut reasons = StuckReason::ALL.into_iter();
         if let Some(reason) = reasons.find(|reason| label == reason.label()) {
             reports.push(StuckMoveReport {
-                move_id: narad_core::ids::MoveId(stuck.get_move_id()),
+                move_id: MoveId(stuck.get_move_id()),
                 reason,
                 staged_bytes: stuck.get_staged_bytes(),
-                has_met_damage: stuck.get_has_met_damage(),
                 error: stuck_moves::shorten_error(stuck.get_error()?.to_str()?),
             });
         }
     }
     Ok(reports)
+}
+
+fn read_damaged_moves(
+    beat: narad_schema::peer_capnp::heartbeat::Reader<'_>,
+) -> Result<Vec<MoveId>, WireFault> {
+    // An older node names damage only with its stuck moves.
+    let stuck = beat.get_stuck_moves()?.iter();
+    let stuck_ids = stuck
+        .filter(|stuck| stuck.get_has_met_damage())
+        .map(|stuck| stuck.get_move_id());
+
+    let ids = beat.get_damaged_moves()?.iter().chain(stuck_ids);
+    Ok(ids.take(stuck_moves::REPORTED_MAX).map(MoveId).collect())
 }
 
 fn cluster(id: u64) -> Option<ClusterId> {

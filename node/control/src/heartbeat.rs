@@ -306,6 +306,7 @@ fn build_heartbeat(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) -> N
         is_disk_hung: core.ctx.disk_watch.is_hung(),
         suspects: core.ctx.suspects.views(),
         stuck_moves: core.ctx.stuck_moves.reports(),
+        damaged_moves: core.ctx.stuck_moves.damaged(),
         partition_bytes,
         disk_warning: core.ctx.disk_warning.clone(),
         failed_partitions: failed_partition_count(summaries),

@@ -6,7 +6,7 @@ use crate::ControlCore;
 use narad_base::clock::mono_ms;
 use narad_base::limits;
 use narad_base::messages::NodeHeartbeat;
-use narad_core::ids::{MonoMs, NodeId, NodeIncarnation, PartitionKey, RaftIndex};
+use narad_core::ids::{MonoMs, MoveId, NodeId, NodeIncarnation, PartitionKey, RaftIndex};
 use narad_core::load::{Load, ReportedRates};
 use narad_core::meta::MetaState;
 use narad_core::moves::target::{StuckMoveReport, StuckReason};
@@ -36,6 +36,7 @@ pub(super) struct NodeReport {
     pub(super) suspects: Vec<narad_wire::view::Unreached>,
     pub(super) failed_partitions: u32,
     stuck_moves: Vec<StuckMoveReport>,
+    damaged_moves: Vec<MoveId>,
     /// The load of all its partitions, if the heartbeat had room for them.
     load: Option<Load>,
 }
@@ -207,6 +208,7 @@ impl HeartbeatReports {
                 disk_condition,
                 suspects: beat.suspects.clone(),
                 stuck_moves: beat.stuck_moves.clone(),
+                damaged_moves: beat.damaged_moves.clone(),
                 failed_partitions: beat.failed_partitions,
                 load: (beat.partition_bytes.len() < limits::HEARTBEAT_PARTITIONS_MAX)
                     .then_some(load),
@@ -376,6 +378,7 @@ impl ControlCore {
                 is_disk_failing: report.disk_condition == DiskCondition::Hung
                     || report.failed_partitions > 0,
                 stuck: &report.stuck_moves,
+                damaged: &report.damaged_moves,
             })
         };
         let stuck = watch.observe(state, &heard, timings.dead_after_ms, now);
@@ -437,6 +440,7 @@ mod tests {
             is_disk_hung: false,
             suspects: Vec::new(),
             stuck_moves: Vec::new(),
+            damaged_moves: Vec::new(),
             failed_partitions: 0,
             partition_bytes: Vec::new(),
             cluster: None,

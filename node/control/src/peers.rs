@@ -279,6 +279,25 @@ impl ControlCore {
     }
 }
 
+fn write_troubled_moves(mut builder: heartbeat::Builder<'_>, beat: &NodeHeartbeat) {
+    let mut list = builder
+        .reborrow()
+        .init_stuck_moves(convert::list_len(beat.stuck_moves.len()));
+    for (slot, stuck) in (0..).zip(&beat.stuck_moves) {
+        let mut entry = list.reborrow().get(slot);
+        entry.set_move_id(stuck.move_id.0);
+        entry.set_reason(stuck.reason.label());
+        entry.set_staged_bytes(stuck.staged_bytes);
+        entry.set_has_met_damage(beat.damaged_moves.contains(&stuck.move_id));
+        entry.set_error(&stuck.error);
+    }
+
+    let mut list = builder.init_damaged_moves(convert::list_len(beat.damaged_moves.len()));
+    for (slot, move_id) in (0..).zip(&beat.damaged_moves) {
+        list.set(slot, move_id.0);
+    }
+}
+
 fn write_beat(mut builder: heartbeat::Builder<'_>, beat: &NodeHeartbeat) {
     builder.set_node(beat.node.as_str());
     builder.set_incarnation(beat.incarnation.0);
@@ -310,17 +329,7 @@ fn write_beat(mut builder: heartbeat::Builder<'_>, beat: &NodeHeartbeat) {
         narad_wire::write_fields!(list.reborrow().get(slot), suspect; node, reason);
     }
 
-    let mut list = builder
-        .reborrow()
-        .init_stuck_moves(convert::list_len(beat.stuck_moves.len()));
-    for (slot, stuck) in (0..).zip(&beat.stuck_moves) {
-        let mut entry = list.reborrow().get(slot);
-        entry.set_move_id(stuck.move_id.0);
-        entry.set_reason(stuck.reason.label());
-        entry.set_staged_bytes(stuck.staged_bytes);
-        entry.set_has_met_damage(stuck.has_met_damage);
-        entry.set_error(&stuck.error);
-    }
+    write_troubled_moves(builder.reborrow(), beat);
 
     let rates = beat
         .partition_bytes

@@ -1,4 +1,4 @@
-//! Shows a stuck move in the metrics, in its view and to the leader.
+//! Shows a stuck move in the metrics, in its view and to the leader, who also learns of damage.
 //!
 //! Invariants: a move counts under one reason at most, and under none once its task has ended.
 
@@ -42,6 +42,11 @@ impl<'a> StuckWatch<'a> {
         progress: &MoveProgress,
         view: &mut FullMoveView,
     ) {
+        let has_met_damage = shell.has_met_damage();
+        self.ctx
+            .stuck_moves
+            .set_damaged(self.move_id, has_met_damage);
+
         let state = self.ctx.applied_metadata();
         let source = machine.source_node();
         let awaited = machine.awaited(state.is_alive(source), self.ctx.disk_watch.is_hung());
@@ -71,7 +76,6 @@ impl<'a> StuckWatch<'a> {
                 move_id: self.move_id,
                 reason,
                 staged_bytes: view.bytes_done,
-                has_met_damage: shell.has_met_damage(),
                 error: shorten_error(&view.last_error),
             });
 
@@ -105,5 +109,6 @@ impl<'a> StuckWatch<'a> {
 impl Drop for StuckWatch<'_> {
     fn drop(&mut self) {
         self.show(None);
+        self.ctx.stuck_moves.set_damaged(self.move_id, false);
     }
 }

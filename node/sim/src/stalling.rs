@@ -172,11 +172,6 @@ impl World {
             }
 
             let bytes = self.bytes_per_s(&assignment.owner, &target.node);
-            let has_met_damage = self.shows(
-                &assignment.owner,
-                Trouble::Damage,
-                Mutation::DamageIsIgnored,
-            );
             let copy = self.copies.entry(move_id).or_insert_with(|| {
                 let machine = InboundMoveMachine::new(
                     target.node.clone(),
@@ -219,14 +214,22 @@ impl World {
                 move_id,
                 reason,
                 staged_bytes,
-                has_met_damage,
                 error: String::new(),
             }));
         }
         reports
     }
 
+    /// The moves that heartbeats name as damaged.
+    fn damaged(&self) -> Vec<MoveId> {
+        let moving = self.state.moving_partitions().into_iter();
+        let hit = moving
+            .filter(|(_, now)| self.shows(&now.owner, Trouble::Damage, Mutation::DamageIsIgnored));
+        Vec::from_iter(hit.filter_map(|(_, now)| Some(now.target.as_ref()?.move_id)))
+    }
+
     fn hear(&mut self, reports: &[StuckMoveReport], now: MonoMs) -> StuckMoves {
+        let damaged = self.damaged();
         let mut watch = std::mem::take(&mut self.watch);
         let heard = |id: &NodeId| {
             let tells_lag = *id == node(5) && self.off != Some(Mutation::LagIsIgnored);
@@ -242,6 +245,7 @@ impl World {
                     Trouble::FailingDisk,
                     Mutation::FailingDiskIsIgnored,
                 ),
+                damaged: &damaged,
                 stuck: if self.off == Some(Mutation::StuckIsNotReported) {
                     &[]
                 } else {

@@ -8,7 +8,8 @@
 //!
 //! A *route* is a source and a target. A new target drops the copy that the old one has made, which
 //! could otherwise be promoted. So a source *in doubt* keeps its moves: one that is silent, or
-//! whose disk is failing. A new leader doubts every source until it has heard from it.
+//! whose disk is failing. A new leader doubts every source until it has heard from it. A single
+//! move is in doubt if it has met damage at its source, or its living target has yet to report.
 
 use crate::ids::{MonoMs, MoveId, NodeId, RaftIndex};
 use crate::meta::{MetaState, MoveTarget};
@@ -41,6 +42,8 @@ pub struct HeardFromNode<'a> {
     pub is_disk_failing: bool,
     /// The stuck moves into the node.
     pub stuck: &'a [StuckMoveReport],
+    /// The moves into the node that have met damage on their source's disk, or suspect it.
+    pub damaged: &'a [MoveId],
 }
 
 /// One stuck move.
@@ -63,6 +66,8 @@ pub struct StuckMoves {
     pub avoided_routes: BTreeSet<Route>,
     /// The sources whose moves may hold the best copies that are left.
     pub sources_in_doubt: BTreeSet<NodeId>,
+    /// The moves that may hold the best copies, although their sources report no trouble.
+    pub moves_in_doubt: BTreeSet<MoveId>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -102,13 +107,24 @@ impl StuckMoveWatch {
                 found.sources_in_doubt.insert(source.clone());
             }
 
-            let are_alive = |to: &&MoveTarget| state.is_alive(source) && state.is_alive(&to.node);
-            let Some(target) = assignment.target.as_ref().filter(are_alive) else {
+            let Some(target) = &assignment.target else {
                 continue;
             };
+            let from_target = heard(&target.node);
+            let is_target_alive = state.is_alive(&target.node);
+            let may_have_met_damage = from_target.map_or(is_target_alive, |node| {
+                node.damaged.contains(&target.move_id)
+            });
+            if may_have_met_damage {
+                found.moves_in_doubt.insert(target.move_id);
+            }
+            if !is_target_alive || !state.is_alive(source) {
+                continue;
+            }
+
             let route = (source.clone(), target.node.clone());
             let earlier = earlier.get(&target.move_id).copied();
-            let Some(report) = heard(&target.node).and_then(|node| node.hold_up(target)) else {
+            let Some(report) = from_target.and_then(|node| node.hold_up(target)) else {
                 // A stuck move that goes on shows that its route is back.
                 if earlier.is_some_and(|held_up| held_up.stuck_at <= now) {
                     self.avoided_until.remove(&route);
@@ -153,7 +169,6 @@ impl HeardFromNode<'_> {
             move_id: target.move_id,
             reason: StuckReason::TargetBehind,
             staged_bytes: 0,
-            has_met_damage: false,
             error: String::new(),
         })
     }

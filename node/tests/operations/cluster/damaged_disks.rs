@@ -113,6 +113,34 @@ fn a_node_with_damaged_segments_leaves_under_load_and_the_report_names_them() {
 }
 
 #[test]
+fn a_copy_that_has_met_damage_outlasts_the_cancel_of_its_drain() {
+    let (cluster, server, mut lines) = filled(founders("damaged-cancel", 2, &[]));
+    let (_, files) = segments(&cluster.nodes[0]);
+    let lost = damage(&files[0], 0, 100);
+    lines.retain(|line| !lost.contains(line));
+
+    run(&server, "cluster throttle 256KiB/s");
+    run(&server, "cluster resume");
+    run(&server, "cluster decommission n1 --yes");
+
+    // The second segment takes several heartbeats, which tell the leader of the damage.
+    wait_for("the copy is well past the damage", || {
+        let view = json(&server, &["cluster", "moves"]);
+        let running = &view["moves"][0];
+        let has_met_damage = running["damaged_records"].as_u64()? > 0;
+        (has_met_damage && running["bytes_done"].as_u64()? >= 2 << 20).then_some(())
+    });
+    run(&server, "cluster decommission n1 --cancel");
+
+    run(&server, "cluster throttle 2MiB/s");
+    wait_for("the move ends", || {
+        (partition(&server)["target"] == "").then_some(())
+    });
+    assert_eq!(partition(&server)["owner"], "n2");
+    wait_consumed(&server, "t", &lines);
+}
+
+#[test]
 fn damage_from_before_a_start_moves_too() {
     let (mut cluster, server, mut lines) = filled(founders("damaged-stopped", 2, &[]));
     assert!(cluster.nodes[0].stop().success());

@@ -56,8 +56,6 @@ pub struct StuckMoveReport {
     pub reason: StuckReason,
     /// The bytes that another target would have to copy again.
     pub staged_bytes: u64,
-    /// The source's disk has damaged some of the partition, or is suspected of that.
-    pub has_met_damage: bool,
     /// The move's last error, if it has one.
     pub error: String,
 }

@@ -21,7 +21,6 @@ fn plan_after(
         move_id: world.at(key).target.as_ref().unwrap().move_id,
         reason,
         staged_bytes,
-        has_met_damage: false,
         error: "no route".into(),
     }));
     let heard = HeardFromNode {
@@ -29,6 +28,7 @@ fn plan_after(
         is_fresh: true,
         is_disk_failing: false,
         stuck: &stuck,
+        damaged: &[],
     };
 
     let mut watch = StuckMoveWatch::default();
@@ -94,7 +94,6 @@ fn a_source_that_recovers_gets_time_and_a_route_that_recovers_is_used_again() {
         move_id,
         reason: StuckReason::Transfer,
         staged_bytes: 0,
-        has_met_damage: false,
         error: "".into(),
     }];
 
@@ -105,6 +104,7 @@ fn a_source_that_recovers_gets_time_and_a_route_that_recovers_is_used_again() {
             is_fresh: true,
             is_disk_failing,
             stuck,
+            damaged: &[],
         };
         watch.observe(
             &world.state,
@@ -158,6 +158,36 @@ fn a_cancelled_drain_takes_back_its_own_moves_unless_they_hand_over_or_the_sourc
 
         let goes_on = is_manual || hands_over || is_in_doubt;
         assert_eq!(moving(&world.state).len(), usize::from(goes_on));
+    }
+}
+
+/// Reports in which n1 is well, and n2 names these moves as damaged unless it is unheard.
+fn with_damage(world: &World, damaged: Option<&[MoveId]>) -> DiskReports {
+    let heard = |id: &NodeId| {
+        Some(HeardFromNode {
+            applied: world.state.applied,
+            is_fresh: true,
+            is_disk_failing: false,
+            stuck: &[],
+            damaged: if *id == node(2) { damaged? } else { &[] },
+        })
+    };
+
+    DiskReports {
+        stuck: StuckMoveWatch::default().observe(&world.state, &heard, 15_000, MonoMs(0)),
+        ..roomy(world)
+    }
+}
+
+#[test]
+fn a_cancelled_drain_keeps_a_progressing_copy_that_may_have_met_damage() {
+    let mut world = draining(2, 1, false);
+    let move_id = MoveId(world.state.applied.0);
+    world.done(drain(1, false));
+
+    for (damaged, cancels) in [(Some(&[move_id][..]), 0), (None, 0), (Some(&[]), 1)] {
+        let plan = whole_on(&world.state, &with_damage(&world, damaged));
+        assert_eq!(plan.cancels.len(), cancels, "{damaged:?}");
     }
 }
 

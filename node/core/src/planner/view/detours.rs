@@ -4,7 +4,7 @@
 //! cancelled for nothing. An avoided route is still taken if it is the only one.
 
 use super::{ChosenPartitionMove, MovablePartition, PlacementModel};
-use crate::ids::NodeId;
+use crate::ids::{MoveId, NodeId};
 use crate::planner::stuck_moves::{Route, StuckMove};
 use crate::planner::{MoveReason, PlanNote, StuckOutlook, StuckRoute};
 use alloc::collections::BTreeSet;
@@ -26,9 +26,12 @@ pub(super) struct StuckPartition<'a> {
 }
 
 impl PlacementModel<'_> {
-    pub(super) fn is_source_in_doubt(&self, source: &NodeId) -> bool {
-        self.disks
-            .is_some_and(|disks| disks.stuck.sources_in_doubt.contains(source))
+    /// Whether the move's copy may have to stand in for its source's. No plan ends such a move.
+    pub(super) fn may_be_best_copy(&self, source: &NodeId, move_id: MoveId) -> bool {
+        self.disks.is_some_and(|disks| {
+            disks.stuck.sources_in_doubt.contains(source)
+                || disks.stuck.moves_in_doubt.contains(&move_id)
+        })
     }
 
     pub(in crate::planner) fn is_route_avoided(&self, source: usize, target: usize) -> bool {
@@ -102,8 +105,7 @@ impl PlacementModel<'_> {
         if partition.is_manual {
             return Err(StuckOutlook::Manual);
         }
-        if partition.stuck.report.has_met_damage || self.is_source_in_doubt(self.nodes[item.owner])
-        {
+        if self.may_be_best_copy(self.nodes[item.owner], partition.stuck.report.move_id) {
             return Err(StuckOutlook::SourceInDoubt);
         }
         if item.withheld || !partition.stuck.may_be_fault_of_target() {

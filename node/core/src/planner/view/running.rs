@@ -67,8 +67,7 @@ impl PlacementModel<'_> {
         let stuck = self
             .disks
             .and_then(|disks| disks.stuck.moves.get(&target.move_id));
-        let may_be_best_copy = self.is_source_in_doubt(&assignment.owner)
-            || stuck.is_some_and(|stuck| stuck.report.has_met_damage);
+        let may_be_best_copy = self.may_be_best_copy(&assignment.owner, target.move_id);
 
         // The command that cancels a drain leaves its moves alone, since nodes of all releases
         // must apply it alike. A move that has begun its handoff is as good as done.
