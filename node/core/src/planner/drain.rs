@@ -52,7 +52,7 @@ pub enum NodeRemovalObstacle {
     NoReceiver,
     /// The node owns this many partitions.
     Owned(usize),
-    /// Moves off the node get no further.
+    /// Moves off the node, or onto it, get no further.
     Stuck(StuckRoute),
     /// Rebalancing is paused, which also pauses node drains.
     Paused,
@@ -255,12 +255,12 @@ pub fn list_node_removal_obstacles(
         if state.rebalance_paused {
             obstacles.push(NodeRemovalObstacle::Paused);
         }
-        let notes = plan.map_or(&[][..], |plan| &plan.notes);
-        obstacles.extend(
-            notes
-                .iter()
-                .filter_map(|note| obstacle_for_note(node, note)),
-        );
+    }
+
+    // A plan may be older than the end of the moves that it names.
+    if counts.owned + counts.inbound > 0 {
+        let notes = plan.iter().flat_map(|plan| &plan.notes);
+        obstacles.extend(notes.filter_map(|note| obstacle_for_note(node, note)));
     }
 
     let from_dead = inbound_from_dead(state, node);
@@ -289,10 +289,10 @@ pub fn list_node_removal_obstacles(
     obstacles
 }
 
-/// Converts a plan note about `node`'s unplaced partitions to an obstacle to the node's removal.
+/// Converts a plan note about `node`'s partitions or moves to an obstacle to the node's removal.
 fn obstacle_for_note(node: &NodeId, note: &PlanNote) -> Option<NodeRemovalObstacle> {
     match note {
-        PlanNote::Stuck(route) if route.source == *node => {
+        PlanNote::Stuck(route) if route.source == *node || route.target == *node => {
             Some(NodeRemovalObstacle::Stuck(route.clone()))
         }
         PlanNote::NoRoom {

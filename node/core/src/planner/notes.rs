@@ -87,7 +87,8 @@ impl fmt::Display for StuckRoute {
             ),
             StuckOutlook::SourceInDoubt => write!(
                 f,
-                "; it keeps its copy, since {source} is silent or its disk is failing"
+                "; it keeps its copy, since {source} is silent or its disk is failing; \
+                 narad cluster cancel-move {partition} gives that copy up"
             ),
             StuckOutlook::Retried => f.write_str("; it keeps trying"),
         }

@@ -1,10 +1,10 @@
 //! The planner's view of the metadata: receivers, loads and movable partitions.
 //!
 //! Invariants: a moving partition counts at its target; if that target can no longer receive, the
-//! partition counts at its owner and may move again; a dead owner's partitions stay and count
-//! nowhere; a node's room is its reported free space, less the staging reserve and all inbound
-//! partitions; a partition of unreported size fits nowhere; nothing fits on a disk that is not in
-//! good condition.
+//! partition counts at its owner and may move again, unless its copy may be the best one left; a
+//! dead owner's partitions stay and count nowhere; a node's room is its reported free space, less
+//! the staging reserve and all inbound partitions; a partition of unreported size fits nowhere;
+//! nothing fits on a disk that is not in good condition.
 
 mod detours;
 mod fitting;

@@ -192,6 +192,46 @@ fn a_cancelled_drain_keeps_a_progressing_copy_that_may_have_met_damage() {
 }
 
 #[test]
+fn a_target_that_drains_dies_or_hangs_keeps_its_move_only_while_the_copy_may_be_the_best() {
+    for cause in ["is being drained", "is dead", "disk does not take"] {
+        let mut world = draining(3, 1, false);
+        let move_id = MoveId(world.state.applied.0);
+        match cause {
+            "is being drained" => _ = world.done(drain(2, true)),
+            "is dead" => world.kill(2),
+            _ => {}
+        }
+
+        let plan = |damaged: &[MoveId], doubted: Option<NodeId>| {
+            let mut reports = with_damage(&world, Some(damaged));
+            reports.stuck.sources_in_doubt.extend(doubted);
+            reports
+                .hung
+                .extend(cause.starts_with("disk").then(|| node(2)));
+            whole_on(&world.state, &reports)
+        };
+        assert_eq!(plan(&[], None).steps[0].replaces, Some(move_id));
+
+        for kept in [plan(&[move_id], None), plan(&[], Some(node(1)))] {
+            assert!(kept.is_balanced(), "{kept:?}");
+
+            // The drain of either end names the cause, and the way out.
+            let raft = RaftMembershipView {
+                leader: &node(3),
+                voters: &[node(3)].into(),
+                learners: &BTreeSet::new(),
+                min_voters: 1,
+            };
+            for end in [node(1), node(2)] {
+                let held = list_node_removal_obstacles(&world.state, &end, None, Some(&kept), raft);
+                let mut said = held.iter().map(ToString::to_string);
+                assert!(said.any(|text| text.contains(cause) && text.contains("cancel-move t0/0")));
+            }
+        }
+    }
+}
+
+#[test]
 fn several_nodes_drain_together_or_not_at_all() {
     let mut world = owned_by(4, &[1, 1, 1, 2, 3, 4]);
     let together = |numbers: [u64; 2]| Command::SetDrainingTogether {

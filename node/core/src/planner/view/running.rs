@@ -2,11 +2,20 @@
 
 use super::PlacementModel;
 use super::detours::StuckPartition;
-use crate::ids::PartitionKey;
+use crate::ids::{NodeId, PartitionKey};
 use crate::meta::{Assignment, MetaState, MoveTarget};
+use crate::moves::target::StuckReason;
 use crate::planner::slots::MoveInSlot;
-use crate::planner::{CancelReason, MoveCancelScope, PlanNote, PlannedMoveCancellation};
+use crate::planner::{
+    CancelReason, MoveCancelScope, PlanNote, PlannedMoveCancellation, StuckOutlook, StuckRoute,
+};
 use alloc::format;
+use alloc::string::{String, ToString};
+
+/// The partition as operators name it.
+fn partition_name(state: &MetaState, key: PartitionKey) -> String {
+    format!("{}/{}", state.topics[&key.topic].name.0, key.partition)
+}
 
 impl PlacementModel<'_> {
     /// Counts a moving partition whose owner is alive.
@@ -50,9 +59,49 @@ impl PlacementModel<'_> {
             return;
         }
 
+        // A target that drains can still promote its copy, and so can one that comes back.
+        if self.may_be_best_copy(&assignment.owner, target.move_id) {
+            self.count_at(key, owner, bytes, false);
+            let name = partition_name(state, key);
+            return self.note_kept_copy(name, &assignment.owner, &target.node, reason);
+        }
+
         // The move is stale, so the partition is planned anew from its owner.
         self.stale.push((key, target.clone(), reason));
         self.may_move(key, assignment, Some(target));
+    }
+
+    /// Shows a move as stuck that `cause` would have ended, with one note for each route.
+    fn note_kept_copy(
+        &mut self,
+        partition: String,
+        source: &NodeId,
+        target: &NodeId,
+        cause: CancelReason,
+    ) {
+        for note in &mut self.notes {
+            if let PlanNote::Stuck(route) = note
+                && (&route.source, &route.target) == (source, target)
+            {
+                route.moves += 1;
+                return;
+            }
+        }
+
+        let (reason, error) = match cause {
+            CancelReason::TargetDead => (StuckReason::TargetDead, String::new()),
+            CancelReason::TargetHangs => (StuckReason::TargetDisk, String::new()),
+            _ => (StuckReason::Handoff, cause.to_string()),
+        };
+        self.add_plan_note(PlanNote::Stuck(StuckRoute {
+            source: source.clone(),
+            target: target.clone(),
+            moves: 1,
+            partition,
+            reason,
+            error,
+            outlook: StuckOutlook::SourceInDoubt,
+        }));
     }
 
     /// Counts a move whose ends both take part.
@@ -103,7 +152,7 @@ impl PlacementModel<'_> {
             .partition_point(|other| (other.item.owner, other.target) <= route);
         let partition = StuckPartition {
             item,
-            name: format!("{}/{}", state.topics[&key.topic].name.0, key.partition),
+            name: partition_name(state, key),
             target: target_node,
             is_manual: target.manual,
             stuck,
