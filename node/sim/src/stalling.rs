@@ -1,6 +1,7 @@
 //! Drains and joins beside bad links and sick sources: seeded histories, second by second.
 //!
-//! One trouble begins at a random time, and ends after [`HEALS_AT_S`].
+//! One trouble begins at a random time, and ends after [`HEALS_AT_S`]. Beside a sick source, an
+//! upset may come with it that would otherwise end the moves.
 //!
 //! Invariants: the targets' timers, the leader's watch, the planner and the metadata are the code
 //! that a node runs. A move is a count of bytes, and flips when that is full.
@@ -37,6 +38,23 @@ pub enum Mutation {
     FailingDiskIsIgnored,
     /// So is the damage that a target has met.
     DamageIsIgnored,
+    /// Heartbeats name damage only for stuck moves.
+    OnlyStuckMovesTellDamage,
+    /// No source is in doubt during this upset.
+    DoubtIsIgnoredIn(Upset),
+}
+
+/// What ends a healthy source's moves. It lasts as long as the trouble.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Upset {
+    /// The drain of n1 is cancelled.
+    Cancel,
+    /// n5 drains.
+    TargetDrains,
+    /// n5 is dead.
+    TargetDies,
+    /// The disk of n5 hangs.
+    TargetHangs,
 }
 
 /// What goes wrong between n1, a source, and n5, a target.
@@ -101,6 +119,7 @@ struct World {
     watch: StuckMoveWatch,
     /// The trouble, while it lasts.
     trouble: Option<Trouble>,
+    upset: Option<Upset>,
     applied_at_n5: RaftIndex,
     flips: usize,
 }
@@ -135,6 +154,7 @@ impl World {
             copies: BTreeMap::new(),
             watch: StuckMoveWatch::default(),
             trouble: None,
+            upset: None,
             flips: 0,
         }
     }
@@ -221,15 +241,21 @@ impl World {
     }
 
     /// The moves that heartbeats name as damaged.
-    fn damaged(&self) -> Vec<MoveId> {
+    fn damaged(&self, reports: &[StuckMoveReport]) -> Vec<MoveId> {
         let moving = self.state.moving_partitions().into_iter();
         let hit = moving
             .filter(|(_, now)| self.shows(&now.owner, Trouble::Damage, Mutation::DamageIsIgnored));
-        Vec::from_iter(hit.filter_map(|(_, now)| Some(now.target.as_ref()?.move_id)))
+        let ids = hit.filter_map(|(_, now)| Some(now.target.as_ref()?.move_id));
+
+        let is_told = |id: &MoveId| {
+            self.off != Some(Mutation::OnlyStuckMovesTellDamage)
+                || reports.iter().any(|report| report.move_id == *id)
+        };
+        ids.filter(is_told).collect()
     }
 
     fn hear(&mut self, reports: &[StuckMoveReport], now: MonoMs) -> StuckMoves {
-        let damaged = self.damaged();
+        let damaged = self.damaged(reports);
         let mut watch = std::mem::take(&mut self.watch);
         let heard = |id: &NodeId| {
             let tells_lag = *id == node(5) && self.off != Some(Mutation::LagIsIgnored);
@@ -258,18 +284,24 @@ impl World {
         if self.off == Some(Mutation::RouteIsNotAvoided) {
             stuck.avoided_routes.clear();
         }
+        if matches!(self.off, Some(Mutation::DoubtIsIgnoredIn(upset)) if self.upset == Some(upset))
+        {
+            stuck.sources_in_doubt.clear();
+            stuck.moves_in_doubt.clear();
+        }
         self.watch = watch;
         stuck
     }
 
     fn plan(&mut self, stuck: &StuckMoves) -> Result<(), Broken> {
+        let hangs = self.trouble.is_some() && self.upset == Some(Upset::TargetHangs);
         let disks = ReportedDiskUsage {
             sizes: &self.sizes,
             free: &(1..=5).map(|number| (node(number), 1 << 40)).collect(),
             rates: &BTreeMap::new(),
             capacities: &BTreeMap::new(),
             full: &BTreeSet::new(),
-            hung: &BTreeSet::new(),
+            hung: &BTreeSet::from_iter(hangs.then(|| node(5))),
             stuck,
         };
         let plan =
@@ -293,6 +325,36 @@ impl World {
         Ok(())
     }
 
+    /// Begins or ends the upset.
+    fn switch_upset(&mut self, begins: bool) {
+        let id = node(5);
+        let incarnation = self.state.members[&id].incarnation;
+        let deaths = self.state.members[&id].deaths;
+
+        let command = match self.upset {
+            Some(Upset::Cancel) => Command::SetDraining {
+                id: node(1),
+                draining: !begins,
+            },
+            Some(Upset::TargetDrains) => Command::SetDraining {
+                id,
+                draining: begins,
+            },
+            Some(Upset::TargetDies) if begins => Command::MarkDead {
+                id,
+                incarnation,
+                deaths,
+            },
+            Some(Upset::TargetDies) => Command::MarkAlive {
+                id,
+                incarnation,
+                deaths,
+            },
+            Some(Upset::TargetHangs) | None => return,
+        };
+        apply(&mut self.state, &command);
+    }
+
     /// Runs to the end, and returns the second in which `watched` came to own nothing.
     fn run(
         mut self,
@@ -305,6 +367,10 @@ impl World {
 
         for second in 0..ENDS_AT_S {
             self.trouble = trouble.filter(|_| (begins_at_s..HEALS_AT_S).contains(&second));
+            if second == begins_at_s || second == HEALS_AT_S {
+                self.switch_upset(second == begins_at_s);
+                planned_on = None;
+            }
             if self.trouble != Some(Trouble::Behind) {
                 self.applied_at_n5 = self.state.applied;
             }
@@ -320,7 +386,8 @@ impl World {
             if self.state.partition_counts(watched).owned == 0 {
                 emptied_at_s = emptied_at_s.min(second);
             }
-            if self.state.moving_partitions().is_empty() {
+            let is_upset = self.upset.is_some() && self.trouble.is_some();
+            if self.state.moving_partitions().is_empty() && !is_upset {
                 break;
             }
         }
@@ -385,4 +452,21 @@ pub fn check(seed: u64, off: Option<Mutation>) -> Result<Option<u64>, String> {
         return Err(describe("a drain waits for a stuck move"));
     }
     Ok(delay_s)
+}
+
+/// Plays a history in which n1 falls sick while it drains, at the moment of an upset.
+///
+/// # Errors
+/// What is broken, and in which history.
+pub fn check_upset(seed: u64, upset: Upset, off: Option<Mutation>) -> Result<(), String> {
+    let mut rng = Rng::new(seed);
+    let trouble = [Trouble::Silent, Trouble::FailingDisk, Trouble::Damage][rng.below(3)];
+    let begins_at_s = 1 + rng.below(7) as u64;
+
+    let mut world = World::new(off, &[node(1)], &mut rng);
+    world.upset = Some(upset);
+    match world.run(Some(trouble), begins_at_s, &node(1)) {
+        Ok(_) => Ok(()),
+        Err(broken) => Err(format!("{broken}: seed {seed}, {trouble:?}, {upset:?}")),
+    }
 }

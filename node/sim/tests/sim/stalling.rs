@@ -1,9 +1,10 @@
 //! Drains go around stuck moves, and drop no copy that may be needed.
 
 use narad_sim::report;
-use narad_sim::stalling::{Mutation, check};
+use narad_sim::stalling::{Mutation, Upset, check, check_upset};
 
 const SEEDS: u64 = 150;
+const SEEDS_PER_UPSET: u64 = 40;
 
 #[test]
 fn a_drain_ends_beside_a_bad_target_and_each_rule_for_that_is_needed() {
@@ -29,5 +30,31 @@ fn a_drain_ends_beside_a_bad_target_and_each_rule_for_that_is_needed() {
             found.as_ref().is_some_and(|found| found.contains(expected)),
             "{off:?}: {found:?}"
         );
+    }
+}
+
+#[test]
+fn the_copy_of_a_sick_source_outlasts_a_cancel_and_a_target_that_drops_out() {
+    let find =
+        |upset, off| (0..SEEDS_PER_UPSET).find_map(|seed| check_upset(seed, upset, off).err());
+
+    for upset in [
+        Upset::Cancel,
+        Upset::TargetDrains,
+        Upset::TargetDies,
+        Upset::TargetHangs,
+    ] {
+        assert_eq!(find(upset, None), None);
+
+        for off in [
+            Mutation::OnlyStuckMovesTellDamage,
+            Mutation::DoubtIsIgnoredIn(upset),
+        ] {
+            let found = find(upset, Some(off)).unwrap_or_default();
+            assert!(
+                found.contains("the best one left"),
+                "{upset:?}, {off:?}: {found}"
+            );
+        }
     }
 }
