@@ -17,7 +17,10 @@ use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
 use crate::terminal::interrupt::Interrupt;
 use crate::terminal::output::{BufferedStdout, ProgressDisplay};
-use departure::{check_decommissioned, confirm_node_removed, print_already_removed};
+use departure::{
+    check_decommissioned, confirm_node_removed, describe_already_removed, is_former_member,
+    print_already_removed,
+};
 use narad_wire::client::{MembersView, PlanView};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use std::collections::BTreeSet;
@@ -38,8 +41,10 @@ pub(super) async fn run_decommission_command(
     if !args.cancel {
         // A dry run comes first, so that blockers are reported before the drain starts.
         let dry_run = true;
-        let Some(preview) = request(session, &mut args, dry_run, out).await? else {
-            return Ok(());
+        let mut preview = match request(session, &mut args, dry_run, out).await? {
+            Some(preview) => preview,
+            None if args.dry_run => PlanView::default(),
+            None => return Ok(()),
         };
 
         let (limit, since_move_id) = session.copy_limit_since().await?;
@@ -47,6 +52,10 @@ pub(super) async fn run_decommission_command(
         let (estimate, estimated_ms) =
             estimate::estimate(&args.nodes, &preview, &moves, limit, since_move_id);
         if args.dry_run {
+            let gone = named.iter().filter(|node| !args.nodes.contains(node));
+            preview
+                .notes
+                .extend(gone.map(|node| describe_already_removed(node)));
             return print_dry_run(session, &preview, &estimate, estimated_ms, out);
         }
 
@@ -68,7 +77,7 @@ pub(super) async fn run_decommission_command(
     }
     if args.cancel {
         named.retain(|node| !args.nodes.contains(node));
-        return print_cancelled(session, &args.nodes, named, &plan, out);
+        return print_cancelled(session, &args.nodes, named, &plan, out).await;
     }
     if session.json {
         return out.write_json_line(&plan);
@@ -105,44 +114,49 @@ async fn request(
                 error.hint = "several nodes need 0.19.0 on every member; name one at a time, during a narad cluster pause".into();
                 return Err(error);
             }
-            // It is too late for that node, but the others can still stay.
-            Err(error) if args.cancel && args.nodes.len() > 1 => {
-                let index = find_removed(session, &args.nodes, error).await?;
-                args.nodes.remove(index);
-                continue;
-            }
-            Err(error) if args.cancel || args.dry_run => return Err(error.into()),
+            Err(error) if args.cancel && args.nodes.len() == 1 => return Err(error.into()),
             Err(error) => error,
         };
 
-        let index = find_removed(session, &args.nodes, error).await?;
+        let (index, refusal) = find_former_member(session, &args.nodes, error).await?;
         let node = args.nodes.remove(index);
-        print_already_removed(session, &node, out).await?;
+        // A cancel is too late for that node, however it went, but the others can still stay.
+        if args.cancel {
+            continue;
+        }
+
+        check_decommissioned(&node, refusal)?;
+        if !args.dry_run {
+            print_already_removed(session, &node, out).await?;
+        }
     }
     Ok(None)
 }
 
-/// The index of a node whose orderly removal has caused `error`.
-async fn find_removed(
+/// The index of a removed or forgotten node that has caused `error`, and the refusal of that node.
+async fn find_former_member(
     session: &CliSession,
     nodes: &[String],
     error: WireError,
-) -> CliResult<usize> {
-    if let [node] = nodes {
-        return check_decommissioned(node, error).map(|()| 0);
+) -> Result<(usize, WireError), WireError> {
+    if !is_former_member(&error) {
+        return Err(error);
+    }
+    if nodes.len() == 1 {
+        return Ok((0, error));
     }
 
-    if error.code() == Some(ErrorCode::NotMember) {
-        for (index, node) in nodes.iter().enumerate() {
-            if confirm_node_removed(session, node).await? {
-                return Ok(index);
-            }
+    for (index, node) in nodes.iter().enumerate() {
+        match session.decommission(node, false, true).await {
+            Ok(_) => {}
+            Err(refusal) if is_former_member(&refusal) => return Ok((index, refusal)),
+            Err(other) => return Err(other),
         }
     }
-    Err(error.into())
+    Err(error)
 }
 
-fn print_cancelled(
+async fn print_cancelled(
     session: &CliSession,
     staying: &[String],
     gone: BTreeSet<String>,
@@ -160,7 +174,12 @@ fn print_cancelled(
         return Ok(());
     }
 
+    // A forgotten node has its own error, since its disk must be kept.
     out.flush()?;
+    for node in &gone {
+        confirm_node_removed(session, node).await?;
+    }
+
     let message = format!(
         "{} had left the cluster already",
         Vec::from_iter(gone).join(", ")

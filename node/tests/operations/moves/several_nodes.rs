@@ -1,7 +1,7 @@
 //! Drains of several nodes at once, and the copies of a drain that is cancelled.
 
 use crate::support::{Node, started, wait_for};
-use crate::{fails, json, produce_everywhere, run, says, wait_consumed, words};
+use crate::{fails, json, produce_everywhere, run, says, wait_consumed, wait_dead, words};
 use serde_json::Value;
 
 /// No node seems dead on a busy machine, which would cause further moves.
@@ -92,4 +92,34 @@ fn two_nodes_drain_together_or_not_at_all_and_a_cancel_ends_their_copies() {
     let too_late = fails(&server, &words("cluster decommission n5 n3 --cancel"));
     says(&too_late, &["n3 stays", "n5 had left"]);
     wait_consumed(&server, "t", &lines);
+}
+
+#[test]
+fn a_dry_run_passes_over_a_node_that_has_left_and_a_cancel_over_a_forgotten_one() {
+    let mut cluster = started("former-members", 5, &[]);
+    cluster.leader();
+    let server = cluster.nodes[0].addr();
+    run(&server, "cluster decommission n5 --wait");
+
+    for nodes in ["n5", "n5 n4"] {
+        let command = format!("cluster decommission {nodes} --dry-run");
+        let gone = ["n5 is out of the cluster already"];
+        says(&run(&server, &command), &gone);
+        says(&json(&server, &words(&command))["notes"].to_string(), &gone);
+    }
+
+    cluster.node("n4").kill();
+    wait_dead(&mut cluster, 0, "n4");
+    run(&server, "cluster forget n4 --accept-loss");
+    let refused = fails(&server, &words("cluster decommission n4 n3 --dry-run"));
+    says(&refused, &["keep its disk"]);
+
+    // n3 is needed as a voter, so its drain lasts.
+    run(&server, "cluster decommission n3 --yes");
+    let told = fails(&server, &words("cluster decommission n4 n3 --cancel"));
+    says(&told, &["n3 stays", "n4 has not left cleanly"]);
+    wait_for("n3 drains no more", || {
+        let view = cluster.nodes[0].get("/v1/cluster/members")?;
+        (view["members"][2]["draining"] == false).then_some(())
+    });
 }

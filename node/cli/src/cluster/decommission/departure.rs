@@ -81,8 +81,20 @@ pub(super) async fn print_already_removed(
     if session.json {
         return print_node_removed(session, node, 0, &damaged, out);
     }
-    out.write_line(format_args!("{node} is out of the cluster already"))?;
+    out.write_line(describe_already_removed(node))?;
     damaged.tell(out)
+}
+
+pub(super) fn describe_already_removed(node: &str) -> String {
+    format!("{node} is out of the cluster already")
+}
+
+/// Whether the error is about a node that was removed or forgotten.
+pub(super) fn is_former_member(error: &WireError) -> bool {
+    matches!(
+        error.fault().map(|fault| fault.detail.as_str()),
+        Some(refused::REASON_NODE_REMOVED | refused::REASON_NODE_FORGOTTEN)
+    )
 }
 
 /// Interprets a "not a member" error. Succeeds only if the node was decommissioned; in any other
