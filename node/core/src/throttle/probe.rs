@@ -2,8 +2,8 @@
 //!
 //! One such second would set the clients' p99 of a short drain. So the first probes after a rest
 //! are *brief*: they have short windows, and once the latency has jumped, they end as soon as the
-//! rate has stopped rising. Buffers and caches then make the result too high, until a full probe
-//! corrects it.
+//! rate has stopped rising. Buffers and caches can swell one short window, so the best one counts
+//! only as far as later ones repeat it. The next full probe replaces the result.
 //!
 //! A node that begins or joins a probe invites the peers of its moves. So the probe spreads to all
 //! nodes that copy with each other, and each learns which of its own peers take part. The result
@@ -33,6 +33,12 @@ pub(super) const SHORT_WINDOW_BYTES: u64 = 4 * DISK_REQUEST_MAX_BYTES;
 const RISING_PERCENT: u64 = 125;
 /// The same in a brief probe, where a further window costs little.
 const BRIEF_RISING_PERCENT: u64 = 115;
+/// The least that counts of a brief probe's best window. Bursts add up to a third, so a still lower
+/// window has met a stall, or a peer that holds back again.
+const BRIEF_RESULT_MIN_PERCENT: u64 = 80;
+/// Two windows agree if the lower has this percentage of the higher. Copies then keep half of
+/// either.
+const AGREEING_PERCENT: u64 = (50 * 100_u64).div_ceil(super::FLOOR_PERCENT);
 /// Windows that earn one probe. Probes hurt clients, and this keeps them out of the p99 of a long
 /// drain.
 pub(super) const WINDOWS_PER_PROBE: u32 = 240;
@@ -113,6 +119,8 @@ pub(super) struct Probe {
     /// The moves at the end of the best window.
     best_moves: MovePattern,
     best_bytes_per_s: u64,
+    /// The highest rate after the best window. Earlier ones may have had a shorter disk queue.
+    repeated_bytes_per_s: Option<u64>,
     participants: BTreeSet<NodeId>,
     has_invited: bool,
     windows: u32,
@@ -162,9 +170,8 @@ impl Probe {
         peers.any(|peer| !self.participants.contains(peer))
     }
 
-    /// Takes a window, and returns whether the probe goes on. The best window counts. Socket
-    /// buffers can raise it, but only up to the speed of this node's own disk, and the slower end
-    /// still measures the move's real speed. `clients` is `None` if there are none to protect.
+    /// Takes a window, and returns whether the probe goes on. `clients` is `None` if there are none
+    /// to protect.
     pub(super) fn step(
         &mut self,
         window: &ThrottleWindowStats,
@@ -194,9 +201,17 @@ impl Probe {
             RISING_PERCENT
         };
         let is_rising = bytes_per_s / rising_percent > self.best_bytes_per_s / 100;
+
+        // Of two windows that disagree, either may be the odd one, so a third decides.
+        let needs_third = self.repeated_bytes_per_s.is_none()
+            && bytes_per_s < self.best_bytes_per_s / 100 * AGREEING_PERCENT;
+
         if bytes_per_s > self.best_bytes_per_s {
             self.best_bytes_per_s = bytes_per_s;
             self.best_moves = moves.clone();
+            self.repeated_bytes_per_s = None;
+        } else {
+            self.repeated_bytes_per_s = self.repeated_bytes_per_s.max(Some(bytes_per_s));
         }
 
         if self.windows < PROBE_MIN_WINDOWS {
@@ -206,8 +221,20 @@ impl Probe {
             return self.elapsed_ms < PROBE_MAX_MS;
         }
 
-        let is_measured = self.joint_windows >= PROBE_MIN_WINDOWS && !self.has_absent_peer();
+        let is_measured =
+            self.joint_windows >= PROBE_MIN_WINDOWS && !self.has_absent_peer() && !needs_third;
         self.elapsed_ms < PROBE_MS && !(is_measured && self.has_hurt_clients)
+    }
+
+    /// The best window, unless it may have been a burst. Socket buffers can raise a full window
+    /// too, but only up to the speed of this node's own disk, and the slower end still measures
+    /// the move's real speed.
+    fn peak_bytes_per_s(&self) -> u64 {
+        let least = self.best_bytes_per_s / 100 * BRIEF_RESULT_MIN_PERCENT;
+        match self.repeated_bytes_per_s {
+            Some(repeated) if self.is_brief => repeated.max(least),
+            _ => self.best_bytes_per_s,
+        }
     }
 
     pub(super) fn outcome(self) -> ProbeOutcome {
@@ -215,7 +242,7 @@ impl Probe {
         let mut load = self.first_moves.load_with(self.range_bytes, &takes_part);
         load.narrow_to(&self.best_moves.load_with(self.range_bytes, &takes_part));
 
-        let bytes_per_s = self.best_bytes_per_s;
+        let bytes_per_s = self.peak_bytes_per_s();
         ProbeOutcome {
             measurement: (!load.is_empty()).then_some(Measurement { bytes_per_s, load }),
             has_absent_peer: self.has_absent_peer(),

@@ -163,3 +163,47 @@ fn a_burst_that_a_brief_probe_took_for_the_peak_counts_only_until_the_next_probe
     cluster.run(33);
     assert_at_floor(&cluster.run(20));
 }
+
+/// A source after its first probe, in one window of which its disk had this speed.
+fn after_odd_probe_window(odd_window: u32, mib_per_s: u64) -> Cluster {
+    let mut cluster = busy_source();
+    let mut windows = 0;
+
+    cluster.run_with(3, |cluster| {
+        let node = &mut cluster.nodes[0];
+        let is_probing = !node.limits().yields_to_clients;
+        windows += u32::from(is_probing);
+
+        let is_odd = is_probing && windows == odd_window;
+        node.disk = Disk::single(if is_odd { mib_per_s } else { 400 }, 0);
+    });
+    assert!(windows >= odd_window);
+    cluster
+}
+
+#[test]
+fn a_burst_in_one_window_of_a_brief_probe_is_not_taken_for_the_peak() {
+    for window in [1, 2] {
+        assert_at_floor(&after_odd_probe_window(window, 533).run(20));
+    }
+}
+
+#[test]
+fn a_stall_in_one_window_of_a_brief_probe_leaves_copies_their_half() {
+    for window in [1, 2] {
+        assert_at_floor(&after_odd_probe_window(window, 100).run(20));
+    }
+}
+
+#[test]
+fn a_peer_that_ends_its_brief_probe_first_leaves_copies_their_half() {
+    for less_hurt in [0, 1] {
+        let mut cluster = Cluster::new(&[Disk::single(400, 0); 2]);
+        cluster.nodes[less_hurt].p99_us = |_| 2_000;
+        cluster.run(5);
+
+        cluster.begin(0, 1);
+        cluster.run(3);
+        assert_at_floor(&cluster.run(20));
+    }
+}
