@@ -149,8 +149,6 @@ pub struct InboundMoveMachine {
     catch_up_result: Option<Result<(), CatchUpStallReason>>,
     /// The last pass, which is logged once the next manifest shows how long a tail it has left.
     last_pass: Option<CompletedPass>,
-    /// The duration of the `Prepare` step whose result comes next.
-    preparation_us: u64,
     /// Whether this worker has opened the staging directory at least once.
     staging_open: bool,
     /// Staged segments that the source has lost, or has sealed with other contents. They are kept
@@ -203,7 +201,6 @@ impl InboundMoveMachine {
             convergence: CatchUpTracker::default(),
             catch_up_result: None,
             last_pass: None,
-            preparation_us: 0,
             staging_open: false,
             decayed: Vec::new(),
             has_mismatch: false,
@@ -387,7 +384,6 @@ impl InboundMoveMachine {
                 self.replace_report(SourcePartitionReport::new(self.move_id, &manifest));
             }
             InboundMoveInput::RoundTripMeasured { us } => self.convergence.record_round_trip(us),
-            InboundMoveInput::PreparationMeasured { us } => self.preparation_us = us,
             InboundMoveInput::Shutdown => self.end(MoveOutcome::Stopped, &mut effects),
             InboundMoveInput::Start => self.start(&mut effects),
             result => self.handle_result(result, &mut effects),

@@ -174,9 +174,7 @@ impl InboundMoveDriver {
         }
 
         let us = micros_since(began);
-        self.events
-            .push(InboundMoveInput::PreparationMeasured { us });
-        InboundMoveInput::InstallPrepared
+        InboundMoveInput::InstallPrepared { us }
     }
 
     async fn prepare_staged_copy(&self, next: CopyId) -> Result<(), StagedCopyError> {

@@ -205,12 +205,11 @@ impl World {
             // It takes so long that the worker looks at the tail again, and prepares twice.
             InboundMoveEffect::PrepareInstall { missing, .. } if how == How::Twice => {
                 self.prepare_install(n, p, &missing, How::Ok);
-                self.feed_worker(n, p, InboundMoveInput::PreparationMeasured { us: u64::MAX });
-                Some(InboundMoveInput::InstallPrepared)
+                Some(InboundMoveInput::InstallPrepared { us: u64::MAX })
             }
             InboundMoveEffect::PrepareInstall { missing, .. } => {
                 self.prepare_install(n, p, &missing, how);
-                Some(InboundMoveInput::InstallPrepared)
+                Some(InboundMoveInput::InstallPrepared { us: 0 })
             }
             InboundMoveEffect::Propose(command) => Some(self.propose_flip(n, p, command, how)),
             InboundMoveEffect::FreezeSource { handoff_id } => {

@@ -87,8 +87,8 @@ impl InboundMoveMachine {
         effects: &mut Vec<InboundMoveEffect>,
     ) {
         match (step, input) {
-            (InboundMoveStep::Prepare, InboundMoveInput::InstallPrepared) => {
-                self.on_prepared(effects)
+            (InboundMoveStep::Prepare, InboundMoveInput::InstallPrepared { us }) => {
+                self.on_prepared(us, effects)
             }
             (InboundMoveStep::Prepare, InboundMoveInput::WaitedForPermit) => {
                 self.on_permit_wait_ended(effects)
@@ -162,9 +162,8 @@ impl InboundMoveMachine {
         }
     }
 
-    fn on_prepared(&mut self, effects: &mut Vec<InboundMoveEffect>) {
+    fn on_prepared(&mut self, elapsed_us: u64, effects: &mut Vec<InboundMoveEffect>) {
         self.local_failures = 0;
-        let elapsed_us = core::mem::take(&mut self.preparation_us);
         let write_bytes_per_s = self.progress.write_bytes_per_s;
 
         if self.attempt_lost() {

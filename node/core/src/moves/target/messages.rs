@@ -73,11 +73,6 @@ pub enum InboundMoveInput {
         /// The source's manifest, which may be newer than the ranges of the pass.
         manifest: Manifest,
     },
-    /// The staged copy was synced and prepared for its install.
-    PreparationMeasured {
-        /// How long no bytes could be staged.
-        us: u64,
-    },
     /// A call to the source was answered.
     RoundTripMeasured {
         /// The duration of the call.
@@ -157,7 +152,10 @@ pub enum InboundMoveInput {
         write_bytes_per_s: u64,
     },
     /// The result of PrepareInstall: the work that can precede the source's freeze is done.
-    InstallPrepared,
+    InstallPrepared {
+        /// How long no bytes could be staged.
+        us: u64,
+    },
     /// The result of PrepareInstall: nothing was prepared, because the move had to wait for a
     /// handoff permit. The next PrepareInstall does not wait.
     WaitedForPermit,

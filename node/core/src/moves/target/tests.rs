@@ -205,7 +205,7 @@ impl Worker {
             w.refreshed(100),
             InboundMoveEffect::PrepareInstall { .. }
         ));
-        let begin = w.one(InboundMoveInput::InstallPrepared);
+        let begin = w.one(InboundMoveInput::InstallPrepared { us: 0 });
         assert!(
             matches!(
                 begin,
@@ -321,7 +321,7 @@ fn a_move_that_waited_for_a_permit_asks_for_the_tail_again() {
         InboundMoveEffect::PrepareInstall { .. }
     ));
 
-    let begin = w.one(InboundMoveInput::InstallPrepared);
+    let begin = w.one(InboundMoveInput::InstallPrepared { us: 0 });
     assert!(
         matches!(
             begin,
@@ -355,7 +355,7 @@ fn an_empty_partition_moves_without_a_pass() {
         w.opened(0),
         InboundMoveEffect::PrepareInstall { .. }
     ));
-    w.one(InboundMoveInput::InstallPrepared);
+    w.one(InboundMoveInput::InstallPrepared { us: 0 });
     w.done(20);
     w.one(InboundMoveInput::Installed);
     let drain = w.one(InboundMoveInput::Frozen { capture: source(0) });
@@ -482,7 +482,7 @@ fn a_mismatch_in_the_freeze_cancels_and_never_promotes() {
 fn a_lost_begin_is_looked_up_and_used() {
     let mut w = Worker::begun();
     w.opened(0);
-    w.one(InboundMoveInput::InstallPrepared);
+    w.one(InboundMoveInput::InstallPrepared { us: 0 });
     let ask = w.one(InboundMoveInput::Proposed(ProposeOutcome::Unknown));
     assert_eq!(ask, InboundMoveEffect::QueryBarrier);
     w.one(confirmed(Some(view(Some(33)))));
@@ -498,7 +498,7 @@ fn a_lost_begin_is_looked_up_and_used() {
 fn a_begin_that_is_refused_goes_back_to_the_source_after_a_pause() {
     let mut w = Worker::begun();
     w.opened(0);
-    w.one(InboundMoveInput::InstallPrepared);
+    w.one(InboundMoveInput::InstallPrepared { us: 0 });
     w.one(InboundMoveInput::Proposed(ProposeOutcome::Refused(
         Refusal::OwnerDead,
     )));

@@ -24,7 +24,7 @@ impl Worker {
     fn frozen_after_following(to: u64) -> Self {
         let mut w = Self::following();
         w.refreshed(110);
-        w.one(InboundMoveInput::InstallPrepared);
+        w.one(InboundMoveInput::InstallPrepared { us: 0 });
         w.done(20);
         w.one(InboundMoveInput::Installed);
         w.followed(staged(to));
@@ -80,7 +80,7 @@ fn a_promotion_hides_what_was_followed_beyond_the_report_and_ends_the_following(
         InboundMoveEffect::PrepareInstall { .. }
     ));
     assert!(!w.0.is_following());
-    w.one(InboundMoveInput::InstallPrepared);
+    w.one(InboundMoveInput::InstallPrepared { us: 0 });
     let InboundMoveEffect::FinishStaging { capture, .. } = w.one(InboundMoveInput::Installed)
     else {
         panic!("no end state")
@@ -130,13 +130,13 @@ fn a_named_hwm_outlasts_an_older_report_and_raises_the_salvage_point_but_not_the
     let hwm = Offset(125);
     assert_eq!(w.give(InboundMoveInput::HwmNamed { hwm }), []);
     w.refreshed(120);
-    w.one(InboundMoveInput::InstallPrepared);
+    w.one(InboundMoveInput::InstallPrepared { us: 0 });
 
     let deaths = DeathGeneration(1);
     w.give(InboundMoveInput::OwnerDeadLongEnough { deaths });
     w.one(InboundMoveInput::Proposed(ProposeOutcome::Unknown));
     w.one(confirmed(Some(view(None))));
-    w.one(InboundMoveInput::InstallPrepared);
+    w.one(InboundMoveInput::InstallPrepared { us: 0 });
     let InboundMoveEffect::FinishStaging { capture, .. } = w.one(InboundMoveInput::Installed)
     else {
         panic!("no end state")

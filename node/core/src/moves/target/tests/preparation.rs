@@ -28,8 +28,8 @@ fn a_slow_preparation_leads_back_to_the_catch_up_a_few_times() {
         converge(&mut w, 100, write_bytes_per_s);
 
         let looks = (1..10).take_while(|look| {
-            w.0.step(InboundMoveInput::PreparationMeasured { us: ms * 1_000 });
-            if w.one(InboundMoveInput::InstallPrepared) != InboundMoveEffect::RefreshSource {
+            let prepared = InboundMoveInput::InstallPrepared { us: ms * 1_000 };
+            if w.one(prepared) != InboundMoveEffect::RefreshSource {
                 return false;
             }
 

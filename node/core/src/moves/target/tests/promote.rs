@@ -79,7 +79,7 @@ fn a_promotion_installs_first_and_names_the_death() {
     // The source dies during a refresh.
     let prepare = unreachable_with(&mut w, 3);
     assert!(matches!(prepare, InboundMoveEffect::PrepareInstall { .. }));
-    w.one(InboundMoveInput::InstallPrepared);
+    w.one(InboundMoveInput::InstallPrepared { us: 0 });
     let finish = w.one(InboundMoveInput::Installed);
     let InboundMoveEffect::FinishStaging { capture, mark, .. } = finish else {
         panic!("{finish:?}")
@@ -132,7 +132,7 @@ fn a_staged_copy_that_fails_its_check_is_kept_while_the_owner_is_away() {
     w.opened(100);
     w.copied(100);
     unreachable_with(&mut w, 1);
-    w.one(InboundMoveInput::InstallPrepared);
+    w.one(InboundMoveInput::InstallPrepared { us: 0 });
     w.one(InboundMoveInput::Installed);
     w.begins_again(InboundMoveInput::Mismatch { why: "x".into() });
 }
@@ -143,7 +143,7 @@ fn an_owner_that_answers_and_is_dead_to_the_leader_is_promoted_over() {
     w.opened(100);
     w.copied(100);
     w.refreshed(100);
-    w.one(InboundMoveInput::InstallPrepared);
+    w.one(InboundMoveInput::InstallPrepared { us: 0 });
     let refused = |w: &mut Worker| {
         w.one(InboundMoveInput::Proposed(ProposeOutcome::Refused(
             Refusal::OwnerDead,
@@ -160,7 +160,7 @@ fn an_owner_that_answers_and_is_dead_to_the_leader_is_promoted_over() {
     );
     let prepare = w.opened(100);
     assert!(matches!(prepare, InboundMoveEffect::PrepareInstall { .. }));
-    w.one(InboundMoveInput::InstallPrepared);
+    w.one(InboundMoveInput::InstallPrepared { us: 0 });
 
     w.give(InboundMoveInput::OwnerDeadLongEnough {
         deaths: DeathGeneration(2),
@@ -171,7 +171,7 @@ fn an_owner_that_answers_and_is_dead_to_the_leader_is_promoted_over() {
         "{prepare:?}"
     );
 
-    w.one(InboundMoveInput::InstallPrepared);
+    w.one(InboundMoveInput::InstallPrepared { us: 0 });
     let finish = w.one(InboundMoveInput::Installed);
     let InboundMoveEffect::FinishStaging { mark, .. } = finish else {
         panic!("{finish:?}")
