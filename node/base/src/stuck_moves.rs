@@ -40,6 +40,10 @@ impl StuckInboundMoves {
         self.lock().stuck.remove(&move_id);
     }
 
+    pub fn is_stuck(&self, move_id: MoveId) -> bool {
+        self.lock().stuck.contains_key(&move_id)
+    }
+
     pub fn reports(&self) -> Vec<StuckMoveReport> {
         let noted = self.lock();
         noted.stuck.values().take(REPORTED_MAX).cloned().collect()

@@ -8,6 +8,7 @@ use crate::history::FinishedMoveHistory;
 use crate::limits::{CONCURRENT_HANDOFFS_MAX, SMALL_PARTITIONS_PER_PERMIT};
 use crate::throttle::CopyTokenBucket;
 use narad_base::pace::SharedCopyThrottleState;
+use narad_base::stuck_moves::StuckInboundMoves;
 use narad_core::ids::{MoveId, PartitionKey, RaftIndex};
 use narad_core::moves::target::InboundMoveMachine;
 use narad_core::planner::move_weight_for_size;
@@ -23,8 +24,6 @@ pub(super) struct RunningMove {
     /// The least that this move counts towards the limit on concurrent moves, in fractions of a
     /// slot.
     parts: usize,
-    /// A stuck move does not count towards that limit, or it would hold up those from other nodes.
-    is_stuck: bool,
     /// The move's progress as operators see it; `None` until its task has begun.
     pub(super) view: Option<FullMoveView>,
 }
@@ -104,7 +103,6 @@ impl InboundMoves {
                 mover,
                 move_id: machine.move_id(),
                 parts,
-                is_stuck: false,
                 view: None,
             },
         );
@@ -115,7 +113,8 @@ impl InboundMoves {
     }
 
     /// How much of the limit on concurrent moves is in use, in units of 1/`per_slot` of a slot.
-    pub(super) fn used_concurrency(&self, per_slot: usize) -> usize {
+    /// A stuck move does not count, or it would hold up those from other nodes.
+    pub(super) fn used_concurrency(&self, per_slot: usize, stuck: &StuckInboundMoves) -> usize {
         let parts = |running: &RunningMove| {
             let bytes = running
                 .view
@@ -125,17 +124,11 @@ impl InboundMoves {
         };
 
         let moves = self.lock();
-        let working = moves.running.values().filter(|running| !running.is_stuck);
+        let working = moves
+            .running
+            .values()
+            .filter(|running| !stuck.is_stuck(running.move_id));
         working.map(parts).sum()
-    }
-
-    pub(super) fn set_stuck(&self, key: PartitionKey, is_stuck: bool) {
-        if let Some(running) = self.lock().running.get_mut(&key) {
-            running.is_stuck = is_stuck;
-        }
-        if is_stuck {
-            self.slot_freed.notify_one();
-        }
     }
 
     pub(super) fn running_moves(&self) -> Vec<(PartitionKey, MoveId)> {

@@ -296,7 +296,8 @@ impl PartitionMover {
             // The leader has already checked a planned move's size against the concurrency limit.
             // This node learns the size only from the source.
             let parts = if target.manual { parts_per_slot } else { 1 };
-            if self.inbound.used_concurrency(parts_per_slot) + parts
+            let stuck = &self.ctx.stuck_moves;
+            if self.inbound.used_concurrency(parts_per_slot, stuck) + parts
                 > self.ctx.config.moves.max_in * parts_per_slot
             {
                 // The limit on concurrent moves is reached. The rest are tried again when a running

@@ -8,7 +8,7 @@ use crate::shell::InboundMoveDriver;
 use narad_base::clock::mono_ms;
 use narad_base::context::NodeContext;
 use narad_base::stuck_moves::shorten_error;
-use narad_core::ids::{MoveId, PartitionKey};
+use narad_core::ids::MoveId;
 use narad_core::moves::target::{
     InboundMoveMachine, MoveProgress, StuckMoveReport, StuckReason, StuckTimer, throttled_pause_ms,
 };
@@ -17,18 +17,16 @@ use narad_wire::view::FullMoveView;
 pub(super) struct StuckWatch<'a> {
     ctx: &'a NodeContext,
     inbound: &'a InboundMoves,
-    key: PartitionKey,
     move_id: MoveId,
     timer: StuckTimer,
     shown: Option<StuckReason>,
 }
 
 impl<'a> StuckWatch<'a> {
-    pub(super) fn new(mover: &'a PartitionMover, key: PartitionKey, move_id: MoveId) -> Self {
+    pub(super) fn new(mover: &'a PartitionMover, move_id: MoveId) -> Self {
         Self {
             ctx: &mover.ctx,
             inbound: &mover.inbound,
-            key,
             move_id,
             timer: StuckTimer::new(mono_ms()),
             shown: None,
@@ -69,6 +67,7 @@ impl<'a> StuckWatch<'a> {
             stuck_after_ms,
             mono_ms(),
         );
+        let was_stuck = self.shown.is_some();
         self.show(reason.filter(|_| !machine.has_ended()));
 
         if let Some(reason) = self.shown {
@@ -78,6 +77,9 @@ impl<'a> StuckWatch<'a> {
                 staged_bytes: view.bytes_done,
                 error: shorten_error(&view.last_error),
             });
+            if !was_stuck {
+                self.inbound.slot_freed.notify_one();
+            }
 
             // The figures of the past would promise an end, and name the wrong cause.
             view.progress.bytes_per_s = 0;
@@ -95,7 +97,6 @@ impl<'a> StuckWatch<'a> {
             return;
         }
 
-        self.inbound.set_stuck(self.key, reason.is_some());
         match reason {
             Some(reason) => _ = self.ctx.metrics.stuck_moves(reason).inc(),
             None => self.ctx.stuck_moves.remove(self.move_id),

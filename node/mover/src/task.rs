@@ -13,7 +13,7 @@ use futures::FutureExt;
 use futures::future::{Either, LocalBoxFuture, select};
 use narad_base::clock::mono_ms;
 use narad_base::failpoint::steps;
-use narad_core::ids::{MoveId, PartitionKey};
+use narad_core::ids::MoveId;
 use narad_core::meta::MetaState;
 use narad_core::moves::bottleneck::{Bottleneck, CopyTimes, RecentBottleneck};
 use narad_core::moves::recent_rate::RecentRate;
@@ -54,7 +54,7 @@ pub(super) async fn run_inbound_move(mover: Rc<PartitionMover>, mut machine: Inb
         .watch_partition(key, mover.ctx.applied_metadata());
     let mut dead_owner_timer = DeadOwnerTimer::new(mover.ctx.config.timings.force_promote_after_ms);
     let mut event_log = EventLog::default();
-    let mut earlier_views = EarlierViews::new(&mover, key, move_id);
+    let mut earlier_views = EarlierViews::new(&mover, move_id);
     let mut operation: Option<LocalBoxFuture<'_, InboundMoveInput>> = None;
     let mut inputs = VecDeque::from([InboundMoveInput::Start]);
 
@@ -158,9 +158,9 @@ struct EarlierViews<'a> {
 }
 
 impl<'a> EarlierViews<'a> {
-    fn new(mover: &'a PartitionMover, key: PartitionKey, move_id: MoveId) -> Self {
+    fn new(mover: &'a PartitionMover, move_id: MoveId) -> Self {
         Self {
-            stuck: StuckWatch::new(mover, key, move_id),
+            stuck: StuckWatch::new(mover, move_id),
             rate: RecentRate::default(),
             recent: RecentBottleneck::default(),
             topic: String::new(),

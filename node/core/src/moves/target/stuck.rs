@@ -3,8 +3,8 @@
 //! A move retries for ever, so it never fails by itself. It counts as stuck when it has received
 //! no new byte for some time.
 //!
-//! Invariants: no decision of the target depends on this. The leader may give a stuck move
-//! another target, so a copy that is merely slow must not count.
+//! Invariants: a stuck move gives up its slot, and the leader may give it another target. So a copy
+//! that is merely slow must not count.
 
 use super::{InboundMoveMachine, InboundMoveStep, MovePhase, MoveProgress, MoveWorkerState};
 use crate::ids::{MonoMs, MoveId};
