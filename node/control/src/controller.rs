@@ -291,14 +291,10 @@ impl ControlCore {
         found.unwrap_or_else(|| Rc::new(self.plan_rebalance(state)))
     }
 
-    /// The complete plan of partition moves that draining `nodes` would cause.
-    pub(super) fn preview_drain(
-        &self,
-        state: &MetaState,
-        nodes: &[narad_core::ids::NodeId],
-    ) -> RebalancePlan {
+    /// The complete plan of partition moves that the drains in `state` cause.
+    pub(super) fn preview_drain(&self, state: &MetaState) -> RebalancePlan {
         let known = self.disk_usage();
-        planner::preview_drain(state, nodes, Some(known.as_reported_usage()))
+        planner::preview_drain(state, Some(known.as_reported_usage()))
     }
 
     /// Updates the disk figures from a command, before the controller pass that it triggers: a move

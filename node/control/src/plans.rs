@@ -43,11 +43,11 @@ impl ControlCore {
     pub(super) fn drain_plan_view(&self, nodes: &[NodeId]) -> PlanView {
         // In a dry run the nodes are not draining yet, so the obstacles are found as if they were.
         let state = with_draining(&self.state(), nodes);
-        let plan = self.preview_drain(&state, nodes);
+        let plan = self.preview_drain(&state);
         let beats = self.beats.borrow();
         let mut view = move_plan_to_view(&state, &plan, beats.partition_sizes());
 
-        let totals = DrainTotals::new(&state, nodes, &plan, beats.partition_sizes());
+        let totals = DrainTotals::new(&state, &plan, beats.partition_sizes());
         view.total_steps = totals.partitions as u64;
         view.total_bytes = totals.bytes;
         // The planner does not look at the sizes of partitions that have nowhere to go, or whose

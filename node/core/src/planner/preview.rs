@@ -23,14 +23,10 @@ pub fn with_draining(state: &MetaState, nodes: &[NodeId]) -> MetaState {
     state
 }
 
-/// The whole plan, without limits, as if `nodes` were draining. While rebalancing is paused, all
-/// its moves are for later.
-pub fn preview_drain(
-    state: &MetaState,
-    nodes: &[NodeId],
-    disks: Option<ReportedDiskUsage<'_>>,
-) -> RebalancePlan {
-    let mut state = with_draining(state, nodes);
+/// The whole plan, without limits, for a state from [`with_draining`]. While rebalancing is paused,
+/// all its moves are for later.
+pub fn preview_drain(state: &MetaState, disks: Option<ReportedDiskUsage<'_>>) -> RebalancePlan {
+    let mut state = state.clone();
     let is_paused = core::mem::take(&mut state.rebalance_paused);
     let mut plan = compute_rebalance_plan(&state, disks, ConcurrentMoveLimits::UNLIMITED);
     if is_paused {
@@ -52,16 +48,13 @@ pub struct DrainTotals {
 }
 
 impl DrainTotals {
-    /// The totals for the drain of `nodes`, whose [`preview_drain`] is `plan`.
+    /// The totals for the drains in `state`, whose [`preview_drain`] is `plan`.
     pub fn new(
         state: &MetaState,
-        nodes: &[NodeId],
         plan: &RebalancePlan,
         sizes: &BTreeMap<PartitionKey, u64>,
     ) -> Self {
-        let is_draining = |id: &NodeId| {
-            nodes.contains(id) || state.members.get(id).is_some_and(|member| member.draining)
-        };
+        let is_draining = |id: &NodeId| state.members.get(id).is_some_and(|member| member.draining);
         let leaving = state
             .assignments()
             .filter(|(_, assignment)| is_draining(&assignment.owner));

@@ -172,12 +172,16 @@ impl<'a> PlacementModel<'a> {
         let mut dead_owned = vec![0; node_count];
         let mut dead_moving = vec![0; node_count];
         for (key, assignment) in state.assignments() {
+            let is_owner_alive = state.is_alive(&assignment.owner);
+            if is_owner_alive && assignment.target.is_none() {
+                self.may_move(key, assignment, None);
+                continue;
+            }
+
             let size = self.partition_size_bytes(key, assignment);
             let bytes = size.unwrap_or(0);
             let owner = self.index(&assignment.owner);
-            let is_owner_alive = state.is_alive(&assignment.owner);
             match &assignment.target {
-                None if is_owner_alive => self.may_move(key, assignment, None),
                 None => {
                     dead_owned[owner] += 1;
                     self.count_at(key, owner, bytes, false);

@@ -99,7 +99,7 @@ fn a_draining_node_sheds_everything_and_receives_nothing() {
         assert_eq!((&step.owner, step.reason), (&node(3), MoveReason::Drain));
         assert_ne!(step.target, node(3));
     }
-    let dry = preview_drain(&world.state, &[node(2)], None);
+    let dry = preview_drain(&with_draining(&world.state, &[node(2)]), None);
     assert_eq!(dry.steps.len(), 4, "n2 and n3 together");
     assert!(!world.state.members[&node(2)].draining, "only a dry run");
 }
@@ -469,7 +469,7 @@ fn scanned_items_count_toward_the_budget() {
     for number in 2..=3 {
         world.done(drain(number, false));
     }
-    let plan = preview_drain(&world.state, &[node(1)], None);
+    let plan = preview_drain(&with_draining(&world.state, &[node(1)]), None);
     assert!(
         (64..1_000).contains(&plan.steps.len()),
         "{}",

@@ -177,7 +177,7 @@ fn only_holds_that_need_an_operator_block_a_drain() {
     let blocks = |world: &World, room: &[(u64, u64)], group: &Group| {
         let sizes = keys(world).into_iter().map(|key| (key, 100));
         let reports = DiskReports::new(sizes, room.iter().copied());
-        let plan = preview_drain(&world.state, &[node(4)], reports.disks());
+        let plan = preview_drain(&with_draining(&world.state, &[node(4)]), reports.disks());
         let leader = node(group.leader);
         let raft = group.view(&leader);
         let reports = RemainingDataReport {
@@ -361,8 +361,9 @@ fn a_drains_totals_count_what_cannot_move_yet() {
     let sizes: Vec<_> = keys(&world).into_iter().map(|key| (key, 100)).collect();
     let preview = |world: &World, sized: usize, room: &[(u64, u64)]| {
         let reports = DiskReports::new(sizes[..sized].to_vec(), room.iter().copied());
-        let plan = preview_drain(&world.state, &[node(2)], reports.disks());
-        let all = DrainTotals::new(&world.state, &[node(2)], &plan, &reports.sizes);
+        let state = with_draining(&world.state, &[node(2)]);
+        let plan = preview_drain(&state, reports.disks());
+        let all = DrainTotals::new(&state, &plan, &reports.sizes);
         ((all.partitions, all.bytes, all.unknown_sizes), plan)
     };
 

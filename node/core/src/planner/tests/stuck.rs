@@ -244,7 +244,7 @@ fn several_nodes_drain_together_or_not_at_all() {
     assert!(matches!(reply, Reply::Refused { .. }));
     assert_eq!(refused.members, world.state.members);
 
-    let preview = preview_drain(&world.state, &[node(1), node(2)], None);
+    let preview = preview_drain(&with_draining(&world.state, &[node(1), node(2)]), None);
     world.done(together([1, 2]));
     for plan in [preview, whole(&world.state)] {
         assert_eq!(plan.steps.len(), 4);
