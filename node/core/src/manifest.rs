@@ -90,13 +90,12 @@ pub fn find_segment(segments: &[SegmentState], id: SegmentId) -> Option<&Segment
 pub fn pair_segments<'a>(
     segments: &'a [SegmentState],
     others: &'a [SegmentState],
-) -> Vec<(&'a SegmentState, Option<&'a SegmentState>)> {
+) -> impl Iterator<Item = (&'a SegmentState, Option<&'a SegmentState>)> {
     let mut others = others.iter().peekable();
-    let pairs = segments.iter().map(|segment| {
+    segments.iter().map(move |segment| {
         while others.next_if(|other| other.id < segment.id).is_some() {}
         (segment, others.next_if(|other| other.id == segment.id))
-    });
-    pairs.collect()
+    })
 }
 
 /// A partition as its owner describes it at one moment.

@@ -188,7 +188,6 @@ pub(super) fn ranges_to_copy(
     staged: &[SegmentState],
 ) -> Vec<SegmentByteRange> {
     pair_segments(&manifest.segments, staged)
-        .into_iter()
         .map(|(segment, staged)| SegmentByteRange {
             segment: segment.id,
             from: staged.map_or(0, |staged| staged.durable_len),
