@@ -1,5 +1,6 @@
 //! Estimates the duration of a drain from its plan.
 
+use super::time_left::scale;
 use crate::cluster::plan::{format_totals, totals};
 use narad_core::planner::{ConcurrentMoveLimits, RUN_AT_A_TIME};
 use narad_text::units;
@@ -84,7 +85,7 @@ fn median_pace(moves: &FullMovesView, since_move_id: u64) -> Option<u64> {
 }
 
 fn time_ms(bytes: u64, bytes_per_s: u64) -> u64 {
-    (bytes.saturating_mul(1_000) / bytes_per_s).max(1)
+    scale(bytes, 1_000, bytes_per_s).max(1)
 }
 
 /// How a plan's bytes are divided.

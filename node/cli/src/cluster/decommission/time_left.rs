@@ -79,7 +79,7 @@ fn bytes_left(member: &MemberView, plan: &PlanView, moves: &FullMovesView) -> Op
 }
 
 /// `value * times / per`, without overflow.
-fn scale(value: u64, times: u64, per: u64) -> u64 {
+pub(super) fn scale(value: u64, times: u64, per: u64) -> u64 {
     let scaled = u128::from(value) * u128::from(times) / u128::from(per.max(1));
     u64::try_from(scaled).unwrap_or(u64::MAX)
 }
@@ -107,7 +107,10 @@ impl DrainPace {
         now: Instant,
     ) -> DrainForecast {
         let bytes = bytes_left(member, plan, moves);
-        let movable_bytes = bytes.filter(|_| plan.blocked.is_empty());
+
+        // What blocks one node leaves the others their forecasts.
+        let is_own = |why: &String| why.split(' ').next() == Some(&member.id);
+        let movable_bytes = bytes.filter(|_| !plan.blocked.iter().any(is_own));
         // Earlier samples say nothing about the pace after a blockage, or under another limit.
         if movable_bytes.is_none() || limit != self.limit {
             self.samples.clear();

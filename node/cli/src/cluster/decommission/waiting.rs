@@ -197,11 +197,7 @@ impl Wait<'_> {
         for node in &mut self.leaving {
             node.forecast = match (node.member(view), &plan, &limit) {
                 (Some(member), Ok(plan), Ok((limit, _))) => {
-                    // What blocks one node leaves the others their forecasts.
-                    let mut plan = plan.clone();
-                    plan.blocked
-                        .retain(|why| why.split(' ').next() == Some(&member.id));
-                    node.pace.observe(member, &plan, moves, *limit, began)
+                    node.pace.observe(member, plan, moves, *limit, began)
                 }
                 // The drain does not depend on its forecast, and the next poll meets any lasting
                 // error.

@@ -154,7 +154,10 @@ fn a_drain_that_does_not_advance_has_no_time_left() {
 
     assert!(after(|_| ()).is_some());
     assert_eq!(
-        after(|drain| drain.plan.blocked.push("paused".into())),
+        after(|drain| drain
+            .plan
+            .blocked
+            .push(format!("{} is paused", drain.member.id))),
         None
     );
     let fails = |drain: &mut Draining| drain.moves.moves[0].progress.last_error = "dead".into();
