@@ -3,8 +3,8 @@
 //! A TiB has thousands of segments. Left to the end, their footers and syncs would take seconds, in
 //! which a long tail grows. Their files and indexes could also exceed any limit.
 //!
-//! Closing runs in the background, and counts as one of the staging's writes. So whoever waits for
-//! the writes, as a checkpoint does before it names any bytes, has waited for its sync too.
+//! Closing runs in the background, and counts as one of the staging's writes. A checkpoint waits
+//! for those before it names any bytes, and so for the syncs of closed segments too.
 
 use super::Staging;
 use crate::error::StorageError;
