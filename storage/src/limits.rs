@@ -6,7 +6,12 @@
 use std::time::Duration;
 
 /// Newest on-disk format that this build reads and writes.
-pub const FORMAT_VERSION: u32 = 3;
+pub const FORMAT_VERSION: u32 = 4;
+/// The format of a WAL's list that names a compacted segment. Earlier releases would take its gaps
+/// for damage.
+pub const COMPACTED_WAL_VERSION: u32 = 4;
+/// The format of compacted segments, and of a partition's files that list one.
+pub const COMPACTED_VERSION: u32 = 3;
 /// The format of files that hold or list records with extras, but no compacted segment.
 pub const EXTRAS_VERSION: u32 = 2;
 

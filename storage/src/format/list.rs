@@ -9,8 +9,8 @@
 use super::segment::Owner;
 use super::{FormatError, put, u32_at, u64_at};
 use crate::limits::{
-    FORMAT_VERSION, MAX_FRAME_RECORDS, MAX_LIST_BYTES, MAX_MARKS, MAX_OFFSET, MAX_SEGMENT_SUM,
-    MAX_SEGMENTS, PLAIN_VERSION,
+    COMPACTED_VERSION, COMPACTED_WAL_VERSION, FORMAT_VERSION, MAX_FRAME_RECORDS, MAX_LIST_BYTES,
+    MAX_MARKS, MAX_OFFSET, MAX_SEGMENT_SUM, MAX_SEGMENTS, PLAIN_VERSION,
 };
 use narad_core::ids::{Epoch, Offset, WalId, WalSeq, WallMs};
 use narad_core::manifest::SegmentId;
@@ -141,7 +141,12 @@ impl SegmentList {
             .entries
             .iter()
             .map(|entry| (entry.id, entry.totals.has_extras));
-        put(&mut bytes, 8, &super::version(segments).to_le_bytes());
+        let version = match (self.owner, super::version(segments)) {
+            (Owner::Wal(_), COMPACTED_VERSION) => COMPACTED_WAL_VERSION,
+            (_, version) => version,
+        };
+
+        put(&mut bytes, 8, &version.to_le_bytes());
         put(&mut bytes, 12, &(self.entries.len() as u32).to_le_bytes());
         self.owner.encode(&mut bytes, 16);
         put(&mut bytes, 32, &self.epoch.0.to_le_bytes());

@@ -17,7 +17,7 @@ pub mod slots;
 pub mod sparse;
 pub mod update;
 
-use crate::limits::{EXTRAS_VERSION, FORMAT_VERSION, PLAIN_VERSION};
+use crate::limits::{COMPACTED_VERSION, EXTRAS_VERSION, FORMAT_VERSION, PLAIN_VERSION};
 use narad_core::manifest::SegmentId;
 
 pub(crate) fn u16_at(bytes: &[u8], at: usize) -> u16 {
@@ -47,7 +47,7 @@ pub(crate) fn version(segments: impl IntoIterator<Item = (SegmentId, bool)>) -> 
     let versions = segments
         .into_iter()
         .map(|(id, has_extras)| match has_extras {
-            _ if id.is_compacted() => FORMAT_VERSION,
+            _ if id.is_compacted() => COMPACTED_VERSION,
             true => EXTRAS_VERSION,
             false => PLAIN_VERSION,
         });

@@ -61,7 +61,7 @@ impl Inner {
             segments: segments.collect(),
             frontier: Offset(waiting.frontier()),
             segment_bytes: self.store.options.segment_bytes,
-            cap_bytes: self.cap_bytes,
+            cap_bytes: self.cap.bytes(),
         };
         self.planner.borrow_mut().next_step(&usage, now)
     }

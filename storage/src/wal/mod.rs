@@ -5,9 +5,10 @@
 //! once all its entries are done and none was lost, and is [compacted](compaction) if most are.
 //!
 //! The set of waiting entries is exact while the WAL is open. A checkpoint saves the first of them,
-//! the *frontier*, and if need be the [done entries behind it](journal). A crash redelivers what was
-//! done since, and the partitions recognise the duplicates by their marks.
+//! the *frontier*, and if need be the [done entries behind it](journal). A crash redelivers what
+//! was done since, and the partitions recognise the duplicates by their marks.
 
+mod cap;
 mod compaction;
 mod deletion;
 mod entry;
@@ -110,7 +111,7 @@ struct Inner {
     store: Rc<Store>,
     id: WalId,
     senders: WalSenders,
-    cap_bytes: u64,
+    cap: cap::Cap,
     reroute_bytes: u64,
     waiting: RefCell<WaitingEntries>,
     journal: journal::JournalState,
@@ -160,10 +161,10 @@ impl Wal {
             .raise_frontier(Offset(waiting.frontier()));
 
         let wal = Self(Rc::new(Inner {
+            cap: cap::Cap::new(options.cap_bytes, store.stats().bytes),
             store,
             id,
             senders,
-            cap_bytes: options.cap_bytes,
             reroute_bytes: options.reroute_bytes,
             waiting: RefCell::new(waiting),
             journal: journal::JournalState::default(),
@@ -198,7 +199,7 @@ impl Wal {
     /// # Errors
     /// [`AppendError`]; `Full` also when the cap is reached.
     pub async fn append(&self, entries: Vec<WalEntry>) -> Result<WalSeq, AppendError> {
-        self.append_within(self.0.cap_bytes, entries).await
+        self.append_within(self.0.cap.bytes(), entries).await
     }
 
     /// As [`Self::append`], for entries of this WAL that are rerouted to another partition. They
@@ -208,13 +209,14 @@ impl Wal {
     /// # Errors
     /// As [`Self::append`].
     pub async fn append_rerouted(&self, entries: Vec<WalEntry>) -> Result<WalSeq, AppendError> {
-        let cap_bytes = self.0.cap_bytes.saturating_add(self.0.reroute_bytes);
+        let cap_bytes = self.0.cap.bytes().saturating_add(self.0.reroute_bytes);
         self.append_within(cap_bytes, entries).await
     }
 
-    /// The most bytes that the WAL may hold.
+    /// The most bytes that the WAL may hold. That exceeds its setting for a while if it was full
+    /// when it was opened.
     pub fn cap_bytes(&self) -> u64 {
-        self.0.cap_bytes
+        self.0.cap.bytes()
     }
 
     /// The bytes that count against the cap: those on the disk, and those on their way there.
@@ -229,7 +231,7 @@ impl Wal {
     pub fn has_spare_room(&self, bytes: u64) -> bool {
         let state = self.0.store.state.borrow();
         state.closed.is_none()
-            && self.used_bytes() + bytes <= self.0.cap_bytes / 2
+            && self.used_bytes() + bytes <= self.0.cap.bytes() / 2
             && state.queue.bytes() as u64 + bytes <= self.0.store.options.queue_bytes as u64 / 2
     }
 
@@ -433,6 +435,7 @@ impl Inner {
         self.save_frontier().await?;
         self.store.drop_cache_if_all_done();
         self.delete_finished_segments().await?;
+        self.cap.follow(self.store.stats().bytes);
         self.remove_spent_journal().await
     }
 }

@@ -298,15 +298,15 @@ fn is_newer(error: StorageError) -> bool {
     matches!(
         error,
         StorageError::NewerVersion {
-            found: 4,
-            supported: 3,
+            found: 5,
+            supported: 4,
             ..
         }
     )
 }
 
 #[test]
-fn a_plain_staging_is_of_version_1_and_one_of_version_3_is_refused() {
+fn a_plain_staging_is_of_version_1_and_one_of_a_newer_version_is_refused() {
     run("extras-staged", |root| async move {
         let log = filled(&root.join("source"), 12).await;
         let mut staging = open_staging(&root).await.unwrap();
@@ -315,7 +315,7 @@ fn a_plain_staging_is_of_version_1_and_one_of_version_3_is_refused() {
         let file = staging.dir().join("staged.json");
         assert!(json.contains("\"version\":1") && !json.contains("last_due_ms"));
         drop(staging);
-        fs::write(file, json.replace("\"version\":1", "\"version\":4")).unwrap();
+        fs::write(file, json.replace("\"version\":1", "\"version\":5")).unwrap();
         let Err(StageError::Storage(error)) = open_staging(&root).await else {
             panic!("the staging is not refused");
         };
@@ -341,11 +341,11 @@ async fn expect_refused(root: &Path) {
 }
 
 #[test]
-fn a_list_of_version_3_is_refused() {
+fn a_list_of_a_newer_version_is_refused() {
     run("extras-list", |root| async move {
         filled(&root, 16).await.close().await.unwrap();
         let file = dir(&root).join(LIST);
-        patch(&file, 8, &[4]);
+        patch(&file, 8, &[5]);
         let bytes = fs::read(&file).unwrap();
         let crc_at = bytes.len() - 4;
         let crc = crc32c::crc32c(&bytes[..crc_at]);

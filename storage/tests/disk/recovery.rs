@@ -372,12 +372,12 @@ fn foreign_and_newer_files_are_refused_and_unknown_ones_left_alone() {
         let _ = fs::remove_file(dir.join("segments.list"));
         let file = &segment_files(&dir)[0];
         let mut header = fs::read(file).unwrap();
-        header[8] = 4;
-        patch(file, 8, &[4]);
+        header[8] = 5;
+        patch(file, 8, &[5]);
         patch(file, 60, &crc32c::crc32c(&header[..60]).to_le_bytes());
         let refused = Log::open(&newer, copy(1), &big()).await;
         assert!(
-            matches!(refused, Err(StorageError::NewerVersion { found: 4, .. })),
+            matches!(refused, Err(StorageError::NewerVersion { found: 5, .. })),
             "{refused:?}"
         );
 

@@ -139,7 +139,32 @@ fn ten_times_the_cap_passes_and_the_waiting_entries_keep_their_sequences_and_sen
 
             wal.close().await.unwrap();
             assert!(!has_compacted(&dir) && !has_journal(&dir));
+            assert_eq!(fs::read(dir.join("segments.list")).unwrap()[8], 1);
         }
+    });
+}
+
+#[test]
+fn a_wal_that_is_opened_beyond_its_cap_has_room_until_its_backlog_is_gone() {
+    run("wal-outage-lowered", |root| async move {
+        let cap_bytes = small().cap_bytes;
+        let larger = WalOptions {
+            cap_bytes: 4 * cap_bytes,
+            ..small()
+        };
+        let (wal, _) = Wal::open(&root, &larger).await.unwrap();
+        while wal.used_bytes() < 2 * cap_bytes {
+            pass(&wal, 100, 1, VALUE_BYTES).await;
+        }
+        wal.close().await.unwrap();
+
+        let wal = open(&root).await;
+        assert_eq!(wal.cap_bytes(), wal.used_bytes() + cap_bytes / 4);
+        pass(&wal, 100, u64::MAX, VALUE_BYTES).await;
+
+        wal.done(&Vec::from_iter((1..wal.end().0).map(WalSeq)));
+        wal.checkpoint().await.unwrap();
+        assert_eq!(wal.cap_bytes(), cap_bytes);
     });
 }
 
@@ -421,7 +446,7 @@ fn a_backup_that_begins_at_any_step_of_a_compaction_has_exactly_the_waiting_entr
 #[test]
 fn the_saved_wal_with_compacted_segments_and_a_journal_opens_whole() {
     run("wal-outage-saved", |root| async move {
-        let saved = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/v3-wal");
+        let saved = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/v4-wal");
         if std::env::var_os("NARAD_WRITE_FIXTURES").is_some() && !saved.exists() {
             let wal = open(&root.join("new")).await;
             pass_batches(&wal, 9).await;
@@ -430,6 +455,7 @@ fn the_saved_wal_with_compacted_segments_and_a_journal_opens_whole() {
             copy_tree(&root.join("new"), &saved);
         }
         assert!(has_compacted(&saved) && has_journal(&saved));
+        assert_eq!(fs::read(saved.join("segments.list")).unwrap()[8], 4);
 
         copy_tree(&saved, &root.join("wal"));
         assert!(offline::verify(&root.join("wal")).unwrap().is_clean());

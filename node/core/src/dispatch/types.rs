@@ -34,7 +34,7 @@ pub(super) const CROWDED: Tally = Tally {
     records: QUEUED_MAX.records / 4,
     bytes: QUEUED_MAX.bytes / 4,
 };
-/// An owner's queues are refilled while they hold less than this, which fills its batches in flight.
+/// An owner's queues are refilled while they hold less than this, which fills all its open batches.
 pub(super) const REFILL_WINDOW: Tally = Tally {
     records: QUEUED_MAX.records / 4,
     bytes: NODE_BATCHES_IN_FLIGHT_MAX as u64 * BATCH_BYTES,
