@@ -20,8 +20,8 @@ use narad_wire::error::{ErrorCode, WireError, WireFault};
 use std::path::Path;
 
 /// Trimming frees nothing behind an unfinished job, and retention deletes unfinished jobs too.
-const FULL_DISK_HINT: &str = "free disk space or add a node; narad topic alter TOPIC --delete-acked \
-                              frees all finished jobs, also those behind an unfinished one";
+pub const FULL_DISK_HINT: &str = "free disk space or add a node; narad topic alter TOPIC --delete-acked \
+                                  frees all finished jobs, also those behind an unfinished one";
 
 /// Fails if a name in a request exceeds the length limit.
 pub fn check_name_length(name: &str) -> Result<(), WireFault> {

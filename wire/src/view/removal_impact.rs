@@ -3,7 +3,7 @@
 //! The result depends only on the topic list that every user may read. So a client can compute it
 //! when a node is too old to, and it reveals nothing that grants would hide.
 
-use super::{ChildView, PartitionView, TopicView};
+use super::{ChildView, FullTopicView, PartitionView, TopicView};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -147,6 +147,19 @@ impl TouchView {
 
         effects.extend(left_behind(topic, topics));
         effects
+    }
+
+    /// The further effect of deleting a topic whose records wait in ingress WALs. A node that did
+    /// not respond may have more of them.
+    pub fn of_undispatched(topic: &FullTopicView) -> Option<Self> {
+        let name = &topic.name;
+        let count = Count::AtLeast(topic.undispatched);
+
+        let note = format!(
+            "{name} loses {} in ingress WALs",
+            count.of("confirmed record")
+        );
+        (topic.undispatched > 0).then(|| Self::new(name, Relation::Itself, count, note))
     }
 
     /// Lists the effects of detaching `topic`; empty if it is not attached. `topics` must include

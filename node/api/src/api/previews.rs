@@ -8,6 +8,7 @@ use narad_core::access::Operation;
 use narad_core::ids::TopicId;
 use narad_core::meta::{MetaState, Topic};
 use narad_core::retention::Retention;
+use narad_shard::upkeep::describe::StatsFrom;
 use narad_wire::error::WireFault;
 use narad_wire::view::{TopicView, TouchView};
 
@@ -22,10 +23,21 @@ impl Api {
         let state = self.ctx().applied_metadata();
         let topic = topic_in_local_metadata(&state, name)?;
         self.may_still_change(name)?;
-        let topics = self
-            .describe_topics(&related(&state, &topic), Retention::default())
+
+        let views = self
+            .full_describe_topics(
+                &related(&state, &topic),
+                Retention::default(),
+                StatsFrom::AllMembers,
+            )
             .await;
-        Ok(self.redact_affected_topics(TouchView::of_delete(named(&topics, name)?, &topics)))
+        let own_view = views.iter().find(|view| view.name == name);
+        let undispatched = own_view.and_then(TouchView::of_undispatched);
+
+        let topics = Vec::from_iter(views.into_iter().map(|view| view.topic));
+        let mut touches = TouchView::of_delete(named(&topics, name)?, &topics);
+        touches.extend(undispatched);
+        Ok(self.redact_affected_topics(touches))
     }
 
     /// The topics that [`Self::detach_child_topic`] would affect.

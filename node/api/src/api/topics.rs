@@ -137,7 +137,7 @@ impl Api {
         described.into_iter().map(|view| view.topic).collect()
     }
 
-    async fn full_describe_topics(
+    pub(super) async fn full_describe_topics(
         &self,
         ids: &[TopicId],
         retention: Retention,

@@ -2,13 +2,14 @@
 //! report.
 
 use super::Api;
+use narad_base::faults::FULL_DISK_HINT;
 use narad_base::lookup::{read_barrier_before_delete, resolve_topic};
 use narad_base::messages::ShardAdminRequest;
 use narad_core::access::Operation;
 use narad_core::retention::{Retention, UNDELETABLE_ACKED_WARN_BYTES};
 use narad_shard::placed::ProducedRecordOutcome;
 use narad_shard::upkeep::describe::local_topic_stats;
-use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::error::WireFault;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -43,12 +44,13 @@ impl Api {
         Ok(sum)
     }
 
-    /// Adds a hint on how to free space to disk-full errors.
+    /// Adds a hint on how to free space to the errors of a full disk. It would not help an ingress
+    /// WAL that is at its cap.
     pub(super) async fn add_disk_full_hints(&self, outcomes: &mut [ProducedRecordOutcome]) {
         let mut disk_full_faults = outcomes
             .iter_mut()
             .filter_map(|outcome| match outcome {
-                ProducedRecordOutcome::Refused(fault) if fault.code == ErrorCode::DiskFull => {
+                ProducedRecordOutcome::Refused(fault) if fault.hint == FULL_DISK_HINT => {
                     Some(fault)
                 }
                 _ => None,

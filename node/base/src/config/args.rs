@@ -189,7 +189,7 @@ serve_args! {
     /// Memory for recently written records, in bytes a partition.
     #[arg(long, value_name = "BYTES", value_parser = parse_size, help_heading = "Storage", env = "NARAD_CACHE_BYTES")]
     cache_bytes: Option<u64>,
-    /// Most bytes of this node's ingress WALs; default: 10 % of the disk.
+    /// Most bytes of this node's ingress WALs, at least 64MiB; default: 10 % of the disk.
     #[arg(long, value_name = "BYTES", value_parser = parse_size, help_heading = "Storage", env = "NARAD_WAL_CAP_BYTES")]
     wal_cap_bytes: Option<u64>,
     /// Bytes/s at which each shard reads sealed segments again, to find corruption early; 0: never;

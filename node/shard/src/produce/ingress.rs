@@ -14,7 +14,6 @@ use crate::placed::ProducedRecordOutcome;
 use narad_base::clock::mono_ms;
 use narad_base::faults;
 use narad_base::messages::ShardHeartbeatSummary;
-use narad_base::metrics::ShardLabel;
 use narad_core::ids::{PartitionIndex, WalSeq};
 use narad_core::meta::{Member, Topic};
 use narad_core::plural::count_with_noun;
@@ -62,28 +61,10 @@ impl Shard {
         Ok(first)
     }
 
-    fn update_wal_gauges(&self) {
-        let metrics = &self.ctx.metrics;
-        let label = ShardLabel {
-            shard: self.index.0,
-        };
-        let gauge = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
-
-        let wal = self.wal();
-        metrics
-            .wal_bytes
-            .get_or_create(&label)
-            .set(gauge(wal.used_bytes()));
-        metrics
-            .wal_cap_bytes
-            .get_or_create(&label)
-            .set(gauge(wal.cap_bytes()));
-    }
-
     /// This shard's totals under the currently applied metadata.
     pub fn summary(&self) -> ShardHeartbeatSummary {
         self.look_for_failures();
-        self.update_wal_gauges();
+        self.dispatchers.update_metrics(&self.ctx, self.index);
 
         let state = self.ctx.applied_metadata();
         // Copies that are still on this disk, although their epoch or ownership has ended.

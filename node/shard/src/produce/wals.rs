@@ -8,6 +8,7 @@ use crate::limits::{WAL_RECOVERY_INTERVAL_MS, WAL_SEGMENTS_MIN};
 use crate::produce::dispatcher::IngressWalDispatcher;
 use crate::{Shard, ShardError};
 use narad_base::context::NodeContext;
+use narad_base::metrics::ShardLabel;
 use narad_core::defaults::WAL_DISK_MAX_PERCENT;
 use narad_core::ids::{MonoMs, NodeId, ShardIndex, TopicId, WalSeq};
 use narad_storage::{StorageError, Wal, WalOptions};
@@ -32,6 +33,8 @@ struct RunningDispatcher {
     dispatcher: Rc<IngressWalDispatcher>,
     dispatching: Option<tasks::Task<()>>,
     upkeep: Option<tasks::Task<()>>,
+    /// The lost records of this opening of the WAL that the metrics have counted.
+    counted_losses: u64,
     /// Recovers the WAL after a disk error.
     supervisor: Option<tasks::Task<()>>,
 }
@@ -178,6 +181,7 @@ impl IngressWalDispatchers {
         tracing::warn!(dir = %wal.dir().display(), records = wal.pending().records, "the ingress WAL is open again");
         let mut running = self.all[at].borrow_mut();
         running.dispatcher = IngressWalDispatcher::new(&shard.ctx, wal);
+        running.counted_losses = 0;
         running.start(shard);
         Ok(())
     }
@@ -271,6 +275,34 @@ impl IngressWalDispatchers {
         all
     }
 
+    /// Publishes the size of all WALs, and counts the records that they have lost to damage.
+    pub(crate) fn update_metrics(&self, ctx: &NodeContext, shard: ShardIndex) {
+        let metrics = &ctx.metrics;
+        let mut used_bytes = 0;
+
+        for running in &self.all {
+            let mut running = running.borrow_mut();
+            used_bytes += running.dispatcher.wal.used_bytes();
+
+            let lost_count = running.dispatcher.wal.pending().lost;
+            metrics
+                .skipped_records
+                .inc_by(lost_count - running.counted_losses);
+            running.counted_losses = lost_count;
+        }
+
+        let label = ShardLabel { shard: shard.0 };
+        let gauge = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
+        metrics
+            .wal_bytes
+            .get_or_create(&label)
+            .set(gauge(used_bytes));
+        metrics
+            .wal_cap_bytes
+            .get_or_create(&label)
+            .set(gauge(self.options.cap_bytes));
+    }
+
     /// Undispatched records in all WALs.
     pub(crate) fn undispatched_record_count(&self) -> u64 {
         let pending =
@@ -307,6 +339,9 @@ async fn open_wal(dir: &Path, options: &WalOptions) -> Result<Wal, StorageError>
     if recovery.pending.lost > 0 || !recovery.report.damage.is_empty() {
         tracing::error!(dir = %dir.display(), ?recovery, "the ingress WAL is damaged; narad verify lists what is lost");
     }
+    if wal.cap_bytes() > options.cap_bytes {
+        tracing::warn!(dir = %dir.display(), bytes = wal.used_bytes(), cap_bytes = options.cap_bytes, "the ingress WAL is full, and may exceed its cap until its backlog is delivered");
+    }
     Ok(wal)
 }
 
@@ -316,6 +351,7 @@ impl RunningDispatcher {
             dispatcher: IngressWalDispatcher::new(ctx, wal),
             dispatching: None,
             upkeep: None,
+            counted_losses: 0,
             supervisor: None,
         }
     }

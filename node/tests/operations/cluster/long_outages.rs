@@ -155,6 +155,7 @@ fn an_owner_that_fills_its_room_shuts_out_no_other_and_its_backlog_is_read_once(
         .find_map(|(nth, partition)| Some((nth, outage.add(*partition, 50, 4_000).err()?)))
         .unwrap();
     assert!(refusal.contains("no more room for n3"), "{refusal}");
+    assert!(!refusal.contains("topic trim"), "{refusal}");
     assert!(batch_count * BATCH_BYTES > CAP_BYTES as usize * 2 / 3);
 
     for round in 1..=30 {
@@ -212,4 +213,29 @@ fn purged_jobs_behind_a_waiting_one_are_not_stored_again_after_a_kill() {
         .unwrap();
     outage.cluster.node("n1").kill();
     assert_eq!(restart_without_owner(&mut outage), 3_000);
+}
+
+#[test]
+fn operators_are_told_of_the_waiting_jobs_that_damage_or_a_deletion_takes() {
+    let mut outage = Outage::begin("damage-in-outage", 3);
+    for _ in 0..3 {
+        outage.add(outage.absent[0], 5, 4_000).unwrap();
+    }
+    assert!(outage.cluster.node("n1").stop().success());
+
+    let file = outage
+        .entry()
+        .dir
+        .join("shards/0/wal/00000000000000000000-1.seg");
+    let mut bytes = std::fs::read(&file).unwrap();
+    let first_job = bytes.windows(64).position(|bytes| bytes == [b'x'; 64]);
+    bytes[first_job.unwrap()] ^= 1;
+    std::fs::write(&file, bytes).unwrap();
+
+    outage.cluster.node("n1").start_ready();
+    wait_metric(outage.entry(), "narad_skipped_records_total 5");
+    wait_for("the preview names the other jobs", || {
+        let preview = run(&outage.entry().addr(), "topic delete t --dry-run --json");
+        preview.contains("10 confirmed records").then_some(())
+    });
 }
