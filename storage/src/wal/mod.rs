@@ -2,11 +2,11 @@
 //!
 //! Invariants: an entry is on the disk from its ack until it is reported done. Sequences ascend and
 //! are never reused under one [sender](narad_core::senders). A segment at any position is deleted
-//! once all its entries are done and none was lost, and is [compacted](compaction) if most are.
+//! once all its entries are done and none was lost, and is compacted if most are.
 //!
 //! The set of waiting entries is exact while the WAL is open. A checkpoint saves the first of them,
-//! the *frontier*, and if need be the [done entries behind it](journal). A crash redelivers what
-//! was done since, and the partitions recognise the duplicates by their marks.
+//! the *frontier*, and if need be the done entries behind it. A crash redelivers what was done
+//! since, and the partitions recognise the duplicates by their marks.
 
 mod cap;
 mod compaction;
