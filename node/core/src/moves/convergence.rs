@@ -22,7 +22,6 @@
 //! up after one bad pass would freeze just when a burst had made the tail long.
 
 use super::Steer;
-use super::tail::HANDOFF_TAIL_MAX_BYTES;
 use crate::defaults::{
     CATCH_UP_BURST_MAX_BYTES, CATCH_UP_PROGRESS_PERCENT, CONVERGING_WRITE_RATE_PERCENT,
     KEYED_WRITE_STEERING_MAX_MS, LAG_AT_FREEZE_MAX_BYTES, MOVE_FREEZE_GOAL_MS,
@@ -67,6 +66,8 @@ const STEERED_THROTTLED_MS: u64 = WRITE_STEERING_MAX_MS * 3 / 4;
 /// How often a catch-up goes on after a slow preparation. The first syncs the bulk of the copy. If
 /// the next ones are slow too, the disk is, and no further one would be quicker.
 const REPEATED_PREPARATIONS_MAX: u32 = 3;
+/// A tail this short comes with the capture, and costs the freeze hardly anything.
+pub(super) const HARMLESS_TAIL_BYTES: u64 = 512 << 10;
 /// After so long a preparation, the last reported write rate says little.
 const WRITE_RATE_STALE_US: u64 = 1_000_000;
 
@@ -207,8 +208,7 @@ impl CatchUpTracker {
     pub fn decide_to_look_again(&mut self, elapsed_us: u64, write_bytes_per_s: u64) -> bool {
         let written_bytes = write_bytes_per_s.saturating_mul(elapsed_us) / 1_000_000;
 
-        // A tail that comes with the capture costs the freeze hardly anything.
-        let harmless_bytes = self.max_lag_for_freeze().max(HANDOFF_TAIL_MAX_BYTES as u64);
+        let harmless_bytes = self.max_lag_for_freeze().max(HARMLESS_TAIL_BYTES);
         let has_grown = written_bytes > harmless_bytes || self.exceeds_lag_bound_max(written_bytes);
         let may_have_grown = elapsed_us >= WRITE_RATE_STALE_US && self.repeated_preparations == 0;
         if !(has_grown || may_have_grown) || self.repeated_preparations == REPEATED_PREPARATIONS_MAX

@@ -17,6 +17,8 @@ const HANDOFF_MS: u64 = 50;
 /// Space for the block padding of a slow writer's group commits.
 const TAIL_MIN_BYTES: u64 = 16 << 10;
 
+const _: () = assert!(super::convergence::HARMLESS_TAIL_BYTES <= HANDOFF_TAIL_MAX_BYTES as u64);
+
 /// Consecutive bytes at the end of a segment.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct BufferedLogTail {
