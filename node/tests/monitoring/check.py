@@ -143,7 +143,7 @@ def node_dies() -> None:
     n1.ask("cluster throttle adaptive")
     n1.ask("topic delete slow")
     fires("RecordsUndispatched", instance=n1.http)
-    n1.ask("produce backlog --count 200 --size 512KiB")
+    n1.ask("produce backlog --count 48 --size 512KiB")
     fires("WalFilling", instance=n1.http)
     n1.ask("topic delete backlog")
     fires("ChildBehind", child="audit")

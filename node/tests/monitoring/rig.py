@@ -23,7 +23,8 @@ ENV = {"PATH": os.environ["PATH"], "HOME": str(RUN), "NARAD": NARAD}
 PATIENCE_SECONDS = 90
 # With shorter times, busy cores cause elections and deaths that no step has asked for.
 SETTINGS = """--election-min-ms 3s --election-max-ms 5s --dead-after-ms 8s
-    --segment-bytes 1MiB --scrub-every-ms 1s --disk-hung-after-ms 3s"""
+    --segment-bytes 1MiB --scrub-every-ms 1s --disk-hung-after-ms 3s
+    --wal-cap-bytes 64MiB"""
 
 
 def wait_for(what: str, done: Callable[[], object]) -> None:
