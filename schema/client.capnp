@@ -12,13 +12,16 @@ interface Node {
   # Who answers: id, version, limits; its wall clock and the id of its cluster (each 0: not reported).
   # It waits for no disk, so it serves as a probe.
 
-  produce @1 (topic :Text, records :List(Common.Record), partition :Int32 = -1, hops :UInt8 = 0)
+  produce @1 (topic :Text, records :List(Common.Record), partition :Int32 = -1, hops :UInt8 = 0, timeoutMs :UInt32 = 0)
       -> (results :List(ProduceResult), error :Common.Error);
   # Appends a batch durably before it answers. partition -1: keys hash, unkeyed records stick to an
   # open local partition. One result a record, in order. At most 10000 records and 4 MiB a call.
   # hops: how many nodes have passed the records on already; 0 for clients, whom a delay child refuses. Hops
   # count only from a node, or a user who may alter the topic. A node that is leaving
   # passes records on, and refuses (unavailable) those that were passed on often enough.
+  # timeoutMs: how long the caller waits for this answer; 0 stands for 10000. While the disk is overloaded, a call waits
+  # for its turn. If that does not come in time, nothing is stored, and the error is busy with the detail disk_overloaded.
+  # A call whose turn has come is never cut short. Nodes before 0.19.0 pass over it.
 
   consume @2 (topic :Text, maxRecords :UInt32 = 100, maxBytes :UInt32 = 1048576, waitMs :UInt32 = 0,
               visibilityMs :UInt32 = 0, localOnly :Bool = false, partition :Int32 = -1,
@@ -185,7 +188,7 @@ interface Node {
   setQuota @39 (name :Text, partitions :UInt32) -> (user :User, error :Common.Error);
   # How many partitions the topics that the user creates may have together; 0: no quota.
 
-  produceFull @40 (topic :Text, records :List(Common.Record), partition :Int32 = -1, hops :UInt8 = 0)
+  produceFull @40 (topic :Text, records :List(Common.Record), partition :Int32 = -1, hops :UInt8 = 0, timeoutMs :UInt32 = 0)
       -> (results :List(ProduceResult), error :Common.Error);
   # The same as produce. Use it for records with headers, a delay or a dedup id: releases before 0.6.0 do not have this method,
   # whereas their produce would drop those fields in silence. Until every member knows them, such records are unsupported.

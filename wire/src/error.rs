@@ -202,6 +202,10 @@ impl WireFault {
 /// The `detail` with which a node refuses records because its disk hangs.
 pub const DISK_HANGS_DETAIL: &str = "disk_hangs";
 
+/// The detail of `busy` when a node's disk could not have written a produce in time. None of its
+/// records is stored.
+pub const DISK_OVERLOADED_DETAIL: &str = "disk_overloaded";
+
 /// Why a call gave no result.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum WireError {
