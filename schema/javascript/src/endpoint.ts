@@ -31,6 +31,8 @@ export interface Request {
   waitMs?: number;
   /** The caller's own bound on a silence. */
   limitMs?: number;
+  /** When the callers of a produce give up. The node is told, so that it can refuse in time. */
+  giveUpAtMs?: number;
   /** Requests that may wait for the same thing. They cannot use up the connections of others. */
   pool?: string | undefined;
 }
@@ -170,9 +172,15 @@ export class Endpoint {
   #open(request: Omit<Request, "expects">, authorization: string | undefined): Exchange {
     const { url } = this.address;
     const { method, body, waitMs = 0 } = request;
-    const headers = authorization ? { host: url.host, authorization } : { host: url.host };
     const path = url.pathname.replace(/\/$/, "") + request.path;
     const callMs = Math.min(this.#settings.callMs, request.limitMs ?? Infinity);
+
+    const headers: http.OutgoingHttpHeaders = { host: url.host };
+    if (authorization) headers.authorization = authorization;
+    if (request.giveUpAtMs !== undefined) {
+      const leftMs = Math.min(callMs, request.giveUpAtMs - performance.now());
+      headers["narad-timeout-ms"] = Math.max(Math.floor(leftMs), 1);
+    }
 
     const ownPool = waitMs > BUSY_WAIT_MS ? "(polls)" : request.pool;
     const pool = this.#openRequests < CROWD ? undefined : ownPool;
@@ -231,7 +239,7 @@ export class Endpoint {
       const message = `${origin} is too old for ${request.path.split("?")[0]}`;
       throw new NaradError("tooOld", message, "upgrade the node, or check the path of its URL");
     }
-    if (problem) throw errorOf(problem);
+    if (problem) throw errorOf(problem, headers["retry-after"]);
 
     // A proxy's answer does not tell whether a node has seen the request.
     const message = `${origin} answers with status ${status}, and not as a node does`;

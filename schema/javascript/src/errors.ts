@@ -27,6 +27,11 @@ export class UnknownOutcomeError extends NaradError {
 /** The request has not left this process. */
 export class UnsentError extends NaradError {}
 
+/** The node has refused the whole request, and has said when to come back. */
+export class BusyError extends NaradError {
+  retryAfterMs = 0;
+}
+
 /** Some jobs of `addBulk` were not stored, or may not be. */
 export class BulkError extends NaradError {
   override name = "BulkError";
@@ -116,8 +121,13 @@ export interface Problem {
   hint: string;
 }
 
-export function errorOf(problem: Problem): NaradError {
-  return new NaradError(problem.code, problem.message, problem.hint);
+/** Every 503 has a `Retry-After`, but only after `busy` would an earlier retry do harm. */
+export function errorOf({ code, message, hint }: Problem, retryAfter?: string): NaradError {
+  const retryAfterMs = 1_000 * Number(retryAfter);
+  if (code === "busy" && retryAfterMs > 0) {
+    return Object.assign(new BusyError(code, message, hint), { retryAfterMs });
+  }
+  return new NaradError(code, message, hint);
 }
 
 /** Turns a rejection into a value, unless it is a bug. */

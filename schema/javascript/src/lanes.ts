@@ -41,6 +41,8 @@ export interface Batch {
   to?: Endpoint | undefined;
   /** The turn that its wait counts for, if one chose its owner. */
   turn?: Turn;
+  /** The pause that a busy node has asked for. */
+  retryAfterMs?: number;
 }
 
 export class Lanes {

@@ -4,9 +4,10 @@ import { setMaxListeners } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
 import { type Cluster, type Plan, pauseMs } from "./cluster.js";
 import { replaceDedupId } from "./codec.js";
-import type { Endpoint } from "./endpoint.js";
+import type { Endpoint, Request } from "./endpoint.js";
 import {
   asValue,
+  BusyError,
   errorOf,
   isTransient,
   mayHaveHappened,
@@ -32,6 +33,12 @@ export interface NewJob {
   mayRedraw: boolean;
 }
 
+/** One `add` or `addBulk`. */
+interface Caller {
+  onResult: () => void;
+  giveUpAtMs: () => number;
+}
+
 export interface Line extends NewJob {
   /** Its place among the jobs of its queue. */
   number: number;
@@ -39,7 +46,7 @@ export interface Line extends NewJob {
   isUnderWay: boolean;
   /** An earlier attempt may have stored it. */
   isInDoubt: boolean;
-  onResult: () => void;
+  caller: Caller;
 }
 
 interface Outcome {
@@ -77,6 +84,7 @@ export class Outbox {
     return new Promise((resolve) => {
       let open = jobs.length;
       let openBefore = open;
+      let checkedMs = performance.now();
       const onResult = (): void => {
         if (--open > 0) return;
 
@@ -85,7 +93,9 @@ export class Outbox {
         resolve(lines.map((line) => line.result as Result));
       };
 
-      const lines = jobs.map((job) => lineOf(job, this.#added++, onResult));
+      const giveUpAtMs = (): number => checkedMs + this.#giveUpMs * (open === openBefore ? 1 : 2);
+      const caller = { onResult, giveUpAtMs };
+      const lines = jobs.map((job) => lineOf(job, this.#added++, caller));
 
       const abort = (): void => {
         const cause = signal?.reason;
@@ -94,6 +104,7 @@ export class Outbox {
       const timer = setInterval(() => {
         if (open === openBefore) giveUp(lines, this.#lastError ?? this.#timedOut());
         openBefore = open;
+        checkedMs = performance.now();
       }, this.#giveUpMs);
 
       // Many calls may share a signal, and each removes its listener.
@@ -146,11 +157,21 @@ export class Outbox {
     lane.failures = lines.some((line) => line.result) ? 0 : lane.failures + 1;
     if (hasFailed) {
       // The timers of the waiting calls keep the process alive, and only they should.
-      await sleep(pauseMs(lane.failures), undefined, { ref: false });
+      await sleep(this.#pauseMs(batch), undefined, { ref: false });
     }
 
     this.#lanes.end(batch);
     this.#schedule();
+  }
+
+  #pauseMs({ lane, lines, turn, retryAfterMs }: Batch): number {
+    // A busy owner's advice does not concern the one whose turn comes next.
+    const ownMs = pauseMs(lane.failures);
+    if (!retryAfterMs || (turn && this.#owners.isSkipped(turn.owner))) return ownMs;
+
+    // The advice is rounded up to seconds, and must leave impatient callers time for a retry.
+    const adviceMs = Math.min(retryAfterMs, (lastGiveUpAtMs(lines) - performance.now()) / 2);
+    return Math.max(ownMs, adviceMs * (1 + Math.random() / 2));
   }
 
   /** Undefined stands for the preferred node. */
@@ -215,9 +236,14 @@ export class Outbox {
     if (lines.length === 0) return;
 
     for (const line of lines) line.isUnderWay = true;
-    const body = lines.map((line) => line.text).join("\n");
-    const pool = batch.lane.owner;
-    const request = { method: "POST", path: this.#path, expects: "outcomes", body, pool } as const;
+    const request: Request = {
+      method: "POST",
+      path: this.#path,
+      expects: "outcomes",
+      body: lines.map((line) => line.text).join("\n"),
+      pool: batch.lane.owner,
+      giveUpAtMs: lastGiveUpAtMs(lines),
+    };
     const answer = await this.#cluster.send(request, this.#plan(batch, lines)).catch(asValue);
 
     for (const line of lines) {
@@ -236,6 +262,7 @@ export class Outbox {
       await this.#send(batch, first);
       if (first.every((line) => line.result)) await this.#send(batch, lines);
     } else {
+      if (answer instanceof BusyError) batch.retryAfterMs = answer.retryAfterMs;
       for (const line of lines) this.#settle(line, answer);
     }
   }
@@ -253,7 +280,7 @@ export class Outbox {
   }
 }
 
-function lineOf({ text, key, id, mayRedraw }: NewJob, number: number, onResult: () => void): Line {
+function lineOf({ text, key, id, mayRedraw }: NewJob, number: number, caller: Caller): Line {
   const result = undefined;
   return {
     text,
@@ -264,8 +291,13 @@ function lineOf({ text, key, id, mayRedraw }: NewJob, number: number, onResult: 
     result,
     isUnderWay: false,
     isInDoubt: false,
-    onResult,
+    caller,
   };
+}
+
+/** The last caller counts, or in a backlog the oldest job would leave no request any time. */
+function lastGiveUpAtMs(lines: Line[]): number {
+  return lines.reduce((lastMs, line) => Math.max(lastMs, line.caller.giveUpAtMs()), 0);
 }
 
 function resultOf(line: Line, outcome: Outcome | undefined): Result {
@@ -285,7 +317,7 @@ function finish(line: Line, result: Result): void {
 
   const isUnknown = result instanceof NaradError && (line.isInDoubt || line.isUnderWay);
   line.result = isUnknown ? unknownOutcome(result) : result;
-  line.onResult();
+  line.caller.onResult();
 }
 
 function withoutHint(error: NaradError): string {

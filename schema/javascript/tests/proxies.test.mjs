@@ -1,6 +1,7 @@
 // What stands between the package and a node: a proxy's own responses, and the pool of connections.
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import timers from "node:timers/promises";
 import { Queue, Worker } from "narad";
 import { Balancer, Nodes, start, until } from "./support.mjs";
 
@@ -62,6 +63,40 @@ test("behind a proxy", async (t) => {
     const message = new RegExp(`${connection.servers[0]} answers with status 503`);
     await assert.rejects(adding, { code: "unknownOutcome", message });
   });
+
+  await t.test(
+    "an overloaded node learns the timeout, and its refusal leaves no doubt",
+    async (t) => {
+      const balancer = await startBalancer(t);
+      const connection = { ...balancer.connection, callMs: 600_000 };
+      const queue = new Queue("overloaded", { connection, giveUpMs: 3_600_000 });
+      await queue.create({ partitions: 1, ordered: true });
+
+      const held = [];
+      const timeoutsMs = [];
+      balancer.intercept = (path, outgoing) =>
+        path.endsWith("/records") &&
+        timeoutsMs.push(Number(outgoing.req.headers["narad-timeout-ms"])) === 1 &&
+        held.push(outgoing);
+      const adds = [queue.add(0, { key: "a" })];
+      await until(() => held.length > 0);
+      adds.push(queue.add(1, { key: "a" }));
+
+      const { mock } = t.mock.method(timers, "setTimeout", async () => {});
+      const error = { code: "busy", message: "the disk is overloaded", hint: "wait" };
+      show([503, { ...JSON_TYPE, "retry-after": "20" }, JSON.stringify({ error })], held[0]);
+
+      for (const [offset, job] of (await Promise.all(adds)).entries()) {
+        assert.deepEqual([job.offset, job.resent], [offset, false]);
+      }
+      const [pauseMs] = mock.calls[0].arguments;
+      assert.ok(pauseMs > 20_000 && pauseMs <= 30_000, `${pauseMs}`);
+      assert.deepEqual(new Set(timeoutsMs), new Set([600_000]));
+
+      await new Queue("overloaded", { connection, giveUpMs: 300_000 }).add(2, { key: "a" });
+      assert.ok(timeoutsMs.at(-1) <= 300_000);
+    },
+  );
 
   await t.test("polls and acks are repeated until a node answers", async (t) => {
     const balancer = await startBalancer(t);

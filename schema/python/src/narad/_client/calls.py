@@ -74,7 +74,7 @@ class Calls(Sender):
 
         def send(node: Any, part: list[Fields]) -> Any:
             # The frequent calls name their arguments: for positional ones pycapnp reads the schema each time.
-            return getattr(node, method)(topic=topic, records=part, partition=partition)
+            return getattr(node, method)(topic=topic, records=part, partition=partition, timeoutMs=self._call_ms)
 
         results = await self._store(topic, partition, method, send, read, items, drawn)
         if any_failed(results):

@@ -20,7 +20,7 @@ from .._connection.line import Line, sends_elsewhere
 from .._connection.waiting import to_event_loop
 from .._credentials import Credentials
 from .._errors import TRANSIENT, TRY_AGAIN, UNKNOWN, NaradError, any_failed, errors_of
-from .._numbers import Seconds, seconds
+from .._numbers import UINT32_MAX, Seconds, seconds
 from .._process import fork
 from .._records import Delivery, Fields, lease_fields, read_settled
 from .batching import CALL_MAX_BYTES, EXPIRED, Attempt, size_bytes, split
@@ -54,8 +54,11 @@ class _Backoff:
         left_s = self._end - time.monotonic()
         if left_s <= 0:
             return False
+
+        # Both vary, so that clients which were refused together do not return together.
+        pause_s = max(self._pause_s * random.uniform(0.5, 1), advice_ms / 1000 * random.uniform(1, 1.5))
         await to_event_loop()
-        await asyncio.sleep(min(left_s, max(self._pause_s * random.uniform(0.5, 1), advice_ms / 1000)))
+        await asyncio.sleep(min(left_s, pause_s))
         self._pause_s = min(self._pause_s * 2, _PAUSE_MAX_S)
         return True
 
@@ -73,7 +76,10 @@ class Sender:
         context: str | None = None,
     ) -> None:
         self._chosen_name = chosen_name(name)
-        self._start_with(Line(*resolve(servers, credentials, context), seconds("call_s", call_s)))
+        line = Line(*resolve(servers, credentials, context), seconds("call_s", call_s))
+        self._start_with(line)
+        #: A produce tells the node, which refuses in time what its disk cannot take.
+        self._call_ms = max(1, int(min(line.call_s * 1000, UINT32_MAX)))
         self._give_up_s = seconds("give_up_s", give_up_s)
         self._dedup_ids = dedup_ids
         #: Calls and records that were sent again, by error code.
