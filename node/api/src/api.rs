@@ -10,6 +10,7 @@ mod cancel;
 mod children;
 mod cluster_commands;
 mod copy_warnings;
+pub(crate) mod disk_wait;
 pub(crate) mod gate;
 pub(crate) mod jobs;
 pub(crate) mod keys;
@@ -63,6 +64,7 @@ pub(crate) struct Api {
     frontend: Frontend,
     placement: Rc<relocation::Placement>,
     gate: CallLimiter,
+    lanes: Rc<disk_wait::Lanes>,
     /// Logins of the connection that failed or still run.
     attempts: Rc<Cell<u32>>,
     /// The connection's sessions that were sent as capabilities.
@@ -90,6 +92,7 @@ impl Api {
             frontend,
             placement: Rc::default(),
             gate: CallLimiter::new(),
+            lanes: Rc::default(),
             attempts: Rc::default(),
             sessions: Rc::default(),
             receipts: Receipts::new(memory_slot.connection.clone()),

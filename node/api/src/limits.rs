@@ -4,6 +4,11 @@ use narad_wire::limits::READ_MAX_BYTES;
 
 /// Calls of one connection that may wait for a permit; further ones are answered `busy`.
 pub(crate) const CALLS_WAITING_PER_CONNECTION: usize = 4_096;
+/// How often a produce that waits for the disk looks whether its caller has gone or its node stops.
+pub(crate) const DISK_WAIT_CHECK_INTERVAL_MS: u64 = 500;
+/// After a shorter wait, a produce is stored even if its HTTP client has closed its side. Some do
+/// that right after their request, and still read the response.
+pub(crate) const DISK_WAIT_UNCHECKED_MS: u64 = 100;
 /// Most long polls that may wait on one connection. A peer node holds one for each of its clients.
 pub(crate) const LONG_POLLS_PER_CONNECTION: usize = 1_024;
 /// Most topic settings that one request may name; more than exist.

@@ -8,6 +8,7 @@ mod settle;
 mod tasks;
 
 use crate::api::Api;
+use crate::api::disk_wait::ClientSocket;
 use crate::api::records::ConsumeCallParams;
 use narad_base::messages::DeliveredRecord;
 use narad_core::access::Operation;
@@ -108,6 +109,7 @@ pub(crate) struct SqsCall<'a> {
     pub(crate) site: Site<'a>,
     /// The request's X-Ray header.
     pub(crate) trace: Option<&'a str>,
+    pub(crate) socket: &'a dyn ClientSocket,
 }
 
 impl SqsCall<'_> {

@@ -182,6 +182,8 @@ pub struct NodeContext {
     pub disk_warning: Option<String>,
     /// The disk's free space, and whether it hangs.
     pub disk_watch: Arc<crate::disk_watch::DiskWatch>,
+    /// Holds back the produces that the disk cannot write in time.
+    pub disk_gate: Arc<crate::disk_gate::DiskGate>,
     /// The cluster that the data directory belongs to.
     pub cluster: StoredClusterId,
     /// The node's validated configuration.
@@ -328,7 +330,7 @@ impl NodeContext {
                 .topics
                 .update_backlog_gauges(depths.into_iter().flatten());
         }
-        self.metrics.show_disk(&self.disk_watch);
+        self.metrics.show_disk(&self.disk_watch, &self.disk_gate);
         self.metrics.show_suspects(&self.suspects.get());
         self.metrics.render()
     }

@@ -283,6 +283,17 @@ pub fn append_failed(partition: &PartitionLabel, error: &AppendError) -> WireFau
     }
 }
 
+/// The error for a produce whose turn at the disk has not come in time.
+pub fn disk_overloaded(retry_after_ms: u32) -> WireFault {
+    WireFault::new(
+        ErrorCode::Busy,
+        "more records arrive than the node's disk can write",
+    )
+    .detail(narad_wire::error::DISK_OVERLOADED_DETAIL)
+    .hint("these are not stored; send them again, and add a node if this lasts")
+    .retry_after_ms(retry_after_ms)
+}
+
 /// The error for records that are sent to a node whose disk hangs.
 pub fn disk_hangs() -> WireFault {
     WireFault::new(ErrorCode::Unavailable, "this node's disk hangs")

@@ -21,6 +21,7 @@ pub mod config;
 pub mod context;
 pub mod data_dir;
 pub mod delays;
+pub mod disk_gate;
 pub mod disk_watch;
 pub mod failpoint;
 pub mod fair_scheduling;

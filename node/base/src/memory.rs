@@ -223,6 +223,12 @@ impl ShardMemory {
         MemoryShare::ALL.map(percent).into_iter().fold(0, u64::max)
     }
 
+    /// The bytes that this shard's requests hold, if that is over half of their share.
+    pub fn request_bytes_if_short(&self) -> Option<u64> {
+        let used_bytes = self.pool.used(MemoryShare::Requests);
+        (used_bytes > self.pool.limit(MemoryShare::Requests) / 2).then_some(used_bytes)
+    }
+
     /// The size of this shard's share for connections.
     pub fn connections_bytes(&self) -> u64 {
         self.pool.limit(MemoryShare::Connections)

@@ -21,6 +21,8 @@ pub use labels::{
 };
 pub use topics::{PartitionDepth, TopicEventCounts, TopicMetrics};
 
+use crate::disk_gate::DiskGate;
+use crate::disk_watch::DiskWatch;
 use declare::declare;
 use narad_core::ids::NodeId;
 use narad_core::moves::target::StuckReason;
@@ -138,6 +140,10 @@ declare! {
         pub disk_size_bytes: Gauge = "disk_size_bytes";
         /// 1 while the disk ends no writes, so that the node is not ready and refuses produce
         pub disk_hung: Gauge = "disk_hung";
+        /// 1 while produces wait long for the disk, or are refused because it cannot keep up
+        pub disk_overloaded: Gauge = "disk_overloaded";
+        /// Produce calls that wait for their turn at the disk
+        pub waiting_produces: Gauge = "waiting_produces";
         /// Moves into and out of this node
         pub moves_running: Family<DirectionLabel, Gauge> = "moves_running";
         /// Moves into this node that make no progress, and moves out of it whose target is dead
@@ -233,7 +239,8 @@ fn long_durations() -> Histogram {
 }
 
 impl Metrics {
-    pub(crate) fn show_disk(&self, watch: &crate::disk_watch::DiskWatch) {
+    pub(crate) fn show_disk(&self, watch: &DiskWatch, gate: &DiskGate) {
+        self.disk_overloaded.set(gate.is_overloaded().into());
         self.disk_hung.set(watch.is_hung().into());
 
         if let Some(space) = watch.space() {

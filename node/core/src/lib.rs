@@ -29,6 +29,7 @@ pub mod load;
 pub mod manifest;
 pub mod meta;
 pub mod moves;
+pub mod overload;
 pub mod peer_addresses;
 pub mod planner;
 pub mod plural;
@@ -49,6 +50,7 @@ pub mod suspicion;
 pub mod throttle;
 pub mod voters;
 pub mod waiters;
+pub mod wal_cap;
 pub mod wal_compaction;
 pub mod watch;
 

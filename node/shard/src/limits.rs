@@ -37,6 +37,8 @@ pub(crate) const FORWARD_HOPS_MAX: u8 = 2;
 
 /// The memory that a pending record costs on top of its content.
 pub const RECORD_MEMORY_OVERHEAD_BYTES: usize = 96;
+/// What a record counts at the disk on top of its content, so that empty records count too.
+pub(crate) const RECORD_DISK_OVERHEAD_BYTES: usize = 16;
 /// How far a record's time may be ahead of this node's clock: more than clock skew or a wrong time
 /// zone, and far less than a time in the wrong unit.
 pub(crate) const TIME_AHEAD_MAX_MS: u64 = 24 * 60 * 60 * 1_000;

@@ -234,6 +234,8 @@ pub(crate) struct ForwardedProduce<'a> {
     pub(crate) records: &'a [Record],
     /// How many nodes have forwarded the records, this one included.
     pub(crate) hops: u8,
+    /// How much longer their producer waits, if that is known.
+    pub(crate) timeout_ms: Option<u64>,
 }
 
 /// Forwards records to a node, and returns one outcome for each.
@@ -248,6 +250,7 @@ pub(crate) async fn forward_produce(
         named,
         records,
         hops,
+        timeout_ms,
     } = produce;
 
     let record_sizes = records.iter().map(|record| record.bytes());
@@ -259,6 +262,9 @@ pub(crate) async fn forward_produce(
         let mut params = request.get();
         params.set_topic(topic);
         params.set_hops(hops);
+        if let Some(timeout_ms) = timeout_ms {
+            params.set_timeout_ms(timeout_ms.clamp(1, deadline.as_millis() as u64) as u32);
+        }
         // No topic has as many as `i32::MAX` partitions.
         let partition = named.map_or(-1, |index| i32::try_from(index.0).unwrap_or(i32::MAX));
         params.set_partition(partition);

@@ -23,6 +23,7 @@ mod load;
 mod machine;
 mod operator;
 mod order;
+mod overload;
 mod plan;
 mod power;
 mod producer;

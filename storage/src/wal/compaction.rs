@@ -4,6 +4,7 @@
 //! Invariants: an entry keeps its sequence and its sender, so its partition still recognises it;
 //! the new file does not count against the cap; nothing is compacted during a backup.
 
+use super::deletion::must_keep_segments;
 use super::{Inner, Wal};
 use crate::error::StorageError;
 use narad_core::ids::{MonoMs, Offset};
@@ -43,7 +44,7 @@ impl Wal {
 impl Inner {
     fn next_compaction_step(&self, now: MonoMs) -> Option<WalCompactionStep> {
         let state = self.store.state.borrow();
-        if state.pins.first().is_some() || state.closed.is_some() {
+        if must_keep_segments(&state) {
             return None;
         }
 

@@ -7,7 +7,7 @@
 use super::{Inner, Wal};
 use crate::backup::{BackupFile, BackupPin};
 use crate::error::StorageError;
-use crate::store::Segment;
+use crate::store::{Segment, State};
 use narad_core::manifest::SegmentId;
 
 impl Wal {
@@ -33,6 +33,11 @@ impl Wal {
     }
 }
 
+/// A backup needs the segments. A WAL that has stopped may have been opened again.
+pub(super) fn must_keep_segments(state: &State) -> bool {
+    state.pins.first().is_some() || state.closed.is_some()
+}
+
 impl Inner {
     pub(super) async fn delete_finished_segments(&self) -> Result<(), StorageError> {
         let _guard = self.delete_lock.lock().await;
@@ -50,8 +55,7 @@ impl Inner {
 
     fn deletable_segment(&self) -> Option<SegmentId> {
         let state = self.store.state.borrow();
-        // A WAL that has stopped may have been opened again.
-        if state.pins.first().is_some() || state.closed.is_some() {
+        if must_keep_segments(&state) {
             return None;
         }
 

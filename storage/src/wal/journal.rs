@@ -24,7 +24,7 @@ use std::ops::Range;
 
 /// Changes are noted for blocks of this many entries, which keeps the notes few.
 const BLOCK_ENTRIES: u64 = 4_096;
-/// A frame with this many ranges is encoded within a millisecond.
+/// A frame is encoded without a pause, so this bounds how long a save holds up its shard.
 const FRAME_RANGES: usize = 32_768;
 /// The most bytes of one save: over 30 million ranges. Later ones are left out, so that a snapshot
 /// leaves room for changes in its file.

@@ -8,7 +8,6 @@
 //! the *frontier*, and if need be the done entries behind it. A crash redelivers what was done
 //! since, and the partitions recognise the duplicates by their marks.
 
-mod cap;
 mod compaction;
 mod deletion;
 mod entry;
@@ -36,6 +35,7 @@ use entry::{ROUTE_BYTES, identity};
 use futures::lock::Mutex;
 use narad_core::ids::{Epoch, Offset, PartitionIndex, TopicId, WalId, WalSeq};
 use narad_core::senders::WalSenders;
+use narad_core::wal_cap::Cap;
 use narad_core::wal_compaction::WalCompactionPlanner;
 use narad_hooks::cold;
 use std::cell::{Cell, RefCell};
@@ -111,7 +111,7 @@ struct Inner {
     store: Rc<Store>,
     id: WalId,
     senders: WalSenders,
-    cap: cap::Cap,
+    cap: Cap,
     reroute_bytes: u64,
     waiting: RefCell<WaitingEntries>,
     journal: journal::JournalState,
@@ -161,7 +161,7 @@ impl Wal {
             .raise_frontier(Offset(waiting.frontier()));
 
         let wal = Self(Rc::new(Inner {
-            cap: cap::Cap::new(options.cap_bytes, store.stats().bytes),
+            cap: Cap::new(options.cap_bytes, store.stats().bytes),
             store,
             id,
             senders,
@@ -249,11 +249,12 @@ impl Wal {
         let needed = entries_bytes as u64 + 4096;
 
         // A running deletion or compaction is about to make room.
-        if self.used_bytes() + needed > cap_bytes {
+        let mut used_bytes = self.used_bytes();
+        if used_bytes + needed > cap_bytes {
             drop(self.0.delete_lock.lock().await);
+            used_bytes = self.used_bytes();
         }
 
-        let used_bytes = self.used_bytes();
         if used_bytes + needed > cap_bytes {
             return Err(AppendError::Full {
                 needed,

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// Each change unpacks and packs a whole chunk, which takes a few microseconds at this size.
+/// Each change unpacks and packs a whole chunk, so chunks are small.
 const CHUNK_RANGES_MAX: usize = 256;
 
 /// Encodes ascending ranges, each as its distance from the one before and its length.

@@ -3,10 +3,12 @@
 //! While a call waits, its memory is charged to the caller instead of the request message's.
 
 use super::Api;
+use super::disk_wait::Patience;
 use super::gate::LargeResponseKind;
 use crate::limits::{SETTLE_RESULT_MEMORY_BYTES, STOP_LEASING_AT_UNSENT_BYTES};
 use futures::future::{Either, select};
 use narad_base::clock::mono_ms;
+use narad_base::disk_gate::DiskPermit;
 use narad_base::faults;
 use narad_base::lookup::resolve_topic;
 use narad_base::messages::{
@@ -20,6 +22,7 @@ use narad_core::defaults::{AHEAD_MAX, VISIBILITY_MAX_MS};
 use narad_core::features::Feature;
 use narad_core::ids::{MonoMs, NodeId, TopicId};
 use narad_core::meta::{MetaState, Refusal, TopicSettings};
+use narad_core::overload::CallTimeout;
 use narad_core::record::Sender;
 use narad_shard::consumers::owners::{self, SettleResults};
 use narad_shard::consumers::{LeasedRecords, found_nothing, local};
@@ -70,24 +73,23 @@ impl Api {
             .charge(MemoryShare::Requests, (bytes + CALL_COST_BYTES) as u64)
     }
 
-    /// Stores records durably, and returns one outcome for each.
+    /// Stores records durably, and returns one outcome for each. Without a `patience` the call
+    /// skips the line at the disk, because it finishes work that was accepted earlier.
     pub(crate) async fn produce(
         &self,
         request: ParsedProduceRequest,
+        patience: Option<Patience<'_>>,
     ) -> Result<Vec<ProducedRecordOutcome>, WireFault> {
         let mut placed = self
-            .place(request)
+            .place(request, patience)
             .await
             .map_err(|fault| self.redact_refusal(fault))?;
         self.add_disk_full_hints(&mut placed).await;
         Ok(placed)
     }
 
-    /// Checks a produce against its caller and the quota, and stores its records.
-    async fn place(
-        &self,
-        mut request: ParsedProduceRequest,
-    ) -> Result<Vec<ProducedRecordOutcome>, WireFault> {
+    /// Believes a call that it is forwarded only if its caller may forward.
+    fn check_sender(&self, request: &mut ParsedProduceRequest) {
         let topic = &request.topic;
         let options = &mut request.options;
 
@@ -112,6 +114,17 @@ impl Api {
         if options.hops > 0 && !may_forward() {
             options.hops = 0;
         }
+    }
+
+    /// Checks a produce against its caller and the quota, and stores its records in their turn.
+    async fn place(
+        &self,
+        mut request: ParsedProduceRequest,
+        patience: Option<Patience<'_>>,
+    ) -> Result<Vec<ProducedRecordOutcome>, WireFault> {
+        self.check_sender(&mut request);
+        let topic = &request.topic;
+        let options = request.options;
 
         let shard = self.shard();
         if shard.ctx.closing.load(Ordering::Relaxed) {
@@ -124,7 +137,7 @@ impl Api {
             .connection
             .charge(MemoryShare::Requests, request.cost_bytes);
         let produce_guard = shard.track_produce();
-        let _permit = self.enter(Operation::Produce, topic).await?;
+        let call_permit = self.enter(Operation::Produce, topic).await?;
 
         // A connection that has moved here from another shard is no new producer.
         if options.named.is_none()
@@ -138,21 +151,38 @@ impl Api {
             check_quota(&shard.applied_metadata(), topic)?;
         }
 
+        // A topic that is unknown here is refused below, unless it was created a moment ago.
+        let topic_id = shard.applied_metadata().names.get(topic.as_str()).copied();
+        let mut disk_permit = DiskPermit::default();
+        if let Some((topic_id, patience)) = topic_id.zip(patience) {
+            if let CallTimeout::Stated(timeout_ms) = patience.timeout {
+                request.options.timeout_ms = Some(timeout_ms);
+            }
+
+            let admitted = match self.try_admit_to_disk(topic_id, &request, patience) {
+                Some(permit) => Ok(permit),
+                None => {
+                    drop(call_permit);
+                    Box::pin(self.wait_for_disk(topic_id, &mut request, patience)).await
+                }
+            };
+            match admitted {
+                Ok(permit) => disk_permit = permit,
+                Err(refusal) => {
+                    drop((request, request_memory, produce_guard));
+                    return Err(Box::pin(self.delay_refusal(refusal)).await);
+                }
+            }
+        }
+
         let unsynced_guard = self
             .memory_slot
             .credit
             .track_unsynced_bytes(request.cost_bytes);
-        let may_move_connection = shard.ctx.config.move_connections;
-        let topic_id = may_move_connection
-            .then(|| shard.applied_metadata().names.get(topic.as_str()).copied());
-        let outcomes = validate_and_store_records(
-            shard,
-            request,
-            (request_memory, unsynced_guard, produce_guard),
-        )
-        .await?;
+        let guards = (request_memory, unsynced_guard, produce_guard);
+        let outcomes = validate_and_store_records(shard, request, guards, disk_permit).await?;
 
-        if let Some(topic_id) = topic_id.flatten() {
+        if let Some(topic_id) = topic_id.filter(|_| shard.ctx.config.move_connections) {
             let partition = match outcomes.first() {
                 Some(ProducedRecordOutcome::Committed { partition, .. }) => Some(*partition),
                 _ => None,

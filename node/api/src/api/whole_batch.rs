@@ -1,6 +1,7 @@
 //! A produce with one result for all of its records, which are checked before any is stored.
 
 use super::Api;
+use super::disk_wait::Patience;
 use super::records::ParsedProduceRequest;
 use narad_base::faults;
 use narad_core::access::Operation;
@@ -65,6 +66,7 @@ impl Api {
         &self,
         topic: &str,
         mut messages: Vec<BatchMessage>,
+        patience: Patience<'_>,
     ) -> Result<(), WireFault> {
         self.check_whole_batch(topic, &mut messages).await?;
 
@@ -81,7 +83,9 @@ impl Api {
             let request = ParsedProduceRequest::new(topic.into(), records, partition, hops)?;
             messages.retain(|message| message.partition != partition);
 
-            let outcomes = match self.produce(request).await {
+            // Once a part is stored, refusing the rest would only bring that part again.
+            let patience = (!may_have_stored).then_some(patience);
+            let outcomes = match self.produce(request, patience).await {
                 Ok(outcomes) => outcomes,
                 Err(fault) => vec![ProducedRecordOutcome::Refused(fault.into())],
             };

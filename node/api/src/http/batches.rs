@@ -33,7 +33,10 @@ pub(super) async fn produce(
 
     let results = call.count_in_metrics(
         narad_base::metrics::Call::Produce,
-        call.caller_api_session().await?.produce(request).await,
+        call.caller_api_session()
+            .await?
+            .produce(request, Some(call.patience()?))
+            .await,
     )?;
 
     let outcomes = results.into_iter().map(|outcome| match outcome {

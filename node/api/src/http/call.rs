@@ -6,17 +6,22 @@ use super::limits;
 use super::query::RouteInputs;
 use super::reply::{HandlerResult, Problem, Reply};
 use crate::api::Api;
+use crate::api::disk_wait::Patience;
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::HeaderMap;
 use hyper::body::{Body, Bytes, Incoming};
 use hyper::header::{CONTENT_ENCODING, TRANSFER_ENCODING};
 use hyper::http::request::Parts;
 use narad_core::access::Operation;
+use narad_core::overload::CallTimeout;
 use narad_text::json::ignored::IgnoredNames;
 use narad_wire::error::WireFault;
 use narad_wire::rpc::{MemoryReservation, MemoryShare};
 use serde::de::DeserializeOwned;
+use std::num::NonZeroU32;
 use std::rc::Rc;
+
+const TIMEOUT_HEADER: &str = "narad-timeout-ms";
 
 pub(super) struct HttpCall<'a> {
     pub(super) connection: &'a HttpConnection,
@@ -47,6 +52,26 @@ impl HttpCall<'_> {
         self.connection
             .api_session_for(self.head.headers.get(hyper::header::AUTHORIZATION))
             .await
+    }
+
+    /// How long the client waits for a produce.
+    pub(super) fn patience(&self) -> HandlerResult<Patience<'_>> {
+        let mut timeout = CallTimeout::Unlimited;
+        if self.head.headers.contains_key(TIMEOUT_HEADER) {
+            let text = joined_header_values(&self.head.headers, TIMEOUT_HEADER);
+            let ms: NonZeroU32 = text.parse().map_err(|_| {
+                Problem::bad_request(
+                    format!("Narad-Timeout-Ms must be one whole number from 1 to {}", u32::MAX),
+                    "give the milliseconds for which you wait, as in 10000, or leave the header out",
+                )
+            })?;
+            timeout = CallTimeout::Stated(ms.get().into());
+        }
+
+        Ok(Patience {
+            timeout,
+            socket: Some(self.connection),
+        })
     }
 
     /// Whether a client of the Go Narad 3 calls. Those of release 2.0 do not send this header.

@@ -1,6 +1,7 @@
 //! One HTTP connection: its deadlines and its login.
 
 use super::limits;
+use crate::api::disk_wait::ClientSocket;
 use crate::api::keys::AccessKeyUser;
 use crate::api::records::ConsumeCallParams;
 use crate::api::relocation::Departure;
@@ -182,14 +183,6 @@ impl HttpConnection {
         Ok(api)
     }
 
-    /// Whether the client has closed its side, as one does that gives up a long poll.
-    pub(super) fn has_hung_up(&self) -> bool {
-        // SAFETY: requests are answered inside the server's `answer_all`, which owns the socket.
-        let socket = unsafe { BorrowedFd::borrow_raw(self.socket) };
-        let closed = PollFlags::from_bits_retain(nix::libc::POLLRDHUP);
-        poll(&mut [PollFd::new(socket, closed)], PollTimeout::ZERO) == Ok(1)
-    }
-
     /// Waits while the client is connected and its kernel has not taken all that was sent. A busy
     /// client reads late, and a closed socket would not keep the rest for long.
     pub(super) async fn wait_until_sent(&self) {
@@ -284,5 +277,14 @@ impl HttpConnection {
             // meanwhile.
             sleep(left.min(limits::FIRST_REQUEST_TIMEOUT)).await;
         }
+    }
+}
+
+impl ClientSocket for HttpConnection {
+    fn has_hung_up(&self) -> bool {
+        // SAFETY: requests are answered inside the server's `answer_all`, which owns the socket.
+        let socket = unsafe { BorrowedFd::borrow_raw(self.socket) };
+        let closed = PollFlags::from_bits_retain(nix::libc::POLLRDHUP);
+        poll(&mut [PollFd::new(socket, closed)], PollTimeout::ZERO) == Ok(1)
     }
 }

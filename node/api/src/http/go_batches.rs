@@ -154,7 +154,9 @@ pub(super) async fn produce(
     }
 
     let api = call.caller_api_session().await?;
-    let stored = api.produce_whole_batch(call.args[0], body.messages).await;
+    let stored = api
+        .produce_whole_batch(call.args[0], body.messages, call.patience()?)
+        .await;
     call.count_in_metrics(Counted::Produce, stored)?;
 
     Ok(json_response(202, &json!({ "accepted": count })))

@@ -28,6 +28,16 @@ pub(super) fn operation<Q: JsonSchema, B: RequestBody, R: ResponseBody>(
     )
 }
 
+fn timeout_header() -> Value {
+    json!({
+        "name": "Narad-Timeout-Ms",
+        "in": "header",
+        "required": false,
+        "description": "How long the caller waits. An overloaded node refuses the call before then.",
+        "schema": { "type": "integer", "minimum": 1, "maximum": u32::MAX },
+    })
+}
+
 fn request_body(max_bytes: usize, content: Value) -> Value {
     let description = format!("At most {max_bytes} bytes");
     json!({ "required": true, "description": description, "content": content })
@@ -94,6 +104,13 @@ pub(super) fn build_document(routes: impl Iterator<Item = RouteEntry>) -> Value 
             *name == route_name && operation.need() == RequiredPermission::Nothing
         }) {
             operation["security"] = json!([]);
+        }
+
+        if ["produce", "records"].contains(&words.last().copied().unwrap_or_default())
+            && method == "post"
+            && let Some(parameters) = operation["parameters"].as_array_mut()
+        {
+            parameters.push(timeout_header());
         }
 
         let path_parameters = route

@@ -5,6 +5,7 @@ use super::bodies::{EmptyResponse, Json, ResponseBody};
 use super::call::HttpCall;
 use super::query::{parse_duration_ms, parse_lease_ms};
 use super::reply::{HandlerResult, Problem, Reply};
+use crate::api::disk_wait::ClientSocket;
 use crate::api::records::{ConsumeCallParams, ParsedProduceRequest};
 use futures::future::Either;
 use hyper::body::Bytes;
@@ -299,7 +300,11 @@ pub(super) async fn produce(
     let request = destination.build_produce_request(call, vec![record])?;
     drop(body);
 
-    let result = call.caller_api_session().await?.produce(request).await;
+    let result = call
+        .caller_api_session()
+        .await?
+        .produce(request, Some(call.patience()?))
+        .await;
     let mut outcomes = call.count_in_metrics(Counted::Produce, result)?;
     let is_duplicate = match outcomes.pop() {
         Some(ProducedRecordOutcome::Refused(fault)) => return Err((*fault).into()),

@@ -247,6 +247,7 @@ impl Exchange<'_> {
                 region,
             },
             trace: head.header("x-amzn-trace-id"),
+            socket: connection,
         };
 
         let mut answer = narad_sqs::answer::Answer::begin(self.protocol, request.action);

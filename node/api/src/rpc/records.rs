@@ -4,6 +4,7 @@
 
 use super::record_writer::RecordWriter;
 use crate::api::Api;
+use crate::api::disk_wait::Patience;
 use crate::api::records::{ConsumeCallParams, ParsedProduceRequest};
 use narad_base::faults;
 use narad_base::messages::{
@@ -12,6 +13,7 @@ use narad_base::messages::{
 use narad_base::methods::RpcResult;
 use narad_core::consumers::LeaseHolderHash;
 use narad_core::ids::{NodeId, Nonce, Offset, PartitionIndex, WallMs};
+use narad_core::overload::CallTimeout;
 use narad_schema::client_capnp::{lease, lease_result, node};
 use narad_shard::consumers::LeasedRecords;
 use narad_shard::consumers::owners::SettleResults;
@@ -27,8 +29,8 @@ pub(super) async fn produce(
     params: node::ProduceParams,
     results: &mut node::ProduceResults,
 ) -> RpcResult {
-    let request = read_produce(params)?;
-    let placed = api.produce(request).await?;
+    let (request, patience) = read_produce(params)?;
+    let placed = api.produce(request, Some(patience)).await?;
     fill_placed(
         with_message_capacity(results_message_bytes(placed.len()), || results.get()),
         &placed,
@@ -42,8 +44,8 @@ pub(super) async fn produce_full(
     params: node::ProduceFullParams,
     results: &mut node::ProduceFullResults,
 ) -> RpcResult {
-    let request = read_produce(node::ProduceParams::new(params.hook))?;
-    let placed = api.produce(request).await?;
+    let (request, patience) = read_produce(node::ProduceParams::new(params.hook))?;
+    let placed = api.produce(request, Some(patience)).await?;
     let answer = with_message_capacity(results_message_bytes(placed.len()), || results.hook.get());
     fill_placed(answer?.get_as()?, &placed);
     Ok(())
@@ -61,19 +63,28 @@ pub(super) fn parse_optional_partition(index: i32) -> Result<Option<PartitionInd
     })
 }
 
-fn read_produce(params: node::ProduceParams) -> Result<ParsedProduceRequest, WireFault> {
+fn read_produce(
+    params: node::ProduceParams,
+) -> Result<(ParsedProduceRequest, Patience<'static>), WireFault> {
     let params = params.get()?;
     let partition = parse_optional_partition(params.get_partition())?;
     let list = params.get_records()?;
     let mut extras = Vec::new();
     faults::check_size_limit("records in a batch", list.len() as usize, BATCH_MAX_RECORDS)?;
     let records = full_record_refs(list, &mut extras).map_err(WireFault::malformed)?;
-    ParsedProduceRequest::new(
+    let request = ParsedProduceRequest::new(
         params.get_topic()?.to_string()?,
         records,
         partition,
         params.get_hops(),
-    )
+    )?;
+
+    let timeout = match params.get_timeout_ms() {
+        0 => CallTimeout::Assumed,
+        ms => CallTimeout::Stated(ms.into()),
+    };
+    let socket = None;
+    Ok((request, Patience { timeout, socket }))
 }
 
 pub(super) async fn consume(

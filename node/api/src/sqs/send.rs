@@ -1,11 +1,13 @@
 //! The SQS actions `SendMessage` and `SendMessageBatch`.
 
 use super::{Done, SqsCall, error};
+use crate::api::disk_wait::Patience;
 use crate::api::records::ParsedProduceRequest;
 use narad_base::messages::commands::RecordPosition;
 use narad_base::metrics::Call as Counted;
 use narad_core::access::Operation;
 use narad_core::meta::Topic;
+use narad_core::overload::CallTimeout;
 use narad_shard::placed::ProducedRecordOutcome;
 use narad_sqs::answer::Answer;
 use narad_sqs::error::{Error, Kind};
@@ -117,7 +119,11 @@ impl SqsCall<'_> {
             .map(|(entry, extras)| entry.message.record(extras));
         let hops = 0;
         let request = ParsedProduceRequest::new(name.into(), records.collect(), None, hops)?;
-        let results = self.api.produce(request).await;
+        let patience = Patience {
+            timeout: CallTimeout::Unlimited,
+            socket: Some(self.socket),
+        };
+        let results = self.api.produce(request, Some(patience)).await;
         self.api
             .ctx()
             .metrics

@@ -137,6 +137,7 @@ impl NodeExecutors {
             restored: dir.is_restored_copy(),
             disk_warning: narad_base::data_dir::disk_warning(&config.data_dir),
             disk_watch,
+            disk_gate: Arc::default(),
             cluster: StoredClusterId::new(dir.cluster_id()),
             config,
             meta: meta.subscribe(),

@@ -11,6 +11,7 @@ use narad_base::clock::mono_ms;
 use narad_base::failpoint::{self, steps};
 use narad_core::ids::{CopyId, PartitionKey};
 use narad_core::meta::EpochEndCause;
+use narad_core::overload::WriteKind;
 use narad_core::reclaim::{PartitionCopyStatus, classify_partition_copy};
 use narad_storage::{FoundStaging, Log, Record, SalvageReader, StorageError, WalEntry, layout};
 
@@ -212,7 +213,8 @@ impl Shard {
             record: record.salvaged(is_ordered),
         });
         if count > 0 {
-            self.put_into_wal(entries.collect()).await?;
+            self.put_into_wal(entries.collect(), WriteKind::Confirmed)
+                .await?;
         }
         Ok(count)
     }

@@ -1,13 +1,19 @@
 //! Appends to a partition of this node, on whichever shard has it.
 
 use crate::Shard;
-use crate::limits::APPEND_SPLIT_BYTES;
+use crate::limits::{APPEND_SPLIT_BYTES, RECORD_DISK_OVERHEAD_BYTES};
 use narad_base::faults;
 use narad_base::messages::{AppendFailure, AppendedOffsets, ShardAppendRequest};
 use narad_core::ids::PartitionKey;
+use narad_core::overload::WriteKind;
 use narad_storage::Batch;
 use narad_wire::limits::BATCH_MAX_RECORDS;
 use std::rc::Rc;
+
+/// About what so many records take on the disk.
+pub(super) const fn disk_bytes(count: usize, content_bytes: usize) -> usize {
+    content_bytes + count * RECORD_DISK_OVERHEAD_BYTES
+}
 
 /// Appends a batch to a partition of this node. The error returns the records if they can be
 /// rerouted.
@@ -15,19 +21,30 @@ pub(super) async fn append_to_local_partition(
     shard: &Rc<Shard>,
     key: PartitionKey,
     records: Batch,
+    kind: WriteKind,
 ) -> Result<AppendedOffsets, AppendFailure> {
-    if !shard.is_shard_of(key) {
-        let request = |answer| ShardAppendRequest::Append {
-            key,
-            records,
-            answer,
-        };
-        let owning_shard = shard.shard_handle(shard.shard_of(key));
-        let reply = Box::pin(owning_shard.send_and_await_reply(request)).await;
-        return reply
-            .unwrap_or_else(|_| Err(AppendFailure::not_reroutable(faults::shutting_down())));
+    // The records count from here, or a burst would pile up unseen while its log opens.
+    let bytes = disk_bytes(records.len(), records.bytes());
+    let write = shard.ctx.disk_gate.begin_write(kind, bytes);
+    if shard.is_shard_of(key) {
+        return write.end(append_on_this_shard(shard, key, records).await);
     }
 
+    let request = |answer| ShardAppendRequest::Append {
+        key,
+        records,
+        answer,
+    };
+    let owning_shard = shard.shard_handle(shard.shard_of(key));
+    let reply = Box::pin(owning_shard.send_and_await_reply(request)).await;
+    write.end(reply.unwrap_or_else(|_| Err(AppendFailure::not_reroutable(faults::shutting_down()))))
+}
+
+async fn append_on_this_shard(
+    shard: &Rc<Shard>,
+    key: PartitionKey,
+    records: Batch,
+) -> Result<AppendedOffsets, AppendFailure> {
     match shard.get_or_open_partition(key).await {
         Ok(partition) => partition.append_deduplicated(records, None).await,
         Err(fault) => Err(AppendFailure::reroutable(fault, records.to_records())),
@@ -42,7 +59,7 @@ pub(crate) async fn handle_cross_shard_produce(shard: Rc<Shard>, request: ShardA
             records,
             answer,
         } => {
-            let _ = answer.send(append_to_local_partition(&shard, key, records).await);
+            let _ = answer.send(append_on_this_shard(&shard, key, records).await);
         }
         ShardAppendRequest::Dispatched {
             key,
@@ -59,7 +76,9 @@ pub(crate) async fn handle_cross_shard_produce(shard: Rc<Shard>, request: ShardA
 
             let _ = answer.send(match shard.get_or_open_partition(key).await {
                 Ok(partition) if partition.copy.epoch == epoch => {
-                    partition.append_from_ingress_wal(wal, records).await
+                    let bytes = disk_bytes(records.batch.len(), records.batch.bytes());
+                    let write = shard.ctx.disk_gate.begin_write(WriteKind::Confirmed, bytes);
+                    write.end(partition.append_from_ingress_wal(wal, records).await)
                 }
                 // The sender has named another epoch than the one that is open here.
                 Ok(_) => Err(faults::not_owner(&shard.applied_metadata(), key)),

@@ -7,17 +7,19 @@
 use super::request::ProduceCallOptions;
 use crate::Shard;
 use crate::placed::ProducedRecordOutcome;
+use narad_base::disk_gate::DiskPermit;
 use narad_base::fair_scheduling::UnsyncedBytesGuard;
 use narad_base::faults;
 use narad_base::metrics::ProduceOutcome;
 use narad_core::meta::Topic;
+use narad_core::overload::WriteKind;
 use narad_storage::Batch;
 use narad_wire::error::WireFault;
 use narad_wire::rpc::MemoryReservation;
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
 /// Held by a produce call until its writes end: its memory charge, its unsynced bytes, and a guard
@@ -28,6 +30,8 @@ pub(crate) type ProduceResourceGuards = (MemoryReservation, Option<UnsyncedBytes
 pub(super) struct ProduceCallMetrics {
     pub(super) shard: Rc<Shard>,
     pub(super) began: Instant,
+    pub(super) waited: Duration,
+    pub(super) disk_permit: RefCell<DiskPermit>,
     pub(super) sizes: Vec<usize>,
     pub(super) _reservation: ProduceResourceGuards,
 }
@@ -59,6 +63,21 @@ impl PendingProduce {
         (Rc::new(call), async {
             answered.await.expect("a call answers when it is dropped")
         })
+    }
+
+    /// Only a producer's call is metered.
+    pub(super) const fn write_kind(&self) -> WriteKind {
+        match self.metered {
+            Some(_) => WriteKind::New,
+            None => WriteKind::Confirmed,
+        }
+    }
+
+    /// Notes that the call's writes on this node have begun.
+    pub(super) fn note_placed(&self) {
+        if let Some(metered) = &self.metered {
+            metered.disk_permit.borrow_mut().hand_over_to_writes();
+        }
     }
 
     /// Sets the outcome of the record at this index in the produce call.
@@ -106,7 +125,7 @@ impl ProduceCallMetrics {
         let bytes = stored.map(|(_, bytes)| *bytes as u64);
         let took = self.began.elapsed();
         ctx.metrics.produced_bytes.inc_by(bytes.sum());
-        ctx.metrics.produce_seconds.observe(took);
+        ctx.metrics.produce_seconds.observe(self.waited + took);
         let us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         ctx.pace.foreground.record(us);
     }

@@ -8,6 +8,7 @@
 use super::call::{PendingProduce, ValidatedRecords};
 use crate::limits::{APPEND_SPLIT_BYTES, FRAME_MERGE_LIMIT_BYTES};
 use narad_core::ids::PartitionIndex;
+use narad_core::overload::WriteKind;
 use narad_storage::{Batch, Record, RecordRef};
 use narad_wire::limits::BATCH_MAX_RECORDS;
 use std::collections::BTreeMap;
@@ -31,6 +32,11 @@ impl FrameProduceCalls {
             Some((last, run)) if Rc::ptr_eq(last, call) && run.end == index => run.end += 1,
             _ => self.0.push((call.clone(), index..index + 1)),
         }
+    }
+
+    /// Confirmed records are placed by themselves, so the calls of a frame are of one kind.
+    pub(super) fn write_kind(&self) -> WriteKind {
+        self.0[0].0.write_kind()
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (&PendingProduce, usize)> {

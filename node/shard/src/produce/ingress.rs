@@ -4,7 +4,7 @@
 //! it, so no summary misses it; a node that knows it is leaving accepts no more records into its
 //! WAL; records that one node may have stored are never offered to a second node.
 
-use super::append::split_by_size;
+use super::append::{disk_bytes, split_by_size};
 use super::call::PendingProduce;
 use super::request::ProduceCallOptions;
 use crate::Shard;
@@ -14,11 +14,12 @@ use crate::placed::ProducedRecordOutcome;
 use narad_base::clock::mono_ms;
 use narad_base::faults;
 use narad_base::messages::ShardHeartbeatSummary;
-use narad_core::ids::{PartitionIndex, WalSeq};
-use narad_core::meta::{Member, Topic};
+use narad_core::ids::WalSeq;
+use narad_core::meta::Member;
+use narad_core::overload::WriteKind;
 use narad_core::plural::count_with_noun;
 use narad_storage::{AppendError, Record, WalEntry};
-use narad_wire::error::{ErrorCode, WireError, WireFault};
+use narad_wire::error::{DISK_OVERLOADED_DETAIL, ErrorCode, WireError, WireFault};
 use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -53,10 +54,18 @@ impl Shard {
     }
 
     /// Puts records into this shard's WAL, durably.
-    pub(crate) async fn put_into_wal(&self, entries: Vec<WalEntry>) -> Result<WalSeq, AppendError> {
+    pub(crate) async fn put_into_wal(
+        &self,
+        entries: Vec<WalEntry>,
+        kind: WriteKind,
+    ) -> Result<WalSeq, AppendError> {
         let _in_flight = WalAppendGuard::begin(&self.produce.wal_in_flight, entries.len());
+        let content_bytes = entries.iter().map(|entry| entry.record.bytes()).sum();
+        let bytes = disk_bytes(entries.len(), content_bytes);
+        let write = self.ctx.disk_gate.begin_write(kind, bytes);
+
         let at = mono_ms();
-        let first = self.wal().append(entries).await?;
+        let first = write.end(self.wal().append(entries).await)?;
         self.dispatchers.record_wal_append(first, at);
         Ok(first)
     }
@@ -107,14 +116,17 @@ impl Shard {
         }
     }
 
-    /// Forwards records to another node and returns one outcome for each. `hops` nodes have
-    /// forwarded them already.
-    pub(crate) async fn forward_produce_to_peer(
+    /// Forwards records to another node and returns one outcome for each.
+    async fn forward_produce_to_peer(
         self: &Rc<Self>,
         topic: &str,
-        named: Option<PartitionIndex>,
+        ProduceCallOptions {
+            named,
+            hops,
+            timeout_ms,
+            ..
+        }: ProduceCallOptions,
         records: &[Record],
-        hops: u8,
     ) -> Vec<ProducedRecordOutcome> {
         let nodes = self.receivers();
         if hops >= FORWARD_HOPS_MAX {
@@ -134,6 +146,7 @@ impl Shard {
                     named,
                     records,
                     hops: hops + 1,
+                    timeout_ms,
                 };
                 peers::forward_produce(&self.pool, member, request, timeout).await
             };
@@ -153,7 +166,7 @@ impl Shard {
                     return refused(&fault, records.len());
                 }
                 // Nothing was stored, so the next node can be tried without a duplicate.
-                Err(error) if error_proves_nothing_stored(&error) => {
+                Err(error) if may_forward_again(&error) => {
                     tracing::debug!(node = %member.id, %error, "another node takes the records");
                     suggested_node = Some(member.clone());
                 }
@@ -199,7 +212,7 @@ pub(super) async fn write_to_wal_or_forward(
 
     for part in split_by_size(entries, |(_, entry)| entry.record.bytes()) {
         let (indexes, entries): (Vec<usize>, Vec<WalEntry>) = part.into_iter().unzip();
-        let placed = accept_part(&shard, &call.topic, call.options, entries).await;
+        let placed = accept_part(&shard, &call, entries).await;
         std::iter::zip(indexes, placed)
             .for_each(|(index, outcome)| call.set_record_outcome(index, outcome));
     }
@@ -234,18 +247,17 @@ fn refuse_for_owners_without_room(
 /// Stores entries in the ingress WAL. A node that is leaving forwards them to another instead.
 async fn accept_part(
     shard: &Rc<Shard>,
-    topic: &Topic,
-    options: ProduceCallOptions,
+    call: &PendingProduce,
     entries: Vec<WalEntry>,
 ) -> Vec<ProducedRecordOutcome> {
+    let topic = &call.topic;
     let count = entries.len();
     if shard.is_node_leaving() {
         let records: Vec<Record> = entries.into_iter().map(|entry| entry.record).collect();
         return Box::pin(shard.forward_produce_to_peer(
             topic.name.as_str(),
-            options.named,
+            call.options,
             &records,
-            options.hops,
         ))
         .await;
     }
@@ -255,7 +267,7 @@ async fn accept_part(
     }
 
     let partitions: Vec<_> = entries.iter().map(|entry| entry.partition).collect();
-    let outcome = match shard.put_into_wal(entries).await {
+    let outcome = match shard.put_into_wal(entries, call.write_kind()).await {
         Ok(first_seq) => {
             shard.record_last_wal_entries(topic.id, first_seq, &partitions);
             ProducedRecordOutcome::Accepted
@@ -271,10 +283,12 @@ fn refused(fault: &WireFault, records: usize) -> Vec<ProducedRecordOutcome> {
     vec![ProducedRecordOutcome::Refused(Box::new(fault.clone())); records]
 }
 
-/// Whether the error proves that the other node stored none of the records.
-pub(super) fn error_proves_nothing_stored(error: &WireError) -> bool {
+/// Whether the other node stored none of the records, and there is time for another attempt.
+pub(super) fn may_forward_again(error: &WireError) -> bool {
     match error {
         WireError::Connect { .. } => true,
+        // An overloaded node refuses only when the caller's time is nearly up.
+        WireError::Fault(fault) if fault.detail == DISK_OVERLOADED_DETAIL => false,
         WireError::Fault(fault) => matches!(
             fault.code,
             ErrorCode::ShuttingDown

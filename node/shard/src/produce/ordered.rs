@@ -11,14 +11,15 @@ use super::request::ProduceCallOptions;
 use crate::limits::{ORDERED_PRODUCE_RETRY_MS, ORDERED_PRODUCE_TIMEOUT_MS, PEER_APPEND_TIMEOUT_MS};
 use crate::peers;
 use crate::placed::ProducedRecordOutcome;
-use crate::produce::ingress::error_proves_nothing_stored;
+use crate::produce::ingress::may_forward_again;
 use crate::{Shard, sleep_ms};
-use futures::future::{join_all, select};
+use futures::future::{join, join_all, select};
 use narad_base::clock::mono_ms;
 use narad_base::faults::{self, refusal};
 use narad_base::messages::AppendFailure;
 use narad_core::ids::{PartitionIndex, PartitionKey};
 use narad_core::meta::{Member, Refusal, Topic};
+use narad_core::overload::WriteKind;
 use narad_core::record::{Record, Sender};
 use narad_core::routing::{self, partition_for_key};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
@@ -131,7 +132,7 @@ pub(super) async fn produce_to_ordered_topic(
             let (indexes, records): (Vec<usize>, Vec<Record>) = part.into_iter().unzip();
             let outcomes = match failure.clone() {
                 Some(failure) => vec![failure; records.len()],
-                None => store(shard, topic, key, records, options.hops).await,
+                None => store(shard, topic, key, records, options).await,
             };
 
             failure = outcomes
@@ -144,7 +145,8 @@ pub(super) async fn produce_to_ordered_topic(
         }
     });
 
-    join_all(stores).await;
+    // The first poll begins the writes.
+    join(join_all(stores), async { call.note_placed() }).await;
 }
 
 /// Retries until the owner has stored the records, waiting out a move's freeze and change of owner.
@@ -153,7 +155,7 @@ async fn store(
     topic: &Topic,
     key: PartitionKey,
     mut records: Vec<Record>,
-    hops: u8,
+    options: &ProduceCallOptions,
 ) -> Vec<ProducedRecordOutcome> {
     let deadline = mono_ms().plus_ms(ORDERED_PRODUCE_TIMEOUT_MS);
     let mut meta = shard.ctx.meta.clone();
@@ -169,8 +171,8 @@ async fn store(
             Some(owner) if !state.is_alive(&owner.id) => {
                 refused(owner_is_dead(topic, key, owner), records.len())
             }
-            Some(owner) if hops < FORWARDED_HOPS => {
-                forward(shard, topic, key, owner, records).await
+            Some(owner) if options.hops < FORWARDED_HOPS => {
+                forward(shard, topic, key, owner, records, options.timeout_ms).await
             }
             // The forwarding node has learnt before this one that this node is the new owner.
             Some(_) if shard.is_handoff_target(&state, key) => {
@@ -200,7 +202,7 @@ async fn store(
 
 async fn append(shard: &Rc<Shard>, key: PartitionKey, records: Vec<Record>) -> Attempt {
     let count = records.len();
-    match append_to_local_partition(shard, key, records.into()).await {
+    match append_to_local_partition(shard, key, records.into(), WriteKind::New).await {
         Ok(appended) => Attempt::Over(
             (0..count)
                 .map(|n| ProducedRecordOutcome::from_append(key.partition, &appended, n))
@@ -223,6 +225,7 @@ async fn forward(
     key: PartitionKey,
     owner: &Member,
     records: Vec<Record>,
+    timeout_ms: Option<u64>,
 ) -> Attempt {
     // Sending would only turn a clear refusal into an unknown outcome.
     if shard.pool.suspects().is_silent(&owner.id) {
@@ -234,6 +237,7 @@ async fn forward(
         named: Some(key.partition),
         records: &records,
         hops: FORWARDED_HOPS,
+        timeout_ms,
     };
     let timeout = Duration::from_millis(PEER_APPEND_TIMEOUT_MS);
 
@@ -250,9 +254,7 @@ async fn forward(
             Attempt::Again(records, faults::log_still_opening(&shard.ctx.label(key)))
         }
         Ok(outcomes) => Attempt::Over(outcomes),
-        Err(error) if error_proves_nothing_stored(&error) => {
-            Attempt::Again(records, error.into_fault())
-        }
+        Err(error) if may_forward_again(&error) => Attempt::Again(records, error.into_fault()),
         Err(WireError::Fault(fault)) => refused(fault, records.len()),
         Err(error) => refused(
             faults::forward_outcome_unknown(&owner.addr, &error),

@@ -19,6 +19,7 @@ use crate::Shard;
 use crate::limits::{APPEND_SPLIT_BYTES, FRAME_MERGE_LIMIT_BYTES};
 use crate::placed::ProducedRecordOutcome;
 use futures::future::OptionFuture;
+use narad_base::disk_gate::DiskPermit;
 use narad_base::messages::AppendFailure;
 use narad_base::task;
 use narad_core::ids::{PartitionIndex, PartitionKey, TopicId};
@@ -36,6 +37,7 @@ pub async fn validate_and_store_records(
     shard: &Rc<Shard>,
     request: ParsedProduceRequest,
     reservation: ProduceResourceGuards,
+    disk_permit: DiskPermit,
 ) -> Result<Vec<ProducedRecordOutcome>, WireFault> {
     let began = Instant::now();
     let topic = shard
@@ -49,6 +51,8 @@ pub async fn validate_and_store_records(
     let metrics = ProduceCallMetrics {
         shard: shard.clone(),
         began,
+        waited: request.waited,
+        disk_permit: disk_permit.into(),
         sizes: request.sizes,
         _reservation: reservation,
     };
@@ -90,6 +94,7 @@ pub(crate) async fn store_accepted_records(
         named: None,
         hops: 0,
         sender: Sender::Forwarder,
+        timeout_ms: None,
     };
     let (call, outcomes) = PendingProduce::begin(topic.clone(), options, records.len(), None);
     let admitted = ValidatedRecords {
@@ -185,6 +190,9 @@ fn place(
             push(shard.clone(), topic, frame, closed.to_vec()),
         );
     }
+    for validated in &calls {
+        validated.call.note_placed();
+    }
 }
 
 /// Appends a frame and reports the outcome to its produce calls, or reroutes its records.
@@ -196,11 +204,12 @@ async fn push(
 ) {
     let partition = frame.partition;
     let callers = frame.callers;
+    let kind = callers.write_kind();
     let key = PartitionKey { topic, partition };
 
     // Frames that must keep their order share this lock.
     let _turn = OptionFuture::from(frame.turn.as_ref().map(|turn| turn.lock())).await;
-    let append = std::pin::pin!(append_to_local_partition(&shard, key, frame.batch));
+    let append = std::pin::pin!(append_to_local_partition(&shard, key, frame.batch, kind));
     match steps(&shard, key.topic).track_in_flight(append).await {
         Ok(appended) => {
             for (nth, (call, index)) in callers.iter().enumerate() {

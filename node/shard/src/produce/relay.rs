@@ -23,6 +23,7 @@ use narad_base::{faults, task};
 use narad_core::features::Feature;
 use narad_core::ids::PartitionKey;
 use narad_core::meta::Member;
+use narad_core::overload::WriteKind;
 use narad_storage::{Batch, WalEntry};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use std::collections::BTreeMap;
@@ -242,7 +243,12 @@ impl Shard {
             return Err(faults::node_overloaded("the tail of a moving partition"));
         }
 
-        append_to_local_partition(self, key, batch)
+        // The sender's WAL can hold the records, whereas this node's own producers have to wait.
+        if self.ctx.disk_gate.is_crowded() {
+            return Err(faults::node_overloaded("the disk's queue"));
+        }
+
+        append_to_local_partition(self, key, batch, WriteKind::New)
             .await
             .map_err(|mut failure| {
                 // The append was cut off without returning its records, so they may be on the disk.

@@ -1,13 +1,16 @@
 //! A produce request, parsed and copied out of its network message.
 
+use super::append::disk_bytes;
 use crate::limits::RECORD_MEMORY_OVERHEAD_BYTES;
 use narad_base::clock::wall_ms;
 use narad_base::faults::check_size_limit;
 use narad_core::ids::{PartitionIndex, WallMs};
 use narad_core::record::{Fields, Sender};
+use narad_core::routing::stable_hash;
 use narad_storage::{Batch, Record, RecordRef};
 use narad_wire::error::WireFault;
 use narad_wire::limits::BATCH_MAX_BYTES;
+use std::time::Duration;
 
 pub(super) enum ProduceRecords {
     /// Records that are stored as they are, unless they break a limit of their topic.
@@ -33,6 +36,8 @@ pub struct ProduceCallOptions {
     /// The number of nodes that have forwarded the records.
     pub hops: u8,
     pub sender: Sender,
+    /// How much longer the caller waits, if that is known.
+    pub timeout_ms: Option<u64>,
 }
 
 /// The records of a produce call, and where they are to go.
@@ -41,6 +46,8 @@ pub struct ParsedProduceRequest {
     pub options: ProduceCallOptions,
     /// The memory that the produce call takes until it is answered.
     pub cost_bytes: u64,
+    /// How long the call has waited for its turn at the disk.
+    pub waited: Duration,
     pub(super) records: ProduceRecords,
     pub(super) sizes: Vec<usize>,
     pub(super) has_extras: bool,
@@ -92,6 +99,7 @@ impl ParsedProduceRequest {
                 named,
                 hops,
                 sender,
+                timeout_ms: None,
             },
             cost_bytes: (bytes + (count + 1) * RECORD_MEMORY_OVERHEAD_BYTES) as u64,
             records: match is_encodable {
@@ -107,6 +115,27 @@ impl ParsedProduceRequest {
             has_extras,
             scatters,
             arrived,
+            waited: Duration::ZERO,
         })
+    }
+
+    /// About what the records take on the disk.
+    pub fn disk_bytes(&self) -> u64 {
+        let count = self.sizes.len();
+        let content_bytes = self.cost_bytes as usize - (count + 1) * RECORD_MEMORY_OVERHEAD_BYTES;
+        disk_bytes(count, content_bytes) as u64
+    }
+
+    /// The hashes of the records' keys.
+    pub fn key_hashes(&self) -> Vec<u64> {
+        let hash = |record: RecordRef<'_>| record.key.map(stable_hash);
+        match &self.records {
+            ProduceRecords::Encoded(batch) => batch.iter().filter_map(hash).collect(),
+            ProduceRecords::Unchecked(records) => records
+                .iter()
+                .map(Record::as_ref)
+                .filter_map(hash)
+                .collect(),
+        }
     }
 }

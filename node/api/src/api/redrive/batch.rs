@@ -156,7 +156,7 @@ pub(super) async fn produce_and_ack_dead_letters<'a>(
 
     let mut stored_leases = Vec::new();
     let mut refused = Vec::new();
-    match async { api.produce(request?).await }.await {
+    match async { api.produce(request?, None).await }.await {
         Err(fault) => refused.extend(
             letters
                 .into_iter()

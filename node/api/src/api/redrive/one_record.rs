@@ -84,7 +84,11 @@ impl Api {
         place: RecordPosition,
         to: &str,
     ) -> Result<(), WireFault> {
-        let fault = match self.produce(request).await.map(|mut placed| placed.pop()) {
+        let fault = match self
+            .produce(request, None)
+            .await
+            .map(|mut placed| placed.pop())
+        {
             Ok(Some(ProducedRecordOutcome::Refused(fault))) => *fault,
             Ok(Some(ProducedRecordOutcome::Committed { .. } | ProducedRecordOutcome::Accepted)) => {
                 return self.ack_dead_letter(from, place, to).await;

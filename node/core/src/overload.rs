@@ -1,0 +1,304 @@
+//! Admits only as many produces as the node's disk can write in time.
+//!
+//! A queued batch is written even if its caller has given up. So once the queue takes longer than
+//! the callers wait, every call times out, is stored, and comes again, and the disk stays busy
+//! without confirming anything. To prevent that, the bytes on their way to the disk are limited to
+//! a *window*. Further calls wait in a *line*, where they have stored nothing, and can be refused
+//! or abandoned without harm.
+//!
+//! Records that were confirmed earlier, such as those from an ingress WAL, fill the window too, but
+//! never wait.
+//!
+//! Invariants: no call waits while nothing is on its way to the disk. A call's size does not keep
+//! it out, so the window can be exceeded by one call. The calls of a topic keep their order.
+
+mod key_order;
+mod line;
+#[cfg(test)]
+mod tests;
+mod window;
+
+pub use key_order::KeyOrder;
+pub use line::Place;
+
+use crate::ids::{MonoMs, TopicId};
+use line::Line;
+use window::{WINDOW_MIN_BYTES, Window, WriteSample};
+
+/// A disk is overloaded once a call has waited for this long, or is refused.
+pub const OVERLOADED_AFTER_MS: u64 = 1_000;
+/// A call up to this size may pass a full window, if no other call of its topic waits.
+const EXPRESS_CALL_MAX_BYTES: u64 = 16 << 10;
+/// What such calls may have unanswered together. It adds little to the queue of any disk.
+const EXPRESS_MAX_BYTES: u64 = WINDOW_MIN_BYTES;
+/// The default timeout of every released client.
+const ASSUMED_TIMEOUT_MS: u64 = 10_000;
+/// A call stops waiting at least this long before its timeout, which leaves time for its write and
+/// for the network. A call with a short timeout waits for a quarter of it.
+const WRITE_ALLOWANCE_MIN_MS: u64 = 2_000;
+/// A retry uploads its batch again, so it should not come at once.
+const RETRY_AFTER_MIN_MS: u64 = 100;
+/// With a longer pause, the disk could run idle while clients have a backlog.
+const RETRY_AFTER_MAX_MS: u64 = 2_000;
+
+/// How long the caller of a produce waits for the answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CallTimeout {
+    /// For this many ms, as the caller has said.
+    Stated(u64),
+    /// An RPC call that does not say. Its caller cannot be seen to leave.
+    Assumed,
+    /// An HTTP call that does not say. Its caller waits while the connection is open.
+    Unlimited,
+}
+
+impl CallTimeout {
+    /// The timeout, if there is one.
+    pub const fn ms(self) -> Option<u64> {
+        match self {
+            Self::Stated(ms) => Some(ms),
+            Self::Assumed => Some(ASSUMED_TIMEOUT_MS),
+            Self::Unlimited => None,
+        }
+    }
+
+    /// A call that was not admitted in time is refused no sooner than this. An older program may
+    /// count its attempts, and must not use them up much faster than timeouts would.
+    pub const fn earliest_refusal_ms(self) -> u64 {
+        match self {
+            Self::Assumed => ASSUMED_TIMEOUT_MS - WRITE_ALLOWANCE_MIN_MS,
+            Self::Stated(_) | Self::Unlimited => 0,
+        }
+    }
+}
+
+/// A produce that asks for admission.
+#[derive(Clone, Copy, Debug)]
+pub struct Applicant {
+    /// Topics share the disk evenly.
+    pub topic: TopicId,
+    /// The size of its records.
+    pub bytes: u64,
+    /// When its caller gives up.
+    pub deadline: Option<MonoMs>,
+}
+
+/// What an admitted call holds, and has to give back with [`DiskAdmission::release`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Grant {
+    /// Bytes of the window, until the call's writes have begun and count in their place. Records
+    /// that go to another node thus hold nothing while that node is silent.
+    Window(u64),
+    /// Bytes beyond the window, until the call is answered.
+    Express(u64),
+}
+
+/// Whose records a write has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WriteKind {
+    /// A producer waits for them.
+    New,
+    /// They were confirmed earlier, and have not asked for admission.
+    Confirmed,
+}
+
+/// An append to a log or a WAL that is not durable yet.
+#[derive(Clone, Copy, Debug)]
+pub struct OpenWrite {
+    kind: WriteKind,
+    bytes: u64,
+    began: MonoMs,
+    queued_bytes: u64,
+    is_probe: bool,
+}
+
+/// The window and the line of one disk. `W` is what wakes a waiting call.
+#[derive(Debug)]
+pub struct DiskAdmission<W> {
+    window: Window,
+    line: Line<(Applicant, W)>,
+    granted_bytes: u64,
+    express_bytes: u64,
+    new_bytes: u64,
+    confirmed_bytes: u64,
+}
+
+impl<W> Default for DiskAdmission<W> {
+    fn default() -> Self {
+        Self {
+            window: Window::new(),
+            line: Line::new(),
+            granted_bytes: 0,
+            express_bytes: 0,
+            new_bytes: 0,
+            confirmed_bytes: 0,
+        }
+    }
+}
+
+impl<W> DiskAdmission<W> {
+    /// Admits a call that need not wait.
+    pub fn try_admit(&mut self, call: Applicant, now: MonoMs) -> Option<Grant> {
+        if self.line.has_topic(call.topic) {
+            return None;
+        }
+
+        if self.queued_bytes() < WINDOW_MIN_BYTES {
+            self.window.forget_if_unused(now);
+        }
+        self.grant(call, self.line.is_empty(), now)
+    }
+
+    /// Puts a call into the line.
+    pub fn join(&mut self, call: Applicant, waker: W) -> Place {
+        self.line.push(call.topic, call.bytes, (call, waker))
+    }
+
+    /// Takes a call out of the line, unless it has been admitted.
+    pub fn leave(&mut self, place: Place) {
+        self.line.remove(place);
+    }
+
+    /// Admits the call whose turn it is. After any other change, call this until it returns `None`.
+    pub fn admit_next(&mut self, now: MonoMs) -> Option<(W, Grant)> {
+        let (call, _) = self.line.peek()?;
+        let grant = self.grant(*call, true, now)?;
+        let (_, waker) = self.line.pop()?;
+        Some((waker, grant))
+    }
+
+    fn grant(&mut self, call: Applicant, is_first: bool, now: MonoMs) -> Option<Grant> {
+        if !self.has_time(call, now) {
+            return None;
+        }
+
+        if is_first && self.has_room() {
+            self.granted_bytes += call.bytes;
+            return Some(Grant::Window(call.bytes));
+        }
+        if call.bytes <= EXPRESS_CALL_MAX_BYTES && self.express_bytes < EXPRESS_MAX_BYTES {
+            self.express_bytes += call.bytes;
+            return Some(Grant::Express(call.bytes));
+        }
+        None
+    }
+
+    /// Latency is not a queue: if little is ahead of a call, waiting would not make it quicker.
+    fn has_time(&self, call: Applicant, now: MonoMs) -> bool {
+        let ahead_bytes = self.queued_bytes() + self.granted_bytes;
+        let Some(deadline) = call.deadline.filter(|_| ahead_bytes >= WINDOW_MIN_BYTES) else {
+            return true;
+        };
+
+        // The estimate is an average, and a write that ends late is likely to be stored twice.
+        2 * self.window.time_to_write_ms(ahead_bytes + call.bytes) <= deadline.since(now)
+    }
+
+    fn has_room(&self) -> bool {
+        // Producers keep the least window, however many confirmed and express records come.
+        self.windowed_bytes() + self.granted_bytes < WINDOW_MIN_BYTES
+            || self.queued_bytes() + self.granted_bytes < self.window.limit_bytes()
+    }
+
+    const fn windowed_bytes(&self) -> u64 {
+        self.new_bytes.saturating_sub(self.express_bytes)
+    }
+
+    const fn queued_bytes(&self) -> u64 {
+        self.new_bytes + self.confirmed_bytes
+    }
+
+    /// Whether no call waits, and the window is not full.
+    pub fn is_open(&self) -> bool {
+        self.line.is_empty() && self.queued_bytes() + self.granted_bytes < self.window.limit_bytes()
+    }
+
+    /// Whether a call waits.
+    pub fn has_line(&self) -> bool {
+        !self.line.is_empty()
+    }
+
+    /// Gives back what a call has held.
+    pub const fn release(&mut self, grant: Grant) {
+        match grant {
+            Grant::Window(bytes) => self.granted_bytes -= bytes,
+            Grant::Express(bytes) => self.express_bytes -= bytes,
+        }
+    }
+
+    /// Counts a write until [`Self::end_write`].
+    pub fn begin_write(&mut self, kind: WriteKind, bytes: u64, now: MonoMs) -> OpenWrite {
+        let is_probe = kind == WriteKind::New
+            && self.window.is_probing()
+            && self.windowed_bytes() < WINDOW_MIN_BYTES;
+        *self.bytes_of(kind) += bytes;
+
+        OpenWrite {
+            kind,
+            bytes,
+            began: now,
+            queued_bytes: self.queued_bytes(),
+            is_probe,
+        }
+    }
+
+    /// Ends a write. One that failed has no `durable_at`, and tells nothing of the disk's speed.
+    pub fn end_write(&mut self, write: OpenWrite, durable_at: Option<MonoMs>) {
+        if let Some(now) = durable_at {
+            let sample = WriteSample {
+                bytes: write.bytes,
+                queued_bytes: write.queued_bytes,
+                load_bytes: write.queued_bytes.max(self.queued_bytes()),
+                took_ms: now.since(write.began),
+            };
+
+            if write.is_probe {
+                // Confirmed records are not held back for a probe, so their share is taken off.
+                let own_ms = sample.took_ms * self.new_bytes / self.queued_bytes().max(1);
+                self.window.add_probe(write.bytes, own_ms, now);
+            }
+            self.window.adapt(sample, now);
+        }
+
+        *self.bytes_of(write.kind) -= write.bytes;
+    }
+
+    const fn bytes_of(&mut self, kind: WriteKind) -> &mut u64 {
+        match kind {
+            WriteKind::New => &mut self.new_bytes,
+            WriteKind::Confirmed => &mut self.confirmed_bytes,
+        }
+    }
+
+    /// How long a call with this timeout may wait, and still be written in time.
+    pub fn longest_wait_ms(&self, timeout_ms: u64) -> u64 {
+        let allowance_ms = WRITE_ALLOWANCE_MIN_MS.max(2 * self.window.latency_ms());
+        timeout_ms.saturating_sub(allowance_ms).max(timeout_ms / 4)
+    }
+
+    /// Whether a call may wait although requests hold `held_bytes`, and memory runs short. Acks are
+    /// read into the same memory. A caller that may not retry is refused only if it would time out
+    /// anyway, or if its topic's logs could not have queued that much.
+    pub fn may_wait_in_shortage(
+        &self,
+        topic: TopicId,
+        timeout: CallTimeout,
+        held_bytes: u64,
+        log_queues_bytes: u64,
+    ) -> bool {
+        let ahead_ms = self.window.time_to_write_ms(held_bytes);
+        match timeout {
+            _ if ahead_ms < OVERLOADED_AFTER_MS || !self.line.has_topic(topic) => true,
+            CallTimeout::Stated(_) => false,
+            CallTimeout::Assumed => ahead_ms < ASSUMED_TIMEOUT_MS && held_bytes < log_queues_bytes,
+            CallTimeout::Unlimited => held_bytes < log_queues_bytes,
+        }
+    }
+
+    /// When a refused call should come again: once the present line is written.
+    pub fn retry_after_ms(&self) -> u32 {
+        let ahead_bytes = self.queued_bytes() + self.line.bytes();
+        let ahead_ms = self.window.time_to_write_ms(ahead_bytes);
+        ahead_ms.clamp(RETRY_AFTER_MIN_MS, RETRY_AFTER_MAX_MS) as u32
+    }
+}
