@@ -26,13 +26,14 @@ use std::ops::Range;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 mod dirs;
 mod flush;
 mod gather;
 mod low_priority;
 mod names;
+mod offload;
 mod open;
 mod priority;
 mod progress;
@@ -125,7 +126,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
 /// An open O_DIRECT file, for reading and writing.
 #[derive(Debug)]
 pub(crate) struct DiskFile {
-    file: DmaFile,
+    file: Rc<DmaFile>,
     block_bytes: u64,
     /// Looked up on first use.
     sector_bytes: OnceCell<u64>,
@@ -168,7 +169,7 @@ impl DiskFile {
             Ok(Rc::new(Self {
                 block_bytes,
                 sector_bytes: OnceCell::new(),
-                file,
+                file: Rc::new(file),
                 dsync,
                 dsync_file: RefCell::default(),
                 flusher: OnceCell::new(),
@@ -251,7 +252,7 @@ impl DiskFile {
         self.write_durably(buffer, format.position(slot)).await
     }
 
-    async fn write_to(&self, file: &DmaFile, buffer: Rc<DmaBuffer>, pos: u64) -> Result<()> {
+    async fn write_to(&self, file: &Rc<DmaFile>, buffer: Rc<DmaBuffer>, pos: u64) -> Result<()> {
         let op = self.write_op(&buffer, pos);
         fault::before(&op).map_err(|e| StorageError::io("write", &self.path, e))?;
         self.write_after_hook(file, &buffer, pos).await
@@ -260,16 +261,32 @@ impl DiskFile {
     /// The part of [`Self::write_to`] that follows the fault layer's `before` hook.
     async fn write_after_hook(
         &self,
-        file: &DmaFile,
+        file: &Rc<DmaFile>,
         buffer: &Rc<DmaBuffer>,
         pos: u64,
     ) -> Result<()> {
-        let written = bounded(file.write_rc_at(buffer.clone(), pos))
-            .await
-            .map_err(|e| StorageError::io("write", &self.path, system_error(e)))?;
+        let began = Instant::now();
+        let mut offloaded = None;
+        if self.offloads_writes() {
+            offloaded = gather::write(file, std::slice::from_ref(buffer), pos, true).await;
+        }
+        let written = match offloaded {
+            Some(written) => written,
+            None => bounded(file.write_rc_at(buffer.clone(), pos))
+                .await
+                .map_err(system_error),
+        };
+        offload::note_write(began.elapsed());
+
+        let written = written.map_err(|e| StorageError::io("write", &self.path, e))?;
         self.check_complete(written, buffer.len(), pos)?;
         fault::after(&self.write_op(buffer, pos));
         Ok(())
+    }
+
+    /// Only files on ext4 have a flusher.
+    fn offloads_writes(&self) -> bool {
+        offload::are_writes_slow() && self.flusher().is_some()
     }
 
     fn write_op<'a>(&'a self, buffer: &'a DmaBuffer, pos: u64) -> Op<'a> {
@@ -308,14 +325,15 @@ impl DiskFile {
             false => None,
         };
         let is_write_durable = self.dsync || dsync_file.is_some();
-        let fd = dsync_file.as_deref().unwrap_or(&self.file).as_raw_fd();
+        let file = dsync_file.as_ref().unwrap_or(&self.file);
 
         for (buffer, position) in &pieces {
             fault::before(&self.write_op(buffer, *position))
                 .map_err(|e| StorageError::io("write", &self.path, e))?;
         }
 
-        let Some(written) = gather::write(fd, buffers, pos).await else {
+        let began = Instant::now();
+        let Some(written) = gather::write(file, buffers, pos, self.offloads_writes()).await else {
             // No vectored request could be made, so each buffer is written by itself.
             let writes = pieces
                 .iter()
@@ -324,6 +342,7 @@ impl DiskFile {
             outcomes.into_iter().collect::<Result<()>>()?;
             return if durably { self.sync().await } else { Ok(()) };
         };
+        offload::note_write(began.elapsed());
 
         let written = written.map_err(|e| StorageError::io("write", &self.path, e))?;
         let len = buffers.iter().map(|buffer| buffer.len()).sum();

@@ -112,9 +112,16 @@ pub const DERIVE_CRC_MIN_BYTES: usize = 8 << 10;
 /// are in flight while the rest is copied.
 pub const GROUP_CHUNK_BYTES: usize = 512 << 10;
 
-/// Vectored writes that an executor has in flight; further groups are written buffer by buffer. A
-/// log has one at a time, and this many logs saturate a disk.
-pub const GATHER_DEPTH: u32 = 64;
+/// Vectored and offloaded writes that an executor has in flight; further ones go through the
+/// runtime. On a slow disk, each busy log has one or two.
+pub const GATHER_DEPTH: u32 = 512;
+
+/// After a write this slow, the next ones are offloaded. With writes of up to 5 ms, an executor
+/// sleeps in the journal for at most 3 % of the time.
+pub const OFFLOAD_AFTER_WRITE_OF: Duration = Duration::from_millis(15);
+
+/// Offloading ends after this many quick writes in a row, so one hiccup costs a fast disk little.
+pub const OFFLOAD_UNTIL_QUICK_WRITES: u32 = 32;
 
 /// Buffers in one vectored write: the kernel's limit (`UIO_MAXIOV`). A group has far fewer.
 pub const GATHER_PIECES_MAX: usize = 1024;

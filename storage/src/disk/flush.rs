@@ -119,7 +119,7 @@ impl DiskFile {
         Flight(self.flusher().cloned().inspect(counted))
     }
 
-    fn flusher(&self) -> Option<&Rc<Flusher>> {
+    pub(super) fn flusher(&self) -> Option<&Rc<Flusher>> {
         self.flusher
             .get_or_init(|| Flusher::of(&self.file))
             .as_ref()

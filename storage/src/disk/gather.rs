@@ -3,7 +3,8 @@
 //! A group of large batches has about a dozen buffers. The runtime writes one buffer per request.
 //! Each request costs a task, a pass through the file system and a completion, and a group of
 //! several requests needs a separate sync. Each executor therefore has a second ring for
-//! `IORING_OP_WRITEV`, which signals completions through an eventfd.
+//! `IORING_OP_WRITEV`, which signals completions through an eventfd. It also takes the writes that
+//! are offloaded, for which the runtime has no flag.
 //!
 //! Invariants: the ring owns a request's buffers until its completion, even if the caller stops
 //! waiting, and outlives its requests. Requests in flight are bounded. Without a ring (old kernel,
@@ -11,17 +12,20 @@
 
 use crate::limits::{GATHER_DEPTH, GATHER_PIECES_MAX, GATHER_SHUTDOWN_POLLS};
 use futures::channel::oneshot;
-use glommio::io::{BufferedFile, DmaBuffer};
+use glommio::io::{BufferedFile, DmaBuffer, DmaFile};
+use io_uring::squeue::Flags;
 use io_uring::{IoUring, opcode, types};
 use narad_hooks::cold;
 use nix::libc::iovec;
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use std::cell::{Cell, RefCell};
 use std::io;
-use std::os::fd::{AsRawFd, FromRawFd, IntoRawFd, RawFd};
+use std::os::fd::{AsRawFd, FromRawFd, IntoRawFd};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
+/// Requests are submitted one by one, but the kernel may also limit its workers to this number.
+const SUBMISSION_ENTRIES: u32 = 64;
 /// Bytes of an eventfd's counter.
 const COUNTER_BYTES: usize = 8;
 /// The interval of polling for completions when the eventfd is unavailable.
@@ -41,6 +45,9 @@ struct Request {
     /// Points into the buffers.
     pieces: Vec<iovec>,
     buffers: Vec<Rc<DmaBuffer>>,
+    /// A worker looks the descriptor up only when it begins. If that were closed and used again by
+    /// then, the bytes would go to another file.
+    file: Rc<DmaFile>,
     done: oneshot::Sender<io::Result<usize>>,
 }
 
@@ -56,15 +63,16 @@ thread_local! {
 ///
 /// Dropping the future does not cancel the write.
 pub(super) async fn write(
-    file: RawFd,
+    file: &Rc<DmaFile>,
     buffers: &[Rc<DmaBuffer>],
     pos: u64,
+    is_offloaded: bool,
 ) -> Option<io::Result<usize>> {
     if buffers.len() > GATHER_PIECES_MAX {
         return None;
     }
     let gather = executor_ring()?;
-    let done = gather.start(file, buffers, pos)?;
+    let done = gather.start(file, buffers, pos, is_offloaded)?;
     drop(gather);
     // The reaping task lives as long as the executor, and so outlives this future.
     Some(
@@ -93,10 +101,14 @@ impl GatherRing {
     fn new() -> io::Result<Rc<Self>> {
         // Cooperative task running avoids interrupts, and suffices because the executor enters the
         // kernel often and before it sleeps. Old kernels lack it.
-        let ring = IoUring::builder()
+        let mut builder = IoUring::builder();
+        builder.setup_cqsize(GATHER_DEPTH);
+        let cooperative = builder
+            .clone()
             .setup_coop_taskrun()
-            .build(GATHER_DEPTH)
-            .or_else(|_| IoUring::new(GATHER_DEPTH))?;
+            .build(SUBMISSION_ENTRIES);
+        let ring = cooperative.or_else(|_| builder.build(SUBMISSION_ENTRIES))?;
+
         let events = EventFd::from_flags(EfdFlags::EFD_CLOEXEC)?;
         ring.submitter().register_eventfd(events.as_raw_fd())?;
         let mut in_flight = Vec::new();
@@ -116,9 +128,10 @@ impl GatherRing {
     /// Submits a vectored write. `None` if the ring is full or disabled, and nothing was written.
     fn start(
         &self,
-        file: RawFd,
+        file: &Rc<DmaFile>,
         buffers: &[Rc<DmaBuffer>],
         pos: u64,
+        is_offloaded: bool,
     ) -> Option<oneshot::Receiver<io::Result<usize>>> {
         if self.disabled.get() {
             return None;
@@ -135,14 +148,19 @@ impl GatherRing {
         let request = Request {
             pieces: pieces.collect(),
             buffers,
+            file: file.clone(),
             done: sender,
         };
 
         let count = u32::try_from(request.pieces.len()).ok()?;
-        let entry = opcode::Writev::new(types::Fd(file), request.pieces.as_ptr(), count)
-            .offset(pos)
-            .build()
-            .user_data(slot as u64);
+        let mut flags = Flags::empty();
+        flags.set(Flags::ASYNC, is_offloaded);
+        let entry =
+            opcode::Writev::new(types::Fd(file.as_raw_fd()), request.pieces.as_ptr(), count)
+                .offset(pos)
+                .build()
+                .flags(flags)
+                .user_data(slot as u64);
         in_flight[slot] = Some(request);
 
         let mut ring = self.ring.borrow_mut();
@@ -174,7 +192,7 @@ impl GatherRing {
                 unreachable!("a request completes once");
             };
             // Release the buffers first, so that the caller can reclaim them.
-            drop((request.pieces, request.buffers));
+            drop((request.pieces, request.buffers, request.file));
             let result = completion.result();
             let _ = request.done.send(match usize::try_from(result) {
                 Ok(written) => Ok(written),
@@ -232,7 +250,7 @@ mod tests {
     use super::*;
     use crate::limits::PAGE_BYTES;
     use glommio::LocalExecutorBuilder;
-    use glommio::io::{DmaFile, OpenOptions};
+    use glommio::io::OpenOptions;
     use std::path::Path;
 
     const PIECE: usize = PAGE_BYTES as usize;
@@ -269,7 +287,7 @@ mod tests {
             let writes = (0..count).map(async |number| {
                 let buffers = pieces(3, number);
                 let pos = (number * 3 * PIECE) as u64;
-                let written = write(file.as_raw_fd(), &buffers, pos).await;
+                let written = write(&file, &buffers, pos, number % 2 == 0).await;
                 let back = buffers.into_iter().all(|b| Rc::try_unwrap(b).is_ok());
                 assert!(back, "a completed write holds no memory");
                 written.map(|written| written.unwrap())
@@ -280,10 +298,10 @@ mod tests {
             assert_eq!((whole, count - whole), (GATHER_DEPTH as usize, 8));
 
             let too_many = pieces(GATHER_PIECES_MAX + 1, 0);
-            assert!(write(file.as_raw_fd(), &too_many, 0).await.is_none());
+            assert!(write(&file, &too_many, 0, false).await.is_none());
 
             // The ring has room again.
-            let again = write(file.as_raw_fd(), &pieces(3, 0), 0).await;
+            let again = write(&file, &pieces(3, 0), 0, false).await;
             assert_eq!(again.unwrap().unwrap(), 3 * PIECE);
         });
 
@@ -305,8 +323,8 @@ mod tests {
             for _ in 0..2 {
                 let executor = LocalExecutorBuilder::default().make().unwrap();
                 executor.run(async {
-                    let file = DmaFile::open(&at).await.unwrap();
-                    let error = write(file.as_raw_fd(), &pieces(2, 0), 0).await;
+                    let file = Rc::new(DmaFile::open(&at).await.unwrap());
+                    let error = write(&file, &pieces(2, 0), 0, false).await;
                     let error = error.unwrap().unwrap_err();
                     assert_eq!(error.raw_os_error(), Some(nix::libc::EBADF));
                 });
@@ -322,15 +340,15 @@ mod tests {
         let path = dir.path().join("dropped");
         let at = path.clone();
         run(async move || {
-            let file = file(&at).await;
+            let file = Rc::new(file(&at).await);
             let buffers = pieces(64, 7);
             let weak = Rc::downgrade(&buffers[0]);
-            let mut waiting = Box::pin(write(file.as_raw_fd(), &buffers, 0));
+            let mut waiting = Box::pin(write(&file, &buffers, 0, false));
             assert!(futures::poll!(&mut waiting).is_pending());
             drop(waiting);
             drop(buffers);
             assert!(weak.upgrade().is_some(), "the ring holds it");
-            file.close().await.unwrap();
+            assert_eq!(Rc::strong_count(&file), 2, "and its file");
         });
         assert_eq!(std::fs::read(&path).unwrap()[63 * PIECE..], vec![70; PIECE]);
         dir.close().unwrap();

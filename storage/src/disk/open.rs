@@ -6,8 +6,9 @@
 
 use super::system_error;
 use glommio::io::{DmaFile, OpenOptions};
+use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use std::io;
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, BorrowedFd};
 use std::path::Path;
 
 pub(super) async fn open_direct(path: &Path, create: bool, dsync: bool) -> io::Result<DmaFile> {
@@ -18,11 +19,23 @@ pub(super) async fn open_direct(path: &Path, create: bool, dsync: bool) -> io::R
         .create(false)
         .custom_flags(if dsync { nix::libc::O_DSYNC } else { 0 });
     let lasting = format!("/proc/self/fd/{}", pinned.as_raw_fd());
-    match options.dma_open(lasting).await {
-        Ok(file) => Ok(file),
+    let file = match options.dma_open(lasting).await {
+        Ok(file) => file,
         // /proc may be missing, and before Linux 5.12 io_uring cannot resolve /proc/self.
-        Err(_) => options.dma_open(path).await.map_err(system_error),
-    }
+        Err(_) => options.dma_open(path).await.map_err(system_error)?,
+    };
+
+    // Only a file's owner may do this, and it is no reason to fail.
+    let _ = keep_access_time(&file);
+    Ok(file)
+}
+
+/// A read that updates the file's access time can sleep in the journal, as a write can.
+fn keep_access_time(file: &DmaFile) -> nix::Result<()> {
+    // SAFETY: the file is open for as long as it is borrowed.
+    let fd = unsafe { BorrowedFd::borrow_raw(file.as_raw_fd()) };
+    let flags = OFlag::from_bits_retain(fcntl(fd, FcntlArg::F_GETFL)?);
+    fcntl(fd, FcntlArg::F_SETFL(flags | OFlag::O_NOATIME)).map(drop)
 }
 
 #[cfg(test)]
