@@ -7,12 +7,23 @@ import { Queue, Worker } from "narad";
 const topic = process.env.TOPIC;
 const hasIds = process.env.WORKLOAD === "ids";
 const jobMs = Number(process.env.JOB_MS);
-let queue;
+const isFlood = process.env.WORKLOAD === "flood";
+const queues = [];
+
+function add(number) {
+  if (!isFlood) {
+    queues[0] ??= new Queue(topic, { dedupIds: hasIds });
+    return queues[0].add(number, hasIds ? {} : { key: String(number) });
+  }
+
+  const turn = number % Number(process.env.PRODUCERS);
+  queues[turn] ??= new Queue(topic, { connection: { callMs: Number(process.env.CALL_MS) } });
+  return queues[turn].add("x".repeat(Number(process.env.JOB_BYTES)));
+}
 
 async function produce(number) {
-  queue ??= new Queue(topic, { dedupIds: hasIds });
   try {
-    await queue.add(Number(number), hasIds ? {} : { key: number });
+    await add(Number(number));
     console.log(`confirmed ${number}`);
   } catch (error) {
     console.error(`job ${number}: ${error}`);
@@ -25,7 +36,7 @@ async function handle(job) {
   if (jobMs) await sleep(jobMs);
 }
 
-if (process.env.WORKLOAD !== "first") {
+if (process.env.WORKLOAD !== "first" && !isFlood) {
   const concurrency = Number(process.env.SLOTS);
   new Worker(topic, handle, { concurrency, visibilityMs: Number(process.env.LEASE_MS) });
 }

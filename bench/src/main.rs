@@ -193,6 +193,10 @@ async fn run(cli: Cli, stop: &Stop) -> Result<bool, Box<dyn Error>> {
         ),
         Command::Costs(args) => judge(args.check, costs::run(args, stop).await?),
         Command::Peers(args) => judge(args.check, peers::run(args, stop).await?),
+        Command::Outage(args) if args.overload => {
+            let curves = outage::overload::run(args, stop)?;
+            keep(cli.json, args.check, args.out.as_deref(), &curves)?
+        }
         Command::Outage(args) => {
             let outcome = outage::run(args, stop)?;
             keep(cli.json, args.check, args.out.as_deref(), &outcome)? && outcome.is_complete()

@@ -11,6 +11,7 @@ mod faults;
 mod load;
 mod measure;
 mod outcome;
+pub mod overload;
 mod process;
 pub mod rust_client;
 mod tally;
@@ -56,6 +57,12 @@ pub struct OutageArgs {
     /// Jobs a second of each client; from 10 on, so that the victim gets one as the fault begins
     #[arg(long, default_value_t = 10, value_name = "N", value_parser = clap::value_parser!(u32).range(10..=1_000))]
     rate: u32,
+    /// Instead of the faults, offer one node up to five times what its model disk can write
+    #[arg(long, conflicts_with_all = ["routes", "cases", "roles", "seconds", "rate", "tls", "parallel"])]
+    pub overload: bool,
+    /// With --overload, the producers' timeout for one attempt
+    #[arg(long, default_value_t = 10_000, value_name = "MS", requires = "overload", value_parser = clap::value_parser!(u32).range(1..))]
+    call_ms: u32,
     /// Require TLS and logins
     #[arg(long)]
     tls: bool,

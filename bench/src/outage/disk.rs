@@ -13,7 +13,7 @@ use std::process::{Child, Command, Stdio};
 /// Keeps the file system until its input ends. A destructor would not run if this process were
 /// killed, and nothing can end a node that writes to a frozen file system.
 const KEEPER: &str = r#"
-    mkdir "$1" && truncate -s 2G "$1.img" &&
+    mkdir "$1" && { test -e "$1.img" || truncate -s 2G "$1.img"; } &&
         mkfs.ext4 -q -m 0 -E lazy_journal_init=1 "$1.img" >&2 &&
         mount -o loop,noinit_itable "$1.img" "$1" || exit
     trap '' PIPE
@@ -21,6 +21,7 @@ const KEEPER: &str = r#"
     read -r line
     fsfreeze --unfreeze "$1" 2>/dev/null
     umount --lazy "$1"
+    umount --lazy "$1.img" 2>/dev/null
 "#;
 const BLOCK_BYTES: i64 = 4_096;
 
@@ -30,6 +31,7 @@ pub(super) struct Disk {
 }
 
 impl Disk {
+    /// Its image is `DIR.img`, which may be a model disk.
     pub(super) fn mount(dir: &Path) -> Result<Self> {
         let mut command = Command::new("sh");
         command.args(["-c", KEEPER, "sh"]).arg(dir).process_group(0);

@@ -7,7 +7,8 @@
 //!
 //! * `TOPIC`, and `ROUTE` as on the command line.
 //! * `WORKLOAD`. With `ids` a job has an automatic id, and otherwise its number as the key. With
-//!   `first` there is no worker.
+//!   `first` there is no worker. Nor is there with `flood`, where `PRODUCERS` take turns with jobs
+//!   of `JOB_BYTES` without keys, and wait `CALL_MS` for an attempt.
 //! * The worker's `SLOTS`, the `LEASE_MS` that it asks for, and the `JOB_MS` that a job takes.
 
 use super::cases::{Hosts, Route};
@@ -18,7 +19,7 @@ use crate::error::{RigError, cannot};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 /// Jobs take no time, so a healthy worker always has a free slot.
@@ -41,32 +42,32 @@ pub(super) struct Setup<'a> {
     pub(super) topic: &'a str,
 }
 
-impl Setup<'_> {
-    fn program(&self) -> io::Result<Command> {
-        let beside_own = std::env::current_exe()?.with_file_name("../outage");
-        let packages = self.args.packages.as_ref().unwrap_or(&beside_own);
+pub(super) fn client_program(args: &OutageArgs, language: Language) -> io::Result<Command> {
+    let beside_own = std::env::current_exe()?.with_file_name("../outage");
+    let packages = args.packages.as_ref().unwrap_or(&beside_own);
 
-        let mut command;
-        match self.language {
-            Language::Rust => {
-                // Unlike this program's path, the link outlasts a build during the run.
-                command = Command::new("/proc/self/exe");
-                command.arg("outage-client");
-            }
-            Language::Python => {
-                command = Command::new(packages.join("python/bin/python"));
-                command.args(["-I", "-c", include_str!("../../outage/client.py")]);
-            }
-            Language::Nodejs => {
-                command = Command::new("node");
-                command.current_dir(packages.join("project"));
-                command.args(["--input-type=module", "-e"]);
-                command.arg(include_str!("../../outage/client.mjs"));
-            }
+    let mut command;
+    match language {
+        Language::Rust => {
+            // Unlike this program's path, the link outlasts a build during the run.
+            command = Command::new("/proc/self/exe");
+            command.arg("outage-client");
         }
-        Ok(command)
+        Language::Python => {
+            command = Command::new(packages.join("python/bin/python"));
+            command.args(["-I", "-c", include_str!("../../outage/client.py")]);
+        }
+        Language::Nodejs => {
+            command = Command::new("node");
+            command.current_dir(packages.join("project"));
+            command.args(["--input-type=module", "-e"]);
+            command.arg(include_str!("../../outage/client.mjs"));
+        }
     }
+    Ok(command)
+}
 
+impl Setup<'_> {
     fn servers(&self) -> String {
         let nodes = &self.testbed.cluster.nodes;
         let hosts = self.hosts;
@@ -84,7 +85,7 @@ impl Setup<'_> {
     }
 
     fn command(&self, workload: Workload) -> io::Result<Command> {
-        let mut command = self.program()?;
+        let mut command = client_program(self.args, self.language)?;
         forget_user_settings(&mut command, &self.testbed.cluster.dir);
         command.env("NARAD_SERVER", self.servers());
         if let Some(dir) = &self.testbed.certs_dir {
@@ -123,17 +124,33 @@ impl Process {
             Workload::First => format!("{}-producer", setup.topic),
             _ => setup.topic.to_owned(),
         };
-        let log_file = testbed.cluster.dir.join(format!("{label}.log"));
-        let mut command = setup.command(workload)?;
-        command.stdin(Stdio::piped()).stdout(Stdio::piped());
-        command.stderr(File::create(&log_file)?).process_group(0);
-
-        let spawned = match setup.route {
+        let spawn = |command: &mut Command| match setup.route {
             Route::Proxy => command.spawn(),
             Route::Direct => testbed.network.on_host(DIRECT_HOST, || command.spawn()),
         };
-        let mut child = spawned.map_err(cannot(
-            format!("start the {} client", name(&setup.language)),
+        Self::spawn(
+            label,
+            &testbed.cluster.dir,
+            setup.command(workload)?,
+            spawn,
+            note,
+        )
+    }
+
+    /// As [`Self::start`], for a command that has all its variables.
+    pub(super) fn spawn(
+        label: String,
+        log_dir: &Path,
+        mut command: Command,
+        spawn: impl FnOnce(&mut Command) -> io::Result<Child>,
+        note: impl Fn(&str) -> Option<()> + Send + 'static,
+    ) -> Result<Self, RigError> {
+        let log_file = log_dir.join(format!("{label}.log"));
+        command.stdin(Stdio::piped()).stdout(Stdio::piped());
+        command.stderr(File::create(&log_file)?).process_group(0);
+
+        let mut child = spawn(&mut command).map_err(cannot(
+            format!("start the {label} client"),
             "scripts/bench.sh --only outage installs it",
         ))?;
 

@@ -29,7 +29,7 @@ pub fn run() -> Result<(), Box<dyn Error>> {
         let topic = var("TOPIC")?;
         let producing = produce_all(&topic, numbers);
         match var("WORKLOAD")?.as_str() {
-            "first" => producing.await,
+            "first" | "flood" => producing.await,
             _ => futures::try_join!(producing, work(&topic)).map(drop),
         }
     })
@@ -47,6 +47,8 @@ enum Sender {
     Proxy(Client<Tokio>, String),
     Keyed(Producer<Tokio>),
     Ids(Producer<Tokio>),
+    /// With the size of a job.
+    Flood(Producer<Tokio>, usize),
 }
 
 impl Sender {
@@ -54,6 +56,17 @@ impl Sender {
         let client = connect()?;
         if var("ROUTE")? == "proxy" {
             return Ok(Self::Proxy(client, topic.to_owned()));
+        }
+
+        if var("WORKLOAD")? == "flood" {
+            let options = ProducerOptions {
+                attempt: Duration::from_millis(var("CALL_MS")?.parse()?),
+                ..ProducerOptions::default()
+            };
+            return Ok(Self::Flood(
+                client.producer(topic, options),
+                var("JOB_BYTES")?.parse()?,
+            ));
         }
 
         let producer = client.producer(topic, ProducerOptions::default());
@@ -74,6 +87,12 @@ impl Sender {
                     .remove(0)?
             }
             Self::Keyed(producer) => producer.send(record.key(number), None).await?.await?,
+            Self::Flood(producer, bytes) => {
+                producer
+                    .send(Record::new(vec![0; *bytes]), None)
+                    .await?
+                    .await?
+            }
             Self::Ids(producer) => producer.send(record, None).await?.await?,
         };
         Ok(())
@@ -85,8 +104,13 @@ async fn produce_all(
     mut numbers: mpsc::Receiver<String>,
 ) -> Result<(), Box<dyn Error>> {
     let mut next = numbers.recv().await;
-    let sender = Sender::new(topic)?;
+    let mut senders = Vec::new();
+    for _ in 0..var("PRODUCERS").map_or(Ok(1), |count| count.parse())? {
+        senders.push(Sender::new(topic)?);
+    }
+
     while let Some(number) = next {
+        let sender = &senders[number.parse::<usize>()? % senders.len()];
         spawn_local(produce(sender.clone(), number));
         next = numbers.recv().await;
     }
@@ -106,7 +130,9 @@ async fn produce(sender: Sender, number: String) {
 async fn work(topic: &str) -> Result<(), Box<dyn Error>> {
     let job_time = Duration::from_millis(var("JOB_MS")?.parse()?);
     let handle = async move |task: Task| {
-        let number = String::from_utf8_lossy(&task.record.value);
+        // The jobs of a backlog are filler, and not a number.
+        let text = String::from_utf8_lossy(&task.record.value);
+        let number: usize = text.parse().unwrap_or_default();
         println!("started {number} {}", task.lease.partition.0);
         if !job_time.is_zero() {
             tokio::time::sleep(job_time).await;
