@@ -7,6 +7,7 @@ use crate::error::WireError;
 use futures::future::{Either, LocalBoxFuture, select};
 use futures::io::{AsyncRead, AsyncWrite};
 use std::future::Future;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::task::Poll;
 use std::time::{Duration, Instant};
@@ -18,6 +19,7 @@ mod cpu_priority;
 mod erased;
 #[cfg(feature = "glommio")]
 mod glommio_runtime;
+mod host_names;
 #[cfg(feature = "glommio")]
 mod peer_watch;
 #[cfg(feature = "glommio")]
@@ -27,6 +29,7 @@ mod tokio_runtime;
 pub(crate) use erased::AnyRuntime;
 #[cfg(feature = "glommio")]
 pub(crate) use glommio_runtime::connect_tcp;
+pub(crate) use host_names::first_to_connect;
 pub use tokio_runtime::Tokio;
 #[cfg(feature = "glommio")]
 pub use {
@@ -81,6 +84,15 @@ pub trait Runtime: Clone + 'static {
         addr: &str,
         deadline: Duration,
     ) -> LocalBoxFuture<'static, std::io::Result<Self::Stream>>;
+
+    /// The addresses of `host:port`, of which a pool takes the first whose node answers. With none,
+    /// which is the default, the pool leaves the name to [`Self::connect`].
+    fn addresses_of(
+        &self,
+        _addr: &str,
+    ) -> LocalBoxFuture<'static, std::io::Result<Vec<SocketAddr>>> {
+        Box::pin(std::future::ready(Ok(Vec::new())))
+    }
 
     /// Completes after `time`.
     fn sleep(&self, time: Duration) -> LocalBoxFuture<'static, ()>;

@@ -6,10 +6,10 @@ use crate::credentials::Credentials;
 use crate::error::{ErrorCode, WireError};
 use crate::limits;
 use crate::rpc::{Endpoint, Link, MessageLoopKind, call_on, connect_and_identify_node};
-use crate::runtime::{AnyRuntime, within};
+use crate::runtime::{AnyRuntime, Runtime, first_to_connect, within};
 use crate::tls::{Tls, TlsMode};
 use crate::view::NodeView;
-use futures::future::{FutureExt, LocalBoxFuture, Shared};
+use futures::future::{FutureExt, LocalBoxFuture, Shared, TryFutureExt};
 use narad_core::access::Principal;
 use narad_core::ids::ClusterId;
 use narad_core::suspicion::Suspicion;
@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 /// The connect timeout and reconnect backoff of a connection pool.
 #[derive(Clone, Copy, Debug)]
 pub struct PoolOptions {
-    /// The timeout for connecting, and again for the first request to the node.
+    /// The timeout for each step of a dial: the name's lookup, connecting, and the first request.
     pub connect_deadline: Duration,
     /// The reconnect backoff after the first failed connection attempt.
     pub backoff_min: Duration,
@@ -189,13 +189,22 @@ fn login(dialler: &Dialler, node: &node::Client, encrypted: bool) -> Login {
     })
 }
 
-/// Connects to one endpoint, and checks the node against its certificate and the known members.
-async fn establish_at(
+/// A new connection, with what its node has said about itself.
+struct Greeted {
+    link: Link,
+    certified_as: Option<Principal>,
+    greeting: Option<ProbeAnswer>,
+    info: Option<NodeView>,
+    cluster: u64,
+}
+
+/// Connects to one address, and asks who is there.
+async fn greet_address(
     dialler: &Dialler,
     addr: &str,
     endpoint: Endpoint,
     tls: Option<&Tls>,
-) -> Outcome {
+) -> Result<Greeted, WireError> {
     let runtime = &dialler.runtime;
     let deadline = dialler.options.connect_deadline;
     let (link, certified_as) = connect_and_identify_node(
@@ -220,6 +229,65 @@ async fn establish_at(
         Err(error) if error.code() == Some(ErrorCode::Unsupported) => (None, 0),
         Err(error) => return Err(error),
     };
+
+    Ok(Greeted {
+        link,
+        certified_as,
+        greeting,
+        info,
+        cluster,
+    })
+}
+
+/// Takes the first of a name's addresses at which a node answers. A connection alone proves too
+/// little, because the kernel of a paused node still accepts it.
+async fn greet_name(
+    dialler: &Dialler,
+    addr: &str,
+    endpoint: Endpoint,
+    tls: Option<&Tls>,
+) -> Result<Greeted, WireError> {
+    let runtime = &dialler.runtime;
+    let lookup = runtime
+        .addresses_of(addr)
+        .map_err(|error| WireError::Connect {
+            addr: addr.to_owned(),
+            message: error.to_string(),
+            retry_after_ms: 0,
+        });
+    let found = within(runtime, dialler.options.connect_deadline, lookup).await?;
+
+    let mut addresses = Vec::from_iter(found.iter().map(ToString::to_string));
+    if addresses.is_empty() {
+        addresses.push(addr.to_owned());
+    }
+    let dials = addresses
+        .iter()
+        .map(|address| greet_address(dialler, address, endpoint, tls));
+
+    // What a node has answered says more than an address where none is, and decides on a fallback.
+    let is_answer =
+        |error: &WireError| !matches!(error, WireError::Connect { .. } | WireError::Timeout { .. });
+    first_to_connect(runtime, dials).await.map_err(|errors| {
+        let telling = errors.into_iter().max_by_key(is_answer);
+        telling.expect("there was a dial")
+    })
+}
+
+/// Connects to one endpoint, and checks the node against its certificate and the known members.
+async fn establish_at(
+    dialler: &Dialler,
+    addr: &str,
+    endpoint: Endpoint,
+    tls: Option<&Tls>,
+) -> Outcome {
+    let Greeted {
+        link,
+        certified_as,
+        greeting,
+        info,
+        cluster,
+    } = greet_name(dialler, addr, endpoint, tls).await?;
 
     if let Some(holder) = certified_as
         && !matches!((&holder, &info), (Principal::Node(id), Some(info)) if id.0 == info.id)

@@ -5,6 +5,7 @@ use super::Runtime;
 use futures::future::{LocalBoxFuture, TryFutureExt};
 use futures::io::{AsyncRead, AsyncWrite};
 use std::io;
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -14,10 +15,12 @@ pub(crate) trait Duplex: AsyncRead + AsyncWrite + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Unpin> Duplex for S {}
 
 type Connecting = LocalBoxFuture<'static, io::Result<Box<dyn Duplex>>>;
+type Resolving = LocalBoxFuture<'static, io::Result<Vec<SocketAddr>>>;
 
 /// The methods of [`Runtime`] that connections need, in a form that can stand behind `dyn`.
 trait DynRuntime {
     fn connect(&self, addr: &str, deadline: Duration) -> Connecting;
+    fn addresses_of(&self, addr: &str) -> Resolving;
     fn sleep(&self, time: Duration) -> LocalBoxFuture<'static, ()>;
     fn spawn(&self, task: LocalBoxFuture<'static, ()>);
 }
@@ -26,6 +29,10 @@ impl<R: Runtime> DynRuntime for R {
     fn connect(&self, addr: &str, deadline: Duration) -> Connecting {
         let connecting = Runtime::connect(self, addr, deadline);
         Box::pin(connecting.map_ok(|stream| Box::new(stream) as Box<dyn Duplex>))
+    }
+
+    fn addresses_of(&self, addr: &str) -> Resolving {
+        Runtime::addresses_of(self, addr)
     }
 
     fn sleep(&self, time: Duration) -> LocalBoxFuture<'static, ()> {
@@ -52,6 +59,10 @@ impl Runtime for AnyRuntime {
 
     fn connect(&self, addr: &str, deadline: Duration) -> Connecting {
         self.0.connect(addr, deadline)
+    }
+
+    fn addresses_of(&self, addr: &str) -> Resolving {
+        self.0.addresses_of(addr)
     }
 
     fn sleep(&self, time: Duration) -> LocalBoxFuture<'static, ()> {

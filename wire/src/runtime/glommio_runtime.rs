@@ -1,13 +1,14 @@
 //! [`Runtime`] on glommio.
 
+use super::host_names::{connect_by_name, resolve};
 use super::{Runtime, Socket, set_socket_options};
 use futures::future::{FutureExt, LocalBoxFuture};
 use glommio::net::TcpStream;
 use narad_hooks::tasks;
-use narad_hooks::wakers::{blocking, bounded};
+use narad_hooks::wakers::bounded;
 use std::io;
-use std::net::{SocketAddr, ToSocketAddrs};
-use std::time::{Duration, Instant};
+use std::net::SocketAddr;
+use std::time::Duration;
 
 /// The glommio executor of the current thread. Tasks run in the task queue of whoever spawns them.
 #[derive(Clone, Copy, Debug, Default)]
@@ -25,6 +26,10 @@ impl Runtime for Glommio {
         async move { Ok(connect_tcp(&addr, deadline).await?.into()) }.boxed_local()
     }
 
+    fn addresses_of(&self, addr: &str) -> LocalBoxFuture<'static, io::Result<Vec<SocketAddr>>> {
+        resolve(addr)
+    }
+
     fn sleep(&self, time: Duration) -> LocalBoxFuture<'static, ()> {
         glommio::timer::sleep(time).boxed_local()
     }
@@ -34,40 +39,12 @@ impl Runtime for Glommio {
     }
 }
 
-/// Resolves `host:port`. An IP address is parsed directly; a DNS lookup runs on the executor's
-/// blocking thread.
-async fn resolve(addr: &str) -> io::Result<Vec<SocketAddr>> {
-    if let Ok(addr) = addr.parse() {
-        return Ok(vec![addr]);
-    }
-    let name = addr.to_owned();
-    let found: Vec<SocketAddr> =
-        blocking(move || name.to_socket_addrs().map(Iterator::collect)).await?;
-    if found.is_empty() {
-        return Err(io::Error::new(
-            io::ErrorKind::NotFound,
-            "the name has no address",
-        ));
-    }
-    Ok(found)
-}
-
 /// A connection to `host:port`; see [`Runtime::connect`].
 pub(crate) async fn connect_tcp(addr: &str, deadline: Duration) -> io::Result<TcpStream> {
-    let until = Instant::now() + deadline;
-    let mut last = None;
-    for addr in resolve(addr).await? {
-        let left = until.saturating_duration_since(Instant::now());
-        if left.is_zero() {
-            break;
-        }
-        match bounded(TcpStream::connect_timeout(addr, left)).await {
-            Ok(stream) => {
-                set_socket_options(&stream)?;
-                return Ok(stream);
-            }
-            Err(error) => last = Some(io::Error::from(error)),
-        }
-    }
-    Err(last.unwrap_or_else(|| io::Error::from(io::ErrorKind::TimedOut)))
+    let dial = |numeric: SocketAddr| async move {
+        Ok(bounded(TcpStream::connect_timeout(numeric, deadline)).await?)
+    };
+    let stream = connect_by_name(&Glommio, addr, deadline, dial).await?;
+    set_socket_options(&stream)?;
+    Ok(stream)
 }

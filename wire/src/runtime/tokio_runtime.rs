@@ -1,8 +1,10 @@
 //! [`Runtime`] on tokio, for clients: it needs neither io_uring nor locked memory.
 
+use super::host_names::{connect_by_name, resolve};
 use super::{Runtime, set_socket_options};
 use futures::future::{FutureExt, LocalBoxFuture};
 use std::io;
+use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio_util::compat::{Compat, TokioAsyncReadCompatExt};
@@ -21,11 +23,15 @@ impl Runtime for Tokio {
     ) -> LocalBoxFuture<'static, io::Result<Self::Stream>> {
         let addr = addr.to_owned();
         async move {
-            let stream = tokio::time::timeout(deadline, TcpStream::connect(addr)).await??;
+            let stream = connect_by_name(&Self, &addr, deadline, TcpStream::connect).await?;
             set_socket_options(&stream)?;
             Ok(stream.compat())
         }
         .boxed_local()
+    }
+
+    fn addresses_of(&self, addr: &str) -> LocalBoxFuture<'static, io::Result<Vec<SocketAddr>>> {
+        resolve(addr)
     }
 
     fn sleep(&self, time: Duration) -> LocalBoxFuture<'static, ()> {
