@@ -182,7 +182,8 @@ impl WatchedNodes {
                     self.probe(addr);
                 }
             }
-            WireError::Timeout { .. } | WireError::Protocol { .. } => {}
+            WireError::Timeout { .. } => self.pool.replace_if_silent(addr),
+            WireError::Protocol { .. } => {}
         }
     }
 
@@ -303,7 +304,12 @@ impl WatchedNodes {
         match outcome {
             Ok(answer) => self.note_answer(addr, answer),
             // The looks have judged the silence. If they saw life, the probe is behind an upload.
-            Err(WireError::Timeout { .. }) => self.changed.notify_waiters(),
+            Err(WireError::Timeout { .. }) => {
+                if self.cause(addr) == Some(Suspicion::Silent) {
+                    self.pool.replace_if_silent(addr);
+                }
+                self.changed.notify_waiters();
+            }
             Err(_) => self.suspect(addr, Suspicion::Unreachable),
         }
     }

@@ -76,6 +76,8 @@ pub(crate) struct PooledConnection {
     pub(super) since: Instant,
     /// When its address was last dialled, to see who answers there.
     pub(super) dialled: Cell<Instant>,
+    /// Whether the pool is finding out if this connection has fallen silent.
+    pub(super) is_in_doubt: Cell<bool>,
 }
 
 impl PooledConnection {
@@ -318,6 +320,7 @@ async fn establish_at(
         info,
         peer: RefCell::new(None),
         since: Instant::now(),
+        is_in_doubt: Cell::new(false),
         dialled: Cell::new(Instant::now()),
     }))
 }

@@ -1,6 +1,8 @@
 //! The connection pool's state for each address: connected, connecting, or backing off after a
 //! failure.
 
+mod redial;
+
 use super::KnownNodes;
 use super::connection::{Dialler, Outcome, PoolOptions, PooledConnection, establish, message_of};
 use crate::credentials::Credentials;
@@ -36,6 +38,9 @@ struct Slot {
     state: State,
     /// The number of consecutive failed attempts to connect to this address.
     failures: u32,
+    /// The connections that fell silent, the latest first. Closing one would fail its open produces
+    /// and revoke the leases whose receipts it still carries.
+    replaced: Vec<Rc<PooledConnection>>,
 }
 
 /// Has no type parameter, so that what it does is compiled once.
@@ -194,6 +199,8 @@ impl<R: Runtime> NodePool<R> {
         let removed = {
             let mut slots = self.inner.slots.borrow_mut();
             match slots.get_mut(addr) {
+                // The caller may have seen a replaced connection end, which says nothing of this.
+                Some(slot) if slot.replaced.iter().any(|conn| conn.link.is_closed()) => None,
                 Some(slot) => match &slot.state {
                     State::Live(conn) if conn.link.is_closed() || conn.since.elapsed() >= young => {
                         Some(std::mem::replace(&mut slot.state, State::Idle))
@@ -219,6 +226,13 @@ impl<R: Runtime> NodePool<R> {
     /// to another machine by now. The new connection is used only if another process answers.
     pub(super) fn look_for_another_process(&self, addr: &str, conn: &Rc<PooledConnection>) {
         self.inner.look_for_another_process(addr, conn);
+    }
+
+    /// After a timeout: gives later calls a new connection, if only a new one is answered.
+    pub(crate) fn replace_if_silent(&self, addr: &str) {
+        if let Some(conn) = self.open_connection(addr) {
+            self.inner.replace_if_silent(addr, &conn);
+        }
     }
 
     /// Ends every connection to an address that `keep` does not name.
@@ -267,6 +281,11 @@ impl<R: Runtime> NodePool<R> {
         self.connections()
             .iter()
             .for_each(|conn| conn.link.stop_sending());
+        for slot in self.inner.slots.borrow().values() {
+            slot.replaced
+                .iter()
+                .for_each(|conn| conn.link.stop_sending());
+        }
         confirmed.await;
         self.retain(|_| false);
 
@@ -320,6 +339,7 @@ impl Inner {
                     let slot = slots.entry(addr.to_owned()).or_insert(Slot {
                         state: State::Idle,
                         failures: 0,
+                        replaced: Vec::new(),
                     });
                     let (sender, attempt) = oneshot::channel();
                     let attempt = attempt.shared();
@@ -413,29 +433,6 @@ impl Inner {
             };
 
             let _ = sender.send(outcome);
-        };
-        self.dialler.runtime.spawn(task.boxed_local());
-    }
-
-    fn look_for_another_process(self: &Rc<Self>, addr: &str, conn: &Rc<PooledConnection>) {
-        if conn.dialled.get().elapsed() < self.dialler.options.backoff_max {
-            return;
-        }
-        conn.dialled.set(Instant::now());
-
-        let inner = self.clone();
-        let addr = addr.to_owned();
-        let known = conn.clone();
-        let task = async move {
-            let Ok(found) = establish(&inner.dialler, &addr).await else {
-                return;
-            };
-            if found.remote_node_info() != known.remote_node_info()
-                && let Some(slot) = inner.slots.borrow_mut().get_mut(&addr)
-                && matches!(&slot.state, State::Live(live) if Rc::ptr_eq(live, &known))
-            {
-                slot.state = State::Live(found);
-            }
         };
         self.dialler.runtime.spawn(task.boxed_local());
     }
