@@ -276,6 +276,8 @@ pub const LOCATE_MAX_AGE_MS: u64 = 30_000;
 pub const KEYLESS_OWNER_REFRESH_MS: u64 = 1_000;
 /// A call that is open for this many ms has its node probed. That is far beyond a sync.
 pub(crate) const PROBE_AFTER_MS: u64 = narad_core::suspicion::CALL_LATE_MS;
+/// Open calls are woken at most once in so many ms to see whether they are late, however many.
+pub(crate) const LATE_CHECK_MIN_MS: u64 = 50;
 /// A node is silent if a probe hears nothing for this many ms and four round trips. That allows for
 /// a lost packet.
 pub(crate) const PROBE_TIMEOUT_MS: u64 = 600;

@@ -342,13 +342,21 @@ impl WatchedNodes {
         }
 
         let began = Instant::now();
-        let is_abandoned = || kind.may_be_abandoned() && self.avoids(addr, kind);
-        loop {
-            let late = self.sleep(wait_ms + limits::PROBE_AFTER_MS);
-            match select(pin!(self.until(&is_abandoned)), late).await {
-                Either::Left(_) => return WireError::timeout(began.elapsed()),
-                Either::Right(_) => self.probe(addr),
+        let patience = Duration::from_millis(wait_ms + limits::PROBE_AFTER_MS);
+        let mut late_at = began + patience;
+        let mut now = began;
+
+        while !(kind.may_be_abandoned() && self.avoids(addr, kind)) {
+            let changed = self.changed.notified();
+            if now >= late_at {
+                self.probe(addr);
+                late_at = now + patience;
             }
+
+            self.wake_by(late_at, now);
+            changed.await;
+            now = Instant::now();
         }
+        WireError::timeout(now - began)
     }
 }

@@ -10,15 +10,15 @@ use super::model::Stored;
 use super::suspects::{Health, Suspects};
 use crate::error::{DISK_HANGS_DETAIL, ErrorCode, WireError, WireFault};
 use crate::limits::{
-    CLIENT_ATTEMPT_MS, FAILED_OWNER_COOLDOWN_MS, NEXT_DIAL_MS, PROBE_AFTER_MS, PROBE_INTERVAL_MS,
-    STAND_IN_PROBES,
+    CLIENT_ATTEMPT_MS, FAILED_OWNER_COOLDOWN_MS, LATE_CHECK_MIN_MS, NEXT_DIAL_MS, PROBE_AFTER_MS,
+    PROBE_INTERVAL_MS, STAND_IN_PROBES,
 };
 use crate::pool::{KnownNodes, NodePool, PooledConnection, ProbeAnswer};
 use crate::rpc::call_on;
 use crate::runtime::{AnyRuntime, Runtime};
-use futures::future::{Either, FutureExt, LocalBoxFuture, select};
+use futures::future::{Either, FutureExt, select};
 use narad_core::suspicion::{PEER_LOOK_MS, Suspicion};
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::pin::pin;
 use std::rc::{Rc, Weak};
 use std::time::{Duration, Instant};
@@ -29,8 +29,9 @@ pub(super) struct WatchedNodes {
     pub(super) pool: NodePool<AnyRuntime>,
     pub(super) roster: Rc<RefCell<KnownNodes>>,
     suspects: RefCell<Suspects>,
-    /// Wakes all waiters after each verdict and each answered probe.
+    /// Wakes all waiters after each verdict and each answered probe, and at the alarm.
     pub(super) changed: Notify,
+    alarm: Cell<Option<Instant>>,
 }
 
 fn is_within(time: Option<Instant>, age_ms: u64) -> bool {
@@ -44,11 +45,29 @@ impl WatchedNodes {
             roster,
             suspects: RefCell::default(),
             changed: Notify::new(),
+            alarm: Cell::new(None),
         })
     }
 
-    pub(super) fn sleep(&self, ms: u64) -> LocalBoxFuture<'static, ()> {
-        self.pool.runtime().sleep(Duration::from_millis(ms))
+    /// Has the waiters woken at about `time`, or earlier. Nearly all calls end before they are
+    /// late, so they share one alarm instead of each allocating and cancelling a timer.
+    pub(super) fn wake_by(self: &Rc<Self>, time: Instant, now: Instant) {
+        let time = time.max(now + Duration::from_millis(LATE_CHECK_MIN_MS));
+        if self.alarm.get().is_some_and(|alarm| alarm <= time) {
+            return;
+        }
+        self.alarm.set(Some(time));
+
+        let nodes = Rc::downgrade(self);
+        let ring = self.pool.runtime().sleep(time - now).map(move |()| {
+            if let Some(nodes) = nodes.upgrade()
+                && nodes.alarm.get() == Some(time)
+            {
+                nodes.alarm.set(None);
+                nodes.changed.notify_waiters();
+            }
+        });
+        self.pool.runtime().spawn(ring.boxed_local());
     }
 
     pub(super) async fn until(&self, is_so: &dyn Fn() -> bool) {
