@@ -35,6 +35,9 @@ pub mod denied {
     pub const NO_LOGIN: &str = "no_login";
     /// The user, password or token is wrong.
     pub const WRONG_SECRET: &str = "wrong_secret";
+    /// As [`WRONG_SECRET`], but the node could not ask the leader whether the secret has changed.
+    /// Another node may accept it.
+    pub const UNCONFIRMED: &str = "unconfirmed";
     /// The login is no longer valid: the user was deleted, or its password or token was replaced.
     pub const LOGIN_ENDED: &str = "login_ended";
     /// The user lacks a grant, which the message names.
@@ -289,6 +292,11 @@ impl WireError {
     /// The error code, if the peer sent a typed error.
     pub fn code(&self) -> Option<ErrorCode> {
         self.fault().map(|fault| fault.code)
+    }
+
+    /// Whether the peer sent a typed error with this detail.
+    pub(crate) fn has_detail(&self, detail: &str) -> bool {
+        self.fault().is_some_and(|fault| fault.detail == detail)
     }
 
     /// Converts the error of a forwarded call into a response for the original caller. A timeout or

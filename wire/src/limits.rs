@@ -182,6 +182,9 @@ pub const BACKOFF_MAX_MS: u64 = 1_000;
 /// For this many ms, a new connection is kept even if a caller reports it broken: the caller saw
 /// the previous connection fail.
 pub const NEW_CONNECTION_GRACE_MS: u64 = 100;
+/// A connection whose login a node without a leader has refused is kept until it is so many ms old.
+/// Each new login there would wait for seconds, and count as a guess.
+pub(crate) const UNCONFIRMED_LOGIN_KEPT_MS: u64 = 10_000;
 /// How many replaced connections to one address stay open for their calls and receipts. Each took a
 /// timeout to replace, so the calls of older ones have ended.
 pub(crate) const REPLACED_CONNECTIONS_MAX: usize = 4;

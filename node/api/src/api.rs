@@ -208,13 +208,13 @@ impl Api {
     }
 
     /// Updates the metadata before a refusal, because the user or grant may just have been created
-    /// through another node.
-    async fn catch_up(&self) -> Result<(), WireFault> {
+    /// through another node. Returns whether a leader has confirmed the metadata.
+    async fn catch_up(&self) -> Result<bool, WireFault> {
         match narad_base::lookup::read_barrier_with_timeout(self.ctx()).await {
             Err(_) if !*self.ctx().confirmed.borrow() => {
                 Err(narad_base::faults::node_starting("all users"))
             }
-            _ => Ok(()),
+            barrier => Ok(barrier.is_ok()),
         }
     }
 

@@ -53,7 +53,9 @@ fn error(fault: &WireFault) -> Error {
             let message = "This cluster needs signed calls. An administrator can make a key: narad user add NAME GRANT --access-key";
             return Kind::MissingAuthenticationToken.says(message);
         }
-        (denied::WRONG_SECRET | denied::LOGIN_ENDED, _) => Kind::InvalidClientTokenId,
+        (denied::WRONG_SECRET | denied::UNCONFIRMED | denied::LOGIN_ENDED, _) => {
+            Kind::InvalidClientTokenId
+        }
         (denied::MISSING_GRANT, _) => Kind::AccessDenied,
         (denied::TLS_REQUIRED, _) => Kind::InvalidSecurity,
         // Some clients match on this exact message.

@@ -67,6 +67,7 @@ pub(crate) fn is_turned_away(error: &WireError) -> bool {
         denied::TLS_REQUIRED,
         denied::NO_LOGIN,
         denied::WRONG_SECRET,
+        denied::UNCONFIRMED,
         denied::LOGIN_ENDED,
         denied::MISSING_GRANT,
     ];

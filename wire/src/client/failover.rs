@@ -4,7 +4,7 @@
 //! safe to repeat. So a false alarm costs a detour, and never a duplicate.
 
 use super::probes::WatchedNodes;
-use crate::error::WireError;
+use crate::error::{WireError, denied};
 use crate::limits;
 use crate::runtime::Runtime;
 use futures::future::{Either, FutureExt, LocalBoxFuture, pending, select};
@@ -80,7 +80,7 @@ impl Route {
 pub(super) type Target = (node::Client, Rc<str>);
 
 /// The error of a call that was not sent, since `addr` could not be used.
-fn not_sent(addr: &str, message: &str) -> WireError {
+pub(super) fn not_sent(addr: &str, message: &str) -> WireError {
     WireError::Connect {
         addr: addr.to_owned(),
         message: message.into(),
@@ -175,7 +175,7 @@ impl WatchedNodes {
         let target = match self.ready_node(&addr, route.kind) {
             Some(node) if route.tried.is_empty() => Ok((node, addr)),
             _ => {
-                self.connect_within(&addr, time, Box::pin(self.choose(route)))
+                self.connect_within(&addr, time, Box::pin(self.choose_accepting(route)))
                     .await
             }
         };
@@ -221,6 +221,28 @@ impl WatchedNodes {
                 &format!("no answer within {} ms", time.as_millis()),
             )),
         }
+    }
+
+    /// As [`Self::choose`], but passes the nodes that may have missed a change of the password.
+    /// Their refusal stands if no other node can be asked.
+    async fn choose_accepting(self: &Rc<Self>, route: &mut Route) -> Result<Target, WireError> {
+        let refusal = match self.choose(route).await {
+            Err(error) if error.has_detail(denied::UNCONFIRMED) => error,
+            outcome => return outcome,
+        };
+
+        route.first = None;
+        while !self.candidates(route).is_empty() {
+            match self.choose(route).await {
+                Ok((node, addr)) => {
+                    self.roster.borrow_mut().set_preferred_address(&addr);
+                    return Ok((node, addr));
+                }
+                Err(error) if error.is_transient() || error.has_detail(denied::UNCONFIRMED) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Err(refusal)
     }
 
     async fn choose(self: &Rc<Self>, route: &mut Route) -> Result<Target, WireError> {

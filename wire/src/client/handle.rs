@@ -1,10 +1,10 @@
 //! The client handle, through which every call goes.
 
 use super::attempts::Attempts;
-use super::failover::{CallKind, Route};
+use super::failover::{CallKind, Route, not_sent};
 use super::probes::WatchedNodes;
 use crate::credentials::Credentials;
-use crate::error::WireError;
+use crate::error::{WireError, denied};
 use crate::limits;
 use crate::pool::{KnownNodes, NodePool, PoolOptions};
 use crate::runtime::{DefaultRuntime, Runtime};
@@ -201,7 +201,13 @@ impl<R: Runtime> Client<R> {
         kind: CallKind,
         op: impl AsyncFnOnce(node::Client, Duration) -> Result<T, WireError>,
     ) -> Result<T, WireError> {
-        let node = self.nodes().connect_to(addr, kind).await?;
+        let node = match self.nodes().connect_to(addr, kind).await {
+            // A refusal would end the caller, although other nodes may accept the login.
+            Err(error) if error.has_detail(denied::UNCONFIRMED) => {
+                return Err(not_sent(addr, "it cannot confirm the login"));
+            }
+            outcome => outcome?,
+        };
         let attempt = pin!(op(node, self.options().attempt));
         self.nodes().watch(addr, kind, attempt).await
     }

@@ -3,7 +3,7 @@
 use super::KnownNodes;
 use crate::convert::{read_node, trouble_of};
 use crate::credentials::Credentials;
-use crate::error::{ErrorCode, WireError};
+use crate::error::{ErrorCode, WireError, denied};
 use crate::limits;
 use crate::rpc::{Endpoint, Link, MessageLoopKind, call_on, connect_and_identify_node};
 use crate::runtime::{AnyRuntime, Runtime, first_to_connect, within};
@@ -93,6 +93,16 @@ impl PooledConnection {
     /// Whether the login has succeeded, or was found to be needless.
     pub(crate) fn takes_calls(&self) -> bool {
         matches!(self.session.peek(), Some(Ok(_)))
+    }
+
+    /// Whether a caller needs a new connection: this one has ended, or its login is due again.
+    pub(super) fn is_spent(&self) -> bool {
+        let kept = Duration::from_millis(limits::UNCONFIRMED_LOGIN_KEPT_MS);
+        self.link.is_closed() || (self.is_login_unconfirmed() && self.since.elapsed() >= kept)
+    }
+
+    pub(super) fn is_login_unconfirmed(&self) -> bool {
+        matches!(self.session.peek(), Some(Err(error)) if error.has_detail(denied::UNCONFIRMED))
     }
 
     /// The id, version and limits that the node reported when the connection was made.

@@ -323,7 +323,7 @@ impl Inner {
         let attempt = {
             let mut slots = self.slots.borrow_mut();
             match slots.get(addr).map(|slot| &slot.state) {
-                Some(State::Live(conn)) if !conn.link.is_closed() => return Ok(conn.clone()),
+                Some(State::Live(conn)) if !conn.is_spent() => return Ok(conn.clone()),
                 Some(State::Connecting { attempt, .. }) => attempt.clone(),
                 Some(State::Waiting { until, message }) if Instant::now() < *until => {
                     let time_left = until.saturating_duration_since(Instant::now());
@@ -364,10 +364,13 @@ impl Inner {
         }
     }
 
-    /// Logs in on a new connection, or discards it.
+    /// Logs in on a new connection, or discards it. An unconfirmed refusal stays for later callers.
     async fn log_in(&self, addr: &str, conn: &Rc<PooledConnection>) -> Result<(), WireError> {
         let session = conn.session.clone().await;
         self.check_open()?;
+        if conn.is_login_unconfirmed() {
+            return session.map(drop);
+        }
 
         // Callers share the login, and only the first of them still finds a failed connection here.
         let mut slots = self.slots.borrow_mut();

@@ -2,6 +2,7 @@
 
 use super::Api;
 use futures::future::Either;
+use narad_base::caller::denial_error;
 use narad_base::security::{audit, secrets};
 use narad_core::access::{Operation, Principal, Secret, User};
 use narad_wire::error::{WireFault, denied};
@@ -14,6 +15,27 @@ const ATTEMPTS_MAX: u32 = 3;
 const SESSIONS_MAX: usize = 64;
 /// How often a waiting long poll rechecks its consumer's permission.
 const RECHECK: Duration = Duration::from_secs(1);
+
+/// The same for an unknown user, so that a refusal does not tell which names exist.
+fn wrong_secret_error(is_token: bool, is_confirmed: bool) -> WireFault {
+    let message = match is_token {
+        true => "wrong token",
+        false => "wrong password or user",
+    };
+
+    match is_confirmed {
+        true => denial_error(
+            denied::WRONG_SECRET,
+            message,
+            "an administrator can set a new one: narad user passwd NAME",
+        ),
+        false => denial_error(
+            denied::UNCONFIRMED,
+            message,
+            "this node cannot reach the leader; if the login is new or has changed, try another node",
+        ),
+    }
+}
 
 impl Api {
     /// A session of this user on the same connection. A token names its user by itself.
@@ -62,12 +84,13 @@ impl Api {
     async fn prove(&self, name: &str, secret: &str) -> Result<Principal, WireFault> {
         let _permit = self.enter(Operation::Greet, "").await?;
         let proved = self.try_secret(name, secret).await;
-        let reasons = [denied::WRONG_SECRET, denied::TOO_MANY_LOGINS];
-        let refusal = proved.as_ref().err();
-        if let Some(reason) =
-            refusal.and_then(|fault| reasons.into_iter().find(|reason| fault.detail == *reason))
-        {
-            self.report_failed_login(name, reason);
+        match proved.as_ref().map_err(|fault| fault.detail.as_str()) {
+            // Alerts on guessing must count the guesses at a node without a leader too.
+            Err(denied::WRONG_SECRET | denied::UNCONFIRMED) => {
+                self.report_failed_login(name, denied::WRONG_SECRET)
+            }
+            Err(denied::TOO_MANY_LOGINS) => self.report_failed_login(name, denied::TOO_MANY_LOGINS),
+            _ => {}
         }
         proved
     }
@@ -115,9 +138,10 @@ impl Api {
 
         let mut user = find_user();
         let mut is_valid = self.verify(name, user.as_deref(), secret).await?;
+        let mut is_confirmed = true;
         if !is_valid {
             // The user or its secret may just have been changed through another node.
-            self.catch_up().await?;
+            is_confirmed = self.catch_up().await?;
             if find_user() != user {
                 user = find_user();
                 is_valid = self.verify(name, user.as_deref(), secret).await?;
@@ -125,16 +149,8 @@ impl Api {
         }
 
         let Some(user) = user.as_ref().filter(|_| is_valid) else {
-            let message = if name.is_empty() || secrets::token_user(secret).is_some() {
-                "wrong token"
-            } else {
-                "wrong password or user"
-            };
-            return Err(narad_base::caller::denial_error(
-                denied::WRONG_SECRET,
-                message,
-                "an administrator can set a new one: narad user passwd NAME",
-            ));
+            let is_token = name.is_empty() || secrets::token_user(secret).is_some();
+            return Err(wrong_secret_error(is_token, is_confirmed));
         };
 
         // Only failed attempts stay counted.

@@ -165,7 +165,7 @@ impl From<WireFault> for Problem {
     fn from(fault: WireFault) -> Self {
         let (status, code) = match fault.detail.as_str() {
             denied::NO_LOGIN => (401, "noLogin"),
-            denied::WRONG_SECRET => (401, "wrongSecret"),
+            denied::WRONG_SECRET | denied::UNCONFIRMED => (401, "wrongSecret"),
             denied::LOGIN_ENDED => (401, "loginEnded"),
             denied::MISSING_GRANT => (403, "missingGrant"),
             denied::TLS_REQUIRED => (403, "tlsRequired"),
