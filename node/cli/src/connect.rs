@@ -11,10 +11,13 @@ use narad_wire::client::{Client, ClientOptions, MemberView};
 use narad_wire::error::WireError;
 use narad_wire::runtime::Tokio;
 use std::ops::Deref;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// How long a call may take without `--timeout`.
 const TIMEOUT: Duration = Duration::from_secs(15);
+/// How long each step of a dial may take: enough for TLS over a round trip of more than a second.
+/// After that a new dial is the better hope, since a balancer may lead it to another node.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a client command works with: the client, and how to print.
 pub(crate) struct CliSession {
@@ -42,14 +45,13 @@ impl CliSession {
     pub(crate) async fn open(global: &GlobalArgs) -> CliResult<Self> {
         let (servers, credentials) = crate::contexts::resolve_servers_and_credentials(global)?;
         let deadline = global.timeout.unwrap_or(TIMEOUT);
-        let options = ClientOptions {
-            deadline,
-            ..ClientOptions::new(servers.clone())
-        };
+        let mut options = ClientOptions::new(servers.clone());
+        options.deadline = deadline;
+        options.pool.connect_deadline = DIAL_TIMEOUT;
         let has_tls = credentials.tls.is_some();
         let client = Client::secure(Tokio, options, credentials);
 
-        let Err(error) = client.connect_any(deadline).await else {
+        let Err(error) = connect_within(&client, deadline).await else {
             return Ok(Self {
                 client,
                 json: global.json,
@@ -99,6 +101,25 @@ impl CliSession {
         if self.has_tls {
             ProgressDisplay::new(self.json).print_notice(&format!("the TLS key of {node} stays valid: delete its key file, or replace all keys with narad cert ca --rotate"));
         }
+    }
+}
+
+/// Dials silent servers again until `timeout` has passed. A quick failure is final.
+async fn connect_within(client: &Client<Tokio>, timeout: Duration) -> Result<(), WireError> {
+    let began = Instant::now();
+    let time_left = || timeout.saturating_sub(began.elapsed());
+    // During its backoff, the pool would only repeat the last error.
+    let pause = client.options().pool.backoff_max;
+
+    loop {
+        let dialled = Instant::now();
+        let outcome = client.connect_any(time_left()).await;
+        let was_silent =
+            matches!(outcome, Err(WireError::Connect { .. })) && dialled.elapsed() >= DIAL_TIMEOUT;
+        if !was_silent || time_left() <= pause {
+            return outcome;
+        }
+        tokio::time::sleep(pause).await;
     }
 }
 
