@@ -49,6 +49,7 @@ mod settings_check;
 mod settling;
 mod spreader;
 mod suspects;
+mod turns;
 mod users;
 
 pub use crate::credentials::Credentials;

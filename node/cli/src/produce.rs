@@ -323,19 +323,23 @@ async fn send(
     let mut has_reported_retry = false;
     let mut previous_error = None;
     let mut maybe_stored = BTreeSet::new();
+    let deadline = began + patience + LAST_ANSWER;
+    let round_robin = round_robin.with_deadline(deadline);
 
     loop {
-        let is_first = previous_error.is_none();
-        let call = attempt(session, round_robin, args, &mut records, is_first);
-        let deadline = began + patience + LAST_ANSWER;
-        let call = tokio::time::timeout_at(deadline.into(), call);
+        let call = attempt(&round_robin, args, &mut records, previous_error.is_none());
+        // The call ends by itself, but a lookup of the owners before it does not know the deadline.
+        let call = tokio::time::timeout_at((deadline + LAST_ANSWER).into(), call);
         let Some(response) = interrupt.run_with_grace_period(call).await else {
             break;
         };
 
-        let errors = match response.unwrap_or_else(|_| Err(unanswered(patience, previous_error))) {
-            Ok(results) => take_results(&mut records, results, &mut sent),
-            Err(error) => vec![error; records.len()],
+        let errors = match response {
+            Ok(Ok(results)) => take_results(&mut records, results, &mut sent),
+            Ok(Err(error)) if !error.outcome_unknown() || began.elapsed() < patience => {
+                vec![error; records.len()]
+            }
+            _ => vec![unanswered(patience, previous_error); records.len()],
         };
         if errors.is_empty() {
             return sent;
@@ -349,7 +353,8 @@ async fn send(
         }
 
         let error = errors[0].clone();
-        if !errors.iter().all(WireError::is_transient) || began.elapsed() + pause >= patience {
+        let wait = retry_wait(pause, &error);
+        if !errors.iter().all(WireError::is_transient) || began.elapsed() + wait >= patience {
             for ((number, _), error) in records.into_iter().zip(errors) {
                 sent.unconfirmed.failed.push(FailedRecord {
                     number,
@@ -364,7 +369,7 @@ async fn send(
             has_reported_retry = true;
             stderr_line!("narad: record {} is sent again: {error}", records[0].0);
         }
-        if interrupt.interruptible_sleep(pause).await {
+        if interrupt.interruptible_sleep(wait).await {
             break;
         }
 
@@ -384,9 +389,19 @@ async fn send(
     sent
 }
 
+/// After `busy`, follows the node's advice, with jitter so that batches do not return together.
+fn retry_wait(pause: Duration, error: &WireError) -> Duration {
+    let Some(fault) = error.fault().filter(|fault| fault.code == ErrorCode::Busy) else {
+        return pause;
+    };
+    let advised = Duration::from_millis(fault.retry_after_ms.into());
+    advised
+        .clamp(pause, PAUSE.1)
+        .mul_f64(rand::random_range(1.0..1.5))
+}
+
 /// Sends a batch once. Before that, the first attempt draws the ids of `--auto-dedup`.
 async fn attempt(
-    session: &CliSession,
     round_robin: &RoundRobinProducer<Tokio>,
     args: &ProduceArgs,
     records: &mut [(u64, Record)],
@@ -394,9 +409,7 @@ async fn attempt(
 ) -> Result<Vec<Result<Stored, WireFault>>, WireError> {
     let mut batch: Vec<Record> = records.iter().map(|(_, record)| record.clone()).collect();
     if let Some(partition) = args.partition.map(PartitionIndex) {
-        return session
-            .produce_once_full(&args.topic, &batch, Some(partition))
-            .await;
+        return round_robin.produce_to_partition(&batch, partition).await;
     }
     if !args.auto_dedup || !is_first {
         return round_robin.produce_once(&batch).await;

@@ -5,11 +5,19 @@
 
 use super::failover::{Route, Target};
 use super::probes::WatchedNodes;
-use crate::error::{ErrorCode, WireError};
+use crate::error::{DISK_OVERLOADED_DETAIL, ErrorCode, WireError};
 use crate::limits;
 use crate::runtime::Runtime;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
+
+/// Lengthens a pause after `busy` by chance, so that the refused callers do not return together.
+pub(super) fn with_jitter(pause: Duration, error: &WireError) -> Duration {
+    match error.code() {
+        Some(ErrorCode::Busy) => pause.mul_f64(rand::random_range(1.0..1.5)),
+        _ => pause,
+    }
+}
 
 /// The attempts of one call, at one node after another, until its deadline.
 pub(super) struct Attempts<'a> {
@@ -98,7 +106,11 @@ impl<'a> Attempts<'a> {
 
         let is_in_doubt = self.route.kind.is_sent_once() && error.outcome_unknown();
         let is_final = !error.is_transient() || error.code() == Some(ErrorCode::Refused);
-        if is_final || is_in_doubt || self.nodes.pool.is_closed() {
+        // An overloaded node holds a call for most of its time. Another attempt in the rest could
+        // turn a certain refusal into an unknown outcome.
+        let is_too_late =
+            error.has_detail(DISK_OVERLOADED_DETAIL) && self.time_left() < self.deadline / 2;
+        if is_final || is_in_doubt || is_too_late || self.nodes.pool.is_closed() {
             return Err(error);
         }
 
@@ -139,7 +151,7 @@ impl<'a> Attempts<'a> {
 
         let pause_ms =
             u64::from(advised_ms).clamp(limits::CLIENT_PAUSE_MS, limits::CLIENT_PAUSE_MAX_MS);
-        let pause = Duration::from_millis(pause_ms).min(self.time_left());
+        let pause = with_jitter(Duration::from_millis(pause_ms), error).min(self.time_left());
         self.nodes.pool.runtime().sleep(pause).await;
     }
 }

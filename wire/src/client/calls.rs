@@ -116,6 +116,12 @@ pub(super) async fn produce_with_hops<'a, R: Runtime>(
     let mut params = request.get();
     params.set_topic(topic);
     params.set_hops(hops);
+    // Zero would stand for the node's default.
+    params.set_timeout_ms(
+        u32::try_from(deadline.as_millis())
+            .unwrap_or(u32::MAX)
+            .max(1),
+    );
     params.set_partition(partition.map_or(-1, |index| i32::try_from(index.0).unwrap_or(i32::MAX)));
     write_records(params.init_records(list_len(count)), records);
 

@@ -4,6 +4,7 @@
 //! callers find the cache stale. A stale cache costs an extra hop, never a record.
 
 use super::handle::Client;
+use super::turns::{Turn, Turns};
 use crate::duration::parse_backoff;
 use crate::error::WireError;
 use crate::limits;
@@ -69,10 +70,7 @@ struct State {
     /// When the partition owners were last looked up.
     asked: Option<Instant>,
     stale: bool,
-    /// The partition whose owner currently gets keyless records, and the bytes sent to it in this
-    /// turn.
-    turn: usize,
-    taken_bytes: usize,
+    turns: Turns,
 }
 
 /// Caches the partition owners of one topic. Clones share the cache.
@@ -105,8 +103,7 @@ impl<R: Runtime> PartitionOwnerCache<R> {
                 stale: true,
                 // Start at a random partition, so that low-volume producers do not all use the same
                 // owner.
-                turn: rand::random::<u16>().into(),
-                taken_bytes: 0,
+                turns: Turns::starting_at(rand::random::<u16>().into()),
             })),
             asking: Rc::default(),
         }
@@ -131,37 +128,28 @@ impl<R: Runtime> PartitionOwnerCache<R> {
         self.state.borrow_mut().stale = true;
     }
 
-    /// Picks the node for `bytes` of keyless records. It rotates to the next partition after
-    /// `turn_bytes`, so each node's share is proportional to its partitions.
-    pub(super) fn owner_for_unkeyed(&self, bytes: usize, turn_bytes: usize) -> Option<Rc<str>> {
-        let State {
-            placement,
-            asked,
-            stale,
-            turn,
-            taken_bytes,
-        } = &mut *self.state.borrow_mut();
-        if *taken_bytes > 0 && *taken_bytes + bytes > turn_bytes {
-            *turn += 1;
-            *taken_bytes = 0;
-            let max_age = Duration::from_millis(limits::KEYLESS_OWNER_REFRESH_MS);
-            *stale |= asked.is_some_and(|asked| asked.elapsed() >= max_age);
-        }
-        *taken_bytes += bytes;
-        let owners = &placement.owners;
-        let mut round = (*turn..*turn + owners.len()).map(|at| at % owners.len());
-        *turn = round.find(|at| owners[*at].is_some())?;
-        owners[*turn].clone()
-    }
-
-    /// Passes the turn for keyless records on to the next partition that `owner` does not have.
-    pub(super) fn end_turn_of(&self, owner: &Rc<str>) {
+    /// Picks the turn for `bytes` of keyless records; the caller charges what it sends. A turn has
+    /// `turn_bytes` at most, so healthy nodes' shares are proportional to their partitions.
+    pub(super) fn turn_for_unkeyed(&self, bytes: usize, turn_bytes: usize) -> Option<Rc<Turn>> {
         let state = &mut *self.state.borrow_mut();
         let owners = &state.placement.owners;
-        let mut round = (state.turn..state.turn + owners.len()).map(|at| at % owners.len());
+        let turn = state.turns.next(owners, bytes, turn_bytes, self.now())?;
 
-        let next = round.find(|at| owners[*at].as_ref().is_some_and(|other| other != owner));
-        state.turn = next.unwrap_or(state.turn);
+        if turn.is_unused() {
+            let max_age = Duration::from_millis(limits::KEYLESS_OWNER_REFRESH_MS);
+            state.stale |= state.asked.is_some_and(|asked| asked.elapsed() >= max_age);
+        }
+        Some(turn)
+    }
+
+    /// A wait for the owner of `turn` has just ended.
+    pub(super) fn note_wait(&self, turn: &Turn, began: Instant, has_failed: bool) {
+        let turns = &mut self.state.borrow_mut().turns;
+        turns.note(turn, began, self.now(), has_failed);
+    }
+
+    pub(super) fn now(&self) -> Instant {
+        self.client.runtime().now()
     }
 
     /// Whether the cached owners should be refreshed now.

@@ -6,6 +6,7 @@
 //! partition has one batch in flight.
 
 mod deliver;
+mod pump;
 
 use super::dedup_ids::random_dedup_id;
 use super::failover::CallKind;
@@ -15,8 +16,8 @@ use super::model::{Produced, Stored};
 use crate::convert::{FullRecord, Record};
 use crate::error::{ErrorCode, WireError, WireFault};
 use crate::limits;
-use crate::runtime::{Runtime, others_first};
-use deliver::{PendingRecord, ProduceBatch, send_batch_with_retries};
+use crate::runtime::Runtime;
+use deliver::PendingRecord;
 use futures::FutureExt;
 use futures::channel::oneshot;
 use futures::future::select;
@@ -49,7 +50,8 @@ pub struct ProducerOptions {
     pub pending_bytes: usize,
     /// The timeout of one attempt to send a batch to a node.
     pub attempt: Duration,
-    /// After this long without success a batch's records are reported as failed.
+    /// A record is not tried again once this long has passed since it was queued. If it is still
+    /// unsent then, and `attempt` has passed too, it fails with `busy`.
     pub give_up: Duration,
 }
 
@@ -64,6 +66,15 @@ impl Default for ProducerOptions {
             attempt: Duration::from_millis(limits::PRODUCER_ATTEMPT_MS),
             give_up: Duration::from_millis(limits::PRODUCER_GIVE_UP_MS),
         }
+    }
+}
+
+impl ProducerOptions {
+    /// What so many keyless records count in an owner's turn, which lasts for one full batch.
+    fn turn_share_bytes(&self, count: usize, bytes: usize) -> usize {
+        bytes
+            .max(count.saturating_mul(self.batch_bytes / self.batch_records))
+            .max(1)
     }
 }
 
@@ -99,6 +110,8 @@ struct Route {
     /// Whether each batch waits until the previous one is stored or has failed, which keeps records
     /// in order.
     is_serial: bool,
+    /// Whether each batch goes to the owner whose turn it is.
+    takes_turns: bool,
 }
 
 /// The destination under which keyed records are queued until the producer knows whether the topic
@@ -107,6 +120,15 @@ const BLIND: Route = Route {
     owner: None,
     partition: None,
     is_serial: true,
+    takes_turns: false,
+};
+
+/// Keyless records get their owner only when they are sent, so no backlog is bound to a slow one.
+const UNKEYED: Route = Route {
+    owner: None,
+    partition: None,
+    is_serial: false,
+    takes_turns: true,
 };
 
 #[derive(Default)]
@@ -131,6 +153,11 @@ struct Shared<R: Runtime> {
 }
 
 impl<R: Runtime> Shared<R> {
+    fn report(&self, pending: PendingRecord, outcome: Result<Stored, WireError>) {
+        let _ = pending.done.send(outcome);
+        self.pending.update(|count| count - 1);
+    }
+
     /// Waits until another batch for `owner` may be in flight.
     async fn permit(&self, owner: Option<Rc<str>>) -> OwnedSemaphorePermit {
         let permits = {
@@ -287,6 +314,7 @@ impl<R: Runtime> Producer<R> {
             owner,
             partition,
             is_serial: false,
+            takes_turns: false,
         };
         let route = match (partition.or(key_partition), key) {
             // The owner is looked up per batch, so that a partition's records stay in one send
@@ -302,7 +330,7 @@ impl<R: Runtime> Producer<R> {
             // Until the partitions are known, keyed records go one batch at a time, in case the
             // topic is ordered.
             (None, Some(_)) => BLIND,
-            (None, None) => route(self.unkeyed(bytes)),
+            (None, None) => UNKEYED,
         };
 
         let (done, receipt) = oneshot::channel();
@@ -310,6 +338,8 @@ impl<R: Runtime> Producer<R> {
         let pending = PendingRecord {
             record,
             may_redraw_id,
+            queued: shared.locator.now(),
+            error: None,
             done,
             _room: memory_permit,
         };
@@ -327,20 +357,6 @@ impl<R: Runtime> Producer<R> {
         }
     }
 
-    /// Picks the node for a keyless record. The choice rotates after a full batch's worth of
-    /// records, however many calls carry them.
-    fn unkeyed(&self, bytes: usize) -> Option<Rc<str>> {
-        let ProducerOptions {
-            batch_bytes,
-            batch_records,
-            ..
-        } = self.shared.options;
-        let share_bytes = bytes.max(batch_bytes / batch_records).max(1);
-        self.shared
-            .locator
-            .owner_for_unkeyed(share_bytes, batch_bytes)
-    }
-
     fn enqueue(&self, route: Route, pending: PendingRecord, bytes: usize) {
         let options = &self.shared.options;
         let mut queues = self.shared.queues.borrow_mut();
@@ -356,7 +372,7 @@ impl<R: Runtime> Producer<R> {
         }
         drop(queues);
         if is_new {
-            let task = pump(self.shared.clone(), route);
+            let task = pump::pump(self.shared.clone(), route);
             self.shared
                 .locator
                 .client()
@@ -393,96 +409,4 @@ impl Drop for Countdown<'_> {
     fn drop(&mut self) {
         self.0.set(self.0.get() - 1);
     }
-}
-
-/// Sends the records that are queued for one destination in batches, until none is left.
-async fn pump<R: Runtime>(shared: Rc<Shared<R>>, route: Route) {
-    let runtime = shared.locator.client().runtime().clone();
-    loop {
-        // `None` if the batch is to be sent at once.
-        let full_signal = {
-            let mut queues = shared.queues.borrow_mut();
-            let Some(queue) = queues.get(&route) else {
-                return;
-            };
-            if queue.waiting.is_empty() {
-                queues.remove(&route);
-                shared.settled.notify_waiters();
-                return;
-            }
-            let is_full = queue.bytes >= shared.options.batch_bytes
-                || queue.waiting.len() >= shared.options.batch_records
-                || shared.flushing.get() > 0;
-            (!is_full).then(|| queue.full.clone())
-        };
-
-        if full_signal.is_some() && shared.options.linger.is_zero() {
-            others_first().await;
-        } else if let Some(full_signal) = full_signal {
-            let linger = runtime.sleep(shared.options.linger);
-            let _ = select(pin!(full_signal.notified()), linger).await;
-        }
-
-        let owner = match route.partition {
-            Some(index) if route.is_serial => shared
-                .locator
-                .cached_routing_table()
-                .owner_of_partition(index)
-                .cloned(),
-            _ => route.owner.clone(),
-        };
-
-        // The batch keeps growing while it waits for an in-flight permit.
-        let flight_permit = match &route.owner {
-            Some(addr) => shared.permit_or_detour(addr).await,
-            None => shared.permit(owner.clone()).await,
-        };
-        let records = take_batch(&shared, &route);
-        if records.is_empty() {
-            continue;
-        }
-
-        let batch = ProduceBatch {
-            records,
-            owner,
-            partition: route.partition,
-        };
-
-        let producer = shared.clone();
-        let task = async move {
-            let report = |pending: PendingRecord, outcome| {
-                let _ = pending.done.send(outcome);
-                producer.pending.set(producer.pending.get() - 1);
-            };
-            send_batch_with_retries(&producer.locator, &producer.options, batch, report).await;
-            drop(flight_permit);
-            producer.settled.notify_waiters();
-        };
-        if route.is_serial {
-            task.await;
-        } else {
-            runtime.spawn(task.boxed_local());
-        }
-    }
-}
-
-fn take_batch<R: Runtime>(shared: &Shared<R>, route: &Route) -> Vec<PendingRecord> {
-    let mut queues = shared.queues.borrow_mut();
-    let Some(queue) = queues.get_mut(route) else {
-        return Vec::new();
-    };
-    let mut records = Vec::new();
-    let mut bytes = 0;
-    while let Some(next) = queue.waiting.front() {
-        let size = next.record.bytes();
-        let fits = records.len() < shared.options.batch_records
-            && bytes + size <= shared.options.batch_bytes;
-        if !fits && !records.is_empty() {
-            break;
-        }
-        bytes += size;
-        queue.bytes -= size;
-        records.extend(queue.waiting.pop_front());
-    }
-    records
 }

@@ -6,13 +6,23 @@ use super::failover::{CallKind, Route};
 use super::handle::Client;
 use super::model::{self, Delivery, Produced, ReplayBatch, Stored};
 use crate::convert::{FullRecord, FullRecordRef, Record};
-use crate::error::{WireError, WireFault};
+use crate::error::{WireError, WireFault, code_is_transient};
 use crate::runtime::Runtime;
 use narad_core::ids::PartitionIndex;
 use std::time::Duration;
 
 /// One result per record, in order.
 pub(super) type ProduceResults<T = Produced> = Result<Vec<Result<T, WireFault>>, WireError>;
+
+/// Whether a produce has failed, wholly or in part, for a reason that lies with its node.
+pub(super) fn has_transient_failure(response: &ProduceResults<Stored>) -> bool {
+    match response {
+        Ok(results) => results
+            .iter()
+            .any(|result| matches!(result, Err(fault) if code_is_transient(fault.code))),
+        Err(error) => error.is_transient(),
+    }
+}
 
 impl<R: Runtime> Client<R> {
     /// Produces one batch through any node. Records for partitions that the node does not own go
@@ -85,19 +95,21 @@ impl<R: Runtime> Client<R> {
         partition: Option<PartitionIndex>,
         hops: u8,
     ) -> ProduceResults<Stored> {
-        let route = Route::new(
+        let mut route = Route::new(
             CallKind::Produce {
                 is_repeatable: false,
             },
             None,
         );
-        self.produce_by(route, topic, records, partition, hops)
+        let timeout = self.options().deadline;
+        self.produce_by(&mut route, timeout, topic, records, partition, hops)
             .await
     }
 
     pub(super) async fn produce_by<'a>(
         &self,
-        mut route: Route,
+        route: &mut Route,
+        timeout: Duration,
         topic: &str,
         records: impl ExactSizeIterator<Item = FullRecordRef<'a>> + Clone,
         partition: Option<PartitionIndex>,
@@ -119,8 +131,7 @@ impl<R: Runtime> Client<R> {
             self.nodes().note_results(&addr, &results);
             Ok(results)
         };
-        self.call_with_failover(&mut route, self.options().deadline, attempt)
-            .await
+        self.call_with_failover(route, timeout, attempt).await
     }
 
     /// Leases one batch of records through any node, which fetches them from the partition owners.

@@ -9,15 +9,23 @@ use super::failover::{CallKind, Route};
 use super::handle::Client;
 use super::locator::PartitionOwnerCache;
 use super::model::{Produced, Stored};
-use super::records::ProduceResults;
+use super::records::{ProduceResults, has_transient_failure};
+use super::turns::Turn;
 use crate::convert::FullRecord;
 use crate::limits::PRODUCER_BATCH_BYTES;
 use crate::runtime::Runtime;
+use narad_core::ids::PartitionIndex;
 use std::rc::Rc;
+use std::time::Instant;
+
+const SENT_ONCE: CallKind = CallKind::Produce {
+    is_repeatable: false,
+};
 
 /// Produces batches of one topic, each in one call. Not `Send`.
 pub struct RoundRobinProducer<R: Runtime> {
     locator: PartitionOwnerCache<R>,
+    deadline: Option<Instant>,
 }
 
 impl<R: Runtime> Client<R> {
@@ -25,31 +33,50 @@ impl<R: Runtime> Client<R> {
     pub fn round_robin_producer(&self, topic: &str) -> RoundRobinProducer<R> {
         RoundRobinProducer {
             locator: PartitionOwnerCache::new(self.clone(), topic),
+            deadline: None,
         }
     }
 }
 
 impl<R: Runtime> RoundRobinProducer<R> {
+    /// The same producer, whose produce calls end at `deadline` if that comes before the client's
+    /// timeout. Unlike a timer around the call, this lets an overloaded node refuse in time.
+    #[must_use]
+    pub fn with_deadline(&self, deadline: Instant) -> Self {
+        Self {
+            locator: self.locator.clone(),
+            deadline: Some(deadline),
+        }
+    }
+
+    /// As [`Client::produce_once_full`] with a partition.
+    ///
+    /// # Errors
+    /// As [`Client::produce_once`].
+    pub async fn produce_to_partition(
+        &self,
+        records: &[FullRecord],
+        partition: PartitionIndex,
+    ) -> ProduceResults<Stored> {
+        let mut route = Route::new(SENT_ONCE, None);
+        self.send(&mut route, records, Some(partition)).await
+    }
+
     /// As [`Client::produce_once_full`]. Batches without keys and dedup ids rotate over the
-    /// partitions' owners, one MiB each, from a random start.
+    /// partitions' owners, one MiB each, from a random start. A slow or busy owner is skipped.
     ///
     /// # Errors
     /// As [`Client::produce_once`].
     pub async fn produce_once(&self, records: &[FullRecord]) -> ProduceResults<Stored> {
-        let owner = self.owner_for(records).await;
-        let kind = CallKind::Produce {
-            is_repeatable: false,
-        };
-        let response = self.send(Route::new(kind, owner.clone()), records).await;
+        let turn = self.turn_for(records).await;
+        let mut route = Route::new(SENT_ONCE, turn.as_ref().map(|turn| turn.owner.clone()));
+        let began = self.locator.now();
+        let response = self.send(&mut route, records, None).await;
 
-        // The caller's retry should meet another owner.
-        let is_stored = response
-            .as_ref()
-            .is_ok_and(|results| results.iter().all(Result::is_ok));
-        if let Some(owner) = owner
-            && !is_stored
-        {
-            self.locator.end_turn_of(&owner);
+        // The owner has also failed if another node had to take the batch.
+        if let Some(turn) = turn {
+            let has_failed = has_transient_failure(&response) || route.tried.contains(&turn.owner);
+            self.locator.note_wait(&turn, began, has_failed);
         }
         response
     }
@@ -80,8 +107,8 @@ impl<R: Runtime> RoundRobinProducer<R> {
         table.redraw_ids(client.nodes(), &mut keyless.into_iter());
 
         let is_repeatable = table.allows_early_repeat(client.options().deadline);
-        let route = Route::new(CallKind::Produce { is_repeatable }, None);
-        let results = self.send(route, records).await?;
+        let mut route = Route::new(CallKind::Produce { is_repeatable }, None);
+        let results = self.send(&mut route, records, None).await?;
 
         // A record in an ingress WAL shows that the node may know of a sick owner by now.
         if results
@@ -98,27 +125,34 @@ impl<R: Runtime> RoundRobinProducer<R> {
     /// open, so a caller that limits its open calls should then allow some more.
     pub async fn until_detour(&self) {
         let nodes = self.locator.client().nodes();
-        let kind = CallKind::Produce {
-            is_repeatable: false,
-        };
         let has_detour = || {
             nodes
                 .suspects()
                 .iter()
-                .any(|(addr, _)| nodes.avoids(addr, kind))
+                .any(|(addr, _)| nodes.avoids(addr, SENT_ONCE))
         };
         nodes.until(&has_detour).await;
     }
 
-    async fn send(&self, route: Route, records: &[FullRecord]) -> ProduceResults<Stored> {
+    async fn send(
+        &self,
+        route: &mut Route,
+        records: &[FullRecord],
+        partition: Option<PartitionIndex>,
+    ) -> ProduceResults<Stored> {
         let client = self.locator.client();
+        let mut timeout = client.options().deadline;
+        if let Some(deadline) = self.deadline {
+            timeout = timeout.min(deadline.saturating_duration_since(Instant::now()));
+        }
+
         let records = records.iter().map(FullRecord::as_ref);
         client
-            .produce_by(route, self.locator.topic(), records, None, 0)
+            .produce_by(route, timeout, self.locator.topic(), records, partition, 0)
             .await
     }
 
-    async fn owner_for(&self, records: &[FullRecord]) -> Option<Rc<str>> {
+    async fn turn_for(&self, records: &[FullRecord]) -> Option<Rc<Turn>> {
         if records
             .iter()
             .any(|record| record.as_ref().routing_key().is_some())
@@ -132,9 +166,11 @@ impl<R: Runtime> RoundRobinProducer<R> {
             .await
             .unwrap_or_else(|_| self.locator.cached_routing_table());
         let bytes = records.iter().map(FullRecord::bytes).sum();
-        let owner = self.locator.owner_for_unkeyed(bytes, PRODUCER_BATCH_BYTES);
+        let turn = self.locator.turn_for_unkeyed(bytes, PRODUCER_BATCH_BYTES)?;
+        turn.charge(bytes);
+
         // With one owner there is nothing to spread, and a change of route would let records
         // overtake others.
-        owner.filter(|_| placement.distinct_owner_addresses().len() > 1)
+        (placement.distinct_owner_addresses().len() > 1).then_some(turn)
     }
 }

@@ -3,15 +3,20 @@
 //! Invariants: a record leaves the batch only with a result. The first attempt goes to the cached
 //! owner, the second to the owner after a new lookup, and later ones to any node in turn, whose
 //! ingress WAL takes records for other nodes. The backoff between attempts grows up to a limit.
+//! After a refusal for overload the batch goes to an owner again, since a detour would only bring
+//! the same records to the same disk.
 
 use super::ProducerOptions;
+use crate::client::attempts::with_jitter;
 use crate::client::calls;
 use crate::client::failover::{CallKind, Route};
 use crate::client::handle::Client;
 use crate::client::locator::PartitionOwnerCache;
 use crate::client::model::{Produced, Stored};
+use crate::client::records::has_transient_failure;
+use crate::client::turns::Turn;
 use crate::convert::FullRecord;
-use crate::error::{ErrorCode, WireError};
+use crate::error::{DISK_OVERLOADED_DETAIL, ErrorCode, WireError};
 use crate::limits;
 use crate::runtime::Runtime;
 use futures::channel::oneshot;
@@ -26,15 +31,47 @@ pub(in crate::client) struct PendingRecord {
     pub(in crate::client) record: FullRecord,
     /// Its id is random, chooses its partition, and has never been sent.
     pub(in crate::client) may_redraw_id: bool,
+    pub(in crate::client) queued: Instant,
+    /// What its caller is told if no later attempt stores it.
+    pub(in crate::client) error: Option<Rc<WireError>>,
     pub(in crate::client) done: oneshot::Sender<Result<Stored, WireError>>,
     /// The record's share of the producer's buffer, released with its result.
     pub(in crate::client) _room: OwnedSemaphorePermit,
 }
 
+impl PendingRecord {
+    /// A later refusal says nothing about an attempt that may have stored the record.
+    fn note_error(&mut self, error: Rc<WireError>) {
+        let is_in_doubt = self
+            .error
+            .as_deref()
+            .is_some_and(WireError::outcome_unknown);
+        if error.outcome_unknown() || !is_in_doubt {
+            self.error = Some(error);
+        }
+    }
+
+    fn fail(mut self, report: impl Fn(Self, Result<Stored, WireError>)) {
+        let error = self.error.take().expect("each failed attempt is noted");
+        report(self, Err(Rc::unwrap_or_clone(error)));
+    }
+}
+
 pub(in crate::client) struct ProduceBatch {
     pub(in crate::client) records: Vec<PendingRecord>,
     pub(in crate::client) owner: Option<Rc<str>>,
+    /// The turn that chose the owner, if the records may go to any.
+    pub(in crate::client) turn: Option<Rc<Turn>>,
     pub(in crate::client) partition: Option<PartitionIndex>,
+}
+
+impl ProduceBatch {
+    pub(super) fn charge_turn(&self, options: &ProducerOptions) {
+        if let Some(turn) = &self.turn {
+            let sizes = self.records.iter().map(|pending| pending.record.bytes());
+            turn.charge(options.turn_share_bytes(sizes.len(), sizes.sum()));
+        }
+    }
 }
 
 /// Sends a producer's batch, with retries. `report` is called exactly once per record, with its
@@ -42,85 +79,92 @@ pub(in crate::client) struct ProduceBatch {
 pub(in crate::client) async fn send_batch_with_retries<R: Runtime>(
     locator: &PartitionOwnerCache<R>,
     options: &ProducerOptions,
-    batch: ProduceBatch,
+    mut batch: ProduceBatch,
     report: impl Fn(PendingRecord, Result<Stored, WireError>),
 ) {
-    let ProduceBatch {
-        records: mut left,
-        owner,
-        partition,
-    } = batch;
-    let client = locator.client();
-    let deadline = Instant::now() + options.give_up;
-    let mut attempt = 0usize;
-    let mut uncertain_error = None;
-
+    let has_id = |pending: &PendingRecord| pending.record.extras.dedup_id().is_some();
     let is_repeatable = locator
         .cached_routing_table()
         .allows_early_repeat(options.attempt)
-        && left
-            .iter()
-            .all(|pending| pending.record.extras.dedup_id().is_some());
-    let mut route = Route::new(CallKind::Produce { is_repeatable }, owner);
+        && batch.records.iter().all(has_id);
+    let mut route = Route::new(CallKind::Produce { is_repeatable }, batch.owner.take());
+    let takes_turns = batch.turn.is_some();
+    let mut retries = 0usize;
 
-    loop {
-        let response = send(locator, options, &mut route, &mut left, partition).await;
-        let error = match response {
-            Ok(outcomes) => match report_final_results(&mut left, outcomes, locator, &report) {
-                Some(error) => error,
-                None => {
-                    // This looks the owners up only if the cache is stale or has expired.
-                    let _ = locator.get_or_refresh().await;
-                    return;
-                }
-            },
-            Err(error) => error,
-        };
+    while let Some(error) = attempt(locator, options, &mut route, &mut batch, &report).await {
+        let left = &mut batch.records;
 
         // An older node refuses the whole call if any record has headers, a delay or a dedup id.
         // Fail those records and resend the rest.
-        if error.code() == Some(ErrorCode::Unsupported) {
-            let with_extras =
-                left.extract_if(.., |pending| !pending.record.extras.as_ref().is_empty());
-            let mut has_failed_any = false;
-            for pending in with_extras {
-                report(pending, Err(error.clone()));
-                has_failed_any = true;
-            }
-            if has_failed_any && !left.is_empty() {
+        let has_extras = |pending: &mut PendingRecord| !pending.record.extras.as_ref().is_empty();
+        if error.code() == Some(ErrorCode::Unsupported) && left.iter_mut().any(has_extras) {
+            left.extract_if(.., has_extras)
+                .for_each(|pending| pending.fail(&report));
+            if !left.is_empty() {
                 route.first = route.tried.pop();
                 continue;
             }
         }
 
-        // A permanent error of the whole call would be the same at every node, so it is not
-        // retried.
-        let is_permanent = !error.is_transient() && !matches!(error, WireError::Protocol { .. });
+        // A permanent error of the whole call would be the same at every node.
+        let is_permanent = !error.is_transient() && !matches!(*error, WireError::Protocol { .. });
+        let now = locator.now();
+        let is_over =
+            |pending: &mut PendingRecord| is_permanent || now - pending.queued >= options.give_up;
+        left.extract_if(.., is_over)
+            .for_each(|pending| pending.fail(&report));
+        if left.is_empty() {
+            return;
+        }
+
+        // On a congested link, each further early repeat would slow the others down.
         if error.outcome_unknown() {
-            uncertain_error = Some(error.clone());
-            // On a congested link, each further early repeat would slow the others down.
             route.kind = CallKind::Produce {
                 is_repeatable: false,
             };
         }
-        if is_permanent || Instant::now() >= deadline {
-            // A later refusal says nothing about an attempt that may have stored the records.
-            let error = uncertain_error.unwrap_or(error);
-            for pending in left {
-                report(pending, Err(error.clone()));
-            }
-            return;
-        }
-
-        tracing::debug!(%error, attempt, records = left.len(), "a batch is sent again");
+        tracing::debug!(%error, retries, records = left.len(), "a batch is sent again");
         locator.mark_stale();
-        attempt += 1;
-        pause(client, &error, attempt).await;
-        // Only the first retry looks for the owner; later ones go to any node.
-        if attempt == 1 {
-            route.first = relocate(locator, &left, partition).await;
+        retries += 1;
+        pause(locator.client(), &error, retries).await;
+
+        let is_overloaded = error.has_detail(DISK_OVERLOADED_DETAIL);
+        if retries == 1 || is_overloaded {
+            route.first = relocate(locator, left, batch.partition).await;
+        }
+        if takes_turns && is_overloaded {
+            batch.turn = locator.turn_for_unkeyed(1, options.batch_bytes);
+            batch.charge_turn(options);
+            route.first = batch.turn.as_ref().map(|turn| turn.owner.clone());
         }
     }
+
+    // This looks the owners up only if the cache is stale or has expired.
+    let _ = locator.get_or_refresh().await;
+}
+
+/// Sends the batch once. If records remain in it, returns the error of one of them.
+async fn attempt<R: Runtime>(
+    locator: &PartitionOwnerCache<R>,
+    options: &ProducerOptions,
+    route: &mut Route,
+    batch: &mut ProduceBatch,
+    report: impl Fn(PendingRecord, Result<Stored, WireError>),
+) -> Option<Rc<WireError>> {
+    let began = locator.now();
+    let response = send(locator, options, route, &mut batch.records, batch.partition).await;
+    if let Some(turn) = batch.turn.take() {
+        locator.note_wait(&turn, began, has_transient_failure(&response));
+    }
+
+    let error = match response {
+        Ok(outcomes) => return report_final_results(&mut batch.records, outcomes, locator, report),
+        Err(error) => Rc::new(error),
+    };
+    for pending in &mut batch.records {
+        pending.note_error(error.clone());
+    }
+    Some(error)
 }
 
 async fn send<R: Runtime>(
@@ -174,10 +218,10 @@ fn report_final_results<R: Runtime>(
     outcomes: Vec<Result<Stored, crate::error::WireFault>>,
     locator: &PartitionOwnerCache<R>,
     report: impl Fn(PendingRecord, Result<Stored, WireError>),
-) -> Option<WireError> {
+) -> Option<Rc<WireError>> {
     let mut retries = Vec::new();
     let mut retry_error = None;
-    for (pending, outcome) in std::mem::take(left).into_iter().zip(outcomes) {
+    for (mut pending, outcome) in std::mem::take(left).into_iter().zip(outcomes) {
         match outcome {
             Ok(produced) => {
                 // The record went through an ingress WAL, so the cached owners are probably stale.
@@ -187,12 +231,13 @@ fn report_final_results<R: Runtime>(
                 report(pending, Ok(produced));
             }
             Err(fault) => {
-                let error = WireError::Fault(fault);
+                let error = Rc::new(WireError::Fault(fault));
+                pending.note_error(error.clone());
                 if error.is_transient() {
                     retry_error = Some(error);
                     retries.push(pending);
                 } else {
-                    report(pending, Err(error));
+                    pending.fail(&report);
                 }
             }
         }
@@ -239,5 +284,6 @@ async fn pause<R: Runtime>(client: &Client<R>, error: &WireError, attempt: usize
     let pause = u64::from(advised)
         .max(grown)
         .min(limits::CLIENT_PAUSE_MAX_MS);
-    client.runtime().sleep(Duration::from_millis(pause)).await;
+    let pause = with_jitter(Duration::from_millis(pause), error);
+    client.runtime().sleep(pause).await;
 }
