@@ -60,6 +60,9 @@ pub(super) struct Problem {
     retry_after_ms: u32,
     /// A stable error code for programs.
     code: &'static str,
+    /// `unconfirmed` if the node could not ask the leader about a login; another may accept it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    detail: Option<&'static str>,
     /// Advice on how to fix the error.
     pub(super) hint: String,
     /// A description of the error for people.
@@ -82,6 +85,7 @@ impl Problem {
             status,
             retry_after_ms: 0,
             code,
+            detail: None,
             message: narad_text::user_input::redact_tokens(&message.into()),
             hint: hint.into(),
         }
@@ -185,6 +189,7 @@ impl From<WireFault> for Problem {
         Self {
             status,
             code,
+            detail: (fault.detail == denied::UNCONFIRMED).then_some(denied::UNCONFIRMED),
             hint,
             message: fault.message,
             retry_after_ms: fault.retry_after_ms,

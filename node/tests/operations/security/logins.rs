@@ -312,3 +312,20 @@ fn ensuring_a_topic_that_exists_needs_no_create_grant() {
         );
     });
 }
+
+#[test]
+fn a_node_without_a_leader_calls_its_refusal_of_a_login_unconfirmed() {
+    let mut secure = Secure::start("access-unconfirmed", 2);
+    let token = secure.root("user add app admin --token");
+    crate::support::wait_for("a confirmed refusal", || {
+        let (status, body) = secure.http("narad~app~x", "GET /v1/topics", "");
+        (status == 401 && !body.contains("detail")).then_some(())
+    });
+
+    secure.cluster.node("n2").kill();
+    for wrong in [&format!("{token}x"), "narad~nobody~x"] {
+        let (status, body) = secure.http(wrong, "GET /v1/topics", "");
+        assert_eq!(status, 401);
+        says(&body, &["wrongSecret", r#""detail":"unconfirmed""#]);
+    }
+}
