@@ -334,12 +334,12 @@ async fn send(
             break;
         };
 
-        let errors = match response {
-            Ok(Ok(results)) => take_results(&mut records, results, &mut sent),
-            Ok(Err(error)) if !error.outcome_unknown() || began.elapsed() < patience => {
-                vec![error; records.len()]
+        let errors = match response.unwrap_or(Err(WireError::timeout(patience))) {
+            Ok(results) => take_results(&mut records, results, &mut sent),
+            Err(WireError::Timeout { .. }) if began.elapsed() >= patience => {
+                vec![unanswered(patience, previous_error); records.len()]
             }
-            _ => vec![unanswered(patience, previous_error); records.len()],
+            Err(error) => vec![error; records.len()],
         };
         if errors.is_empty() {
             return sent;

@@ -1,7 +1,7 @@
 //! Tells which records of a produce were not confirmed, and why.
 
 use crate::error::{CliError, CliResult};
-use narad_wire::error::WireError;
+use narad_wire::error::{ErrorCode, WireError, code_name};
 
 /// Most reasons in one error message, and most record ranges per reason.
 const NAMED_MAX: (usize, usize) = (5, 20);
@@ -55,8 +55,14 @@ impl UnconfirmedRecords {
     }
 
     fn failure(&self, last: u64) -> Option<CliError> {
-        let mut error = CliError::from(self.failed.first()?.error.clone());
+        let first_error = &self.failed.first()?.error;
+        let mut error = CliError::from(first_error.clone());
         error.message = list_by_reason(&self.failed);
+
+        // A script takes the code of a refusal as a promise that these records are not stored.
+        if !first_error.outcome_unknown() && self.failed.iter().any(|record| record.may_be_stored) {
+            error.code = code_name(ErrorCode::UnknownOutcome).into();
+        }
 
         if let Some(first) = self.in_doubt_from {
             error.message += &format!(
@@ -133,7 +139,7 @@ fn named(numbers: &[u64]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use narad_wire::error::{ErrorCode, WireFault};
+    use narad_wire::error::WireFault;
 
     fn refused(number: u64, may_be_stored: bool) -> UnconfirmedRecords {
         let error = WireFault::new(ErrorCode::DiskFull, "full").into();
@@ -184,5 +190,10 @@ mod tests {
         let expected = "record 2: is not stored: full; record 3: may not be stored: full; \
                         the others up to record 9 are stored";
         assert!(text.starts_with(expected), "{text}");
+
+        for (may_be_stored, code) in [(true, "unknownOutcome"), (false, "diskFull")] {
+            let error = refused(1, may_be_stored).into_result(1, None).unwrap_err();
+            assert_eq!(error.code, code);
+        }
     }
 }
