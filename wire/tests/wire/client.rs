@@ -4,7 +4,9 @@
 //! Invariants: no record is lost, whatever a node does; what may have been stored
 //! is sent again; what cannot succeed is reported; an order is given once.
 
-use crate::common::{Cluster, Mood, PATIENCE, Refusal, TOPIC, client, run, until, value};
+use crate::common::{
+    Cluster, Mood, OnClock, PATIENCE, Refusal, TOPIC, client, client_on, run, until, value,
+};
 use futures::future::join_all;
 use narad_core::ids::PartitionIndex;
 use narad_wire::client::{
@@ -244,7 +246,7 @@ fn keyed_records_go_to_their_owners_in_batches() {
 fn named_partitions_are_kept_and_unkeyed_records_are_spread() {
     run(async {
         let cluster = Cluster::start(2, 4);
-        let client = client(&cluster, &[1]);
+        let client = client_on(OnClock::new(&cluster), &cluster, &[1]);
         let producer = client.producer(TOPIC, fast());
 
         for n in 0..40 {
@@ -278,7 +280,8 @@ fn owners_get_shares_by_their_partitions_though_no_batch_is_full_and_a_new_one_i
     run(async {
         let cluster = Cluster::start(3, 4);
         cluster.move_to(2, 0);
-        let client = client(&cluster, &[0]);
+        // On a clock that stands still, no owner is slow.
+        let client = client_on(OnClock::new(&cluster), &cluster, &[0]);
         let options = ProducerOptions {
             attempt: Duration::from_secs(60),
             ..fast()

@@ -48,6 +48,10 @@ pub enum Mood {
     Fine,
     /// Every produce is refused with this.
     Refuse(Refusal),
+    /// Every produce is refused as a whole, as by a node whose disk is the limit.
+    Overloaded,
+    /// Refuses every login, as a node that has missed a new password does.
+    CutOff,
     /// Stores what is produced and never answers.
     Swallow,
     /// Answers nothing at all.
@@ -76,6 +80,9 @@ pub struct Cluster {
     pub clock: Cell<Duration>,
     /// Calls by (node, method).
     pub calls: RefCell<HashMap<(usize, &'static str), u64>>,
+    /// What the latest produce said about its timeout.
+    pub timeout_ms: Cell<u32>,
+    pub is_ordered: Cell<bool>,
     pub throttle: Cell<u64>,
     pub connections: Cell<u64>,
     /// For each receipt that has ended, whether its client released it. A real node gives the

@@ -10,8 +10,10 @@ mod close;
 mod common;
 mod consumer;
 mod convert;
+mod failover;
 mod old_names;
 mod other_executor;
+mod overload;
 mod protocol;
 mod rpc;
 

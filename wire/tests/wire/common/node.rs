@@ -8,7 +8,7 @@ use narad_schema::client_capnp::{node, receipt};
 use narad_schema::peer_capnp::peer;
 use narad_wire::client::{Lease, MemberView, NodeView, PartitionView, PlanStepView, TopicView};
 use narad_wire::convert::{self, Record};
-use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::error::{DISK_OVERLOADED_DETAIL, ErrorCode, WireFault, denied};
 use narad_wire::rpc::ConnectionState;
 use std::cell::RefCell;
 use std::rc::{Rc, Weak};
@@ -73,7 +73,7 @@ impl TestNode {
     fn topic(cluster: &Cluster) -> TopicView {
         let partitions = cluster.partitions.borrow();
         let partitions = (0u32..).zip(partitions.iter());
-        TopicView {
+        let mut topic = TopicView {
             id: TOPIC_ID,
             name: TOPIC.into(),
             partitions: partitions
@@ -87,7 +87,9 @@ impl TestNode {
                 })
                 .collect(),
             ..TopicView::default()
-        }
+        };
+        topic.all_settings.ordered = cluster.is_ordered.get();
+        topic
     }
 }
 
@@ -178,6 +180,18 @@ impl node::Server for TestNode {
         Ok(())
     }
 
+    async fn login(self: CapRc<Self>, _: node::LoginParams, mut r: node::LoginResults) -> Outcome {
+        let cluster = self.enter("login").await?;
+        if cluster.moods.borrow()[self.index] == Mood::CutOff {
+            let fault = WireFault::new(ErrorCode::Refused, "wrong").detail(denied::UNCONFIRMED);
+            convert::write_fault(r.get().init_error(), &fault);
+            return Ok(());
+        }
+        r.get()
+            .set_session(Self::client(&cluster, self.index, self.line.clone()));
+        Ok(())
+    }
+
     async fn produce(
         self: CapRc<Self>,
         params: node::ProduceParams,
@@ -193,6 +207,13 @@ impl node::Server for TestNode {
 
         let records = params.get_records()?;
         let mood = cluster.moods.borrow()[self.index];
+        cluster.timeout_ms.set(params.get_timeout_ms());
+        if mood == Mood::Overloaded {
+            let fault = WireFault::new(ErrorCode::Busy, "not now").detail(DISK_OVERLOADED_DETAIL);
+            convert::write_fault(r.get().init_error(), &fault);
+            return Ok(());
+        }
+
         let mut results = r.get().init_results(records.len());
         for (index, record) in (0u32..).zip(records.iter()) {
             let record = convert::read_record(record).unwrap();

@@ -3,7 +3,7 @@
 
 use super::jobs::Jobs;
 use super::{three, three_machines, whole_response};
-use crate::support::wait_for;
+use crate::support::{founders, wait_for};
 use crate::{run, says};
 use narad_launch::network::Shape;
 use nix::sys::signal::Signal;
@@ -58,6 +58,21 @@ fn the_command_line_passes_a_paused_first_server_and_draws_ids_for_the_others() 
         leased_count += jobs.healthy().http("POST", path)?.1.lines().count();
         (leased_count == 60).then_some(())
     });
+}
+
+#[test]
+fn a_command_waits_for_a_silent_server_for_as_long_as_its_timeout_says() {
+    let mut cluster = founders("sick-connect", 1, &[]);
+    cluster.start_ready();
+    let node = cluster.node("n1");
+    let server = node.addr();
+
+    node.signal(Signal::SIGSTOP);
+    let command = std::thread::spawn(move || run(&server, "topic list --timeout 10m"));
+    // This outlasts one dial, and so gives a wrong command time to give up.
+    std::thread::sleep(Duration::from_secs(6));
+    node.signal(Signal::SIGCONT);
+    command.join().unwrap();
 }
 
 /// A command on pipes that names n3 first, and whose timeout outlasts the test.
