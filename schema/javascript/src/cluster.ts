@@ -10,6 +10,7 @@ import {
   asValue,
   isTransient,
   mayHaveHappened,
+  UnconfirmedError,
   UnknownOutcomeError,
   UnsentError,
 } from "./errors.js";
@@ -50,6 +51,8 @@ export interface Plan {
   /** Where to send it, in place of the preferred node. */
   to?: Endpoint | undefined;
   trail?: Trail | undefined;
+  /** Another node has refused the login, so this one's word is final. */
+  isSecondOpinion?: boolean;
 }
 
 interface Attempt {
@@ -129,6 +132,11 @@ export class Cluster {
       this.#noteAnswer(request, plan, answer);
       return answer;
     } catch (error) {
+      // It is not awaited, so that this attempt ends first.
+      if (error instanceof UnconfirmedError && !plan.isSecondOpinion) {
+        return this.#askAnother(request, attempt, error);
+      }
+
       const isTrouble = isTransient(asValue(error));
       if (trail) trail.failedAt = isTrouble ? endpoint : undefined;
 
@@ -164,6 +172,20 @@ export class Cluster {
     }
   }
 
+  async #askAnother(
+    request: Request,
+    { endpoint, plan }: Attempt,
+    refusal: Error,
+  ): Promise<Answer> {
+    const { roster } = this;
+    const to = (await roster.detour(endpoint)) ?? roster.otherThan(endpoint);
+    if (!to) throw refusal;
+
+    const answer = await this.send(request, { ...plan, to, isSecondOpinion: true });
+    if (roster.preferred === endpoint) roster.preferred = answer.endpoint;
+    return answer;
+  }
+
   #begin(attempt: Attempt, request: Request): Promise<Answer> {
     const { onLateAnswer } = attempt.plan;
     const answered = attempt.endpoint.send(request, (exchange) => {
@@ -182,10 +204,10 @@ export class Cluster {
     roster.learnFrom(endpoint);
 
     if (trail?.failedAt) {
-      // An older node shows a sick disk only by failing where another succeeds. A call that waits
-      // for an owner proves nothing by that.
+      // A node that is cut off from its peers shows that only by failing where another succeeds.
+      // A call that waits for an owner proves nothing by that.
       const isOutdone = trail.failedAt === roster.preferred && !request.pool && !to;
-      if (isOutdone && trail.failedAt.hidesCondition) roster.preferred = endpoint;
+      if (isOutdone) roster.preferred = endpoint;
       trail.failedAt = undefined;
     }
 

@@ -6,6 +6,7 @@ import net from "node:net";
 import tls from "node:tls";
 import { errorOf, NaradError, UnknownOutcomeError, UnsentError } from "./errors.js";
 import { Exchange, type Reply } from "./exchange.js";
+import { lookupFrom } from "./names.js";
 import { type Expected, isSuccess, parseLines, problemIn } from "./responses.js";
 import { type Address, type Credentials, loadCredentials, type Settings } from "./settings.js";
 
@@ -63,6 +64,8 @@ export class Endpoint {
   #credentials: Credentials | undefined;
   #hasReachedNode = false;
   #openRequests = 0;
+  /** How often requests have timed out. Those that were open together count once. */
+  #timeouts = 0;
   #quickestDialMs: number | undefined;
 
   readonly #onLife = (): void => {
@@ -147,15 +150,26 @@ export class Endpoint {
 
   #connect(): net.Socket {
     const host = this.#host;
-    if (this.address.url.protocol === "http:") return net.connect(this.#port, host);
+    const target = { host, port: this.#port, lookup: lookupFrom(this.#timeouts) };
+    if (this.address.url.protocol === "http:") return net.connect(target);
 
     return tls.connect({
-      host,
-      port: this.#port,
+      ...target,
       ...(net.isIP(host) ? {} : { servername: host }),
       ...this.#credentials?.tlsOptions,
       checkServerIdentity: this.#checkName,
     });
+  }
+
+  /**
+   * Behind a balancer or a name with several addresses, a new connection may reach a healthy node,
+   * whereas each idle one could cost another timeout.
+   */
+  #dialAnew(timeoutsBefore: number): void {
+    if (this.#timeouts !== timeoutsBefore) return;
+
+    this.#timeouts += 1;
+    for (const socket of Object.values(this.#agent.freeSockets).flat()) socket?.destroy();
   }
 
   #timeDial(socket: net.Socket): net.Socket {
@@ -199,8 +213,9 @@ export class Endpoint {
     const tlsOptions = this.#credentials?.tlsOptions;
     if (tlsOptions) Object.assign(options, tlsOptions, { checkServerIdentity: this.#checkName });
 
+    const onTimeout = this.#dialAnew.bind(this, this.#timeouts);
     try {
-      return new Exchange(options, { body, callMs, waitMs, onLife: this.#onLife });
+      return new Exchange(options, { body, callMs, waitMs, onLife: this.#onLife, onTimeout });
     } catch (cause) {
       const message = `${url.origin}: ${(cause as Error).message}`;
       const hint = "exempt this address from the library that replaces HTTP agents";

@@ -27,6 +27,9 @@ export class UnknownOutcomeError extends NaradError {
 /** The request has not left this process. */
 export class UnsentError extends NaradError {}
 
+/** The node has refused a login without asking the leader, so it may have missed a change. */
+export class UnconfirmedError extends NaradError {}
+
 /** The node has refused the whole request, and has said when to come back. */
 export class BusyError extends NaradError {
   retryAfterMs = 0;
@@ -117,12 +120,15 @@ export function isTransient(error: NaradError): boolean {
 /** The error in a node's JSON. */
 export interface Problem {
   code: string;
+  detail?: string;
   message: string;
   hint: string;
 }
 
-/** Every 503 has a `Retry-After`, but only after `busy` would an earlier retry do harm. */
-export function errorOf({ code, message, hint }: Problem, retryAfter?: string): NaradError {
+export function errorOf({ code, detail, message, hint }: Problem, retryAfter?: string): NaradError {
+  if (detail === "unconfirmed") return new UnconfirmedError(code, message, hint);
+
+  // Every 503 has a `Retry-After`, but only after `busy` would an earlier retry do harm.
   const retryAfterMs = 1_000 * Number(retryAfter);
   if (code === "busy" && retryAfterMs > 0) {
     return Object.assign(new BusyError(code, message, hint), { retryAfterMs });

@@ -33,6 +33,7 @@ export interface Terms {
   callMs: number;
   waitMs: number;
   onLife: () => void;
+  onTimeout: () => void;
 }
 
 function isEncrypted(socket: object): boolean {
@@ -78,6 +79,11 @@ export class Exchange {
     this.#outgoing.destroy(error);
   }
 
+  timeOut(why: string): void {
+    this.#terms.onTimeout();
+    this.abort(why);
+  }
+
   /** Lets the process end while this is open. */
   unref(): void {
     this.#keepsProcess = false;
@@ -89,7 +95,7 @@ export class Exchange {
   allowSilence(ms: number): void {
     this.#stopTimer();
     this.#timer = setTimeout(() => {
-      this.#check = setImmediate(() => this.abort(`no answer in ${ms} ms`));
+      this.#check = setImmediate(() => this.timeOut(`no answer in ${ms} ms`));
     }, ms);
 
     if (!this.#keepsProcess) this.unref();

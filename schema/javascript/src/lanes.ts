@@ -114,6 +114,9 @@ export class Lanes {
     const owners = this.#owners;
     if (owners.nodes.length < 2 || mayRedraw) return undefined;
 
+    // Behind a proxy all lanes take the same way, so they are worth their requests only in trouble.
+    if (!this.#takesTurns && !owners.mayHoldUp) return undefined;
+
     if (key === undefined && id !== undefined) return owners.ownerOf(id);
     if (key === undefined) return this.#takesTurns ? IN_TURN : undefined;
 

@@ -147,12 +147,14 @@ export class Outbox {
 
     // Jobs that were given up are not sent, so they say nothing about the owner.
     const turn = lines.some((line) => !line.result) && batch.turn;
+    const hasDrawnIds = lines.every((line) => line.mayRedraw);
     const beganMs = performance.now();
     await this.#send(batch, lines);
 
     // Not only `busy` counts, or an owner that fails at once would seem the quickest.
     const hasFailed = lines.some((line) => !line.result);
     if (turn) this.#owners.turns.note(turn, beganMs, performance.now(), hasFailed);
+    if (hasDrawnIds) this.#noteDrawn(lines, beganMs);
 
     lane.failures = lines.some((line) => line.result) ? 0 : lane.failures + 1;
     if (hasFailed) {
@@ -162,6 +164,18 @@ export class Outbox {
 
     this.#lanes.end(batch);
     this.#schedule();
+  }
+
+  /** The wait of a batch for several owners does not tell which of them is slow. */
+  #noteDrawn(lines: Line[], beganMs: number): void {
+    const { layout, nodes, turns } = this.#owners;
+    const ownerOf = (line?: Line): string | undefined =>
+      layout?.owners[(line?.result as Added | undefined)?.partition ?? -1];
+
+    const owner = nodes.length > 1 && ownerOf(lines[0]);
+    if (owner && lines.every((line) => ownerOf(line) === owner)) {
+      turns.noteDrawn(owner, beganMs, performance.now());
+    }
   }
 
   #pauseMs({ lane, lines, turn, retryAfterMs }: Batch): number {
@@ -187,10 +201,17 @@ export class Outbox {
     // What an owner refuses, the preferred node may take, so retries alternate between them.
     const isForPreferred =
       lane.failures % 2 === 1 && !(isInTurn && this.#owners.isSkipped(roster.preferred.id));
-    if (!callsOwners || isForPreferred) return undefined;
+    if (isForPreferred) return undefined;
 
     // Without an id, a key's earlier jobs may still be on their way from the preferred node.
     if (lines.some((line) => line.key !== undefined && line.id === undefined)) return undefined;
+
+    // It may be the preferred node that is cut off, so an avoided owner is used if it is well.
+    if (layout?.avoided.includes(laneOwner)) {
+      const probed = await roster.reach([laneOwner]);
+      return probed && callsOwners ? await contacts.reach(laneOwner) : probed;
+    }
+    if (!callsOwners) return undefined;
 
     if (isInTurn) batch.turn = turns.take(layout?.owners ?? [], chars, performance.now());
     const owner = batch.turn ? batch.turn.owner : laneOwner;

@@ -51,7 +51,9 @@ export function partitionForKey(key: string | Buffer, partitions: number): numbe
 export class Owners {
   /** Undefined until a node has answered, which older ones never do. */
   layout: Layout | undefined;
-  /** Changes when keys get other owners, or the topic another kind of order. */
+  /** Whether one owner's jobs can hold up a request for long, or fail again and again. */
+  mayHoldUp = false;
+  /** Changes with that, when keys get other owners, and when the topic gets another order. */
   version = 0;
   /** Each owner once. */
   nodes: string[] = [];
@@ -101,13 +103,18 @@ export class Owners {
 
   /** The owners that new ids should avoid; none if there is no better one. */
   avoided(): string[] {
-    const avoided = this.nodes.filter(
+    if (this.nodes.length < 2) return [];
+
+    const healthy = this.nodes.filter(
       (id) =>
-        this.layout?.avoided.includes(id) ||
-        this.#doubtedUntilMs.has(id) ||
-        this.#cluster.roster.suspects.hasNode(id),
+        !this.layout?.avoided.includes(id) &&
+        !this.#doubtedUntilMs.has(id) &&
+        !this.#cluster.roster.suspects.hasNode(id),
     );
-    return avoided.length < this.nodes.length ? avoided : [];
+    if (healthy.length === 0) return [];
+
+    const slow = this.turns.skipped(healthy, performance.now());
+    return this.nodes.filter((id) => !healthy.includes(id) || slow.has(id));
   }
 
   /** Returns this id, or a new one if its owner is among the `avoided`. */
@@ -142,8 +149,11 @@ export class Owners {
 
   #adopt(layout: Layout): void {
     const hasMoved = layout.owners.join() !== this.layout?.owners.join();
-    if (hasMoved || layout.ordered !== this.layout?.ordered) this.version += 1;
+    const mayHoldUp = layout.ordered || layout.dedup_until_done || layout.avoided.length > 0;
+    const hasNewRules = layout.ordered !== this.layout?.ordered || mayHoldUp !== this.mayHoldUp;
+    if (hasMoved || hasNewRules) this.version += 1;
 
+    this.mayHoldUp = mayHoldUp;
     this.layout = layout;
     this.nodes = [...new Set(layout.owners)];
   }

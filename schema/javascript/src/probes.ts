@@ -102,7 +102,7 @@ async function examine(endpoint: Endpoint): Promise<Verdict | undefined> {
     isSilent = silenceMs >= PROBE_TIMEOUT_MS + ROUND_TRIPS * endpoint.roundTripMs;
 
     // Even after `unref`, a connection that is still being made would keep the process alive.
-    if (isSilent) exchange?.abort("it does not answer");
+    if (isSilent) exchange?.timeOut("it does not answer");
   }, STEP_MS).unref();
 
   try {

@@ -4,12 +4,15 @@
 // with that one until it is a suspect itself.
 
 import { Endpoint, IDLE_MS, type OnOpen } from "./endpoint.js";
+import { type NaradError, UnconfirmedError } from "./errors.js";
 import { PROBE_AFTER_MS, PROBE_INTERVAL_MS, Probes, type Verdict } from "./probes.js";
 import type { Settings } from "./settings.js";
 import { Suspects } from "./suspects.js";
 
 /** How often the members are listed while requests are made. A drain mostly takes longer. */
 const MEMBERS_AGE_MS = 10_000;
+/** The same without requests, or an idle program would miss that all its nodes are replaced. */
+const IDLE_MEMBERS_MS = 20_000;
 /** How often a learned address that has never answered is probed. Behind a proxy none will. */
 const UNEXPECTED_INTERVAL_MS = 10_000;
 
@@ -46,6 +49,9 @@ export class Roster {
   #incarnations = new Set<number>();
   #listing: Promise<void> | undefined;
   #listedMs = -Infinity;
+  #idleTimer: NodeJS.Timeout | undefined;
+  /** When a call was last answered. The listings of an idle program do not count. */
+  #answeredMs = -Infinity;
   #search: Promise<void> | undefined;
   #searchedMs = -Infinity;
   /** The next node that proves to be ready becomes the preferred one. */
@@ -68,7 +74,7 @@ export class Roster {
   prepare(): Promise<void> | undefined {
     if (!this.hasChoice) return undefined;
 
-    const activeMs = Math.max(this.preferred.heardMs, this.#searchedMs);
+    const activeMs = Math.max(Math.min(this.preferred.heardMs, this.#answeredMs), this.#searchedMs);
     if (performance.now() > activeMs + IDLE_MS) {
       this.#beginSearch([this.preferred, ...this.#after(this.preferred)]);
     }
@@ -149,16 +155,55 @@ export class Roster {
     return undefined;
   }
 
+  /** Another address that is no suspect, even if its probe is late. */
+  otherThan(endpoint: Endpoint): Endpoint | undefined {
+    return this.#after(endpoint).find((other) => !this.suspects.causeOf(other));
+  }
+
   /** Learns the other nodes from one that has answered, so that the program can outlive it. */
   learnFrom(endpoint: Endpoint): void {
+    this.#answeredMs = endpoint.heardMs;
     if (!endpoint.address.isNode || endpoint.heardMs < this.#listedMs + MEMBERS_AGE_MS) return;
 
     this.#listedMs = performance.now();
+    this.#listLater(endpoint, 0);
     this.#listing = listMembers(endpoint)
       .then((members) => this.#setMembers(members, endpoint))
       .catch(() => {
         // The known addresses stay.
       });
+  }
+
+  /** The timer keeps neither the process alive, nor a roster that is no longer used. */
+  #listLater(source: Endpoint, failures: number): void {
+    const roster = new WeakRef(this);
+    const isFirstRound = failures > 0 && failures < this.#endpoints.length;
+    const list = (): void => {
+      const alive = roster.deref();
+      if (alive) void alive.#listWhileIdle(source, failures);
+    };
+
+    clearTimeout(this.#idleTimer);
+    this.#idleTimer = setTimeout(list, isFirstRound ? PROBE_INTERVAL_MS : IDLE_MEMBERS_MS).unref();
+  }
+
+  async #listWhileIdle(source: Endpoint, failures: number): Promise<void> {
+    try {
+      // The address of a node that has left may now be another cluster's.
+      const members = await listMembers(source);
+      if (this.knowsAny(members) || this.#incarnations.size === 0) {
+        this.#setMembers(members, source);
+        this.#listLater(source, 0);
+        return;
+      }
+    } catch (error) {
+      // Repeating an outdated password would count against the logins of other programs.
+      const isRefused = (error as NaradError).code === "wrongSecret";
+      if (isRefused && !(error instanceof UnconfirmedError)) return;
+    }
+
+    const next = this.#after(source).find((other) => other.address.isNode);
+    this.#listLater(next ?? source, failures + 1);
   }
 
   #setMembers(members: Member[], source: Endpoint): void {

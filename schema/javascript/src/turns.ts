@@ -63,6 +63,11 @@ export class Turns {
     this.#latest.set(turn.owner, turn);
   }
 
+  /** Automatic ids choose their owners by chance, so each of their calls counts as a turn. */
+  noteDrawn(owner: string, beganMs: number, nowMs: number): void {
+    this.note(turnOf(owner), beganMs, nowMs, false);
+  }
+
   /** Never all of them. An owner that has had no turn counts as quick. */
   skipped(owners: string[], nowMs: number): Set<string | undefined> {
     const turns = [...new Set(owners)].map((owner) => this.#latest.get(owner) ?? turnOf(owner));

@@ -5,6 +5,7 @@ import net from "node:net";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Queue, Worker } from "narad";
+import { testNames, testRoutes } from "./failover.mjs";
 import { partitionForKey } from "./node_modules/narad/dist/owners.js";
 import { Turns } from "./node_modules/narad/dist/turns.js";
 import { Balancer, Nodes, numbered, run, start, until } from "./support.mjs";
@@ -243,6 +244,9 @@ test("owners and suspects", async (t) => {
     }
   });
 
+  await testNames(t, nodes);
+  await testRoutes(t, nodes);
+
   await t.test("URLs take no turns", async (t) => {
     const balancer = await Balancer.start(t, urls.slice(0, 1));
     await addRound(new Queue("spread", { connection: balancer.connection }), owners);
@@ -268,7 +272,7 @@ test("owners and suspects", async (t) => {
       [portOf(urls[1])]: portOf(silent.connection.servers[0]),
       [portOf(urls[2])]: portOf(stranger.connection.servers[0]),
     };
-    t.mock.method(net, "connect", (port, host) => connect(ports[port] ?? port, host));
+    t.mock.method(net, "connect", (to) => connect({ ...to, port: ports[to.port] ?? to.port }));
 
     const queue = new Queue("spread", { connection: { servers, callMs: 600_000 } });
     const areGreeted = () => [held, answered].every((paths) => /members/.test(paths.join()));
@@ -298,6 +302,13 @@ test("owners and suspects", async (t) => {
     const first = queue.add(1, { key: "a", dedupId: "1" });
     await until(() => balancer.release);
     await nodes.narad("narad topic alter grown --partitions 3");
+
+    // Behind a proxy, owners get lanes of their own once one of them is avoided.
+    const layout = await (await fetch(`${urls[0]}/v1/topics/grown/owners`)).json();
+    const troubled = JSON.stringify({ ...layout, avoided: ["n3"] });
+    balancer.intercept = (path, outgoing) =>
+      path.endsWith("/owners") &&
+      outgoing.writeHead(200, { "content-type": "application/json" }).end(troubled);
 
     let isStored = false;
     const second = queue.add(2, { key: Buffer.from("a"), dedupId: "2" }).then(() => {

@@ -140,16 +140,16 @@ export class Balancer {
   intercept = undefined;
   #turn = 0;
 
-  static async start(t, urls) {
+  static async start(t, urls, address = { host: "127.0.0.1", port: 0 }) {
     const balancer = new Balancer();
     const server = createServer((incoming, outgoing) => balancer.#pass(incoming, outgoing, urls));
-    await once(server.listen(0, "127.0.0.1"), "listening");
+    await once(server.listen(address), "listening");
     t.after(() => {
       server.close();
       server.closeAllConnections();
     });
 
-    balancer.connection = { servers: [`http://127.0.0.1:${server.address().port}`] };
+    balancer.connection = { servers: [`http://${address.host}:${server.address().port}`] };
     return balancer;
   }
 
