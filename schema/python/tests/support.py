@@ -271,6 +271,9 @@ class Case(unittest.IsolatedAsyncioTestCase):
         return relay
 
     async def connect_to_mock(self, node, **options):
+        return self.connect([await self.serve_mock(node)], credentials=narad.Credentials(), **options)
+
+    async def serve_mock(self, node):
         async def serve(stream):
             await capnp.TwoPartyServer(stream, bootstrap=node).on_disconnect()
 
@@ -278,7 +281,7 @@ class Case(unittest.IsolatedAsyncioTestCase):
         server = await capnp.AsyncIoStream.create_server(serve, "127.0.0.1", port)
         self.addCleanup(server.close)
         self.addAsyncCleanup(asyncio.sleep, 0.1)  # the server sees the end of the connection
-        return self.connect([f"127.0.0.1:{port}"], credentials=narad.Credentials(), **options)
+        return f"127.0.0.1:{port}"
 
     async def move(self, partition: int) -> None:
         """Rebalancing stays paused: its answer to one move could get the next one refused."""

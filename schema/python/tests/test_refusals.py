@@ -11,6 +11,7 @@ from narad import Record
 from narad._client.sender import _Backoff
 
 OVERLOADED = {"code": "busy", "detail": "disk_overloaded", "retryAfterMs": 1}
+UNAVAILABLE = {"code": "unavailable"}
 
 
 class RefusingNode(narad.schema.Node.Server):
@@ -20,7 +21,8 @@ class RefusingNode(narad.schema.Node.Server):
         self.probes = 0
         self.holds = False
 
-    async def info(self, **_: object) -> None:
+    async def info_context(self, context: Any) -> None:
+        context.results.info = {"id": f"n{id(self)}"}
         self.probes += bool(self.received)
 
     async def locate_context(self, context: Any) -> None:
@@ -67,3 +69,31 @@ class Refusals(Case):
 
         pauses_s = [call.args[0] for call in module.sleep.call_args_list]
         self.assertTrue(2 <= min(pauses_s) < max(pauses_s) <= 3, pauses_s)
+
+    async def test_a_final_refusal_keeps_the_doubt_of_an_earlier_attempt(self) -> None:
+        for code in "refused", "unknownTopic", "tooLarge":
+            client = await self.connect_to_mock(RefusingNode({"code": "timeout"}, OVERLOADED, {"code": code}))
+            with self.assertRaises(narad.ProduceError) as raised:
+                await client.produce("t", [Record(b"")])
+            self.assertEqual(raised.exception.code, "unknownOutcome")
+
+    async def connect_to_all(self, nodes: list[RefusingNode], **options: object) -> narad.Client:
+        self.patch("narad._connection.dialler.NEXT_DIAL_S", 600)  # the first address wins
+        servers = [await self.serve_mock(node) for node in nodes]
+        return self.connect(servers, credentials=narad.Credentials(), **options)
+
+    async def test_a_client_stays_at_a_node_that_does_better(self) -> None:
+        nodes = [RefusingNode(*[UNAVAILABLE] * 9), RefusingNode(), RefusingNode()]
+        client = await self.connect_to_all(nodes)
+
+        for _ in range(3):
+            await client.produce("t", [Record(b"")])
+        self.assertEqual([len(node.received) for node in nodes], [1, 3, 0])
+
+    async def test_a_client_keeps_its_node_if_another_does_no_better(self) -> None:
+        self.patch("narad._connection.line._DETOUR_PAUSE_S", 600)
+        nodes = [RefusingNode(UNAVAILABLE, UNAVAILABLE) for _ in range(3)]
+        client = await self.connect_to_all(nodes)
+
+        await client.produce("t", [Record(b"")])
+        self.assertEqual([len(node.received) for node in nodes], [3, 1, 0])

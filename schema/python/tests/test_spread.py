@@ -58,6 +58,22 @@ class Spread(Case):
             await self.produce(4)
         self.assertEqual((await self.counts(), self.client.repeated), ([0, 8, 8], {"busy": 2}))
 
+    async def test_automatic_ids_go_around_a_busy_owner(self):
+        self.patch("narad._client.turns._SKIP_MIN_S", 600)
+        self.patch("narad._client.turns._SKIP_MAX_S", 600)
+        client = self.connect(self.servers[:1], dedup_ids=True, give_up_s=0)
+        attempt = client._attempt
+
+        async def busy_at_first_partition(send, read, line, may_repeat, items):
+            if owners.partition_for_key(items[0]["dedupId"], 3) == 0:
+                return [narad.NaradError("busy", "the disk is the limit")] * len(items)
+            return await attempt(send, read, line, may_repeat, items)
+
+        with mock.patch.object(client, "_attempt", busy_at_first_partition):
+            with self.assertRaises(narad.ProduceError):
+                await client.produce(self.topic, numbered(60))
+            await client.produce(self.topic, numbered(60))
+
     async def test_clients_that_send_little_begin_at_any_owner(self):
         self.addCleanup(random.seed)
         for _ in range(60):

@@ -1,6 +1,7 @@
 """What is particular to Python when a client leaves a node. outage_cases.toml has the rest."""
 
 import asyncio
+import socket
 from unittest import mock
 
 from support import CLUSTER, HOSTED, PROGRAMS, Case, counting, numbered, run, until
@@ -8,7 +9,7 @@ from support import CLUSTER, HOSTED, PROGRAMS, Case, counting, numbered, run, un
 import narad
 from narad._client.owners import partition_for_key
 from narad._connection.connection import Connection
-from narad._connection.roster import address
+from narad._connection.roster import Known, Roster, address
 
 
 class SilentFirstAddress(Case):
@@ -40,6 +41,31 @@ class SilentFirstAddress(Case):
         still_open = [connection for connection in greeted if connection.takes_calls()]
         self.assertEqual(len(still_open), 1)
         self.assertEqual(logins.call_args_list, [mock.call(*still_open)])
+
+    async def test_a_silent_address_does_not_hide_the_others_of_its_name(self):
+        entries = [socket.getaddrinfo(*address(server), type=socket.SOCK_STREAM)[0] for server in self.addresses]
+        self.patch("socket.getaddrinfo", lambda *_, **__: entries)
+        self.patch("narad._connection.line.CONNECT_S", 600)
+        self.relay.silence()
+
+        client = self.connect(["queue.test"], call_s=600, give_up_s=0)
+        self.assertEqual((await client.info()).id, self.second)
+        await until(lambda: self.relay.ended)
+
+    async def test_only_an_unconfirmed_refusal_of_a_login_leads_to_another_node(self):
+        async def refuse_at_first(connection):
+            return refusal if connection.node_id == self.first else await log_in(connection)
+
+        log_in = Connection.log_in
+        self.dial_in_sequence()
+        self.patch("narad._connection.connection.Connection.log_in", refuse_at_first)
+
+        refusal = narad.NaradError("refused", "wrong password", detail="unconfirmed")
+        self.assertEqual((await self.connect(self.addresses, give_up_s=0).info()).id, self.second)
+
+        refusal.detail = "wrong_secret"
+        with self.assertRaisesRegex(narad.NaradError, "wrong password"):
+            await self.connect(self.addresses).info()
 
     async def test_a_borrowers_call_is_repeated_and_the_stand_in_is_lent(self):
         self.dial_in_sequence()
@@ -122,3 +148,22 @@ class Queues(Case):
         await self.until_stored(self.topic, 121)
         stored = [one.record.value async for one in self.client.replay(self.topic, owners.index(away))]
         self.assertEqual(stored[before:], [b"stuck"])
+
+
+class IdleWorker(Case):
+    async def test_only_a_single_node_gets_long_polls(self):
+        members = [Known(member.id, member.addr, 0) for member in await self.client.members()]
+        learn = Roster.learn
+        self.hide_members()
+
+        for known, wait_ms in (members, 1_000), (members[:1], 10_000):
+            client = self.connect(self.servers)
+            learn(client._roster, known, is_whole=True)
+            stop = asyncio.Event()
+
+            with mock.patch.object(client, "_lease", wraps=client._lease) as polls:
+                working = asyncio.create_task(client.work(self.topic, mock.AsyncMock(), stop=stop))
+                await until(lambda: polls.called)
+                stop.set()
+                await working
+            self.assertEqual(polls.call_args.args[2], wait_ms)

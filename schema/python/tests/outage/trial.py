@@ -191,11 +191,11 @@ class Trial:
         self._added += jobs
         return list(jobs)
 
-    async def put(self, wanted: dict[str, Any]) -> list[str]:
+    async def put(self, wanted: dict[str, Any], through: str = "") -> list[str]:
         jobs = self._new_jobs(wanted)
         for name, owner in jobs.items():
             record = {"payload": name, "key": self._key_of(owner), "dedup_id": name}
-            await until(name, partial(self._cluster.request, owner, f"POST {self._path}/records", [record]))
+            await until(name, partial(self._cluster.request, through or owner, f"POST {self._path}/records", [record]))
 
         return list(jobs)
 
@@ -260,6 +260,15 @@ class Trial:
             return set(self._groups[group]).isdisjoint(self._cluster.network.companions[name])
 
         await self._until("a call of its own", is_apart, ROUND_S)
+
+    async def suspected_by_n1(self, _: object) -> None:
+        async def avoids_both() -> bool:
+            (layout,) = await self._cluster.lines("n1", f"GET {self._path}/owners")
+            return set(layout["avoided"]) == set(HEALTHY)
+
+        # A node notices trouble only at peers that it calls.
+        await self.put({"jobs": "bait", "owners": HEALTHY}, through="n1")
+        await self._until("n1 to avoid its peers", avoids_both)
 
     async def passed_n1(self, group: str) -> None:
         if not await self._has_passed_n1(group):

@@ -231,6 +231,7 @@ class OnLoop:
         self._lender = lender
         self._is_patient = is_patient
         self._floor = lender.client._floor
+        self._roster = lender.client._roster
         self._give_up_s = lender.client._give_up_s
 
     def _patient(self) -> OnLoop:

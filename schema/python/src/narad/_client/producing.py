@@ -76,9 +76,7 @@ class Producing:
         results = await self._send(line, False, items)
 
         if turn.owner:
-            # Not only `busy` counts, or an owner that fails at once would seem the quickest.
-            has_failed = any_failed(results) and bool(errors_of(results, TRANSIENT))
-            spread.routes(self._topic).turns.note(turn, began_s, time.monotonic(), has_failed)
+            spread.routes(self._topic).turns.note(turn, began_s, time.monotonic(), _has_failed(results))
         return results
 
     async def _to_partition(self, is_first: bool, items: list[Fields]) -> list[Any]:
@@ -93,7 +91,7 @@ class Producing:
         state = self._state
         routes = state.spread.routes(self._topic)
         avoided = state.spread.avoided(routes)
-        if avoided and self._drawn and not failures and avoided != routes.owner_ids:
+        if (avoided or routes.turns.slow) and self._drawn and not failures and avoided != routes.owner_ids:
             self._redraw_ids(routes, avoided, items)
 
         groups = routes.by_owner(items, avoided) if len(routes.owner_ids) > 1 else {}
@@ -129,6 +127,10 @@ class Producing:
         return results
 
     def _redraw_ids(self, routes: Routes, avoided: frozenset[str], items: list[Fields]) -> None:
+        # A slow owner is still better than one that is away.
+        if routes.owner_ids - avoided - routes.turns.slow:
+            avoided |= routes.turns.slow
+
         drawn = set(map(id, self._drawn))
         for item in items:
             if id(item) in drawn and "key" not in item:
@@ -155,7 +157,12 @@ class Producing:
         if routes.version != version or (not was_avoided and owner in spread.avoided(routes)):
             return [None] * len(items)
 
+        began_s = time.monotonic()
         results = await self._send(line, is_first and self._may_repeat(routes, items), items)
+
+        if self._drawn and is_first and routes.takers:
+            owners = routes.owner_ids - spread.avoided(routes)
+            routes.turns.note_drawn(owner, owners, began_s, time.monotonic(), _has_failed(results))
         if _ON_ITS_WAY in results:
             routes.is_stale = True
         return results
@@ -165,3 +172,8 @@ class Producing:
             if "dedupId" not in item:
                 return False
         return routes.layout.repeat_window_s > self._state.line.call_s
+
+
+def _has_failed(results: list[Any]) -> bool:
+    """Not only `busy` counts, or an owner that fails at once would seem the quickest."""
+    return any_failed(results) and bool(errors_of(results, TRANSIENT))

@@ -19,7 +19,7 @@ from .._connection.contexts import resolve
 from .._connection.line import Line, sends_elsewhere
 from .._connection.waiting import to_event_loop
 from .._credentials import Credentials
-from .._errors import TRANSIENT, TRY_AGAIN, UNKNOWN, NaradError, any_failed, errors_of
+from .._errors import TRANSIENT, UNKNOWN, NaradError, any_failed, errors_of
 from .._numbers import UINT32_MAX, Seconds, seconds
 from .._process import fork
 from .._records import Delivery, Fields, lease_fields, read_settled
@@ -78,6 +78,7 @@ class Sender:
         self._chosen_name = chosen_name(name)
         line = Line(*resolve(servers, credentials, context), seconds("call_s", call_s))
         self._start_with(line)
+        self._roster = line.roster
         #: A produce tells the node, which refuses in time what its disk cannot take.
         self._call_ms = max(1, int(min(line.call_s * 1000, UINT32_MAX)))
         self._give_up_s = seconds("give_up_s", give_up_s)
@@ -150,7 +151,7 @@ class Sender:
         return await _in_parts(items, store)
 
     async def _store_part(self, producing: Producing, items: list[Fields]) -> list[Any]:
-        results = await self._repeat(producing.attempt, self.repeated, items, producing.give_up_at_s)
+        results = await self._repeat(producing.attempt, self.repeated, items, producing.give_up_at_s, stores=True)
 
         # Each part gets the whole time, so that a call can store any number of records.
         producing.start_clock(self._give_up_s)
@@ -261,12 +262,16 @@ class Sender:
         """Also after `give_up_s`, since the abandoned attempt might still have succeeded."""
         self.repeated["unknownOutcome"] += len(items)
         results = await self._attempt(send, read, None, False, items)
-        for at, error in errors_of(results, TRY_AGAIN).items():
-            results[at] = _in_doubt(error)
-        return results
+        return [_in_doubt(result) if type(result) is NaradError else result for result in results]
 
     async def _repeat(
-        self, attempt: Retriable, repeated: Counter[str], items: list[Fields], give_up_at_s: float | None = None
+        self,
+        attempt: Retriable,
+        repeated: Counter[str],
+        items: list[Fields],
+        give_up_at_s: float | None = None,
+        *,
+        stores: bool = False,
     ) -> list[Any]:
         """Sends `items`, and again those whose error allows it, until the time is over."""
         give_up_at_s = give_up_at_s or time.monotonic() + self._give_up_s
@@ -280,8 +285,6 @@ class Sender:
         while left := errors_of(results, TRANSIENT):
             in_doubt.update(at for at, error in left.items() if error.code in UNKNOWN)
             if not await backoff.wait(max(error.retry_after_ms for error in left.values())):
-                for at in in_doubt.intersection(left):
-                    results[at] = _in_doubt(results[at])
                 break
 
             failures += 1
@@ -290,6 +293,11 @@ class Sender:
                 # If a retry was never sent, the node's last error says more.
                 if type(result) is not NaradError or result.message != EXPIRED:
                     results[at] = result
+
+        # A record's refusal would promise that it is not stored. That of a lease promises nothing.
+        for at in in_doubt:
+            if type(results[at]) is NaradError and (stores or at in left):
+                results[at] = _in_doubt(results[at])
         return results
 
 

@@ -7,6 +7,7 @@ never skipped, and none is skipped any longer once the others have become as slo
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 #: What an owner gets for each of its partitions in one round: enough for large writes.
@@ -51,6 +52,8 @@ class Turns:
         self.current = Turn("")
         #: By owner, the turn of its last answer.
         self._latest: dict[str, Turn] = {}
+        #: The owners that automatic ids go around, as of the latest call with such ids.
+        self.slow: set[str] = set()
 
     def take(self, owners: list[str], size_bytes: int, now_s: float) -> Turn:
         """The turn that a call belongs to. `owners` has an entry for each partition."""
@@ -74,7 +77,13 @@ class Turns:
         turn.has_failed |= has_failed
         self._latest[turn.owner] = turn
 
-    def skipped(self, owners: list[str], now_s: float) -> set[str]:
+    def note_drawn(self, owner: str, owners: Iterable[str], began_s: float, now_s: float, has_failed: bool) -> None:
+        """Automatic ids choose their owners by chance, so each of their calls counts as a turn."""
+        self.note(Turn(owner), began_s, now_s, has_failed)
+        if self.slow or has_failed or now_s - began_s > _SLOW_CALL_S:
+            self.slow = self.skipped(owners, now_s)
+
+    def skipped(self, owners: Iterable[str], now_s: float) -> set[str]:
         """Never all of them. An owner that has had no turn counts as quick."""
         turns = [self._latest.get(owner) for owner in set(owners)]
         quickest_s = min((turn.mean_call_s() if turn else 0.0 for turn in turns), default=0.0)

@@ -40,7 +40,7 @@ _SILENT_S = 5.0
 _FRESH_S = 0.001
 #: A call that is open for so long has its node probed, and again after the same time.
 PROBE_AFTER_S = 0.2
-#: So much of a long poll's wait comes on top. A worker waits no longer, and so sends no probes.
+#: So much of a long poll's wait comes on top. A cluster's workers wait no longer.
 _QUIET_WAIT_S = 1.0
 #: A longer round trip was measured while one of the two ends stood still.
 _ROUND_TRIP_MAX_S = 0.5

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
+import ssl
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any
 
 from .._credentials import Credentials, certificate_error, load
 from .._errors import NaradError
@@ -12,7 +14,7 @@ from .._protocol.session import MALFORMED, Failure, Unimplemented, words
 from .channel import Channel
 from .connection import Connection
 from .roster import Address, Roster, address_text
-from .stream import CLOSED, open_stream
+from .stream import CLOSED, addresses_of, open_stream
 from .suspects import PROBE_INTERVAL_S, SLOW_PROBE_INTERVAL_S, Cause, Suspects
 from .waiting import NO_ANSWER, spawn, within
 
@@ -115,20 +117,24 @@ class Dialler:
         node_id = None
         cause: Cause = "unreachable"
 
-        try:
-            with contextlib.ExitStack() as unless_greeted:
-                tls, login = load(self._credentials)
-                stream = await within(connect_s, open_stream(*place, tls))
-                connection = Connection(Channel(*stream), place, login)
-                unless_greeted.callback(connection.close)
+        async def greet_at(entry: object) -> Connection:
+            stream = await within(connect_s, open_stream(entry, tls))
+            connection = Connection(Channel(*stream), place, login)
+            try:
+                if stranger := await within(answer_s, connection.greet(self.roster)):
+                    raise stranger
+                return connection
+            except BaseException:
+                connection.close()
+                raise
 
-                error = await within(answer_s, connection.greet(self.roster))
-                if error is None:
-                    self.suspects.note_answer(place, connection.node_id, connection.first_condition)
-                    unless_greeted.pop_all()
-                    return connection
-        except NaradError as unreadable:
-            error = unreadable
+        try:
+            tls, login = load(self._credentials)
+            connection = await _first_greeted(await within(connect_s, addresses_of(*place)), greet_at)
+            self.suspects.note_answer(place, connection.node_id, connection.first_condition)
+            return connection
+        except NaradError as refusal:
+            error = refusal
         except _FAILURES as failure:
             error = certificate_error(address_text(place), _why(failure), tls) or _dial_error(place, failure)
             node_id = self.suspects.contact(place).node_id
@@ -149,6 +155,34 @@ class Dialler:
             if error is None:
                 unless_logged_in.pop_all()
             return error
+
+
+async def _first_greeted(entries: list[Any], greet: Callable[[Any], Coroutine[Any, Any, Connection]]) -> Connection:
+    """Tries the addresses of one name with overlap, so that a silent one does not hide the rest."""
+    if len(entries) == 1:
+        return await greet(entries[0])
+
+    dials: set[asyncio.Task[Connection]] = set()
+    failures: list[BaseException] = []
+    try:
+        while entries or dials:
+            if entries:
+                dials.add(spawn(greet(entries.pop(0))))
+
+            ended, _ = await asyncio.wait(dials, timeout=NEXT_DIAL_S, return_when=asyncio.FIRST_COMPLETED)
+            for dial in ended:
+                dials.remove(dial)
+                if (failure := dial.exception()) is None:
+                    return dial.result()
+                failures.append(failure)
+    finally:
+        for dial in dials:
+            if not dial.cancel() and not dial.cancelled() and not dial.exception():
+                dial.result().close()
+
+    # What a node has said, as about a certificate, tells more than an address without a node.
+    said = (failure for failure in failures if isinstance(failure, (ssl.SSLError, Failure, NaradError)))
+    raise next(said, failures[0])
 
 
 def _why(failure: BaseException) -> str:

@@ -14,8 +14,9 @@ import copy
 import logging
 import time
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
+from operator import methodcaller
 from typing import Any, TypeVar
 
 from .._credentials import Credentials, explain_no_login
@@ -26,12 +27,14 @@ from .dialler import CONNECT_S, Dialler
 from .probes import PROBE_TIMEOUT_S, ROUND_TRIPS, Probes
 from .roster import Address, Roster, address, address_text
 from .suspects import EXPLANATIONS, PROBE_INTERVAL_S, SLOW_PROBE_INTERVAL_S, Cause, Suspects
-from .waiting import NO_ANSWER, spawn, to_event_loop
+from .waiting import NO_ANSWER, spawn, to_event_loop, within
 
 T = TypeVar("T")
 
 #: Learned addresses that a round of dials tries. Behind a proxy none of them answers.
 _LEARNED_DIALS = 2
+#: The least time between two detours, each of which costs a dial and a login.
+_DETOUR_PAUSE_S = 3.0
 #: The codes and details with which a node says that it cannot store.
 _REFUSALS: dict[str, Cause] = {"diskFull": "disk_full", "shuttingDown": "not_serving", "disk_hangs": "disk_stalled"}
 
@@ -81,6 +84,8 @@ class Line:
         #: The search for a stand-in, and until when calls wait for it.
         self._leaving: asyncio.Task[None] | None = None
         self._leaving_until = 0.0
+        self._is_on_detour = False
+        self._next_detour_at = 0.0
         self._outage_logged = False
 
     def again(self) -> Line:
@@ -108,7 +113,7 @@ class Line:
 
     def is_at_rest(self) -> bool:
         """No call, dial or write is under way, so the line can be lent."""
-        is_dialling = _runs(self._dialling) or _runs(self._leaving)
+        is_dialling = _runs(self._dialling) or _runs(self._leaving) or self._is_on_detour
         return not is_dialling and (self._connection is None or self._connection.is_at_rest())
 
     def lend(self) -> None:
@@ -158,6 +163,9 @@ class Line:
                 return connection
 
             result = await connection.ask(send, read, self.call_s, wait_s, may_repeat)
+            if isinstance(result, NaradError) and self._is_detour_due(result, connection):
+                ask = methodcaller("ask", send, read, self.call_s, wait_s, may_repeat)
+                connection, result = await self._detour(connection, ask) or (connection, result)
             if not isinstance(result, NaradError):
                 return result
 
@@ -168,6 +176,55 @@ class Line:
                 self.note_failure(error, connection)
                 break
         return error
+
+    def _is_detour_due(self, error: NaradError, connection: Connection) -> bool:
+        if error.code != "unavailable" or sends_elsewhere(error) or self is not self._main:
+            return False
+
+        is_free = not self._is_on_detour and time.monotonic() >= self._next_detour_at
+        return is_free and connection.takes_calls() and self.roster.has_several_nodes()
+
+    async def _detour(
+        self, refuser: Connection, ask: Callable[[Connection], Awaitable[T | NaradError]]
+    ) -> tuple[Connection, T | NaradError] | None:
+        """Asks one other node, and stays there only if it does better. None if there is no other.
+
+        A node that is cut off from its peers answers probes, and says `unavailable`. So does every
+        healthy node while an owner or the leader is away, and only a comparison tells them apart.
+        """
+        other = None
+        self._is_on_detour = True
+        try:
+            await to_event_loop()
+            other = await self._dial_other_than(refuser.node_id)
+            if other is None or other.node_id == refuser.node_id or self.is_closed:
+                return None
+
+            self._retiring.add(other)  # so that it is closed or abandoned like the others
+            other.on_late = self._probe
+            result = await ask(other)
+
+            is_better = not isinstance(result, NaradError) or result.code not in TRANSIENT
+            if is_better and refuser.takes_calls() and other.takes_calls():
+                self._retiring.remove(other)
+                self._adopt(other)
+            return other, result
+        finally:
+            self._is_on_detour = False
+            self._next_detour_at = time.monotonic() + _DETOUR_PAUSE_S
+            if other and other is not self._connection:
+                other.retire()
+
+    async def _dial_other_than(self, node_id: str) -> Connection | None:
+        # That node's own address comes last, since a load balancer there may lead to another.
+        places = [place for place in self._places() if not self._dialler.is_suspect(place)]
+        places.sort(key=lambda place: self.roster.node_at(place) == node_id)
+
+        try:
+            result = await within(self.call_s, self._dialler.connect(places, CONNECT_S, takes_sick=False))
+        except asyncio.TimeoutError:
+            return None
+        return result if isinstance(result, Connection) else None
 
     def note_failure(self, error: NaradError, connection: Connection | None = None) -> None:
         """After a refusal the next call dials anew, and begins at the next address.

@@ -79,6 +79,10 @@ class Roster:
     def has_several_nodes(self) -> bool:
         return len(self._members) > 1 or len({node_id or place for place, node_id in self._given.items()}) > 1
 
+    def is_single_node(self) -> bool:
+        """False until the members are known."""
+        return self._is_whole and len(self._members) == 1
+
     def ids(self) -> list[str]:
         return list(self._members)
 

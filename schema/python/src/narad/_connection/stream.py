@@ -77,9 +77,16 @@ def unacknowledged_bytes(connection: socket.socket) -> int:
     return 0
 
 
-async def open_stream(host: str, port: int, context: ssl.SSLContext | None) -> tuple[socket.socket, Tls | None]:
-    connection = await _open_socket(host, port)
+async def open_stream(entry: Any, context: ssl.SSLContext | None) -> tuple[socket.socket, Tls | None]:
+    """`entry` is one of `addresses_of`."""
+    family, kind, protocol, _, place = entry
+    connection: socket.socket = NativeSocket(family, kind, protocol)
     try:
+        fork.withhold(connection)
+        connection.setblocking(False)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        await asyncio.get_running_loop().sock_connect(connection, place)
+
         if tls := Tls(context) if context else None:
             await tls.shake_hands(connection)
         return connection, tls
@@ -112,23 +119,9 @@ async def _look_up(host: str, port: int) -> Any:
     return found
 
 
-async def _open_socket(host: str, port: int) -> socket.socket:
-    loop = asyncio.get_running_loop()
+async def addresses_of(host: str, port: int) -> list[Any]:
+    """The entries of `getaddrinfo`."""
     try:
-        found = native_getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+        return list(native_getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST))
     except OSError:  # a name, not an address
-        found = await _look_up(host, port)
-    failures = []
-    for family, kind, protocol, _, place in found:
-        try:
-            with contextlib.ExitStack() as unless_connected:
-                connection: socket.socket = unless_connected.enter_context(NativeSocket(family, kind, protocol))
-                fork.withhold(connection)
-                connection.setblocking(False)
-                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                await loop.sock_connect(connection, place)
-                unless_connected.pop_all()
-                return connection
-        except OSError as failure:
-            failures.append(str(failure))
-    raise OSError(", ".join(failures))
+        return list(await _look_up(host, port))
