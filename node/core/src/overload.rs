@@ -35,7 +35,9 @@ const EXPRESS_MAX_BYTES: u64 = WINDOW_MIN_BYTES;
 const ASSUMED_TIMEOUT_MS: u64 = 10_000;
 /// A call stops waiting at least this long before its timeout, which leaves time for its write and
 /// for the network. A call with a short timeout waits for a quarter of it.
-const WRITE_ALLOWANCE_MIN_MS: u64 = 2_000;
+const WRITE_ALLOWANCE_MIN_MS: u64 = 3_000;
+/// The same for a caller that has named no timeout, and may not retry.
+const ASSUMED_ALLOWANCE_MIN_MS: u64 = 2_000;
 /// A retry uploads its batch again, so it should not come at once.
 const RETRY_AFTER_MIN_MS: u64 = 100;
 /// With a longer pause, the disk could run idle while clients have a backlog.
@@ -66,7 +68,7 @@ impl CallTimeout {
     /// count its attempts, and must not use them up much faster than timeouts would.
     pub const fn earliest_refusal_ms(self) -> u64 {
         match self {
-            Self::Assumed => ASSUMED_TIMEOUT_MS - WRITE_ALLOWANCE_MIN_MS,
+            Self::Assumed => ASSUMED_TIMEOUT_MS - ASSUMED_ALLOWANCE_MIN_MS,
             Self::Stated(_) | Self::Unlimited => 0,
         }
     }
@@ -271,8 +273,17 @@ impl<W> DiskAdmission<W> {
     }
 
     /// How long a call with this timeout may wait, and still be written in time.
-    pub fn longest_wait_ms(&self, timeout_ms: u64) -> u64 {
-        let allowance_ms = WRITE_ALLOWANCE_MIN_MS.max(2 * self.window.latency_ms());
+    pub fn longest_wait_ms(&self, timeout: CallTimeout) -> u64 {
+        // Beside a move or a reader, single writes take several times the average.
+        let latency_ms = self.window.latency_ms();
+        let (timeout_ms, allowance_ms) = match timeout {
+            CallTimeout::Stated(ms) => (ms, WRITE_ALLOWANCE_MIN_MS.max(4 * latency_ms)),
+            CallTimeout::Assumed => (
+                ASSUMED_TIMEOUT_MS,
+                ASSUMED_ALLOWANCE_MIN_MS.max(2 * latency_ms),
+            ),
+            CallTimeout::Unlimited => return u64::MAX,
+        };
         timeout_ms.saturating_sub(allowance_ms).max(timeout_ms / 4)
     }
 

@@ -34,7 +34,7 @@ fn with_disk(count: usize, test: impl FnOnce(&mut [Node], &Disk)) {
         commands::run(&addr, "cluster pause");
         for (topic, more) in [("flood", ""), ("jobs", ""), ("steps", " --ordered")] {
             commands::run(&addr, &format!("topic create {topic} --partitions 1{more}"));
-            let line = format!("produce {topic} --count 1 --size 10 --key k --partition 0");
+            let line = format!("produce {topic} --count 1 --size 10 --key k");
             commands::run(&addr, &line);
         }
         for number in 2..=count {

@@ -231,8 +231,7 @@ impl Api {
         began: MonoMs,
     ) -> Result<Option<DiskPermit>, WireFault> {
         let gate = &self.ctx().disk_gate;
-        let timeout_ms = patience.timeout.ms().unwrap_or(u64::MAX);
-        let longest_wait_ms = gate.read(|admission| admission.longest_wait_ms(timeout_ms));
+        let longest_wait_ms = gate.read(|admission| admission.longest_wait_ms(patience.timeout));
 
         let mut turn = pin!(turn);
         let mut waited_ms = 0;

@@ -103,7 +103,10 @@ impl Model {
         } else if let Some(grant) = self.admission.try_admit(applicant, arrived) {
             self.write(call, Some(grant));
         } else {
-            let until = arrived.plus_ms(self.admission.longest_wait_ms(load.timeout_ms));
+            let until = arrived.plus_ms(
+                self.admission
+                    .longest_wait_ms(CallTimeout::Stated(load.timeout_ms)),
+            );
             let place = self.admission.join(applicant, call);
             self.expiries.entry(until).or_default().push(place);
         }
