@@ -161,6 +161,7 @@ interface Node {
   # secret: the user's password, or a token (which needs no user). The session does what the user's grants
   # allow at the time of each call. A client certificate needs no login. Calls that are not allowed are
   # `refused`, with the detail tls_required, no_login, wrong_secret, login_ended or missing_grant.
+  # A node that cannot ask the leader says unconfirmed instead of wrong_secret; another node may accept the login.
 
   listUsers @30 () -> (users :List(User), error :Common.Error);
   addUser @31 (name :Text, grants :List(Text), password :Text, token :Bool)

@@ -61,6 +61,22 @@ groups:
           summary: The disk of {{ $labels.instance }} ends no writes, so the node refuses records
           description: Look at the device and the kernel's log. The node goes on by itself when the disk does.
 
+      - alert: NaradDiskOverloaded
+        expr: narad_disk_overloaded == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: More records arrive at {{ $labels.instance }} than its disk can write
+          description: Its producers wait or get busy. Add a node, or use a faster disk.
+
+      - alert: NaradDiskSlow
+        expr: rate(narad_commit_seconds_sum[5m]) / rate(narad_commit_seconds_count[5m]) > 0.2
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: An append at {{ $labels.instance }} takes {{ $value | humanizeDuration }} on average
+          description: Unless the disk is overloaded, look at the device, and drain the node if it is failing.
+
       - alert: NaradPeerSuspect
         expr: max without (cause) (max_over_time(narad_suspect_peers[30s])) == 1
         for: 1m

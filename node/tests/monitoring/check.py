@@ -8,8 +8,9 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import contextmanager
 from pathlib import Path
 
 import manual
@@ -182,18 +183,36 @@ def clients_misbehave() -> None:
     fires("CertificateExpires", instance=small.http)
 
 
+@contextmanager
+def frozen(disk: Path) -> Iterator[None]:
+    subprocess.check_call(["fsfreeze", "--freeze", disk])
+    try:
+        yield
+    finally:
+        subprocess.check_call(["fsfreeze", "--unfreeze", disk])
+
+
 def disk_hangs_and_fills() -> None:
     disk = RUN / small.name
     if not disk.is_mount():
         print("NOT RUN: a full or hung disk needs root and a loop device")
         unfired.difference_update({"DiskLow", "DiskFull", "DiskHung"})
+        unfired.difference_update({"DiskOverloaded", "DiskSlow"})
         return
     assert not prometheus.query('ALERTS{job="narad-tls",alertname=~"NaradDisk.*"}')
-    subprocess.check_call(["fsfreeze", "--freeze", disk])
-    try:
+
+    def stall_under_load() -> None:
+        command = "produce t --count 2 --size 600KiB"
+        small.ask("produce t --count 1 --size 10")
+        with frozen(disk):
+            calls = [pool.submit(small.attempt, command) for _ in range(3)]
+            time.sleep(2)
+        wait(calls)
+
+    fires("DiskOverloaded", stall_under_load, instance=small.http)
+    fires("DiskSlow", stall_under_load, instance=small.http)
+    with frozen(disk):
         fires("DiskHung", instance=small.http)
-    finally:
-        subprocess.check_call(["fsfreeze", "--unfreeze", disk])
     with (disk / "filler").open("wb") as filler:
         os.posix_fallocate(filler.fileno(), 0, shutil.disk_usage(disk).free - 2**25)
     fires("DiskLow", instance=small.http)
