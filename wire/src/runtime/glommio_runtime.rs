@@ -41,9 +41,8 @@ impl Runtime for Glommio {
 
 /// A connection to `host:port`; see [`Runtime::connect`].
 pub(crate) async fn connect_tcp(addr: &str, deadline: Duration) -> io::Result<TcpStream> {
-    let dial = |numeric: SocketAddr| async move {
-        Ok(bounded(TcpStream::connect_timeout(numeric, deadline)).await?)
-    };
+    // A dial that loses is dropped, and glommio's `connect_timeout` could leave its timer queued.
+    let dial = |numeric: SocketAddr| async move { Ok(bounded(TcpStream::connect(numeric)).await?) };
     let stream = connect_by_name(&Glommio, addr, deadline, dial).await?;
     set_socket_options(&stream)?;
     Ok(stream)
