@@ -15,6 +15,7 @@ use crate::convert::FullRecord;
 use crate::limits::PRODUCER_BATCH_BYTES;
 use crate::runtime::Runtime;
 use narad_core::ids::PartitionIndex;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Instant;
 
@@ -108,17 +109,7 @@ impl<R: Runtime> RoundRobinProducer<R> {
 
         let is_repeatable = table.allows_early_repeat(client.options().deadline);
         let mut route = Route::new(CallKind::Produce { is_repeatable }, None);
-        let results = self.send(&mut route, records, None).await?;
-
-        // A record in an ingress WAL shows that the node may know of a sick owner by now.
-        if results
-            .iter()
-            .flatten()
-            .any(|stored| stored.place == Produced::Accepted)
-        {
-            self.locator.mark_stale();
-        }
-        Ok(results)
+        self.send(&mut route, records, None).await
     }
 
     /// Completes while the client sends records around a sick node. Calls that were sent there stay
@@ -147,9 +138,22 @@ impl<R: Runtime> RoundRobinProducer<R> {
         }
 
         let records = records.iter().map(FullRecord::as_ref);
-        client
+        let results = client
             .produce_by(route, timeout, self.locator.topic(), records, partition, 0)
-            .await
+            .await?;
+
+        // A record in an ingress WAL shows that the node may know of a sick owner by now.
+        if results
+            .iter()
+            .flatten()
+            .any(|stored| stored.place == Produced::Accepted)
+        {
+            self.locator.mark_stale();
+            client
+                .runtime()
+                .spawn(Box::pin(leave_if_cut_off(self.locator.clone())));
+        }
+        Ok(results)
     }
 
     async fn turn_for(&self, records: &[FullRecord]) -> Option<Rc<Turn>> {
@@ -172,5 +176,31 @@ impl<R: Runtime> RoundRobinProducer<R> {
         // With one owner there is nothing to spread, and a change of route would let records
         // overtake others.
         (placement.distinct_owner_addresses().len() > 1).then_some(turn)
+    }
+}
+
+/// A node that is cut off from its peers confirms their records, but keeps them in its ingress WAL.
+/// So if it avoids most owners, and one of those answers this client, later calls go there.
+async fn leave_if_cut_off<R: Runtime>(locator: PartitionOwnerCache<R>) {
+    let Ok(table) = locator.get_or_refresh().await else {
+        return;
+    };
+    let nodes = locator.client().nodes();
+
+    let mut avoided = BTreeSet::new();
+    for (index, id) in (0..).zip(&table.owner_ids) {
+        if table.avoided.contains(id) {
+            avoided.extend(table.owner_of_partition(PartitionIndex(index)));
+        }
+    }
+    if 2 * avoided.len() <= table.distinct_owner_addresses().len() {
+        return;
+    }
+
+    for addr in avoided {
+        if nodes.answers_now(addr).await {
+            nodes.roster.borrow_mut().set_preferred_address(addr);
+            return;
+        }
     }
 }

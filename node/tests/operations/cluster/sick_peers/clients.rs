@@ -5,7 +5,7 @@ use super::jobs::Jobs;
 use super::{three, three_machines, whole_response};
 use crate::support::{founders, wait_for};
 use crate::{run, says};
-use narad_launch::network::Shape;
+use narad_launch::network::{Link, Shape};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
@@ -110,6 +110,24 @@ fn a_stream_of_lines_goes_on_beside_the_batches_that_wait_at_a_paused_node() {
     jobs.wait_ran(&[100]);
 
     jobs.cluster.node("n3").signal(Signal::SIGSTOP);
+    write_until_stored(&jobs, &producer);
+}
+
+#[test]
+fn a_stream_of_lines_leaves_a_node_that_is_cut_off_from_its_peers_over_a_link() {
+    let (cluster, network) = three_machines("sick-stream-cut");
+    let mut jobs = Jobs::in_use(cluster);
+    let home = jobs.partition_of("n1");
+    let producer = Piped::start(&mut jobs, &format!("produce t --partition {home}"));
+    writeln!(producer.0.stdin.as_ref().unwrap(), "100").unwrap();
+    jobs.wait_ran(&[100]);
+
+    network.set_both(2, [0, 1], Link::Cut);
+    write_until_stored(&jobs, &producer);
+}
+
+fn write_until_stored(jobs: &Jobs, producer: &Piped) {
+    let mut input = producer.0.stdin.as_ref().unwrap();
     wait_for("a later line is stored", || {
         for _ in 0..10 {
             writeln!(input, "later").unwrap();
