@@ -18,6 +18,7 @@ class RefusingNode(narad.schema.Node.Server):
     def __init__(self, *errors: dict[str, object]) -> None:
         self.errors = list(errors)
         self.received: list[tuple[bytes, int]] = []
+        self.counts: list[int] = []
         self.probes = 0
         self.holds = False
 
@@ -30,6 +31,7 @@ class RefusingNode(narad.schema.Node.Server):
 
     async def produce_context(self, context: Any) -> None:
         self.received += [(record.value, context.params.timeoutMs) for record in context.params.records]
+        self.counts.append(len(context.params.records))
         await until(lambda: not self.holds)
 
         if self.errors:
@@ -55,6 +57,22 @@ class Refusals(Case):
 
         self.assertEqual(node.received, [(b"0", 600_000)] * 3 + [(b"1", 600_000)])
         suspect.assert_not_called()
+
+    async def test_joined_calls_are_smaller_after_an_overload(self) -> None:
+        node = RefusingNode()
+        client = await self.connect_to_mock(node, call_s=600)
+
+        async def largest_call() -> int:
+            node.counts.clear()
+            await asyncio.gather(*(client.produce("t", [Record(bytes(200_000))], partition=0) for _ in range(12)))
+            return max(node.counts)
+
+        await largest_call()
+        self.assertGreater(await largest_call(), 10)
+
+        node.errors = [OVERLOADED, OVERLOADED]
+        await largest_call()
+        self.assertEqual(await largest_call(), 3)
 
     async def test_an_overload_leaves_no_doubt(self) -> None:
         client = await self.connect_to_mock(RefusingNode(OVERLOADED), give_up_s=0, dedup_ids=True)

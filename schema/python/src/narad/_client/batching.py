@@ -24,6 +24,10 @@ CALL_MAX_BYTES = 4 << 20
 #: From either size on, a call's own cost hardly counts, and a batch does not wait for company.
 _LARGE_ITEMS = 64
 _LARGE_BYTES = 256 << 10
+#: After a node was too slow for a call, joined calls are smaller for a while. A node writes a call
+#: whole, so a large one on a slow disk can outlast its timeout, and holds up that disk's workers.
+_CAUTIOUS_CALL_BYTES = 768 << 10
+_CAUTIOUS_S = 60.0
 #: After so many calls in a row without company, a caller no longer waits a turn of the event loop for it.
 _LONE_CALLS = 8
 
@@ -55,6 +59,10 @@ def expired(items: list[Fields]) -> list[Any]:
     return [error] * len(items)
 
 
+def _shows_slow_node(result: object) -> bool:
+    return isinstance(result, NaradError) and (result.detail == "disk_overloaded" or result.code == "unknownOutcome")
+
+
 class _Queue(deque[tuple[list[Fields], int, float, "asyncio.Future[list[Any]]"]]):
     """The batches that wait behind one call, with their bytes, expiry and callers' futures."""
 
@@ -84,6 +92,7 @@ class Joiner:
         #: The caller that waits a turn of the event loop, to see whether it is alone.
         self._first: tuple[Hashable, _Queue] | None = None
         self._lone_calls = 0
+        self._cautious_until_s = -math.inf
 
     def is_at_rest(self) -> bool:
         return not self._queues and all(sender.done() for sender in self._senders)
@@ -191,12 +200,14 @@ class Joiner:
             answer.cancel()
 
     async def _send_next(self, queue: _Queue) -> None:
-        queue.fail_expired(time.monotonic())
+        now_s = time.monotonic()
+        queue.fail_expired(now_s)
+        max_bytes = _CAUTIOUS_CALL_BYTES if now_s < self._cautious_until_s else CALL_MAX_BYTES
 
         shares = []
         joined_bytes = 0
         joined: list[Fields] = []
-        while queue and len(joined) <= CALL_MAX_ITEMS - _LARGE_ITEMS and joined_bytes <= CALL_MAX_BYTES - _LARGE_BYTES:
+        while queue and len(joined) <= CALL_MAX_ITEMS - _LARGE_ITEMS and joined_bytes <= max_bytes - _LARGE_BYTES:
             items, size, _, answer = queue.popleft()
             if not answer.done():
                 shares.append((answer, slice(len(joined), len(joined) + len(items))))
@@ -204,6 +215,9 @@ class Joiner:
                 joined_bytes += size
         try:
             results = await queue.attempt(joined) if joined else []
+            if results and _shows_slow_node(results[0]):
+                self._cautious_until_s = time.monotonic() + _CAUTIOUS_S
+
             for answer, share in shares:
                 if not answer.done():
                     answer.set_result(results[share])
