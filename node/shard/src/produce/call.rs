@@ -73,6 +73,13 @@ impl PendingProduce {
         }
     }
 
+    /// How much longer the producer waits, if that is known.
+    pub(super) fn time_left_ms(&self) -> Option<u64> {
+        let timeout_ms = self.options.timeout_ms?;
+        let elapsed = self.metered.as_ref()?.began.elapsed();
+        Some(timeout_ms.saturating_sub(elapsed.as_millis() as u64))
+    }
+
     /// Notes that the call's writes on this node have begun.
     pub(super) fn note_placed(&self) {
         if let Some(metered) = &self.metered {

@@ -119,15 +119,10 @@ impl Shard {
     /// Forwards records to another node and returns one outcome for each.
     async fn forward_produce_to_peer(
         self: &Rc<Self>,
-        topic: &str,
-        ProduceCallOptions {
-            named,
-            hops,
-            timeout_ms,
-            ..
-        }: ProduceCallOptions,
+        call: &PendingProduce,
         records: &[Record],
     ) -> Vec<ProducedRecordOutcome> {
+        let ProduceCallOptions { named, hops, .. } = call.options;
         let nodes = self.receivers();
         if hops >= FORWARD_HOPS_MAX {
             // Leaving nodes with stale views of each other would otherwise forward in a loop.
@@ -142,11 +137,11 @@ impl Shard {
             let timeout = Duration::from_millis(PEER_APPEND_TIMEOUT_MS);
             let response = {
                 let request = peers::ForwardedProduce {
-                    topic,
+                    topic: call.topic.name.as_str(),
                     named,
                     records,
                     hops: hops + 1,
-                    timeout_ms,
+                    timeout_ms: call.time_left_ms(),
                 };
                 peers::forward_produce(&self.pool, member, request, timeout).await
             };
@@ -250,16 +245,10 @@ async fn accept_part(
     call: &PendingProduce,
     entries: Vec<WalEntry>,
 ) -> Vec<ProducedRecordOutcome> {
-    let topic = &call.topic;
     let count = entries.len();
     if shard.is_node_leaving() {
         let records: Vec<Record> = entries.into_iter().map(|entry| entry.record).collect();
-        return Box::pin(shard.forward_produce_to_peer(
-            topic.name.as_str(),
-            call.options,
-            &records,
-        ))
-        .await;
+        return Box::pin(shard.forward_produce_to_peer(call, &records)).await;
     }
 
     if let Some(reason) = shard.wal().failed() {
@@ -269,7 +258,7 @@ async fn accept_part(
     let partitions: Vec<_> = entries.iter().map(|entry| entry.partition).collect();
     let outcome = match shard.put_into_wal(entries, call.write_kind()).await {
         Ok(first_seq) => {
-            shard.record_last_wal_entries(topic.id, first_seq, &partitions);
+            shard.record_last_wal_entries(call.topic.id, first_seq, &partitions);
             ProducedRecordOutcome::Accepted
         }
         Err(error) => ProducedRecordOutcome::Refused(

@@ -132,7 +132,7 @@ pub(super) async fn produce_to_ordered_topic(
             let (indexes, records): (Vec<usize>, Vec<Record>) = part.into_iter().unzip();
             let outcomes = match failure.clone() {
                 Some(failure) => vec![failure; records.len()],
-                None => store(shard, topic, key, records, options).await,
+                None => store(shard, &call, key, records).await,
             };
 
             failure = outcomes
@@ -152,11 +152,11 @@ pub(super) async fn produce_to_ordered_topic(
 /// Retries until the owner has stored the records, waiting out a move's freeze and change of owner.
 async fn store(
     shard: &Rc<Shard>,
-    topic: &Topic,
+    call: &PendingProduce,
     key: PartitionKey,
     mut records: Vec<Record>,
-    options: &ProduceCallOptions,
 ) -> Vec<ProducedRecordOutcome> {
+    let topic = &call.topic;
     let deadline = mono_ms().plus_ms(ORDERED_PRODUCE_TIMEOUT_MS);
     let mut meta = shard.ctx.meta.clone();
 
@@ -171,8 +171,8 @@ async fn store(
             Some(owner) if !state.is_alive(&owner.id) => {
                 refused(owner_is_dead(topic, key, owner), records.len())
             }
-            Some(owner) if options.hops < FORWARDED_HOPS => {
-                forward(shard, topic, key, owner, records, options.timeout_ms).await
+            Some(owner) if call.options.hops < FORWARDED_HOPS => {
+                forward(shard, topic, key, owner, records, call.time_left_ms()).await
             }
             // The forwarding node has learnt before this one that this node is the new owner.
             Some(_) if shard.is_handoff_target(&state, key) => {

@@ -36,7 +36,7 @@ pub struct ProduceCallOptions {
     /// The number of nodes that have forwarded the records.
     pub hops: u8,
     pub sender: Sender,
-    /// How much longer the caller waits, if that is known.
+    /// How long the caller waits from the admission on, if that is known.
     pub timeout_ms: Option<u64>,
 }
 
