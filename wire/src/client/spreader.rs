@@ -137,6 +137,10 @@ impl<R: Runtime> RoundRobinProducer<R> {
             timeout = timeout.min(deadline.saturating_duration_since(Instant::now()));
         }
 
+        if route.first.is_none() {
+            route.first = self.avoided_owner_of(records, partition);
+        }
+
         let records = records.iter().map(FullRecord::as_ref);
         let results = client
             .produce_by(route, timeout, self.locator.topic(), records, partition, 0)
@@ -154,6 +158,32 @@ impl<R: Runtime> RoundRobinProducer<R> {
                 .spawn(Box::pin(leave_if_cut_off(self.locator.clone())));
         }
         Ok(results)
+    }
+
+    /// The owner of a whole batch, if this client reaches it and the preferred node does not.
+    fn avoided_owner_of(
+        &self,
+        records: &[FullRecord],
+        named: Option<PartitionIndex>,
+    ) -> Option<Rc<str>> {
+        let table = self.locator.cached_routing_table();
+        if table.avoided.is_empty() {
+            return None;
+        }
+
+        let owner_of = |record: &FullRecord| {
+            let partition =
+                named.or_else(|| table.partition_of_key(record.as_ref().routing_key()?))?;
+            let is_avoided = table
+                .avoided
+                .contains(table.owner_ids.get(partition.0 as usize)?);
+            table.owner_of_partition(partition).filter(|_| is_avoided)
+        };
+        let owner = owner_of(records.first()?)?;
+
+        let is_sole = records.iter().all(|record| owner_of(record) == Some(owner));
+        let nodes = self.locator.client().nodes();
+        (is_sole && nodes.is_ready(owner, SENT_ONCE)).then(|| owner.clone())
     }
 
     async fn turn_for(&self, records: &[FullRecord]) -> Option<Rc<Turn>> {
