@@ -79,7 +79,7 @@ impl DiskGate {
         let (sender, granted) = oneshot::channel();
         let mut waiter = Waiter {
             gate: self,
-            place: self.change(|admission| admission.join(call, sender)),
+            place: self.change(|admission| admission.join(call, sender, mono_ms())),
             granted,
         };
         let grant = (&mut waiter.granted)
@@ -145,7 +145,7 @@ impl Drop for Waiter<'_> {
     fn drop(&mut self) {
         self.gate.change(|admission| match self.granted.try_recv() {
             Ok(grant) => admission.release(grant),
-            Err(_) => admission.leave(self.place),
+            Err(_) => admission.leave(self.place, mono_ms()),
         });
     }
 }

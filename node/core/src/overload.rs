@@ -10,7 +10,7 @@
 //! never wait.
 //!
 //! Invariants: no call waits while nothing is on its way to the disk. A call's size does not keep
-//! it out, so the window can be exceeded by one call. The calls of a topic keep their order.
+//! it out, so the window can be exceeded by one call.
 
 mod key_order;
 mod line;
@@ -19,7 +19,7 @@ mod tests;
 mod window;
 
 pub use key_order::KeyOrder;
-pub use line::Place;
+pub use line::{Flow, Place};
 
 use crate::ids::{MonoMs, TopicId};
 use line::Line;
@@ -27,7 +27,7 @@ use window::{WINDOW_MIN_BYTES, Window, WriteSample};
 
 /// A disk is overloaded once a call has waited for this long, or is refused.
 pub const OVERLOADED_AFTER_MS: u64 = 1_000;
-/// A call up to this size may pass a full window, if no other call of its topic waits.
+/// A call up to this size may pass a full window, if no other call of its flow waits.
 const EXPRESS_CALL_MAX_BYTES: u64 = 16 << 10;
 /// What such calls may have unanswered together. It adds little to the queue of any disk.
 const EXPRESS_MAX_BYTES: u64 = WINDOW_MIN_BYTES;
@@ -77,8 +77,8 @@ impl CallTimeout {
 /// A produce that asks for admission.
 #[derive(Clone, Copy, Debug)]
 pub struct Applicant {
-    /// Topics share the disk evenly.
-    pub topic: TopicId,
+    /// Flows share the disk evenly.
+    pub flow: Flow,
     /// The size of its records.
     pub bytes: u64,
     /// When its caller gives up.
@@ -141,7 +141,7 @@ impl<W> Default for DiskAdmission<W> {
 impl<W> DiskAdmission<W> {
     /// Admits a call that need not wait.
     pub fn try_admit(&mut self, call: Applicant, now: MonoMs) -> Option<Grant> {
-        if self.line.has_topic(call.topic) {
+        if self.line.has(call.flow) {
             return None;
         }
 
@@ -152,20 +152,20 @@ impl<W> DiskAdmission<W> {
     }
 
     /// Puts a call into the line.
-    pub fn join(&mut self, call: Applicant, waker: W) -> Place {
-        self.line.push(call.topic, call.bytes, (call, waker))
+    pub fn join(&mut self, call: Applicant, waker: W, now: MonoMs) -> Place {
+        self.line.push(call.flow, call.bytes, (call, waker), now)
     }
 
     /// Takes a call out of the line, unless it has been admitted.
-    pub fn leave(&mut self, place: Place) {
-        self.line.remove(place);
+    pub fn leave(&mut self, place: Place, now: MonoMs) {
+        self.line.leave(place, now);
     }
 
     /// Admits the call whose turn it is. After any other change, call this until it returns `None`.
     pub fn admit_next(&mut self, now: MonoMs) -> Option<(W, Grant)> {
-        let (call, _) = self.line.peek()?;
+        let (place, (call, _)) = self.line.peek(now)?;
         let grant = self.grant(*call, true, now)?;
-        let (_, waker) = self.line.pop()?;
+        let (_, waker) = self.line.serve(place)?;
         Some((waker, grant))
     }
 
@@ -274,10 +274,12 @@ impl<W> DiskAdmission<W> {
 
     /// How long a call with this timeout may wait, and still be written in time.
     pub fn longest_wait_ms(&self, timeout: CallTimeout) -> u64 {
-        // Beside a move or a reader, single writes take several times the average.
+        // Beside a move or a reader, a write can queue for several times the average.
         let latency_ms = self.window.latency_ms();
+        let slow_write_ms = 2 * (latency_ms + self.window.queueing_ms());
+
         let (timeout_ms, allowance_ms) = match timeout {
-            CallTimeout::Stated(ms) => (ms, WRITE_ALLOWANCE_MIN_MS.max(4 * latency_ms)),
+            CallTimeout::Stated(ms) => (ms, WRITE_ALLOWANCE_MIN_MS.max(slow_write_ms)),
             CallTimeout::Assumed => (
                 ASSUMED_TIMEOUT_MS,
                 ASSUMED_ALLOWANCE_MIN_MS.max(2 * latency_ms),
@@ -299,7 +301,9 @@ impl<W> DiskAdmission<W> {
     ) -> bool {
         let ahead_ms = self.window.time_to_write_ms(held_bytes);
         match timeout {
-            _ if ahead_ms < OVERLOADED_AFTER_MS || !self.line.has_topic(topic) => true,
+            _ if ahead_ms < OVERLOADED_AFTER_MS || !self.line.has(Flow::new(topic, timeout)) => {
+                true
+            }
             CallTimeout::Stated(_) => false,
             CallTimeout::Assumed => ahead_ms < ASSUMED_TIMEOUT_MS && held_bytes < log_queues_bytes,
             CallTimeout::Unlimited => held_bytes < log_queues_bytes,

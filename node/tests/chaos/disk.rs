@@ -28,6 +28,8 @@ pub(crate) enum Health {
     Good,
     /// Each flush takes so many ms.
     Slow(u64),
+    /// Each write takes so many ms.
+    SlowWrites(u64),
     /// Refuses writes of segments and their metadata; the file system's own succeed, so it stays
     /// mounted.
     RefusesData,
@@ -136,6 +138,10 @@ impl fuser::Filesystem for Drive {
         _: Option<LockOwner>,
         reply: fuser::ReplyWrite,
     ) {
+        let health = self.0.lock().unwrap().health;
+        if let Health::SlowWrites(ms) = health {
+            sleep_ms(ms);
+        }
         let mut state = self.0.lock().unwrap();
         match state.health {
             Health::Dead => reply.error(Errno::EIO),

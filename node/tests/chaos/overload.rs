@@ -6,13 +6,14 @@ use crate::sandbox::{command, run, sandboxed, sleep_ms};
 use crate::setup::{self, Client};
 use crate::support::commands;
 use crate::support::{Cluster, Node, PATIENCE, program, wait_for};
-use futures::future::{join, join_all};
+use futures::future::{join, join_all, join3, select};
 use narad_launch::http;
 use narad_wire::client::Record;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
 use narad_wire::error::DISK_OVERLOADED_DETAIL;
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::pin::pin;
 use std::time::{Duration, Instant};
 
 /// Too large to pass a full window.
@@ -231,22 +232,28 @@ fn waiting_calls_keep_their_order_and_hold_up_no_ack() {
 }
 
 #[test]
-fn nothing_overtakes_a_refused_record_of_its_key() {
+fn nothing_overtakes_an_unstored_record_of_its_key() {
     with_disk(1, |nodes, disk| {
         let node = &nodes[0];
         let _plain = fill_window(node, disk);
         setup::block_on(async {
-            let patient = client(node);
-            patient.list_topics().await.unwrap();
-            let hasty = setup::with_deadline(&patient, Duration::from_secs(6));
+            let client = &client(node);
+            client.list_topics().await.unwrap();
 
-            let refused = async {
-                let outcomes = join(send(&hasty, "steps", "a"), send(&patient, "steps", "a")).await;
-                disk.set(Health::Good);
-                outcomes
+            // The first call is abandoned once the others wait behind it.
+            let first = async {
+                select(
+                    pin!(send(client, "steps", "a")),
+                    pin!(until_waiting(node, 4)),
+                )
+                .await;
             };
-            let ((first, second), other) = join(refused, send(&patient, "steps", "b")).await;
-            assert!(first.is_err());
+            let second = async {
+                let outcome = send(client, "steps", "a").await;
+                disk.set(Health::Good);
+                outcome
+            };
+            let ((), second, other) = join3(first, second, send(client, "steps", "b")).await;
             assert_eq!(
                 (second, other),
                 (Err(DISK_OVERLOADED_DETAIL.into()), Ok(()))
@@ -291,7 +298,7 @@ fn a_shard_does_not_sleep_in_the_journal() {
             assert_eq!(http::request(&addr, None, &call, "", &body).unwrap().0, 202);
         };
         (0..12).for_each(write);
-        disk.set(Health::Slow(50));
+        disk.set(Health::SlowWrites(20));
         (0..12).for_each(write);
 
         let read = |path| std::fs::read_to_string(path).unwrap_or_default();
@@ -301,7 +308,14 @@ fn a_shard_does_not_sleep_in_the_journal() {
 
         let mut looks = Vec::new();
         std::thread::scope(|scope| {
-            let writer = |partition| scope.spawn(move || (0..8).for_each(|_| write(partition)));
+            let writer = |partition| {
+                scope.spawn(move || {
+                    for _ in 0..6 {
+                        write(partition);
+                        sleep_ms(30 * partition);
+                    }
+                })
+            };
             let writers = Vec::from_iter((0..12).map(writer));
             while !writers.iter().all(|writer| writer.is_finished()) {
                 looks.push(

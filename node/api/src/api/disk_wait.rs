@@ -17,7 +17,7 @@ use narad_base::disk_gate::DiskPermit;
 use narad_base::faults;
 use narad_core::ids::{MonoMs, TopicId};
 use narad_core::meta::Topic;
-use narad_core::overload::{Applicant, CallTimeout, KeyOrder, OVERLOADED_AFTER_MS};
+use narad_core::overload::{Applicant, CallTimeout, Flow, KeyOrder, OVERLOADED_AFTER_MS};
 use narad_shard::limits::CALLS_PER_CONNECTION;
 use narad_shard::produce::ParsedProduceRequest;
 use narad_storage::limits::QUEUE_BYTES;
@@ -49,7 +49,7 @@ impl Patience<'_> {
     fn applicant(self, topic: TopicId, bytes: u64, now: MonoMs) -> Applicant {
         let deadline = self.timeout.ms().map(|ms| now.plus_ms(ms));
         Applicant {
-            topic,
+            flow: Flow::new(topic, self.timeout),
             bytes,
             deadline,
         }

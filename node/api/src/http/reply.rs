@@ -10,7 +10,7 @@ use narad_core::suspicion::Suspicion;
 use narad_text::json::ignored::IgnoredNames;
 use narad_text::json::input_error::InputError;
 use narad_wire::convert::trouble_of;
-use narad_wire::error::{ErrorCode, WireFault, code_name, denied};
+use narad_wire::error::{DISK_OVERLOADED_DETAIL, ErrorCode, WireFault, code_name, denied};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -61,6 +61,7 @@ pub(super) struct Problem {
     /// A stable error code for programs.
     code: &'static str,
     /// `unconfirmed` if the node could not ask the leader about a login; another may accept it.
+    /// `disk_overloaded` if a produce has not had its turn at the disk.
     #[serde(skip_serializing_if = "Option::is_none")]
     detail: Option<&'static str>,
     /// Advice on how to fix the error.
@@ -189,7 +190,9 @@ impl From<WireFault> for Problem {
         Self {
             status,
             code,
-            detail: (fault.detail == denied::UNCONFIRMED).then_some(denied::UNCONFIRMED),
+            detail: [denied::UNCONFIRMED, DISK_OVERLOADED_DETAIL]
+                .into_iter()
+                .find(|detail| fault.detail == *detail),
             hint,
             message: fault.message,
             retry_after_ms: fault.retry_after_ms,

@@ -1,102 +1,173 @@
-//! The calls that wait for the disk. The next turn goes to the topic that has had the fewest bytes.
+//! The calls that wait for the disk. The next turn goes to the flow that has had the fewest bytes.
 //!
-//! A topic that begins to wait starts level with the one that was served last. So it goes ahead of
+//! A flow that begins to wait starts level with the one that was served last. So it goes ahead of
 //! a flood, but cannot save up turns while it is quiet.
+//!
+//! Within a flow the oldest call goes first, with one exception. Callers that name no timeout often
+//! have one, and in a long line the oldest is the one about to hang up. Its records would be stored
+//! and then sent again. So once such a caller has hung up, the newest goes first, unless the oldest
+//! has waited for longer than that caller did.
 
-use crate::ids::TopicId;
+use super::CallTimeout;
+use crate::ids::{MonoMs, TopicId};
 use alloc::collections::{BTreeMap, BTreeSet};
+
+/// A call with a shorter timeout waits for about a second at most.
+const SHORT_TIMEOUT_MS: u64 = 4_000;
+/// It takes up to this long to notice that a caller has hung up.
+const HANG_UP_NOTICED_MS: u64 = 1_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum TimeoutClass {
+    Short,
+    Long,
+    Unlimited,
+}
+
+/// The calls to one topic that have similar timeouts. Behind more patient calls, a call would run
+/// out of time before every turn.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Flow(TopicId, TimeoutClass);
+
+impl Flow {
+    /// The flow of a call.
+    pub const fn new(topic: TopicId, timeout: CallTimeout) -> Self {
+        let class = match timeout.ms() {
+            Some(..=SHORT_TIMEOUT_MS) => TimeoutClass::Short,
+            Some(_) => TimeoutClass::Long,
+            None => TimeoutClass::Unlimited,
+        };
+        Self(topic, class)
+    }
+}
 
 /// Names a call in the line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place {
-    topic: TopicId,
+    flow: Flow,
     number: u64,
 }
 
 #[derive(Debug)]
+struct Entry<T> {
+    bytes: u64,
+    joined: MonoMs,
+    call: T,
+}
+
+/// What is known of a flow since the line was last empty.
+#[derive(Debug, Default)]
+struct History {
+    served_bytes: u64,
+    hung_up_after_ms: Option<u64>,
+}
+
+#[derive(Debug)]
 pub(super) struct Line<T> {
-    /// Each call with its bytes.
-    calls: BTreeMap<Place, (u64, T)>,
+    entries: BTreeMap<Place, Entry<T>>,
     bytes: u64,
     next_number: u64,
-    /// By topic, since the line was last empty.
-    served_bytes: BTreeMap<TopicId, u64>,
-    /// The topics that have calls, by their served bytes.
-    turns: BTreeSet<(u64, TopicId)>,
+    histories: BTreeMap<Flow, History>,
+    /// The flows that have calls, by their served bytes.
+    turns: BTreeSet<(u64, Flow)>,
     level_bytes: u64,
 }
 
 impl<T> Line<T> {
     pub(super) const fn new() -> Self {
         Self {
-            calls: BTreeMap::new(),
+            entries: BTreeMap::new(),
             bytes: 0,
             next_number: 0,
-            served_bytes: BTreeMap::new(),
+            histories: BTreeMap::new(),
             turns: BTreeSet::new(),
             level_bytes: 0,
         }
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.calls.is_empty()
+        self.entries.is_empty()
     }
 
     pub(super) const fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    pub(super) fn has_topic(&self, topic: TopicId) -> bool {
-        self.first_of(topic).is_some()
+    pub(super) fn has(&self, flow: Flow) -> bool {
+        self.entries_of(flow).next().is_some()
     }
 
-    fn first_of(&self, topic: TopicId) -> Option<Place> {
-        let (place, _) = self.calls.range(Place { topic, number: 0 }..).next()?;
-        (place.topic == topic).then_some(*place)
+    fn entries_of(&self, flow: Flow) -> impl DoubleEndedIterator<Item = (&Place, &Entry<T>)> {
+        let place = |number| Place { flow, number };
+        self.entries.range(place(0)..=place(u64::MAX))
     }
 
-    pub(super) fn push(&mut self, topic: TopicId, bytes: u64, call: T) -> Place {
-        // This changes nothing for a topic that has calls, since none of those is below the level.
-        let served_bytes = self.served_bytes.entry(topic).or_default();
-        *served_bytes = self.level_bytes.max(*served_bytes);
-        self.turns.insert((*served_bytes, topic));
+    pub(super) fn push(&mut self, flow: Flow, bytes: u64, call: T, joined: MonoMs) -> Place {
+        // This changes nothing for a flow that has calls, since none of those is below the level.
+        let history = self.histories.entry(flow).or_default();
+        history.served_bytes = self.level_bytes.max(history.served_bytes);
+        self.turns.insert((history.served_bytes, flow));
 
         let number = self.next_number;
-        let place = Place { topic, number };
+        let place = Place { flow, number };
         self.next_number += 1;
         self.bytes += bytes;
-        self.calls.insert(place, (bytes, call));
+        self.entries.insert(
+            place,
+            Entry {
+                bytes,
+                joined,
+                call,
+            },
+        );
         place
     }
 
-    pub(super) fn peek(&self) -> Option<&T> {
-        let (_, topic) = self.turns.first()?;
-        Some(&self.calls[&self.first_of(*topic)?].1)
+    /// The call whose turn it is.
+    pub(super) fn peek(&self, now: MonoMs) -> Option<(Place, &T)> {
+        let (_, flow) = self.turns.first()?;
+        let (mut place, mut entry) = self.entries_of(*flow).next()?;
+
+        if let Some(hung_up_after_ms) = self.histories[flow].hung_up_after_ms
+            && now.since(entry.joined) <= hung_up_after_ms + HANG_UP_NOTICED_MS
+        {
+            (place, entry) = self.entries_of(*flow).next_back()?;
+        }
+        Some((*place, &entry.call))
     }
 
-    pub(super) fn pop(&mut self) -> Option<T> {
-        let (level_bytes, topic) = self.turns.pop_first()?;
-        let place = self.first_of(topic)?;
+    /// Takes out the call that [`Self::peek`] has named.
+    pub(super) fn serve(&mut self, place: Place) -> Option<T> {
+        let history = self.histories.get_mut(&place.flow)?;
+        self.turns.remove(&(history.served_bytes, place.flow));
 
-        let served_bytes = level_bytes + self.calls[&place].0;
-        self.level_bytes = level_bytes;
-        self.served_bytes.insert(topic, served_bytes);
-        self.turns.insert((served_bytes, topic));
+        self.level_bytes = history.served_bytes;
+        history.served_bytes += self.entries[&place].bytes;
+        self.turns.insert((history.served_bytes, place.flow));
 
         self.remove(place)
     }
 
-    pub(super) fn remove(&mut self, place: Place) -> Option<T> {
-        let (bytes, call) = self.calls.remove(&place)?;
-        self.bytes -= bytes;
+    /// Takes out a call that has not had its turn.
+    pub(super) fn leave(&mut self, place: Place, now: MonoMs) -> Option<T> {
+        let waited_ms = now.since(self.entries.get(&place)?.joined);
+        if place.flow.1 == TimeoutClass::Unlimited {
+            self.histories.get_mut(&place.flow)?.hung_up_after_ms = Some(waited_ms);
+        }
+        self.remove(place)
+    }
 
-        if !self.has_topic(place.topic) {
+    fn remove(&mut self, place: Place) -> Option<T> {
+        let entry = self.entries.remove(&place)?;
+        self.bytes -= entry.bytes;
+
+        if !self.has(place.flow) {
             self.turns
-                .remove(&(self.served_bytes[&place.topic], place.topic));
+                .remove(&(self.histories[&place.flow].served_bytes, place.flow));
         }
         if self.is_empty() {
-            self.served_bytes.clear();
+            self.histories.clear();
         }
-        Some(call)
+        Some(entry.call)
     }
 }

@@ -1,3 +1,5 @@
+//! The admission in front of model disks.
+
 use super::*;
 use crate::testing::Rng;
 use alloc::collections::BTreeMap;
@@ -6,12 +8,14 @@ use alloc::vec::Vec;
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
 
-/// Calls that come at random, whatever becomes of earlier ones. Each load has its own topic.
+/// Calls that come at random, whatever becomes of earlier ones. Each size has its own topic.
 #[derive(Clone, Copy)]
 struct Load {
     bytes_per_s: u64,
     call_bytes: u64,
     timeout_ms: u64,
+    /// Otherwise the caller just hangs up.
+    tells_timeout: bool,
     /// Confirmed records skip the admission.
     kind: WriteKind,
 }
@@ -22,6 +26,7 @@ fn load(bytes_per_s: u64, call_bytes: u64, timeout_ms: u64) -> Load {
         bytes_per_s,
         call_bytes,
         timeout_ms,
+        tells_timeout: true,
         kind,
     }
 }
@@ -92,10 +97,14 @@ impl Model {
             load,
             arrived,
         };
+        let timeout = match load.tells_timeout {
+            true => CallTimeout::Stated(load.timeout_ms),
+            false => CallTimeout::Unlimited,
+        };
         let applicant = Applicant {
-            topic: TopicId(index as u64),
+            flow: Flow::new(TopicId(load.call_bytes), timeout),
             bytes: load.call_bytes,
-            deadline: Some(arrived.plus_ms(load.timeout_ms)),
+            deadline: timeout.ms().map(|ms| arrived.plus_ms(ms)),
         };
 
         if load.kind == WriteKind::Confirmed {
@@ -103,11 +112,9 @@ impl Model {
         } else if let Some(grant) = self.admission.try_admit(applicant, arrived) {
             self.write(call, Some(grant));
         } else {
-            let until = arrived.plus_ms(
-                self.admission
-                    .longest_wait_ms(CallTimeout::Stated(load.timeout_ms)),
-            );
-            let place = self.admission.join(applicant, call);
+            let wait_ms = self.admission.longest_wait_ms(timeout);
+            let until = arrived.plus_ms(wait_ms.min(load.timeout_ms));
+            let place = self.admission.join(applicant, call, arrived);
             self.expiries.entry(until).or_default().push(place);
         }
     }
@@ -137,7 +144,7 @@ impl Model {
             }
 
             for place in self.expiries.remove(&self.now).unwrap_or_default() {
-                if let Some((_, call)) = self.admission.line.remove(place) {
+                if let Some((_, call)) = self.admission.line.leave(place, self.now) {
                     tallies[call.index].refused += 1;
                 }
             }
@@ -186,6 +193,7 @@ fn slow_syncs_refuse_nothing_even_if_they_begin_under_load() {
         (800, 100 * KIB, KIB),
         (800, 2 * MIB, 64 * KIB),
         (800, 4 * MIB, MIB),
+        (1_000, 3 * MIB, 50 * KIB),
         (200, 50 * MIB, 256 * KIB),
     ] {
         let loads = [load(rate, call_bytes, 10_000)];
@@ -241,11 +249,47 @@ fn floods_share_the_disk_whatever_their_calls_and_quiet_topics_get_in() {
 }
 
 #[test]
+fn patient_callers_starve_no_others_of_their_topic() {
+    let mut plain = load(20 * MIB, 64 * KIB, 600_000);
+    plain.tells_timeout = false;
+    let loads = [
+        plain,
+        load(20 * MIB, 64 * KIB, 10_000),
+        load(20 * MIB, 64 * KIB, 1_000),
+    ];
+
+    for tally in Model::new(6 * MIB, 2).run(40, loads) {
+        assert!(tally.confirmed_bytes > 70 * MIB, "{tally:?}");
+    }
+}
+
+#[test]
+fn callers_that_are_about_to_hang_up_are_passed_over_and_more_patient_ones_are_not() {
+    let mut loads = [
+        load(12 * MIB, 200 * KIB, 4_000),
+        load(MIB / 2, 200 * KIB, 600_000),
+    ];
+    loads.iter_mut().for_each(|load| load.tells_timeout = false);
+    let mut model = Model::new(4 * MIB, 2);
+    model.run(10, loads);
+
+    let [hasty, patient] = model.run(30, loads);
+    assert!(
+        hasty.late == 0 && hasty.confirmed_bytes > 90 * MIB,
+        "{hasty:?}"
+    );
+    assert!(
+        patient.confirmed_bytes > 10 * MIB && patient.slowest_ms < 7_000,
+        "{patient:?}"
+    );
+}
+
+#[test]
 fn confirmed_records_go_first_but_shut_no_producer_out() {
     let mut admission = DiskAdmission::<()>::default();
     let now = MonoMs(1);
     let call = Applicant {
-        topic: TopicId(1),
+        flow: Flow::new(TopicId(1), CallTimeout::Unlimited),
         bytes: 300 * KIB,
         deadline: None,
     };

@@ -12,6 +12,9 @@ use crate::ids::MonoMs;
 pub(super) const WINDOW_MIN_BYTES: u64 = 256 << 10;
 /// The window of a disk whose speed is not known. A fast disk outgrows it within milliseconds.
 const WINDOW_FIRST_BYTES: u64 = 1 << 20;
+/// A disk that seems slower than this, about 2 MiB/s, is taken to be waiting for its syncs. Such a
+/// disk has long rounds, and would need many seconds to earn the window that it needs.
+const SLOWEST_BYTES_PER_MS: u64 = 2 << 10;
 /// The factor by which the window can grow in one round of writes.
 const GROWTH_MAX: u64 = 4;
 /// The target beyond twice the base latency. Reads and lease saves wait in the same queue, and a
@@ -82,9 +85,18 @@ impl Window {
         self.recent_ms / RECENT_WRITES
     }
 
+    /// The part of the latency that is due to the queue. A probe lets none form.
+    pub(super) const fn queueing_ms(&self) -> u64 {
+        match self.probe {
+            Some(_) => 0,
+            None => self.latency_ms().saturating_sub(self.base_ms),
+        }
+    }
+
     /// At the rate of the latest writes.
-    pub(super) const fn time_to_write_ms(&self, bytes: u64) -> u64 {
-        bytes.saturating_mul(self.recent_ms) / self.recent_queued_bytes
+    pub(super) fn time_to_write_ms(&self, bytes: u64) -> u64 {
+        let by_rate_ms = bytes.saturating_mul(self.recent_ms) / self.recent_queued_bytes;
+        by_rate_ms.min(self.latency_ms() + bytes / SLOWEST_BYTES_PER_MS)
     }
 
     /// Without any queue, an append may wait for its log's previous group and then for its own.
@@ -115,6 +127,8 @@ impl Window {
 
         if probe.bytes >= WINDOW_MIN_BYTES {
             self.base_ms = probe.weighted_ms / probe.bytes;
+            self.bytes = self.bytes.max(self.target_ms() * SLOWEST_BYTES_PER_MS);
+            self.used_at = now;
             self.probed_at = now;
             self.probe = None;
         }

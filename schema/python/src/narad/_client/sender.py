@@ -331,4 +331,6 @@ def _in_doubt(error: NaradError) -> NaradError:
     """The last attempt's "not done" says nothing about an earlier one whose answer was lost."""
     error = copy.copy(error)
     error.code = "unknownOutcome"
+    if error.detail == "disk_overloaded":  # which promises that nothing is stored
+        error.detail = ""
     return error
