@@ -18,7 +18,7 @@ function add(number) {
 
   const turn = number % Number(process.env.PRODUCERS);
   queues[turn] ??= new Queue(topic, { connection: { callMs: Number(process.env.CALL_MS) } });
-  return queues[turn].add("x".repeat(Number(process.env.JOB_BYTES)));
+  return queues[turn].add(String(number).padEnd(Number(process.env.JOB_BYTES)));
 }
 
 async function produce(number) {

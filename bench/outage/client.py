@@ -25,7 +25,7 @@ def new_producers() -> list[narad.Client]:
 
 def new_record(number: str) -> narad.Record:
     if IS_FLOOD:
-        return narad.Record(bytes(int(os.environ["JOB_BYTES"])))
+        return narad.Record(number.encode().ljust(int(os.environ["JOB_BYTES"])))
     return narad.Record(number.encode(), key=None if HAS_IDS else number.encode())
 
 

@@ -20,8 +20,9 @@ use crate::stop::Stop;
 use curve::{Curve, Events, Job};
 use model_disk::ModelDisk;
 use narad_launch::Cluster;
+use std::io::{BufRead, BufReader};
 use std::ops::Range;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -228,15 +229,33 @@ impl<'a> Rig<'a> {
         workers.check()?;
         drop(producers);
 
-        let stored =
-            self.cluster.nodes[0].metric("narad_topic_appended_records_total{topic=\"flood\"");
-        let stored = stored.ok_or_else(|| RigError::Failed("the node tells no metrics".into()))?;
+        self.model.limit(u64::MAX);
+        let stored = self.stored_numbers()?;
         Ok(Curve::new(
             name(&language),
             CAPACITY_PER_S,
             &self.events(),
             &steps,
-            stored,
+            &stored,
         ))
+    }
+
+    /// Reads the flood back. Each value is its job's number and blanks, in Node.js with quotes.
+    fn stored_numbers(&self) -> Result<Vec<usize>, RigError> {
+        let mut command = Command::new(&self.cluster.nodes[0].program);
+        self.aim(command.args(["replay", "flood"]));
+        let mut replay = command.stdout(Stdio::piped()).spawn()?;
+
+        let mut numbers = Vec::new();
+        for line in BufReader::new(replay.stdout.take().expect("it is piped")).lines() {
+            let line = line?;
+            let digits = line.trim_start_matches('"').split(' ').next();
+            numbers.extend(digits.and_then(|digits| digits.parse::<usize>().ok()));
+        }
+
+        match replay.wait()?.success() {
+            true => Ok(numbers),
+            false => Err(RigError::Failed("narad replay has failed".into())),
+        }
     }
 }

@@ -88,10 +88,8 @@ impl Sender {
             }
             Self::Keyed(producer) => producer.send(record.key(number), None).await?.await?,
             Self::Flood(producer, bytes) => {
-                producer
-                    .send(Record::new(vec![0; *bytes]), None)
-                    .await?
-                    .await?
+                let value = number.to_owned() + &" ".repeat(bytes - number.len());
+                producer.send(Record::new(value), None).await?.await?
             }
             Self::Ids(producer) => producer.send(record, None).await?.await?,
         };

@@ -3,6 +3,7 @@
 use crate::report::bars::{Bar, Bound};
 use crate::report::{render, table};
 use serde::Serialize;
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
@@ -103,7 +104,7 @@ pub(super) struct Curve {
     client: String,
     capacity_per_s: f64,
     rows: Vec<Row>,
-    /// Stored records beyond the confirmed jobs: second copies, and jobs that had failed.
+    /// Stored records beyond the first of each job.
     duplicates: u64,
     pub(super) lost: u64,
     recovery_s: f64,
@@ -115,17 +116,19 @@ impl Curve {
         capacity_per_s: f64,
         events: &Events,
         steps: &[(f64, Range<Instant>)],
-        stored: u64,
+        stored: &[usize],
     ) -> Self {
-        let confirmed = events.jobs.iter().filter(|job| job.is_confirmed).count() as u64;
+        let distinct = BTreeSet::from_iter(stored);
+        let is_lost =
+            |(number, job): &(usize, &Job)| job.is_confirmed && !distinct.contains(number);
         let (_, last_span) = steps.last().expect("a run has steps");
 
         Self {
             client,
             capacity_per_s,
             rows: Vec::from_iter(steps.iter().map(|(load, span)| events.row(*load, span))),
-            duplicates: stored.saturating_sub(confirmed),
-            lost: confirmed.saturating_sub(stored),
+            duplicates: (stored.len() - distinct.len()) as u64,
+            lost: events.jobs.iter().enumerate().filter(is_lost).count() as u64,
             recovery_s: events.recovery(last_span.start).as_secs_f64(),
         }
     }
@@ -227,12 +230,15 @@ mod tests {
         };
 
         let steps = [(2.0, at(0)..at(10)), (0.3, at(10)..at(20))];
-        let curve = Curve::new("c".into(), 1.0, &events, &steps, 6);
+        let curve = Curve::new("c".into(), 1.0, &events, &steps, &[0, 1, 1, 1, 2, 4]);
         let first = &curve.rows[0];
         assert_eq!(
             (first.confirmed_per_s, first.p50_s, first.p99_s),
             (0.1, Some(12.0), None)
         );
-        assert_eq!((curve.duplicates, curve.recovery_s), (2, 7.0));
+        assert_eq!(
+            (curve.duplicates, curve.lost, curve.recovery_s),
+            (2, 1, 7.0)
+        );
     }
 }

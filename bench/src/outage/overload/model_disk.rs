@@ -9,7 +9,8 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::{Arc, OnceLock};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 /// Sparse, and beyond what a run writes.
@@ -19,20 +20,18 @@ const LATENESS_MAX: Duration = Duration::from_millis(10);
 
 struct Drive {
     image: File,
-    bytes_per_s: Arc<OnceLock<u64>>,
-    free_at: std::sync::Mutex<Instant>,
+    bytes_per_s: Arc<AtomicU64>,
+    free_at: Mutex<Instant>,
 }
 
 impl Drive {
     fn take_time(&self, bytes: usize) {
-        let Some(bytes_per_s) = self.bytes_per_s.get() else {
-            return;
-        };
+        let bytes_per_s = self.bytes_per_s.load(Relaxed);
 
         let now = Instant::now();
         let mut free_at = self.free_at.lock().expect("no holder panics");
         *free_at = (now - LATENESS_MAX).max(*free_at);
-        *free_at += Duration::from_secs_f64(bytes as f64 / *bytes_per_s as f64);
+        *free_at += Duration::from_secs_f64(bytes as f64 / bytes_per_s as f64);
         std::thread::sleep(free_at.saturating_duration_since(now));
     }
 }
@@ -105,7 +104,7 @@ impl fuser::Filesystem for Drive {
 pub(super) struct ModelDisk {
     /// It is unmounted before its drive ends.
     pub(super) disk: Disk,
-    bytes_per_s: Arc<OnceLock<u64>>,
+    bytes_per_s: Arc<AtomicU64>,
     _session: fuser::BackgroundSession,
 }
 
@@ -114,7 +113,7 @@ impl ModelDisk {
     pub(super) fn mount(parent: &Path) -> io::Result<Self> {
         let image = tempfile::tempfile_in(parent)?;
         image.set_len(DISK_BYTES)?;
-        let bytes_per_s = Arc::<OnceLock<u64>>::default();
+        let bytes_per_s = Arc::new(AtomicU64::new(u64::MAX));
         let drive = Drive {
             image,
             bytes_per_s: bytes_per_s.clone(),
@@ -132,6 +131,6 @@ impl ModelDisk {
     }
 
     pub(super) fn limit(&self, bytes_per_s: u64) {
-        self.bytes_per_s.get_or_init(|| bytes_per_s);
+        self.bytes_per_s.store(bytes_per_s, Relaxed);
     }
 }
