@@ -9,9 +9,11 @@ use super::failover::{CallKind, Route};
 use super::handle::Client;
 use super::locator::PartitionOwnerCache;
 use super::model::{Produced, Stored};
+use super::probes::WatchedNodes;
 use super::records::{ProduceResults, has_transient_failure};
 use super::turns::Turn;
 use crate::convert::FullRecord;
+use crate::error::{ErrorCode, WireFault};
 use crate::limits::PRODUCER_BATCH_BYTES;
 use crate::runtime::Runtime;
 use narad_core::ids::PartitionIndex;
@@ -141,10 +143,30 @@ impl<R: Runtime> RoundRobinProducer<R> {
             route.first = self.avoided_owner_of(records, partition);
         }
 
+        let asked = client.nodes().preferred().filter(|_| route.first.is_none());
         let records = records.iter().map(FullRecord::as_ref);
         let results = client
             .produce_by(route, timeout, self.locator.topic(), records, partition, 0)
             .await?;
+
+        // Records that need their owner or the leader would fail at a cut-off node in every retry.
+        let is_unreached = |result: &Result<Stored, WireFault>| {
+            result.as_ref().is_err_and(|fault| {
+                matches!(
+                    fault.code,
+                    ErrorCode::Unavailable | ErrorCode::NotLeader | ErrorCode::UnknownOutcome
+                )
+            })
+        };
+        if results.iter().any(is_unreached) && asked == client.nodes().preferred() {
+            let mut others = client.nodes().candidates(&Route::new(SENT_ONCE, None));
+            others.retain(|addr| Some(addr) != asked.as_ref());
+
+            // The results must not wait for a probe, since the caller's time may be nearly up.
+            let nodes = client.nodes().clone();
+            let leave = async move { prefer_one_that_answers(&nodes, &others).await };
+            client.runtime().spawn(Box::pin(leave));
+        }
 
         // A record in an ingress WAL shows that the node may know of a sick owner by now.
         if results
@@ -215,7 +237,6 @@ async fn leave_if_cut_off<R: Runtime>(locator: PartitionOwnerCache<R>) {
     let Ok(table) = locator.get_or_refresh().await else {
         return;
     };
-    let nodes = locator.client().nodes();
 
     let mut avoided = BTreeSet::new();
     for (index, id) in (0..).zip(&table.owner_ids) {
@@ -223,11 +244,16 @@ async fn leave_if_cut_off<R: Runtime>(locator: PartitionOwnerCache<R>) {
             avoided.extend(table.owner_of_partition(PartitionIndex(index)));
         }
     }
-    if 2 * avoided.len() <= table.distinct_owner_addresses().len() {
-        return;
+    if 2 * avoided.len() > table.distinct_owner_addresses().len() {
+        prefer_one_that_answers(locator.client().nodes(), avoided).await;
     }
+}
 
-    for addr in avoided {
+async fn prefer_one_that_answers(
+    nodes: &Rc<WatchedNodes>,
+    addresses: impl IntoIterator<Item = &Rc<str>>,
+) {
+    for addr in addresses {
         if nodes.answers_now(addr).await {
             nodes.roster.borrow_mut().set_preferred_address(addr);
             return;

@@ -126,6 +126,26 @@ fn a_stream_of_lines_leaves_a_node_that_is_cut_off_from_its_peers_over_a_link() 
     write_until_stored(&jobs, &producer);
 }
 
+#[test]
+fn an_ordered_produce_leaves_a_node_that_is_cut_off_from_its_peers_over_a_link() {
+    let (cluster, network) = three_machines("sick-ordered-cut");
+    let mut jobs = Jobs::in_use(cluster);
+    let [healthy, sick] = ["n1", "n3"].map(|id| jobs.cluster.node(id).addr());
+    run(&sick, "topic create steps --partitions 3 --ordered");
+
+    let topic = jobs.cluster.node("n3").get("/v1/topics/steps").unwrap();
+    let is_at_n1 = |key: &String| {
+        let partition = narad_core::routing::partition_for_key(key.as_bytes(), 3);
+        topic["partitions"][partition.0 as usize]["owner"] == "n1"
+    };
+    let key = (0..100).map(|key| key.to_string()).find(is_at_n1).unwrap();
+    let command = format!("produce steps --count 1 --size 8 --key {key} --timeout 90s");
+    run(&healthy, &command);
+
+    network.set_both(2, [0, 1], Link::Cut);
+    run(&format!("{sick},{healthy}"), &command);
+}
+
 fn write_until_stored(jobs: &Jobs, producer: &Piped) {
     let mut input = producer.0.stdin.as_ref().unwrap();
     wait_for("a later line is stored", || {
