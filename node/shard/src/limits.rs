@@ -37,6 +37,9 @@ pub(crate) const FORWARD_HOPS_MAX: u8 = 2;
 
 /// The memory that a pending record costs on top of its content.
 pub const RECORD_MEMORY_OVERHEAD_BYTES: usize = 96;
+/// How long an admitted produce keeps its part of the disk's window while it waits for the leader.
+/// A leader that is there answers sooner.
+pub(crate) const CHECKS_HOLD_WINDOW_MS: u64 = 250;
 /// What a record counts at the disk on top of its content, so that empty records count too.
 pub(crate) const RECORD_DISK_OVERHEAD_BYTES: usize = 16;
 /// How far a record's time may be ahead of this node's clock: more than clock skew or a wrong time

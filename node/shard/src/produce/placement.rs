@@ -15,10 +15,10 @@ use super::frames::{LogFrameBuilder, PendingLogFrame};
 use super::request::{ParsedProduceRequest, ProduceCallOptions};
 use super::steps::ProduceBatcher;
 use super::{ingress, ordered, relay, routing};
-use crate::Shard;
-use crate::limits::{APPEND_SPLIT_BYTES, FRAME_MERGE_LIMIT_BYTES};
+use crate::limits::{APPEND_SPLIT_BYTES, CHECKS_HOLD_WINDOW_MS, FRAME_MERGE_LIMIT_BYTES};
 use crate::placed::ProducedRecordOutcome;
-use futures::future::OptionFuture;
+use crate::{Shard, sleep_ms};
+use futures::future::{Either, OptionFuture, select};
 use narad_base::disk_gate::DiskPermit;
 use narad_base::messages::AppendFailure;
 use narad_base::task;
@@ -28,6 +28,7 @@ use narad_core::record::Sender;
 use narad_core::routing::RecordDestination;
 use narad_storage::{Record, WalEntry};
 use narad_wire::error::WireFault;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
@@ -37,14 +38,17 @@ pub async fn validate_and_store_records(
     shard: &Rc<Shard>,
     request: ParsedProduceRequest,
     reservation: ProduceResourceGuards,
-    disk_permit: DiskPermit,
+    mut disk_permit: DiskPermit,
 ) -> Result<Vec<ProducedRecordOutcome>, WireFault> {
     let began = Instant::now();
-    let topic = shard
-        .resolve_topic(&request.topic, request.options.named)
-        .await?;
-    check_topic_accepts_produce(&shard.applied_metadata(), &topic, request.options)?;
-    let validator = RecordValidator::for_request(shard, &request).await;
+    let checks = async {
+        let topic = shard
+            .resolve_topic(&request.topic, request.options.named)
+            .await?;
+        check_topic_accepts_produce(&shard.applied_metadata(), &topic, request.options)?;
+        Ok::<_, WireFault>((topic, RecordValidator::for_request(shard, &request).await))
+    };
+    let (topic, validator) = free_window_if_slow(pin!(checks), &mut disk_permit).await?;
 
     let topic_id = topic.id;
     let count = request.sizes.len();
@@ -81,6 +85,19 @@ pub async fn validate_and_store_records(
     }
 
     Ok(outcomes.await)
+}
+
+/// Some checks need the leader. While that is away, their calls must not keep others from the disk.
+async fn free_window_if_slow<F: Future + Unpin>(checks: F, permit: &mut DiskPermit) -> F::Output {
+    // The timer is made only if the checks have to wait.
+    let is_slow = pin!(async { sleep_ms(CHECKS_HOLD_WINDOW_MS).await });
+    match select(checks, is_slow).await {
+        Either::Left((output, _)) => output,
+        Either::Right(((), checks)) => {
+            permit.hand_over_to_writes();
+            checks.await
+        }
+    }
 }
 
 /// Stores records that the cluster accepted earlier, so the topic's limits do not apply. Returns
@@ -209,7 +226,7 @@ async fn push(
 
     // Frames that must keep their order share this lock.
     let _turn = OptionFuture::from(frame.turn.as_ref().map(|turn| turn.lock())).await;
-    let append = std::pin::pin!(append_to_local_partition(&shard, key, frame.batch, kind));
+    let append = pin!(append_to_local_partition(&shard, key, frame.batch, kind));
     match steps(&shard, key.topic).track_in_flight(append).await {
         Ok(appended) => {
             for (nth, (call, index)) in callers.iter().enumerate() {
