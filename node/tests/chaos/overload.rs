@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 
 /// Too large to pass a full window.
 const JOB_BYTES: usize = 20_000;
+const REFUSALS: &str = r#"narad_calls_total{call="Produce",outcome="busy""#;
 
 /// Runs a test on nodes with two shards, whose topics are all on the first node. Only that one has
 /// the disk.
@@ -90,9 +91,13 @@ fn wait_until_waiting(node: &Node, count: u64) {
 }
 
 async fn until_waiting(node: &Node, count: u64) {
+    until(|| waiting(node) == count).await;
+}
+
+async fn until(is_so: impl Fn() -> bool) {
     let began = Instant::now();
-    while waiting(node) != count {
-        assert!(began.elapsed() < PATIENCE, "{} wait", waiting(node));
+    while !is_so() {
+        assert!(began.elapsed() < PATIENCE / 2, "waited too long");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -240,26 +245,24 @@ fn nothing_overtakes_an_unstored_record_of_its_key() {
             let client = &client(node);
             client.list_topics().await.unwrap();
 
+            let first = send(client, "steps", "key-a");
+            let second = send(client, "steps", "key-a");
+            let other = send(client, "steps", "key-b");
+
             // The first call is abandoned once the others wait behind it.
-            let first = async {
-                select(
-                    pin!(send(client, "steps", "a")),
-                    pin!(until_waiting(node, 4)),
-                )
-                .await;
-            };
-            let second = async {
-                let outcome = send(client, "steps", "a").await;
+            let abandoning = async {
+                select(pin!(first), pin!(until_waiting(node, 4))).await;
+                until(|| node.metric(REFUSALS) >= Some(1)).await;
                 disk.set(Health::Good);
-                outcome
             };
-            let ((), second, other) = join3(first, second, send(client, "steps", "b")).await;
-            assert_eq!(
-                (second, other),
-                (Err(DISK_OVERLOADED_DETAIL.into()), Ok(()))
-            );
+            assert_eq!(join3(abandoning, second, other).await, ((), Ok(()), Ok(())));
         });
-        assert_eq!(stored(node, "steps"), 2);
+
+        // Only the second call was refused, and its client has sent it anew.
+        assert_eq!(node.metric(REFUSALS), Some(1));
+        let replayed = commands::run(&node.addr(), "replay steps --json");
+        let is_of_a = replayed.lines().skip(2).map(|line| line.contains("key-a"));
+        assert_eq!(Vec::from_iter(is_of_a), [false, true]);
     });
 }
 
