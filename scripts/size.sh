@@ -6,7 +6,7 @@ set -Eeuo pipefail
 source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
 
 # A little above what Rust 1.95 makes for x86-64, without incremental compilation.
-CODE_MAX_KB=33830
+CODE_MAX_KB=34010
 
 [[ "${1:-}" == --largest ]] || no_arguments "$@"
 ensure_packages nm=binutils size=binutils
