@@ -43,7 +43,9 @@ def lease(node: Node, topic: str) -> Any:
 
 def test_every_route_refuses_the_options_of_the_others(secure: Node) -> None:
     taken = {
-        (method, path): {one["name"] for one in CONTRACT.document["paths"][path][method]["parameters"]}
+        (method, path): {
+            one["name"] for one in CONTRACT.document["paths"][path][method]["parameters"] if one["in"] == "query"
+        }
         for method, path in CONTRACT.routes()
     }
     # Other formats have these too, so they count only where they are taken.
