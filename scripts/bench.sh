@@ -3,7 +3,7 @@
 # against W/B and size; others by name. Everything runs on this machine, on clusters of its own, which
 # are ended and removed. Results (tables, JSON, plots) go to bench/results/.
 set -Eeuo pipefail
-source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
+source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib/lib.sh"
 
 OUT=""
 DIR=""
@@ -90,7 +90,7 @@ run() {
 
 # install_clients DIR: in a subshell, because clients-lib.sh sets traps of its own.
 install_clients() (
-  source "$ROOT/scripts/clients-lib.sh"
+  source "$ROOT/scripts/lib/clients-lib.sh"
   python_environment "$1/python" schema/examples/python/requirements.txt
   install_python_packages "$1/python" --reinstall-package narad ./schema/python
   javascript_package "$1/javascript" "$1/project"

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Chaos on real processes, for as long as it is told. node/docs/internals/chaos.md has the method.
 set -Eeuo pipefail
-source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
+source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib/lib.sh"
 
 usage() {
   cat <<'USAGE'

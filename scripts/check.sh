@@ -4,7 +4,7 @@
 # tests whose names contain one of them run instead of the quick ones.
 set -Eeuo pipefail
 export CARGO_INCREMENTAL="${CARGO_INCREMENTAL:-1}"
-source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
+source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib/lib.sh"
 [[ "${1:-}" != -* ]] || no_arguments "$@"
 cd "$ROOT"
 exec </dev/null
@@ -13,7 +13,7 @@ ensure_build_tools fmt clippy
 step "format" cargo fmt --all --check
 step "clippy" cargo clippy --workspace --all-targets --features narad-client/race --locked -- -D warnings
 if (($#)); then
-  step "tests" scripts/nextest.sh default "$@"
+  step "tests" scripts/lib/nextest.sh default "$@"
 else
-  step "quick tests" scripts/nextest.sh quick
+  step "quick tests" scripts/lib/nextest.sh quick
 fi

@@ -6,7 +6,7 @@
 # both match); a founding member's or joiner's arguments are written down once and used again at
 # every restart; `down` removes everything that `up` made.
 set -Eeuo pipefail
-source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
+source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib/lib.sh"
 
 usage() {
   cat <<'USAGE'
@@ -72,7 +72,7 @@ new() {
   local dir="$1" listen
   have curl || ensure_packages curl=curl
   mkdir -p "$dir"
-  listen="${2:-127.0.0.1:$("$ROOT/scripts/ports.sh" "$dir")}"
+  listen="${2:-127.0.0.1:$("$ROOT/scripts/lib/ports.sh" "$dir")}"
   local host="${listen%:*}" port="${listen##*:}"
   printf '%s\n' "listen=$listen" "bulk=$host:$((port + 1))" "http=$host:$((port + 2))" >"$dir/ports"
   printf '%s\n' "$listen $host:$((port + 2))"

@@ -4,13 +4,13 @@
 # delayed jobs, and once with one in 1,000 delayed by a day. Prints the bytes that the node's process wrote for each byte
 # produced, and the space that is left. Fails above 1.1, or if the space is not back within a minute.
 set -Eeuo pipefail
-source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
+source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib/lib.sh"
 no_arguments "$@"
 ensure_packages curl=curl
 JOBS=1000000
 narad="$(program)"
 dir="$(scratch_dir compaction)"
-port="$("$ROOT/scripts/ports.sh" "$dir")"
+port="$("$ROOT/scripts/lib/ports.sh" "$dir")"
 http="127.0.0.1:$((port + 2))"
 export NARAD_SERVER="127.0.0.1:$port"
 

@@ -5,7 +5,7 @@
 # A missing cargo-deny is installed: with apt, or below target/ with micromamba or cargo.
 set -Eeuo pipefail
 SELF="$(readlink -f "${BASH_SOURCE[0]}")"
-source "$(dirname "$SELF")/lib.sh"
+source "$(dirname "$SELF")/lib/lib.sh"
 
 # The oldest release that .deny.toml is tested with.
 DENY_VERSION=0.19.0
@@ -85,7 +85,7 @@ cd "$ROOT"
 exec </dev/null
 # shellcheck disable=SC2119
 ensure_rust
-scripts/unused-dependencies.sh
+scripts/lib/unused-dependencies.sh
 ensure_deny
 check licenses bans sources
 advisories

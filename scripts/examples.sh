@@ -3,7 +3,7 @@
 # consumes and acks, and checks every record by its content. Installs what is missing, ends and removes what it
 # started; the exit code is 0 only when every example has succeeded.
 set -Eeuo pipefail
-source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
+source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib/lib.sh"
 
 RECORDS=1000
 [[ "${NARAD_LONG:-}" != 1 ]] || RECORDS=10000
@@ -44,7 +44,7 @@ done
 
 exec </dev/null
 cd "$ROOT"
-source "$ROOT/scripts/clients-lib.sh"
+source "$ROOT/scripts/lib/clients-lib.sh"
 
 python_prepare() { python_environment "$MADE/python" "$EXAMPLES/python/requirements.txt"; }
 
@@ -105,7 +105,7 @@ refused() {
 # refused_server HOLDER WORDS: the same at a server whose certificate no node would start with.
 refused_server() {
   local address
-  address="127.0.0.1:$(scripts/ports.sh "$RUN")"
+  address="127.0.0.1:$(scripts/lib/ports.sh "$RUN")"
   setpriv --pdeathsig KILL openssl s_server -www -accept "$address" -cert "$NARAD_CERTS_DIR/$1.crt" -key "$NARAD_CERTS_DIR/$1.key" &>/dev/null &
   remember_process "$RUN/background.pid" $!
   NARAD_SERVER="$address" refused "$2"

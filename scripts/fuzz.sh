@@ -6,7 +6,7 @@
 # missing. The suite runs the same functions on the corpus and on random changes of it, without cargo-fuzz.
 # The target python feeds random changes of answers to the Python package, and keeps no corpus.
 set -Eeuo pipefail
-source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
+source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib/lib.sh"
 
 # Targets, each with the directory of its crate.
 declare -A CRATES=(

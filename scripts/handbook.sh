@@ -8,7 +8,7 @@
 # way out. `ssh` and `scp` enter the namespaces. Everything ends with the outermost one. Needs root.
 set -Eeuo pipefail
 SELF="$(readlink -f "${BASH_SOURCE[0]}")"
-source "$(dirname "$SELF")/lib.sh"
+source "$(dirname "$SELF")/lib/lib.sh"
 DOCS="$ROOT/node/docs"
 HANDBOOK="$DOCS/guides/handbook.md"
 

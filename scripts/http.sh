@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # The HTTP interface, the web page and `narad import`, tested against real nodes with httpx, curl and Chromium.
 set -Eeuo pipefail
-source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
+source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib/lib.sh"
 
 if [[ "${1:-}" == -h || "${1:-}" == --help ]]; then
   cat <<'USAGE'

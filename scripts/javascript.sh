@@ -2,7 +2,7 @@
 # The package of schema/javascript: lints, checks and packs it, installs it in an empty project, and tests it there
 # against real nodes. scripts/python.sh runs it through the workers' table of cases.
 set -Eeuo pipefail
-source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
+source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib/lib.sh"
 
 usage() {
   cat <<'USAGE'
@@ -35,7 +35,7 @@ esac
 
 exec </dev/null
 cd "$ROOT"
-source "$ROOT/scripts/clients-lib.sh"
+source "$ROOT/scripts/lib/clients-lib.sh"
 MADE="$(readlink -m "$TARGET_DIR/javascript")"
 NARAD="$(program)"
 RUN="$(scratch_dir narad-javascript)"

@@ -2,16 +2,16 @@
 # usage: scripts/lint.sh
 # Formatting, lints, the crates' documentation, and the licences of dependencies.
 set -Eeuo pipefail
-source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
+source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib/lib.sh"
 no_arguments "$@"
 cd "$ROOT"
 exec </dev/null
 
 scripts_parse() {
   local file
-  for file in scripts/*.sh .ci/run; do
+  for file in scripts/{,lib/}*.sh .ci/run; do
     bash -n "$file"
-    [[ "$file" == scripts/lib.sh || -x "$file" ]] || die "$file is not executable" "chmod +x $file"
+    [[ "$file" == scripts/lib/lib.sh || -x "$file" ]] || die "$file is not executable" "chmod +x $file"
   done
 }
 

@@ -4,13 +4,13 @@
 # models, five minutes each of a soak, the simulator and power cuts, the packages, Debian unstable and the fuzzers.
 # Stops at the first step that fails.
 set -Eeuo pipefail
-source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
+source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib/lib.sh"
 no_arguments "$@"
 cd "$ROOT"
 exec </dev/null
 export NARAD_LONG=1
 
-step "long tests" scripts/nextest.sh long
+step "long tests" scripts/lib/nextest.sh long
 step "clients at full size" side_by_side sqs python examples
 step "all earlier releases" env NARAD="$TARGET_DIR/debug/narad" scripts/releases.sh --all
 step "soak" scripts/soak.sh 5

@@ -3,7 +3,7 @@
 # Installs the last commit with `cargo install --git` on Debian unstable, which has the newest C library, kernel headers and
 # C compiler, and runs a job on the result. Needs root and a Debian mirror; takes minutes.
 set -Eeuo pipefail
-source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
+source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib/lib.sh"
 [[ "${1:-}" != -h && "${1:-}" != --help ]] || no_arguments "$@"
 exec </dev/null
 ((EUID == 0)) || die "it needs root"

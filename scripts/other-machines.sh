@@ -10,7 +10,7 @@
 # cannot install packages, so run scripts/test.sh --all once before.
 #   NARAD_KEEP=DIR   work in this directory and keep it, so that the next run builds only what has changed
 set -Eeuo pipefail
-source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
+source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib/lib.sh"
 
 RUNS=(user fast)
 case "${1:-}" in
@@ -72,7 +72,7 @@ on_fast_machine() {
 
 run_user() {
   if (($#)); then
-    stage user as_nobody scripts/nextest.sh default "$@"
+    stage user as_nobody scripts/lib/nextest.sh default "$@"
   else
     stage user as_nobody scripts/test.sh --all
   fi
@@ -83,7 +83,7 @@ run_fast() {
 
   # Some tests call git, which refuses the repository of another user.
   chown root: "$CLONE" "$CLONE/.git"
-  stage "fast, Rust" on_fast_machine scripts/nextest.sh default "$@"
+  stage "fast, Rust" on_fast_machine scripts/lib/nextest.sh default "$@"
   (($# == 0)) || return 0
 
   stage "fast, Python" on_fast_machine scripts/python.sh

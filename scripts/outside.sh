@@ -3,7 +3,7 @@
 # The slow checks against other software: the last release, HTTP and SQS clients, a browser, Prometheus, and the
 # handbook's commands under systemd.
 set -Eeuo pipefail
-source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
+source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib/lib.sh"
 no_arguments "$@"
 cd "$ROOT"
 exec </dev/null

@@ -5,7 +5,7 @@
 # The .deb is upgraded from NARAD_BEFORE, an earlier build, or else from the same program in an earlier revision.
 set -Eeuo pipefail
 SELF="$(readlink -f "${BASH_SOURCE[0]}")"
-source "$(dirname "$SELF")/lib.sh"
+source "$(dirname "$SELF")/lib/lib.sh"
 
 # Far beyond what a busy machine needs, for one wait.
 PATIENCE_SECONDS=120

@@ -2,7 +2,7 @@
 # Builds the Debian package, the tarball and the container image, all from one tree. Needs no daemon, and root only
 # to install missing tools.
 set -Eeuo pipefail
-source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
+source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib/lib.sh"
 SOURCES="$ROOT/node/package"
 
 usage() {
@@ -31,8 +31,8 @@ lay_out() {
   install -Dm644 -t tree/etc/narad "$SOURCES/narad.toml"
   install -Dm644 -t tree/lib/systemd/system "$ROOT/node/docs/narad.service"
   install -Dm644 -t tree/share/narad "$SOURCES"/{alerts.yml,dashboard.json,seccomp.json}
-  "$ROOT/scripts/manual.sh" tree/share/doc/narad
-  "$ROOT/scripts/notices.sh" tree/share/doc/narad
+  "$ROOT/scripts/lib/manual.sh" tree/share/doc/narad
+  "$ROOT/scripts/lib/notices.sh" tree/share/doc/narad
 }
 
 deb() {

@@ -2,7 +2,7 @@
 # Power cuts: builds images of what a disk could hold after a cut, and recovers each. The suite does so with
 # some thousands, always the same; this goes on with others for as long as it is told.
 set -Eeuo pipefail
-source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
+source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib/lib.sh"
 
 usage() {
   cat <<'USAGE'

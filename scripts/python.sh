@@ -3,7 +3,7 @@
 # the wheel in a fresh environment, and tests it against three secure clusters whose partitions move
 # and whose nodes restart. tests/runner.py divides the files among them.
 set -Eeuo pipefail
-source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
+source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib/lib.sh"
 
 usage() {
   cat <<'USAGE'
@@ -49,7 +49,7 @@ fi
 
 exec </dev/null
 cd "$ROOT"
-source "$ROOT/scripts/clients-lib.sh"
+source "$ROOT/scripts/lib/clients-lib.sh"
 # Each test and each file has a deadline of its own. This one is for the whole run.
 HANG_SECONDS=1200
 MADE="$(readlink -m "$TARGET_DIR/python")"

@@ -5,7 +5,7 @@
 # jobs. The last lines are `duplicates: N` and `lost: N`; the exit code is 0 only when both are 0 and
 # every step has succeeded. Everything that was started is ended and removed.
 set -Eeuo pipefail
-source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
+source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib/lib.sh"
 
 INPUT=""
 RATE="2MiB/s"
@@ -71,7 +71,7 @@ done
 
 exec </dev/null
 cd "$ROOT"
-source scripts/clients-lib.sh
+source scripts/lib/clients-lib.sh
 
 began "building ($PROFILE)"
 if [[ "$PROFILE" == debug ]]; then

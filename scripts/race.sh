@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Narad's workers beside BullMQ, Sidekiq and Celery, on servers of its own. bench/README.md has the method.
 set -Eeuo pipefail
-source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
+source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib/lib.sh"
 
 usage() {
   cat <<'USAGE'
@@ -38,7 +38,7 @@ done
 
 exec </dev/null
 cd "$ROOT"
-source "$ROOT/scripts/clients-lib.sh"
+source "$ROOT/scripts/lib/clients-lib.sh"
 MADE="$(readlink -m "$TARGET_DIR/race")"
 
 began "building"
@@ -93,7 +93,7 @@ start_nodes "$RUN/cluster" 1 ONE_NODE
 start_nodes "$RUN/three" 3 THREE_NODES
 
 # BullMQ's and Sidekiq's manuals ask for an append-only file and no eviction.
-PORT="$(scripts/ports.sh "$RUN")"
+PORT="$(scripts/lib/ports.sh "$RUN")"
 with_script redis-server --bind 127.0.0.1 --port "$PORT" --dir "$RUN" --save "" --appendonly yes --appendfsync everysec \
   --maxmemory-policy noeviction >"$RUN/redis.log" &
 REDIS_PID=$!

@@ -4,7 +4,7 @@
 # today's packages, and its packages for Python and Node.js with today's nodes.
 # --all adds 0.17.0, 0.16.0, 0.12.0, 0.9.0, 0.3.1 and 0.1.0.
 set -Eeuo pipefail
-source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
+source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib/lib.sh"
 FIRST=93ab33d
 # node/tests/operations/releases.rs names them too.
 RELEASES=(91ed643f)
@@ -21,7 +21,7 @@ if ! has_commit "${RELEASES[-1]}"; then
   say "this clone has no history; git fetch --unshallow brings it"
   exit "$SKIPPED"
 fi
-source scripts/clients-lib.sh
+source scripts/lib/clients-lib.sh
 MADE="$(realpath -m "$TARGET_DIR/releases")"
 
 for commit in "${RELEASES[@]}"; do
@@ -29,7 +29,7 @@ for commit in "${RELEASES[@]}"; do
   scripts/build-old-release.sh "$commit" >/dev/null
 done
 began "running old and new nodes together"
-scripts/nextest.sh releases "$TESTS"
+scripts/lib/nextest.sh releases "$TESTS"
 
 # 0.16.0 stands for all nodes with which the worker takes its slower path.
 for commit in "${RELEASES[@]}"; do

@@ -3,7 +3,7 @@
 # Fails if the debug program has more machine code than its bound, since the time of every build
 # grows with it. --largest lists the functions with the most code, and how often each is compiled.
 set -Eeuo pipefail
-source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
+source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib/lib.sh"
 
 # A little above what Rust 1.95 makes for x86-64, without incremental compilation.
 CODE_MAX_KB=34010

@@ -5,7 +5,7 @@
 # Kept true: one node is disturbed at a time and is back before the next one; only processes of this run
 # are signalled; what was acknowledged is looked for by content; everything is removed at the end.
 set -Eeuo pipefail
-source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
+source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib/lib.sh"
 
 usage() {
   cat <<'USAGE'

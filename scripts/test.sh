@@ -5,7 +5,7 @@
 # Needs Rust, a C compiler, git and apt, and installs what else is missing.
 # NEXTEST_TEST_THREADS=N says how many tests run at once.
 set -Eeuo pipefail
-source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
+source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib/lib.sh"
 
 # Targets are chosen and not packages, because Cargo would compile fewer packages with other features.
 TARGETS=(--lib --test={architecture,layering,regenerate,parsers,sim,disk,short_writes,cluster,wire,moving,delivery})
@@ -22,7 +22,7 @@ unset NARAD
 
 ensure_build_tools
 step build cargo test --workspace --locked --no-run "${TARGETS[@]}"
-stage rust scripts/nextest.sh default "${TARGETS[@]}"
+stage rust scripts/lib/nextest.sh default "${TARGETS[@]}"
 if ((ALL)); then
   stage doctests cargo test --workspace --locked --doc
   stage clients side_by_side python examples javascript

@@ -95,7 +95,7 @@ fn the_pages_of_the_repository_have_no_dead_link() {
 #[test]
 fn the_packaged_manual_has_every_page_and_no_dead_link() {
     let dir = tempfile::tempdir().unwrap();
-    output(Command::new(repository().join("scripts/manual.sh")).arg(dir.path()));
+    output(Command::new(repository().join("scripts/lib/manual.sh")).arg(dir.path()));
     let files = dir.path().read_dir().unwrap();
     let pages: Vec<_> = files
         .map(|file| file.unwrap().path())

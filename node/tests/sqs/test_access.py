@@ -184,7 +184,7 @@ def test_any_key_or_none_passes_without_logins(node: Node, name: str) -> None:
 @pytest.fixture
 def proxy(secure: Node, tmp_path: Path) -> Iterator[tuple[str, str]]:
     """The URLs of an nginx that ends TLS: one set up as in the manual, and one that rewrites `Host`."""
-    port = int(subprocess.check_output([ROOT / "scripts/ports.sh", tmp_path]))
+    port = int(subprocess.check_output([ROOT / "scripts/lib/ports.sh", tmp_path]))
     temporary = "".join(f"{kind}_temp_path {kind};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
     [location] = blocks("Behind nginx", "nginx", secure)
     location = location.replace(f"{in_clear(secure)};", 'http://narad; proxy_set_header Connection "";')

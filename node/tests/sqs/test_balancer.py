@@ -26,7 +26,7 @@ TOTAL = "stot"
 
 class Balancer:
     def __init__(self, directory: Path) -> None:
-        self.port = int(subprocess.check_output([ROOT / "scripts/ports.sh", directory]))
+        self.port = int(subprocess.check_output([ROOT / "scripts/lib/ports.sh", directory]))
         self.url = f"http://127.0.0.1:{self.port}"
         self.file = directory / "haproxy.cfg"
 

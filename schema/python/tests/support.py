@@ -115,7 +115,7 @@ class Relay:
 
     async def start(self, node):
         self._node, self._writers, self._silent = node, [], ()
-        port = int(await run(CLUSTER.replace("cluster.sh", "ports.sh"), str(CERTS)))
+        port = int(await run(CLUSTER.replace("cluster.sh", "lib/ports.sh"), str(CERTS)))
         self._server = await asyncio.start_server(self._serve, "127.0.0.1", port)
         self.address = f"127.0.0.1:{port}"
 
@@ -277,7 +277,7 @@ class Case(unittest.IsolatedAsyncioTestCase):
         async def serve(stream):
             await capnp.TwoPartyServer(stream, bootstrap=node).on_disconnect()
 
-        port = int(await run(CLUSTER.replace("cluster.sh", "ports.sh"), str(CERTS)))
+        port = int(await run(CLUSTER.replace("cluster.sh", "lib/ports.sh"), str(CERTS)))
         server = await capnp.AsyncIoStream.create_server(serve, "127.0.0.1", port)
         self.addCleanup(server.close)
         self.addAsyncCleanup(asyncio.sleep, 0.1)  # the server sees the end of the connection

@@ -200,7 +200,7 @@ class BrokenConnections(Case):
 
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         tls.load_cert_chain(CERTS / "node.n1.crt", CERTS / "node.n1.key")
-        port = int(await run(CLUSTER.replace("cluster.sh", "ports.sh"), str(CERTS)))
+        port = int(await run(CLUSTER.replace("cluster.sh", "lib/ports.sh"), str(CERTS)))
         server = await asyncio.start_server(serve, "127.0.0.1", port, ssl=tls)
         client = self.connect([f"127.0.0.1:{port}"], give_up_s=0.3)
         await client._here().spread.owner_for(self.topic, [])  # connects, and looks the owners up

@@ -132,7 +132,7 @@ class Guide(Case):
         (home / "narad").symlink_to(NARAD)
         for name in "scripts", "schema":
             (home / name).symlink_to(ROOT / name)
-        address = f"127.0.0.1:{int(await run(str(ROOT / 'scripts/ports.sh'), str(home)))}"
+        address = f"127.0.0.1:{int(await run(str(ROOT / 'scripts/lib/ports.sh'), str(home)))}"
         environment = {"HOME": str(home), "PATH": f"{home}:{os.defpath}"}
         environment |= {"NARAD_LISTEN": address, "NARAD_SERVER": address, "NARAD": NARAD, "PYTHON": sys.executable}
         with (home / "shell").open("w") as output:

@@ -39,7 +39,7 @@ pub fn mount(args: &[&str], at: &Path) -> Mount {
     required(run(Command::new("mount").args(args).arg(at)).map(|_| Mount(at.to_path_buf())))
 }
 
-/// `scripts/nextest.sh` skips tests by their names where it may not mount.
+/// `scripts/lib/nextest.sh` skips tests by their names where it may not mount.
 fn required(mounted: Result<Mount, String>) -> Mount {
     mounted.unwrap_or_else(|why| {
         panic!("this test needs root, so its name must end in _as_root: {why}")

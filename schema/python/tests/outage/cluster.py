@@ -63,7 +63,7 @@ class Cluster:
         self._lock = directory / "n1/data/LOCK"
 
     def _claim_port(self) -> int:
-        return int(subprocess.check_output([Path(CLUSTER).with_name("ports.sh"), self.directory]))
+        return int(subprocess.check_output([Path(CLUSTER).parent / "lib/ports.sh", self.directory]))
 
     async def start(self) -> None:
         await self.network.listen("proxy", self.relay_ports["proxy"], self._ports["n2"])

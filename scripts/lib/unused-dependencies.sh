@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# usage: scripts/unused-dependencies.sh
+# usage: scripts/lib/unused-dependencies.sh
 # Fails if a crate lists a dependency that its sources do not name, or the workspace lists one that no crate takes.
 # Uses in tests/ and examples/ count only for [dev-dependencies]. It compiles nothing, so a crate lists the
 # dependencies of its generated code in `package.metadata.used-by-generated-code`.

@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# usage: scripts/ports.sh OWNER
+# usage: scripts/lib/ports.sh OWNER
 # Prints the first of four neighbouring loopback ports, for a node of a test, a bench or a script.
 #
 # They stay OWNER's for as long as that path exists (/proc/PID, or a node's directory), also while
 # nothing listens on them: no other caller of this user gets them, and the kernel does not, since they
 # lie outside the range from which it takes ports. Stands alone, because ports.rs carries a copy.
 set -euo pipefail
-owner="$(realpath -e "${1:?usage: scripts/ports.sh OWNER}")"
+owner="$(realpath -e "${1:?usage: scripts/lib/ports.sh OWNER}")"
 claims="/tmp/narad-ports-$EUID"
 mkdir -p "$claims"
 exec 9<"$claims"

@@ -7,7 +7,7 @@
 
 set -Eeuo pipefail
 
-ROOT="$(cd "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/.." && pwd)"
+ROOT="$(cd "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/../.." && pwd)"
 TARGET_DIR="${CARGO_TARGET_DIR:-$ROOT/target}"
 SCRIPT_NAME="$(basename "$0")"
 RUST_NEEDED=1.95
@@ -33,7 +33,7 @@ wrong_usage() {
 have() { command -v "$1" >/dev/null 2>&1; }
 
 # Scripts that run side by side take turns at apt, and see no half-installed package.
-APT_LOCK="$ROOT/scripts/lib.sh"
+APT_LOCK="$ROOT/scripts/lib/lib.sh"
 
 # ensure_packages COMMAND=PACKAGE...: installs with apt whatever command is missing.
 ensure_packages() {

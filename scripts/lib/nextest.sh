@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# usage: scripts/nextest.sh PROFILE [ARGS OF cargo nextest run]
+# usage: scripts/lib/nextest.sh PROFILE [ARGS OF cargo nextest run]
 # Runs the tests of a profile of .config/nextest.toml, each in a process of its own. Installs what they need. Tests that
 # this machine does not allow are counted as skipped.
 set -Eeuo pipefail

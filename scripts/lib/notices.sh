@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# usage: scripts/notices.sh DIR
+# usage: scripts/lib/notices.sh DIR
 # Writes DIR/NOTICES: the licences of every crate that Cargo.lock links into narad, and of the code that they bundle.
 set -Eeuo pipefail
 shopt -s inherit_errexit

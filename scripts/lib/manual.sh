@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# usage: scripts/manual.sh DIR
+# usage: scripts/lib/manual.sh DIR
 # Writes the manual as the packages have it: every page and the files that pages link to, in one directory.
 set -Eeuo pipefail
 SELF="$(readlink -f "${BASH_SOURCE[0]}")"
