@@ -156,16 +156,25 @@ impl<K: PartialEq + Clone + 'static, T: 'static> SharedRemotePolls<K, T> {
             return;
         }
         drop(waiting);
-        let mut cached = self.cached.borrow_mut();
-        cached.push_back((key.clone(), result, Instant::now()));
-        let too_many = (cached.len() > STANDBY_POLLS_MAX).then(|| cached.pop_front());
-        drop(cached);
-        drop(too_many);
+
+        self.cache(key, result);
         let polls = self.clone();
         task::spawn("keeping what a poll has brought", async move {
             glommio::timer::sleep(POLL_RESULT_TTL).await;
             polls.expire(Instant::now());
         });
+    }
+
+    fn cache(&self, key: &K, result: T) {
+        let mut cached = self.cached.borrow_mut();
+        cached.push_back((key.clone(), result, Instant::now()));
+
+        if cached.len() > STANDBY_POLLS_MAX {
+            // Dropping a result gives its leases back, which may come here again.
+            let oldest = cached.pop_front();
+            drop(cached);
+            drop(oldest);
+        }
     }
 
     /// Drops the cached results that are older than [`POLL_RESULT_TTL`].
@@ -346,9 +355,12 @@ mod tests {
                 .collect();
             let completer: Vec<_> = begun.into_iter().map(|(_, completer)| completer).collect();
             assert_eq!(polls.standby.borrow().len(), STANDBY_POLLS_MAX);
+            drop(completer);
+
+            // `complete` would start timers, which empty the cache if the machine stands still.
             let result = Rc::new(7);
-            for completer in completer {
-                completer.complete(result.clone());
+            for _ in 0..STANDBY_POLLS_MAX + 3 {
+                polls.cache(&"a", result.clone());
             }
             assert_eq!(polls.cached.borrow().len(), STANDBY_POLLS_MAX);
             assert_eq!(Rc::strong_count(&result), STANDBY_POLLS_MAX + 1);
