@@ -8,9 +8,12 @@ using Common = import "common.capnp";
 using Peer = import "peer.capnp";
 
 interface Node {
-  info @0 () -> (info :NodeInfo, timeMs :UInt64, cluster :UInt64, condition :NodeCondition);
+  info @0 () -> (info :NodeInfo, timeMs :UInt64, cluster :UInt64, condition :NodeCondition,
+                 cutOff :Bool, membersStamp :UInt64);
   # Who answers: id, version, limits; its wall clock and the id of its cluster (each 0: not reported).
   # It waits for no disk, so it serves as a probe.
+  # cutOff: it reaches no leader, or fewer than half of the members, so another node may serve a client better.
+  # membersStamp: changes when a member joins, restarts, dies, returns or leaves. Nodes before 0.19.0 leave it 0.
 
   produce @1 (topic :Text, records :List(Common.Record), partition :Int32 = -1, hops :UInt8 = 0, timeoutMs :UInt32 = 0)
       -> (results :List(ProduceResult), error :Common.Error);
@@ -26,7 +29,7 @@ interface Node {
   consume @2 (topic :Text, maxRecords :UInt32 = 100, maxBytes :UInt32 = 1048576, waitMs :UInt32 = 0,
               visibilityMs :UInt32 = 0, localOnly :Bool = false, partition :Int32 = -1,
               consumer :Text, holder :UInt32 = 0, runs :Bool = false, below :UInt64 = 0, acks :List(Lease),
-              redrive :Bool = false, ahead :UInt32 = 0)
+              redrive :Bool = false, ahead :UInt32 = 0, untilUnreached :Bool = false)
       -> (records :List(Delivery), error :Common.Error, receipt :Receipt, acked :List(LeaseResult),
           unreached :List(Text), condition :NodeCondition);
   # Leases up to maxRecords. waitMs > 0 parks until something is there (at most 60000). visibilityMs
@@ -43,6 +46,7 @@ interface Node {
   # deliveries come so, and none while a retry is due. None come to a call that had to wait, or from a topic that is ordered, has a
   # maxRate, a maxDeliveries of 1 or 2, or a maxLeases below 1024. Nodes before 0.17.0 pass over it.
   # unreached: the ids of the owners whose records are missing, because they are dead or this node cannot reach them. Since 0.18.0.
+  # untilUnreached: the wait also ends as soon as unreached would name an owner. Nodes before 0.19.0 pass over it.
   # condition: as in info, in an answer without records.
   # A paused topic answers without records. One that only feeds children is refused.
 

@@ -16,7 +16,9 @@ use narad_core::access::{Operation, Principal};
 use narad_core::ids::{
     ClusterId, MoveId, NodeId, NodeIncarnation, RaftIndex, RaftTerm, RecoveryId,
 };
-use narad_core::meta::{Command, MetadataProvenance, ProvenanceMismatch, RaftLogPosition};
+use narad_core::meta::{
+    Command, MetaState, MetadataProvenance, ProvenanceMismatch, RaftLogPosition,
+};
 use narad_core::moves::target::{StuckMoveReport, StuckReason};
 use narad_schema::client_capnp::node;
 use narad_schema::peer_capnp::peer;
@@ -26,6 +28,7 @@ use narad_wire::limits::RAFT_BODY_MAX_BYTES;
 use narad_wire::rpc::serve_over_library;
 use narad_wire::view::NodeView;
 use narad_wire::view::Unreached;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::os::fd::{FromRawFd as _, IntoRawFd as _, OwnedFd};
 use std::rc::Rc;
 use std::sync::{Arc, Once};
@@ -40,7 +43,24 @@ pub fn fill_node_info_response(mut results: node::info_results::Builder<'_>, ctx
     results.set_time_ms(narad_base::clock::wall_ms().0);
     results.set_cluster(ctx.known_cluster_id().map_or(0, |cluster| cluster.0));
     results.set_condition(ctx.condition());
+
+    // The lease runs out when the leader stops answering heartbeats. That shows a cut even on an
+    // idle node, which has no suspects.
+    let state = ctx.applied_metadata();
+    let has_leader = narad_base::clock::mono_ms() <= ctx.lease.valid_until();
+    results.set_cut_off(!has_leader || ctx.suspects.get().is_cut_off(&state));
+    results.set_members_stamp(members_stamp(&state));
+
     write_node(results.init_info(), &who(ctx));
+}
+
+/// Lets a client that probes this node see whether it has to list the members again.
+fn members_stamp(state: &MetaState) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    for member in state.members.values() {
+        (member.registered, member.deaths, member.status).hash(&mut hasher);
+    }
+    hasher.finish().max(1)
 }
 
 fn who(ctx: &NodeContext) -> NodeView {

@@ -23,9 +23,10 @@ use crate::consumers::remote::RemotePolls;
 use crate::consumers::turns::RemotePollSchedule;
 use crate::limits::{LATE_POLLS_MAX, RENEW_PREFETCHED_LEASES_AFTER_MS};
 use crate::partition::read_failures::is_unreadable_partition_error;
-use futures::future::{Either, select};
+use futures::future::{Either, pending, select};
 use narad_base::messages::{DeliveredRecord, LeaseRequest, Settle};
 use narad_core::ids::TopicId;
+use narad_core::suspicion::Suspects;
 use narad_wire::error::WireFault;
 use narad_wire::rpc::deliveries_message_bytes;
 use std::cell::RefCell;
@@ -56,20 +57,47 @@ impl ConsumeRouter {
     }
 
     /// Waits for the first records from this node's shards and, unless `local_only`, from the other
-    /// owners.
+    /// owners. With `until_unreached`, it ends empty once one of those is out of reach.
     pub async fn long_poll(
         &self,
         request: &LeaseRequest,
         user: Option<&str>,
         until: Instant,
+        until_unreached: bool,
     ) -> Result<LeasedRecords, WireFault> {
         let here = pin!(local::long_poll(&self.shard, *request, until));
         if request.local_only {
             return here.await;
         }
-        match select(here, pin!(self.long_poll_others(request, user, until))).await {
+
+        let elsewhere = pin!(self.long_poll_others(request, user, until));
+        let cut = pin!(async {
+            match until_unreached {
+                true => self.until_owner_is_unreached(request).await,
+                false => pending().await,
+            }
+        });
+
+        match select(here, select(elsewhere, cut)).await {
             Either::Left((leased, _)) => leased,
-            Either::Right((leased, _)) => Ok(leased),
+            Either::Right((Either::Left((leased, _)), _)) => Ok(leased),
+            Either::Right((Either::Right(_), _)) => {
+                Ok(LeasedRecords::nothing(&self.shard, request.topic))
+            }
+        }
+    }
+
+    async fn until_owner_is_unreached(&self, request: &LeaseRequest) {
+        let signals = self.shard.topic_signals(request.topic);
+        let has_unreached = |_: &Suspects| !self.unreached_owners(request).is_empty();
+
+        // An owner can also be marked dead without having been a suspect here.
+        loop {
+            let unreached = pin!(self.shard.pool.until_suspects(&has_unreached));
+            let owners_changed = pin!(signals.owners_changed.notified());
+            if let Either::Left(_) = select(unreached, owners_changed).await {
+                return;
+            }
         }
     }
 }

@@ -258,8 +258,12 @@ impl WatchedNodes {
             let mut well = candidates.clone();
             well.retain(|addr| self.hindrance(addr, route.kind).is_none());
 
+            let mut addr = self.first_to_answer(&candidates, &mut route.tried).await?;
+            if self.is_cut_off(&addr) && route.first.as_ref() != Some(&addr) {
+                addr = self.one_with_peers(&well).await.unwrap_or(addr);
+            }
+
             // Once it is sent, a produce is bound to its node. So it waits for an overdue probe.
-            let addr = self.first_to_answer(&candidates, &mut route.tried).await?;
             if route.kind.is_sent_once() {
                 self.until(&|| !self.is_overdue(&addr)).await;
             }
@@ -279,6 +283,22 @@ impl WatchedNodes {
             }
             return Ok((node, addr));
         }
+    }
+
+    /// A replacement for a cut-off node, which would keep records in its ingress WAL and refuse
+    /// changes. It is one of the given addresses, so that an operator can still ask a single node.
+    async fn one_with_peers(self: &Rc<Self>, candidates: &[Rc<str>]) -> Option<Rc<str>> {
+        let is_worth_asking = |addr: &&Rc<str>| {
+            self.roster.borrow().is_bootstrap_address(addr) && !self.is_cut_off(addr)
+        };
+        let others = candidates.iter().filter(is_worth_asking);
+
+        for addr in others.take(limits::STAND_IN_PROBES) {
+            if self.answers_now(addr).await && !self.is_cut_off(addr) {
+                return Some(addr.clone());
+            }
+        }
+        None
     }
 
     /// Dials one address after another, without waiting long for any. It takes the first node that

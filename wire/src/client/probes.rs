@@ -97,6 +97,13 @@ impl WatchedNodes {
         self.health_is(addr, Health::is_overdue)
     }
 
+    /// Whether the node has just said that it is cut off from its peers.
+    pub(super) fn is_cut_off(&self, addr: &str) -> bool {
+        self.health_is(addr, |health| {
+            health.is_cut_off && is_within(health.answered, PROBE_INTERVAL_MS)
+        })
+    }
+
     pub(super) fn has_stand_in(&self, addr: &str) -> bool {
         self.suspects.borrow().has_stand_in(addr)
     }

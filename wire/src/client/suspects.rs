@@ -22,6 +22,8 @@ pub(super) struct Health {
     pub(super) probed: Option<Instant>,
     /// When a probe or a dial was last answered.
     pub(super) answered: Option<Instant>,
+    /// Whether that answer said that the node is cut off from its peers.
+    pub(super) is_cut_off: bool,
 }
 
 impl Health {
@@ -47,6 +49,7 @@ impl Health {
         }
 
         self.answered = Some(now);
+        self.is_cut_off = answer.is_cut_off;
         if answer.trouble.is_none() {
             self.suspicion = None;
         }
@@ -81,6 +84,7 @@ impl Suspects {
             is_probing: false,
             probed: None,
             answered: None,
+            is_cut_off: false,
         });
         self.0.last_mut().expect("it was just pushed")
     }
@@ -121,6 +125,7 @@ mod tests {
         let at = |seconds| start + Duration::from_secs(seconds);
         let ready = ProbeAnswer {
             trouble: None,
+            is_cut_off: false,
             round_trip: Duration::ZERO,
         };
         let [sick, other] = ["sick", "other"].map(Rc::from);

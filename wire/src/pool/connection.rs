@@ -48,6 +48,7 @@ impl Default for PoolOptions {
 #[derive(Clone, Copy)]
 pub(crate) struct ProbeAnswer {
     pub(crate) trouble: Option<Suspicion>,
+    pub(crate) is_cut_off: bool,
     pub(crate) round_trip: Duration,
 }
 
@@ -55,6 +56,7 @@ impl ProbeAnswer {
     pub(crate) fn read(results: node::info_results::Reader<'_>, asked: Instant) -> Self {
         Self {
             trouble: results.get_condition().ok().and_then(trouble_of),
+            is_cut_off: results.get_cut_off(),
             round_trip: asked.elapsed(),
         }
     }

@@ -22,8 +22,6 @@ use narad_shard::limits::CALLS_PER_CONNECTION;
 use narad_shard::produce::ParsedProduceRequest;
 use narad_storage::limits::QUEUE_BYTES;
 use narad_wire::error::WireFault;
-use narad_wire::limits::CALL_COST_BYTES;
-use narad_wire::rpc::MemoryShare;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -190,9 +188,7 @@ impl Api {
             return Err(self.refuse_as_overloaded(&topic, patience, began));
         }
 
-        let _memory = self
-            .connection
-            .charge(MemoryShare::Requests, CALL_COST_BYTES as u64);
+        let _memory = self.charge_call_memory(0);
         let keys = match topic.settings.ordered {
             true => request.key_hashes(),
             false => Vec::new(),
@@ -283,9 +279,7 @@ impl Api {
     /// Returns the refusal when it is due. The caller has freed the records.
     pub(super) async fn delay_refusal(&self, refusal: NotAdmitted) -> WireFault {
         if refusal.delay_ms > 0 {
-            let _memory = self
-                .connection
-                .charge(MemoryShare::Requests, CALL_COST_BYTES as u64);
+            let _memory = self.charge_call_memory(0);
             let pause = pin!(sleep(Duration::from_millis(refusal.delay_ms)));
             select(pause, pin!(self.connection.closing())).await;
         }

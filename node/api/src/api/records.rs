@@ -43,6 +43,8 @@ pub(crate) struct ConsumeCallParams {
     /// The consumer name that the client chose.
     pub(crate) consumer: String,
     pub(crate) wait_ms: u32,
+    /// Whether the wait also ends when an owner is out of this node's reach.
+    pub(crate) until_unreached: bool,
     /// The lease request. This node fills in the topic id, and the lease holder unless another node
     /// relays the call.
     pub(crate) options: LeaseRequest,
@@ -146,13 +148,17 @@ impl Api {
         {
             shard.rotate_sticky_partition(topic);
         }
+
         // Records that another node forwards have passed the quota check there.
+        let state = shard.applied_metadata();
         if options.hops == 0 || self.caller.who.user().is_some() {
-            check_quota(&shard.applied_metadata(), topic)?;
+            check_quota(&state, topic)?;
         }
 
         // A topic that is unknown here is refused below, unless it was created a moment ago.
-        let topic_id = shard.applied_metadata().names.get(topic.as_str()).copied();
+        let topic_id = state.names.get(topic.as_str()).copied();
+        drop(state);
+
         let mut disk_permit = DiskPermit::default();
         if let Some((topic_id, patience)) = topic_id.zip(patience) {
             if let CallTimeout::Stated(timeout_ms) = patience.timeout {
@@ -318,7 +324,7 @@ impl Api {
 
             // What arrives now is shared among all waiting workers.
             let poll_request = request.without_ahead();
-            let long_poll = router.long_poll(&poll_request, user, deadline);
+            let long_poll = router.long_poll(&poll_request, user, deadline, params.until_unreached);
             leased = Box::pin(self.poll_while_authorized(&params.topic, long_poll)).await;
         }
 

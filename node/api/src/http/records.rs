@@ -340,6 +340,7 @@ impl LeaseParams {
     ) -> HandlerResult<ConsumeCallParams> {
         Ok(ConsumeCallParams {
             topic: call.args[0].into(),
+            until_unreached: false,
             wait_ms: parse_duration_ms("wait", self.wait.as_deref())?,
             consumer: self.consumer.clone().unwrap_or_default(),
             options: LeaseRequest {

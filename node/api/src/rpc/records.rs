@@ -96,6 +96,7 @@ pub(super) async fn consume(
     let visibility_ms = params.get_visibility_ms();
     let request = ConsumeCallParams {
         topic: params.get_topic()?.to_string()?,
+        until_unreached: params.get_until_unreached(),
         wait_ms: params.get_wait_ms(),
         consumer: params.get_consumer()?.to_string()?,
         options: LeaseRequest {

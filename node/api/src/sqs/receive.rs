@@ -45,6 +45,7 @@ impl SqsCall<'_> {
 
         let request = ConsumeCallParams {
             topic: topic.name.0.clone(),
+            until_unreached: false,
             wait_ms: wait_s
                 .or(topic.queue.as_ref().map(|queue| queue.wait_s))
                 .unwrap_or(0)

@@ -352,6 +352,7 @@ impl Runner {
 
         let request = ConsumeCallParams {
             topic: self.topic.name.0.clone(),
+            until_unreached: false,
             consumer: if is_sqs_task {
                 "SQS move task"
             } else {
