@@ -10,6 +10,7 @@ use futures::future::{Either, select};
 use narad_base::clock::mono_ms;
 use narad_base::limits;
 use narad_base::messages::{ProposeError, ProposeResult};
+use narad_core::backoff::Doubling;
 use narad_core::ids::{NodeId, RaftIndex};
 use narad_core::meta::{Command, Reply};
 use narad_core::planner::{self, PlacementVerdict};
@@ -34,24 +35,27 @@ enum Attempt {
 /// Exponential backoff between attempts, with an overall deadline.
 pub(super) struct RetryBackoff {
     until: Instant,
-    pause: Duration,
+    failures: u32,
 }
 
 impl RetryBackoff {
     pub(super) fn with_timeout_ms(ms: u64) -> Self {
         Self {
             until: Instant::now() + Duration::from_millis(ms),
-            pause: Duration::from_millis(limits::RETRY_BACKOFF_MIN_MS),
+            failures: 0,
         }
     }
 
     /// Waits before the next attempt. Returns `false` once the deadline is reached.
     pub(super) async fn wait_before_retry(&mut self) -> bool {
-        if Instant::now() + self.pause >= self.until {
+        self.failures += 1;
+        let backoff = Doubling::from_ms(limits::RETRY_BACKOFF_MIN_MS, limits::RETRY_BACKOFF_MAX_MS);
+        let pause = backoff.wait(self.failures);
+        if Instant::now() + pause >= self.until {
             return false;
         }
-        glommio::timer::sleep(self.pause).await;
-        self.pause = (self.pause * 2).min(Duration::from_millis(limits::RETRY_BACKOFF_MAX_MS));
+
+        glommio::timer::sleep(pause).await;
         true
     }
 }

@@ -10,6 +10,7 @@ extern crate alloc;
 
 pub mod access;
 pub mod affinity;
+pub mod backoff;
 pub mod backup;
 pub mod budget;
 pub mod compaction;

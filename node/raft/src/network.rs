@@ -20,6 +20,7 @@ use super::wire::{
 use futures::future::{Either, LocalBoxFuture, select};
 use futures::stream::LocalBoxStream;
 use futures::{FutureExt, Stream, StreamExt};
+use narad_core::backoff::Doubling;
 use openraft::error::{
     NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable,
 };
@@ -352,9 +353,12 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     }
 
     fn backoff(&self) -> Option<Backoff> {
-        let doubling = std::iter::successors(Some(BACKOFF_FIRST), |pause| {
-            Some((*pause * 2).min(BACKOFF_MAX))
-        });
+        let backoff = Doubling {
+            first: BACKOFF_FIRST,
+            longest: BACKOFF_MAX,
+        };
+        let doubling = (1..).map(move |failures| backoff.wait(failures));
+
         // Three quarters to all of it, so that peers do not come in step.
         Some(Backoff::new(doubling.map(|pause| {
             pause.mul_f64(rand::rng().random_range(0.75..=1.0))

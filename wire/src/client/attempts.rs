@@ -8,8 +8,13 @@ use super::probes::WatchedNodes;
 use crate::error::{DISK_OVERLOADED_DETAIL, ErrorCode, WireError};
 use crate::limits;
 use crate::runtime::Runtime;
+use narad_core::backoff::Doubling;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
+
+/// The pauses of a producer or consumer whose calls keep failing.
+pub(super) const BACKOFF: Doubling =
+    Doubling::from_ms(2 * limits::CLIENT_PAUSE_MS, limits::CLIENT_PAUSE_MAX_MS);
 
 /// Lengthens a pause after `busy` by chance, so that the refused callers do not return together.
 pub(super) fn with_jitter(pause: Duration, error: &WireError) -> Duration {

@@ -14,6 +14,7 @@ use crate::view::NodeView;
 use futures::FutureExt;
 use futures::channel::oneshot;
 use futures::future::{Shared, join_all};
+use narad_core::backoff::Doubling;
 use narad_schema::client_capnp::node;
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -70,10 +71,12 @@ impl<R: Runtime> Clone for NodePool<R> {
 /// The backoff after `failures` consecutive failed attempts; `draw` is a random number for the
 /// jitter.
 fn backoff(options: &PoolOptions, failures: u32, draw: u64) -> Duration {
-    let doubled = options
-        .backoff_min
-        .saturating_mul(1u32 << failures.saturating_sub(1).min(16));
-    let full = doubled.min(options.backoff_max);
+    let doubling = Doubling {
+        first: options.backoff_min,
+        longest: options.backoff_max,
+    };
+    let full = doubling.wait(failures);
+
     // Jitter between half and all of the backoff, so that nodes that lost the same peer do not
     // reconnect together.
     full / 2 + (full / 2).mul_f64((draw % 1_024) as f64 / 1_024.0)

@@ -35,6 +35,7 @@ use super::{
     BATCH_BYTES, DISPATCH_BATCH_RECORDS_MAX, OWNER_RETRY_AFTER_MAX_MS,
     PARTITION_QUEUED_RECORDS_MAX, RETRY_MAX_MS, RETRY_MIN_MS, Tally, WalRecordSummary,
 };
+use crate::backoff::Doubling;
 use crate::ids::{Epoch, HandoffId, MonoMs, NodeId, PartitionKey, WalSeq};
 use crate::meta::MetaState;
 use crate::suspicion::Suspects;
@@ -144,7 +145,7 @@ pub(super) struct PartitionSendQueue {
     pub(super) reroute: Option<Vec<Pending>>,
     /// The earliest time of the next attempt; `None` means at once.
     pub(super) retry_at: Option<MonoMs>,
-    backoff_ms: u64,
+    failures_in_a_row: u32,
     /// The time of the first failure since the last success.
     failing_since: Option<MonoMs>,
     /// See [`STUCK_AFTER_MS`].
@@ -436,7 +437,7 @@ impl PartitionSendQueue {
 
     /// Allows the next attempt at once, after a success or a change of the owner's state.
     pub(super) fn reset_backoff(&mut self) {
-        self.backoff_ms = 0;
+        self.failures_in_a_row = 0;
         self.retry_at = None;
         self.failing_since = None;
         self.is_stuck = false;
@@ -445,9 +446,9 @@ impl PartitionSendQueue {
     /// Delays the next attempt with exponential backoff. The owner can ask for a longer delay with
     /// `retry_after_ms`, which is capped so that one bad response cannot stall the queue.
     pub(super) fn back_off_after_failure(&mut self, now: MonoMs, retry_after_ms: u64) {
-        self.backoff_ms = (self.backoff_ms * 2).clamp(RETRY_MIN_MS, RETRY_MAX_MS);
-        let wait_ms = self
-            .backoff_ms
+        self.failures_in_a_row = self.failures_in_a_row.saturating_add(1);
+        let wait_ms = Doubling::from_ms(RETRY_MIN_MS, RETRY_MAX_MS)
+            .wait_ms(self.failures_in_a_row)
             .max(retry_after_ms.min(OWNER_RETRY_AFTER_MAX_MS));
         self.retry_at = Some(now.plus_ms(wait_ms));
 

@@ -1,6 +1,7 @@
 //! The settings of a topic, defined once for metadata, the wire, JSON and the command line.
 
 use super::Rate;
+use crate::backoff::Doubling;
 use crate::defaults::{
     ACKED_AHEAD_MAX, CLOCK_JUMP_MS, DEDUP_WINDOW_MS, LEASES_MAX, RECORD_MAX_BYTES, VISIBILITY_MS,
 };
@@ -152,8 +153,7 @@ impl Backoff {
     /// The wait after a number of deliveries. `seed` moves it by up to a quarter within the two
     /// bounds, so that records that failed together do not return together.
     pub fn delay_ms(self, deliveries: u32, seed: u64) -> u64 {
-        let factor = 1_u64 << deliveries.saturating_sub(1).min(63);
-        let middle = self.min_ms.saturating_mul(factor).min(self.max_ms);
+        let middle = Doubling::from_ms(self.min_ms, self.max_ms).wait_ms(deliveries);
         let low = (middle - middle / 4).max(self.min_ms);
         let high = middle.saturating_add(middle / 4).min(self.max_ms);
         // Fibonacci hashing spreads consecutive seeds evenly.

@@ -17,6 +17,7 @@ use glommio::timer::sleep;
 use narad_base::clock::wall_ms;
 use narad_base::faults;
 use narad_base::metrics::ChildLabel;
+use narad_core::backoff::Doubling;
 use narad_core::fanout::{self, Cursor, DelaySchedule, PartitionMapping};
 use narad_core::ids::{CopyId, Offset, PartitionKey, StreamId, WallMs};
 use narad_core::meta::AttachedChildTopic;
@@ -80,7 +81,8 @@ pub(super) async fn copy_to_child_topic(
         read_records: FANOUT_BATCH_RECORDS_MIN,
     };
 
-    let mut retry_ms = 0;
+    let backoff = Doubling::from_ms(FANOUT_LINGER_MS, RECONCILE_RETRY_MS);
+    let mut failures = 0;
     let mut searched_at = Instant::now();
     let delay_ms = feeder.child.delay_ms;
     feeder
@@ -90,12 +92,7 @@ pub(super) async fn copy_to_child_topic(
 
     while feeder.partition.log.failed().is_none() {
         let outcome = feeder.batch().await;
-        // The pause doubles with each failure in a row.
-        retry_ms = if outcome.is_ok() {
-            0
-        } else {
-            (2 * retry_ms).clamp(FANOUT_LINGER_MS, RECONCILE_RETRY_MS)
-        };
+        failures = if outcome.is_ok() { 0 } else { failures + 1 };
 
         // The child topic's cursor marks the end of the records whose delay has passed, unless
         // copying lags behind.
@@ -123,7 +120,7 @@ pub(super) async fn copy_to_child_topic(
             Err(why) => {
                 tracing::debug!(copy = %feeder.partition.copy, child = %feeder.child.topic, %why, "a batch for a child is tried again");
                 feeder.read_records = FANOUT_BATCH_RECORDS_MIN;
-                sleep(Duration::from_millis(retry_ms)).await;
+                sleep(backoff.wait(failures)).await;
             }
         }
     }

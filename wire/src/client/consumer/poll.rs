@@ -5,6 +5,7 @@
 //! the application waits. Records that the application will not take are returned.
 
 use super::{PollSize, Shared, Waiting, held, settle_all};
+use crate::client::attempts::BACKOFF;
 use crate::client::calls::{self, ConsumeRequest, ConsumeResponse};
 use crate::client::failover::CallKind;
 use crate::client::settling::SettleAction;
@@ -203,9 +204,7 @@ async fn poll<R: Runtime>(shared: &Shared<R>, node: &Rc<str>, stop_flag: &Cell<b
 
                 shared.locator.mark_stale();
                 shared.look.notify_one();
-                let backoff_ms = limits::CLIENT_PAUSE_MS << failures.min(8);
-                let pause = backoff_ms.min(limits::CLIENT_PAUSE_MAX_MS);
-                runtime.sleep(Duration::from_millis(pause)).await;
+                runtime.sleep(BACKOFF.wait(failures)).await;
             }
             Err(error) => {
                 drop(permit);

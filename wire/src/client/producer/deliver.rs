@@ -7,7 +7,7 @@
 //! the same records to the same disk.
 
 use super::ProducerOptions;
-use crate::client::attempts::with_jitter;
+use crate::client::attempts::{BACKOFF, with_jitter};
 use crate::client::calls;
 use crate::client::failover::{CallKind, Route};
 use crate::client::handle::Client;
@@ -280,7 +280,7 @@ async fn pause<R: Runtime>(client: &Client<R>, error: &WireError, attempt: usize
         return;
     }
     let advised = error.fault().map_or(0, |fault| fault.retry_after_ms);
-    let grown = limits::CLIENT_PAUSE_MS << attempt.min(8);
+    let grown = BACKOFF.wait_ms(attempt as u32);
     let pause = u64::from(advised)
         .max(grown)
         .min(limits::CLIENT_PAUSE_MAX_MS);

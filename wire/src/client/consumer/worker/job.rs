@@ -17,6 +17,7 @@ use crate::limits;
 use crate::runtime::Runtime;
 use futures::FutureExt;
 use futures::future::pending;
+use narad_core::backoff::Doubling;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::sync::Arc;
@@ -245,8 +246,10 @@ impl<R: Runtime> Worker<R> {
         if locator.cached_routing_table().has_backoff || self.is_last(id, deliveries) {
             return 0;
         }
-        let doublings = deliveries.saturating_sub(1);
-        limits::WORKER_RETRY_MS << doublings.min(limits::WORKER_RETRY_DOUBLINGS)
+
+        let first_ms = u64::from(limits::WORKER_RETRY_MS);
+        let backoff = Doubling::from_ms(first_ms, first_ms << limits::WORKER_RETRY_DOUBLINGS);
+        backoff.wait_ms(deliveries) as u32
     }
 
     /// Extends the lease periodically, until it is lost. While the partition's owner is unavailable
