@@ -27,13 +27,12 @@ enum Block {
     ProduceAll,
     CreateAnew,
     ProduceByTime,
-    ProduceByPartition,
 }
 
 impl Block {
     fn commands(self) -> &'static str {
         let blocks: Vec<&str> = GUIDE.split("```sh\n").skip(1).collect();
-        assert_eq!(blocks.len(), Self::ProduceByPartition as usize + 1);
+        assert_eq!(blocks.len(), Self::ProduceByTime as usize + 1);
         let (commands, _) = blocks[self as usize].split_once("```").unwrap();
         commands
     }
@@ -86,17 +85,11 @@ impl Drill {
     }
 
     fn run_in_shell(&self, commands: &str) -> String {
-        let lost: Vec<String> = (0..self.owners.len())
-            .filter(|&index| self.owners[index] == LOST_NODE)
-            .map(|index| index.to_string())
-            .collect();
-
         let mut shell = Command::new("bash");
         shell
             .args(["-euo", "pipefail", "-c"])
             .arg(format!("narad() {{ \"$program\" \"$@\"; }}\n{commands}"))
             .env("program", std::path::absolute(program()).unwrap())
-            .env("lost", lost.join(","))
             .env("NARAD_SERVER", &self.server)
             .current_dir(&self.cluster.dir);
         narad_launch::process::limit_time(&mut shell, HANG);
@@ -276,10 +269,7 @@ fn lose_and_recover(drill: &mut Drill, way: Block) -> Vec<String> {
     let finished = drill.produce(&[("old", yesterday.clone()), ("recent", today.clone())]);
     assert_eq!(drill.work().len(), finished.len());
 
-    let mut unfinished = match way {
-        Block::ProduceByPartition => Vec::new(),
-        _ => drill.produce_rerouted(),
-    };
+    let mut unfinished = drill.produce_rerouted();
     unfinished.extend(drill.produce(&[
         ("ready", today),
         ("delayed", format!(r#"{yesterday},"delay":"2s""#)),
@@ -321,11 +311,9 @@ fn lose_and_recover(drill: &mut Drill, way: Block) -> Vec<String> {
 fn repeats_max(drill: &Drill, way: Block, unfinished: &[String]) -> usize {
     let mut replayed = drill.jobs("orders-copy");
     replayed.retain(|job| drill.copy_owners[job.partition] != LOST_NODE);
-    replayed.retain(|job| match way {
-        Block::ProduceByTime => !job.name.starts_with("old"),
-        Block::ProduceByPartition => drill.owners[job.partition] == LOST_NODE,
-        _ => true,
-    });
+    if way == Block::ProduceByTime {
+        replayed.retain(|job| !job.name.starts_with("old"));
+    }
 
     let mut at_risk = drill.jobs("orders");
     at_risk
@@ -350,14 +338,6 @@ fn the_whole_copy_brings_back_every_job_and_is_made_anew() {
 #[test]
 fn the_filter_by_time_keeps_rerouted_and_scheduled_jobs() {
     lose_and_recover(&mut Drill::start("replica-time"), Block::ProduceByTime);
-}
-
-#[test]
-fn the_filter_by_partition_keeps_every_job_without_a_key() {
-    lose_and_recover(
-        &mut Drill::start("replica-partition"),
-        Block::ProduceByPartition,
-    );
 }
 
 /// Prints what the copy's lag costs under load.
