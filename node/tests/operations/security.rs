@@ -5,6 +5,7 @@ mod certificates;
 mod company_certificates;
 mod connection_moves;
 mod dependent_topics;
+mod distant_clients;
 mod grant_matrix;
 mod logins;
 mod private_topics;

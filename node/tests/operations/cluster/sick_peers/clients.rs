@@ -146,6 +146,24 @@ fn an_ordered_produce_leaves_a_node_that_is_cut_off_from_its_peers_over_a_link()
     run(&format!("{sick},{healthy}"), &command);
 }
 
+#[test]
+fn a_new_command_passes_a_first_server_that_is_cut_off_over_a_link() {
+    let (cluster, network) = three_machines("sick-first-cut");
+    let mut jobs = Jobs::in_use(cluster);
+    let [healthy, sick] = ["n1", "n3"].map(|id| jobs.cluster.node(id).addr());
+    let home = jobs.partition_of("n1");
+    let command = format!("produce t --count 1 --size 8 --partition {home} --timeout 90s");
+
+    network.set_both(2, [0, 1], Link::Cut);
+
+    // Until n3 has noticed the cut, the jobs stay in its ingress WAL.
+    wait_for("a command's only job is at its owner", || {
+        run(&format!("{sick},{healthy}"), &command);
+        let (_, lines) = jobs.healthy().http("POST", "/v1/topics/t/leases")?;
+        lines.lines().next().map(drop)
+    });
+}
+
 fn write_until_stored(jobs: &Jobs, producer: &Piped) {
     let mut input = producer.0.stdin.as_ref().unwrap();
     wait_for("a later line is stored", || {
