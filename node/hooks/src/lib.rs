@@ -17,6 +17,10 @@
 //!
 //! [`tasks`], [`slices`], [`wakers`] and [`cold`] are fixes that callers apply themselves, and the
 //! crate in `cflags` is one for glommio's build. [`counts`] only measures.
+//!
+//! The fork glommio-ng is no replacement. Users' programs on glommio 0.9 could no longer use
+//! `narad-wire`, and the fork calls no liburing, on which most of these fixes depend. As of 0.12,
+//! it also scans all timers at every turn.
 
 pub mod barrier;
 pub mod chores;
