@@ -9,9 +9,9 @@
 
 mod cluster;
 
-use crate::forgetting::explore_by;
 use crate::hash::Hash128;
 use crate::placing::{create, register};
+use crate::search::explore_by;
 use cluster::{Cluster, Flow, HOME, STORES, WAL};
 use narad_core::backup::disconnected_topic;
 use narad_core::ids::{RaftIndex, TopicName};
@@ -218,7 +218,7 @@ fn fails_if_disconnected(flow: Flow) -> bool {
 /// Explores the model; the number of its states.
 ///
 /// # Errors
-/// What is broken, and in which state.
+/// What is broken, and the path to it.
 pub fn check(off: Option<Mutation>) -> Result<usize, String> {
     let mut states = 0;
     for flow in [Flow::Reroutes, Flow::Feeds, Flow::DeadLetters] {

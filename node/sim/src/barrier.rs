@@ -5,7 +5,7 @@
 //!
 //! Invariants: the majority is counted by the code that a node runs; elections are a model of Raft.
 
-use crate::forgetting::explore;
+use crate::search::explore;
 use narad_core::quorum::{LeaderConfirmations, RequestNumber, majority_of};
 use std::collections::BTreeSet;
 
@@ -126,7 +126,7 @@ impl State {
 /// Explores the model with fixed voters and during a change; the number of its states.
 ///
 /// # Errors
-/// What is broken, and in which state.
+/// What is broken, and the path to it.
 pub fn check(off: Option<Mutation>) -> Result<usize, String> {
     let old = BTreeSet::from([0, 1, 2]);
     let new = BTreeSet::from([0, 1, 3]);

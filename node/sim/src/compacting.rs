@@ -249,8 +249,8 @@ impl Model {
 impl Feature for Model {
     type Action = Action;
 
-    fn partition(&self) -> &Partition {
-        &self.partition
+    fn partition(&self) -> Option<&Partition> {
+        Some(&self.partition)
     }
 
     fn undergo(&mut self, event: Event) {

@@ -309,8 +309,8 @@ impl Model {
 impl Feature for Model {
     type Action = Action;
 
-    fn partition(&self) -> &Partition {
-        &self.partition
+    fn partition(&self) -> Option<&Partition> {
+        Some(&self.partition)
     }
 
     /// The actions bring the events about, since each has to say what becomes of the writes in

@@ -209,8 +209,8 @@ impl Model {
 impl Feature for Model {
     type Action = Action;
 
-    fn partition(&self) -> &Partition {
-        &self.partition
+    fn partition(&self) -> Option<&Partition> {
+        Some(&self.partition)
     }
 
     /// The owner starts again from what it saved when it last purged or deleted.

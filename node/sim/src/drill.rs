@@ -207,7 +207,7 @@ impl World {
 /// Explores every setup; the number of states.
 ///
 /// # Errors
-/// What is broken, and in which state.
+/// What is broken, and the path to it.
 pub fn check(off: Option<Mutation>) -> Result<usize, String> {
     let ways = |node: usize| {
         [node, NEW + node].into_iter().flat_map(|addr| {
@@ -228,7 +228,7 @@ pub fn check(off: Option<Mutation>) -> Result<usize, String> {
                 copies,
                 broken: None,
             };
-            states += crate::forgetting::explore(world, |w| w.next(off), |w| w.broken(off))?;
+            states += crate::search::explore(world, |w| w.next(off), |w| w.broken(off))?;
         }
     }
     Ok(states)

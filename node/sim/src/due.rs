@@ -192,8 +192,8 @@ impl Feature for Model {
     type Action = Action;
     const UNCOUNTED: &[Bound] = &[Failures];
 
-    fn partition(&self) -> &Partition {
-        &self.partition
+    fn partition(&self) -> Option<&Partition> {
+        Some(&self.partition)
     }
 
     fn undergo(&mut self, event: Event) {

@@ -6,6 +6,7 @@
 //! Invariants: a restored node's part is decided by the code that a node runs; elections are a
 //! model of Raft.
 
+use crate::search::explore;
 use narad_core::restore::{DataDirStartupState, PeerContact, RaftParticipation, RaftStartMode};
 use std::collections::BTreeSet;
 
@@ -169,40 +170,10 @@ impl Votes {
     }
 }
 
-pub(crate) fn explore<S: Clone + Ord + std::fmt::Debug>(
-    first: S,
-    next: impl Fn(&S) -> Vec<S>,
-    broken: impl Fn(&S) -> Option<&'static str>,
-) -> Result<usize, String> {
-    explore_by(S::clone, first, next, broken)
-}
-
-/// Visits every state, and takes two with the same `key` for one.
-pub(crate) fn explore_by<S: std::fmt::Debug, K: Ord>(
-    key: impl Fn(&S) -> K,
-    first: S,
-    next: impl Fn(&S) -> Vec<S>,
-    broken: impl Fn(&S) -> Option<&'static str>,
-) -> Result<usize, String> {
-    let mut seen = BTreeSet::from([key(&first)]);
-    let mut open = vec![first];
-    while let Some(state) = open.pop() {
-        if let Some(message) = broken(&state) {
-            return Err(format!("{message}: {state:?}"));
-        }
-        open.extend(
-            next(&state)
-                .into_iter()
-                .filter(|state| seen.insert(key(state))),
-        );
-    }
-    Ok(seen.len())
-}
-
 /// Explores the model; the number of its states.
 ///
 /// # Errors
-/// What is broken, and in which state.
+/// What is broken, and the path to it.
 pub fn check(off: Option<Mutation>) -> Result<usize, String> {
     let votes = Votes {
         nodes: [AT_FIRST; 3],

@@ -140,8 +140,8 @@ impl Feature for Model {
     type Action = Action;
     const UNCOUNTED: &[Bound] = &[Promotions];
 
-    fn partition(&self) -> &Partition {
-        &self.partition
+    fn partition(&self) -> Option<&Partition> {
+        Some(&self.partition)
     }
 
     fn allows(&self, event: Event) -> bool {

@@ -5,7 +5,7 @@
 //!
 //! Invariants: a sender is judged by the code that a node runs.
 
-use crate::forgetting::explore;
+use crate::search::explore;
 use narad_core::ids::{ClusterId, NodeIncarnation};
 use narad_core::raft_senders::{CallBackAnswer, KnownDisks, SenderCluster};
 
@@ -148,7 +148,7 @@ impl State {
 /// Explores the model with one, two and three shared addresses; the number of its states.
 ///
 /// # Errors
-/// What is broken, and in which state.
+/// What is broken, and the path to it.
 pub fn check(off: Option<Mutation>) -> Result<usize, String> {
     let mut states = 0;
     for new_addresses in [[3, 4, 2], [3, 1, 2], [0, 1, 2]] {

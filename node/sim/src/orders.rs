@@ -138,12 +138,12 @@ struct Model {
 
 impl Model {
     fn is_off(&self, mutation: Mutation) -> bool {
-        self.partition().is_off(mutation)
+        self.partitions[SOURCE].is_off(mutation)
     }
 
     fn owner_of(&self, partition: usize) -> usize {
         match partition {
-            SOURCE if self.partition().former.is_some() => HEIR,
+            SOURCE if self.partitions[SOURCE].former.is_some() => HEIR,
             _ => partition,
         }
     }
@@ -211,7 +211,7 @@ impl Model {
     }
 
     fn learn(&mut self, node: usize) {
-        let policy = self.partition().settings.rules.policy;
+        let policy = self.partitions[SOURCE].settings.rules.policy;
         for at in self.owners().filter(|at| *at.min(&SIBLING) == node) {
             if self.owner(at).table.leases.policy() != policy {
                 self.leases(at).set_policy(policy);
@@ -270,7 +270,7 @@ impl Model {
 
     fn obey(&mut self, node: usize) {
         let ends = self.orders[node].take().expect("an order is on its way");
-        let off = self.partition().settings.rules.off;
+        let off = self.partitions[SOURCE].settings.rules.off;
         let is_off = |mutation| off == Some(mutation);
 
         for at in self.owners().filter(|at| *at.min(&SIBLING) == node) {
@@ -345,8 +345,8 @@ impl Feature for Model {
     type Action = Action;
     const UNCOUNTED: &[Bound] = &[Promotions];
 
-    fn partition(&self) -> &Partition {
-        &self.partitions[SOURCE]
+    fn partition(&self) -> Option<&Partition> {
+        Some(&self.partitions[SOURCE])
     }
 
     fn allows(&self, event: Event) -> bool {
@@ -394,7 +394,7 @@ impl Feature for Model {
             }
         }
 
-        let has_rest = !self.partition().unsalvaged.is_empty();
+        let has_rest = !self.partitions[SOURCE].unsalvaged.is_empty();
         offers.add(Salvages, has_rest.then_some(Salvage));
         for node in [SOURCE, SIBLING] {
             offers.free(Learn(node), true);
@@ -439,7 +439,7 @@ impl Feature for Model {
             }
             Action::Grant(at) => return self.grant(at),
             Action::GiveBack(at) => {
-                let now = self.partition().mono(Side::Owner);
+                let now = self.partitions[SOURCE].mono(Side::Owner);
                 // A refusal changes nothing.
                 let _ = self.leases(at).give_back_by_operator(Offset(0), now);
             }

@@ -7,6 +7,7 @@
 //! move is one step, which needs both disks to answer; partitions are empty, since those fit
 //! everywhere by their size.
 
+use crate::search::{Order, explore_in};
 use narad_core::defaults::{MOVE_MIN_FREE_DISK_BYTES, PLACEMENT_MIN_FREE_DISK_BYTES};
 use narad_core::ids::{
     DeathGeneration, NodeId, NodeIncarnation, Offset, PartitionKey, RaftIndex, TopicName, WallMs,
@@ -16,7 +17,8 @@ use narad_core::planner::{
     ConcurrentMoveLimits, DiskCondition, PlacementVerdict, PlannedMove, RebalancePlan,
     ReportedDiskUsage, StuckMoves, compute_rebalance_plan, judge_placement, places_partitions,
 };
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
 /// One rule that does not hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,6 +81,12 @@ struct World {
     planned: Option<Command>,
     disk_changes_left: u8,
     orders_left: u8,
+}
+
+impl fmt::Debug for World {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(&self.identity())
+    }
 }
 
 /// Where a partition is, or is going.
@@ -475,17 +483,11 @@ impl World {
 /// Explores the model; the number of its states.
 ///
 /// # Errors
-/// What is broken, and in or right after which state.
+/// What is broken, and the path to the state in or right after which it breaks.
 pub fn check(off: Option<Mutation>) -> Result<usize, String> {
-    let mut seen = BTreeSet::new();
-    let mut open = VecDeque::from([World::new(off)]);
-
-    while let Some(world) = open.pop_front() {
-        let checked = world.clone().settle().and_then(|()| world.next());
-        let all = checked.map_err(|broken| format!("{broken}: {}", world.identity()))?;
-
-        open.extend(all.into_iter().filter(|next| seen.insert(next.identity())));
-    }
-
-    Ok(seen.len())
+    let first = World::new(off);
+    explore_in(Order::BreadthFirst, World::identity, first, |world| {
+        world.clone().settle()?;
+        world.next()
+    })
 }

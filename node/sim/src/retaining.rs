@@ -113,8 +113,8 @@ impl Model {
 impl Feature for Model {
     type Action = Action;
 
-    fn partition(&self) -> &Partition {
-        &self.partition
+    fn partition(&self) -> Option<&Partition> {
+        Some(&self.partition)
     }
 
     /// A promotion loses records for a cause of its own.

@@ -7,8 +7,8 @@
 //! Invariants: the target is the state machine that a node runs.
 
 use crate::disk::{Record, Segments};
-use crate::forgetting::explore_by;
 use crate::hash::Hash128;
+use crate::search::explore_by;
 use narad_core::ids::{
     DeathGeneration, Epoch, MoveId, NodeId, Offset, PartitionIndex, PartitionKey, RaftIndex,
     TopicId,
@@ -322,7 +322,7 @@ impl State {
 /// Explores the model; the number of its states.
 ///
 /// # Errors
-/// What is broken, and in which state.
+/// What is broken, and the path to it.
 pub fn check(off: Option<Mutation>) -> Result<usize, String> {
     let first = State {
         source: Source::default(),

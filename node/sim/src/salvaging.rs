@@ -4,9 +4,9 @@
 //! Invariants: the metadata and what a salvage makes of it are the code that a node runs; the
 //! checker knows only which disk has which records.
 
-use crate::forgetting::explore_by;
 use crate::hash::Hash128;
 use crate::placing::{create, register};
+use crate::search::explore_by;
 use narad_core::ids::{
     CopyId, DeathGeneration, MoveId, NodeId, NodeIncarnation, Offset, PartitionIndex, PartitionKey,
     RaftIndex, RecoveryId,
@@ -197,7 +197,7 @@ impl State {
 /// Explores the model; the number of its states.
 ///
 /// # Errors
-/// What is broken, and in which state.
+/// What is broken, and the path to it.
 pub fn check(off: Option<Mutation>) -> Result<usize, String> {
     let mut backup = MetaState::default();
     for (disk, id) in (1..).zip(NODES) {

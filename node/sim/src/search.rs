@@ -1,152 +1,70 @@
-//! Takes the actions of a feature and the events of its partition in every order.
+//! The search of the small models, which remembers the path to every state.
 //!
-//! Invariants: every state is audited once, and the way to a broken promise is a shortest one.
+//! A model either names its actions and bounds them (`features`), or lists the successors of a
+//! state (`states`). The world of the move may not fit into memory, and has [`crate::explore`].
 
-use crate::bound::{Bound, Bounds};
-use crate::check::{Check, Violation};
-use crate::hash::Hash128;
-use crate::mutation::Mutation;
-use crate::partition::{Event, Partition};
-use std::collections::{HashMap, VecDeque};
-use std::fmt::Debug;
-use std::hash::Hash;
+mod features;
+mod states;
 
-/// The number of states, or a broken promise and the steps to it.
-pub type Found = Result<usize, (Violation, Vec<String>)>;
+pub use features::{Case, Found, Suite};
+pub(crate) use features::{Feature, Offers, search};
+pub use states::{explore, explore_by, explore_in};
 
-/// A model's name, its bounds, and the function that explores it.
-pub type Case = (&'static str, Bounds, fn(Bounds, Option<Mutation>) -> Found);
+use std::collections::VecDeque;
 
-/// What is explored of one feature.
-pub struct Suite {
-    /// The feature's name.
-    pub name: &'static str,
-    /// Its models.
-    pub models: &'static [Case],
-    /// Its rules, each with a model that needs it, the promise that breaks without it, and words of
-    /// that verdict.
-    pub rules: &'static [(Mutation, &'static str, Check, &'static str)],
-}
-
-/// What a feature adds to a [`Partition`]. Every action uses up a bound, or ends something that a
-/// bounded one has begun.
-pub(crate) trait Feature: Clone + Hash {
-    type Action: Copy + Debug;
-    /// The bounds that are not counted, because the feature's other bounds limit their events.
-    const UNCOUNTED: &[Bound] = &[];
-
-    fn partition(&self) -> &Partition;
-    /// Whether the feature goes through an event that is possible for its partition.
-    fn allows(&self, _: Event) -> bool {
-        true
-    }
-    /// Passes an event to the partition, and notes what it means for the feature.
-    fn undergo(&mut self, event: Event);
-    fn offer(&self, offers: &mut Offers<Self::Action>);
-    fn act(&mut self, action: Self::Action) -> Result<(), Violation>;
-    fn audit(&self) -> Result<(), Violation>;
-}
-
+/// Which of the waiting states is visited next.
 #[derive(Clone, Copy, Debug)]
-enum Step<Action> {
-    Event(Event),
-    Action(Action),
+pub enum Order {
+    /// The oldest, so the path to a violation is a shortest one.
+    BreadthFirst,
+    /// The newest, so few states wait, and a violation at the end of a run is found early.
+    DepthFirst,
 }
 
-/// What is left of each bound. A model with more bounds than this would be too large to explore.
-type Left = [u8; 8];
+/// The index of a path's last step, or `None` for the empty path.
+type PathEnd = Option<usize>;
 
-/// The steps that are possible in a state, each with the bounds that it leaves.
-pub(crate) struct Offers<Action> {
-    bounds: Bounds,
-    left: Left,
-    steps: Vec<(Step<Action>, Left)>,
+/// The states that are yet to be visited. Of the others, only the steps to them are kept.
+struct Frontier<State, Step> {
+    order: Order,
+    waiting: VecDeque<(State, PathEnd)>,
+    /// Each step that has led somewhere new, and the path before it.
+    steps: Vec<(Step, PathEnd)>,
+    current: PathEnd,
 }
 
-impl<Action> Offers<Action> {
-    /// Offers actions that use up a bound.
-    pub(crate) fn add(&mut self, cost: Bound, actions: impl IntoIterator<Item = Action>) {
-        for action in actions {
-            self.push(Step::Action(action), &[cost], &[]);
+impl<State, Step: Copy> Frontier<State, Step> {
+    fn new(order: Order, firsts: impl IntoIterator<Item = State>) -> Self {
+        Self {
+            order,
+            waiting: firsts.into_iter().map(|first| (first, None)).collect(),
+            steps: Vec::new(),
+            current: None,
         }
     }
 
-    /// Offers an action that uses up no bound.
-    pub(crate) fn free(&mut self, action: Action, is_possible: bool) {
-        if is_possible {
-            self.push(Step::Action(action), &[], &[]);
-        }
+    /// Takes the next state, which becomes the current one.
+    fn pop(&mut self) -> Option<State> {
+        let (state, path_end) = match self.order {
+            Order::BreadthFirst => self.waiting.pop_front()?,
+            Order::DepthFirst => self.waiting.pop_back()?,
+        };
+
+        self.current = path_end;
+        Some(state)
     }
 
-    fn push(&mut self, step: Step<Action>, costs: &[Bound], uncounted: &[Bound]) {
-        let mut left = self.left;
-        for cost in costs.iter().filter(|cost| !uncounted.contains(cost)) {
-            match self.bounds.iter().position(|(bound, _)| bound == cost) {
-                Some(at) if left[at] > 0 => left[at] -= 1,
-                _ => return,
-            }
-        }
-        self.steps.push((step, left));
-    }
-}
-
-/// Explores breadth first.
-pub(crate) fn search<F: Feature>(firsts: &[F], bounds: Bounds) -> Found {
-    let mut left = Left::default();
-    let steps = Vec::new();
-    (0..bounds.len()).for_each(|at| left[at] = bounds[at].1);
-    let mut open: VecDeque<_> = firsts
-        .iter()
-        .map(|first| (first.clone(), left, None))
-        .collect();
-    let mut offers = Offers {
-        bounds,
-        left,
-        steps,
-    };
-    let mut known = HashMap::<u128, Vec<Left>>::new();
-    // Each step that has led somewhere new, with the index of the step before it.
-    let mut ways: Vec<(Option<usize>, Step<F::Action>)> = Vec::new();
-
-    while let Some((model, left, before)) = open.pop_front() {
-        offers.left = left;
-        model.offer(&mut offers);
-        for event in model
-            .partition()
-            .events()
-            .filter(|event| model.allows(*event))
-        {
-            offers.push(Step::Event(event), event.costs(), F::UNCOUNTED);
-        }
-
-        for (step, left) in offers.steps.drain(..) {
-            let with_way = |violation| {
-                let back = std::iter::successors(Some((before, step)), |way| Some(ways[way.0?]));
-                let mut way: Vec<_> = back.map(|(_, step)| format!("{step:?}")).collect();
-                way.reverse();
-                (violation, way)
-            };
-
-            let mut next = model.clone();
-            match step {
-                Step::Event(event) => next.undergo(event),
-                Step::Action(action) => next.act(action).map_err(with_way)?,
-            }
-
-            let visits = known.entry(Hash128::of(&next)).or_default();
-            if visits.is_empty() {
-                next.audit().map_err(with_way)?;
-            }
-
-            // An earlier visit with as much left of every bound reaches all that this one would.
-            let covers = |had: &Left| had.iter().zip(left).all(|(had, has)| *had >= has);
-            if !visits.iter().any(covers) {
-                visits.push(left);
-                open.push_back((next, left, Some(ways.len())));
-                ways.push((before, step));
-            }
-        }
+    /// Adds the state to which `step` leads from the current one.
+    fn push(&mut self, step: Step, state: State) {
+        self.waiting.push_back((state, Some(self.steps.len())));
+        self.steps.push((step, self.current));
     }
 
-    Ok(known.len())
+    /// The steps from a first state to the current one.
+    fn path(&self) -> Vec<Step> {
+        let ends = std::iter::successors(self.current, |end| self.steps[*end].1);
+        let mut path = Vec::from_iter(ends.map(|end| self.steps[end].0));
+        path.reverse();
+        path
+    }
 }

@@ -3,8 +3,8 @@
 //!
 //! Invariants: senders and duplicates are decided by the code that a node runs.
 
-use crate::forgetting::explore_by;
 use crate::hash::Hash128;
+use crate::search::explore_by;
 use narad_core::dispatch::is_new_wal_sequence;
 use narad_core::ids::{WalId, WalSeq};
 use narad_core::senders::{RECENT_RUNS_KEPT, WalRun, WalSenders};
@@ -150,7 +150,7 @@ impl State {
 /// Explores the model; the number of its states.
 ///
 /// # Errors
-/// What is broken, and in which state.
+/// What is broken, and the path to it.
 pub fn check(off: Option<Mutation>) -> Result<usize, String> {
     let mut states = 0;
 

@@ -118,8 +118,8 @@ impl Model {
 impl Feature for Model {
     type Action = Action;
 
-    fn partition(&self) -> &Partition {
-        &self.partition
+    fn partition(&self) -> Option<&Partition> {
+        Some(&self.partition)
     }
 
     /// A crash may lose counts and delays, which is the subject of J1.

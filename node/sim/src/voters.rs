@@ -7,7 +7,7 @@
 
 pub mod loans;
 
-use crate::forgetting::explore;
+use crate::search::explore;
 use narad_core::ids::NodeId;
 use narad_core::quorum::majority_of;
 use narad_core::voters::{VoterChange, VoterGroup, VoterHealth};
@@ -215,7 +215,7 @@ impl State {
 /// Explores the model from three voters and three learners; the number of its states.
 ///
 /// # Errors
-/// What is broken, and in which state.
+/// What is broken, and the path to it.
 pub fn check(off: Option<Mutation>) -> Result<usize, String> {
     let first = State {
         health: [VoterHealth::Answering; NODES],

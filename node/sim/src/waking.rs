@@ -6,18 +6,14 @@
 
 mod watch;
 
-use crate::bound::{Bound, Bound::*, Bounds};
+use crate::bound::{Bound::*, Bounds};
 use crate::check::{Check, Violation, broken};
-use crate::hash::Hash128;
 use crate::mutation::Mutation;
-use crate::search::{Found, Suite};
+use crate::search::{Feature, Found, Offers, Suite, search};
 use narad_core::ids::{MonoMs, Nonce, Offset, PartitionIndex, ShardIndex};
 use narad_core::leases::{DeliveryPolicy, LeaseTable, Readiness, Settle};
 use narad_core::poll_line::{Place, PollLine};
 use narad_core::waiters::{Ticket, Turn, Waiter, Waiters, Woken};
-use std::collections::{HashSet, VecDeque};
-use std::fmt::Debug;
-use std::hash::Hash;
 
 /// A nack's delay and a tick. A lease lasts two.
 const TICK_MS: u64 = 1_000;
@@ -47,53 +43,6 @@ pub const SUITE: Suite = Suite {
         (Mutation::EndedWatchCallAnswers, "watches", Check::WakeUp, "taken for quiet"),
     ],
 };
-
-/// What is left of each bound.
-#[derive(Clone, Hash)]
-struct Budget(Vec<u8>);
-
-/// A state whose every action uses up a bound, or ends something that a bounded one has begun.
-trait Model: Clone + Hash {
-    type Action: Copy + Debug;
-    fn actions(&self) -> Vec<(Option<Bound>, Self::Action)>;
-    fn act(&mut self, action: Self::Action) -> Result<(), Violation>;
-    fn audit(&self) -> Result<(), Violation>;
-}
-
-/// Explores breadth first, so the way to a broken promise is a shortest one.
-fn search<M: Model>(firsts: &[M], bounds: Bounds) -> Found {
-    let budget = Budget(bounds.iter().map(|(_, count)| *count).collect());
-    let start = |first: &M| (first.clone(), budget.clone(), Vec::new());
-    let mut open: VecDeque<_> = firsts.iter().map(start).collect();
-    let mut known = HashSet::new();
-
-    while let Some((model, budget, way)) = open.pop_front() {
-        for (cost, action) in model.actions() {
-            let mut budget = budget.clone();
-            if let Some(cost) = cost {
-                match bounds.iter().position(|(bound, _)| *bound == cost) {
-                    Some(at) if budget.0[at] > 0 => budget.0[at] -= 1,
-                    _ => continue,
-                }
-            }
-
-            let mut next = model.clone();
-            let way = [&way[..], &[action]].concat();
-            if let Err(violation) = next.act(action).and_then(|()| next.audit()) {
-                return Err((
-                    violation,
-                    way.iter().map(|action| format!("{action:?}")).collect(),
-                ));
-            }
-
-            if known.insert(Hash128::of(&(&next, &budget))) {
-                open.push_back((next, budget, way));
-            }
-        }
-    }
-
-    Ok(known.len())
-}
 
 #[derive(Clone, Hash)]
 struct Partition {
@@ -292,28 +241,36 @@ impl Node {
     }
 }
 
-impl Model for Node {
+impl Feature for Node {
     type Action = Action;
 
-    fn actions(&self) -> Vec<(Option<Bound>, Action)> {
-        let mut actions = vec![(Some(Ticks), Action::Tick)];
+    fn partition(&self) -> Option<&crate::partition::Partition> {
+        None
+    }
+
+    fn offer(&self, offers: &mut Offers<Action>) {
+        offers.add(Ticks, [Action::Tick]);
+
         for (at, partition) in self.partitions.iter().enumerate() {
-            actions.push((Some(Produces), Action::Produce(at)));
-            let nack = |delay_ms| Settle::Nack { delay_ms };
-            let verdicts = [Settle::Ack, nack(0), nack(TICK_MS)].into_iter();
-            let verdicts = verdicts.filter(|_| !partition.leases.is_empty());
-            actions.extend(verdicts.map(|how| (Some(Verdicts), Action::Settle(at, how))));
-        }
-        for (at, consumer) in self.consumers.iter().enumerate() {
-            let leave = (Some(Mishaps), Action::Leave(at));
-            match consumer {
-                Consumer::Away => actions.push((Some(Consumes), Action::Arrive(at))),
-                Consumer::Parked(_) => actions.push(leave),
-                Consumer::Asking(_) => actions.push((None, Action::Step(at))),
-                Consumer::Woken(_) => actions.extend([leave, (None, Action::Step(at))]),
+            offers.add(Produces, [Action::Produce(at)]);
+            if !partition.leases.is_empty() {
+                let nack = |delay_ms| Settle::Nack { delay_ms };
+                let verdicts = [Settle::Ack, nack(0), nack(TICK_MS)];
+                offers.add(Verdicts, verdicts.map(|how| Action::Settle(at, how)));
             }
         }
-        actions
+
+        for (at, consumer) in self.consumers.iter().enumerate() {
+            match consumer {
+                Consumer::Away => offers.add(Consumes, [Action::Arrive(at)]),
+                Consumer::Parked(_) => offers.add(Mishaps, [Action::Leave(at)]),
+                Consumer::Asking(_) => offers.free(Action::Step(at), true),
+                Consumer::Woken(_) => {
+                    offers.add(Mishaps, [Action::Leave(at)]);
+                    offers.free(Action::Step(at), true);
+                }
+            }
+        }
     }
 
     fn act(&mut self, action: Action) -> Result<(), Violation> {
@@ -410,21 +367,20 @@ fn explore_line(bounds: Bounds, off: Option<Mutation>) -> Found {
     search(&[first], bounds)
 }
 
-impl Model for Line {
+impl Feature for Line {
     type Action = LineAction;
 
-    fn actions(&self) -> Vec<(Option<Bound>, LineAction)> {
-        let of_member = |(at, member): (usize, &Option<_>)| match member {
-            Some(_) => vec![(None, LineAction::Leave(at))],
-            None => [1, 2]
-                .map(|ticks| (Some(Consumes), LineAction::Join(at, ticks)))
-                .into(),
-        };
-        self.members
-            .iter()
-            .enumerate()
-            .flat_map(of_member)
-            .collect()
+    fn partition(&self) -> Option<&crate::partition::Partition> {
+        None
+    }
+
+    fn offer(&self, offers: &mut Offers<LineAction>) {
+        for (at, member) in self.members.iter().enumerate() {
+            match member {
+                Some(_) => offers.free(LineAction::Leave(at), true),
+                None => offers.add(Consumes, [1, 2].map(|ticks| LineAction::Join(at, ticks))),
+            }
+        }
     }
 
     fn act(&mut self, action: LineAction) -> Result<(), Violation> {

@@ -5,7 +5,7 @@
 //! Invariants: the changes are decided by the code that a node runs.
 
 use super::{Nodes, id, index};
-use crate::forgetting::explore;
+use crate::search::explore;
 use narad_core::quorum::majority_of;
 use narad_core::voters::{LentVotes, VoterChange, VoterGroup, VoterHealth};
 
@@ -164,7 +164,7 @@ impl State {
 /// Explores the model; the number of its states.
 ///
 /// # Errors
-/// What is broken, and in which state.
+/// What is broken, and the path to it.
 pub fn check(off: Option<Mutation>) -> Result<usize, String> {
     let first = State {
         health: [Health::Steady; NODES],

@@ -1,10 +1,9 @@
 //! A node's watch at another owner, with calls that are late, lost, or outlived by their watch.
 
-use super::{Model, search};
-use crate::bound::{Bound, Bound::*, Bounds};
+use crate::bound::{Bound::*, Bounds};
 use crate::check::{Check, Violation, broken};
 use crate::mutation::Mutation;
-use crate::search::Found;
+use crate::search::{Feature, Found, Offers, search};
 use narad_core::ids::TopicId;
 use narad_core::watch::{CallId, Subject, Watched, Watcher};
 use std::collections::VecDeque;
@@ -129,29 +128,30 @@ impl Link {
     }
 }
 
-impl Model for Link {
+impl Feature for Link {
     type Action = Action;
 
-    fn actions(&self) -> Vec<(Option<Bound>, Action)> {
-        let mut actions: Vec<_> = self.steps().into_iter().map(|step| (None, step)).collect();
-        actions.extend([Action::Timeout, Action::Disconnect].map(|action| (Some(Mishaps), action)));
-        actions.extend(
-            self.held
-                .last()
-                .map(|call| (Some(Ticks), Action::AnswerEmpty(*call))),
-        );
+    fn partition(&self) -> Option<&crate::partition::Partition> {
+        None
+    }
+
+    fn offer(&self, offers: &mut Offers<Action>) {
+        for step in self.steps() {
+            offers.free(step, true);
+        }
+        offers.add(Mishaps, [Action::Timeout, Action::Disconnect]);
+        offers.add(Ticks, self.held.last().copied().map(Action::AnswerEmpty));
 
         for topic in 0..TOPICS {
-            if !self.has_record[topic] {
-                actions.push((Some(Produces), Action::Produce(topic)));
-            } else if !self.is_quiet(topic) {
-                actions.push((None, Action::Poll(topic)));
+            if self.has_record[topic] {
+                offers.free(Action::Poll(topic), !self.is_quiet(topic));
+            } else {
+                offers.add(Produces, [Action::Produce(topic)]);
             }
             if !self.is_quiet(topic) {
-                actions.push((Some(Consumes), Action::Watch(topic)));
+                offers.add(Consumes, [Action::Watch(topic)]);
             }
         }
-        actions
     }
 
     fn act(&mut self, action: Action) -> Result<(), Violation> {

@@ -4,10 +4,12 @@
 //! A record loses at most one delivery without being started, and starts at least twice before it
 //! is exhausted. A record that runs alone has no company.
 
+use crate::search::assert_holds;
 use narad_core::ids::{MonoMs, Nonce, Offset};
 use narad_core::leases::{DeliveryPolicy, GrantedLease, LeaseTable, Settle};
 use narad_sim::hash::Hash128;
-use std::collections::{BTreeSet, VecDeque};
+use narad_sim::search::explore_by;
+use std::collections::VecDeque;
 
 const RECORDS: usize = 3;
 const HWM: Offset = Offset(RECORDS as u64);
@@ -25,7 +27,7 @@ enum Mutation {
     LastDeliveriesComeAhead,
 }
 
-#[derive(Clone, Hash)]
+#[derive(Clone, Debug, Hash)]
 struct World {
     off: Option<Mutation>,
     table: LeaseTable,
@@ -114,8 +116,12 @@ const ACTIONS: [fn(&mut World); 5] = [
     World::kill,
 ];
 
-/// Everything that is wrong in some state.
-fn explore(max_deliveries: u32, off: Option<Mutation>) -> BTreeSet<&'static str> {
+/// Looks for the `wanted` violation, or for any. A mutation may cause others before its own.
+fn explore(
+    max_deliveries: u32,
+    off: Option<Mutation>,
+    wanted: Option<&str>,
+) -> Result<usize, String> {
     let mut first = World {
         off,
         table: LeaseTable::new(Offset(0), Nonce(0)),
@@ -129,27 +135,30 @@ fn explore(max_deliveries: u32, off: Option<Mutation>) -> BTreeSet<&'static str>
         ..DeliveryPolicy::default()
     });
 
-    let mut known = BTreeSet::new();
-    let mut found = BTreeSet::new();
-    let mut open = vec![first];
-    while let Some(world) = open.pop() {
-        found.extend(world.found);
-        if world.found.is_none() && world.polls < POLLS_MAX && known.insert(Hash128::of(&world)) {
-            open.extend(ACTIONS.map(|action| {
-                let mut next = world.clone();
-                action(&mut next);
-                next
-            }));
+    let next = |world: &World| {
+        if world.found.is_some() || world.polls >= POLLS_MAX {
+            return Vec::new();
         }
-    }
-    found
+
+        Vec::from(ACTIONS.map(|action| {
+            let mut next = world.clone();
+            action(&mut next);
+            next
+        }))
+    };
+
+    explore_by(Hash128::of, first, next, |world| {
+        world
+            .found
+            .filter(|found| wanted.is_none_or(|wanted| wanted == *found))
+    })
 }
 
 #[test]
 fn fetching_ahead_costs_a_record_one_delivery_at_most_and_each_rule_is_needed() {
     for max_deliveries in 1..=5 {
-        let found = explore(max_deliveries, None);
-        assert!(found.is_empty(), "{max_deliveries}: {found:?}");
+        let name = format!("fetching ahead, {max_deliveries} deliveries");
+        assert_holds(&name, explore(max_deliveries, None, None));
     }
 
     for (max_deliveries, off, expected) in [
@@ -161,7 +170,7 @@ fn fetching_ahead_costs_a_record_one_delivery_at_most_and_each_rule_is_needed() 
         ),
     ] {
         assert!(
-            explore(max_deliveries, Some(off)).contains(expected),
+            explore(max_deliveries, Some(off), Some(expected)).is_err(),
             "{off:?}"
         );
     }

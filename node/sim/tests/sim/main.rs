@@ -10,5 +10,6 @@ mod phases;
 mod placing;
 mod promises;
 mod scenarios;
+mod search;
 mod spent;
 mod stalling;

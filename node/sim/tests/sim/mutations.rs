@@ -1,5 +1,6 @@
 //! Each rule that is switched off is noticed by a check.
 
+use crate::search::holds_only_with_each_rule;
 use narad_sim::labs::catch;
 use narad_sim::mutation::Mutation;
 use narad_sim::report;
@@ -38,20 +39,6 @@ fn a_copy_never_touches_its_original_and_each_of_its_rules_is_needed() {
         (Mutation::KeepsIdentity, "accepts a node of a new cluster"),
     ];
     holds_only_with_each_rule("restore drills", check, &mutations);
-}
-
-/// Checks a small model, and that each mutation breaks it in the named way.
-fn holds_only_with_each_rule<M: Copy + std::fmt::Debug>(
-    name: &str,
-    check: fn(Option<M>) -> Result<usize, String>,
-    mutations: &[(M, &str)],
-) {
-    report::say(&format!("{name}: {} states", check(None).unwrap()));
-    for (off, expected) in mutations {
-        let found = check(Some(*off));
-        let is_caught = found.as_ref().is_err_and(|found| found.contains(expected));
-        assert!(is_caught, "{off:?}: {found:?}");
-    }
 }
 
 #[test]

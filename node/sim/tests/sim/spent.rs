@@ -5,9 +5,11 @@
 //! with or without a dead-letter topic, and once there is one every record ends acked or in it. A
 //! queue of SQS takes a late ack until a consumer has asked again.
 
+use crate::search::assert_holds;
 use narad_core::ids::{MonoMs, Nonce, Offset};
 use narad_core::leases::{DeliveryPolicy, LeaseTable, Settle};
 use narad_sim::hash::Hash128;
+use narad_sim::search::explore_by;
 use std::collections::{BTreeMap, BTreeSet};
 
 const HWM: Offset = Offset(4);
@@ -28,7 +30,7 @@ enum Mutation {
     SpentWithoutReceive,
 }
 
-#[derive(Clone, Hash)]
+#[derive(Clone, Debug, Hash)]
 struct World {
     off: Option<Mutation>,
     table: LeaseTable,
@@ -159,8 +161,8 @@ const ACTIONS: [fn(&mut World); 8] = [
     World::restart,
 ];
 
-/// The number of states, and everything that is wrong in one of them.
-fn explore(is_queue: bool, off: Option<Mutation>) -> (usize, BTreeSet<&'static str>) {
+/// Looks for the `wanted` violation, or for any. A mutation may cause others before its own.
+fn explore(is_queue: bool, off: Option<Mutation>, wanted: Option<&str>) -> Result<usize, String> {
     let mut first = World {
         off,
         table: LeaseTable::new(Offset(0), Nonce(0)),
@@ -174,46 +176,42 @@ fn explore(is_queue: bool, off: Option<Mutation>) -> (usize, BTreeSet<&'static s
     };
     first.set_policy();
 
-    let mut known = BTreeSet::new();
-    let mut found = BTreeSet::new();
-    let mut open = vec![first];
-    while let Some(world) = open.pop() {
-        if world.deliveries > DELIVERIES_MAX - 2 * u8::from(is_queue)
-            || !known.insert(Hash128::of(&world))
-        {
-            continue;
-        }
-        found.extend(world.check().err());
-        open.extend(ACTIONS.map(|action| {
+    let deliveries_max = DELIVERIES_MAX - 2 * u8::from(is_queue);
+    let next = |world: &World| {
+        let successors = ACTIONS.iter().map(|action| {
             let mut next = world.clone();
             action(&mut next);
             next.set_policy();
             next
-        }));
-    }
-    (known.len(), found)
+        });
+        Vec::from_iter(successors.filter(|next| next.deliveries <= deliveries_max))
+    };
+
+    explore_by(Hash128::of, first, next, |world| {
+        let found = world.check().err();
+        found.filter(|found| wanted.is_none_or(|wanted| wanted == *found))
+    })
 }
 
 #[test]
 fn spent_records_are_kept_block_nothing_and_heal_and_each_rule_is_needed() {
-    let (states, found) = explore(false, None);
-    narad_sim::report::say(&format!("spent records: {states} states"));
-    assert!(found.is_empty(), "{found:?}");
+    assert_holds("spent records", explore(false, None, None));
+
     for (off, expected) in [
         (Mutation::SkippedWithoutTopic, "lost"),
         (Mutation::SkippedBeforeDurable, "lost"),
         (Mutation::SpentOnlyWithTopic, "delivered too often"),
         (Mutation::SpentStay, "blocked"),
     ] {
-        assert!(explore(false, Some(off)).1.contains(expected), "{off:?}");
+        let found = explore(false, Some(off), Some(expected));
+        assert!(found.is_err(), "{off:?}");
     }
 }
 
 #[test]
 fn a_queue_takes_a_late_ack_until_a_consumer_asks_again() {
-    let (states, found) = explore(true, None);
-    narad_sim::report::say(&format!("spent messages: {states} states"));
-    assert!(found.is_empty(), "{found:?}");
-    let (_, found) = explore(true, Some(Mutation::SpentWithoutReceive));
-    assert!(found.contains("a late ack is refused"));
+    assert_holds("spent messages", explore(true, None, None));
+
+    let off = Some(Mutation::SpentWithoutReceive);
+    assert!(explore(true, off, Some("a late ack is refused")).is_err());
 }
