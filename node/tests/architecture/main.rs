@@ -1,7 +1,8 @@
-//! Who may import whom, and that the decisions know nothing of the machine.
+//! Who may import whom, and other rules of the architecture that the compiler does not check.
 //!
 //! Invariants: a crate depends only on the crates that `ARROWS` lists for it.
 
+mod layering;
 mod tidy;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -54,9 +55,6 @@ const PROGRAM: [&str; 9] = [
     "node/shard",
     "node/text",
 ];
-
-/// What the decisions may use from outside the workspace.
-const CORE_MAY_USE: [&str; 1] = ["serde"];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -412,41 +410,6 @@ fn no_lock_of_a_watched_value_is_held_while_anything_else_happens() {
     assert!(!harmless(
         "if let Some(x) = meta.borrow_and_update().clone() {"
     ));
-}
-
-#[test]
-fn decisions_know_nothing_of_the_machine() {
-    let core = root().join("node/core");
-    for dependency in dependencies(&manifest(&core)) {
-        assert!(
-            CORE_MAY_USE.contains(&dependency.as_str()),
-            "narad-core must not use {dependency}"
-        );
-    }
-
-    let lib = std::fs::read_to_string(core.join("src/lib.rs")).expect("a crate");
-    for attribute in ["#![no_std]", "#![forbid(unsafe_code)]"] {
-        assert!(
-            lib.lines().any(|line| line.trim() == attribute),
-            "{attribute} is missing"
-        );
-    }
-
-    // Anybody could bring the standard library back by name.
-    let mut looked_at = 0;
-    each_source(&core.join("src"), &mut |path, text| {
-        looked_at += 1;
-        let product = text.split("#[cfg(test)]").next().expect("a first part");
-        for line in product
-            .lines()
-            .filter(|line| !line.trim_start().starts_with("//"))
-        {
-            let brings_std = line.contains("extern crate std") || line.contains("use std::");
-            let in_tests = path.components().any(|part| part.as_os_str() == "tests");
-            assert!(in_tests || !brings_std, "{}: {line}", path.display());
-        }
-    });
-    assert!(looked_at > 5, "only {looked_at} files were looked at");
 }
 
 #[test]
