@@ -5,7 +5,7 @@ mod bad_links;
 mod cancelled_drains;
 pub(crate) mod drain_confirmation;
 mod drains;
-mod five_node_script;
 mod leaving_nodes;
 mod several_nodes;
 mod spreading;
+mod working_day;
