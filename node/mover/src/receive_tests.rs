@@ -18,7 +18,7 @@ use narad_storage::limits::PAGE_BYTES;
 use narad_storage::{Log, Options, Record, layout};
 use narad_wire::bulk::{BulkOptions, BulkServer, BulkStream, RangeRequest, SessionTable};
 use std::net::TcpListener;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 use tempfile::TempDir;
@@ -267,6 +267,33 @@ fn on_executor<F: Future<Output = ()> + 'static>(
         .expect("the test passes");
 }
 
+/// Runs a test with a source that has so many records, and an empty directory for the target.
+fn with_source<F: Future<Output = ()> + 'static>(
+    records: u64,
+    test: impl FnOnce(SourceNode, PathBuf) -> F + Send + 'static,
+) {
+    let source_dir = disk_dir();
+    let target_dir = disk_dir();
+    let source_root = source_dir.path().to_owned();
+    let target_root = target_dir.path().to_owned();
+
+    on_executor(source_dir.path(), move || async move {
+        let source = SourceNode::start(&source_root).await;
+        source.append(records).await;
+        test(source, target_root).await;
+    });
+}
+
+#[track_caller]
+fn assert_same_segments(staging: &StagedCopy, manifest: &Manifest) {
+    for (mine, theirs) in staging.progress().iter().zip(&manifest.segments) {
+        assert_eq!(
+            (mine.id, mine.durable_len, mine.digest),
+            (theirs.id, theirs.durable_len, theirs.digest)
+        );
+    }
+}
+
 async fn all_records(log: &Log) -> Vec<(Offset, Vec<u8>)> {
     let mut out = Vec::new();
     let mut from = log.start();
@@ -301,14 +328,7 @@ async fn finish_and_compare(staging: &mut StagedCopy, root: &Path, source: &Sour
 
 #[test]
 fn a_log_is_followed_through_new_segments_the_preparation_and_the_rename_without_a_report() {
-    let from = disk_dir();
-    let to = disk_dir();
-    let source_root = from.path().to_owned();
-    let root = to.path().to_owned();
-
-    on_executor(from.path(), move || async move {
-        let source = SourceNode::start(&source_root).await;
-        source.append(1_000).await;
+    with_source(1_000, |source, root| async move {
         let report = source.manifest();
         let mut target = Target::new();
         let mut staging = open_staging(&root).await;
@@ -371,14 +391,7 @@ fn a_log_is_followed_through_new_segments_the_preparation_and_the_rename_without
 
 #[test]
 fn the_source_names_its_throttle_and_a_freeze_lifts_it_for_what_was_asked_before() {
-    let from = disk_dir();
-    let to = disk_dir();
-    let source_root = from.path().to_owned();
-    let root = to.path().to_owned();
-
-    on_executor(from.path(), move || async move {
-        let source = SourceNode::start(&source_root).await;
-        source.append(20_000).await;
+    with_source(20_000, |source, root| async move {
         let report = source.manifest();
         let mut target = Target::new();
         let mut staging = open_staging(&root).await;
@@ -411,14 +424,7 @@ fn the_source_names_its_throttle_and_a_freeze_lifts_it_for_what_was_asked_before
 
 #[test]
 fn a_copy_with_passes_and_a_drain_is_the_source_bit_for_bit() {
-    let from = disk_dir();
-    let to = disk_dir();
-    let source_root = from.path().to_owned();
-    let root = to.path().to_owned();
-
-    on_executor(from.path(), move || async move {
-        let source = SourceNode::start(&source_root).await;
-        source.append(20_000).await;
+    with_source(20_000, |source, root| async move {
         let mut staging = open_staging(&root).await;
         let mut target = Target::new();
 
@@ -466,14 +472,7 @@ fn an_empty_copy_makes_no_connection() {
 
 #[test]
 fn a_copy_that_is_stopped_or_cut_off_goes_on_where_it_was() {
-    let from = disk_dir();
-    let to = disk_dir();
-    let source_root = from.path().to_owned();
-    let root = to.path().to_owned();
-
-    on_executor(from.path(), move || async move {
-        let source = SourceNode::start(&source_root).await;
-        source.append(20_000).await;
+    with_source(20_000, |source, root| async move {
         let mut staging = open_staging(&root).await;
         let mut target = Target::new();
         let manifest = source.manifest();
@@ -513,26 +512,14 @@ fn a_copy_that_is_stopped_or_cut_off_goes_on_where_it_was() {
             .expect("goes on");
 
         assert_eq!(staged + copied, manifest.total_bytes());
-        for (mine, theirs) in staging.progress().iter().zip(&manifest.segments) {
-            assert_eq!(
-                (mine.id, mine.durable_len, mine.digest),
-                (theirs.id, theirs.durable_len, theirs.digest)
-            );
-        }
+        assert_same_segments(&staging, &manifest);
         source.server.stop();
     });
 }
 
 #[test]
 fn a_limit_slows_a_copy_down_and_a_drain_ignores_it() {
-    let from = disk_dir();
-    let to = disk_dir();
-    let source_root = from.path().to_owned();
-    let root = to.path().to_owned();
-
-    on_executor(from.path(), move || async move {
-        let source = SourceNode::start(&source_root).await;
-        source.append(30_000).await;
+    with_source(30_000, |source, root| async move {
         let manifest = source.manifest();
         let ranges = ranges_of(&manifest, &[]);
         let mut target = Target::new();
@@ -616,14 +603,7 @@ fn corrupting_proxy(to: String, at: usize) -> String {
 
 #[test]
 fn a_byte_that_is_flipped_on_the_wire_is_found_and_its_segment_goes_on() {
-    let from = disk_dir();
-    let to = disk_dir();
-    let source_root = from.path().to_owned();
-    let root = to.path().to_owned();
-
-    on_executor(from.path(), move || async move {
-        let source = SourceNode::start(&source_root).await;
-        source.append(20_000).await;
+    with_source(20_000, |source, root| async move {
         let wire = corrupting_proxy(source.addr.clone(), 700_000);
         let manifest = source.manifest();
         let mut staging = open_staging(&root).await;
@@ -648,12 +628,7 @@ fn a_byte_that_is_flipped_on_the_wire_is_found_and_its_segment_goes_on() {
             .await
             .expect("goes on");
 
-        for (mine, theirs) in staging.progress().iter().zip(&manifest.segments) {
-            assert_eq!(
-                (mine.id, mine.durable_len, mine.digest),
-                (theirs.id, theirs.durable_len, theirs.digest)
-            );
-        }
+        assert_same_segments(&staging, &manifest);
         source.server.stop();
     });
 }

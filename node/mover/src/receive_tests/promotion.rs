@@ -14,13 +14,7 @@ fn named_hwm(target: &Target) -> Option<Offset> {
 
 #[test]
 fn a_stream_names_no_hwm_beyond_the_staged_records() {
-    let from = disk_dir();
-    let to = disk_dir();
-    let source_root = from.path().to_owned();
-    let root = to.path().to_owned();
-    on_executor(from.path(), move || async move {
-        let source = SourceNode::start(&source_root).await;
-        source.append(5_000).await;
+    with_source(5_000, |source, root| async move {
         let manifest = source.manifest();
         let mut staging = open_staging(&root).await;
         let mut target = Target::new();
@@ -46,13 +40,7 @@ fn a_stream_names_no_hwm_beyond_the_staged_records() {
 
 #[test]
 fn what_a_dead_source_had_sent_is_staged_although_the_next_request_fails() {
-    let from = disk_dir();
-    let to = disk_dir();
-    let source_root = from.path().to_owned();
-    let root = to.path().to_owned();
-    on_executor(from.path(), move || async move {
-        let source = SourceNode::start(&source_root).await;
-        source.append(10).await;
+    with_source(10, |source, root| async move {
         let report = source.manifest();
         let mut staging = open_staging(&root).await;
         let mut target = Target::new();
@@ -82,13 +70,7 @@ fn what_a_dead_source_had_sent_is_staged_although_the_next_request_fails() {
 
 #[test]
 fn no_byte_becomes_durable_while_its_report_cannot() {
-    let from = disk_dir();
-    let to = disk_dir();
-    let source_root = from.path().to_owned();
-    let root = to.path().to_owned();
-    on_executor(from.path(), move || async move {
-        let source = SourceNode::start(&source_root).await;
-        source.append(100).await;
+    with_source(100, |source, root| async move {
         let manifest = source.manifest();
         let ranges = ranges_of(&manifest, &[]);
         let report = SourcePartitionReport::new(MOVE, &manifest);

@@ -8,7 +8,7 @@ use super::{LogStore, StoreError};
 use openraft::AsyncRuntime;
 use openraft::RaftLogReader;
 use openraft::entry::RaftEntry;
-use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
+use openraft::storage::{IOFlushed, RaftLogStorage, RaftLogStorageExt};
 use openraft::testing::log::{StoreBuilder, Suite};
 use std::cell::RefCell;
 use std::fs;
@@ -65,6 +65,12 @@ fn the_log_suite_of_openraft_passes_on_disk() {
     GlommioRuntime::run(async { Suite::test_all(Builder).await.unwrap() });
 }
 
+/// Runs a test on an executor, with a fresh directory.
+fn in_scratch(name: &str, test: impl AsyncFnOnce(&Path)) {
+    let dir = scratch(name);
+    GlommioRuntime::run(test(dir.path()));
+}
+
 fn id(term: u64, index: u64) -> LogId {
     LogId::new_term_index(term, index)
 }
@@ -90,6 +96,26 @@ pub(super) async fn filled(dir: &Path, count: u64) -> LogStore {
         log.blocking_append([entry(1, index, 100)]).await.unwrap();
     }
     log
+}
+
+/// A log whose entries `0..60` are large enough to take three segments.
+async fn three_segments(dir: &Path) -> LogStore {
+    let mut log = filled(dir, 0).await;
+    for index in 0..60 {
+        let entries = [entry(1, index, 200_000)];
+        log.append(entries, IOFlushed::noop()).await.unwrap();
+    }
+
+    log.flush().await.unwrap();
+    log
+}
+
+async fn is_corrupt(dir: &Path) -> bool {
+    matches!(open(dir).await, Err(StoreError::Corrupt { .. }))
+}
+
+async fn recovered_indexes(dir: &Path) -> Vec<u64> {
+    indexes(&mut open(dir).await.unwrap()).await
 }
 
 async fn indexes(log: &mut LogStore) -> Vec<u64> {
@@ -129,13 +155,12 @@ fn flip(path: &Path, at: u64) {
 
 #[test]
 fn a_group_shares_no_page_with_confirmed_entries() {
-    GlommioRuntime::run(async {
-        let dir = scratch("pages");
-        let mut log = filled(dir.path(), 3).await;
+    in_scratch("pages", async |dir| {
+        let mut log = filled(dir, 3).await;
         let group = [entry(1, 3, 100), entry(1, 4, 5_000)];
         log.blocking_append(group).await.unwrap();
         log.blocking_append([entry(1, 5, 100)]).await.unwrap();
-        let at = frames(&segments(dir.path())[0]);
+        let at = frames(&segments(dir)[0]);
         assert_eq!(at[..4], [64, 4_096, 8_192, 12_288]);
         assert!(at[4] < 12_800 && at[5] == 20_480, "{at:?}");
     });
@@ -143,17 +168,16 @@ fn a_group_shares_no_page_with_confirmed_entries() {
 
 #[test]
 fn a_log_comes_back_with_its_vote_purge_and_commit_marks() {
-    GlommioRuntime::run(async {
-        let dir = scratch("reopen");
+    in_scratch("reopen", async |dir| {
         let vote = Vote::new_committed(3, RaftNodeId::from("n1"));
         {
-            let mut log = filled(dir.path(), 5).await;
+            let mut log = filled(dir, 5).await;
             log.save_vote(&vote).await.unwrap();
             log.save_committed(Some(id(1, 3))).await.unwrap();
             log.close().await.unwrap();
         }
 
-        let mut log = open(dir.path()).await.unwrap();
+        let mut log = open(dir).await.unwrap();
         assert_eq!(indexes(&mut log).await, [0, 1, 2, 3, 4]);
         assert_eq!(log.read_vote().await.unwrap(), Some(vote));
         assert_eq!(log.read_committed().await.unwrap(), Some(id(1, 3)));
@@ -164,26 +188,22 @@ fn a_log_comes_back_with_its_vote_purge_and_commit_marks() {
 
         log.blocking_append([entry(2, 5, 7)]).await.unwrap();
         drop(log);
-        assert_eq!(
-            indexes(&mut open(dir.path()).await.unwrap()).await,
-            [0, 1, 2, 3, 4, 5]
-        );
+        assert_eq!(recovered_indexes(dir).await, [0, 1, 2, 3, 4, 5]);
     });
 }
 
 #[test]
 fn a_torn_tail_is_cut_and_its_place_is_used_again() {
-    GlommioRuntime::run(async {
-        let dir = scratch("torn");
-        drop(filled(dir.path(), 4).await);
-        let segment = segments(dir.path()).remove(0);
+    in_scratch("torn", async |dir| {
+        drop(filled(dir, 4).await);
+        let segment = segments(dir).remove(0);
         let last = *frames(&segment).last().unwrap();
         flip(&segment, last + 40);
-        let mut log = open(dir.path()).await.unwrap();
+        let mut log = open(dir).await.unwrap();
         assert_eq!(indexes(&mut log).await, [0, 1, 2]);
         log.blocking_append([entry(2, 3, 5)]).await.unwrap();
         drop(log);
-        let mut log = open(dir.path()).await.unwrap();
+        let mut log = open(dir).await.unwrap();
         assert_eq!(
             log.try_get_log_entries(3..).await.unwrap(),
             [entry(2, 3, 5)]
@@ -193,33 +213,27 @@ fn a_torn_tail_is_cut_and_its_place_is_used_again() {
 
 #[test]
 fn a_tail_cut_in_the_middle_of_a_frame_is_torn_at_every_length() {
-    GlommioRuntime::run(async {
-        let dir = scratch("lengths");
-        drop(filled(dir.path(), 3).await);
-        let segment = segments(dir.path()).remove(0);
+    in_scratch("lengths", async |dir| {
+        drop(filled(dir, 3).await);
+        let segment = segments(dir).remove(0);
         let whole = fs::read(&segment).unwrap();
         let last = *frames(&segment).last().unwrap() as usize;
         for len in (last + 1..last + 130).step_by(13) {
             fs::write(&segment, &whole[..len]).unwrap();
-            assert_eq!(
-                indexes(&mut open(dir.path()).await.unwrap()).await,
-                [0, 1],
-                "{len}"
-            );
+            assert_eq!(recovered_indexes(dir).await, [0, 1], "{len}");
         }
     });
 }
 
 #[test]
 fn damage_below_the_durable_end_refuses_to_start_and_changes_nothing() {
-    GlommioRuntime::run(async {
-        let dir = scratch("corrupt");
-        drop(filled(dir.path(), 4).await);
-        let segment = segments(dir.path()).remove(0);
+    in_scratch("corrupt", async |dir| {
+        drop(filled(dir, 4).await);
+        let segment = segments(dir).remove(0);
         let damaged = frames(&segment)[1];
         flip(&segment, damaged + 30);
         let before = fs::read(&segment).unwrap();
-        let Err(error) = open(dir.path()).await else {
+        let Err(error) = open(dir).await else {
             panic!("it started")
         };
         assert!(
@@ -233,30 +247,25 @@ fn damage_below_the_durable_end_refuses_to_start_and_changes_nothing() {
 
 #[test]
 fn a_log_shorter_than_its_commit_mark_refuses_to_start() {
-    GlommioRuntime::run(async {
-        let dir = scratch("short");
-        let mut log = filled(dir.path(), 4).await;
+    in_scratch("short", async |dir| {
+        let mut log = filled(dir, 4).await;
         log.save_committed(Some(id(1, 3))).await.unwrap();
         log.close().await.unwrap();
         drop(log);
-        let segment = segments(dir.path()).remove(0);
+        let segment = segments(dir).remove(0);
         flip(&segment, *frames(&segment).last().unwrap() + 30);
-        assert!(matches!(
-            open(dir.path()).await,
-            Err(StoreError::Corrupt { .. })
-        ));
+        assert!(is_corrupt(dir).await);
     });
 }
 
 #[test]
 fn the_commit_mark_never_runs_ahead_of_what_is_synced() {
-    GlommioRuntime::run(async {
-        let dir = scratch("mark");
-        let mut log = filled(dir.path(), 2).await;
+    in_scratch("mark", async |dir| {
+        let mut log = filled(dir, 2).await;
         // The writer thread could otherwise sync the entry before the mark is saved.
         let disk = log.disk.clone();
         let paused = disk.lock().await;
-        log.append([entry(1, 2, 10)], openraft::storage::IOFlushed::noop())
+        log.append([entry(1, 2, 10)], IOFlushed::noop())
             .await
             .unwrap();
         log.save_committed(Some(id(1, 2))).await.unwrap();
@@ -270,37 +279,23 @@ fn the_commit_mark_never_runs_ahead_of_what_is_synced() {
 
 #[test]
 fn truncated_entries_never_come_back() {
-    GlommioRuntime::run(async {
-        let dir = scratch("truncate");
-        let mut log = filled(dir.path(), 6).await;
+    in_scratch("truncate", async |dir| {
+        let mut log = filled(dir, 6).await;
         log.truncate_after(Some(id(1, 2))).await.unwrap();
         assert_eq!(indexes(&mut log).await, [0, 1, 2]);
         // As long as the one that was there: were the old bytes still behind it, entry 4 would
         // follow.
         log.blocking_append([entry(1, 3, 100)]).await.unwrap();
         drop(log);
-        assert_eq!(
-            indexes(&mut open(dir.path()).await.unwrap()).await,
-            [0, 1, 2, 3]
-        );
+        assert_eq!(recovered_indexes(dir).await, [0, 1, 2, 3]);
     });
 }
 
 #[test]
 fn segments_roll_and_purging_removes_whole_ones() {
-    GlommioRuntime::run(async {
-        let dir = scratch("roll");
-        let mut log = filled(dir.path(), 0).await;
-        for index in 0..60 {
-            log.append(
-                [entry(1, index, 200_000)],
-                openraft::storage::IOFlushed::noop(),
-            )
-            .await
-            .unwrap();
-        }
-        log.flush().await.unwrap();
-        assert_eq!(segments(dir.path()).len(), 3);
+    in_scratch("roll", async |dir| {
+        let mut log = three_segments(dir).await;
+        assert_eq!(segments(dir).len(), 3);
 
         // Half of it has left the cache: it is read from disk.
         assert_eq!(
@@ -311,12 +306,12 @@ fn segments_roll_and_purging_removes_whole_ones() {
         assert_eq!(few.len(), 4, "bounded by bytes");
 
         log.purge(id(1, 45)).await.unwrap();
-        assert_eq!(segments(dir.path()).len(), 1);
+        assert_eq!(segments(dir).len(), 1);
         assert_eq!(indexes(&mut log).await, (46..60).collect::<Vec<_>>());
 
         log.truncate_after(Some(id(1, 46))).await.unwrap();
         log.purge(id(1, 46)).await.unwrap();
-        assert_eq!(segments(dir.path()).len(), 0);
+        assert_eq!(segments(dir).len(), 0);
         log.blocking_append([entry(2, 47, 10)]).await.unwrap();
         assert_eq!(indexes(&mut log).await, [47]);
     });
@@ -324,30 +319,25 @@ fn segments_roll_and_purging_removes_whole_ones() {
 
 #[test]
 fn a_purge_without_a_snapshot_behind_it_refuses_to_start() {
-    GlommioRuntime::run(async {
-        let dir = scratch("unbacked");
-        let mut log = filled(dir.path(), 4).await;
+    in_scratch("unbacked", async |dir| {
+        let mut log = filled(dir, 4).await;
         log.purge(id(1, 2)).await.unwrap();
         drop(log);
-        assert!(matches!(
-            open(dir.path()).await,
-            Err(StoreError::Corrupt { .. })
-        ));
+        assert!(is_corrupt(dir).await);
     });
 }
 
 #[test]
 fn a_vote_survives_the_loss_of_either_slot_but_not_of_both() {
-    GlommioRuntime::run(async {
-        let dir = scratch("vote");
+    in_scratch("vote", async |dir| {
         let vote = Vote::new(9, RaftNodeId::from("n2"));
-        filled(dir.path(), 3).await.save_vote(&vote).await.unwrap();
-        let path = dir.path().join("vote");
+        filled(dir, 3).await.save_vote(&vote).await.unwrap();
+        let path = dir.join("vote");
 
         for slot in [0, 4096] {
             flip(&path, slot + 40);
             assert_eq!(
-                open(dir.path()).await.unwrap().read_vote().await.unwrap(),
+                open(dir).await.unwrap().read_vote().await.unwrap(),
                 Some(vote.clone())
             );
             flip(&path, slot + 40);
@@ -355,26 +345,19 @@ fn a_vote_survives_the_loss_of_either_slot_but_not_of_both() {
 
         flip(&path, 40);
         flip(&path, 4096 + 40);
-        assert!(matches!(
-            open(dir.path()).await,
-            Err(StoreError::Corrupt { .. })
-        ));
+        assert!(is_corrupt(dir).await);
 
         fs::remove_file(&path).unwrap();
-        assert!(
-            matches!(open(dir.path()).await, Err(StoreError::Corrupt { .. })),
-            "a log without a vote"
-        );
+        assert!(is_corrupt(dir).await, "a log without a vote");
     });
 }
 
 #[test]
 fn another_nodes_directory_and_newer_formats_are_refused() {
-    GlommioRuntime::run(async {
-        let dir = scratch("refuse");
-        drop(filled(dir.path(), 2).await);
+    in_scratch("refuse", async |dir| {
+        drop(filled(dir, 2).await);
 
-        let Err(error) = super::open(dir.path(), "n2").await else {
+        let Err(error) = super::open(dir, "n2").await else {
             panic!("it started")
         };
         assert!(
@@ -382,10 +365,10 @@ fn another_nodes_directory_and_newer_formats_are_refused() {
             "{error}"
         );
 
-        let segment = segments(dir.path()).remove(0);
+        let segment = segments(dir).remove(0);
         let file = fs::OpenOptions::new().write(true).open(&segment).unwrap();
         file.write_all_at(&7u32.to_le_bytes(), 8).unwrap();
-        let Err(error) = open(dir.path()).await else {
+        let Err(error) = open(dir).await else {
             panic!("it started")
         };
         assert!(
@@ -404,72 +387,45 @@ fn another_nodes_directory_and_newer_formats_are_refused() {
 
 #[test]
 fn a_segment_that_was_being_created_is_no_damage() {
-    GlommioRuntime::run(async {
-        let dir = scratch("created");
-        drop(filled(dir.path(), 2).await);
-        fs::write(super::recover::segment_path(dir.path(), 2), vec![0; 8192]).unwrap();
-        let mut log = open(dir.path()).await.unwrap();
+    in_scratch("created", async |dir| {
+        drop(filled(dir, 2).await);
+        fs::write(super::recover::segment_path(dir, 2), vec![0; 8192]).unwrap();
+        let mut log = open(dir).await.unwrap();
         assert_eq!(indexes(&mut log).await, [0, 1]);
         log.blocking_append([entry(1, 2, 10)]).await.unwrap();
         drop(log);
-        assert_eq!(
-            indexes(&mut open(dir.path()).await.unwrap()).await,
-            [0, 1, 2]
-        );
+        assert_eq!(recovered_indexes(dir).await, [0, 1, 2]);
     });
 }
 
 #[test]
 fn a_missing_segment_is_noticed() {
-    GlommioRuntime::run(async {
-        let dir = scratch("missing");
-        let mut log = filled(dir.path(), 0).await;
-        for index in 0..60 {
-            log.append(
-                [entry(1, index, 200_000)],
-                openraft::storage::IOFlushed::noop(),
-            )
-            .await
-            .unwrap();
-        }
-        log.flush().await.unwrap();
-        drop(log);
+    in_scratch("missing", async |dir| {
+        drop(three_segments(dir).await);
 
         for gone in 0..2 {
-            let path = segments(dir.path()).remove(gone);
+            let path = segments(dir).remove(gone);
             let bytes = fs::read(&path).unwrap();
             fs::remove_file(&path).unwrap();
-            assert!(
-                matches!(open(dir.path()).await, Err(StoreError::Corrupt { .. })),
-                "segment {gone}"
-            );
+            assert!(is_corrupt(dir).await, "segment {gone}");
             fs::write(&path, bytes).unwrap();
         }
 
-        assert_eq!(
-            indexes(&mut open(dir.path()).await.unwrap()).await.len(),
-            60
-        );
+        assert_eq!(recovered_indexes(dir).await.len(), 60);
     });
 }
 
 #[test]
 fn a_vote_is_saved_behind_the_entries_before_it() {
-    let dir = scratch("vote-order");
-    GlommioRuntime::run(async {
-        let mut log = filled(dir.path(), 1).await;
+    in_scratch("vote-order", async |dir| {
+        let mut log = filled(dir, 1).await;
         // Over several segments: a vote on a path of its own is long done before them.
         let entries: Vec<Entry> = (1..=60).map(|index| entry(1, index, 200_000)).collect();
-        log.append(entries, openraft::storage::IOFlushed::noop())
-            .await
-            .unwrap();
+        log.append(entries, IOFlushed::noop()).await.unwrap();
         log.save_vote(&Vote::new(2, RaftNodeId::from("n2")))
             .await
             .unwrap();
-        let written: usize = segments(dir.path())
-            .iter()
-            .map(|file| frames(file).len())
-            .sum();
+        let written: usize = segments(dir).iter().map(|file| frames(file).len()).sum();
         assert_eq!(written, 61);
     });
 }

@@ -3,10 +3,10 @@
 
 use super::PeerServer;
 use narad_base::faults::parse_node_id;
-use narad_base::messages::{CopySessionInfo, MoveStepRequest};
+use narad_base::messages::{CopySessionInfo, MoveStepRequest, ReplySender};
 use narad_base::methods::RpcResult;
 use narad_base::metrics::{DirectionLabel, MoveDirection};
-use narad_core::ids::{CopyId, Epoch, HandoffId, MoveId};
+use narad_core::ids::{CopyId, Epoch, HandoffId, MoveId, PartitionKey};
 use narad_core::leases::LeaseSyncRequest;
 use narad_core::moves::Steer;
 use narad_schema::peer_capnp::{manifest, peer};
@@ -14,6 +14,16 @@ use narad_wire::convert::{
     CopyManifest, list_len, read_partition_key, read_segment, write_copy_manifest, write_manifest,
     write_ranges,
 };
+use narad_wire::error::WireFault;
+
+async fn ask_shard<T>(
+    server: &PeerServer,
+    key: PartitionKey,
+    request: impl FnOnce(ReplySender<Result<T, WireFault>>) -> MoveStepRequest,
+) -> Result<T, WireFault> {
+    let channel = server.shard.channel_of(key);
+    channel.send_and_await_reply(request).await?
+}
 
 pub(in crate::rpc) async fn open(
     server: &PeerServer,
@@ -32,11 +42,7 @@ pub(in crate::rpc) async fn open(
         target,
         answer,
     };
-    let view = server
-        .shard
-        .channel_of(key)
-        .send_and_await_reply(request)
-        .await??;
+    let view = ask_shard(server, key, request).await?;
 
     results.get().set_sends_pieces(true);
     fill(results.get().init_manifest(), view);
@@ -61,11 +67,7 @@ pub(in crate::rpc) async fn refresh(
         }),
         answer,
     };
-    let view = server
-        .shard
-        .channel_of(key)
-        .send_and_await_reply(request)
-        .await??;
+    let view = ask_shard(server, key, request).await?;
 
     results
         .get()
@@ -97,11 +99,7 @@ pub(in crate::rpc) async fn check_prefix(
         segment,
         answer,
     };
-    let same = server
-        .shard
-        .channel_of(key)
-        .send_and_await_reply(request)
-        .await??;
+    let same = ask_shard(server, key, request).await?;
     results.get().set_match(same);
     Ok(())
 }
@@ -121,11 +119,7 @@ pub(in crate::rpc) async fn recheck(
         segment,
         answer,
     };
-    let outcome = server
-        .shard
-        .channel_of(key)
-        .send_and_await_reply(request)
-        .await??;
+    let outcome = ask_shard(server, key, request).await?;
 
     results.get().set_changed(outcome.changed);
     results.get().set_removed(outcome.removed);
@@ -152,11 +146,7 @@ pub(in crate::rpc) async fn freeze(
         handoff_id: HandoffId(params.get_handoff_id()),
         answer,
     };
-    let capture = server
-        .shard
-        .channel_of(key)
-        .send_and_await_reply(request)
-        .await??;
+    let capture = ask_shard(server, key, request).await?;
 
     results.get().set_settle_us(capture.settle_us);
     write_manifest(results.get().init_capture(), &capture.manifest);
@@ -186,11 +176,7 @@ pub(in crate::rpc) async fn renew(
         handoff_id: HandoffId(params.get_handoff_id()),
         answer,
     };
-    server
-        .shard
-        .channel_of(key)
-        .send_and_await_reply(request)
-        .await?
+    ask_shard(server, key, request).await
 }
 
 pub(in crate::rpc) async fn close(
@@ -205,11 +191,7 @@ pub(in crate::rpc) async fn close(
         move_id: MoveId(params.get_move_id()),
         answer,
     };
-    server
-        .shard
-        .channel_of(key)
-        .send_and_await_reply(request)
-        .await?
+    ask_shard(server, key, request).await
 }
 
 pub(in crate::rpc) async fn lease_update(
@@ -234,11 +216,7 @@ pub(in crate::rpc) async fn lease_update(
         },
         answer,
     };
-    let update = server
-        .shard
-        .channel_of(copy.key)
-        .send_and_await_reply(request)
-        .await??;
+    let update = ask_shard(server, copy.key, request).await?;
 
     results.get().set_update(&update);
     Ok(())
