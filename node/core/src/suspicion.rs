@@ -27,7 +27,7 @@ pub const PEER_LOOK_MS: u64 = 100;
 /// The least `suspect_after_ms`: a late call, and the retransmission of a lost probe.
 pub const SUSPECT_AFTER_MIN_MS: u64 = 500;
 /// The longest round trip that is allowed for. A slower answer has waited in a queue.
-const ROUND_TRIP_MAX_MS: u64 = 400;
+pub const ROUND_TRIP_MAX_MS: u64 = 400;
 /// A refusal for lack of space counts this long, since a peer measures its space once a second.
 const FULL_REFUSAL_MS: u64 = 2_000;
 /// The same for an older release. It does not report its disk, so only another refusal can tell.
@@ -145,6 +145,26 @@ pub enum ProbeOutcome {
     Failed,
 }
 
+/// Estimates how long a peer takes to answer, from its last two answers.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RoundTrip {
+    older_ms: u64,
+    newer_ms: u64,
+}
+
+impl RoundTrip {
+    /// The peer has answered after `elapsed_ms`.
+    pub fn note(&mut self, elapsed_ms: u64) {
+        self.older_ms = self.newer_ms;
+        self.newer_ms = elapsed_ms.min(ROUND_TRIP_MAX_MS);
+    }
+
+    /// The shorter of the two times, since one call may have met a pause or a lost packet.
+    pub fn estimate_ms(&self) -> u64 {
+        self.older_ms.min(self.newer_ms)
+    }
+}
+
 /// Judges one peer by probes, of which one is open at a time.
 #[derive(Clone, Debug)]
 pub struct PeerHealth {
@@ -155,8 +175,7 @@ pub struct PeerHealth {
     trouble: Option<(Suspicion, u64)>,
     /// The time since the peer refused records for lack of space.
     since_full_ms: Option<u64>,
-    /// The shorter of the last two counts, since a probe may have waited out a pause.
-    round_trips_ms: [u64; 2],
+    round_trip: RoundTrip,
 }
 
 impl PeerHealth {
@@ -167,7 +186,10 @@ impl PeerHealth {
             silent_ms: None,
             trouble: None,
             since_full_ms: None,
-            round_trips_ms: [0; 2],
+            round_trip: RoundTrip {
+                older_ms: 0,
+                newer_ms: 0,
+            },
         }
     }
 
@@ -205,7 +227,7 @@ impl PeerHealth {
         let was_silent = self.is_silent();
         let silent_ms = self.silent_ms.take().unwrap_or(0);
         if outcome != ProbeOutcome::Failed {
-            self.round_trips_ms = [self.round_trips_ms[1], elapsed_ms.min(ROUND_TRIP_MAX_MS)];
+            self.round_trip.note(elapsed_ms);
         }
 
         let refusal_ms = match outcome {
@@ -262,7 +284,7 @@ impl PeerHealth {
 
     /// How long the peer takes to answer a probe.
     pub fn round_trip_ms(&self) -> u64 {
-        self.round_trips_ms[0].min(self.round_trips_ms[1])
+        self.round_trip.estimate_ms()
     }
 }
 

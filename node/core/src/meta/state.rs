@@ -292,9 +292,13 @@ impl MetaState {
 
     /// Whether `node` is a member that is marked alive.
     pub fn is_alive(&self, node: &NodeId) -> bool {
-        self.members
-            .get(node)
-            .is_some_and(|m| m.status == MemberStatus::Alive)
+        self.living_member(node).is_some()
+    }
+
+    /// The member `node`, if it is marked alive.
+    pub fn living_member(&self, node: &NodeId) -> Option<&Arc<Member>> {
+        let member = self.members.get(node);
+        member.filter(|member| member.status == MemberStatus::Alive)
     }
 
     /// Whether `node` is about to leave the cluster: it is being drained and neither owns nor

@@ -24,7 +24,7 @@ use narad_base::clock::mono_ms;
 use narad_base::messages::LeaseRequest;
 use narad_base::task;
 use narad_core::ids::NodeId;
-use narad_core::meta::{Member, MemberStatus, MetaState};
+use narad_core::meta::{Member, MetaState};
 use narad_core::suspicion::{Suspects, Suspicion};
 use narad_wire::error::{WireError, WireFault};
 use std::cell::LazyCell;
@@ -77,8 +77,7 @@ fn living_owners(shard: &Shard, request: &LeaseRequest) -> Vec<Arc<Member>> {
     let ids: BTreeSet<_> = other_owners(&state, &shard.ctx.id, request).collect();
     let mut members: Vec<_> = ids
         .into_iter()
-        .filter_map(|id| state.members.get(id))
-        .filter(|member| member.status == MemberStatus::Alive)
+        .filter_map(|id| state.living_member(id))
         .cloned()
         .collect();
 

@@ -3,6 +3,7 @@
 
 use crate::limits::REMOTE_POLL_HEDGE_MS;
 use narad_core::ids::{MonoMs, NodeId, TopicId};
+use narad_core::suspicion::{ROUND_TRIP_MAX_MS, RoundTrip};
 use std::collections::BTreeMap;
 
 /// One in this many consume requests tries other owners first, and as many try another shard first.
@@ -22,8 +23,6 @@ const ENTRIES_MAX: usize = 4_096;
 const SPARSE_GAP_MS: u64 = 100;
 /// After a slow turn, quick consumers have this many times as long for the local records.
 const LOCAL_TIME_PER_TURN_TIME: u64 = 7;
-/// The longest round trip that a consumer waits for. A slower owner is sick rather than distant.
-const ROUND_TRIP_MAX_MS: u64 = 400;
 
 #[derive(Default)]
 struct Turns {
@@ -42,8 +41,8 @@ struct Turns {
 #[derive(Default)]
 pub(super) struct RemotePollSchedule {
     topics: BTreeMap<TopicId, Turns>,
-    /// The times of each owner's last two polls that did not wait for records.
-    round_trips_ms: BTreeMap<NodeId, [u64; 2]>,
+    /// Measured by polls that did not wait for records, since a healthy owner is never probed.
+    round_trips: BTreeMap<NodeId, RoundTrip>,
 }
 
 impl RemotePollSchedule {
@@ -54,7 +53,7 @@ impl RemotePollSchedule {
         now: MonoMs,
         other_owner_count: impl FnOnce() -> usize,
     ) -> bool {
-        if self.topics.len() + self.round_trips_ms.len() > ENTRIES_MAX {
+        if self.topics.len() + self.round_trips.len() > ENTRIES_MAX {
             *self = Self::default();
         }
 
@@ -100,14 +99,14 @@ impl RemotePollSchedule {
     }
 
     pub(super) fn note_round_trip(&mut self, owner: &NodeId, elapsed_ms: u64) {
-        let times_ms = self.round_trips_ms.entry(owner.clone()).or_default();
-        *times_ms = [times_ms[1], elapsed_ms.min(ROUND_TRIP_MAX_MS)];
+        let round_trip = self.round_trips.entry(owner.clone()).or_default();
+        round_trip.note(elapsed_ms);
     }
 
-    /// The shorter of the last two counts, since one poll may have met a lost packet.
     pub(super) fn round_trip_ms(&self, owner: &NodeId) -> u64 {
-        let times_ms = self.round_trips_ms.get(owner);
-        times_ms.map_or(0, |[older_ms, newer_ms]| *older_ms.min(newer_ms))
+        self.round_trips
+            .get(owner)
+            .map_or(0, RoundTrip::estimate_ms)
     }
 }
 

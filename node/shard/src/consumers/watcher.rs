@@ -10,12 +10,11 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use narad_base::task;
 use narad_base::watches::{SubjectWaker, WatchRunner};
 use narad_core::ids::NodeId;
-use narad_core::meta::{Member, MemberStatus};
+use narad_core::meta::Member;
 use narad_core::watch::{CallId, Subject, Watcher};
 use narad_wire::error::{ErrorCode, WireError};
 use std::pin::pin;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 /// Has `owner` tell this node when the subject has records. The shard that begins a watch runs it.
@@ -29,13 +28,16 @@ fn has_consumers(waker: &SubjectWaker) -> bool {
     waker.receiver_count() > 0
 }
 
-fn living_member(shard: &Shard, id: &NodeId) -> Option<Arc<Member>> {
-    let member = shard.applied_metadata().members.get(id).cloned();
-    member.filter(|member| member.status == MemberStatus::Alive)
-}
-
 async fn run(shard: Rc<Shard>, runner: WatchRunner) {
-    while let Some(owner) = living_member(&shard, &runner.owner) {
+    loop {
+        let Some(owner) = shard
+            .applied_metadata()
+            .living_member(&runner.owner)
+            .cloned()
+        else {
+            return;
+        };
+
         let Err(error) = call_while_consumers_wait(&shard, &owner, &runner).await else {
             return;
         };
