@@ -249,10 +249,17 @@ async fn finish(
     let times = CopyTimes::from(view.copy_times.unwrap_or_default());
     name_bottleneck(&mut view, times.bottleneck());
 
+    // The machine ends a forced promotion like any other change of owner.
+    let is_promotion = shell.is_promotion();
+    let outcome_name = match outcome {
+        MoveOutcome::Flipped | MoveOutcome::FlippedAndEnded if is_promotion => "Promoted".into(),
+        _ => format!("{outcome:?}"),
+    };
+
     let freeze = shell.measurements().freeze();
     let split = freeze.split;
     tracing::info!(
-        key = %machine.partition_key(), move_id = %machine.move_id(), ?outcome,
+        key = %machine.partition_key(), move_id = %machine.move_id(), outcome = %outcome_name,
         bytes = view.bytes_done, passes = view.passes, converged = view.converged,
         bytes_per_s = view.bytes_per_s, write_bytes_per_s = view.write_bytes_per_s,
         elapsed_ms = view.elapsed_ms, freeze_us = freeze.whole_us, drained_bytes = freeze.bytes,
@@ -265,7 +272,6 @@ async fn finish(
     );
 
     let metrics = &mover.ctx.metrics;
-    let is_promotion = shell.is_promotion();
     mover
         .inbound
         .lock()

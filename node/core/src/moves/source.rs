@@ -49,7 +49,7 @@ pub use messages::{
 
 use crate::defaults::MOVE_FREEZE_TIMEOUT_MS;
 use crate::ids::{CopyId, Epoch, HandoffId, MonoMs, MoveId, NodeId, RaftIndex};
-use crate::meta::{Assignment, MoveTarget};
+use crate::meta::{Assignment, EpochEndCause, MoveTarget};
 use alloc::vec::Vec;
 
 /// How long a freeze request waits for more metadata when its handoff is not applied here yet. The
@@ -393,18 +393,26 @@ impl MoveSourceMachine {
         self.cancel_retry_at = None;
         self.close_session(effects);
 
-        // `Flipped` stands for any change of owner or epoch, including a forced promotion.
-        let reason = match assignment {
-            Some(assignment) => OwnershipEndReason::Flipped {
-                owner: assignment.owner.clone(),
-                epoch: assignment.epoch,
-            },
-            None => OwnershipEndReason::TopicGone,
-        };
-
         // This effect lets the caller close the log, so it comes last, after `SessionClosed` has
         // released the pin on that log.
+        let reason = self.ownership_end_reason(assignment);
         effects.push(MoveSourceEffect::StopServing { reason });
+    }
+
+    fn ownership_end_reason(&self, assignment: Option<&Assignment>) -> OwnershipEndReason {
+        let Some(assignment) = assignment else {
+            return OwnershipEndReason::TopicGone;
+        };
+        let owner = assignment.owner.clone();
+        let epoch = assignment.epoch;
+
+        // The partition may have moved again, so our epoch need not be the last that has ended.
+        let mut ended_epochs = assignment.ended.iter();
+        let own_epoch = ended_epochs.find(|ended| ended.epoch == self.copy.epoch);
+        match own_epoch.map(|ended| ended.end) {
+            Some(EpochEndCause::Promoted { .. }) => OwnershipEndReason::Promoted { owner, epoch },
+            _ => OwnershipEndReason::Flipped { owner, epoch },
+        }
     }
 
     fn close_session(&mut self, effects: &mut Vec<MoveSourceEffect>) {

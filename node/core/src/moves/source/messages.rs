@@ -130,6 +130,13 @@ pub enum OwnershipEndReason {
         /// The new owner's epoch.
         epoch: Epoch,
     },
+    /// This node was marked dead, and the target of its move was promoted without a handoff.
+    Promoted {
+        /// The new owner.
+        owner: NodeId,
+        /// The new owner's epoch.
+        epoch: Epoch,
+    },
     /// The topic was deleted.
     TopicGone,
 }

@@ -412,6 +412,33 @@ fn the_flip_ends_everything_here() {
 }
 
 #[test]
+fn a_forced_promotion_is_named_as_the_reason() {
+    let promoted = Assignment {
+        owner: node("b"),
+        epoch: Epoch(5),
+        ended: vec![crate::meta::UnreclaimedEpoch {
+            epoch: still().epoch,
+            owner: still().owner,
+            end: EpochEndCause::Promoted {
+                told_hwm: crate::ids::Offset(7),
+            },
+        }],
+        ..still()
+    };
+
+    let effects = apply(&mut frozen(), 1, 14, Some(promoted));
+
+    let reason = OwnershipEndReason::Promoted {
+        owner: node("b"),
+        epoch: Epoch(5),
+    };
+    assert_eq!(
+        effects.last(),
+        Some(&MoveSourceEffect::StopServing { reason })
+    );
+}
+
+#[test]
 fn a_deleted_topic_answers_the_freeze_that_settles() {
     let mut side = opened(10, &moving(10, None));
     open_session(&mut side, 10);
