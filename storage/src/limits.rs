@@ -180,6 +180,9 @@ pub const MAX_SEGMENTS: usize = 1 << 16;
 /// The largest `segments.list`: enough for [`MAX_SEGMENTS`] and [`MAX_MARKS`].
 pub const MAX_LIST_BYTES: usize = 16 << 20;
 
+/// The largest `staged.json`. It describes as many segments as a list does, but as text.
+pub const MAX_STAGED_FILE_BYTES: usize = 4 * MAX_LIST_BYTES;
+
 /// No frame begins at a higher offset, so that sums of offsets and counts never overflow.
 pub const MAX_OFFSET: u64 = u64::MAX >> 1;
 

@@ -141,9 +141,11 @@ pub const BULK_WAKE_BYTES: usize = 256 << 10;
 /// A rate-limited stream sends this much time's worth of bytes at once, in µs. It bounds how long
 /// one stream delays the others, while a short tail takes only its own time. Less would make reads
 /// too small for a slow disk.
-pub const BULK_QUANTUM_US: u64 = 10_000;
+pub const BULK_QUANTUM_US: u64 =
+    narad_core::defaults::THROTTLED_PIECE_MS * 1_000 / BULK_SENDS_PER_PIECE as u64;
 /// The smallest send under a rate limit, in bytes: a page.
-pub const BULK_QUANTUM_MIN_BYTES: usize = 4 << 10;
+pub const BULK_QUANTUM_MIN_BYTES: usize =
+    narad_core::defaults::THROTTLED_PIECE_MIN_BYTES as usize / BULK_SENDS_PER_PIECE;
 /// The burst credit that a rate-limited copy earns while idle, in µs: round trips between passes
 /// cost no bandwidth, and a burst is no longer than a freeze may be.
 pub const BULK_BURST_US: u64 = 5_000;

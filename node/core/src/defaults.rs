@@ -102,6 +102,12 @@ pub const CATCH_UP_PROGRESS_PERCENT: u64 = 90;
 /// While writes are slower than the copy, a growing tail below this many bytes counts as a burst,
 /// not as a stall.
 pub const CATCH_UP_BURST_MAX_BYTES: u64 = 16 << 20;
+/// Streams per move: one waits for the source's disk while the other feeds the socket.
+pub const STREAMS_PER_MOVE: usize = 2;
+/// A throttled stream delivers its bytes in pieces of this many ms of its rate.
+pub const THROTTLED_PIECE_MS: u64 = 160;
+/// The size of such a piece under a very low rate.
+pub const THROTTLED_PIECE_MIN_BYTES: u64 = 64 << 10;
 /// The longest time that a move diverts new records to other partitions, in ms. Dispatched records
 /// wait for as long.
 pub const WRITE_STEERING_MAX_MS: u64 = 10_000;

@@ -3,9 +3,10 @@
 //! Invariants: a download holds at most one chunk; what is requested ahead waits in the kernel's
 //! buffers. A caller may stop waiting for a chunk at any time, and loses no byte.
 
-use crate::limits::{COPY_PIPELINE_DEPTH, COPY_REQUEST_MAX_BYTES, STREAMS_PER_MOVE};
+use crate::limits::{COPY_PIPELINE_DEPTH, COPY_REQUEST_MAX_BYTES};
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
+use narad_core::defaults::STREAMS_PER_MOVE;
 use narad_core::manifest::SegmentId;
 use narad_core::moves::attribution::SourceTimes;
 use narad_core::moves::target::SegmentByteRange;

@@ -2,11 +2,11 @@
 //!
 //! Invariants: the memory, calls and waits of a move are all bounded here.
 
+use narad_core::defaults::STREAMS_PER_MOVE;
+
 /// Largest range in one request. Two streams alternate, so the source reads the next range from
 /// disk while this one is on the wire.
 pub(super) const COPY_REQUEST_MAX_BYTES: u64 = 4 << 20;
-/// Streams per move: one waits for the source's disk while the other feeds the socket.
-pub(super) const STREAMS_PER_MOVE: usize = 2;
 /// Most idle bulk connections that a mover keeps to one source node, and how long it keeps them.
 pub(super) const IDLE_STREAMS_PER_SOURCE: usize = narad_core::defaults::SMALL_MOVES_PER_SLOT;
 pub(super) const IDLE_STREAM_TIMEOUT_MS: u64 = 1_000;

@@ -11,7 +11,7 @@ use crate::format::meta::{Meta, decode_file};
 use crate::format::progress::Progress;
 use crate::format::segment::file_name;
 use crate::layout::{LIST_FILE, META_FILE, STAGED_FILE};
-use crate::limits::{MAX_LIST_BYTES, META_SLOT_BYTES, PROVEN_TAIL_BYTES};
+use crate::limits::{MAX_LIST_BYTES, MAX_STAGED_FILE_BYTES, META_SLOT_BYTES, PROVEN_TAIL_BYTES};
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use std::fs::File;
 use std::io;
@@ -85,7 +85,7 @@ fn is_whole(dir: &Path, captured: &Meta) -> io::Result<bool> {
     // The new owner may have appended before it cleared the mark.
     entries.retain(|entry| entry.totals.end <= captured.durable_end);
     let path = dir.join(STAGED_FILE);
-    let progress = read_small_blocking(&path, 4 * MAX_LIST_BYTES)?.unwrap_or_default();
+    let progress = read_small_blocking(&path, MAX_STAGED_FILE_BYTES)?.unwrap_or_default();
     let progress = Progress::decode(&path, &progress).map_err(io::Error::other)?;
     if !is_provable(&entries, &progress) {
         // The mark of so long a tail was written only after the tail.

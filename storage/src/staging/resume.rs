@@ -11,6 +11,7 @@ use crate::error::StageError;
 use crate::format::progress::{Progress, SegmentProgress};
 use crate::format::segment::{file_name, parse_file_name};
 use crate::layout::{self, ACKED_FILE, LIST_FILE, META_FILE};
+use crate::limits::MAX_STAGED_FILE_BYTES;
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -18,13 +19,12 @@ impl Staging {
     /// Reopens the segments that the saved progress describes, and removes stale files.
     pub(super) async fn resume(&mut self) -> Result<(), StageError> {
         let path = self.dir.join(layout::STAGED_FILE);
-        let max_bytes = crate::limits::MAX_LIST_BYTES * 4;
         let names = disk::list_dir(&self.dir).await?;
         if names.is_empty() {
             return Ok(());
         }
 
-        let mut progress = match disk::read_small(&path, max_bytes).await? {
+        let mut progress = match disk::read_small(&path, MAX_STAGED_FILE_BYTES).await? {
             Some(bytes) => Progress::decode(&path, &bytes)?,
             None => Progress::default(),
         };

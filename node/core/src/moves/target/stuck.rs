@@ -7,6 +7,7 @@
 //! that is merely slow must not count.
 
 use super::{InboundMoveMachine, InboundMoveStep, MovePhase, MoveProgress, MoveWorkerState};
+use crate::defaults::{STREAMS_PER_MOVE, THROTTLED_PIECE_MIN_BYTES, THROTTLED_PIECE_MS};
 use crate::ids::{MonoMs, MoveId};
 use alloc::string::String;
 
@@ -14,16 +15,11 @@ use alloc::string::String;
 /// many handoffs, that is no progress.
 const HANDOFFS_MAX: u32 = 3;
 
-/// A throttled stream delivers its bytes in pieces of at least this size, and of at least this much
-/// of the rate.
-const PIECE_MIN_BYTES: u64 = 64 << 10;
-const PIECE_MIN_MS: u64 = 160;
-const STREAMS_PER_MOVE: u64 = 2;
-
 /// How long a healthy move may wait for its next bytes, when so many moves share this rate limit.
 pub fn throttled_pause_ms(limit_bytes_per_s: u64, moves: usize) -> u64 {
-    let piece_ms = (PIECE_MIN_BYTES * 1_000 / limit_bytes_per_s.max(1)).max(PIECE_MIN_MS);
-    piece_ms * STREAMS_PER_MOVE * moves as u64
+    let smallest_piece_ms = THROTTLED_PIECE_MIN_BYTES * 1_000 / limit_bytes_per_s.max(1);
+    let piece_ms = smallest_piece_ms.max(THROTTLED_PIECE_MS);
+    piece_ms * (STREAMS_PER_MOVE * moves) as u64
 }
 
 /// What a stuck move waits for.
