@@ -7,8 +7,9 @@ use narad_base::faults;
 use narad_core::access::Operation;
 use narad_core::ids::PartitionIndex;
 use narad_core::meta::Topic;
-use narad_core::routing::partition_for_key;
+use narad_core::record::Sender;
 use narad_shard::placed::ProducedRecordOutcome;
+use narad_shard::produce::{check_named_partition, check_record_size, ordered_partition};
 use narad_storage::RecordRef;
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::limits::BATCH_MAX_BYTES;
@@ -31,31 +32,14 @@ impl BatchMessage {
 
     /// Finds what a shard would refuse only while it stores the other records.
     fn check(&self, topic: &Topic) -> Result<(), WireFault> {
-        let name = topic.name.as_str();
-        let count = topic.partitions.len();
-        if let Some(index) = self.partition
-            && index.0 as usize >= count
-        {
-            return Err(faults::unknown_partition(name, index, count));
-        }
+        let key = self.key.as_deref();
+        check_named_partition(topic, self.partition)?;
+        check_record_size(topic, key, &self.value)?;
 
-        let key_bytes = self.key.as_ref().map_or(0, Vec::len);
-        let size_bytes = topic.record_size_for_limit(key_bytes, self.value.len());
-        let limit_bytes = topic.settings.max_record_bytes as usize;
-        if size_bytes > limit_bytes {
-            let hint = "split it, or raise the topic's max_record_bytes, up to 1MiB";
-            return Err(faults::too_large("bytes of a record", size_bytes, limit_bytes).hint(hint));
+        if topic.settings.ordered {
+            ordered_partition(topic, key, self.partition, Sender::Producer)?;
         }
-
-        match (&self.key, self.partition) {
-            _ if !topic.settings.ordered => Ok(()),
-            (Some(_), None) => Ok(()),
-            (Some(key), Some(index)) if index == partition_for_key(key, count as u32) => Ok(()),
-            _ => Err(faults::invalid(
-                format!("{name} is ordered, so a key must choose the partition"),
-                "give the message a key, and name no partition",
-            )),
-        }
+        Ok(())
     }
 }
 

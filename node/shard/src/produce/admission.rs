@@ -6,7 +6,7 @@ use super::request::{ParsedProduceRequest, ProduceCallOptions, ProduceRecords};
 use super::{extras, timestamps};
 use crate::Shard;
 use narad_base::faults;
-use narad_core::ids::WallMs;
+use narad_core::ids::{PartitionIndex, WallMs};
 use narad_core::leases::ClockSnapshot;
 use narad_core::meta::{MetaState, Topic};
 use narad_storage::{Batch, Record};
@@ -30,11 +30,32 @@ pub(super) fn check_topic_accepts_produce(
         return Err(WireFault::new(ErrorCode::Refused, message)
             .hint(format!("produce to its parent {}", parent.name)));
     }
+    check_named_partition(topic, options.named)
+}
+
+/// Refuses a partition that the topic does not have.
+pub fn check_named_partition(
+    topic: &Topic,
+    named: Option<PartitionIndex>,
+) -> Result<(), WireFault> {
     let count = topic.partitions.len();
-    match options.named.filter(|index| index.0 as usize >= count) {
+    match named.filter(|index| index.0 as usize >= count) {
         Some(index) => Err(faults::unknown_partition(topic.name.as_str(), index, count)),
         None => Ok(()),
     }
+}
+
+/// Refuses a record that exceeds its topic's size limit.
+pub fn check_record_size(topic: &Topic, key: Option<&[u8]>, value: &[u8]) -> Result<(), WireFault> {
+    let size_bytes = topic.record_size_for_limit(key.unwrap_or_default().len(), value.len());
+    let limit_bytes = topic.settings.max_record_bytes as usize;
+    if size_bytes <= limit_bytes {
+        return Ok(());
+    }
+
+    let hint = "split it, or keep it elsewhere and send its name; narad topic alter \
+                --max-record-bytes raises a topic's limit, up to 1MiB";
+    Err(faults::too_large("bytes of a record", size_bytes, limit_bytes).hint(hint))
 }
 
 /// The times and permissions against which a produce call's records are validated.
@@ -121,17 +142,7 @@ impl RecordValidator {
     ) -> Result<Record, WireFault> {
         let topic = &call.topic;
         let now = self.now;
-        let size_bytes = topic
-            .record_size_for_limit(record.key.as_ref().map_or(0, Vec::len), record.value.len());
-        let limit_bytes = topic.settings.max_record_bytes as usize;
-        if size_bytes > limit_bytes {
-            return Err(
-                faults::too_large("bytes of a record", size_bytes, limit_bytes).hint(
-                    "split it, or keep it elsewhere and send its name; narad topic alter \
-             --max-record-bytes raises a topic's limit, up to 1MiB",
-                ),
-            );
-        }
+        check_record_size(topic, record.key.as_deref(), &record.value)?;
 
         if !timestamps::is_valid_record_time(record.time, &topic.settings, now) {
             return Err(timestamps::invalid_timestamp_error(

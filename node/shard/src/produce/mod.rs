@@ -26,6 +26,8 @@ mod steps;
 mod timestamps;
 pub(super) mod wals;
 
+pub use admission::{check_named_partition, check_record_size};
+pub use ordered::ordered_partition;
 pub(super) use placement::store_accepted_records;
 pub use placement::validate_and_store_records;
 pub use request::ParsedProduceRequest;

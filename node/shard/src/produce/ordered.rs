@@ -7,7 +7,6 @@
 use super::admission::RecordValidator;
 use super::append::{append_to_local_partition, split_by_size};
 use super::call::PendingProduce;
-use super::request::ProduceCallOptions;
 use crate::limits::{ORDERED_PRODUCE_RETRY_MS, ORDERED_PRODUCE_TIMEOUT_MS, PEER_APPEND_TIMEOUT_MS};
 use crate::peers;
 use crate::placed::ProducedRecordOutcome;
@@ -43,18 +42,16 @@ fn refused(fault: WireFault, records: usize) -> Attempt {
     Attempt::Over(vec![ProducedRecordOutcome::Refused(fault.into()); records])
 }
 
-/// The partition that a record has to go to.
-fn home(
+/// The partition of an ordered topic that a record with this key has to go to.
+pub fn ordered_partition(
     topic: &Topic,
-    record: &Record,
-    options: &ProduceCallOptions,
+    key: Option<&[u8]>,
+    named: Option<PartitionIndex>,
+    sender: Sender,
 ) -> Result<PartitionIndex, WireFault> {
-    let home = record
-        .key
-        .as_ref()
-        .map(|key| partition_for_key(key, topic.partitions.len() as u32));
+    let home = key.map(|key| partition_for_key(key, topic.partitions.len() as u32));
 
-    match (home, options.named) {
+    match (home, named) {
         (Some(home), Some(named)) if named != home => Err(faults::invalid(
             format!(
                 "{} is ordered, and this key belongs to partition {home}, not {named}",
@@ -64,7 +61,7 @@ fn home(
         )),
         (Some(home), _) => Ok(home),
         // A dead letter may have no key, and is passed on like any other record.
-        (None, Some(named)) if options.sender == Sender::Forwarder => Ok(named),
+        (None, Some(named)) if sender == Sender::Forwarder => Ok(named),
         (None, _) => Err(faults::invalid(
             format!(
                 "{} is ordered, so a record needs a key: order holds among the records of one key",
@@ -91,7 +88,12 @@ pub(super) async fn produce_to_ordered_topic(
         let record = checks.validate_record(&call, record)?;
         let key = PartitionKey {
             topic: topic.id,
-            partition: home(topic, &record, options)?,
+            partition: ordered_partition(
+                topic,
+                record.key.as_deref(),
+                options.named,
+                options.sender,
+            )?,
         };
         shard.check_delayed_record_capacity(key, record.as_ref(), options.hops)?;
         Ok::<_, WireFault>((key, record))
