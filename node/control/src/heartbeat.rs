@@ -319,12 +319,10 @@ fn build_heartbeat(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) -> N
 async fn run_heartbeat(core: &Rc<ControlCore>, lease: &Lease, summaries: &Summaries) {
     let heartbeat = build_heartbeat(core, &summaries.borrow());
 
-    // The lease is counted from here, before the leader can have received the heartbeat. It
-    // therefore expires before the leader has seen enough silence to mark this node dead.
-    let sent = mono_ms();
     let sent_wall = wall_ms();
+    let (sent, outcome) = renew_lease(lease, mono_ms, send(core, heartbeat)).await;
 
-    match send(core, heartbeat).await {
+    match outcome {
         Ok(response) => {
             core.leader_contact
                 .set(core.leader_contact.get().after_response(sent));
@@ -332,7 +330,13 @@ async fn run_heartbeat(core: &Rc<ControlCore>, lease: &Lease, summaries: &Summar
             // Clock skew makes delayed records early or late, so it gets a metric and a warning. It
             // does not affect the lease, which uses the monotonic clock.
             crate::clock_watch::check_skew_against_leader(core, sent_wall, response.time);
-            on_response(core, lease, sent, response);
+
+            if response.registered {
+                publish_lease(core, lease);
+            } else {
+                // The leader's metadata does not list this process, so it has to register again.
+                core.registered.send_replace(false);
+            }
         }
         Err(reason) => {
             core.leader_contact
@@ -343,23 +347,28 @@ async fn run_heartbeat(core: &Rc<ControlCore>, lease: &Lease, summaries: &Summar
     }
 }
 
-/// Renews the write lease if the response grants one.
-fn on_response(core: &Rc<ControlCore>, lease: &Lease, sent: MonoMs, response: HeartbeatResponse) {
-    // The leader's metadata does not list this process, so the process has to register again.
-    if !response.registered {
-        core.registered.send_replace(false);
-        return;
-    }
+/// Runs `call`, which sends a heartbeat, and renews the write lease if the response grants one.
+/// Returns the send time and the call's outcome.
+async fn renew_lease(
+    lease: &Lease,
+    clock: impl Fn() -> MonoMs,
+    call: impl Future<Output = Result<HeartbeatResponse, String>>,
+) -> (MonoMs, Result<HeartbeatResponse, String>) {
+    // The lease is counted from here, before the leader can have received the heartbeat. It
+    // therefore expires before the leader has seen enough silence to mark this node dead.
+    let sent = clock();
+    let outcome = call.await;
 
     // Zero means that no lease was granted, so the current lease is left to run out. The leader
     // responds so while this node is marked dead or about to be, since a promotion may follow.
-    if response.lease_ms == 0 {
-        return;
+    if let Ok(response) = &outcome
+        && response.registered
+        && response.lease_ms > 0
+    {
+        let until = sent.plus_ms(u64::from(response.lease_ms));
+        lease.borrow_mut().record_renewal(until, response.commit);
     }
-
-    let until = sent.plus_ms(u64::from(response.lease_ms));
-    lease.borrow_mut().record_renewal(until, response.commit);
-    publish_lease(core, lease);
+    (sent, outcome)
 }
 
 /// Tracks whether the leader responds to heartbeats.
@@ -489,6 +498,31 @@ async fn send_to_self(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use futures::FutureExt;
+    use narad_core::ids::{RaftTerm, WallMs};
+    use std::cell::Cell;
+
+    #[test]
+    fn a_lease_counts_from_the_sending_of_its_heartbeat() {
+        let lease = Lease::default();
+        let now = Cell::new(MonoMs(1_000));
+        let slow_call = async {
+            now.set(MonoMs(4_000));
+            Ok(HeartbeatResponse {
+                commit: RaftIndex(0),
+                lease_ms: 5_000,
+                term: RaftTerm(1),
+                registered: true,
+                time: WallMs(0),
+            })
+        };
+
+        let renewal = renew_lease(&lease, || now.get(), slow_call);
+        let (sent, _) = renewal.now_or_never().expect("the call does not wait");
+
+        assert_eq!(sent, MonoMs(1_000));
+        assert_eq!(lease.borrow().valid_until(), MonoMs(6_000));
+    }
 
     #[test]
     fn others_are_asked_while_the_leader_is_silent_and_it_keeps_every_second_beat() {
