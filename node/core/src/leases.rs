@@ -470,6 +470,8 @@ impl LeaseTable {
 
     /// Puts a job that is in no collection into the set in which it has to wait.
     fn requeue(&mut self, job: Job) {
+        debug_assert!(self.is_done(job.offset), "a job is in two collections");
+
         // Key order is checked first. From either of the other sets, the job could be retried or
         // dead-lettered before an earlier record of its key.
         if self.keys.is_batched_behind_head(job.offset) {
@@ -481,8 +483,17 @@ impl LeaseTable {
         }
     }
 
+    /// Stores a job that is in no collection as reserved.
+    fn insert_reservation(&mut self, job: Job) {
+        debug_assert!(self.is_done(job.offset), "a job is in two collections");
+
+        self.held.insert(job.offset, Held { job, since: None });
+    }
+
     /// Stores a job that is in no collection as leased from `since` until `job.due`.
     fn insert_lease(&mut self, job: Job, since: MonoMs) {
+        debug_assert!(self.is_done(job.offset), "a job is in two collections");
+
         let since = Some(since);
         self.expiry.insert((job.due, job.offset));
         self.held.insert(job.offset, Held { job, since });

@@ -66,6 +66,7 @@ impl WalDispatchMachine {
         let to = assignment.owner.clone();
         let batch = queue.peek_next_batch();
         let seqs = seqs_of(&batch);
+        debug_assert!(seqs.is_sorted(), "the owner would drop the lower records");
 
         let first = OpenSends {
             count: 0,

@@ -90,6 +90,8 @@ impl WalDispatchMachine {
         let mut changed_queues = self.refill(&read, old, read_end.min(self.cursor));
 
         for entry in new {
+            debug_assert!(entry.seq >= self.cursor, "the WAL was read out of order");
+
             let has_room = !self.is_full();
             let new_queue = || PartitionSendQueue::in_doubt_below(self.recovered_end);
             let queue = self.queues.entry(entry.key).or_insert_with(new_queue);

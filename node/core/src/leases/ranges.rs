@@ -78,6 +78,8 @@ impl OffsetRangeSet {
 
     /// Adds an offset that is not in the set.
     pub(super) fn insert(&mut self, offset: Offset) {
+        debug_assert!(!self.contains(offset), "ranges would overlap");
+
         let start = self.starts.remove(&offset).unwrap_or(offset);
         let next = self
             .ranges_from(offset)

@@ -73,7 +73,7 @@ impl LeaseTable {
     /// Reserves a retry or a scheduled job.
     pub(super) fn reserve_waiting(&mut self, job: Job) {
         self.take_job(job.offset);
-        self.held.insert(job.offset, Held { job, since: None });
+        self.insert_reservation(job);
     }
 
     /// Adds fresh records to the `reserved` offsets, up to a total of `max`. Returns all of the
@@ -93,8 +93,7 @@ impl LeaseTable {
             self.unseen.remove(range);
             self.keys.remove_from_deliverable(range);
             for offset in (range.from.0..range.to.0).map(Offset) {
-                let job = Job::fresh(offset, now);
-                self.held.insert(offset, Held { job, since: None });
+                self.insert_reservation(Job::fresh(offset, now));
             }
             self.retries_in_row = 0;
             remaining -= range.records();

@@ -6,7 +6,7 @@
 //! Invariants: a follower is leased only in an answer that has every earlier unfinished record of
 //! its key; a follower that comes back waits until it is the head, or joins the head's next run.
 
-use super::{Held, Job, LeaseTable, OffsetRange};
+use super::{Job, LeaseTable, OffsetRange};
 use crate::ids::{MonoMs, Offset};
 use alloc::vec::Vec;
 
@@ -84,7 +84,7 @@ impl LeaseTable {
             self.unseen.remove(OffsetRange::single_offset(job.offset));
             self.later.remove(job.offset);
             self.take_job(job.offset);
-            self.held.insert(job.offset, Held { job, since: None });
+            self.insert_reservation(job);
             self.keys
                 .add_batched_behind_head(job.offset, key, Some(predecessor));
             predecessor = job.offset;

@@ -118,6 +118,8 @@ impl LeaseTable {
     }
 
     fn hold_back(&mut self, job: Job, clock: ClockSnapshot) {
+        debug_assert!(self.is_done(job.offset), "a job is in two collections");
+
         self.set_clock(clock);
         self.scheduled.insert(job);
         self.mark_changed(OffsetRange::single_offset(job.offset));

@@ -156,6 +156,11 @@ impl LeaseTable {
         self.mark_changed(OffsetRange::single_offset(offset));
 
         self.apply_operation(Lease { job, since }, operation, now);
+        debug_assert_eq!(
+            self.is_done(offset),
+            matches!(operation, Settle::Ack | Settle::AckInTime),
+            "only an ack finishes a record"
+        );
         Ok(())
     }
 

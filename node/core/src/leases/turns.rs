@@ -11,7 +11,7 @@
 //!
 //! `tests/turns.rs` checks both limits and the order.
 
-use super::{Held, Job, LeaseTable, OffsetRange};
+use super::{Job, LeaseTable, OffsetRange};
 use crate::defaults::RETRIES_IN_ROW_MAX;
 use crate::ids::{MonoMs, Offset};
 
@@ -44,7 +44,7 @@ impl LeaseTable {
             self.unseen.remove(range);
             self.keys.remove_from_deliverable(range);
         }
-        self.held.insert(job.offset, Held { job, since: None });
+        self.insert_reservation(job);
 
         // Only retries that keep a new job waiting are counted. Otherwise a job that has just
         // arrived would overtake retries without having waited at all.
