@@ -325,6 +325,16 @@ impl Store {
     ) {
         let mut guard = self.state.borrow_mut();
         let state = &mut *guard;
+        debug_assert_eq!(
+            group[0].base,
+            state.meta.durable(),
+            "a group continues the log"
+        );
+        debug_assert_eq!(
+            written.positions.len(),
+            group.len(),
+            "every append was written"
+        );
 
         // A new segment joins the log only now. If it had joined before the write, the segment list
         // or a move could have named a file that was not durable.

@@ -397,6 +397,7 @@ impl Store {
         let old_bytes: u64 = replaced.iter().map(|old| old.totals.len).sum();
         let written_bytes = segment.totals.len;
         let stored = state.stored_of(replaced, kept);
+        debug_assert!(!ids.contains(&segment.id), "the new file would be deleted");
 
         state.stored.insert(segment.id, (end, stored));
         state.segments.insert(old_indexes.end, segment);

@@ -263,6 +263,10 @@ impl Store {
                 (start.0 - state.meta.start().0).saturating_sub(compacted_offsets);
 
             if !expired_segments.is_empty() {
+                assert!(
+                    start <= floor.max(state.meta.start()),
+                    "retention deletes records that are still needed"
+                );
                 state.meta.delete_below(start);
             }
             (expired_segments, deleted_records)
@@ -299,25 +303,43 @@ impl Store {
 
     /// Seals the active segment between two groups, if `wanted` holds at that point.
     pub(crate) async fn seal_if(self: &Rc<Self>, wanted: impl Fn(&State, &Segment) -> bool) {
-        let Ok(_permit) = self.write_lock.acquire_permit(1).await else {
-            return;
-        };
-        self.wait_for_preallocation().await;
-        let mut state = self.state.borrow_mut();
-        if state.closed.is_none()
-            && state
-                .active_segment()
-                .is_some_and(|active| wanted(&state, active))
-        {
-            state.seal_active();
-            drop(state);
+        if self.seal_in_memory_if(wanted).await {
             self.schedule_list_write();
         }
+    }
+
+    /// As [`Self::seal_if`], but writes neither the footer nor the list. Returns whether it sealed.
+    pub(crate) async fn seal_in_memory_if(
+        self: &Rc<Self>,
+        wanted: impl Fn(&State, &Segment) -> bool,
+    ) -> bool {
+        let Ok(_permit) = self.write_lock.acquire_permit(1).await else {
+            return false;
+        };
+        self.wait_for_preallocation().await;
+
+        // The borrow is a shared one, because `wanted` may borrow the state too.
+        let is_wanted = {
+            let state = self.state.borrow();
+            let active = state.active_segment();
+            state.closed.is_none() && active.is_some_and(|active| wanted(&state, active))
+        };
+        if is_wanted {
+            self.state.borrow_mut().seal_active();
+        }
+        is_wanted
     }
 
     pub(super) fn detach(&self, gone: &[SegmentId]) -> Vec<DetachedSegment> {
         let gone: std::collections::BTreeSet<_> = gone.iter().copied().collect();
         let mut state = self.state.borrow_mut();
+        debug_assert!(
+            state
+                .active_segment()
+                .is_none_or(|active| !gone.contains(&active.id)),
+            "the active segment is removed"
+        );
+
         state.stored.retain(|id, _| !gone.contains(id));
         state.losses.retain(|id, _| !gone.contains(id));
         state
@@ -338,6 +360,11 @@ impl Store {
     ) -> Result<Vec<Tombstone>, StorageError> {
         let mut tombstones = Vec::new();
         for (id, file) in gone {
+            debug_assert!(
+                self.state.borrow().segment(id).is_none(),
+                "a segment of the log is deleted"
+            );
+
             let path = self.path_of(id);
             if file.is_some_and(|file| file.strong_count() > 0) {
                 disk::remove_file(&path).await?;

@@ -126,6 +126,8 @@ impl AppendQueue {
     /// Takes the first append, and further ones up to `max_bytes`. If there is none, the writer has
     /// to end.
     pub(super) fn next_group(&mut self, max_bytes: usize) -> Vec<QueuedAppend> {
+        debug_assert!(self.has_writer, "a second writer could start");
+
         let mut group = Vec::new();
         let mut bytes = 0;
         while let Some(next) = self.appends.front() {
@@ -135,6 +137,11 @@ impl AppendQueue {
             bytes += next.batch.payload_len();
             group.extend(self.appends.pop_front());
         }
+        debug_assert!(
+            group.is_sorted_by(|a: &QueuedAppend, b| a.end() == b.base),
+            "the offsets of a group are consecutive"
+        );
+
         self.bytes -= bytes;
         self.has_writer = !group.is_empty();
         group

@@ -33,6 +33,8 @@ impl Preallocation {
 
     /// Begins with small extents again, in a file of this length.
     pub(super) const fn restart(&mut self, len: u64) {
+        debug_assert!(!self.is_in_flight, "its space would count for another file");
+
         self.end = len;
         self.grown_from = len;
         self.failed_at = 0;

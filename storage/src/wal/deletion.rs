@@ -42,14 +42,21 @@ impl Inner {
     pub(super) async fn delete_finished_segments(&self) -> Result<(), StorageError> {
         let _guard = self.delete_lock.lock().await;
 
-        self.seal_if_done().await;
+        // Only sealed segments can be deleted. A small one stays active, or a WAL that keeps up
+        // would create a file after each checkpoint. Its deletion writes the list.
+        let large_bytes = self.store.options.segment_bytes / 4;
+        let is_spent = |_: &State, active: &Segment| {
+            active.totals.len >= large_bytes && self.is_finished(active)
+        };
+        self.store.seal_in_memory_if(is_spent).await;
+
         while let Some(id) = self.deletable_segment() {
             self.retire_segment(id).await?;
         }
         Ok(())
     }
 
-    fn is_finished(&self, segment: &Segment) -> bool {
+    pub(super) fn is_finished(&self, segment: &Segment) -> bool {
         self.waiting().count_in(segment) == 0
     }
 
@@ -64,21 +71,5 @@ impl Inner {
             .iter()
             .find(|segment| self.is_finished(segment));
         finished.map(|segment| segment.id)
-    }
-
-    /// Seals a large active segment whose entries are all done, so that it can be deleted.
-    async fn seal_if_done(&self) {
-        let Ok(_permit) = self.store.write_lock.acquire_permit(1).await else {
-            return;
-        };
-        self.store.wait_for_fill(u64::MAX).await;
-
-        let state = self.store.state.borrow();
-        let large = self.store.options.segment_bytes / 4;
-        let is_spent = |active: &Segment| active.totals.len >= large && self.is_finished(active);
-        if state.closed.is_none() && state.active_segment().is_some_and(is_spent) {
-            drop(state);
-            self.store.state.borrow_mut().seal_active();
-        }
     }
 }

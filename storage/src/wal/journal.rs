@@ -164,6 +164,13 @@ impl Inner {
         let done = without(spans, &left_out);
         *spans = without(spans, &[described, waiting.end..u64::MAX]);
 
+        // The last range is the one that a full frame cuts off.
+        debug_assert_eq!(
+            done.last()
+                .map_or(0, |last| waiting.offsets.count(last.clone())),
+            0,
+            "a waiting entry is saved as done"
+        );
         self.journal.note_saved(&done);
         done
     }

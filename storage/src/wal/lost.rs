@@ -6,6 +6,7 @@
 //! it, so a restart knows of the loss too.
 
 use super::Inner;
+use super::deletion::must_keep_segments;
 use super::waiting::span_of;
 use crate::disk;
 use crate::error::StorageError;
@@ -57,8 +58,14 @@ impl Inner {
     pub(super) async fn retire_segment(&self, id: SegmentId) -> Result<(), StorageError> {
         let missing = {
             let state = self.store.state.borrow();
-            let at = state.position_of(id);
-            at.map_or(0, |i| state.segments[i].totals.missing)
+            let segment = state.position_of(id).map(|at| &state.segments[at]);
+            assert!(!must_keep_segments(&state), "the segment has to be kept");
+            debug_assert!(
+                segment.is_none_or(|segment| self.is_finished(segment)),
+                "a segment with waiting entries is deleted"
+            );
+
+            segment.map_or(0, |segment| segment.totals.missing)
         };
         if missing == 0 {
             return self.store.remove_sealed(id, Offset(0)).await;

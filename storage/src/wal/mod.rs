@@ -1,5 +1,13 @@
 //! The ingress WAL of one shard: accepted records that their partition cannot take at the moment.
 //!
+//! A produce must not fail because its partition is frozen or its owner is away. The shard stores
+//! the record here instead, and confirms it. The dispatcher later reads the entry, sends it to the
+//! owner, and reports it *done*. Until then the entry is *waiting*, and may be the only copy.
+//!
+//! The files are those of a partition's log, and an entry's *sequence* is its offset plus one. But
+//! the entries of all partitions are mixed, so they are done in any order. If space were freed only
+//! at the front, one absent owner would make the WAL fill up with other owners' done entries.
+//!
 //! Invariants: an entry is on the disk from its ack until it is reported done. Sequences ascend and
 //! are never reused under one [sender](narad_core::senders). A segment at any position is deleted
 //! once all its entries are done and none was lost, and is compacted if most are.
@@ -42,6 +50,11 @@ use std::cell::{Cell, RefCell};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use waiting::WaitingEntries;
+
+/// An allowance for the lengths and the time that are stored with each entry.
+const ENTRY_OVERHEAD_BYTES: usize = 16;
+/// An allowance for the frame's header and the padding of each append.
+const APPEND_OVERHEAD_BYTES: u64 = 4_096;
 
 /// Settings of a WAL.
 #[derive(Clone, Debug)]
@@ -146,13 +159,20 @@ impl Wal {
         disk::create_dir(dir).await?;
         let id = identity(dir).await?;
 
+        // Space is freed by the segment, so even a small cap must hold several. An entry also
+        // stores its destination, which must not make the largest record too large.
         let mut log_options = options.log.clone();
         log_options.segment_bytes = log_options.segment_bytes.min(options.cap_bytes / 4);
         log_options.max_record_bytes += ROUTE_BYTES;
         let (store, report) =
             Store::open(dir, Owner::Wal(id), Epoch(1), &log_options, None).await?;
 
+        // This disk may be a restored copy, whose next sequences the partitions have seen before.
+        // Under the old sender, they would drop the new entries as duplicates.
         let senders = runs::begin(&store, id).await?;
+
+        // The segments after the saved frontier may have been deleted, so the first waiting entry
+        // can lie beyond it.
         let waiting = WaitingEntries::recovered(&store.state.borrow());
         store
             .state
@@ -177,6 +197,8 @@ impl Wal {
             delete_lock: Mutex::default(),
         }));
 
+        // So far, every entry from the frontier on counts as waiting. If the files that say
+        // otherwise are lost, entries are only sent again.
         wal.0.replay_journal();
         wal.restore_rerouted().await;
         let pending = wal.pending();
@@ -244,9 +266,9 @@ impl Wal {
     ) -> Result<WalSeq, AppendError> {
         let entries_bytes: usize = entries
             .iter()
-            .map(|entry| entry.record.bytes() + ROUTE_BYTES + 16)
+            .map(|entry| entry.record.bytes() + ROUTE_BYTES + ENTRY_OVERHEAD_BYTES)
             .sum();
-        let needed = entries_bytes as u64 + 4096;
+        let needed = entries_bytes as u64 + APPEND_OVERHEAD_BYTES;
 
         // A running deletion or compaction is about to make room.
         let mut used_bytes = self.used_bytes();
@@ -262,6 +284,8 @@ impl Wal {
             });
         }
 
+        // Nothing is awaited between the check and the submission, so two appends cannot both take
+        // the last room.
         let origin = runs::origin(self.0.senders.current());
         let (appended, done) = self
             .0
@@ -273,6 +297,10 @@ impl Wal {
                     reason: "the WAL was dropped".into(),
                 })
             })?;
+            debug_assert!(
+                seq_of(appended.end.0) <= self.end(),
+                "entries are confirmed before they are durable"
+            );
         }
         Ok(seq_of(appended.base.0))
     }
@@ -300,7 +328,8 @@ impl Wal {
         }
         self.0.finish(&done);
 
-        // Only one cleaning runs at a time.
+        // A busy WAL could reach its cap before the next checkpoint, so finished segments go at
+        // once. One task is enough, and a checkpoint repeats what it fails to do.
         if !self.0.is_cleaning.get() && self.has_deletable_segment() {
             self.0.is_cleaning.set(true);
             let inner = self.0.clone();
@@ -360,6 +389,8 @@ impl Wal {
             ..WalPending::default()
         };
 
+        // The sizes of single entries are not kept in memory, so each counts as the average of its
+        // segment.
         for segment in &self.0.store.state.borrow().segments {
             let totals = segment.totals;
             let stored_count = totals.records.saturating_add(totals.missing).max(1);
@@ -406,6 +437,7 @@ impl Wal {
     }
 }
 
+/// Sequences start at 1, because a partition's mark of 0 means that it has stored nothing.
 const fn seq_of(offset: u64) -> WalSeq {
     WalSeq(offset + 1)
 }
@@ -425,6 +457,10 @@ impl Inner {
         drop(self.store.meta_lock.acquire_permit(1).await);
 
         self.prepare_save().await?;
+        debug_assert!(
+            self.store.state.borrow().meta.frontier().0 <= self.waiting().frontier(),
+            "the frontier has passed a waiting entry"
+        );
         if self.store.state.borrow().meta.is_dirty() {
             self.store.persist_meta().await?;
         }
@@ -436,6 +472,8 @@ impl Inner {
         self.save_frontier().await?;
         self.store.drop_cache_if_all_done();
         self.delete_finished_segments().await?;
+
+        // A cap that was raised because the WAL was full at its opening falls as the WAL drains.
         self.cap.follow(self.store.stats().bytes);
         self.remove_spent_journal().await
     }
