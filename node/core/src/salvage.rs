@@ -1,6 +1,14 @@
 //! Decides which records are handed back to the cluster after a node was forgotten or restored:
 //! from its own disk, and from what moves had copied off that disk.
 //!
+//! To *forget* a node is to give up its disk. Its partitions begin again, empty, on other nodes,
+//! which is their *rebirth*. The old records may still exist in two places: on that disk, if it
+//! turns up again, and in a *staging*, the partial copy that a move had made on its target.
+//!
+//! A *salvage* reads such records and produces them again. It starts at the copy's *salvage point*,
+//! below which the next owner has every record. A *rescue* comes first for a staging, and turns it
+//! into a log that a salvage can read.
+//!
 //! Invariants: a record is left out only if it is finished, another owner has it, or someone has
 //! deleted its topic; in doubt, it is handed over twice.
 
@@ -47,6 +55,8 @@ impl SalvageFacts {
 
     /// Whether the cluster has ever had a topic. Only then can someone have deleted it.
     pub fn has_known_topic(&self, topic: TopicId) -> bool {
+        // A quorum recovery can lose the entry that created a topic. The topic is then absent
+        // although nobody has deleted it, and its records must not be dropped.
         let history = MetaState {
             applied: self.applied,
             recoveries: self.recoveries.clone(),
@@ -76,6 +86,8 @@ pub struct Rebirth {
 impl Rebirth {
     /// Whether the source of this move may be the forgotten owner.
     pub fn may_have_ended(self, move_id: MoveId) -> bool {
+        // A move's id is the Raft index at which it began, and no move begins from a node that is
+        // already forgotten.
         move_id.0 < self.at_latest.0 && self.current_move != Some(move_id)
     }
 
@@ -114,6 +126,8 @@ impl MetaState {
         let assignment = self.assignment(key)?;
         let owner = self.members.get(&assignment.owner)?;
 
+        // A running move compares its staging itself. The metadata does not tell a restore from a
+        // restart, so any start after the move began raises the doubt.
         let has_ended = assignment
             .target
             .as_ref()
@@ -122,12 +136,18 @@ impl MetaState {
         let can_answer = self.is_alive(&owner.id)
             && Feature::SalvagePoints.is_supported_by_version(&owner.version);
 
-        (is_in_doubt && can_answer && owner.id != *me).then_some(&owner.id)
+        if !is_in_doubt || !can_answer || owner.id == *me {
+            return None;
+        }
+        Some(&owner.id)
     }
 
     /// How the partition last began anew, if it ever has.
     pub fn rebirth(&self, key: PartitionKey) -> Option<Rebirth> {
         let assignment = self.assignment(key).filter(|now| now.born > Epoch(1))?;
+
+        // The assignment does not say which forgotten node was its owner. Taking the latest can
+        // only make more stagings count as orphaned, which at worst repeats records.
         let forgotten_at = self.forgotten.iter().filter_map(|id| self.removed.get(id));
 
         Some(Rebirth {

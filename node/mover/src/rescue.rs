@@ -4,6 +4,10 @@
 //! just ends, perhaps while this node is down, and so does one that is cancelled before it has met
 //! the restored source. Their stagings are found by a search of the disk.
 //!
+//! A rescue only moves the staging to `rescued/`, as a readable log. The partition's shard then
+//! puts its records into the ingress WAL, and deletes it. Until then the partition is published as
+//! *pending*, so that a drain, a purge or a backup does not overlook those records.
+//!
 //! Invariants: such a staging is rescued before a new move adopts it, and before the janitor
 //! deletes it or its report; only bytes that their move has verified are salvaged (R4, R12).
 
@@ -55,10 +59,11 @@ pub async fn rescue_ended_move(
     staging: &FoundStaging,
 ) -> Result<Option<FoundStaging>, StageError> {
     let FoundStaging { key, move_id, .. } = *staging;
-    let Some(report) = report_file::load_move_report(root, key, move_id)
-        .await
-        .report
-    else {
+
+    // A move may adopt an earlier move's bytes. Without its report, nothing shows that they are
+    // those of the log that was lost.
+    let saved = report_file::load_move_report(root, key, move_id).await;
+    let Some(report) = saved.report else {
         let kept = layout::keep_for_operator(root, staging).await?;
         tracing::error!(%key, kept = %kept.display(), "copied records were not compared with their source, and are not salvaged; narad dump shows them");
         return Ok(None);
@@ -76,6 +81,7 @@ impl PartitionMover {
         loop {
             self.inbound.rescue_wanted.notified().await;
 
+            // These may be the last copies of their records, so the retries never end.
             let mut failures: u64 = 0;
             while let Err(why) = self.salvage_rescued_copies().await {
                 if failures.is_multiple_of(attempts_per_warning) {
@@ -95,6 +101,8 @@ impl PartitionMover {
             .has_running_move
             .store(!moves.running.is_empty(), Ordering::SeqCst);
 
+        // A member that has started may have been restored from a backup, and may then lack records
+        // that are staged here.
         let latest_start = state.latest_start_of_others(&self.ctx.id);
         let has_new_start =
             std::mem::replace(&mut moves.latest_start, latest_start) != latest_start;
@@ -103,18 +111,17 @@ impl PartitionMover {
         }
     }
 
+    /// Searches and salvages until a search finds nothing. Only that last search publishes that the
+    /// salvaged partitions are no longer pending.
     async fn salvage_rescued_copies(&self) -> Result<(), Box<dyn std::error::Error>> {
         loop {
             // One copy that cannot be rescued or salvaged must not hold up the others.
             let (rescued_copies, mut failure) = self.search_disk().await?;
             let is_done = rescued_copies.is_empty();
             for rescued in rescued_copies {
-                failure = self
-                    .have_salvaged(rescued)
-                    .await
-                    .err()
-                    .map(|fault| fault.message)
-                    .or(failure);
+                if let Err(fault) = self.have_salvaged(rescued).await {
+                    failure = Some(fault.message);
+                }
             }
 
             match failure {
@@ -125,9 +132,13 @@ impl PartitionMover {
         }
     }
 
+    /// Asks the partition's shard to salvage and delete a rescued copy, and waits for that.
     async fn have_salvaged(&self, rescued: FoundStaging) -> Result<(), WireFault> {
         let shard = self.ctx.shard_for_partition(rescued.key);
         let path = rescued.path.clone();
+
+        // A standby lease table is only in memory, so it can belong to this copy only if this
+        // process has rescued it. The acks of another log would hide unfinished records.
         let has_standby = self.inbound.orphans.lock().await.contains(&path);
 
         let request = |answer| MoveStepRequest::SalvageRescued {
@@ -183,15 +194,14 @@ impl PartitionMover {
         move_id: MoveId,
     ) -> Result<Option<MutexGuard<'_, Orphans>>, RescueError> {
         let is_earlier = |staging: &FoundStaging| staging.key == key && staging.move_id != move_id;
-        if !layout::scan_staged(&self.root)
-            .await?
-            .stagings
-            .iter()
-            .any(is_earlier)
-        {
+
+        // Most moves find nothing to adopt, and need not wait for a search that holds the lock.
+        let stagings = layout::scan_staged(&self.root).await?.stagings;
+        if !stagings.iter().any(is_earlier) {
             return Ok(None);
         }
 
+        // The disk is listed again, because such a search may have moved a staging meanwhile.
         let mut orphans = self.inbound.orphans.lock().await;
         let state = self.ctx.applied_metadata();
         for staging in layout::scan_staged(&self.root).await?.stagings {
@@ -202,6 +212,7 @@ impl PartitionMover {
         Ok(Some(orphans))
     }
 
+    /// Rescues a staging if its source was forgotten, or turns out to have been restored.
     async fn rescue_if_lost(
         &self,
         state: &MetaState,
@@ -241,6 +252,7 @@ impl PartitionMover {
         Ok(log.close().await?)
     }
 
+    /// Comes before the staging is moved, so that its records count as pending throughout.
     fn announce_rescue(&self, key: PartitionKey) {
         self.ctx.rescues.add(key);
         self.inbound.rescue_wanted.notify_one();

@@ -1,5 +1,10 @@
 //! Salvage: sends the records left on a removed node's disk back to its cluster.
 //!
+//! A removed node cannot dispatch as a member any more, so this runs on its stopped disk, as a
+//! client. The cluster's *farewell* confirms the removal, and says which topics still exist and
+//! which records other owners already have. Those records are called *carried*, and are left out
+//! unless the operator asks for them.
+//!
 //! Invariants: records are produced like any client's, to their original partition; a record is
 //! marked as salvaged only after the cluster has confirmed it durable, or that its topic is
 //! deleted; an interrupted salvage resumes from the disk, and may send some records twice.
@@ -117,6 +122,8 @@ enum Handed {
 impl Salvage<'_> {
     async fn run(mut self, scope: SalvageScope) -> Result<SalvageReport, SalvageError> {
         let root = self.dir.path();
+
+        // A mistyped redirect must fail before any record is sent.
         if !self.options.redirects.is_empty() {
             self.farewell().await?.check_redirects()?;
         }
@@ -138,6 +145,8 @@ impl Salvage<'_> {
                 self.salvage_log(log).await?;
             }
         }
+
+        // This comes last, so that it includes the stagings that were rescued above.
         for rescued in layout::scan_rescued(root).await? {
             let log = Log::open_rescued(&rescued, &Options::default()).await?;
             self.salvage_log(log).await?;
@@ -188,6 +197,7 @@ impl Salvage<'_> {
             };
             from = WalSeq(last.0 + 1);
 
+            // A WAL mixes all topics, but a produce has one topic and names at most one partition.
             let mut groups: BTreeMap<_, Vec<(WalSeq, WalEntry)>> = BTreeMap::new();
             for (seq, entry) in batch {
                 // Unless the entry is pinned to its partition, the cluster may choose another one.
@@ -252,6 +262,8 @@ impl Salvage<'_> {
                 .await?;
             is_all_done &= handed == Handed::Done;
 
+            // Saved progress covers every earlier batch, so none is saved once a batch has had to
+            // stay. The rest is still read, for the counts in the report.
             reader.advance_to(batch.next);
             if is_all_done && let Err(error) = reader.save_progress().await {
                 tracing::warn!(%key, %error, "another salvage would hand these records over again");
@@ -265,6 +277,7 @@ impl Salvage<'_> {
         let copy = log.copy();
         log.restore_acked().await;
 
+        // The order and the children of a redirect's target say nothing about this log.
         let mut is_ordered = false;
         if let Destination::Topic(topic) = farewell.destination(copy.key.topic)
             && topic.id == copy.key.topic.0
@@ -280,6 +293,7 @@ impl Salvage<'_> {
             log.unack_for_children(children).await?;
         }
 
+        // A forgotten copy has no salvage point, so all its unacked records are read.
         let end = match self.options.includes_carried {
             true => EpochEndCause::Forgotten,
             false => farewell.facts.end_of(copy),
@@ -304,6 +318,8 @@ impl Salvage<'_> {
             records = marked.collect();
         }
 
+        // Each attempt leaves only the unconfirmed records. The destination is looked up every
+        // time, because the topic may be deleted meanwhile.
         while !records.is_empty() {
             let farewell = self.farewell().await?;
             let view = match farewell.destination(topic) {

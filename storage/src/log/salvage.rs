@@ -1,5 +1,13 @@
 //! Reads the records that only an old, forgotten or rescued copy holds.
 //!
+//! [`narad_core::salvage`] defines the terms. The caller reads a batch, makes its records durable
+//! elsewhere, and only then advances the reader. An interruption therefore repeats records, but
+//! skips none.
+//!
+//! Progress is saved in one of two ways. A salvage that began at the frontier moves the frontier.
+//! One that began at a salvage point notes its range in `salvage.json` instead. The records below
+//! the point must stay unacked, because the owner that has them may be lost too.
+//!
 //! Invariants: progress never passes a record that was left out for its salvage point, so a later
 //! salvage can still ignore that point. Progress that is lost costs duplicates.
 
@@ -47,6 +55,8 @@ impl Log {
     /// Durably notes that a move's target may have other records from the high-watermark on.
     pub async fn note_reopening(&self) -> Result<(), StorageError> {
         let mut note = self.read_note().await?;
+
+        // The logs may differ from the earliest reopening on, so a later one changes nothing.
         if note
             .reopened_at
             .is_some_and(|earlier| earlier <= self.hwm())
@@ -118,10 +128,11 @@ pub struct SalvageBatch {
 #[derive(Debug)]
 pub struct SalvageReader {
     log: Log,
-    /// What this salvage has dealt with.
+    /// The offsets that this salvage has handed over or left out.
     passed: Range<Offset>,
-    /// What an earlier one has.
+    /// The offsets that the cluster had before this salvage began.
     handed_over: Range<Offset>,
+    /// The salvage began at a salvage point, and not at the frontier.
     has_point: bool,
     skips_acked: bool,
 }
@@ -171,6 +182,7 @@ impl SalvageReader {
             return Ok(None);
         }
 
+        // A read passes over damage. One that does not advance would make the caller loop for ever.
         let batch = self.log.read(from, max_records, max_bytes).await?;
         if batch.next <= from {
             let problem = format!("reading does not get past offset {from}");
@@ -207,7 +219,13 @@ impl SalvageReader {
             return self.log.note_handed_over(self.passed.clone()).await;
         }
 
-        // The meta file is written in place, which works on a full disk too.
+        assert!(
+            self.passed.start <= self.log.frontier().max(self.log.start()),
+            "the frontier would pass records that were not salvaged"
+        );
+
+        // The children's cursors advance too, or the next salvage would take these acks back. The
+        // meta file is written in place, which works on a full disk too.
         let mut cursors = self.log.cursors();
         for cursor in &mut cursors {
             cursor.next = cursor.next.max(self.passed.end);

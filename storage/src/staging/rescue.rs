@@ -1,5 +1,9 @@
 //! Turns a staging whose source has lost its records into a log that a salvage can read.
 //!
+//! A staging has segment files, but not the list, acks and meta file of a log. A move writes those
+//! when it installs the copy. A rescue builds them from the source's last report instead, cut down
+//! to what has arrived.
+//!
 //! Invariants: the log shows only whole frames that the source had shown. The rename comes last, so
 //! after a crash the staging is still one, and is rescued again.
 
@@ -30,6 +34,8 @@ pub async fn rescue_staging(
     reported: &Manifest,
 ) -> Result<FoundStaging, StageError> {
     let mut staging = Staging::open(root, key, move_id, &Options::default()).await?;
+
+    // A move copies bytes, so it may have stopped in the middle of a frame.
     staging.end_with_whole_frame().await?;
     staging.sync().await?;
 
@@ -43,6 +49,9 @@ pub async fn rescue_staging(
         key,
         epoch: RESCUED_EPOCH,
     };
+
+    // The report describes the source's whole log, so its start and frontier may lie outside the
+    // staged part. The copy gets no install mark, since no move has installed it.
     let mut meta = meta_of(reported, InstallMark::no_capture(move_id), copy, end);
     meta.install = None;
     meta.start = meta.start.max(base).min(meta.hwm);

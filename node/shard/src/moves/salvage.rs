@@ -1,5 +1,12 @@
 //! Puts the records that only an old or a rescued copy holds into the ingress WAL.
 //!
+//! An *old* copy is a log that this node once owned. After a forced promotion, it may end with
+//! confirmed records that never reached the new owner. That tail is usually short, so its salvage
+//! keeps its progress in memory.
+//!
+//! A *rescued* copy is what a move had brought here before its source lost the records. It can hold
+//! a whole backlog, so its salvage waits for room in the WAL, and saves its progress on the disk.
+//!
 //! Invariants: a salvage leaves no gap, and resumes where it was interrupted; ordered records and
 //! those with dedup ids keep their partition; a copy with damage is kept for the operator.
 
@@ -35,6 +42,9 @@ impl Shard {
     pub(crate) fn has_unsalvaged_records(&self) -> bool {
         let state = self.ctx.applied_metadata();
         let salvaged = self.moves.salvaged.borrow();
+
+        // A salvage counts only for the end that it was made for. If a later owner is forgotten,
+        // the end changes, and more of the copy's records are needed.
         let is_unsalvaged = |copy: &CopyId| {
             let status = classify_partition_copy(&self.ctx.id, &state, *copy, None);
             matches!(status, PartitionCopyStatus::Ended(ended) if salvaged.get(copy) != Some(&ended.end))
@@ -93,6 +103,7 @@ impl Shard {
                 self.moves.damaged.borrow_mut().insert(copy);
             }
 
+            // The position advances only after the WAL has made the records durable.
             saved_count += self.put_salvaged_into_wal(copy.key, batch.records).await?;
             reader.advance_to(batch.next);
             self.moves
@@ -114,9 +125,14 @@ impl Shard {
             return Err(SalvageError::Failpoint);
         }
 
+        // The copy is deleted below, unread if its topic is gone. Nothing is destroyed on a local
+        // view, so the leader confirms the metadata first.
         let barrier = self.ctx.raft_read_barrier().await?;
         if !self.ctx.applied_metadata().is_topic_deleted(key.topic) {
             let log = Log::open_rescued(rescued, &self.options).await?;
+
+            // The standby table followed the owner's acks during the move. It may know later ones
+            // than the copy's files do, and each of those saves a duplicate.
             match self.forgotten_owners_leases(key).filter(|_| has_standby) {
                 Some(table) => log.restore_acked_with(table).await,
                 None => log.restore_acked().await,
@@ -147,6 +163,8 @@ impl Shard {
             .read(LOG_SCAN_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES)
             .await?
         {
+            // This is saved before the progress. A resumed salvage would not meet the damage again,
+            // and would delete the copy.
             if batch.damaged > 0 {
                 log.note_salvage_damage().await?;
             }
@@ -181,6 +199,8 @@ impl Shard {
         let key = log.copy().key;
         let state = self.ctx.applied_metadata();
 
+        // A record that is acked here may not have reached a child topic yet. Children are fed from
+        // their parent's log, so it has to be stored there again.
         let children = state.child_topics(key.topic).iter();
         let children =
             children.map(|child| (child.topic, child.epoch, child.earliest_record_time()));
@@ -206,6 +226,8 @@ impl Shard {
         let count = records.len();
         let is_ordered = self.is_ordered(key);
 
+        // In another partition, a record would leave its key's order, or its id would not be
+        // recognised. Any other record may be rerouted if the owner is away.
         let entries = records.into_iter().map(|record| WalEntry {
             topic: key.topic,
             partition: key.partition,
