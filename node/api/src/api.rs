@@ -238,7 +238,7 @@ impl Api {
     async fn propose(&self, command: Command) -> Result<Reply, WireFault> {
         let ctx = self.shard().ctx.clone();
         let caller = self.caller.clone();
-        let details = serde_json::to_value(&command).unwrap_or_default();
+        let details = audit::describe_command(&command, &ctx.applied_metadata());
         let command = self.with_partition_quota(command);
         let proposed = narad_base::task::spawn_detached_and_wait("a change", async move {
             let proposed = ctx.propose_metadata_command(command).await;

@@ -1,6 +1,8 @@
 //! The audit log: one line of JSON after `audit: `, with who, what and from where.
 
 use narad_core::access::Principal;
+use narad_core::ids::TopicId;
+use narad_core::meta::{Command, MetaState};
 use serde_json::{Value, json};
 use std::cell::Cell;
 use std::net::SocketAddr;
@@ -8,6 +10,39 @@ use std::net::SocketAddr;
 /// Most audit lines per second that unauthenticated clients can cause on one thread. The metrics
 /// count all of them.
 const REFUSALS_PER_S: u32 = 20;
+
+/// The fields of commands that hold a topic's number, each with the field that gets its name.
+const TOPIC_FIELDS: [(&str, &str); 3] = [
+    ("topic", "name"),
+    ("child", "name"),
+    ("parent", "parent_name"),
+];
+
+/// A command as the audit log shows it, with a name beside each topic's number. `state` must be
+/// from before the command, since a deleted topic's name cannot be looked up.
+pub fn describe_command(command: &Command, state: &MetaState) -> Value {
+    let mut details = serde_json::to_value(command).unwrap_or_default();
+    add_topic_names(&mut details, state);
+    details
+}
+
+fn add_topic_names(details: &mut Value, state: &MetaState) {
+    let Value::Object(fields) = details else {
+        return;
+    };
+
+    for inner in fields.values_mut() {
+        add_topic_names(inner, state);
+    }
+
+    for (number_field, name_field) in TOPIC_FIELDS {
+        if let Some(number) = fields.get(number_field).and_then(Value::as_u64)
+            && let Some(topic) = state.topics.get(&TopicId(number))
+        {
+            fields.insert(name_field.into(), json!(topic.name));
+        }
+    }
+}
 
 /// Writes an event to the audit log, without any password or token hash.
 pub fn log_event(event: &str, who: &Principal, from: SocketAddr, mut what: Value, outcome: &str) {
