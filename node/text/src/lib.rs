@@ -5,6 +5,7 @@
 
 #![allow(missing_docs, reason = "only the crates of the program use this one")]
 
+pub mod bare_numbers;
 pub mod certificates;
 pub mod json;
 pub mod names;

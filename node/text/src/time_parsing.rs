@@ -11,7 +11,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The range of Unix timestamps that are read as seconds: the years 2001 to 5138. As ms they would
 /// be 1970 to 1973.
-const SECONDS: std::ops::Range<u64> = 1_000_000_000..100_000_000_000;
+pub(crate) const SECONDS: std::ops::Range<u64> = 1_000_000_000..100_000_000_000;
 
 /// Limits accepted timestamps to the years 1970 to 9999.
 const YEARS: std::ops::RangeInclusive<i32> = 1970..=9999;

@@ -11,6 +11,7 @@ use crate::limits;
 use narad_core::defaults;
 use narad_core::ids::NodeId;
 use narad_core::suspicion::SUSPECT_AFTER_MIN_MS;
+use narad_text::bare_numbers::forgotten_unit_warning;
 use narad_text::{units, user_input};
 use narad_wire::bulk::CopyPath;
 use std::io::{self, Read};
@@ -167,6 +168,10 @@ fn setting(key: &str, value: toml::Value) -> Result<ServeArgs, String> {
     let value = match (value_name.map(clap::builder::Str::as_str), text) {
         (Some("N" | "MS" | "BYTES" | "BYTES/S"), Some(text)) => {
             let number = units::parse_in_unit_of_setting(key, &text)?;
+            if let Some(warning) = forgotten_unit_warning(key, &text) {
+                tracing::warn!("{key} = {warning}");
+            }
+
             i64::try_from(number)
                 .map_err(|_| format!("{number} is too large"))?
                 .into()
