@@ -333,8 +333,9 @@ impl From<capnp::Error> for WireError {
             K::Disconnected | K::PrematureEndOfFile => Self::Disconnected {
                 message: error.to_string(),
             },
+            // The whole error would begin with "Overloaded", which the node is not.
             K::Overloaded if !is_remote => Self::Disconnected {
-                message: error.to_string(),
+                message: error.extra,
             },
             K::Overloaded => Self::Fault(
                 WireFault::new(ErrorCode::Busy, error.to_string()).hint("try again shortly"),
@@ -389,4 +390,18 @@ pub(crate) fn explain_unsupported_headers(fault: WireFault) -> WireFault {
         "records with headers, a delay or a dedup id need release 0.6.0, and the node that was asked is older",
     )
     .hint("upgrade every member; narad cluster members shows the versions")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_dead_socket_is_not_called_overloaded() {
+        let error = capnp::Error::overloaded("Connection timed out".into());
+        assert_eq!(
+            WireError::from(error).to_string(),
+            "the connection ended before the answer: Connection timed out"
+        );
+    }
 }

@@ -99,16 +99,19 @@ pub fn invalid(message: impl Into<String>, hint: impl Into<String>) -> WireFault
     WireFault::new(ErrorCode::Invalid, message).hint(hint)
 }
 
-/// A record or batch over its limit.
+/// A record or batch over its limit. Programs read `what` from the detail, so it keeps its form,
+/// as in `bytes of a record`, and the message is made from it.
 pub fn too_large(what: &str, size: usize, limit: usize) -> WireFault {
-    WireFault::new(
-        ErrorCode::TooLarge,
-        format!("{what} is {size}, the limit is {limit}"),
-    )
-    .hint("send less at once")
-    .detail(format!(
-        r#"{{"what":"{what}","size":{size},"limit":{limit}}}"#
-    ))
+    let message = match what.split_once(" of a ").or(what.split_once(" in a ")) {
+        Some((parts, whole)) => format!("the {whole} has {size} {parts}; the limit is {limit}"),
+        None => format!("{what} is {size}; the limit is {limit}"),
+    };
+
+    WireFault::new(ErrorCode::TooLarge, message)
+        .hint("send less at once")
+        .detail(format!(
+            r#"{{"what":"{what}","size":{size},"limit":{limit}}}"#
+        ))
 }
 
 /// Refuses a size over its limit.
@@ -373,7 +376,7 @@ pub fn wal_full_for_owner(node: &NodeId, owner: &NodeId, waiting_bytes: u64) -> 
 pub fn node_draining(other: Option<&Member>) -> WireFault {
     let fault = WireFault::new(
         ErrorCode::Unavailable,
-        "this node is being drained off and takes no records any more",
+        "this node is draining and takes no records any more",
     )
     .retry_after_ms(100);
     match other {
@@ -470,4 +473,16 @@ pub(crate) fn require_cluster_feature(
     let message = format!("not every member's release knows {what}: it is held back by {named}");
     Err(WireFault::new(ErrorCode::Unsupported, message)
         .hint("upgrade them first; narad cluster members shows the versions"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_exceeded_limit_is_a_sentence_and_keeps_its_detail() {
+        let fault = too_large("bytes of a record", 13, 8);
+        assert_eq!(fault.message, "the record has 13 bytes; the limit is 8");
+        assert!(fault.detail.contains(r#""what":"bytes of a record""#));
+    }
 }

@@ -17,25 +17,25 @@ pub enum ClientCommand {
     /// Create, describe, pause, purge and delete topics
     #[command(subcommand)]
     Topic(TopicCommand),
-    /// Append records: standard input, one a line, unless --file or --count says otherwise
+    /// Store records, by default one for each line of standard input
     Produce(ProduceArgs),
-    /// Lease records, print them one a line, and acknowledge what was printed
+    /// Lease records, print one on each line, and ack those that were printed
     ///
-    /// Into a pipe, records go one at a time, and only those that its reader has read are
-    /// acknowledged: `| head -n 1` takes one. A program in between, such as grep or jq, reads ahead
-    /// and takes more. To look without taking, use peek.
+    /// Into a pipe, records go one at a time, and only those that its reader has read are acked: `|
+    /// head -n 1` takes one. A program in between, such as grep or jq, reads ahead and takes more.
+    /// To look without taking, use peek.
     Consume(ConsumeArgs),
-    /// Run a command for each record; acknowledge on exit code 0, else retry
+    /// Run a command for each record; exit code 0 acks it, and any other retries it
     Work(crate::work::WorkArgs),
     /// Print the unfinished records that no consumer holds, without leasing them or counting a
     /// delivery
     Peek(PeekArgs),
     /// Print a topic's or a partition's records, without leases
     Replay(ReplayArgs),
-    /// See and change the cluster
+    /// Show and manage nodes and partition moves
     #[command(subcommand)]
     Cluster(ClusterCommand),
-    /// Add users and say what they may do
+    /// Manage users and their grants
     #[command(subcommand)]
     User(crate::user::UserCommand),
     /// Make certificates in --certs-dir (default: ./certs)
@@ -46,4 +46,17 @@ pub enum ClientCommand {
     Context(crate::contexts::ContextCommand),
     /// Copy the topics and records of a Go Narad; run it again to resume
     Import(crate::import::ImportArgs),
+}
+
+impl ClientCommand {
+    /// Whether the command may change anything in a cluster, including its records and leases.
+    pub(crate) fn changes_cluster(&self) -> bool {
+        match self {
+            Self::Topic(command) => command.changes_cluster(),
+            Self::Cluster(command) => command.changes_cluster(),
+            Self::User(command) => !matches!(command, crate::user::UserCommand::List),
+            Self::Produce(_) | Self::Consume(_) | Self::Work(_) | Self::Import(_) => true,
+            Self::Peek(_) | Self::Replay(_) | Self::Cert(_) | Self::Context(_) => false,
+        }
+    }
 }

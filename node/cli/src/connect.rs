@@ -26,6 +26,8 @@ pub(crate) struct CliSession {
     pub json: bool,
     /// `--timeout`, if it was given.
     pub timeout: Option<Duration>,
+    /// The words with which a question names the default context, if that is in use.
+    pub in_context: String,
     has_tls: bool,
 }
 
@@ -56,6 +58,7 @@ impl CliSession {
                 client,
                 json: global.json,
                 timeout: global.timeout,
+                in_context: crate::contexts::in_default_context(global),
                 has_tls,
             });
         };

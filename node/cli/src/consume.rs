@@ -83,17 +83,17 @@ pub struct ConsumeArgs {
     /// Stop after this many records
     #[arg(long, value_name = "N", value_parser = whole::<u64>(1..))]
     pub count: Option<u64>,
-    /// Do not acknowledge: the records are given back at the end, so a partition yields
-    /// --max-leases at most. The deliveries count, and a backoff applies
+    /// Do not ack: the records are given back at the end, so a partition yields --max-leases at
+    /// most. The deliveries count, and a backoff applies
     #[arg(long)]
     pub no_ack: bool,
     /// Exit with 1 if there was no record
     #[arg(long)]
     pub fail_empty: bool,
-    /// Go on waiting for new records
+    /// Keep waiting for new records
     #[arg(long)]
     pub follow: bool,
-    /// Fill a pipe as a file: faster, but what its reader leaves unread is acknowledged too
+    /// Write to a pipe without waiting for its reader: faster, but unread records are acked too
     #[arg(long)]
     pub buffered: bool,
     /// How long the leases last: ms, or as in 5m (default: the topic's)

@@ -25,7 +25,7 @@ pub const DEFAULT_SERVER: &str = "127.0.0.1:7420";
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Global options for the login")]
 pub struct LoginArgs {
-    /// A saved context (default: the one of narad context use)
+    /// A saved context (default: the one chosen with narad context use)
     #[arg(long, global = true, env = "NARAD_CONTEXT", value_name = "NAME")]
     context: Option<String>,
     /// Directory with ca.crt; turns TLS on
@@ -56,12 +56,12 @@ pub struct LoginArgs {
 /// `narad context`.
 #[derive(Debug, clap::Subcommand)]
 pub enum ContextCommand {
-    /// Save --server and the login options; the first context is used from then on
+    /// Save --server and the login options; the first context becomes the default
     Add {
         /// Its name
         name: String,
     },
-    /// Use a context from now on
+    /// Make a context the default
     Use {
         /// Its name
         name: String,
@@ -264,6 +264,40 @@ fn merged(global: &GlobalArgs, saved: Context) -> CliResult<Context> {
     Ok(Context { server, sources })
 }
 
+/// Names the default context, if it alone decides where a command goes. A context that cannot be
+/// used is reported later, when the command connects.
+fn describe_default_context(global: &GlobalArgs) -> Option<String> {
+    if global.login.context.is_some() || !global.server.is_empty() {
+        return None;
+    }
+
+    let saved = load().ok()?;
+    let (name, context) = saved.chosen(global).ok()??;
+    let servers = context.server.join(",");
+    Some(format!(
+        "the default context {name:?} ({})",
+        servers.escape_debug()
+    ))
+}
+
+/// Says which cluster is about to change, since the user may have chosen the default long ago.
+pub fn announce_default_context(global: &GlobalArgs) {
+    // With --json, scripts read totals and errors from standard error.
+    if !global.json
+        && let Some(context) = describe_default_context(global)
+    {
+        stderr_line!("narad: using {context}");
+    }
+}
+
+/// The words with which a question names the default context; empty if that is not in use.
+pub(crate) fn in_default_context(global: &GlobalArgs) -> String {
+    match describe_default_context(global) {
+        Some(context) => format!(" in {context}"),
+        None => String::new(),
+    }
+}
+
 /// The servers and credentials of a command.
 pub fn resolve_servers_and_credentials(
     global: &GlobalArgs,
@@ -302,7 +336,8 @@ pub fn resolve_servers_and_credentials(
         if !std::io::stderr().is_terminal() {
             return None;
         }
-        let password = rpassword::prompt_password(format!("Password of {user}: "));
+        let in_context = in_default_context(global);
+        let password = rpassword::prompt_password(format!("Password of {user}{in_context}: "));
         password.ok().map(Secret)
     };
     let credentials = sources.load(prompt_password).map_err(|error| {
@@ -400,7 +435,7 @@ pub struct GlobalArgs {
         value_name = "HOST:PORT,…"
     )]
     pub server: Vec<String>,
-    /// Machine-readable output: JSON, one document or one line a record
+    /// Machine-readable output: JSON, one document or one line per record
     #[arg(long, global = true)]
     pub json: bool,
     /// How long one call may take with its retries: seconds, or as in 500ms or 2m (default: 15s; a

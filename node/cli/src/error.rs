@@ -7,6 +7,10 @@ use serde_json::json;
 use std::io;
 use std::process::ExitCode;
 
+/// How every hint about an unknown outcome begins.
+pub(crate) const MAY_HAVE_CHANGED: &str =
+    "the change may have been made: check before you repeat it";
+
 /// The error of a failed CLI command.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
@@ -73,6 +77,18 @@ impl CliError {
                 "nothing to do",
             )
         }
+    }
+
+    /// Corrects the hint of a read-only request, whose lost response leaves nothing in doubt.
+    pub(crate) fn with_nothing_changed(mut self) -> Self {
+        const TRY_AGAIN: &str = "nothing was changed: run it again";
+
+        if let Some(advice) = self.hint.strip_prefix(MAY_HAVE_CHANGED) {
+            self.hint = format!("{TRY_AGAIN}{advice}");
+        } else if self.code == code_name(ErrorCode::UnknownOutcome) {
+            self.hint = TRY_AGAIN.into();
+        }
+        self
     }
 
     /// The process exit code for this error.
@@ -160,12 +176,12 @@ impl From<WireError> for CliError {
             WireError::Timeout { .. } => Self::new(
                 "timeout",
                 message,
-                "a change may have happened all the same: look before repeating it, or give it longer with --timeout",
+                format!("{MAY_HAVE_CHANGED}; --timeout allows more time"),
             ),
             WireError::Disconnected { .. } => Self::new(
                 "disconnected",
                 message,
-                "a change may have happened all the same: look before repeating it, at this node or another",
+                format!("{MAY_HAVE_CHANGED}, at this node or another"),
             ),
             WireError::Protocol { .. } => Self::new(
                 "protocol",
@@ -201,12 +217,8 @@ fn default_hint(code: ErrorCode) -> &'static str {
             "look into the node's log; narad verify checks its files while it is stopped"
         }
         ErrorCode::StaleLease => "the record will be delivered again; use a longer --visibility-ms",
-        ErrorCode::UnknownOutcome | ErrorCode::Timeout => {
-            "it may have happened: look before repeating it"
-        }
-        ErrorCode::Refused => {
-            "narad cluster members and narad cluster plan show what stands against it"
-        }
+        ErrorCode::UnknownOutcome | ErrorCode::Timeout => MAY_HAVE_CHANGED,
+        ErrorCode::Refused => "narad cluster members and narad cluster plan show what prevents it",
         ErrorCode::NotMember => "narad cluster members shows who belongs to the cluster",
         ErrorCode::Dead => "start the node again; its partitions wait on its disk",
         ErrorCode::ShuttingDown => "use another node: --server HOST:PORT",
@@ -250,5 +262,25 @@ mod tests {
             format!("{:?}", error.exit_code()),
             format!("{:?}", ExitCode::SUCCESS)
         );
+    }
+
+    #[test]
+    fn a_read_that_gets_no_response_has_changed_nothing() {
+        let timeout = WireError::timeout(std::time::Duration::from_secs(1));
+        let disconnect = WireError::Disconnected {
+            message: "reset".into(),
+        };
+
+        for lost in [timeout, disconnect] {
+            let of_change = CliError::from(lost);
+            assert!(of_change.hint.contains("may have been made"));
+
+            let of_read = of_change.clone().with_nothing_changed();
+            assert!(of_read.hint.starts_with("nothing was changed"));
+            assert_eq!(of_read.code, of_change.code);
+        }
+
+        let other = CliError::new("timeout", "moves still run", "see them");
+        assert_eq!(other.with_nothing_changed().hint, "see them");
     }
 }

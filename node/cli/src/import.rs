@@ -60,7 +60,8 @@ pub struct ImportArgs {
     /// and with < > & escaped
     #[arg(long)]
     allow_rewritten_json: bool,
-    /// Keep the quotes of payloads that may be text or JSON strings, which the source answers alike
+    /// Keep the quotes of payloads that may be text or JSON strings, which look the same at the
+    /// source
     #[arg(long)]
     json_strings: bool,
     /// Where the positions are saved

@@ -46,11 +46,14 @@ mod terminal;
 
 pub use args::ClientCommand;
 pub use backup::BackupArgs;
-pub use contexts::{DEFAULT_SERVER, GlobalArgs, narad_xdg_dir, resolve_servers_and_credentials};
+pub use contexts::{
+    DEFAULT_SERVER, GlobalArgs, announce_default_context, narad_xdg_dir,
+    resolve_servers_and_credentials,
+};
 pub use error::{CliError, CliResult};
 pub use files::cannot_write_error;
 pub use terminal::output::{
-    BufferedStdout, print_result, render_table, table_with_headers, wrap_text,
+    BufferedStdout, print_result, print_warning, render_table, table_with_headers, wrap_text,
 };
 
 use connect::CliSession;
@@ -65,6 +68,15 @@ pub type LineNames = &'static LazyLock<AcceptedFieldNames>;
 
 /// Runs a client command.
 pub fn run(global: &GlobalArgs, command: ClientCommand, line_names: LineNames) -> CliResult {
+    if command.changes_cluster() {
+        announce_default_context(global);
+        dispatch(global, command, line_names)
+    } else {
+        dispatch(global, command, line_names).map_err(CliError::with_nothing_changed)
+    }
+}
+
+fn dispatch(global: &GlobalArgs, command: ClientCommand, line_names: LineNames) -> CliResult {
     match command {
         ClientCommand::Cert(command) => cert::run_cert_command(command, global),
         ClientCommand::Context(command) => contexts::run_context_command(command, global),
@@ -121,6 +133,7 @@ pub fn run(global: &GlobalArgs, command: ClientCommand, line_names: LineNames) -
 
 /// Runs `narad backup`.
 pub fn run_backup(global: &GlobalArgs, args: BackupArgs) -> CliResult {
+    announce_default_context(global);
     in_session(global, async |session, interrupt| {
         interrupt
             .run_abortable_command(backup::run_backup_command(session, args))

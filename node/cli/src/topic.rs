@@ -114,6 +114,7 @@ async fn create(
     args: TopicCreateArgs,
     out: &mut BufferedStdout,
 ) -> CliResult {
+    let given = args.settings.describe();
     let (settings, _) = args.settings.named();
     if let Some(parent) = args.parent {
         let partitions = args.partitions.unwrap_or(0);
@@ -127,7 +128,7 @@ async fn create(
             .await?;
         warn(&attached.topic);
         if !session.json {
-            created(&attached.topic, out)?;
+            created(&attached.topic, &given, out)?;
         }
         return children::print_attach_result(session, &attached, out);
     }
@@ -145,12 +146,16 @@ async fn create(
     if session.json {
         out.write_json_line(&FullTopicView::from(topic))
     } else {
-        created(&topic, out)
+        created(&topic, &given, out)
     }
 }
 
-/// Prints that a topic is created, after notes on settings that may surprise.
-fn created(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
+/// Prints that a topic is created, after the `given` settings and notes on those that may surprise.
+fn created(topic: &TopicView, given: &[String], out: &mut BufferedStdout) -> CliResult {
+    if !given.is_empty() {
+        stderr_line!("narad: its settings: {}", given.join(", "));
+    }
+
     let settings = &topic.all_settings;
     if settings.retention_ms == 0 && settings.retention_bytes == 0 && !settings.delete_acked {
         stderr_line!(

@@ -79,7 +79,7 @@ fn grant(text: &str) -> Result<String, String> {
 impl UserCredentialArgs {
     /// The secret that the options ask for. A password is prompted for twice on a terminal, or else
     /// is the first line of standard input.
-    fn secret(&self) -> CliResult<NewSecret> {
+    fn secret(&self, in_context: &str) -> CliResult<NewSecret> {
         if self.token {
             return Ok(NewSecret::Token);
         }
@@ -89,7 +89,8 @@ impl UserCredentialArgs {
 
         let mut password = String::new();
         if std::io::stdin().is_terminal() {
-            password = rpassword::prompt_password(format!("New password of {}: ", self.name))?;
+            password =
+                rpassword::prompt_password(format!("New password of {}{in_context}: ", self.name))?;
             if password != rpassword::prompt_password("Again: ")? {
                 return Err(CliError::usage(
                     "the passwords differ",
@@ -167,7 +168,7 @@ pub(super) async fn run_user_command(session: &CliSession, command: UserCommand)
         }
         UserCommand::Add { who: login, grants } => {
             let (user, new_token) = session
-                .add_user(&login.name, &grants, &login.secret()?)
+                .add_user(&login.name, &grants, &login.secret(&session.in_context)?)
                 .await?;
             token = new_token;
             render_user(user)
@@ -179,7 +180,9 @@ pub(super) async fn run_user_command(session: &CliSession, command: UserCommand)
             render_user(session.change_grants(&args.name, &[], &args.grants).await?)
         }
         UserCommand::Passwd(login) => {
-            token = session.set_secret(&login.name, &login.secret()?).await?;
+            token = session
+                .set_secret(&login.name, &login.secret(&session.in_context)?)
+                .await?;
             (
                 json!({ "name": login.name }),
                 format!("the login of {} is changed", login.name),

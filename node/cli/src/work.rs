@@ -72,10 +72,10 @@ pub struct WorkArgs {
     /// The most records to prefetch while commands are short; 0 turns prefetch off
     #[arg(long, value_name = "N", default_value = "256", value_parser = whole::<u32>(..=u64::from(WORKER_AHEAD_MAX)))]
     pub ahead: u32,
-    /// End a command that runs longer, as in 5m, and retry its record
+    /// Stop a command after this time, as in 5m, and retry its record
     #[arg(long, value_name = "SECONDS", value_parser = parse_limit)]
     pub time_limit: Option<Duration>,
-    /// Exit codes that mean "not now": the record comes again, and its delivery does not count
+    /// Exit codes that mean "not now": the record is postponed, and its delivery does not count
     #[arg(long, value_name = "CODE", value_delimiter = ',', value_parser = whole::<u8>(1..))]
     pub postpone_on: Vec<u8>,
     /// How long a postponed record waits, as in 30s; 12h at most
@@ -87,14 +87,14 @@ pub struct WorkArgs {
     /// How long commands may go on after SIGINT, SIGTERM or SIGHUP (default: 20s)
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
     pub grace: Option<Duration>,
-    /// Stop after so many records, failed and postponed ones included
+    /// Stop after this many records, failed and postponed ones included
     #[arg(long, value_name = "N", value_parser = whole::<u64>(1..))]
     pub count: Option<u64>,
-    /// Stop when no command runs and no record is due, also under --max-rate; end with 1 if due
-    /// records cannot be had
+    /// Stop when no command runs and no record is due, also under --max-rate; exit with 1 if due
+    /// records are unavailable
     #[arg(long)]
     pub until_empty: bool,
-    /// With --until-empty: end with 1 if there was no record
+    /// With --until-empty: exit with 1 if there was no record
     #[arg(long, requires = "until_empty")]
     pub fail_empty: bool,
     /// How long a lease lasts if the worker dies: ms, or as in 5m (default: the topic's)

@@ -95,7 +95,7 @@ impl ControlCore {
 
         let blockers = blockers_needing_operator(state, node, &obstacles, group.as_borrowed_view());
         view.blocked
-            .extend(blockers.iter().map(|blocker| format!("{node} {blocker}")));
+            .extend(blockers.iter().map(|blocker| blocker.sentence_about(node)));
 
         // Drop the blockers that the plan's notes already mention.
         obstacles.retain(|obstacle| {
@@ -109,12 +109,8 @@ impl ControlCore {
                     | NodeRemovalObstacle::SizesUnreported(_)
             )
         });
-        let obstacles = describe_drain_blockers(&obstacles);
-        view.notes.extend(
-            obstacles
-                .iter()
-                .map(|obstacle| format!("{node} {obstacle}")),
-        );
+        let notes = worth_listing(&obstacles).map(|obstacle| obstacle.sentence_about(node));
+        view.notes.extend(notes);
     }
 }
 
@@ -189,16 +185,16 @@ fn note(state: &MetaState, note: &PlanNote) -> String {
     text
 }
 
-/// Describes the blockers of a drain. Leadership is transferred last, so it is listed only if
-/// nothing else blocks.
+/// Describes the blockers of a drain.
 pub(super) fn describe_drain_blockers(holds: &[NodeRemovalObstacle]) -> Vec<String> {
+    worth_listing(holds).map(ToString::to_string).collect()
+}
+
+/// Leadership is transferred last, so it is listed only if nothing else blocks.
+fn worth_listing(holds: &[NodeRemovalObstacle]) -> impl Iterator<Item = &NodeRemovalObstacle> {
     let last = |hold: &NodeRemovalObstacle| matches!(hold, NodeRemovalObstacle::Leader);
     let only = holds.iter().all(last);
-    holds
-        .iter()
-        .filter(|hold| only || !last(hold))
-        .map(ToString::to_string)
-        .collect()
+    holds.iter().filter(move |hold| only || !last(hold))
 }
 
 /// The name of a partition's topic, or the topic's id if it was deleted.

@@ -15,16 +15,16 @@ pub mod rescue;
 mod restore;
 
 use args::{Cli, Command};
-use clap::{CommandFactory, FromArgMatches};
+use clap::{ArgMatches, CommandFactory, FromArgMatches};
 use narad_api::http::LINE_NAMES;
 use narad_base::process::memlock::MemlockBudget;
 use narad_cli::{BufferedStdout, CliError, CliResult, no_executor};
+use narad_text::bare_numbers::forgotten_unit_warning;
 use std::process::ExitCode;
 
 /// Runs the program with the arguments of the process.
 pub fn run() -> ExitCode {
-    let matches = without_blank_variables(Cli::command()).try_get_matches();
-    let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
+    let cli = match parse_arguments() {
         Ok(cli) => cli,
         Err(error) => return not_understood(&error),
     };
@@ -57,6 +57,39 @@ pub fn run() -> ExitCode {
         Command::Backup(args) => finish(narad_cli::run_backup(&cli.global, args), as_json),
         Command::Report { file } => finish(narad_cli::run_report(&cli.global, &file), as_json),
         Command::Ping => finish(narad_cli::run_ping(&cli.global), as_json),
+    }
+}
+
+fn parse_arguments() -> Result<Cli, clap::Error> {
+    let mut command = without_blank_variables(Cli::command());
+    let matches = command.try_get_matches_from_mut(std::env::args_os())?;
+    let cli = Cli::from_arg_matches(&matches)?;
+
+    warn_of_forgotten_units(&command, &matches, cli.global.json);
+    Ok(cli)
+}
+
+/// Looks at the values as they were typed, since a parsed one does not tell whether it had a unit.
+fn warn_of_forgotten_units(command: &clap::Command, matches: &ArgMatches, as_json: bool) {
+    for arg in command.get_arguments() {
+        let id = arg.get_id().as_str();
+        let Ok(Some(mut values)) = matches.try_get_raw(id) else {
+            continue;
+        };
+
+        if let Some(warning) = values.find_map(|text| forgotten_unit_warning(id, text.to_str()?)) {
+            let name = match arg.get_long() {
+                Some(flag) => format!("--{flag}"),
+                None => format!("the {id}"),
+            };
+            narad_cli::print_warning(&format!("{name} {warning}"), as_json);
+        }
+    }
+
+    if let Some((name, inner_matches)) = matches.subcommand()
+        && let Some(inner) = command.find_subcommand(name)
+    {
+        warn_of_forgotten_units(inner, inner_matches, as_json);
     }
 }
 

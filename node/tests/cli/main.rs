@@ -10,6 +10,7 @@ mod build;
 mod help;
 mod input;
 mod manual;
+mod notices;
 mod setup;
 mod spread;
 mod work;

@@ -73,7 +73,7 @@ pub fn parse_toml(text: &str) -> Result<toml::Table, String> {
 pub fn split_host_and_port(text: &str) -> Result<(&str, u16), String> {
     if let Some((scheme, _)) = text.split_once("://") {
         return Err(format!(
-            "{text:?} is a URL: write HOST:PORT without {}://; only the admin port speaks HTTP",
+            "{text:?} is a URL: write HOST:PORT without {}://; URLs are only for the HTTP port",
             scheme.escape_debug()
         ));
     }

@@ -93,7 +93,7 @@ fn head(bytes: &[u8], options: &ReaderOptions) -> Result<Head> {
     if segment_count > limits::MESSAGE_MAX_SEGMENTS {
         // The first bytes of another protocol read as a huge count.
         if bytes.starts_with(b"HTTP/") {
-            let why = "it answers in HTTP, as a node's admin port (--http) does; name the node's --listen address";
+            let why = "it answers in HTTP, as a node's HTTP port (--http) does; name the node's --listen address";
             return Err(Error::failed(why.into()));
         }
         if bytes.starts_with(&crate::RESPONSE_MAGIC) {

@@ -93,7 +93,7 @@ serve_args! {
     /// With =false, partition copies are authenticated but not encrypted.
     #[arg(long, value_name = "BOOL", value_parser = BoolishValueParser::new(), help_heading = "Security", env = "NARAD_BULK_TLS")]
     bulk_tls: Option<bool>,
-    /// Allow to bind beyond loopback although TLS and access are not both required.
+    /// Allow binding beyond loopback although TLS and access are not both required.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true",
           value_name = "BOOL", value_parser = BoolishValueParser::new(), help_heading = "Security", env = "NARAD_INSECURE")]
     insecure: Option<bool>,
@@ -186,10 +186,10 @@ serve_args! {
     /// Bytes after which a segment is sealed.
     #[arg(long, value_name = "BYTES", value_parser = parse_size, help_heading = "Storage", env = "NARAD_SEGMENT_BYTES")]
     segment_bytes: Option<u64>,
-    /// Memory for recently written records, in bytes a partition.
+    /// Memory for recently written records, for each partition.
     #[arg(long, value_name = "BYTES", value_parser = parse_size, help_heading = "Storage", env = "NARAD_CACHE_BYTES")]
     cache_bytes: Option<u64>,
-    /// Most bytes of this node's ingress WALs, at least 64MiB; default: 10 % of the disk.
+    /// Size limit of this node's ingress WALs, at least 64MiB; default: 10 % of the disk.
     #[arg(long, value_name = "BYTES", value_parser = parse_size, help_heading = "Storage", env = "NARAD_WAL_CAP_BYTES")]
     wal_cap_bytes: Option<u64>,
     /// Bytes/s at which each shard reads sealed segments again, to find corruption early; 0: never;

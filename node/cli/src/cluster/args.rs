@@ -8,11 +8,12 @@ use std::time::Duration;
 /// `narad cluster`.
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
-    /// Members: status, drain flag, owned partitions, moves and load
+    /// Show the nodes, their health and their load
+    #[command(visible_alias = "status")]
     Members(MembersArgs),
-    /// Running and latest finished moves
+    /// Show running and recently finished moves
     Moves(MovesArgs),
-    /// What the planner would move now, and what holds it back
+    /// Show what the planner would move now, and what holds it back
     Plan,
     /// Move large and busy partitions off the nodes that have far more than their share
     ///
@@ -25,32 +26,32 @@ pub enum ClusterCommand {
     },
     /// Move one partition to a node
     Move {
-        /// Which, as TOPIC/P
+        /// The partition, as TOPIC/P
         partition: PartitionName,
         /// The new owner's node id
         #[arg(long, value_name = "ID")]
         to: String,
     },
-    /// Cancel the move of a partition; while rebalancing is not paused another one may begin at
-    /// once
+    /// Cancel the move of a partition; unless rebalancing is paused, another one may begin at once
     CancelMove {
-        /// Which, as TOPIC/P
+        /// The partition, as TOPIC/P
         partition: PartitionName,
     },
     /// Drain nodes and remove them from the cluster
+    #[command(visible_alias = "drain")]
     Decommission(DecommissionArgs),
-    /// Give up a dead node that never comes back; --dry-run shows what is lost, --accept-loss does
+    /// Give up a dead node that will never return; --dry-run shows what is lost, --accept-loss does
     /// it
     Forget {
         /// The node's id
         node: String,
-        /// Do it: its partitions begin anew, empty, on other nodes
+        /// Forget the node: its partitions start again, empty, on other nodes
         #[arg(long)]
         accept_loss: bool,
         /// Only show what would be lost, and exit with 0
         #[arg(long, conflicts_with = "accept_loss")]
         dry_run: bool,
-        /// Only while it has been marked dead this many times, as --dry-run said
+        /// Only if it has been marked dead this many times, as --dry-run said
         #[arg(long, requires = "accept_loss", value_name = "N", value_parser = whole::<u64>(..))]
         deaths: Option<u64>,
     },
@@ -59,17 +60,34 @@ pub enum ClusterCommand {
         /// The node's id
         node: String,
     },
-    /// Start no more moves; running ones go on
+    /// Pause rebalancing and drains; running moves finish
     Pause,
     /// Resume rebalancing
     Resume,
     /// Show or set the rate limit of partition moves
     Throttle {
-        /// A rate of each node as in 50MiB/s, unlimited (also 0), or adaptive (the default: copies
-        /// yield while produce suffers and take the rest); without it the limit is shown
+        /// A rate for each node, as in 50MiB/s, unlimited (also 0), or adaptive (the default:
+        /// copies slow down when producers' latency rises). Omit it to show the limit
         #[arg(value_name = "RATE|unlimited|adaptive", value_parser = parse_limit)]
         rate: Option<ThrottleRate>,
     },
+}
+
+impl ClusterCommand {
+    pub(crate) fn changes_cluster(&self) -> bool {
+        match self {
+            Self::Members(_) | Self::Moves(_) | Self::Plan => false,
+            Self::EvenOut { dry_run } => !dry_run,
+            Self::Decommission(args) => !args.dry_run,
+            Self::Forget { accept_loss, .. } => *accept_loss,
+            Self::Throttle { rate } => rate.is_some(),
+            Self::Move { .. }
+            | Self::CancelMove { .. }
+            | Self::ConfirmClock { .. }
+            | Self::Pause
+            | Self::Resume => true,
+        }
+    }
 }
 
 /// A rate limit on partition copies, as given on the command line.
@@ -106,10 +124,10 @@ pub struct MovesArgs {
     /// Refresh every second until interrupted
     #[arg(long, conflicts_with = "wait")]
     pub watch: bool,
-    /// End when nothing moves and the planner wants to move nothing
+    /// Wait until no move is running or planned
     #[arg(long)]
     pub wait: bool,
-    /// With --wait: give up after so many seconds, or a time as in 10m
+    /// With --wait: give up after this many seconds, or a time as in 10m
     #[arg(long, value_name = "SECONDS", requires = "wait", value_parser = parse_seconds)]
     pub for_seconds: Option<Duration>,
 }

@@ -12,7 +12,7 @@ mod time_left;
 mod waiting;
 
 use super::args::DecommissionArgs;
-use super::plan::{format_move_plan, format_plan_with_totals};
+use super::plan::{format_plan_with_totals, format_steps};
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
 use crate::terminal::interrupt::Interrupt;
@@ -38,6 +38,7 @@ pub(super) async fn run_decommission_command(
     let mut named = BTreeSet::new();
     args.nodes.retain(|node| named.insert(node.clone()));
 
+    let mut announced_notes = Vec::new();
     if !args.cancel {
         // A dry run comes first, so that blockers are reported before the drain starts.
         let dry_run = true;
@@ -60,11 +61,13 @@ pub(super) async fn run_decommission_command(
         }
 
         let progress = ProgressDisplay::new(session.json);
-        for note in &preview.notes {
-            progress.print_notice(note);
+        for note in precheck::notes_beside_blockers(&preview) {
+            progress.print_notice(&note);
         }
         progress.print_notice(&estimate);
-        precheck::confirm_drain_if_blocked(&preview.blocked, &args, &progress, interrupt).await?;
+        precheck::confirm_drain_if_blocked(session, &preview.blocked, &args, &progress, interrupt)
+            .await?;
+        announced_notes = preview.notes;
     }
 
     let dry_run = false;
@@ -82,14 +85,34 @@ pub(super) async fn run_decommission_command(
     if session.json {
         return out.write_json_line(&plan);
     }
+    print_started(&args.nodes, &plan, &announced_notes, out)
+}
 
-    let verb = if args.nodes.len() == 1 { "is" } else { "are" };
+/// Prints the moves of a drain that has begun. Its totals and most notes were announced before.
+fn print_started(
+    nodes: &[String],
+    plan: &PlanView,
+    announced_notes: &[String],
+    out: &mut BufferedStdout,
+) -> CliResult {
+    let verb = if nodes.len() == 1 { "is" } else { "are" };
     out.write_line(format_args!(
-        "{} {verb} draining; narad cluster decommission {} --wait shows how far it is",
-        args.nodes.join(", "),
-        args.nodes.join(" ")
+        "{} {verb} draining; narad cluster decommission {} --wait shows the progress",
+        nodes.join(", "),
+        nodes.join(" ")
     ))?;
-    out.write_line(format_move_plan(&plan))
+
+    if !plan.steps.is_empty() || !plan.later.is_empty() {
+        out.write_line(format_steps(plan))?;
+    }
+    for note in plan
+        .notes
+        .iter()
+        .filter(|note| !announced_notes.contains(note))
+    {
+        out.write_line(format_args!("note: {note}"))?;
+    }
+    Ok(())
 }
 
 /// Sends the command or its dry run. A node that has left already counts as a success, so that the
@@ -202,9 +225,13 @@ fn print_dry_run(
         return out.write_json_line(&plan);
     }
 
-    out.write_line(format_plan_with_totals(preview, estimate))?;
+    let shown = PlanView {
+        notes: precheck::notes_beside_blockers(preview),
+        ..preview.clone()
+    };
+    out.write_line(format_plan_with_totals(&shown, estimate))?;
     for blocker in &preview.blocked {
-        out.write_line(format_args!("will not end as things are: {blocker}"))?;
+        out.write_line(format_args!("the drain is blocked: {blocker}"))?;
     }
     Ok(())
 }

@@ -62,7 +62,7 @@ async fn throttle_note(session: &CliSession, view: &FullMovesView) -> String {
         return String::new();
     }
     let limit = match session.copy_limit(None).await {
-        Ok((_, true)) => "is adaptive: copies yield while produce suffers".into(),
+        Ok((_, true)) => "is adaptive: copies slow down when producers' latency rises".into(),
         Ok((rate @ 1.., _)) => format!("is {} a node", units::format_rate(rate)),
         _ => return String::new(),
     };
@@ -90,7 +90,7 @@ fn history(view: &FullMovesView) -> String {
 /// Formats finished moves, and the parts of their freezes.
 fn history_table(view: &FullMovesView) -> String {
     if view.finished.is_empty() {
-        return "no move has ended yet, as far as the nodes that run remember".to_owned();
+        return "no move has ended since the nodes were started".to_owned();
     }
 
     let heads = [
@@ -194,7 +194,7 @@ pub(super) fn wait_interrupted_error() -> CliError {
     CliError::new(
         "interrupted",
         "interrupted; the cluster goes on by itself",
-        "narad cluster moves --watch shows how far it is",
+        "narad cluster moves --watch shows the progress",
     )
 }
 

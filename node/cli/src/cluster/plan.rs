@@ -45,19 +45,7 @@ pub(super) fn format_plan_with_totals(view: &PlanView, totals: &str) -> String {
             _ => format!("no new move can be planned now\n{totals}"),
         }
     } else {
-        let mut rows = table_with_headers(&["partition", "from", "to", ">size", "start", "reason"]);
-        let first_steps = view.steps.iter().map(|step| (step, "now"));
-        for (step, start) in first_steps.chain(view.later.iter().map(|step| (step, "later"))) {
-            rows.add_row(vec![
-                format!("{}/{}", step.topic, step.partition),
-                step.from.clone(),
-                step.to.clone(),
-                units::format_size(step.bytes),
-                start.to_owned(),
-                step.reason.clone(),
-            ]);
-        }
-        format!("{}\n{totals}", render_table(&rows))
+        format!("{}\n{totals}", format_steps(view))
     };
 
     for note in &view.notes {
@@ -65,6 +53,23 @@ pub(super) fn format_plan_with_totals(view: &PlanView, totals: &str) -> String {
         text.push_str(note);
     }
     text
+}
+
+/// The table of the planned moves.
+pub(super) fn format_steps(view: &PlanView) -> String {
+    let mut rows = table_with_headers(&["partition", "from", "to", ">size", "start", "reason"]);
+    let first_steps = view.steps.iter().map(|step| (step, "now"));
+    for (step, start) in first_steps.chain(view.later.iter().map(|step| (step, "later"))) {
+        rows.add_row(vec![
+            format!("{}/{}", step.topic, step.partition),
+            step.from.clone(),
+            step.to.clone(),
+            units::format_size(step.bytes),
+            start.to_owned(),
+            step.reason.clone(),
+        ]);
+    }
+    render_table(&rows)
 }
 
 #[cfg(test)]

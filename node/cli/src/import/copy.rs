@@ -108,7 +108,7 @@ impl PartitionImport<'_> {
             }
 
             self.progress.set_message(format!(
-                "{}/{}: {} of {end}; {} in all",
+                "{}/{}: {} of {end}; {} in total",
                 self.target.topic.name,
                 self.partition.index,
                 position.next,

@@ -33,7 +33,7 @@ pub(super) fn parse_delay(text: &str) -> Result<u64, String> {
 pub struct ProduceArgs {
     /// The topic
     pub topic: String,
-    /// Read records from this file instead of standard input, one a line
+    /// Read records from this file instead of standard input, one per line
     #[arg(long, value_name = "FILE", value_parser = tilde_path_parser(), conflicts_with = "count")]
     pub file: Option<PathBuf>,
     /// Key of every record; records of one key go to one partition
@@ -44,30 +44,30 @@ pub struct ProduceArgs {
     pub key_separator: Option<String>,
     /// Each line is a record as consume, peek and replay print it with --json
     ///
-    /// consume acknowledges what this command has read, also if it then cannot be stored. To move
-    /// records from one topic to another without that risk, use topic redrive --to.
+    /// In a pipe, consume acks what this command has read, even if it then cannot be stored. To
+    /// move records from one topic to another without that risk, use topic redrive --to.
     #[arg(long, conflicts_with_all = ["key", "key_separator", "count"])]
     pub from_json: bool,
-    /// Partition to append to; without it keys or the node decide
+    /// Partition to append to; by default, the key or the node decides
     #[arg(long, value_name = "P", value_parser = whole::<u32>(..))]
     pub partition: Option<u32>,
     /// A header of every record, also as 'Name: value'; may be repeated
     #[arg(long, value_name = "NAME=VALUE", value_parser = crate::records::parse_header)]
     pub header: Vec<(String, String)>,
-    /// Deliver each record only so long after it is stored, as in 10m; at most 365d
+    /// Deliver each record this long after it is stored, as in 10m; at most 365d
     #[arg(long, value_name = "TIME", value_parser = parse_delay, conflicts_with = "at")]
     pub delay: Option<u64>,
-    /// Deliver them only from this time on, as in 2027-01-31T06:00:00Z
+    /// Deliver the records no earlier than this, as in 2027-01-31T06:00:00Z
     #[arg(long, value_name = "TIME", value_parser = narad_text::time_parsing::parse_due_time)]
     pub at: Option<u64>,
-    /// The id of the one record; within the topic's window, or until it is done, a repeat with this
-    /// key and id is not stored
+    /// The dedup id of a single record; within the topic's window, or until it is done, a repeat
+    /// with this key and id is not stored
     #[arg(long, value_name = "ID")]
     pub dedup_id: Option<String>,
     /// Give each record a random dedup id, so that this command's own retries store nothing twice
     #[arg(long, conflicts_with = "dedup_id")]
     pub auto_dedup: bool,
-    /// Produce so many generated records instead of reading lines
+    /// Produce this many generated records instead of reading lines
     #[arg(long, value_name = "N", requires = "size", value_parser = whole::<u64>(..))]
     pub count: Option<u64>,
     /// Bytes of each generated record, as in 1KiB

@@ -90,15 +90,11 @@ impl UnconfirmedRecords {
 
 /// Names the records, grouped by what happened to them.
 fn list_by_reason(records: &[FailedRecord]) -> String {
-    let mut reasons: Vec<(String, Vec<u64>)> = Vec::new();
+    let mut reasons: Vec<((bool, String), Vec<u64>)> = Vec::new();
     let mut unlisted_count = 0;
     for record in records {
-        let verb = if record.may_be_stored {
-            "may not be stored"
-        } else {
-            "is not stored"
-        };
-        let reason = format!("{verb}: {}", CliError::from(record.error.clone()).message);
+        let message = CliError::from(record.error.clone()).message;
+        let reason = (record.may_be_stored, message);
 
         match reasons.iter().position(|(listed, _)| *listed == reason) {
             Some(index) => reasons[index].1.push(record.number),
@@ -107,9 +103,14 @@ fn list_by_reason(records: &[FailedRecord]) -> String {
         }
     }
 
-    let sentences = reasons
-        .iter()
-        .map(|(reason, numbers)| format!("{}: {reason}", named(numbers)));
+    let sentences = reasons.iter().map(|((may_be_stored, message), numbers)| {
+        let verb = match (may_be_stored, numbers.len()) {
+            (true, _) => "may not be",
+            (false, 1) => "is not",
+            (false, _) => "are not",
+        };
+        format!("{} {verb} stored: {message}", named(numbers))
+    });
     let unlisted_note =
         (unlisted_count > 0).then(|| format!("{unlisted_count} more for other reasons"));
     sentences
@@ -187,7 +188,7 @@ mod tests {
     #[test]
     fn a_refusal_after_a_lost_answer_leaves_the_outcome_open() {
         let text = told(vec![refused(3, true), refused(2, false)]);
-        let expected = "record 2: is not stored: full; record 3: may not be stored: full; \
+        let expected = "record 2 is not stored: full; record 3 may not be stored: full; \
                         the others up to record 9 are stored";
         assert!(text.starts_with(expected), "{text}");
 

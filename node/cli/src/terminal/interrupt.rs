@@ -122,7 +122,7 @@ impl Interrupt {
         self.unless_interrupted(work)
             .await
             .ok_or_else(stopped)?
-            .map_err(Into::into)
+            .map_err(|error| CliError::with_nothing_changed(error.into()))
     }
 
     /// Runs a command that holds no records. A signal aborts it at once, with the command's own
@@ -154,8 +154,8 @@ pub(crate) async fn run_until_cancelled<T>(
 
 fn unanswered() -> CliError {
     CliError::interrupted(
-        "what was under way was not waited for",
-        "a change may have happened all the same: look before repeating it",
+        "a call was still in progress",
+        crate::error::MAY_HAVE_CHANGED,
     )
 }
 

@@ -254,15 +254,9 @@ impl ProgressDisplay {
 
     /// As [`Self::print_notice`]; with `--json` the document also has the fields of the object
     /// `fields`.
-    pub(crate) fn print_notice_with_fields(&self, message: &str, mut fields: serde_json::Value) {
-        self.bar.suspend(|| {
-            if self.as_json {
-                fields["progress"] = message.into();
-                stderr_line!("{fields}");
-            } else {
-                stderr_line!("narad: {message}");
-            }
-        });
+    pub(crate) fn print_notice_with_fields(&self, message: &str, fields: serde_json::Value) {
+        self.bar
+            .suspend(|| write_notice(message, fields, self.as_json));
         if let Some(last) = &self.lines {
             last.set(Instant::now());
         }
@@ -294,6 +288,25 @@ impl ProgressDisplay {
 impl Drop for ProgressDisplay {
     fn drop(&mut self) {
         self.bar.finish_and_clear();
+    }
+}
+
+/// Prints a warning in the form of a notice. Unlike a progress display it starts no thread, so it
+/// can be used before signals are blocked.
+pub fn print_warning(message: &str, as_json: bool) {
+    write_notice(
+        &format!("warning: {message}"),
+        serde_json::json!({}),
+        as_json,
+    );
+}
+
+fn write_notice(message: &str, mut fields: serde_json::Value, as_json: bool) {
+    if as_json {
+        fields["progress"] = message.into();
+        stderr_line!("{fields}");
+    } else {
+        stderr_line!("narad: {message}");
     }
 }
 

@@ -18,10 +18,10 @@ pub enum TopicCommand {
         /// The topic
         name: String,
     },
-    /// Change settings of a topic while it is used; what is not named stays
+    /// Change the given settings of a topic, and keep the others
     #[command(visible_alias = "set")]
     Alter(TopicAlterArgs),
-    /// Have a topic receive every record of a parent
+    /// Make a topic a child, which receives every record of its parent
     Attach {
         /// The child
         name: String,
@@ -32,7 +32,7 @@ pub enum TopicCommand {
         #[command(flatten)]
         feed: FeedArgs,
     },
-    /// Stop feeding a child; records that it has not received, delayed ones too, never come
+    /// Stop feeding a child; it never gets the outstanding records, delayed ones included
     Detach(super::removal::TopicRemovalArgs),
     /// Show a topic's children and how far they are behind
     Children {
@@ -42,7 +42,7 @@ pub enum TopicCommand {
         #[arg(long)]
         watch: bool,
     },
-    /// Give back the space of acknowledged records; they can no longer be replayed
+    /// Free the disk space of acked records; they can no longer be replayed
     Trim {
         /// The topic
         name: String,
@@ -60,17 +60,17 @@ pub enum TopicCommand {
         /// The topic
         name: String,
     },
-    /// Deliver again
+    /// Resume deliveries
     #[command(alias = "unpause")]
     Resume {
         /// The topic
         name: String,
     },
-    /// Discard every unfinished record, also those in flight; children are left alone
+    /// Discard every unfinished record, even those in flight; children keep theirs
     Purge(PurgeArgs),
     /// End the unfinished job that has a dedup id, and free the id; needs --dedup-until-done
     Cancel(CancelArgs),
-    /// Make one record that is in flight, or delayed for a retry, ready now
+    /// Retry one record now, if it is in flight or waits for a retry
     GiveBack(RecordLocationArgs),
     /// Move one record to the dead-letter topic
     DeadLetter(RecordLocationArgs),
@@ -82,6 +82,30 @@ pub enum TopicCommand {
     RedriveOne(RecordLocationArgs),
     /// Delete a topic and all its records; says first which other topics are affected
     Delete(super::removal::TopicRemovalArgs),
+}
+
+impl TopicCommand {
+    pub(crate) fn changes_cluster(&self) -> bool {
+        match self {
+            Self::List | Self::Describe { .. } | Self::Children { .. } | Self::Consumers { .. } => {
+                false
+            }
+            Self::Detach(args) | Self::Delete(args) => !args.dry_run,
+            Self::Purge(args) => !args.dry_run,
+            Self::Redrive(args) => !args.dry_run,
+            Self::Create(_)
+            | Self::Alter(_)
+            | Self::Attach { .. }
+            | Self::Trim { .. }
+            | Self::Pause { .. }
+            | Self::Resume { .. }
+            | Self::Cancel(_)
+            | Self::GiveBack(_)
+            | Self::DeadLetter(_)
+            | Self::Discard(_)
+            | Self::RedriveOne(_) => true,
+        }
+    }
 }
 
 /// `narad topic create`.
@@ -108,7 +132,7 @@ pub struct TopicCreateArgs {
 pub struct TopicAlterArgs {
     /// The topic
     pub name: String,
-    /// Grow to so many partitions; keys then hash over all of them
+    /// Grow to this many partitions; keys then hash over all of them
     #[arg(long, value_name = "N", value_parser = whole::<u32>(..))]
     pub partitions: Option<u32>,
     /// Set a retention or --feed-only even if that discards records now

@@ -22,7 +22,7 @@ pub enum ChildStartPosition {
 /// How a child is fed.
 #[derive(Debug, Args)]
 pub struct FeedArgs {
-    /// Wait so long after the parent stored a record: 1s to 365d
+    /// Delay after the parent has stored a record: 1s to 365d
     #[arg(long, value_name = "TIME", requires = "parent", value_parser = units::parse_ms::<u64>)]
     pub delay: Option<u64>,
     /// Begin at the parent's tail (the default), or at its start

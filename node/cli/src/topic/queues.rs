@@ -26,7 +26,7 @@ pub struct PurgeArgs {
     name: String,
     /// Only count the records
     #[arg(long)]
-    dry_run: bool,
+    pub(super) dry_run: bool,
     /// Do not ask on a terminal
     #[arg(long)]
     yes: bool,
@@ -112,8 +112,9 @@ async fn confirm(session: &CliSession, name: &str, interrupt: &mut Interrupt) ->
 
     let _ = write!(
         std::io::stderr(),
-        "narad: end {} of {name}, also those in flight or delayed? [y/N] ",
-        purged_records(&preview)
+        "narad: end {} of {name}{}, also those in flight or delayed? [y/N] ",
+        purged_records(&preview),
+        session.in_context
     );
 
     let input_line = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()?.ok());

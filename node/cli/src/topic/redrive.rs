@@ -58,7 +58,7 @@ pub struct RedriveArgs {
     /// Only count the records, and say what else would be affected. With a filter over delayed or
     /// spent records, the count is an upper bound
     #[arg(long)]
-    dry_run: bool,
+    pub(super) dry_run: bool,
 }
 
 /// Parses a header filter. Refuses a mistyped `narad.` header name, which would match nothing.

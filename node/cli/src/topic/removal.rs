@@ -24,7 +24,7 @@ pub struct TopicRemovalArgs {
     name: String,
     /// Only say what would be affected. With --json, the affected topics are in touches
     #[arg(long)]
-    dry_run: bool,
+    pub(super) dry_run: bool,
 }
 
 pub(super) async fn run_topic_delete_command(

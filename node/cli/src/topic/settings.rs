@@ -1,7 +1,9 @@
 //! The flags for a topic's settings.
 
 use narad_core::meta::{BadRate, Rate, Setting};
-use narad_text::units::{normalize_backoff_text, parse_ms, parse_size};
+use narad_text::units::{
+    format_count, format_millis, format_size, normalize_backoff_text, parse_ms, parse_size,
+};
 use narad_text::user_input::number::parse_integer;
 use narad_wire::view::Settings;
 
@@ -51,6 +53,42 @@ macro_rules! parser {
     };
 }
 
+/// Formats a parsed value with its unit.
+macro_rules! shown {
+    (MS, $value:ident) => {
+        amount_or_default(*$value, format_millis)
+    };
+    (SIZE, $value:ident) => {
+        amount_or_default(*$value, format_size)
+    };
+    (N, $value:ident) => {
+        amount_or_default(*$value, format_count)
+    };
+    (BOOL, $value:ident) => {
+        if *$value { "on" } else { "off" }
+    };
+    ($text:ident, $value:ident) => {
+        if $value.is_empty() {
+            "none"
+        } else {
+            $value.as_str()
+        }
+    };
+}
+
+fn amount_or_default(amount: impl Into<u64>, format: fn(u64) -> String) -> String {
+    match amount.into() {
+        0 => "default".into(),
+        amount => format(amount),
+    }
+}
+
+/// A field's name in words, without the unit that its value shows.
+fn label(field: &str) -> String {
+    let name = field.trim_end_matches("_ms").trim_end_matches("_bytes");
+    name.replace('_', " ")
+}
+
 macro_rules! flags {
     ($($(#[$doc:meta])* $variant:ident $field:ident: $stored:ty = $default:expr, $sent:ty, $unit:ident;)*) => {
         /// Settings of a topic; 0 or none takes one back to its default.
@@ -73,6 +111,15 @@ macro_rules! flags {
         )* }
 
         impl TopicSettingArgs {
+            /// Each given setting as it was understood, as in `dedup window 3.6 s`.
+            pub(super) fn describe(&self) -> Vec<String> {
+                let mut given = Vec::new();
+                $(if let Some(value) = &self.$field {
+                    given.push(format!("{} {}", label(stringify!($field)), shown!($unit, value)));
+                })*
+                given
+            }
+
             /// The topic settings given on the command line: their values, and which settings were
             /// given.
             pub(super) fn named(self) -> (Settings, Vec<Setting>) {

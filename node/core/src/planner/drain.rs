@@ -11,6 +11,8 @@ use crate::ids::NodeId;
 use crate::meta::{MemberStatus, MetaState};
 use crate::plural::count_with_noun;
 use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::format;
+use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
 
@@ -128,6 +130,7 @@ impl fmt::Display for NodeRemovalObstacle {
             Self::Dead => {
                 f.write_str("dead: start it again, so that it can hand over what is on its disk")
             }
+            // The command line of early releases looks for the first four words.
             Self::NoReceiver => f.write_str(
                 "no other living member takes partitions: start a node or cancel a decommission",
             ),
@@ -216,8 +219,8 @@ impl fmt::Display for NodeRemovalObstacle {
             ),
             Self::Quorum { alive, needed } => write!(
                 f,
-                "{alive} living voters would be left of the {needed} that a quorum needs: start \
-                 the dead ones"
+                "{} would be left, and a quorum needs {needed}: start the dead ones",
+                count_with_noun(alive, "living voter", "living voters")
             ),
         }
     }
@@ -445,7 +448,46 @@ impl fmt::Display for BlockerNeedingOperator {
     }
 }
 
+impl BlockerNeedingOperator {
+    /// The blocker as a sentence about `node`.
+    pub fn sentence_about(&self, node: &NodeId) -> String {
+        match self {
+            Self::Hold(hold) => hold.sentence_about(node),
+            Self::OtherDrains { .. } => format!("{node} {self}"),
+        }
+    }
+}
+
 impl NodeRemovalObstacle {
+    /// The obstacle as a sentence about `node`. Its `Display` form is for the node's own row in a
+    /// list, and so has no subject.
+    pub fn sentence_about(&self, node: &NodeId) -> String {
+        match self {
+            Self::NotMember | Self::NotDraining | Self::Dead => format!("{node} is {self}"),
+            Self::NoReceiver => format!(
+                "no other node can take the partitions of {node}: start a node or cancel a drain"
+            ),
+            Self::Owned(_)
+            | Self::Paused
+            | Self::NoRoom { .. }
+            | Self::AwaitsDisk { .. }
+            | Self::NoPlace(_)
+            | Self::SizesUnreported(_)
+            | Self::Unreported
+            | Self::Leader
+            | Self::MinVoters { .. } => format!("{node} {self}"),
+            Self::EndedCopies(_) | Self::Undispatched(_) | Self::WaitingFor { .. } => {
+                format!("on {node}, {self}")
+            }
+            Self::Quorum { .. } => format!("without {node}, {self}"),
+            Self::Stuck(_)
+            | Self::Inbound(_)
+            | Self::InboundFromDead { .. }
+            | Self::HeldCopies(_)
+            | Self::LearnerFirst(_) => format!("{node} cannot leave while {self}"),
+        }
+    }
+
     /// Whether this obstacle to a node's removal stays until an operator acts. The others clear by
     /// themselves.
     pub const fn needs_operator(&self) -> bool {

@@ -210,7 +210,7 @@ impl fmt::Display for InvalidExtras {
             Self::Count { limit } => write!(f, "a record has more than {limit} headers"),
             Self::Size { bytes, limit } => write!(
                 f,
-                "the names and values of a record's headers have at least {bytes} bytes, the limit is {limit}"
+                "the names and values of a record's headers have at least {bytes} bytes; the limit is {limit}"
             ),
             Self::Name(name) => write!(f, "{name:?} is no name for a header"),
             Self::Reserved(name) => write!(
@@ -226,7 +226,7 @@ impl fmt::Display for InvalidExtras {
             Self::TooEarly => write!(f, "a record is to run at a time before 2001"),
             Self::TooFar(wait_ms) => write!(
                 f,
-                "a record is due in {wait_ms} ms, the limit is {DELAY_MAX_MS} (365 days)"
+                "a record is due in {wait_ms} ms; the limit is {DELAY_MAX_MS} (365 days)"
             ),
             Self::BeyondRetention {
                 wait_ms,

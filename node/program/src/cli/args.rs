@@ -17,7 +17,6 @@ use std::path::PathBuf;
 #[command(
     name = "narad",
     version,
-    about,
     max_term_width = 100,
     propagate_version = true
 )]
@@ -40,7 +39,7 @@ pub enum Command {
                       ~/.local/share/narad. It takes every setting of narad serve; see narad serve --help."
     )]
     Dev(Box<ServeArgs>),
-    /// Run a node; without any settings, as dev
+    /// Run a node; without any settings, the same as dev
     #[command(
         after_help = "MS is ms or a time with a unit (30s, 7d); BYTES is bytes or a size with a unit (256MiB). \
                       The manual's narad.toml gives every default."
@@ -56,12 +55,11 @@ pub enum Command {
     /// The commands that the client crate defines.
     #[command(flatten)]
     Client(ClientCommand),
-    /// Check the files of a node that does not run; changes nothing
+    /// Check the files of a stopped node; changes nothing
     Verify(VerifyArgs),
     /// Print the frames of one segment, WAL or deliveries file; changes nothing
     Dump(DumpArgs),
-    /// Give a cluster whose quorum is lost for good a new one, from the disk of a survivor that is
-    /// stopped
+    /// Rebuild a lost quorum from the disk of a stopped, surviving node
     RecoverQuorum(RecoverQuorumArgs),
     /// Recover records from the disk of a forgotten node into the cluster
     Salvage(SalvageArgs),

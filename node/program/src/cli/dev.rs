@@ -6,6 +6,17 @@ use narad_cli::{DEFAULT_SERVER, narad_xdg_dir, wrap_text};
 use narad_wire::tls::TlsMode;
 use std::path::Path;
 
+/// The variables that may hold the login for another cluster.
+const LOGIN_VARIABLES: [&str; 7] = [
+    "NARAD_CONTEXT",
+    "NARAD_USER",
+    "NARAD_PASSWORD",
+    "NARAD_PASSWORD_FILE",
+    "NARAD_TOKEN",
+    "NARAD_TOKEN_FILE",
+    "NARAD_AS_NODE",
+];
+
 /// Whether to run in dev mode, because no setting gives the node's identity or location.
 pub(super) fn is_dev_mode(args: &ServeArgs) -> bool {
     args.config.is_none()
@@ -40,11 +51,22 @@ pub(super) fn with_dev_defaults(args: ServeArgs) -> ServeArgs {
 }
 
 /// The shell lines with which commands in any directory reach this node, and log in to it.
-fn exports(addr: &str, certs_dir: Option<&Path>, node_id: &str) -> String {
-    let mut lines = String::new();
-    if addr != DEFAULT_SERVER {
-        lines += &format!("  export NARAD_SERVER={addr}\n");
+fn exports(
+    addr: &str,
+    certs_dir: Option<&Path>,
+    node_id: &str,
+    is_set: impl Fn(&str) -> bool,
+) -> String {
+    // Even the default address is named. The commands are typed in another terminal, where a
+    // variable or a context may point to another cluster.
+    let mut lines = format!("  export NARAD_SERVER={addr}");
+
+    // An empty variable counts as unset.
+    for name in LOGIN_VARIABLES.into_iter().filter(|name| is_set(name)) {
+        lines += &format!(" {name}=");
     }
+    lines.push('\n');
+
     if let Some(dir) = certs_dir {
         let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.into());
         let dir = dir.to_string_lossy().replace('\'', r"'\''");
@@ -62,6 +84,7 @@ pub(super) fn print_banner(config: &Config) {
         addr,
         config.security.certs_dir.as_deref(),
         &config.node_id.0,
+        |name| std::env::var_os(name).is_some_and(|value| !value.is_empty()),
     );
     let scheme = match config.security.tls {
         TlsMode::Off => "http",
@@ -88,11 +111,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_banner_exports_a_login_only_with_tls() {
-        assert_eq!(exports(DEFAULT_SERVER, None, "dev"), "");
+    fn the_banner_always_exports_the_server_and_a_login_only_with_tls() {
         assert_eq!(
-            exports(DEFAULT_SERVER, Some("/ann's certs".as_ref()), "dev"),
-            "  export NARAD_CERTS_DIR='/ann'\\''s certs' NARAD_AS_NODE=dev\n"
+            exports(DEFAULT_SERVER, None, "dev", |_| false),
+            "  export NARAD_SERVER=127.0.0.1:7420\n"
+        );
+        assert_eq!(
+            exports("h:1", Some("/ann's certs".as_ref()), "dev", |name| name
+                == "NARAD_USER"),
+            "  export NARAD_SERVER=h:1 NARAD_USER=\n  \
+             export NARAD_CERTS_DIR='/ann'\\''s certs' NARAD_AS_NODE=dev\n"
         );
     }
 }

@@ -199,6 +199,7 @@ fn text(id: &str, standing: &Standing, done: bool) -> String {
 /// [`CliError`]; what was not handed over is still on the disk.
 pub fn run_salvage_command(args: &SalvageArgs, global: &GlobalArgs) -> CliResult {
     let as_json = global.json;
+    narad_cli::announce_default_context(global);
     let (servers, credentials) = narad_cli::resolve_servers_and_credentials(global)?;
     super::uring()?;
     let dir = hold(&args.dir)?;
@@ -277,7 +278,7 @@ pub struct RecoverQuorumArgs {
     /// The survivor's data directory
     #[arg(value_parser = tilde_path_parser())]
     pub dir: PathBuf,
-    /// Do it: changes of the metadata that only the lost voters had are lost
+    /// Rebuild it, and lose the metadata changes that only the lost voters had
     #[arg(long)]
     pub accept_loss: bool,
 }

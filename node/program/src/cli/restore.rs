@@ -25,7 +25,7 @@ pub struct RestoreArgs {
     /// The new data directory: empty, or not there yet
     #[arg(long, value_name = "DIR", value_parser = tilde_path_parser())]
     data_dir: PathBuf,
-    /// The whole cluster is being restored, and this node starts first. Say it for exactly one node
+    /// The whole cluster is being restored, and this node starts first. Use it for exactly one node
     #[arg(long)]
     first: bool,
     /// Make a separate cluster, which the original's nodes reject. Give every node the same name

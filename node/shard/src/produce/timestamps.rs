@@ -29,7 +29,7 @@ pub(crate) fn invalid_timestamp_error(
             now.0 - time.0
         ),
         _ => format!(
-            "is {} ms ahead of this node's clock, the limit is {TIME_AHEAD_MAX_MS}",
+            "is {} ms ahead of this node's clock; the limit is {TIME_AHEAD_MAX_MS}",
             time.0.saturating_sub(now.0)
         ),
     };

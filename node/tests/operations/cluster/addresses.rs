@@ -123,7 +123,7 @@ fn a_client_is_told_what_is_wrong_with_its_address() {
     );
     says(
         &fails(&format!("127.0.0.1:{}", port + 2), &list),
-        &["admin port", "--listen"],
+        &["HTTP port", "--listen"],
     );
     says(
         &fails(&format!("[::1]:{port}"), &list),

@@ -52,7 +52,7 @@ fn who_does_not_say_yes_has_begun_nothing() {
             told.contains("[y/N]") && told.contains("is not started"),
             "{told}"
         );
-        assert!(told.contains("will not end as things are"), "{told}");
+        assert!(told.contains("the drain is blocked"), "{told}");
         assert!(!draining(&mut cluster, leaves), "after {typed:?}");
     }
     let told = fails(

@@ -258,7 +258,10 @@ fn a_wait_gives_the_time_left_for_the_partitions_that_do_not_move_yet_too() {
     assert!((4 << 20..7 << 20).contains(&bytes), "{notice}");
     assert_eq!(notice["eta_ms"], bytes * 1_000 / (16 << 10));
     assert_eq!(notice["partitions_left"], 3);
-    crate::says(notice["progress"].as_str().unwrap(), &["MiB in all, about"]);
+    crate::says(
+        notice["progress"].as_str().unwrap(),
+        &["MiB to move, about"],
+    );
 
     crate::run(&server, "cluster throttle unlimited");
     assert!(wait.wait().unwrap().success());

@@ -402,7 +402,7 @@ fn a_redrive_passes_a_closed_destination_and_a_second_death_keeps_the_origin() {
     says(
         &text(&refused),
         &[
-            "records 2, 4 to 5: is not stored",
+            "records 2, 4 to 5 are not stored",
             "the others up to record 6 are stored",
         ],
     );

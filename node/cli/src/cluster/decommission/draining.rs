@@ -61,10 +61,10 @@ impl Stuck {
     fn hint(self, node: &str) -> String {
         match self {
             Self::MinVoters => format!(
-                "add a node (narad serve --join) and it goes by itself, or keep it: narad cluster decommission {node} --cancel"
+                "add a node (narad serve --join) and the drain finishes, or keep it: narad cluster decommission {node} --cancel"
             ),
             Self::Dead => format!(
-                "start {node} again with its data directory: it hands over what it has and goes by itself"
+                "start {node} again with its data directory: it hands over its data and then leaves"
             ),
             Self::NoReceiver => format!(
                 "add a node (narad serve --join), or keep this or another one: narad cluster decommission {node} --cancel"
@@ -154,7 +154,7 @@ impl<'a> Drain<'a> {
             self.node,
             "no leader",
             &format!(
-                "none has been there for {} s: a majority of the voters is away",
+                "there has been none for {} s: a majority of the voters is away",
                 STUCK_AFTER.as_secs()
             ),
             "start the voters that are down: the drain goes on by itself then".to_owned(),
@@ -232,7 +232,7 @@ impl<'a> Drain<'a> {
             why,
             &format!("nothing has changed for {} s", STUCK_AFTER.as_secs()),
             format!(
-                "narad cluster members shows it; it goes on by itself once that is over, or --cancel keeps {}",
+                "narad cluster members shows it; the drain resumes once that is resolved, or --cancel keeps {}",
                 self.node
             ),
         )

@@ -45,7 +45,7 @@ impl DrainForecast {
 impl fmt::Display for DrainForecast {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(bytes) = self.bytes {
-            write!(f, "{} in all, ", units::format_size(bytes))?;
+            write!(f, "{} to move, ", units::format_size(bytes))?;
         }
         match self.eta_ms {
             Some(ms) => write!(f, "about {} left", units::format_millis(ms.max(1))),
