@@ -1,9 +1,15 @@
 """Takes the records of one `produce` through their owners' queues.
 
-Each owner has a queue of its own, also behind a proxy, so that one which is away holds up only its
-own records. The line is chosen when a call leaves the queue. If the owners have changed by then,
-nothing is sent, and the records are routed again. That is also when automatic ids leave an owner
-that has become suspect while they waited.
+Concurrent calls wait in queues, and the *joiner* sends the records of one queue as one request.
+Each owner has its own queue, also behind a proxy, so an owner that is away delays only its records.
+
+A record with a key or a dedup id belongs to one partition, and goes to that partition's owner.
+Other records go to the owners in turn. The client's *own node*, to which it is connected anyway,
+can pass any record on, and so is the fallback.
+
+The *line*, a connection to one node, is chosen when a request leaves its queue. If the owners have
+changed by then, nothing is sent, and the records are routed again. A dedup id that the client has
+*drawn* at random can then be drawn anew, which steers its record away from a suspect owner.
 """
 
 from __future__ import annotations
@@ -12,7 +18,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Hashable
 from functools import partial
-from typing import Any, Optional
+from typing import Any, NamedTuple, Optional
 
 from .._connection.line import Line
 from .._connection.waiting import to_event_loop
@@ -29,7 +35,24 @@ SendRecords = Callable[[Optional[Line], bool, list[Fields]], Awaitable[list[Any]
 _ON_ITS_WAY = Placed()
 
 
+class Route(NamedTuple):
+    """How a request reaches an owner. Calls share a queue only if their routes are equal."""
+
+    #: Empty if any node will do.
+    owner: str
+    #: The version of the topic's layout by which the owner was chosen.
+    version: int
+    #: The owner was avoided even then, so routing the records again would not help.
+    was_avoided: bool
+    #: No attempt has failed yet.
+    is_first: bool
+    #: The request goes to the owner itself, and not through our own node.
+    is_direct: bool
+
+
 class Producing:
+    """Routes the attempts of one `produce`. The caller decides which records to retry, and when."""
+
     __slots__ = ("_drawn", "_method", "_partition", "_send", "_state", "_topic", "expires_s", "give_up_at_s")
 
     def __init__(
@@ -38,7 +61,7 @@ class Producing:
         self._state = state
         self._topic = topic
         self._partition = partition
-        #: Each is joined apart, so that a node without `produceFull` fails no plain records.
+        #: Each method has its own queues, so a node without `produceFull` fails no plain records.
         self._method = method
         self._send = send
         #: The records whose ids the client has drawn.
@@ -52,16 +75,18 @@ class Producing:
         self.expires_s = now_s + max(give_up_s, self._state.line.call_s)
 
     def attempt(self, items: list[Fields], failures: int) -> Awaitable[list[Any]]:
-        """After a failure, the client's own node and the owner take turns."""
+        """Sends the records once, after `failures` failed attempts. Returns a result for each."""
         joiner = self._state.joiner
         if self._partition >= 0:
-            key = self._topic, self._method, self._partition, not failures
-            return joiner.send(key, partial(self._to_partition, not failures), items, self.expires_s)
+            is_first = failures == 0
+            key = self._topic, self._method, self._partition, is_first
+            return joiner.send(key, partial(self._to_partition, is_first), items, self.expires_s)
 
         for item in items:
             if "key" in item or "dedupId" in item:
                 return self._by_owner(items, failures)
 
+        # Every second attempt goes to our own node, which may reach owners that we cannot.
         if failures % 2 and not self._state.spread.skips_own_node(self._topic):
             return joiner.send(
                 (self._topic, self._method, "own"), partial(self._send, None, False), items, self.expires_s
@@ -75,6 +100,7 @@ class Producing:
         began_s = time.monotonic()
         results = await self._send(line, False, items)
 
+        # An owner that is slow or fails is left out of later turns for a while.
         if turn.owner:
             spread.routes(self._topic).turns.note(turn, began_s, time.monotonic(), _has_failed(results))
         return results
@@ -83,6 +109,7 @@ class Producing:
         if not is_first or "dedupId" not in items[0]:
             return await self._send(None, False, items)
 
+        # The line is not needed. Asking for it refreshes the layout, which `_may_repeat` reads.
         routes = self._state.spread.routes(self._topic)
         await self._state.spread.line_to(self._topic, routes, "")
         return await self._send(None, self._may_repeat(routes, items), items)
@@ -91,9 +118,13 @@ class Producing:
         state = self._state
         routes = state.spread.routes(self._topic)
         avoided = state.spread.avoided(routes)
-        if (avoided or routes.turns.slow) and self._drawn and not failures and avoided != routes.owner_ids:
+
+        # A failed attempt may have stored its records, and new ids would then store them twice.
+        may_redraw = self._drawn and failures == 0
+        if may_redraw and (avoided or routes.turns.slow) and avoided != routes.owner_ids:
             self._redraw_ids(routes, avoided, items)
 
+        # With a single owner, no key has to be hashed.
         groups = routes.by_owner(items, avoided) if len(routes.owner_ids) > 1 else {}
         if len(groups) > 1:
             results = await self._to_several(routes, avoided, groups, items, failures)
@@ -112,6 +143,8 @@ class Producing:
     async def _to_several(
         self, routes: Routes, avoided: frozenset[str], groups: dict[str, list[int]], items: list[Fields], failures: int
     ) -> list[Any]:
+        # A blocking client may be running this on its caller's thread, but concurrent requests need
+        # the event loop.
         if self._state.line.is_lent:
             await to_event_loop()
 
@@ -131,43 +164,43 @@ class Producing:
         if routes.owner_ids - avoided - routes.turns.slow:
             avoided |= routes.turns.slow
 
+        # The user's own ids must stay. A key decides the partition whatever the id is.
         drawn = set(map(id, self._drawn))
         for item in items:
             if id(item) in drawn and "key" not in item:
                 routes.redraw_id(item, avoided)
 
     def _queue(self, routes: Routes, owner: str, avoided: frozenset[str], failures: int) -> tuple[Hashable, Attempt]:
-        """Callers share a queue only if each would send its call in the same way."""
-        way = owner, routes.version, owner in avoided, not failures, failures % 2 == 0
-        return (self._topic, self._method, way), partial(self._to_owner, routes, *way)
+        """Returns the key of the owner's queue, and the function that sends its requests."""
+        # Retries alternate between the owner and our own node, since either may be unreachable.
+        route = Route(
+            owner, routes.version, was_avoided=owner in avoided, is_first=failures == 0, is_direct=failures % 2 == 0
+        )
+        return (self._topic, self._method, route), partial(self._to_owner, routes, route)
 
-    async def _to_owner(
-        self,
-        routes: Routes,
-        owner: str,
-        version: int,
-        was_avoided: bool,
-        is_first: bool,
-        is_direct: bool,
-        items: list[Fields],
-    ) -> list[Any]:
+    async def _to_owner(self, routes: Routes, route: Route, items: list[Fields]) -> list[Any]:
         """The results are None if the records have to be routed again."""
         spread = self._state.spread
-        line = await spread.line_to(self._topic, routes, owner if is_direct else "")
-        if routes.version != version or (not was_avoided and owner in spread.avoided(routes)):
+        line = await spread.line_to(self._topic, routes, route.owner if route.is_direct else "")
+
+        is_newly_avoided = not route.was_avoided and route.owner in spread.avoided(routes)
+        if routes.version != route.version or is_newly_avoided:
             return [None] * len(items)
 
         began_s = time.monotonic()
-        results = await self._send(line, is_first and self._may_repeat(routes, items), items)
+        results = await self._send(line, route.is_first and self._may_repeat(routes, items), items)
 
-        if self._drawn and is_first and routes.takers:
+        if self._drawn and route.is_first and routes.takers:
             owners = routes.owner_ids - spread.avoided(routes)
-            routes.turns.note_drawn(owner, owners, began_s, time.monotonic(), _has_failed(results))
+            routes.turns.note_drawn(route.owner, owners, began_s, time.monotonic(), _has_failed(results))
+
+        # The node has passed a record on, so its partition may have moved.
         if _ON_ITS_WAY in results:
             routes.is_stale = True
         return results
 
     def _may_repeat(self, routes: Routes, items: list[Fields]) -> bool:
+        """Whether the owner would recognise a repeat that is sent before this request times out."""
         for item in items:
             if "dedupId" not in item:
                 return False

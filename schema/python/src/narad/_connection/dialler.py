@@ -1,4 +1,13 @@
-"""Makes connections: to one address, or to the first of several that answers."""
+"""Makes connections: to one address, or to the first of several that answers.
+
+Trying addresses one after another would cost a whole timeout for each silent node. Trying all at
+once would make every client connect to every node. So dials overlap: the next one starts when one
+has ended without a healthy node, or after `NEXT_DIAL_S`.
+
+A *dial* opens a connection and *greets* the node, which says who it is and whether it is healthy.
+Only the winner is then asked for a login. An address is *given* if the user has named it, and
+*learned* if the cluster has. A client behind a proxy may never be able to reach a learned one.
+"""
 
 from __future__ import annotations
 
@@ -63,6 +72,9 @@ class Dialler:
 
             # A probe does not log in, so it would end this suspicion at once.
             self.suspects.add(connection.place, None, "unreachable", SLOW_PROBE_INTERVAL_S)
+
+            # The other nodes would refuse the secret too. But a learned address may lead to another
+            # cluster by now, so its refusal is not final.
             if error.detail == "wrong_secret" and self.roster.is_given(connection.place):
                 return {connection.place: error}
             errors[connection.place] = error
@@ -92,6 +104,8 @@ class Dialler:
                     dials[place] = spawn(dial(place))
 
                 ended, _ = await asyncio.wait(dials.values(), timeout=NEXT_DIAL_S, return_when=asyncio.FIRST_COMPLETED)
+
+                # A dial puts the failures that it expects into `errors`. This raises any other.
                 for task in ended:
                     task.result()
                 dials = {place: task for place, task in dials.items() if task not in ended}
@@ -100,11 +114,14 @@ class Dialler:
                     if not self.suspects.of_node(connection.node_id):
                         return answered.pop(at)
 
-                hopes = [*waiting, *dials] if ended else waiting
-                if answered and takes_sick and all(map(self.is_suspect, hopes)):
+                # Only sick nodes have answered, if any. One is taken unless a healthy node may
+                # still answer. Dials that were silent for this whole wait are not counted on.
+                candidates = [*waiting, *dials] if ended else waiting
+                if answered and takes_sick and all(map(self.is_suspect, candidates)):
                     return answered.pop(0)
             return None
         finally:
+            # The winner has been taken out of `answered`, so this closes only the others.
             for task in dials.values():
                 task.cancel()
             for connection in answered:
@@ -125,6 +142,7 @@ class Dialler:
                     raise stranger
                 return connection
             except BaseException:
+                # This includes the cancellation of a dial that has lost its race.
                 connection.close()
                 raise
 
@@ -137,6 +155,8 @@ class Dialler:
             error = refusal
         except _FAILURES as failure:
             error = certificate_error(address_text(place), _why(failure), tls) or _dial_error(place, failure)
+
+            # The failure counts against the node that last answered at this address.
             node_id = self.suspects.contact(place).node_id
             if isinstance(failure, asyncio.TimeoutError):
                 cause = "silent"
@@ -145,6 +165,7 @@ class Dialler:
         return error
 
     async def _log_in(self, connection: Connection) -> NaradError | None:
+        """Closes the connection unless the login succeeds, also if the caller is cancelled."""
         with contextlib.ExitStack() as unless_logged_in:
             unless_logged_in.callback(connection.close)
             try:
@@ -176,6 +197,7 @@ async def _first_greeted(entries: list[Any], greet: Callable[[Any], Coroutine[An
                     return dial.result()
                 failures.append(failure)
     finally:
+        # A dial that has already succeeded cannot be cancelled, so its connection is closed.
         for dial in dials:
             if not dial.cancel() and not dial.cancelled() and not dial.exception():
                 dial.result().close()
