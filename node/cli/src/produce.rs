@@ -19,6 +19,7 @@ use futures::FutureExt;
 use futures::future::select;
 use futures::stream::{FuturesUnordered, StreamExt};
 use lines::{BATCH_TARGET_BYTES, BatchLimits, InputLineBatch, ProduceInput};
+use narad_core::backoff::Doubling;
 use narad_core::ids::PartitionIndex;
 use narad_core::plural::count_with_noun;
 use narad_core::record::Record;
@@ -42,8 +43,8 @@ const GIVE_UP_AFTER: Duration = Duration::from_secs(60);
 const LAST_ANSWER: Duration = Duration::from_millis(500);
 /// After retrying for this long, the command prints the error and keeps retrying.
 const TELL_AFTER: Duration = Duration::from_secs(10);
-/// First and longest pause before a batch is sent again.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+/// The pauses before a batch is sent again.
+const BACKOFF: Doubling = Doubling::from_ms(50, 1_000);
 
 /// Running totals of the produce command.
 #[derive(Debug, Default)]
@@ -319,7 +320,7 @@ async fn send(
     let mut sent = Sent::default();
     let began = Instant::now();
     let patience = session.timeout.unwrap_or(GIVE_UP_AFTER);
-    let mut pause = PAUSE.0;
+    let mut failures = 0;
     let mut has_reported_retry = false;
     let mut previous_error = None;
     let mut maybe_stored = BTreeSet::new();
@@ -353,7 +354,8 @@ async fn send(
         }
 
         let error = errors[0].clone();
-        let wait = retry_wait(pause, &error);
+        failures += 1;
+        let wait = retry_wait(BACKOFF.wait(failures), &error);
         if !errors.iter().all(WireError::is_transient) || began.elapsed() + wait >= patience {
             for ((number, _), error) in records.into_iter().zip(errors) {
                 sent.unconfirmed.failed.push(FailedRecord {
@@ -381,7 +383,6 @@ async fn send(
                 .filter(|(_, record)| record.extras.dedup_id().is_none());
             sent.sent_again += without_ids.count() as u64;
         }
-        pause = (pause * 2).min(PAUSE.1);
         previous_error = Some(error);
     }
     // Only a signal breaks the loop.
@@ -396,7 +397,7 @@ fn retry_wait(pause: Duration, error: &WireError) -> Duration {
     };
     let advised = Duration::from_millis(fault.retry_after_ms.into());
     advised
-        .clamp(pause, PAUSE.1)
+        .clamp(pause, BACKOFF.longest)
         .mul_f64(rand::random_range(1.0..1.5))
 }
 

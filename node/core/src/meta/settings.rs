@@ -20,7 +20,7 @@ macro_rules! topic_settings {
             VisibilityMs visibility_ms: u64 = VISIBILITY_MS, u64, MS;
             /// Delete records at this age: ms, or as in 7d (default: keep all)
             RetentionMs retention_ms: Option<u64> = None, u64, MS;
-            /// Delete records once newer ones take so much of a partition, as in 10GiB; about an
+            /// Delete records once newer ones fill this size in a partition, as in 10GiB; about an
             /// eighth more is kept (default: keep all)
             RetentionBytes retention_bytes: Option<u64> = None, u64, SIZE;
             /// Largest key and value, as in 64KiB (default, and at most: 1MiB)
@@ -37,11 +37,10 @@ macro_rules! topic_settings {
             /// Wait before a retry, doubling with each delivery, as in 1s..10m; "" for none (the
             /// default)
             RetryBackoff retry_backoff: Option<Backoff> = None, String, RANGE;
-            /// Refuse produce once the topic holds so much, as in 50GiB; only for administrators
-            /// (default: no quota)
+            /// Refuse produce once the topic reaches this size, as in 50GiB; only for
+            /// administrators (default: no quota)
             QuotaBytes quota_bytes: Option<u64> = None, u64, SIZE;
-            /// How long a record's dedup id makes repeats be dropped, as in 10m (default: 5m; at
-            /// most 24h)
+            /// How long a dedup id is remembered: ms, or as in 10m (default: 5m; at most 24h)
             DedupWindowMs dedup_window_ms: u64 = DEDUP_WINDOW_MS, u64, MS;
             /// Deliver each key's records in order. Only at creation; produce then waits out a
             /// move's freeze, and fails while the owner is dead
@@ -52,10 +51,10 @@ macro_rules! topic_settings {
             FeedOnly feed_only: bool = false, bool, BOOL;
             /// Deliver nothing; produce and acks go on
             Paused paused: bool = false, bool, BOOL;
-            /// A dedup id counts until its job is done, and producers may cancel jobs by id. Such a
-            /// topic cannot grow
+            /// Remember a dedup id until its job is done, and let producers cancel jobs by id. Such
+            /// a topic cannot grow
             DedupUntilDone dedup_until_done: bool = false, bool, BOOL;
-            /// Start at most so many deliveries, retries included, as in 100/s, 5/min or 1/h; each
+            /// Rate limit of deliveries, retries included, as in 100/s, 5/min or 1/h; each
             /// partition has an equal share (default: off)
             MaxRate max_rate: Option<Rate> = None, String, RATE;
         }
