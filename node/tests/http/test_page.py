@@ -318,6 +318,7 @@ def test_a_disk_that_hangs_is_named(browser: Browser, node: Node) -> None:
         page.route("/v1/cluster/members", lambda route: route.fulfill(json=cluster))
         page.goto("/")
         expect(page.locator("#summary")).to_contain_text("the disk of n2 hangs")
+        expect(page.locator("#summary")).to_contain_text("2 of 2, 1 sick")
         expect(cell(page, "nodes", "n2", "State")).to_contain_text("disk hangs")
 
 
@@ -328,6 +329,7 @@ def test_suspects_and_undispatched_records_are_shown(browser: Browser, node: Nod
     listed = node.get(topic)
     assert (member["suspects"], listed["undispatched"]) == ([], 0)
     member["suspects"] = [{"node": "n9", "reason": MARKUP}]
+    cluster["members"].append({**member, "id": "n9", "suspects": []})
     listed["undispatched"] = 7
 
     with tab(browser, node) as page:
@@ -335,7 +337,7 @@ def test_suspects_and_undispatched_records_are_shown(browser: Browser, node: Nod
         page.route("/v1/topics", lambda route: route.fulfill(json={"topics": [listed]}))
         page.goto(f"/#/{name}")
         expect(page.locator("#summary")).to_contain_text("new records go around n9")
-        expect(page.locator("#nodes")).to_contain_text(f"routes around n9: {MARKUP}")
+        expect(cell(page, "nodes", "n9", "State")).to_have_text("suspect" + f"n1 routes around it: {MARKUP}")
         expect(page.get_by_text("7 confirmed records wait in ingress WALs")).to_be_visible()
 
 

@@ -112,21 +112,21 @@ def test_who_holds_what_and_orders_about_a_record(browser: Browser, node: Node, 
     assert [one["payload"] for one in until(lambda: node.read(dead))] == ["job 1"]
 
 
-def test_publish_pause_and_purge(browser: Browser, node: Node, topic: str, name: str) -> None:
+def test_produce_pause_and_purge(browser: Browser, node: Node, topic: str, name: str) -> None:
     with tab(browser, node) as page:
         page.goto(f"/#/{name}")
-        press(page, "Publish")
+        press(page, "Produce")
         for label, text in ("Value", MARKUP), ("Key", "k&=ä"), ("Headers", "a=b=c\nbare"), ("Delay", "soon"):
             page.locator("#ask").get_by_label(label).fill(text)
         node.fill(topic, [{"payload": "a"}, {"payload": "b"}])
         expect(page.locator("#list-waiting")).to_have_text("Ready 2")
         expect(page.get_by_label("Delay")).to_be_focused()
         for complaint, label, text in ("as NAME=VALUE", "Headers", "a=b=c\n"), ("with its unit", "Delay", "1h"):
-            answer(page, "Publish")
+            answer(page, "Produce")
             expect(page.get_by_role("status")).to_contain_text(complaint)
             page.get_by_label(label).fill(text)
-        look(page, "publish")
-        answer(page, "Publish")
+        look(page, "produce")
+        answer(page, "Produce")
         expect(page.get_by_role("status")).to_contain_text(re.compile("It is (record 2|stored)"))
         answer(page, "Close")
         [job] = until(lambda: jobs(node, topic, "delayed"))

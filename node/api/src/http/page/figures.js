@@ -26,6 +26,7 @@ const BLOCKS = {
   clock: "since the owner doubts its clock",
 };
 
+const isUnavailable = (partition) => !partition.known || partition.failure;
 const settled = (partition) => partition.frontier + partition.acked_ahead;
 export const unfinished = (partition) => Math.max(0, partition.hwm - settled(partition));
 
@@ -91,7 +92,8 @@ function withFigures(topic, seconds, delayedInParent) {
   const twice = known.filter((one) => one.isComparable && seconds >= RATE_MIN_MS / 1_000);
   const rate = (of) => (twice.length ? sum(twice, (one) => of(one) - of(old.partitions[one.index])) / seconds : null);
   // Failures are one sum over the owners that answer, and each begins anew when it opens a partition.
-  const hasFailureRate = twice.length === partitions.length && topic.failures >= old?.failures;
+  const hasSameOwners = partitions.every((one) => one.known === old?.partitions[one.index]?.known);
+  const hasFailureRate = hasSameOwners && twice.length > 0 && twice.length === known.length && topic.failures >= old?.failures;
   return {
     ...topic,
     partitions,
@@ -99,19 +101,31 @@ function withFigures(topic, seconds, delayedInParent) {
     delayedInParent,
     oldestLeaseMs: known.reduce((most, one) => Math.max(most, one.oldest_lease_ms), 0),
     bytes: known.length ? sum(known, (one) => one.bytes) : null,
-    unavailable: partitions.filter((one) => !one.known || one.failure).length,
+    unavailable: partitions.filter(isUnavailable).length,
     producedPerS: rate((one) => one.hwm),
     finishedPerS: rate(settled),
     failedPerS: hasFailureRate ? (topic.failures - old.failures) / seconds : null,
   };
 }
 
-// A sum that lacks a partition would look like a drop, so it is a gap.
-function point({ partitions, unfinished, inFlight, producedPerS, finishedPerS, failedPerS }) {
+// A point has the sums of the reachable partitions. `missing` names the others, and is empty if there are none.
+function point({ id, partitions, unfinished, inFlight, producedPerS, finishedPerS, failedPerS }) {
+  const known = partitions.filter((one) => one.known);
+  const missing = partitions.filter(isUnavailable).map((one) => one.index);
   return {
-    ...(partitions.every((one) => one.known && !one.isInDoubt) && { unfinished, inFlight }),
-    ...(partitions.every((one) => one.isComparable) && { producedPerS, finishedPerS, failedPerS }),
+    missing: missing.length ? `${id}/${missing};` : "",
+    ...(known.every((one) => !one.isInDoubt) && { unfinished, inFlight }),
+    ...(known.every((one) => one.isComparable) && { producedPerS, finishedPerS, failedPerS }),
   };
+}
+
+function pointOfAll(topics) {
+  const missing = topics.map((topic) => point(topic).missing).join("");
+  const reachable = topics.filter((topic) => topic.partitions.some((one) => one.known)).map(point);
+  if (missing && !reachable.length) return { missing };
+
+  const complete = SERIES.filter((name) => reachable.every((one) => one[name] != null));
+  return { missing, ...Object.fromEntries(complete.map((name) => [name, sum(reachable, (one) => one[name])])) };
 }
 
 function remember(points, atMs) {
@@ -128,8 +142,7 @@ export function sample(listed) {
   const topics = listed.map((topic) => withFigures(topic, (atMs - base.atMs) / 1_000, notDue.get(topic.id) ?? 0));
   last = { atMs, topics: new Map(topics.map((topic) => [topic.id, topic])) };
   const points = topics.map((topic) => [topic.id, point(topic)]);
-  const whole = SERIES.filter((name) => points.every(([, one]) => one[name] != null));
-  remember([...points, [ALL_TOPICS, Object.fromEntries(whole.map((name) => [name, sum(points, ([, one]) => one[name])]))]], atMs);
+  remember([...points, [ALL_TOPICS, pointOfAll(topics)]], atMs);
   return topics;
 }
 
@@ -141,13 +154,30 @@ export function sampleNothing() {
 
 // --- Charts
 
+const xOf = (one, points, spanMs) => 100 - (100 * (points.at(-1).atMs - one.atMs)) / spanMs;
+const isSoonAfter = (one, before) => before && one.atMs - before.atMs <= JOINED_MS;
+
 // Each piece begins with a stroke of no length, which shows a lone point as a dot.
 function line(points, name, spanMs, top) {
   return points.map((one, index) => {
     if (one[name] == null) return "";
     const before = points[index - 1];
-    const at = `${(100 - (100 * (points.at(-1).atMs - one.atMs)) / spanMs).toFixed(2)} ${(100 - (100 * one[name]) / top).toFixed(2)}`;
-    return before?.[name] != null && one.atMs - before.atMs <= JOINED_MS ? `L${at}` : `M${at}h0`;
+    const at = `${xOf(one, points, spanMs).toFixed(2)} ${(100 - (100 * one[name]) / top).toFixed(2)}`;
+
+    // A line between sums of different partitions would look like a drop or a burst.
+    const isJoined = isSoonAfter(one, before) && before[name] != null && before.missing === one.missing;
+    return isJoined ? `L${at}` : `M${at}h0`;
+  }).join("");
+}
+
+// Covers the time before each point that lacks partitions. A lone point gets a narrow strip.
+function shade(points, spanMs) {
+  return points.map((one, index) => {
+    if (!one.missing) return "";
+    const before = points[index - 1];
+    const right = xOf(one, points, spanMs);
+    const left = isSoonAfter(one, before) ? xOf(before, points, spanMs) : Math.max(0, right - 1);
+    return `M${left.toFixed(2)} 0V100H${right.toFixed(2)}V0Z`;
   }).join("");
 }
 
@@ -158,9 +188,10 @@ function chart(title, points, minutes, series) {
   const label = `${title} in the last ${minutes} min, at most ${count(most)}`;
   return element("figure", {},
     element("figcaption", { class: "bar" }, element("strong", {}, title), series.map(([name, text], index) =>
-      element("span", { class: `key series-${index}` }, `${text} ${count(points.at(-1)[name])}`))),
+      element("span", { class: `key series-${index}` }, `${text} ${atLeast(points.at(-1)[name], points.at(-1).missing)}`))),
     element("div", { class: "scale", "aria-hidden": true }, [top, top / 2, 0].map((value) => element("span", {}, count(value)))),
     element("svg", { viewBox: "0 0 100 100", preserveAspectRatio: "none", role: "img", "aria-label": label },
+      element("path", { class: "partial", d: shade(points, minutes * MINUTE_MS) }),
       element("path", { class: "grid", d: "M0 0h100M0 50h100M0 100h100" }),
       series.map(([name], index) =>
         element("path", { class: `series-${index}`, "data-series": name, d: line(points, name, minutes * MINUTE_MS, top) }))),
@@ -179,6 +210,7 @@ export function charts(id) {
     note([
       watchedMs < HISTORY_MS - JOINED_MS && `The history is short: this tab has watched for ${
         counted(Math.round(watchedMs / 1_000), "second")}, and keeps ${duration(HISTORY_MS)}. `,
+      points.some((one) => one.missing) && "In a shaded area, partitions were unavailable, and the lines show only the others. ",
       hasGap && "In a gap, figures were missing or could not be compared.",
     ]),
   ];

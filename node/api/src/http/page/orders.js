@@ -22,13 +22,13 @@ export async function checkSameTopic(name, id) {
   if ((await json("GET", topicPath(name))).id !== id) throw new Error(`${name} was deleted and created again since you asked. Nothing was changed.`);
 }
 
-export function askPublish({ name, children, settings }) {
+export function askProduce({ name, children, settings }) {
   const [value, key] = [input("textarea", { rows: 4, required: "" }), input("input", {})];
   const headers = input("textarea", { rows: 2, placeholder: "NAME=VALUE, one a line" });
   const delay = input("input", { placeholder: "none, or as in 10m" });
   ask({
-    title: `Publish a record to ${name}?`,
-    verb: "Publish",
+    title: `Produce a record to ${name}?`,
+    verb: "Produce",
     body: [
       field("Value", value), field("Key", key), field("Headers", headers), field("Delay", delay),
       children.length && note(`The children of ${name} get it too.`, "warn"),
@@ -115,7 +115,7 @@ export function askRebalancing(isPaused) {
 }
 
 export function askThrottle({ adaptive, bytes_per_s: bytesPerS }) {
-  const modes = { adaptive: "Adaptive: copies yield while produce suffers", rate: "A fixed rate", unlimited: "Unlimited" };
+  const modes = { adaptive: "Adaptive: slower when producers' latency rises", rate: "A fixed rate", unlimited: "Unlimited" };
   const mode = element("select", {}, Object.entries(modes).map(([value, text]) => element("option", { value }, text)));
   const rate = input("input", { type: "number", min: 0.001, step: "any", required: "", value: (!adaptive && bytesPerS / MIB) || "" });
   mode.value = adaptive ? "adaptive" : bytesPerS ? "rate" : "unlimited";

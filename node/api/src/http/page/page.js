@@ -4,7 +4,7 @@ import { ALL_TOPICS, STATE_HEADS, charts, pinnedText, pinning, sample, sampleNot
 import { askRebalancing, askThrottle } from "./orders.js";
 import { marks } from "./overview.js";
 import {
-  $, UNKNOWN, atLeast, badge, count, counted, duration, element, enable, gauge, getJson, note, show, size, small, sum, table, topicPath,
+  $, UNKNOWN, atLeast, badge, count, counted, duration, element, enable, gauge, getJson, note, present, show, size, small, sum, table, topicPath,
 } from "./parts.js";
 import { followAddress, showTopic } from "./topic.js";
 
@@ -12,6 +12,10 @@ const REFRESH_MS = 2_000;
 // After a slow refresh the page rests this many times as long, so that it never keeps a node busy.
 const REST_FACTOR = 3;
 const REST_MAX_MS = 15_000;
+// A node lists the members sooner, even without a leader. A paused one would look well until the request times out.
+const MEMBERS_LATE_MS = 8_000;
+// The reasons of a suspect that does not respond at all, as in node/core/src/suspicion.rs.
+const UNREACHABLE_REASONS = ["connections to it fail", "it does not answer"];
 // Rows of a table. Ages are asked for the topics in these rows only.
 const ROWS_MAX = 25;
 const FINISHED_MAX = 5;
@@ -27,24 +31,84 @@ const state = {
   paused: false, denied: false, refreshing: false, isOutdated: false, timer: 0,
 };
 
+// --- Outages. `narad cluster members` follows the same rules (node/cli/src/cluster/health.rs).
+
+const names = (nodes) => new Intl.ListFormat("en-GB").format(nodes.map((node) => node.id));
+const isDown = (node) => ["dead", "unreachable"].includes(node.trouble);
+
+// `reports` are what the node's peers say about it. Returns null for a healthy node.
+function troubleOf(node, reports) {
+  if (node.status !== "alive") return "dead";
+  if (reports.some((report) => UNREACHABLE_REASONS.includes(report.reason))) return "unreachable";
+  if (node.disk_hung) return "hung";
+  if (node.disk_full) return "full";
+  if (node.failed_partitions) return "degraded";
+  return reports.length ? "suspect" : null;
+}
+
+// Only a leader marks nodes dead, so `status` alone would hide the worst outages.
+function withHealth({ members, leader, local }) {
+  const reportsAbout = new Map(members.map((node) => [node.id, []]));
+  for (const { id, suspects = [] } of members) {
+    for (const { node, reason } of suspects) reportsAbout.get(node)?.push({ by: id, reason });
+  }
+
+  const judge = (node) => {
+    const reports = reportsAbout.get(node.id);
+    // A node that is cut off suspects all its peers. It is outvoted, since more nodes suspect it than them.
+    const credible = reports.filter(({ by }) => reportsAbout.get(by).length <= reports.length);
+    return { ...node, reports, trouble: troubleOf(node, credible) };
+  };
+
+  // A follower remembers its last leader, even if that one does not answer.
+  return { members: members.map(judge), leader: local ? "" : leader, isCurrent: true };
+}
+
+function outageNotes({ members, leader }) {
+  const dead = members.filter((node) => node.trouble === "dead");
+  const unreachable = members.filter((node) => node.trouble === "unreachable");
+  const observers = members.filter(({ id }) => unreachable.some((node) => node.reports.some(({ by }) => by === id)));
+  const causes = present([
+    unreachable.length && (leader
+      ? `${names(unreachable)} ${unreachable.length > 1 ? "are" : "is"} unreachable`
+      : `${names(observers)} cannot reach ${names(unreachable)}`),
+    dead.length && `${names(dead)} ${dead.length > 1 ? "are" : "is"} dead`,
+  ]).join(", and ");
+
+  const down = members.filter(isDown);
+  const jobsWait = down.some((node) => node.owned) && `${down.length > 1 ? "Their" : "Its"} jobs wait`;
+  if (leader) return causes && note([element("strong", {}, `${causes}.`), jobsWait && ` ${jobsWait}.`], "");
+
+  return note([
+    element("strong", {}, causes ? `No leader: ${causes}.` : "No leader answers."),
+    jobsWait ? ` ${jobsWait}, and topics cannot be changed.` : " Topics cannot be changed.",
+    small("This is one node's view. If that node is cut off, the others may still have a leader."),
+  ], "");
+}
+
 // --- Nodes and moves
 
 const reportsRate = (node) => node.version.localeCompare("0.19", "en", { numeric: true }) >= 0;
 
+function stateBadges({ trouble, draining }) {
+  if (!state.cluster.isCurrent) return badge("unknown", "muted");
+  if (!trouble && !draining) return badge("alive", "good");
+  return [trouble && badge(trouble, "bad"), trouble && draining && " ", draining && badge("draining", "warn")];
+}
+
 function nodeRow(node) {
   const { disk_used_bytes: used, disk_free_bytes: free } = node;
-  const alive = node.status === "alive";
   return [
     [node.id, small(node.addr)],
     [
-      alive && node.draining ? badge("draining", "warn") : badge(node.status, alive ? "good" : "bad"),
+      stateBadges(node),
       small(node.held),
       node.disk_hung && small("disk hangs: it refuses records", "bad"),
       node.disk_full && small("disk full: it refuses records", "bad"),
-      (node.suspects ?? []).map((peer) => small(`routes around ${peer.node}: ${peer.reason}`, "bad")),
+      node.reports.map(({ by, reason }) => small(`${by} routes around it: ${reason}`, node.trouble ? "bad" : "")),
       node.failed_partitions && small(`failed partitions: ${node.failed_partitions}`, "bad"),
     ],
-    node.role,
+    node.role === "leader" && !state.cluster.leader ? "voter" : node.role,
     node.version,
     [
       !free && !used ? UNKNOWN : [`${size(used)} used, ${size(free)} free`, gauge("Disk used", used, used + free)],
@@ -57,9 +121,11 @@ function nodeRow(node) {
 }
 
 function showNodes() {
-  const { members, local } = state.cluster;
+  const { members, leader, isCurrent } = state.cluster;
+  for (const id of ["outage", "topic-outage"]) show(id, isCurrent && outageNotes(state.cluster));
+
   show("nodes",
-    local && note("No leader answers. This is what this node knew last.", "warn"),
+    !leader && note("Without a leader, these figures may be missing or out of date.", "warn"),
     table(["Node", "State", "Role", "Version", "Disk", ">Partitions", ">Stored", ">Jobs/s"], members.map(nodeRow)));
 }
 
@@ -202,29 +268,42 @@ async function askAges() {
   showTopics();
 }
 
-function showSummary() {
-  const { cluster: { members, leader }, topics } = state;
-  const alive = members.filter((node) => node.status === "alive").length;
-  const total = (field) => (topics.length && topics.every((one) => one[field] == null) ? null : sum(topics, (one) => one[field]));
-  const unavailable = total("unavailable");
+const tile = (title, figure, detail, bad, warning) => element("div", {},
+  element("dt", {}, title), element("dd", { class: bad ? "bad" : "" }, figure, small(detail), small(warning, "bad")));
+
+function nodesTile({ members, leader, isCurrent }) {
+  if (!isCurrent) return tile("Nodes alive", `? of ${members.length}`, "ask another node", true);
+
+  const alive = members.filter((node) => !isDown(node));
+  const sick = alive.filter((node) => node.trouble);
+  const figure = `${alive.length} of ${members.length}${sick.length ? `, ${sick.length}\u00a0sick` : ""}`;
+
   const unsafe = members.filter((node) => node.disk_warning).map((node) => node.id);
   const hung = members.filter((node) => node.disk_hung).map((node) => node.id);
-  const suspects = new Set(members.flatMap((node) => node.suspects ?? []).map((peer) => peer.node));
+  const suspects = members.filter((node) => node.trouble && node.reports.length);
   const disksOf = (ids) => `the ${ids.length > 1 ? "disks" : "disk"} of ${ids.join(", ")}`;
   const warnings = [
     hung.length && `${disksOf(hung)} ${hung.length > 1 ? "hang" : "hangs"}`,
-    suspects.size && `new records go around ${[...suspects].sort().join(", ")}`,
+    suspects.length && `new records go around ${names(suspects)}`,
     unsafe.length && `${disksOf(unsafe)} can lose records`,
   ];
-  const tile = (title, figure, detail, bad, warning) => element("div", {},
-    element("dt", {}, title), element("dd", { class: bad ? "bad" : "" }, figure, small(detail), small(warning, "bad")));
+
+  const isBad = !leader || members.some((node) => node.trouble);
+  return tile("Nodes alive", figure, leader ? `${leader} leads` : "no leader", isBad, present(warnings).join("; "));
+}
+
+function showSummary() {
+  const { cluster, topics } = state;
+  if (!cluster || !topics) return;
+
+  const total = (field) => (topics.length && topics.every((one) => one[field] == null) ? null : sum(topics, (one) => one[field]));
+  const unavailable = total("unavailable");
   show("summary",
-    tile("Nodes alive", `${alive} of ${members.length}`, leader ? `${leader} leads` : "no leader", !leader || alive < members.length,
-      warnings.filter(Boolean).join("; ")),
+    nodesTile(cluster),
     tile("Topics", count(topics.length),
       unavailable ? `partitions unavailable: ${count(unavailable)}` : `${size(total("bytes"))} on disk`, unavailable),
     tile("Unfinished records", atLeast(total("unfinished"), unavailable), statesText(states(topics.flatMap((one) => one.partitions)))),
-    tile("Produced/s", count(total("producedPerS")), `${count(total("finishedPerS"))} finished/s, ${count(total("failedPerS"))} failed/s`));
+    tile("Produced/s", atLeast(total("producedPerS"), unavailable), `${count(total("finishedPerS"))} finished/s, ${count(total("failedPerS"))} failed/s`));
 }
 
 // --- Refreshing
@@ -247,6 +326,25 @@ function showTrouble(failure) {
   show("retry", failure.status === 401 ? "Log in" : "Try again");
 }
 
+// Without an answer, nothing is known about any node's health.
+function doubtNodes(failure) {
+  if (!state.cluster) return;
+
+  state.cluster.isCurrent = false;
+  showNodes();
+  showSummary();
+  showTrouble(failure);
+}
+
+async function refreshNodes() {
+  const lateTimer = setTimeout(doubtNodes, MEMBERS_LATE_MS, new Error("This node has not answered yet."));
+  const failure = await refreshPart("nodes", "cluster/members", (cluster) => { state.cluster = withHealth(cluster); showNodes(); });
+  clearTimeout(lateTimer);
+
+  if (failure) doubtNodes(failure);
+  return failure;
+}
+
 async function refresh() {
   if (state.refreshing) return;
   state.refreshing = true;
@@ -254,7 +352,7 @@ async function refresh() {
   clearTimeout(state.timer);
   const beganMs = performance.now();
   const failures = await Promise.all([
-    refreshPart("nodes", "cluster/members", (cluster) => { state.cluster = cluster; showNodes(); }),
+    refreshNodes(),
     refreshPart("moves", "cluster/moves", (moves) => { state.moves = moves; showMoves(); }),
     refreshPart("topics", "topics", ({ topics }) => { state.topics = sample(topics); showTopics(); askAges(); }),
   ]);
@@ -267,7 +365,7 @@ async function refresh() {
   const restMs = Math.min(REST_MAX_MS, REST_FACTOR * (performance.now() - beganMs));
   state.timer = setTimeout(refreshIfWatched, Math.max(REFRESH_MS, restMs));
   showTrouble(failure);
-  if (state.cluster && state.topics) showSummary();
+  showSummary();
   show("charts", charts(ALL_TOPICS));
   if (!state.denied) askPlanner();
   if (state.isOutdated) refresh();

@@ -4,7 +4,7 @@
 import { recordCard } from "./cards.js";
 import { STATE_HEADS, charts, states } from "./figures.js";
 import { LISTS, RECORDS_MAX, isAt, jobs, oneJob, statesOf, tail } from "./jobs.js";
-import { RECORD_ORDERS, askAboutRecord, askPause, askPublish, askPurge } from "./orders.js";
+import { RECORD_ORDERS, askAboutRecord, askPause, askProduce, askPurge } from "./orders.js";
 import { consumerRow, marks, notices, partitionRow, setting } from "./overview.js";
 import {
   $, code, count, counted, dismiss, element, enable, gauge, getJson, note, pairs, show, sum, table, topicPath, unreachedNotes,
@@ -403,7 +403,7 @@ $("reread").onclick = () => {
 };
 $("earlier").onclick = () => turn(-1);
 $("later").onclick = () => turn(1);
-$("publish").onclick = () => askPublish(opened());
+$("produce").onclick = () => askProduce(opened());
 $("pause-topic").onclick = () => askPause(opened());
 $("purge").onclick = () => askPurge(opened());
 $("redrive").onclick = () => askRedrive(view.name);
