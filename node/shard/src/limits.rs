@@ -214,6 +214,9 @@ pub(crate) const PEER_APPEND_TIMEOUT_MS: u64 = 10_000;
 pub const PEER_STATS_TIMEOUT_MS: u64 = 1_000;
 /// The pause between two probes of a peer in trouble, in looks. A shard sends it five a second.
 pub(crate) const LOOKS_BETWEEN_PROBES: u32 = 2;
+/// The most looks for which a list of members waits for probes: twice what it takes by default to
+/// suspect a peer, and far less than a client's timeout.
+pub(crate) const PROBE_ALL_LOOKS_MAX: u32 = 20;
 /// The pause after a standby log is created, so that many new topics do not crowd out the first
 /// appends that producers wait for.
 pub(crate) const STANDBY_LOG_PAUSE_MS: u64 = 20;

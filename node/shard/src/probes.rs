@@ -1,11 +1,11 @@
 //! Watches a shard's calls to other nodes, and probes the peers whose calls are late or fail: the
 //! I/O layer around [`narad_core::suspicion`].
 //!
-//! Invariants: a peer that answers its calls in time is never probed, so an idle cluster sends
-//! nothing more; a shard has at most one probe open to a peer; a probe takes the same connection as
-//! the calls.
+//! Invariants: a peer that answers its calls in time is probed only on request, so an idle cluster
+//! sends nothing more; a shard has at most one probe open to a peer; a probe takes the same
+//! connection as the calls.
 
-use crate::limits::{LOOKS_BETWEEN_PROBES, PEER_APPEND_TIMEOUT_MS};
+use crate::limits::{LOOKS_BETWEEN_PROBES, PEER_APPEND_TIMEOUT_MS, PROBE_ALL_LOOKS_MAX};
 use crate::sleep_ms;
 use futures::future::{Either, select};
 use narad_base::clock::mono_ms;
@@ -75,6 +75,27 @@ impl WatchedPool {
         self.probers
             .borrow_mut()
             .retain(|id, _| members.contains_key(id));
+    }
+
+    /// Probes every living peer, and waits briefly until each has proved well or is a suspect.
+    pub async fn probe_all_peers(&self) {
+        let state = self.ctx.applied_metadata();
+        let is_living_peer = |id: &&NodeId| **id != self.ctx.id && state.is_alive(id);
+        let peers = state.members.keys().filter(is_living_peer);
+        let mut undecided = Vec::from_iter(peers.map(|peer| self.prober(peer)));
+
+        for prober in undecided.iter().filter(|prober| !prober.is_running.get()) {
+            prober.start();
+        }
+
+        for _ in 0..PROBE_ALL_LOOKS_MAX {
+            let suspects = self.ctx.suspects.get();
+            undecided.retain(|prober| prober.is_running.get() && !suspects.contains(&prober.peer));
+            if undecided.is_empty() {
+                return;
+            }
+            sleep_ms(PEER_LOOK_MS).await;
+        }
     }
 
     /// Watches a call that the peer may keep for `wait_ms` before it is late.

@@ -20,7 +20,24 @@ impl Api {
     pub(crate) async fn list_cluster_members(&self) -> Result<FullMembersView, WireFault> {
         let _permit = self.enter(Operation::Look, "").await?;
         let request = |answer| ControlPlaneRequest::Members { answer };
-        Ok(self.redact_members(self.ctx().control.send_and_await_reply(request).await??))
+        let mut view = self.ctx().control.send_and_await_reply(request).await??;
+
+        // Without a leader nobody is marked dead, and an idle node makes no calls that could fail.
+        // So it has to probe, or it would list its lost peers as healthy for ever.
+        if view.local {
+            self.shard().pool.probe_all_peers().await;
+
+            for member in &mut view.members {
+                if member.id == self.ctx().id.0 {
+                    member.suspects = self.ctx().suspects.views();
+                } else {
+                    // What a former leader has heard from its peers is out of date.
+                    member.suspects.clear();
+                }
+            }
+        }
+
+        Ok(self.redact_members(view))
     }
 
     /// What the planner would do now, or if `draining` were draining.

@@ -138,6 +138,43 @@ fn jobs_that_must_stay_wait_for_a_stopped_owner_and_operators_see_why() {
 }
 
 #[test]
+fn the_last_node_of_an_idle_cluster_shows_which_peers_it_has_lost() {
+    // There is no topic, so no call fails, and only the listing itself can find the outage.
+    let mut cluster = three("sick-idle");
+    for node in &mut cluster.nodes {
+        node.set_all(&[
+            "--dead-after-ms=3600000",
+            "--force-promote-after-ms=7200000",
+        ]);
+    }
+    cluster.start_ready();
+
+    let survivor = cluster.node("n1").addr();
+    let wait_shown = |parts: &[&str]| {
+        wait_for(&parts.join(", "), || {
+            let text = run(&survivor, "cluster members");
+            let words = Vec::from_iter(text.split_whitespace()).join(" ");
+            parts.iter().all(|part| words.contains(part)).then_some(())
+        });
+    };
+    let healthy = ["n1 alive ", "n2 alive ", "n3 alive ", ", term "];
+    wait_shown(&healthy);
+
+    cluster.node("n2").kill();
+    cluster.node("n3").signal(Signal::SIGSTOP);
+    wait_shown(&[
+        "n2 unreachable",
+        "n3 unreachable",
+        "1 of 3 nodes",
+        "no leader",
+    ]);
+
+    cluster.node("n3").signal(Signal::SIGCONT);
+    cluster.node("n2").start_ready();
+    wait_shown(&healthy);
+}
+
+#[test]
 fn jobs_go_around_a_one_way_cut_in_either_direction_over_a_link() {
     for (from, to) in [(0, 2), (2, 0)] {
         let (cluster, network) = three_machines(&format!("sick-cut-{from}"));
