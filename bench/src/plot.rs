@@ -140,6 +140,11 @@ impl Chart {
                 .copied()
                 .filter(|(_, y)| *y > 0.0)
                 .collect();
+            // A line that was not measured gets no entry in the legend.
+            if points.is_empty() {
+                continue;
+            }
+
             if series.dashed {
                 chart
                     .draw_series(DashedLineSeries::new(points, 10, 8, colour.stroke_width(2)))?
@@ -208,12 +213,19 @@ mod tests {
                     dashed: true,
                     colour: 0,
                 },
+                Series {
+                    name: "steered".into(),
+                    points: Vec::new(),
+                    dashed: false,
+                    colour: 1,
+                },
             ],
         };
 
         chart.save(&dir, "freeze").unwrap();
         let svg = std::fs::read_to_string(dir.join("freeze.svg")).unwrap();
         assert!(svg.contains("Freeze against W/B") && svg.contains("model"));
+        assert!(!svg.contains("steered"));
         let png = std::fs::read(dir.join("freeze.png")).unwrap();
         assert_eq!(&png[..4], b"\x89PNG");
         // The letters of the title are dark pixels: without a font there would be far fewer bytes.

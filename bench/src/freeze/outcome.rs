@@ -149,6 +149,16 @@ impl Outcome {
             at_rest + tail / point.bandwidth as f64 * 1e3
         };
 
+        let steered = self.points.iter().filter(|point| point.sibling);
+        let steered = Series {
+            name: "p50, steered".into(),
+            points: steered
+                .map(|point| (point.ratio, freeze(point).p50 as f64 / 1e3))
+                .collect(),
+            dashed: false,
+            colour: 4,
+        };
+
         Chart {
             title: "How long a moving partition takes no appends".into(),
             x: "W/B: write rate over copy bandwidth".into(),
@@ -159,6 +169,7 @@ impl Outcome {
                 line("p99", 1, false, &|p| freeze(p).p99 as f64 / 1e3),
                 line("max", 2, false, &|p| freeze(p).max as f64 / 1e3),
                 line("freeze at 0 + tail / B", 3, true, &tail_over_b),
+                steered,
             ],
         }
     }
