@@ -75,10 +75,10 @@ source scripts/lib/clients-lib.sh
 
 began "building ($PROFILE)"
 if [[ "$PROFILE" == debug ]]; then
-  build_debug --bin narad --bin narad-bench
+  build_debug --bin narad --bin narad-check
 else
   ensure_build_tools
-  cargo build --release --locked -p narad -p narad-bench
+  cargo build --release --locked -p narad -p narad-check
 fi
 if [[ -z "$INPUT" ]]; then
   INPUT="$(find "${CARGO_HOME:-$HOME/.cargo}/registry/src" -mindepth 1 -maxdepth 1 -type d | head -n1)"
@@ -87,7 +87,7 @@ fi
 
 STARTED=$SECONDS
 export NARAD="$TARGET_DIR/$PROFILE/narad"
-BENCH="$TARGET_DIR/$PROFILE/narad-bench"
+CHECKER="$TARGET_DIR/$PROFILE/narad-check"
 RUN="$(scratch_dir narad-quickstart)"
 export NARAD_CLUSTER="$RUN/cluster"
 
@@ -99,7 +99,7 @@ began "creating a topic of $PARTITIONS partitions"
 "$NARAD" topic create quickstart --partitions "$PARTITIONS" --max-leases "$MAX_LEASES" "${SETTINGS[@]}"
 
 began "producing and consuming: lines of $INPUT at $RATE, $JOB_TIME for each job"
-"$BENCH" check --topic quickstart --input "$INPUT" --rate "$RATE" --job-time "$JOB_TIME" --job-control \
+"$CHECKER" --topic quickstart --input "$INPUT" --rate "$RATE" --job-time "$JOB_TIME" --job-control \
   "${CARRIED[@]}" </dev/null >"$RUN/report" &
 LOAD=$!
 remember_process "$RUN/background.pid" "$LOAD"

@@ -38,9 +38,9 @@ GRACE_SECONDS=600
 
 ensure_build_tools
 cd "$ROOT"
-cargo build --release --locked --quiet -p narad -p narad-bench
+cargo build --release --locked --quiet -p narad -p narad-check
 NARAD="$TARGET_DIR/release/narad"
-BENCH="$TARGET_DIR/release/narad-bench"
+CHECKER="$TARGET_DIR/release/narad-check"
 export NARAD
 
 DIR="$(scratch_dir narad-soak)"
@@ -68,7 +68,7 @@ eval "$(cluster env)"
 "$NARAD" topic create soak --partitions "$PARTITIONS" >/dev/null
 
 timeout --signal=TERM --kill-after=30 $((MINUTES * 60 + GRACE_SECONDS)) \
-  "$BENCH" check --topic soak --input "$ROOT" --rate "$RATE" --seconds $((MINUTES * 60)) \
+  "$CHECKER" --topic soak --input "$ROOT" --rate "$RATE" --seconds $((MINUTES * 60)) \
   "${PROTOCOL[@]}" --children 2 --drain-seconds "$DRAIN_SECONDS" >"$DIR/check.out" 2>"$DIR/check.err" &
 CHECK=$!
 

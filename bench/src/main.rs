@@ -4,7 +4,6 @@
 //! for wrong usage.
 
 use clap::{Parser, Subcommand};
-use narad_bench::check::{self, CheckArgs};
 use narad_bench::copy::{self, CopyArgs};
 use narad_bench::costs::{self, CostsArgs};
 use narad_bench::drain::{self, DrainArgs};
@@ -21,15 +20,13 @@ use narad_bench::produce::{self, ProduceArgs};
 use narad_bench::report::Outcome;
 use narad_bench::report::bars::BarReport;
 use narad_bench::rig::echo::{self, EchoKind};
-use narad_bench::servers::Servers;
 use narad_bench::stop::Stop;
 use narad_bench::storage::{self, StorageArgs};
 use narad_bench::throttle::{self, ThrottleArgs};
-use serde_json::Value;
+use narad_check::program::{CheckCommand, execute, print};
 use std::error::Error;
 use std::path::Path;
 use std::process::ExitCode;
-use std::rc::Rc;
 
 /// The node's, for what is measured in this process.
 #[global_allocator]
@@ -53,21 +50,7 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Load on a running cluster, with proof by content that nothing is lost
-    Check {
-        /// Nodes to use in turn, HOST:PORT[,HOST:PORT…]
-        #[arg(
-            long,
-            env = "NARAD_SERVER",
-            value_delimiter = ',',
-            default_value = "127.0.0.1:7420"
-        )]
-        server: Vec<String>,
-        /// Produce, consume and ack over the members' HTTP ports
-        #[arg(long)]
-        http: bool,
-        #[command(flatten)]
-        args: CheckArgs,
-    },
+    Check(CheckCommand),
     /// Freeze of moves against W/B and size, on a cluster of its own
     Freeze(FreezeArgs),
     /// A partition log on this disk against a raw io_uring loop, with bars
@@ -117,32 +100,8 @@ fn main() -> ExitCode {
     if matches!(cli.command, Command::Echo { bare: true }) {
         narad_wire::runtime::rings::make_as_asked();
     }
-    if let Err(refused) = narad_storage::uring::check() {
-        eprintln!("narad-bench: {refused}");
-        return ExitCode::FAILURE;
-    }
 
-    let executor = glommio::LocalExecutorBuilder::new(glommio::Placement::Unbound)
-        .io_memory(256 << 10)
-        .name("bench")
-        .make();
-    let executor = match executor {
-        Ok(executor) => executor,
-        Err(error) => {
-            eprintln!(
-                "narad-bench: io_uring cannot be used: {error}; raise ulimit -l to 512 KiB or more"
-            );
-            return ExitCode::FAILURE;
-        }
-    };
-
-    match executor.run(run(cli, &stop)) {
-        Ok(is_good) => ExitCode::from(u8::from(!is_good)),
-        Err(error) => {
-            eprintln!("narad-bench: {error}");
-            ExitCode::FAILURE
-        }
-    }
+    execute("narad-bench", run(cli, &stop))
 }
 
 /// Runs a command and prints its result. Returns whether the run is good.
@@ -154,12 +113,7 @@ async fn run(cli: Cli, stop: &Stop) -> Result<bool, Box<dyn Error>> {
     let with = |text: fn(&BarReport) -> String, report| (text(&report), report);
 
     Ok(match &cli.command {
-        Command::Check { server, http, args } => {
-            let servers = Rc::new(Servers::from_env(server, *http).await?);
-            let outcome = check::run(args, servers, stop).await?;
-            print(cli.json, &outcome.json(), || outcome.text());
-            outcome.is_good()
-        }
+        Command::Check(check) => check.run(cli.json, stop).await?,
         Command::Freeze(args) => {
             let outcome = freeze::run(args, stop).await?;
             keep(cli.json, args.check, args.out.as_deref(), &outcome)?
@@ -218,12 +172,4 @@ fn keep(
         outcome.save(dir)?;
     }
     Ok(outcome.lost() == 0 && (!check || outcome.report().is_good()))
-}
-
-fn print(as_json: bool, value: &Value, text: impl FnOnce() -> String) {
-    if as_json {
-        println!("{value}");
-    } else {
-        println!("{}", text());
-    }
 }

@@ -2,21 +2,18 @@
 //!
 //! Invariants: a unit is never guessed; what is not understood is refused.
 
-/// Parses `4096`, `64KiB`, `16MiB`, `1GiB`, and rates as `2MiB/s`; bytes.
-pub fn parse_bytes(text: &str) -> Result<u64, String> {
-    let wrong = || format!("'{text}' is not understood; write 4096, 64KiB, 16MiB/s or 1GiB");
-    let plain = text.strip_suffix("/s").unwrap_or(text);
-    let (number, factor) = [("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30)]
-        .into_iter()
-        .find_map(|(unit, factor)| Some((plain.strip_suffix(unit)?, factor)))
-        .unwrap_or((plain, 1_u64));
-    let number: u64 = number.trim().parse().map_err(|_| wrong())?;
-    number.checked_mul(factor).ok_or_else(wrong)
-}
+// Sizes are parsed as rates, because earlier releases allowed `/s` after either.
+pub use narad_text::units::parse_byte_rate as parse_bytes;
 
 /// Parses `1Gbit/s`, `100Mbit/s`, or a rate as [`parse_bytes`] does; bytes/s.
 pub fn parse_link_rate(text: &str) -> Result<u64, String> {
     let plain = text.strip_suffix("/s").unwrap_or(text);
+
+    // The parser of sizes ignores case, so it would take `1Gb/s` for bytes.
+    if plain.trim_end().ends_with('b') {
+        return Err("write Mbit/s or Gbit/s for bits, and MiB/s or GiB/s for bytes".into());
+    }
+
     let bits = [("Mbit", 125_000), ("Gbit", 125_000_000)]
         .into_iter()
         .find_map(|(unit, factor)| {
@@ -39,7 +36,10 @@ mod tests {
         assert_eq!(parse_bytes("4096"), Ok(4096));
         assert_eq!(parse_bytes("2MiB/s"), Ok(2 << 20));
         assert_eq!(parse_bytes("1 GiB"), Ok(1 << 30));
-        for wrong in ["", "MiB", "2MB", "-1", "99999999999GiB"] {
+        assert_eq!(parse_bytes("+64KiB"), Ok(64 << 10));
+        assert_eq!(parse_bytes("0"), Ok(0));
+        assert_eq!(parse_bytes("2MB"), Ok(2_000_000));
+        for wrong in ["", "MiB", "2M", "-1", "99999999999GiB"] {
             assert!(parse_bytes(wrong).is_err(), "{wrong}");
         }
         assert_eq!(parse_link_rate("1Gbit/s"), Ok(125_000_000));

@@ -9,9 +9,6 @@
 #[cfg(test)]
 narad_wire::runtime_hooks!();
 
-// It is a dependency only for its features.
-use rustix as _;
-
 // These modules keep the paths under which earlier releases exported them.
 pub use narad_base::{
     barrier, clock, config, context, data_dir, limits, messages, metrics, pace, process, security,

@@ -37,11 +37,26 @@ fn only_tests_turn_failpoints_on() {
 #[test]
 fn the_quickstart_compiles_nothing_that_the_install_has_compiled() {
     let install = crates_of(&["-p", "narad"], "normal,build");
-    let quickstart = crates_of(&["-p", "narad", "-p", "narad-bench"], "normal,build");
+    let quickstart = crates_of(&["-p", "narad", "-p", "narad-check"], "normal,build");
 
     let changed = Vec::from_iter(install.difference(&quickstart));
     assert!(
         changed.is_empty(),
-        "narad-bench adds features to {changed:?}; ask for them in node/Cargo.toml too"
+        "narad-check adds features to {changed:?}; ask for them in node/Cargo.toml too"
+    );
+}
+
+#[test]
+fn the_quickstart_adds_only_the_checker_and_three_small_crates() {
+    let install = crates_of(&["-p", "narad"], "normal,build");
+    let quickstart = crates_of(&["-p", "narad", "-p", "narad-check"], "normal,build");
+
+    let added: Vec<_> = quickstart
+        .difference(&install)
+        .filter_map(|line| line.split_whitespace().next())
+        .collect();
+    assert_eq!(
+        added,
+        ["byteorder", "hdrhistogram", "hyper-util", "narad-check"]
     );
 }

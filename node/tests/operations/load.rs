@@ -36,17 +36,17 @@ pub(crate) fn during(servers: &str, work: impl FnOnce()) -> Vec<String> {
     acknowledged
 }
 
-/// A running `narad-bench check` on the topic `t`.
+/// A running check on the topic `t`.
 pub(crate) struct Check(Child);
 
 impl Check {
-    /// `command` is `narad-bench check` with its servers.
+    /// `command` is `narad-check` or `narad-bench check`, with its servers.
     pub(crate) fn start(command: &mut Command) -> Self {
         let child = command
             .args("--json --topic t --rate 8KiB/s --input docs".split(' '))
             .stdout(Stdio::piped())
             .spawn();
-        Self(child.expect("narad-bench is built by cargo test --workspace"))
+        Self(child.expect("the program is built by cargo test --workspace"))
     }
 
     /// Its report, in which no record is lost.

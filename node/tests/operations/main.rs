@@ -38,7 +38,16 @@ fn built(name: &str) -> PathBuf {
 }
 
 fn bench() -> Command {
-    let mut command = Command::new(built("narad-bench"));
+    with_time_limit("narad-bench")
+}
+
+/// The program that the quickstart runs.
+fn checker() -> Command {
+    with_time_limit("narad-check")
+}
+
+fn with_time_limit(program: &str) -> Command {
+    let mut command = Command::new(built(program));
     narad_launch::process::limit_time(&mut command, support::HANG);
     command
 }

@@ -71,7 +71,7 @@ impl Events {
             p99_s: quantile(0.99),
             p999_s: quantile(0.999),
             unconfirmed: waits_s.iter().filter(|wait_s| wait_s.is_infinite()).count(),
-            worked_per_s: starts.filter(|at| span.contains(at)).count() as f64 / seconds,
+            worked_per_s: starts.filter(|&at| span.contains(at)).count() as f64 / seconds,
         }
     }
 

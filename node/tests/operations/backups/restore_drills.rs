@@ -43,7 +43,7 @@ fn join_through(node: &mut Node, addr: &str) {
 fn a_drill_beside_a_cluster_under_load_harms_nothing_and_has_every_record() {
     let (mut live, saved) = backed_up("drill-live");
     let server = live.nodes[0].addr();
-    let check = load::Check::start(crate::bench().arg("check").env("NARAD_SERVER", &server));
+    let check = load::Check::start(crate::checker().env("NARAD_SERVER", &server));
     let later = produce_everywhere(&server, "spread", 6, 20);
 
     for more in [&[][..], &["--new-cluster=drill"]] {

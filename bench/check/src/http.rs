@@ -162,7 +162,7 @@ impl Http {
     }
 
     /// As [`Self::post`], with the caller's method and headers.
-    pub(crate) async fn send(
+    pub async fn send(
         &self,
         request: hyper::http::request::Builder,
         body: Bytes,

@@ -7,8 +7,7 @@
 mod extras;
 mod order;
 
-pub use extras::Carried;
-pub(crate) use extras::wall_ms;
+pub use extras::{Carried, wall_ms};
 
 use narad_wire::client::{Lease, WallMs};
 use std::collections::HashMap;

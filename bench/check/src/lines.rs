@@ -94,7 +94,7 @@ mod tests {
 
     fn scratch(name: &str) -> std::path::PathBuf {
         let path = Path::new(env!("CARGO_MANIFEST_DIR"))
-            .join("../target")
+            .join("../../target")
             .join(format!("lines-{}-{name}", std::process::id()));
         let _ = std::fs::remove_dir_all(&path);
         std::fs::create_dir_all(&path).expect("a directory");

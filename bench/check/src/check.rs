@@ -1,4 +1,4 @@
-//! `narad-bench check`: load on a running cluster until told to stop, then proof by content.
+//! The check: load on a running cluster until told to stop, then proof by content.
 //!
 //! Invariants: the last line is `lost: N`, and the exit is a failure when a record is lost, wrong,
 //! early, out of order, stored twice in spite of its id, or cannot be accounted for; moves that
@@ -6,16 +6,16 @@
 
 use crate::children::{self, Received};
 use crate::error::{RigError, call};
+use crate::figures::{MoveFigures, Spread, mib, render, spread_ms, table};
 use crate::job_control;
 use crate::ledger::{Carried, Totals};
 use crate::limits::{DELAY_MAX, LOST_SHOWN, MOVES_EVERY, PROGRESS_EVERY};
 use crate::lines::Lines;
 use crate::load::{self, Load};
 use crate::replay::{self, Replayed};
-use crate::report::{MoveFigures, Spread, mib, render, spread_ms, table};
 use crate::servers::Servers;
 use crate::stop::Stop;
-use crate::units::parse_bytes;
+use narad_text::units::parse_byte_rate;
 use narad_wire::client::MoveView;
 use narad_wire::runtime::tasks;
 use serde_json::json;
@@ -40,7 +40,7 @@ pub struct CheckArgs {
     #[arg(long, value_name = "FILE")]
     pub input: PathBuf,
     /// How fast to produce, as in 2MiB/s
-    #[arg(long, default_value = "2MiB/s", value_parser = parse_bytes)]
+    #[arg(long, default_value = "2MiB/s", value_parser = parse_byte_rate)]
     pub rate: u64,
     /// Stop producing after so many seconds (default: at SIGTERM or ctrl-c)
     #[arg(long)]

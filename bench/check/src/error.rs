@@ -48,15 +48,12 @@ pub enum RigError {
 }
 
 /// Names what was tried.
-pub(crate) fn call<T>(what: &'static str, result: Result<T, WireError>) -> Result<T, RigError> {
+pub fn call<T>(what: &'static str, result: Result<T, WireError>) -> Result<T, RigError> {
     result.map_err(|error| RigError::Call { what, error })
 }
 
 /// Names what the machine was asked for, and what to do if it fails.
-pub(crate) fn cannot(
-    what: impl Into<String>,
-    advice: &'static str,
-) -> impl FnOnce(io::Error) -> RigError {
+pub fn cannot(what: impl Into<String>, advice: &'static str) -> impl FnOnce(io::Error) -> RigError {
     let what = what.into();
     move |error| RigError::Cannot {
         what,
@@ -66,7 +63,7 @@ pub(crate) fn cannot(
 }
 
 /// As [`cannot`], for a file or directory below `--dir`.
-pub(crate) fn cannot_use(path: &Path) -> impl FnOnce(io::Error) -> RigError + use<> {
+pub fn cannot_use(path: &Path) -> impl FnOnce(io::Error) -> RigError + use<> {
     cannot(
         format!("use {}", path.display()),
         "name another directory with --dir",
@@ -74,7 +71,7 @@ pub(crate) fn cannot_use(path: &Path) -> impl FnOnce(io::Error) -> RigError + us
 }
 
 /// The error for an answer that is not what its call was for.
-pub(crate) fn wrong(what: impl ToString) -> WireError {
+pub fn wrong(what: impl ToString) -> WireError {
     WireError::Protocol {
         message: what.to_string(),
     }

@@ -27,7 +27,7 @@ pub struct Carried {
 }
 
 /// This machine's time, which is compared with the nodes'.
-pub(crate) fn wall_ms() -> WallMs {
+pub fn wall_ms() -> WallMs {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
     WallMs(since.unwrap_or_default().as_millis() as u64)
 }

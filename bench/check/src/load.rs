@@ -6,13 +6,13 @@
 mod repeats;
 
 use crate::error::RigError;
+use crate::figures::histogram;
 use crate::ledger::{Delivery, Ledger, wall_ms};
 use crate::limits::{
     BATCH_BYTES, BATCH_EVERY, BATCH_RECORDS, CONSUME_BYTES, CONSUME_RECORDS, CONSUME_WAIT,
     PRODUCE_IN_FLIGHT, RETRIES, RETRY_PAUSE,
 };
 use crate::lines::Lines;
-use crate::report::histogram;
 use crate::servers::Servers;
 use hdrhistogram::Histogram;
 use narad_wire::client::{FullRecord, Lease};

@@ -50,7 +50,7 @@ impl Stop {
     }
 
     /// Fails once it was asked for.
-    pub(crate) fn check(&self) -> Result<(), RigError> {
+    pub fn check(&self) -> Result<(), RigError> {
         match self.wanted() {
             true => Err(RigError::Stopped),
             false => Ok(()),

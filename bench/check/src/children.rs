@@ -51,7 +51,7 @@ pub(crate) async fn create(
 }
 
 /// Records that a child lacks, if every owner answers.
-pub(crate) async fn lag(client: &Client, parent: &str, name: &str) -> Option<u64> {
+pub async fn lag(client: &Client, parent: &str, name: &str) -> Option<u64> {
     let children = client.describe_topic(parent).await.ok()?.children;
     children
         .iter()
