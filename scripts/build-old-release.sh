@@ -3,6 +3,7 @@
 # Builds an earlier release from history and prints the path of its program. Its sources stay beside it, in `source`.
 set -Eeuo pipefail
 source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib/lib.sh"
+[[ "${1:-}" != -* ]] || no_arguments "$@"
 [[ "${1:-}" =~ ^[0-9a-f]{7,40}$ ]] || wrong_usage "name a commit"
 BUILD="$(realpath -m "$TARGET_DIR")"
 PLACE="$BUILD/releases/$1"

@@ -58,6 +58,10 @@ fi
 # Coverage and the address sanitizer are unstable options; this lets the project's own compiler take them.
 export RUSTC_BOOTSTRAP=1
 
+# The fuzzers are outside the workspace. Without its lock file they would take the newest version of
+# each dependency, and not the one that the node is built with.
+for crate in node storage; do cp "$ROOT/Cargo.lock" "$ROOT/$crate/fuzz/"; done
+
 # fuzz TARGET DIR... -- OPTION...: runs a target, building it first.
 fuzz() {
   local target="$1"

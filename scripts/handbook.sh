@@ -221,7 +221,7 @@ stays_down() {
 workstation() {
   cd "$RUN"
   unset NARAD_SERVER http_proxy HTTP_PROXY all_proxy ALL_PROXY XDG_CONFIG_HOME
-  export HOME="$RUN" # the guide saves a context
+  export HOME="$RUN" # keeps the caller's saved contexts out
   ip link set lo up
   ip link add switch type bridge
   ip addr add 10.0.0.100/24 dev switch

@@ -11,7 +11,7 @@ exec </dev/null
 export NARAD_LONG=1
 
 step "long tests" scripts/lib/nextest.sh long
-step "clients at full size" side_by_side sqs python examples
+step "clients at full size" side_by_side sqs python javascript examples
 step "all earlier releases" env NARAD="$TARGET_DIR/debug/narad" scripts/releases.sh --all
 step "soak" scripts/soak.sh 5
 step "models" scripts/model.sh

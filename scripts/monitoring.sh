@@ -4,6 +4,7 @@
 # PROGRAM is a debug build, whose clock a test can set. The full disk needs root and a loop device.
 set -Eeuo pipefail
 source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib/lib.sh"
+no_arguments "$@"
 
 [[ -x "${NARAD:-}" ]] || die "NARAD names no program" "NARAD=target/debug/narad scripts/monitoring.sh"
 ensure_packages prometheus=prometheus python3=python3 mkfs.ext4=e2fsprogs

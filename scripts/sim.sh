@@ -1,9 +1,12 @@
 #!/usr/bin/env bash
 # Walks of the simulator for as long as you like: scripts/sim.sh [MINUTES] [FIRST_SEED]
 # Ends with the table of faults by phase, or with a seed and the actions that matter.
-set -euo pipefail
-cd "$(dirname "$0")/.."
+set -Eeuo pipefail
+source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib/lib.sh"
+[[ "${1:-}" != -* ]] || no_arguments "$@"
+cd "$ROOT"
+
 minutes=${1:-60}
 seed=${2:-$(date +%s)}
-cargo build --quiet --release -p narad-sim
-exec target/release/narad-sim soak --minutes "$minutes" --seed "$seed"
+cargo build --quiet --release --locked -p narad-sim
+exec "$TARGET_DIR/release/narad-sim" soak --minutes "$minutes" --seed "$seed"

@@ -8,7 +8,7 @@ set -Eeuo pipefail
 source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib/lib.sh"
 
 # Targets are chosen and not packages, because Cargo would compile fewer packages with other features.
-TARGETS=(--lib --test={architecture,layering,regenerate,parsers,sim,disk,short_writes,cluster,wire,moving,delivery})
+TARGETS=(--lib --test={architecture,regenerate,parsers,sim,disk,short_writes,cluster,wire,moving,delivery})
 ALL=0
 if [[ "${1:-}" == --all ]]; then
   TARGETS=()

@@ -4,6 +4,7 @@
 # this machine does not allow are counted as skipped.
 set -Eeuo pipefail
 source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
+[[ "${1:-}" != -* ]] || no_arguments "$@"
 (($#)) || wrong_usage "name a profile: quick, default, releases or long"
 NEXTEST_VERSION=0.9.143
 cd "$ROOT"
