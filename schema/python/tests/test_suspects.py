@@ -1,6 +1,7 @@
 """What is particular to Python when a client leaves a node. outage_cases.toml has the rest."""
 
 import asyncio
+import contextlib
 import socket
 from unittest import mock
 
@@ -151,7 +152,21 @@ class Queues(Case):
 
 
 class IdleWorker(Case):
-    async def test_only_a_single_node_gets_long_polls(self):
+    partitions = 3
+
+    @contextlib.asynccontextmanager
+    async def working(self, client):
+        """Yields a function that lists the waits of the polls so far."""
+        stop = asyncio.Event()
+        with mock.patch.object(client, "_send_poll", wraps=client._send_poll) as polls:
+            worker = asyncio.create_task(client.work(self.topic, mock.AsyncMock(), stop=stop))
+            try:
+                yield lambda: [call.args[5] for call in polls.call_args_list]
+            finally:
+                stop.set()
+                await worker
+
+    async def test_an_older_node_gets_long_polls_only_if_it_is_alone(self):
         members = [Known(member.id, member.addr, 0) for member in await self.client.members()]
         learn = Roster.learn
         self.hide_members()
@@ -159,11 +174,40 @@ class IdleWorker(Case):
         for known, wait_ms in (members, 1_000), (members[:1], 10_000):
             client = self.connect(self.servers)
             learn(client._roster, known, is_whole=True)
-            stop = asyncio.Event()
 
-            with mock.patch.object(client, "_lease", wraps=client._lease) as polls:
-                working = asyncio.create_task(client.work(self.topic, mock.AsyncMock(), stop=stop))
-                await until(lambda: polls.called)
-                stop.set()
-                await working
-            self.assertEqual(polls.call_args.args[2], wait_ms)
+            no_stamp = mock.PropertyMock(return_value=0)
+            with mock.patch.object(Connection, "members_stamp", no_stamp, create=True):
+                async with self.working(client) as waits:
+                    await until(waits)
+                    self.assertEqual(waits()[0], wait_ms)
+
+    async def test_its_poll_ends_when_an_owner_is_out_of_reach(self):
+        members = await self.client.members()
+        away = next(one.id for one in members if one.role != "leader" and one.addr != self.servers[0])
+        self.patch("narad._worker.polls._LONE_POLL_MS", 60_000)
+
+        async with self.working(self.connect(self.servers[:1])) as waits:
+            await until(lambda: waits()[-1:] == [60_000])
+            await run(CLUSTER, "pause", away)
+            try:
+                # The node times these polls too, and they would all fit into that of the worker.
+                for _ in range(45):
+                    if waits()[-1] != 60_000:
+                        break
+                    await self.client.consume(self.topic, wait_ms=1_000)
+                self.assertLessEqual(waits()[-1], 1_000)
+            finally:
+                await run(CLUSTER, "resume", away)
+            await until(lambda: waits()[-1] == 60_000)
+
+    async def test_it_lists_the_members_only_when_a_probe_shows_a_change(self):
+        client = self.connect(self.servers)
+        with counting(Connection, "watch_members") as turns, counting(Connection, "_learn_members") as listings:
+            async with self.working(client):
+                await until(lambda: turns.call_count > listings.call_count + 3)
+
+                members = await self.client.members()
+                other = next(one.id for one in members if one.role != "leader" and one.addr != self.servers[0])
+                before = client._roster._members[other]
+                await run(CLUSTER, "restart", other)
+                await until(lambda: client._roster._members[other] != before)

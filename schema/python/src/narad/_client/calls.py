@@ -31,6 +31,7 @@ from .._records import (
     record_fields,
 )
 from .._views import Consumers, FoundJobs, Jobs, Member, Moves, NodeInfo, Topic, Unreached, enumerant, view
+from .follow import PLAIN_WAIT_MAX_MS
 from .listing import JobState, read_found_jobs, read_jobs, schema_state
 from .sender import Sender, Unsettled
 from .settings import Rules, Setting, adopted, has_max_rate, setting_fields
@@ -103,20 +104,26 @@ class Calls(Sender):
         wait_ms = millis("wait_ms", wait_ms, most=UINT32_MAX)
         visibility_ms = millis("visibility_ms", visibility_ms, most=UINT32_MAX)
 
-        send = partial(self._send_poll, topic, max_records, 0, max_bytes, visibility_ms, wait_ms)
+        def send(node: Any) -> Any:
+            return self._send_poll(topic, max_records, 0, max_bytes, visibility_ms, wait_ms, node.consume)
+
         return await self._call(send, read, TRANSIENT, wait_ms / 1000)
 
     async def _lease(
         self, topic: str, max_records: int, wait_ms: int, visibility_ms: int, again: frozenset[str], ahead: int = 0
     ) -> list[Delivery]:
         """A worker's poll."""
-        send = partial(self._send_poll, topic, max_records, ahead, _POLL_BYTES, visibility_ms)
+
+        def send(wait_ms: int, node: Any) -> Any:
+            consume = partial(node.consume, untilUnreached=True) if wait_ms > PLAIN_WAIT_MAX_MS else node.consume
+            return self._send_poll(topic, max_records, ahead, _POLL_BYTES, visibility_ms, wait_ms, consume)
+
         return await self._retry(partial(self._here().follower.poll, topic, send, wait_ms), again, wait_ms / 1000)
 
     def _send_poll(
-        self, topic: str, max_records: int, ahead: int, max_bytes: int, visibility_ms: int, wait_ms: int, node: Any
+        self, topic: str, max_records: int, ahead: int, max_bytes: int, visibility_ms: int, wait_ms: int, consume: Any
     ) -> Any:
-        return node.consume(
+        return consume(
             topic=topic,
             maxRecords=max_records,
             ahead=ahead,

@@ -30,6 +30,9 @@ T = TypeVar("T")
 
 #: A poll with acks waits so long. With no wait at all, a hanging owner would hold the answer up.
 BRIEF_MS = 1
+#: Only a poll's answer tells that its node is cut off from an owner. So a poll waits longer than
+#: this only if the node will end it at a cut.
+PLAIN_WAIT_MAX_MS = 1_000
 #: How long a poll waits at one side of a cut, and so how long a job can wait at the other.
 _VISIT_WAIT_MS = 250
 #: A worker's one poll must not hang with an owner that is too old to report its stalled disk. Its
@@ -87,6 +90,8 @@ class Follower:
         # An idle side must not slow down the jobs of a busy one.
         if visited or known.was_visit:
             wait_ms = min(wait_ms, BRIEF_MS if known.had_records else _VISIT_WAIT_MS)
+        elif wait_ms > PLAIN_WAIT_MAX_MS and (known.unreached or not self._will_hear_of_cut()):
+            wait_ms = PLAIN_WAIT_MAX_MS
         known.was_visit = visited is not None
         known.unreached = []
 
@@ -118,6 +123,10 @@ class Follower:
     async def line_across_cut(self, topic: str, partition: int) -> Line | None:
         owner = await self._owner(topic, partition, _CUT_MAX_AGE_S)
         return await self._patient_lines.reach(owner, is_doubted=True)
+
+    def _will_hear_of_cut(self) -> bool:
+        connection = self._own.open_connection()
+        return bool(connection and connection.members_stamp) or self._own.roster.is_single_node()
 
     async def _line_to_visit(self, known: _Topic) -> Line | None:
         for node_id in random.sample(known.unreached, len(known.unreached)):

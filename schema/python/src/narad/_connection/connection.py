@@ -40,7 +40,7 @@ _SILENT_S = 5.0
 _FRESH_S = 0.001
 #: A call that is open for so long has its node probed, and again after the same time.
 PROBE_AFTER_S = 0.2
-#: So much of a long poll's wait comes on top. A cluster's workers wait no longer.
+#: So much of a long poll's wait comes on top.
 _QUIET_WAIT_S = 1.0
 #: A longer round trip was measured while one of the two ends stood still.
 _ROUND_TRIP_MAX_S = 0.5
@@ -89,6 +89,10 @@ class Connection:
         self.node_id = ""
         self.first_condition = ""
         self.round_trip_s = 0.0
+        #: That of the latest `info`. A node that has none cannot end a poll at a cut either.
+        self.members_stamp = 0
+        self._stamp_probed_at = -math.inf
+        self._listed_stamp: int | None = None
         #: Its line sets these. The second gets what an empty poll has said against the node.
         self.on_late: Callable[[Connection], object] = lambda _: None
         self.on_sick: Callable[[Connection, Cause], object] = lambda _, __: None
@@ -163,7 +167,17 @@ class Connection:
 
     def watch_members(self, watch: Watch) -> None:
         """Keeps the roster fresh while this connection lasts, and notices when its node falls silent."""
-        self._watching = spawn(self._watch(watch))
+        # The probes of an idle worker do both already, unless the members have changed.
+        is_probed = time.monotonic() - self._stamp_probed_at < _MEMBERS_S
+        if is_probed and self.members_stamp == self._listed_stamp:
+            self._watching = self.channel.loop.call_later(_MEMBERS_S, self.watch_members, watch)
+        else:
+            self._watching = spawn(self._watch(watch))
+
+    def note_probed_stamp(self, members_stamp: int) -> None:
+        if members_stamp:
+            self.members_stamp = members_stamp
+            self._stamp_probed_at = time.monotonic()
 
     async def _watch(self, watch: Watch) -> None:
         is_local = False
@@ -180,6 +194,7 @@ class Connection:
     async def _learn_members(self, watch: Watch) -> bool:
         """Whether the node has answered from its own metadata."""
         arrivals = self.channel.arrivals
+        stamp_before = self.members_stamp
         late = self.channel.loop.call_later(PROBE_AFTER_S, self._report_late)
         try:
             answer = await within(_SILENT_S, self._answer(self._node.members(local=True)))
@@ -192,6 +207,7 @@ class Connection:
             late.cancel()
 
         watch.roster.learn(read_members(answer.members), is_whole=True)
+        self._listed_stamp = stamp_before if answer.local else None
         return bool(answer.local)
 
     async def greet(self, roster: Roster) -> NaradError | None:
@@ -204,6 +220,7 @@ class Connection:
         self.round_trip_s = min(halfway - began, time.monotonic() - halfway, _ROUND_TRIP_MAX_S)
         self.node_id = answer.info.id
         self.first_condition = enumerant(answer.condition)
+        self.members_stamp = answer.membersStamp
         if roster.admits(self.place, answer.info.id, answer.info.incarnation, answer.cluster):
             return None
 

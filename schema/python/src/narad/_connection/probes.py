@@ -105,6 +105,7 @@ class Probes:
         if not answer.done():
             self._suspects.add(connection.place, connection.node_id, "silent", PROBE_INTERVAL_S)
         elif not isinstance(answer.result(), Failure):
+            connection.note_probed_stamp(answer.result().membersStamp)
             self._suspects.note_answer(connection.place, connection.node_id, enumerant(answer.result().condition))
 
 

@@ -29,10 +29,9 @@ from .settling import Task
 from .topics import Schedule
 from .window import Window
 
-#: Only a poll's answer tells that its node is cut off from an owner, so a longer one would delay
-#: the failover. A parked one keeps its slot from other topics so long.
+#: A parked poll keeps its slot from other topics so long.
 _POLL_MS = 1_000
-#: With one topic and one node neither matters, and idle workers should cost that node little.
+#: With one topic that does not matter, and idle workers should cost their node little.
 _LONE_POLL_MS = 10_000
 #: The interval of probes at topics without a parked poll. It grows with the topics, to about 50 calls a second.
 _PROBE_MS = 200
@@ -125,8 +124,7 @@ class Polls:
             got = await self._acks.carry(acks, poll)
         else:
             self._acks.close()
-            wait_ms = _LONE_POLL_MS if self._client._roster.is_single_node() else _POLL_MS
-            got = await self._client._lease(topic, room, wait_ms, self._visibility_ms, TRANSIENT, ahead=ahead)
+            got = await self._client._lease(topic, room, _LONE_POLL_MS, self._visibility_ms, TRANSIENT, ahead=ahead)
             self.report_outage(topic, None)
 
         if got:
