@@ -253,7 +253,6 @@ impl Prober {
 
     fn living_member(&self) -> Option<Arc<Member>> {
         let state = self.ctx.applied_metadata();
-        let member = state.members.get(&self.peer);
-        member.filter(|_| state.is_alive(&self.peer)).cloned()
+        state.living_member(&self.peer).cloned()
     }
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 const KEPT_TO: [(&str, &[&str]); 10] = [
     ("openraft", &["node/raft"]),
     ("openraft-rt", &["node/raft"]),
-    ("hyper", &["node/api", "bench"]),
+    ("hyper", &["node/api", "bench", "bench/check"]),
     ("prometheus-client", &["node/base"]),
     ("clap_complete", &["node/program"]),
     // bench answers calls itself: the bare echo that produce is measured against.
@@ -42,6 +42,7 @@ const KEPT_TO: [(&str, &[&str]); 10] = [
             "node/mover",
             "node/shard",
             "bench",
+            "bench/check",
         ],
     ),
 ];

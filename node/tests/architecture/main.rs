@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 narad_wire::runtime_hooks!();
 
 /// Crate directory, and what of this workspace it may depend on, without the prefix `narad-`.
-const ARROWS: [(&str, &str); 22] = [
+const ARROWS: [(&str, &str); 23] = [
     ("node/launch", ""),
     ("storage/tests", ""),
     ("node/hooks", ""),
@@ -25,7 +25,8 @@ const ARROWS: [(&str, &str); 22] = [
     ("wire", "core hooks schema"),
     ("wire/client", "wire"),
     ("node/sim", "core storage"),
-    ("bench", "core launch schema sqs storage wire"),
+    ("bench", "check core launch schema sqs storage text wire"),
+    ("bench/check", "core storage text wire"),
     ("node/text", "core wire"),
     ("node/cli", "text core wire"),
     ("node/base", "text core raft schema storage wire"),
