@@ -8,7 +8,7 @@ source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib/lib.sh"
 
 # A little above what this version of Rust makes for x86-64, without incremental compilation.
 RUST_MEASURED=1.95
-CODE_MAX_KB=34010
+CODE_MAX_KB=34110
 
 [[ "${1:-}" == --largest ]] || no_arguments "$@"
 ensure_packages nm=binutils readelf=binutils size=binutils

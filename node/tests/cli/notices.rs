@@ -105,7 +105,10 @@ fn the_commands_that_dev_suggests_reach_its_own_node() {
         greeting.filter(|greeting| greeting.contains("narad consume jobs"))
     });
 
-    let suggested = Vec::from_iter(greeting.lines().filter(|line| line.starts_with("  ")));
+    // A warning about the disk has indented lines too.
+    let starts = ["  export ", "  narad ", "  echo "];
+    let is_command = |line: &&str| starts.iter().any(|start| line.starts_with(start));
+    let suggested = Vec::from_iter(greeting.lines().filter(is_command));
     let script = format!("narad() {{ \"$0\" \"$@\"; }}\n{}", suggested.join("\n"));
     let typed = Command::new("bash")
         .args(["-ec", &script, program()])
