@@ -212,7 +212,7 @@ fn a_drain_prints_its_summary_and_each_obstacle_once() {
         let told = text(&output(&server, &["cluster", "drain", "n1", option]));
         for part in [
             "3 partitions to move",
-            "no other node can take the partitions of n1",
+            "no other node can take its partitions",
             "start a node",
             "n1 is needed as a voter",
         ] {

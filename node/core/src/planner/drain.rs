@@ -190,7 +190,7 @@ impl fmt::Display for NodeRemovalObstacle {
             ),
             Self::EndedCopies(count) => write!(
                 f,
-                "{} not reclaimed yet",
+                "{} not deleted yet",
                 count_with_noun(count, "old copy is", "old copies are")
             ),
             Self::Unreported => f.write_str("has not yet reported what it holds"),
@@ -460,12 +460,14 @@ impl BlockerNeedingOperator {
 
 impl NodeRemovalObstacle {
     /// The obstacle as a sentence about `node`. Its `Display` form is for the node's own row in a
-    /// list, and so has no subject.
+    /// list, and so has no subject. The sentence must begin with the node's id, by which every
+    /// release of the command line tells whose drain is blocked.
     pub fn sentence_about(&self, node: &NodeId) -> String {
         match self {
             Self::NotMember | Self::NotDraining | Self::Dead => format!("{node} is {self}"),
             Self::NoReceiver => format!(
-                "no other node can take the partitions of {node}: start a node or cancel a drain"
+                "{node} cannot leave while no other node can take its partitions: start a node or \
+                 cancel a drain"
             ),
             Self::Owned(_)
             | Self::Paused
@@ -476,11 +478,11 @@ impl NodeRemovalObstacle {
             | Self::Unreported
             | Self::Leader
             | Self::MinVoters { .. } => format!("{node} {self}"),
-            Self::EndedCopies(_) | Self::Undispatched(_) | Self::WaitingFor { .. } => {
-                format!("on {node}, {self}")
-            }
-            Self::Quorum { .. } => format!("without {node}, {self}"),
-            Self::Stuck(_)
+            Self::Quorum { .. } => format!("{node} cannot leave, because {self}"),
+            Self::EndedCopies(_)
+            | Self::Undispatched(_)
+            | Self::WaitingFor { .. }
+            | Self::Stuck(_)
             | Self::Inbound(_)
             | Self::InboundFromDead { .. }
             | Self::HeldCopies(_)

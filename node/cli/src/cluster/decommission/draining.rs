@@ -278,7 +278,7 @@ mod tests {
             let mut drain = Drain::of("n1");
             (0..200).find_map(|second| {
                 let deletes = MemberView {
-                    held: "3 old copies are not reclaimed yet".into(),
+                    held: "3 old copies are not deleted yet".into(),
                     disk_used_bytes: Some(used(second)),
                     ..member()
                 };

@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn blockers_are_sentences() {
+    fn blockers_are_sentences_that_begin_with_their_node() {
         let waiting = Obstacle::WaitingFor {
             node: NodeId("n2".into()),
             records: 854,
@@ -200,8 +200,15 @@ mod tests {
 
         for (obstacle, start) in [
             (Obstacle::Dead, "n1 is dead"),
-            (waiting, "on n1, 854 accepted records wait for n2"),
-            (quorum, "without n1, 1 living voter would be left"),
+            (Obstacle::NoReceiver, "n1 cannot leave while no other node"),
+            (
+                waiting,
+                "n1 cannot leave while 854 accepted records wait for n2",
+            ),
+            (
+                quorum,
+                "n1 cannot leave, because 1 living voter would be left",
+            ),
         ] {
             let sentence = obstacle.sentence_about(&NodeId("n1".into()));
             assert!(sentence.starts_with(start), "{sentence}");
