@@ -280,7 +280,7 @@ fn describe_default_context(global: &GlobalArgs) -> Option<String> {
     ))
 }
 
-/// Says which cluster is about to change, since the user may have chosen the default long ago.
+/// Says which cluster is meant, since the user may have chosen the default long ago.
 pub fn announce_default_context(global: &GlobalArgs) {
     // With --json, scripts read totals and errors from standard error.
     if !global.json
@@ -349,6 +349,7 @@ pub fn resolve_servers_and_credentials(
 pub(super) fn run_context_command(command: ContextCommand, global: &GlobalArgs) -> CliResult {
     let mut saved = load()?;
     let is_change = !matches!(command, ContextCommand::List);
+    let is_addition = matches!(command, ContextCommand::Add { .. });
     match command {
         ContextCommand::List => {}
         ContextCommand::Add { name } => {
@@ -382,6 +383,16 @@ pub(super) fn run_context_command(command: ContextCommand, global: &GlobalArgs) 
         let text = toml::to_string(&saved)
             .map_err(|error| CliError::usage(error.to_string(), "use paths in UTF-8"))?;
         crate::files::replace_atomically(&path, &text, 0o600)?;
+    }
+
+    // With `add`, the servers are what is being saved.
+    if !is_addition && !global.server.is_empty() && !saved.contexts.is_empty() {
+        let servers = global.server.join(",");
+        let note = format!(
+            "--server or NARAD_SERVER overrides the default context: commands go to {}",
+            servers.escape_debug()
+        );
+        ProgressDisplay::new(global.json).print_notice(&note);
     }
     list(&saved, global)
 }
@@ -426,7 +437,7 @@ fn list(saved: &Saved, global: &GlobalArgs) -> CliResult {
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Global options")]
 pub struct GlobalArgs {
-    /// Nodes to ask; the first that answers is used (default: the context's, or 127.0.0.1:7420)
+    /// Nodes to ask; the first healthy one is used (default: the context's, or 127.0.0.1:7420)
     #[arg(
         long,
         global = true,

@@ -72,7 +72,10 @@ pub fn run(global: &GlobalArgs, command: ClientCommand, line_names: LineNames) -
         announce_default_context(global);
         dispatch(global, command, line_names)
     } else {
-        dispatch(global, command, line_names).map_err(CliError::with_nothing_changed)
+        // A topic that is missing may only have been looked for in the wrong cluster.
+        dispatch(global, command, line_names)
+            .map_err(CliError::with_nothing_changed)
+            .inspect_err(|_| announce_default_context(global))
     }
 }
 

@@ -57,6 +57,22 @@ fn only_a_change_through_the_default_context_names_it() {
 }
 
 #[test]
+fn a_failed_lookup_and_an_overridden_choice_say_where_commands_go() {
+    let (cluster, server) = production();
+    let lookup = with_contexts(&cluster, "topic describe missing").output();
+    says(&text(&lookup.unwrap()), &["default context \"prod\""]);
+
+    for line in ["context use prod", "context list"] {
+        let mut command = with_contexts(&cluster, line);
+        assert!(!notes_of(&mut command).contains("overrides"));
+        says(
+            &notes_of(command.env("NARAD_SERVER", &server)),
+            &["overrides", &server],
+        );
+    }
+}
+
+#[test]
 fn questions_name_the_default_context_and_a_delete_asks_none() {
     let (cluster, server) = production();
     run(&server, "topic create t");

@@ -63,7 +63,10 @@ impl Reading {
         match self {
             // Whoever writes 60000 has converted to milliseconds, unlike with 3600 or 86400.
             Self::Millis { plausible_from, .. } => {
-                number >= plausible_from || number.is_multiple_of(10 * SECOND_MS)
+                let looks_like_seconds = number.is_multiple_of(DAY_S)
+                    || (number.is_multiple_of(HOUR_S / 2) && !number.is_multiple_of(SECOND_MS));
+                number.is_multiple_of(10 * SECOND_MS)
+                    || (number >= plausible_from && !looks_like_seconds)
             }
             Self::Bytes { plausible_from } => number >= plausible_from,
             Self::BytesPerSecond => number > KIB,
@@ -125,6 +128,8 @@ mod tests {
             ("retention_ms", "7", "7 ms; add one, as in 7d or 7ms"),
             ("retention_ms", "604,800", "10m04s; add one, as in 604800s"),
             ("dedup_window_ms", "3600", "3.6 s"),
+            ("retention_ms", "7776000", "2h09m"),
+            ("visibility_ms", "1800", "1.8 s"),
             ("quota_bytes", "50", "50 B"),
             ("rate", "100/s", "100 B/s"),
             ("grace", "5e3", "1h23m"),
@@ -143,6 +148,8 @@ mod tests {
             ("retention_bytes", "0"),
             ("dedup_window_ms", "60000"),
             ("visibility_ms", "1500"),
+            ("visibility_ms", "45000"),
+            ("retention_ms", "604800000"),
             ("rate", "100B/s"),
             ("rate", "adaptive"),
             ("time_limit", "30"),

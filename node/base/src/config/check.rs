@@ -169,7 +169,7 @@ fn setting(key: &str, value: toml::Value) -> Result<ServeArgs, String> {
         (Some("N" | "MS" | "BYTES" | "BYTES/S"), Some(text)) => {
             let number = units::parse_in_unit_of_setting(key, &text)?;
             if let Some(warning) = forgotten_unit_warning(key, &text) {
-                tracing::warn!("{key} = {warning}");
+                tracing::warn!("{key} = {warning}, in quotes");
             }
 
             i64::try_from(number)

@@ -190,17 +190,12 @@ impl fmt::Display for PlanNote {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Balanced { moving: 0 } => {
-                f.write_str("balanced: owned counts are within one of each other")
+                f.write_str("balanced: the nodes' numbers of partitions differ by at most one")
             }
             Self::Balanced { moving } => write!(
                 f,
-                "{}, owned counts are within one \
-                 of each other",
-                count_with_noun(
-                    moving,
-                    "move is running; counted at its target",
-                    "moves are running; counted at their targets"
-                )
+                "{}, after which the cluster is balanced",
+                count_with_noun(moving, "move is running", "moves are running")
             ),
             Self::Paused => f.write_str("rebalancing is paused; no move is started"),
             Self::NoReceiver => f.write_str(

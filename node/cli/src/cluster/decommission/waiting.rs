@@ -11,6 +11,7 @@ use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
 use crate::terminal::interrupt::Interrupt;
 use crate::terminal::output::{BufferedStdout, ProgressDisplay};
+use narad_core::planner::NodeRemovalObstacle;
 use narad_wire::client::{FullMovesView, MemberView, MembersView};
 use serde_json::json;
 use std::time::{Duration, Instant};
@@ -223,8 +224,11 @@ fn message(member: &MemberView, moves: &FullMovesView, left: DrainForecast) -> S
     if member.owned > 0 {
         text += &format!("; {left}");
     }
-    if !member.held.is_empty() {
-        text.push_str("; held: ");
+
+    // That it still owns partitions is said above, and is no trouble.
+    let only_owns = NodeRemovalObstacle::Owned(member.owned as usize).to_string();
+    if !member.held.is_empty() && member.held != only_owns {
+        text.push_str("; not removed yet: ");
         text.push_str(&member.held);
     }
     text
