@@ -13,7 +13,10 @@ const NO_PROMOTION: &str = "--force-promote-after-ms=3600000";
 
 /// Three nodes, of which n1 has these jobs in `t`, and the address of n3.
 fn with_jobs(name: &str, more: &[&str]) -> (Cluster, String, Vec<String>) {
-    let mut cluster = founders(name, 3, more);
+    start_with_jobs(founders(name, 3, more))
+}
+
+fn start_with_jobs(mut cluster: Cluster) -> (Cluster, String, Vec<String>) {
     let owner = with_topic(&mut cluster);
     let jobs = numbered("job", 100);
     append(&owner, &jobs, jobs.len());
