@@ -61,12 +61,15 @@ fn reading_of(option: &str) -> Option<Reading> {
 impl Reading {
     fn is_plausible(self, number: u64) -> bool {
         match self {
-            // Whoever writes 60000 has converted to milliseconds, unlike with 3600 or 86400.
             Self::Millis { plausible_from, .. } => {
+                // A round number such as 60000 was probably converted to milliseconds.
+                let looks_converted = number.is_multiple_of(10 * SECOND_MS);
+
+                // 86400 and 1800 are round only as seconds, whereas 45000 is round either way.
                 let looks_like_seconds = number.is_multiple_of(DAY_S)
                     || (number.is_multiple_of(HOUR_S / 2) && !number.is_multiple_of(SECOND_MS));
-                number.is_multiple_of(10 * SECOND_MS)
-                    || (number >= plausible_from && !looks_like_seconds)
+
+                looks_converted || (number >= plausible_from && !looks_like_seconds)
             }
             Self::Bytes { plausible_from } => number >= plausible_from,
             Self::BytesPerSecond => number > KIB,
