@@ -29,7 +29,7 @@ from ._views import (
     Unreached,
 )
 
-__version__ = "0.19.0"
+__version__ = "0.20.0"
 
 __all__ = [
     "TRY_AGAIN",
