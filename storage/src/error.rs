@@ -56,6 +56,18 @@ pub enum StorageError {
         /// A description of the damage.
         what: String,
     },
+    /// A read neither advanced nor found a reason to try again, so it was ended.
+    #[error(
+        "{}: a read makes no progress at offset {offset}; nothing was changed; this is a bug, \
+         please report it, and restart the node if the error repeats",
+        path.display()
+    )]
+    Stalled {
+        /// The directory of the partition's copy, or of the WAL.
+        path: PathBuf,
+        /// The offset that the read could not pass.
+        offset: Offset,
+    },
     /// The copy does not exist.
     #[error("{}: there is no copy {copy} here", path.display())]
     NoSuchCopy {

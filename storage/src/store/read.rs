@@ -3,7 +3,8 @@
 //!
 //! Invariants: nothing at or above the high-watermark is returned. Frames from the disk are
 //! verified first; damaged records are skipped and counted. A read error counts as damage only at
-//! the caller's request.
+//! the caller's request. A read that starts below the high-watermark and has room for a record
+//! advances or fails, so a caller may repeat it until it reaches that mark.
 
 use super::Store;
 use super::losses::Loss;
@@ -42,6 +43,15 @@ pub(crate) enum OnReadError {
     FailUnlessSkipped,
     /// Skip unreadable blocks.
     Skip,
+}
+
+/// The source of one round of a read.
+#[derive(Clone, Copy)]
+enum Source {
+    Cache,
+    Segment(SegmentId),
+    /// No file holds the offsets.
+    Missing,
 }
 
 struct ReadLimits {
@@ -83,6 +93,23 @@ impl ReadBatch {
         }
     }
 
+    /// Takes the records below `bound` that a reader has decoded, until the batch is full.
+    fn take_decoded(&mut self, reader: &mut ReadAhead, bound: Offset, limits: &mut ReadLimits) {
+        while let Some((offset, record)) = reader.records.front() {
+            self.pass_removed(&reader.compacted, bound.min(*offset));
+            if *offset >= bound {
+                break;
+            }
+            if *offset >= self.next && !self.try_push(*offset, record, limits) {
+                break;
+            }
+            if let Some((_, record)) = reader.records.pop_front() {
+                reader.bytes -= record.bytes();
+            }
+        }
+    }
+
+    /// Whether the batch has reached a limit, or has refused a record.
     fn full(&self, limits: &ReadLimits) -> bool {
         self.records.len() >= limits.records || (limits.bytes == 0 && !self.records.is_empty())
     }
@@ -138,11 +165,12 @@ impl Store {
         };
 
         while batch.next < limits.hwm && !batch.full(&limits) {
-            if self.serve_cached(&mut batch, &mut limits) {
-                break;
-            }
-            // Boxed, so that the future of a read from the cache stays small.
-            Box::pin(self.serve_stored(&mut batch, &mut limits)).await?;
+            let round_start = batch.next;
+            let source = match self.serve_cached(&mut batch, &mut limits) {
+                true => Source::Cache,
+                // Boxed, so that the future of a read from the cache stays small.
+                false => Box::pin(self.serve_stored(&mut batch, &mut limits)).await?,
+            };
 
             // A deletion may have overtaken the read. A gap inside a batch would look like damage,
             // so the batch either ends before the deleted records or begins after them.
@@ -154,6 +182,10 @@ impl Store {
                 batch.start = start;
                 skip_to(&mut batch, start);
             }
+
+            if batch.next == round_start && !batch.full(&limits) {
+                self.check_retry(source, round_start)?;
+            }
         }
 
         if batch.skipped > 0 {
@@ -161,6 +193,18 @@ impl Store {
         }
         compact_sparse_batches(&mut batch.records);
         Ok(batch)
+    }
+
+    /// Allows another round at the same offset only if the segment was deleted or replaced. Any
+    /// other round would repeat itself for ever, while the caller holds its locks.
+    fn check_retry(&self, source: Source, offset: Offset) -> Result<(), StorageError> {
+        match source {
+            Source::Segment(id) if self.is_gone(id) => Ok(()),
+            Source::Cache | Source::Segment(_) | Source::Missing => Err(StorageError::Stalled {
+                path: self.dir.clone(),
+                offset,
+            }),
+        }
     }
 
     /// Serves from the cache; returns false if the next offset is not cached.
@@ -188,7 +232,7 @@ impl Store {
         self: &Rc<Self>,
         batch: &mut ReadBatch,
         limits: &mut ReadLimits,
-    ) -> Result<(), StorageError> {
+    ) -> Result<Source, StorageError> {
         let segment = {
             let state = self.state.borrow();
             let index = state
@@ -202,38 +246,28 @@ impl Store {
         let Some((id, end, len)) = segment else {
             // The records existed, but no file holds them.
             skip_to(batch, limits.hwm);
-            return Ok(());
+            return Ok(Source::Missing);
         };
 
         let bound = end.min(limits.hwm);
         skip_to(batch, id.base.min(bound));
         if batch.next >= bound {
-            return Ok(());
+            return Ok(Source::Segment(id));
         }
 
         let skip_bad_blocks = limits.on_error == OnReadError::Skip;
         let mut reader = self.reader_at(id, batch, limits).await?;
         loop {
-            // Hand out the records that the reader has decoded already.
-            while let Some((offset, record)) = reader.records.front() {
-                batch.pass_removed(&reader.compacted, bound.min(*offset));
-                if *offset >= bound {
-                    break;
-                }
-                if *offset >= batch.next && !batch.try_push(*offset, record, limits) {
-                    break;
-                }
-                if let Some((_, record)) = reader.records.pop_front() {
-                    reader.bytes -= record.bytes();
-                }
-            }
-
-            if batch.full(limits) || batch.next >= bound || !reader.records.is_empty() {
+            batch.take_decoded(&mut reader, bound, limits);
+            if batch.full(limits) || batch.next >= bound {
                 break;
             }
-            if reader.pos >= len || reader.next >= end {
-                // The segment is exhausted, so its remaining offsets were compacted away or are
-                // lost.
+
+            // A record that is left lies at or beyond the bound: it is hidden, or was appended
+            // after this read began.
+            let has_passed_bound = !reader.records.is_empty();
+            if has_passed_bound || reader.pos >= len || reader.next >= end {
+                // The remaining offsets below the bound were compacted away or are lost.
                 batch.pass_removed(&reader.compacted, bound);
                 skip_to(batch, bound);
                 break;
@@ -242,13 +276,13 @@ impl Store {
             // A compacted segment may have taken this one's place, so the caller looks the offset
             // up again.
             let Some(file) = self.segment_file(id).await? else {
-                return Ok(());
+                return Ok(Source::Segment(id));
             };
             let max_chunk_bytes = self.options.io_chunk_bytes as u64;
             let advance = reader.advance(&file, len, end, max_chunk_bytes, skip_bad_blocks);
             let outcome = advance.await;
             if self.is_gone(id) {
-                return Ok(());
+                return Ok(Source::Segment(id));
             }
 
             let read_bytes = outcome?;
@@ -264,7 +298,7 @@ impl Store {
         }
 
         self.store_read_ahead(reader);
-        Ok(())
+        Ok(Source::Segment(id))
     }
 
     /// Corrects the count of a read that began at `from`, and has skipped offsets of compacted

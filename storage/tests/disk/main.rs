@@ -30,6 +30,7 @@ mod power;
 mod power_moves;
 mod promotion;
 mod read_cost;
+mod read_progress;
 mod readers;
 mod recovery;
 mod recovery_cost;
