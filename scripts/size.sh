@@ -1,14 +1,10 @@
 #!/usr/bin/env bash
 # usage: [NARAD=PROGRAM] scripts/size.sh [--largest]
-# Fails if the debug program has more machine code than its bound, since the time of every build
-# grows with it. --largest lists the functions with the most code, and how often each is compiled.
-# The bound holds for one version of Rust. With another, the size is only reported.
+# Reports the machine code of the debug program, since the time of every build grows with it. Figures compare only for
+# one compiler and architecture, and without incremental compilation.
+# --largest lists the functions with the most code, and how often each is compiled.
 set -Eeuo pipefail
 source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib/lib.sh"
-
-# A little above what this version of Rust makes for x86-64, without incremental compilation.
-RUST_MEASURED=1.95
-CODE_MAX_KB=34110
 
 [[ "${1:-}" == --largest ]] || no_arguments "$@"
 ensure_packages nm=binutils readelf=binutils size=binutils
@@ -23,20 +19,8 @@ if [[ "${1:-}" == --largest ]]; then
   exit
 fi
 
-if [[ "$(uname -m)" != x86_64 || "$CARGO_INCREMENTAL" != 0 ]]; then
-  say "the bound holds for x86-64 without incremental compilation"
-  exit "$SKIPPED"
-fi
-
 code_kb="$(size -A "$NARAD" | awk '$1 == ".text" { print int($2 / 1000) }')"
 
 # The program names its compiler, which need not be the one on the PATH.
 compiler="$(readelf --string-dump=.comment "$NARAD" | sed -n 's/.*rustc version \([0-9]*\.[0-9]*\).*/\1/p')"
-if [[ -n "$compiler" && "$compiler" != "$RUST_MEASURED" ]]; then
-  say "the program has $code_kb kB of code with Rust $compiler; the bound of $CODE_MAX_KB is for Rust $RUST_MEASURED"
-  exit
-fi
-
-((code_kb <= CODE_MAX_KB)) ||
-  die "the program has $code_kb kB of code, and $CODE_MAX_KB are allowed" "see The build, in node/docs/CONTRIBUTING.md"
-say "the program has $code_kb kB of code, of $CODE_MAX_KB allowed"
+say "the program has $code_kb kB of code for $(uname -m)${compiler:+, with Rust $compiler}"

@@ -299,13 +299,16 @@ step_result() {
 
 STAGE_RESULTS=()
 
-# stage NAME COMMAND...: a step after whose failure the script goes on, until it calls report_stages.
+# stage NAME COMMAND...: a step after whose failure the script goes on, until it calls report_stages. Sets
+# STAGE_EXIT_CODE.
 stage() {
   local began=$SECONDS busy_before result=ok
   busy_before="$(processor_seconds)"
   printf '\n=== %s\n' "$1"
 
-  "${@:2}" || result=FAILED
+  STAGE_EXIT_CODE=0
+  "${@:2}" || STAGE_EXIT_CODE=$?
+  ((STAGE_EXIT_CODE == 0)) || result=FAILED
 
   STAGE_RESULTS+=("$(step_result "$1: $result" "$began" "$busy_before")")
   printf '%s\n' "${STAGE_RESULTS[-1]}"
@@ -322,6 +325,8 @@ report_stages() {
 
 # The exit code of a check that this machine does not allow, as automake's.
 SKIPPED=77
+# The exit code of scripts/test.sh if the build or a cheap check has failed, so that .ci/run ends too.
+FAILED_EARLY=3
 
 # Only the end of a long log may be kept, so .ci/run collects the failures in this file and prints them last.
 export NARAD_FAILURES="${NARAD_FAILURES:-/dev/null}"

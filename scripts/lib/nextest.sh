@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
-# usage: scripts/lib/nextest.sh PROFILE [ARGS OF cargo nextest run]
+# usage: [ONLY_TESTS=FILTERSET] scripts/lib/nextest.sh PROFILE [ARGS OF cargo nextest run]
 # Runs the tests of a profile of .config/nextest.toml, each in a process of its own. Installs what they need. Tests that
-# this machine does not allow are counted as skipped.
+# this machine does not allow are counted as skipped. A test that fails is never tried again, whatever the environment
+# says, because a rare failure is usually a race in the product.
 set -Eeuo pipefail
 source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
 [[ "${1:-}" != -* ]] || no_arguments "$@"
@@ -19,7 +20,7 @@ if ! cargo nextest --version >/dev/null 2>&1; then
   cargo install --locked --debug --root "$TARGET_DIR/tools" "cargo-nextest@$NEXTEST_VERSION" </dev/null >&2
 fi
 
-allowed='all()'
+allowed="(${ONLY_TESTS:-all()})"
 skip() {
   say "skipping $1: $2"
   allowed+=" - ($1)"
@@ -33,7 +34,7 @@ grep -qw xfs /proc/filesystems || modprobe -qn xfs 2>/dev/null || skip 'test(/it
 
 report="target/nextest/$1/junit.xml"
 rm -f "$report"
-if ! RUST_BACKTRACE=1 cargo nextest run --workspace --locked --profile "$1" --filterset "$allowed" "${@:2}"; then
+if ! RUST_BACKTRACE=1 cargo nextest run --workspace --locked --profile "$1" --retries 0 --filterset "$allowed" "${@:2}"; then
   grep -as -B 1 -A 5 '<failure' "$report" | sed -n 1,80p >>"$NARAD_FAILURES"
   exit 1
 fi
