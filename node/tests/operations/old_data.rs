@@ -4,6 +4,7 @@
 //! write it.
 
 pub(crate) mod compacted;
+mod compacted_wal;
 pub(crate) mod details;
 pub(crate) mod failures;
 mod ingress_wal;
@@ -11,7 +12,7 @@ pub(crate) mod jobs;
 mod rerouted;
 pub(crate) mod users;
 
-use crate::releases::{V0_3, V0_9, V0_12, V0_16, V0_17, V0_18, printed};
+use crate::releases::{V0_3, V0_9, V0_12, V0_16, V0_17, V0_18, V0_19, printed};
 use crate::support::{Cluster, Node, founders, wait_for};
 use crate::{json, numbered, ok, produce, wait_consumed};
 use compacted::OldJobs;
@@ -188,6 +189,11 @@ fn a_stack_trace_is_found_in_the_directory_and_the_backup_of_release_0_17() {
 #[test]
 fn all_jobs_go_on_from_the_directory_and_the_backup_of_release_0_18() {
     go_on_with_details(V0_18);
+}
+
+#[test]
+fn all_jobs_go_on_from_the_directory_and_the_backup_of_release_0_19() {
+    go_on_with_details(V0_19);
 }
 
 fn go_on_with_details(commit: &str) {

@@ -5,6 +5,7 @@ mod last;
 mod v0_12;
 mod v0_16;
 mod v0_17;
+mod v0_18;
 
 use crate::old_data::jobs::{self, Jobs};
 use crate::old_data::{compacted, failures};
@@ -23,8 +24,9 @@ pub(crate) const V0_12: &str = "e4bef835";
 pub(crate) const V0_16: &str = "50a25699";
 pub(crate) const V0_17: &str = "07d75550";
 pub(crate) const V0_18: &str = "91ed643f";
+pub(crate) const V0_19: &str = "53ea34f9";
 /// `scripts/releases.sh` names it too.
-const LAST: &str = V0_18;
+const LAST: &str = V0_19;
 
 /// Runs a command that must succeed; what it printed.
 pub(crate) fn printed(command: &mut Command) -> String {
@@ -96,6 +98,17 @@ fn mixed_pair(name: &str, commit: &str, old: &str) -> Cluster {
     cluster.start_ready();
     ok(&cluster.nodes[0].addr(), &["cluster", "pause"]);
     cluster
+}
+
+/// Has a release's command back up a cluster into the directory `name`; all that it printed.
+fn back_up_through_n2(cluster: &Cluster, program: &str, name: &str) -> String {
+    let mut command = Command::new(program);
+    command.arg("backup").arg(cluster.dir.join(name));
+    command.env("NARAD_SERVER", cluster.nodes[1].addr());
+
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{}", text(&output));
+    text(&output)
 }
 
 /// The clients stay at the source, so that after the move each call passes from one release to the

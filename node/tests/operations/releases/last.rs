@@ -9,7 +9,7 @@ use narad_core::features::Feature;
 
 #[test]
 fn its_nodes_are_upgraded_one_by_one_under_load() {
-    let lacked = Feature::unsupported_by_version("0.18.0").next();
+    let lacked = Feature::unsupported_by_version("0.19.0").next();
     upgrade_under_load(LAST, lacked.map(|(_, name)| name));
 }
 
@@ -60,22 +60,22 @@ fn new_jobs_go_around_an_old_node_that_is_paused() {
 }
 
 #[test]
-fn a_backup_with_its_node_or_its_command_says_what_it_cannot_promise() {
+fn a_backup_with_its_node_or_its_command_warns_of_nothing_and_restores() {
     let cluster = super::mixed_pair("mixed-backup", LAST, "n1");
 
-    for (name, program, warning) in [
-        ("new", crate::support::program(), "n1: this node is older"),
-        ("old", &super::program(LAST), "n2: the command is older"),
+    for (name, program) in [
+        ("new", crate::support::program()),
+        ("old", &super::program(LAST)),
     ] {
-        let backup = cluster.dir.join(name);
-        let mut command = std::process::Command::new(program);
-        command.arg("backup").arg(backup);
-        let output = command
-            .env("NARAD_SERVER", cluster.nodes[1].addr())
-            .output()
-            .unwrap();
+        let printed = super::back_up_through_n2(&cluster, program, name);
+        assert!(!printed.contains("may lack jobs"), "{printed}");
 
-        assert!(output.status.success(), "{}", crate::text(&output));
-        crate::says(&crate::text(&output), &[warning, "may lack jobs"]);
+        for node in &cluster.nodes {
+            let backup = cluster.dir.join(name).join(&node.id);
+            let restored = backup.with_extension("restored");
+            let [backup, restored] = [&backup, &restored].map(|dir| dir.to_str().unwrap());
+            crate::ok("", &["restore", backup, "--data-dir", restored]);
+            crate::ok("", &["verify", restored]);
+        }
     }
 }
