@@ -1,4 +1,5 @@
-//! `narad-bench freeze`: how long a moving partition takes no appends, against W/B and size.
+//! `narad-bench freeze`: how long a moving partition takes no appends, against W/B and size, and
+//! how long its clients wait.
 //!
 //! Invariants: what is compared was measured in turns, in one run; a move is ordered and
 //! waited for through the client interface; every acknowledged record is looked up afterwards, by
@@ -9,6 +10,7 @@ mod bars;
 mod jobs;
 mod outcome;
 mod partition;
+mod pauses;
 mod point;
 mod segments;
 
@@ -25,6 +27,7 @@ use crate::rig::moves::{Mover, Route};
 use crate::stop::Stop;
 use crate::units::parse_bytes;
 pub(crate) use partition::Partition;
+use pauses::{Case, Size};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -57,7 +60,8 @@ async fn typical(bare: &mut bare::Bare) -> std::io::Result<Duration> {
     mut_arg("sizes", default_with_rtt(Some("4KiB"))),
     mut_arg("leases", default_with_rtt(Some("0"))),
     mut_arg("waiting", default_with_rtt(Some("0"))),
-    after_help = "With --rtt, the defaults are --ratios 0,0.5,0.9 --sizes 4KiB --leases 0 --waiting 0, and nothing is steered."
+    after_help = "With --rtt, the defaults are --ratios 0,0.5,0.9 --sizes 4KiB --leases 0 --waiting 0, and nothing is steered. \
+                  With --rtt or --server, --cases are left out."
 )]
 pub struct FreezeArgs {
     /// The narad program (default: the one beside this program)
@@ -123,6 +127,19 @@ pub struct FreezeArgs {
     /// Records that wait for a retry in that partition; 0 and --leases 0 leave it out
     #[arg(long, default_value_t = 1_000_000, value_name = "N", value_parser = crate::rig::stock::waiting_parser())]
     pub waiting: u64,
+    /// Further partitions, whose moves a producer and a worker time, in turns and on three nodes
+    /// of their own; without a value, none
+    #[arg(long, default_value = "plain,ids,until-done,ordered,ordered-ids,scheduled-keys", value_delimiter = ',', num_args = 0.., value_name = "CASE,…", conflicts_with_all = ["server", "rtt"])]
+    pub cases: Vec<Case>,
+    /// The jobs in each of those partitions, and their size
+    #[arg(long, default_value = "10000x50kB,1000000x16", value_delimiter = ',', value_name = "NxSIZE,…", conflicts_with_all = ["server", "rtt"])]
+    pub case_sizes: Vec<Size>,
+    /// Another narad program: measure --cases with it too, in turns
+    #[arg(long, value_name = "PATH", conflicts_with_all = ["server", "rtt"])]
+    pub baseline: Option<PathBuf>,
+    /// Measure nothing but --cases
+    #[arg(long, value_parser = ["cases"], conflicts_with_all = ["server", "rtt", "nodes", "ratios", "steered", "size", "bandwidth", "sizes", "segments", "leases", "waiting", "input"])]
+    pub only: Option<String>,
     /// Text whose lines become records (default: the sources that cargo has downloaded)
     #[arg(long, value_name = "FILE")]
     pub input: Option<PathBuf>,
@@ -142,6 +159,14 @@ impl FreezeArgs {
         self.link.rtt.is_some() && self.link.link_rate <= self.bandwidth
     }
 
+    /// The sizes at which `--cases` are measured. They need nodes of their own, on loopback.
+    fn pause_sizes(&self) -> &[Size] {
+        match self.cases.is_empty() || !self.server.is_empty() || self.link.rtt.is_some() {
+            true => &[],
+            false => &self.case_sizes,
+        }
+    }
+
     /// What its data may take. A writer makes a partition many times its size, and each move leaves
     /// a copy for a while.
     fn room_bytes(&self) -> u64 {
@@ -151,7 +176,16 @@ impl FreezeArgs {
             .fold(self.size.saturating_mul(32), |all, size| {
                 all.saturating_add(*size)
             });
-        all.saturating_mul(3).saturating_add(1 << 30)
+        let points_bytes = match self.only {
+            Some(_) => 0,
+            None => all.saturating_mul(3),
+        };
+
+        // The cases of one size are gone before the next size, and before the points.
+        let largest = self.pause_sizes().iter().map(|size| size.log_bytes()).max();
+        let copies = (self.cases.len() as u64 + 1) * (1 + u64::from(self.baseline.is_some()));
+        let cases_bytes = largest.unwrap_or(0).saturating_mul(copies);
+        points_bytes.max(cases_bytes).saturating_add(1 << 30)
     }
 
     /// B, in bytes/s.
@@ -184,8 +218,11 @@ pub(crate) fn text_lines(named: Option<&PathBuf>) -> Result<Lines, RigError> {
 
 /// Runs everything.
 pub async fn run(args: &FreezeArgs, stop: &Stop) -> Result<Outcome, RigError> {
-    let lines = text_lines(args.input.as_ref())?;
     let count = usize::from(args.nodes);
+    if args.cases.is_empty() && (args.only.is_some() || args.baseline.is_some()) {
+        let why = "--only and --baseline need at least one of --cases";
+        return Err(RigError::Failed(why.into()));
+    }
     if args.link.rtt.is_some() && count < 3 {
         let why = "--rtt needs --nodes 3 or more, for moves whose target does not lead";
         return Err(RigError::Failed(why.into()));
@@ -203,6 +240,13 @@ pub async fn run(args: &FreezeArgs, stop: &Stop) -> Result<Outcome, RigError> {
         server: args.server.clone(),
         keep: args.keep,
     };
+    if args.only.is_some() {
+        let pauses = pauses::measure(args, &place, stop).await?;
+        return Ok(Outcome::new(args, link, machine, Vec::new(), None, pauses));
+    }
+
+    let lines = text_lines(args.input.as_ref())?;
+    let pauses = pauses::measure(args, &place, stop).await?;
     let by_segments = segments::measure(args, &place, &lines, stop).await?;
     let cluster = Measured::start_on(link, &place, count, &[]).await?;
     let mover = Mover::new(cluster.servers(), stop).await?;
@@ -227,7 +271,7 @@ pub async fn run(args: &FreezeArgs, stop: &Stop) -> Result<Outcome, RigError> {
             .then(a.ratio.total_cmp(&b.ratio))
     });
     points.extend(by_segments);
-    Ok(Outcome::new(args, link, machine, points, jobs))
+    Ok(Outcome::new(args, link, machine, points, jobs, pauses))
 }
 
 /// The partitions that are moved at a given B.

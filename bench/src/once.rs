@@ -14,14 +14,8 @@ use crate::rig::callers::Marks;
 use crate::rig::turns::{Turns, compare, ratios};
 use crate::stop::Stop;
 use crate::units::parse_bytes;
-use narad_core::budget::MEMORY_PER_DEDUP_ID_BYTES;
 use narad_wire::client::Settings;
 use serde_json::{Value, json};
-
-/// A node's budget beside its ids, in MiB.
-const BASE_MIB: u64 = 1_024;
-/// One partition's ids may take about a thirteenth of a node's budget.
-const BUDGET_PER_ID_BYTES: u64 = 16 * MEMORY_PER_DEDUP_ID_BYTES;
 
 /// Arguments.
 #[derive(Clone, Debug, clap::Args)]
@@ -51,7 +45,7 @@ impl OnceArgs {
 
     /// Starts nodes whose budget has room for so many ids in one partition.
     async fn start(&self, nodes: usize, ids: u64) -> Result<Measured, RigError> {
-        let memory = format!("{}MiB", BASE_MIB + ((ids * BUDGET_PER_ID_BYTES) >> 20));
+        let memory = Measured::memory_for_ids(ids);
         Measured::start_with(&self.cluster, nodes, &["--memory", &memory]).await
     }
 }

@@ -261,6 +261,10 @@ async fn warm_slot(
 /// The rows about moves, as `freeze` and `drain` measure them.
 async fn moves(cluster: &ClusterArgs, stop: &Stop) -> Result<Vec<[String; 2]>, RigError> {
     let args = FreezeArgs {
+        cases: Vec::new(),
+        case_sizes: Vec::new(),
+        baseline: None,
+        only: None,
         in_memory: false,
         link: crate::link::LinkArgs::default(),
         leases: 0,

@@ -139,7 +139,7 @@ pub(super) async fn measure(
 }
 
 /// The beginning and the end of a wait.
-type Span = (Instant, Instant);
+pub(super) type Span = (Instant, Instant);
 
 /// The worker calls the old owner throughout, which forwards after the flip.
 async fn one_move(
@@ -184,7 +184,7 @@ async fn one_move(
     })
 }
 
-fn longest_us(spans: &[Span], from: Instant) -> u64 {
+pub(super) fn longest_us(spans: &[Span], from: Instant) -> u64 {
     let late = spans.iter().filter(|(_, end)| *end >= from);
     late.map(|(began, end)| (*end - *began).as_micros() as u64)
         .max()
@@ -219,7 +219,7 @@ async fn take_each(
 }
 
 /// Acks beside the deliveries, so that a slow ack is no gap.
-async fn ack_each(
+pub(super) async fn ack_each(
     stock: &Stock,
     leases: mpsc::UnboundedReceiver<Lease>,
 ) -> Result<Vec<Span>, RigError> {

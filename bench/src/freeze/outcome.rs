@@ -4,6 +4,7 @@
 //! a figure that has no samples is shown as `-`.
 
 use super::jobs::Compared;
+use super::pauses::{self, Pauses};
 use super::point::Point;
 use super::{FreezeArgs, bars};
 use crate::link::Link;
@@ -21,6 +22,7 @@ pub struct Outcome {
     report: BarReport,
     pub(crate) points: Vec<Point>,
     jobs: Option<Compared>,
+    pauses: Vec<Pauses>,
 }
 
 impl Outcome {
@@ -30,16 +32,23 @@ impl Outcome {
         machine: Machine,
         points: Vec<Point>,
         jobs: Option<Compared>,
+        pauses: Vec<Pauses>,
     ) -> Self {
         let figures = json!({
             "bandwidth_bytes_per_s": args.b(),
             "moves_a_point": args.moves,
             "points": points.iter().map(Point::json).collect::<Vec<_>>(),
             "jobs": jobs,
+            "pauses": pauses,
         });
 
-        let mut bars = link.map_or_else(|| bars::of(&points), |link| bars::over(link, &points));
+        let mut bars = match link {
+            _ if points.is_empty() => Vec::new(),
+            Some(link) => bars::over(link, &points),
+            None => bars::of(&points),
+        };
         bars.extend(jobs.iter().flat_map(Compared::bars));
+        bars.extend(pauses.iter().flat_map(Pauses::bars));
 
         let mut report = BarReport {
             command: "freeze",
@@ -54,6 +63,7 @@ impl Outcome {
             report,
             points,
             jobs,
+            pauses,
         }
     }
 
@@ -237,19 +247,21 @@ impl report::Outcome for Outcome {
         &self.report
     }
 
-    /// The points, how the tails shrank, the bars.
+    /// The points, how the tails shrank, what clients saw, the bars.
     fn text(&self) -> String {
-        format!(
-            "{}\n\nparts of the freeze are medians in ms; produce and delivery are p99 in ms, outside / during \
-             moves\n\n{}\n\n{}{}\n\nlost: {}",
-            self.points_table(),
-            self.tails_table(),
-            self.jobs
-                .as_ref()
-                .map_or_else(String::new, |jobs| jobs.table() + "\n\n"),
-            self.report.text(),
-            self.lost()
-        )
+        let mut parts = Vec::new();
+        if !self.points.is_empty() {
+            let legend = "parts of the freeze are medians in ms; produce and delivery are p99 in ms, \
+                          outside / during moves";
+            parts.extend([self.points_table(), legend.into(), self.tails_table()]);
+        }
+        parts.extend(self.jobs.as_ref().map(Compared::table));
+        if !self.pauses.is_empty() {
+            parts.push(pauses::text(&self.pauses));
+        }
+
+        parts.extend([self.report.text(), format!("lost: {}", self.lost())]);
+        parts.join("\n\n")
     }
 
     fn lost(&self) -> u64 {
@@ -257,6 +269,9 @@ impl report::Outcome for Outcome {
     }
 
     fn charts(&self) -> Vec<(&'static str, Chart)> {
+        if self.points.is_empty() {
+            return Vec::new();
+        }
         vec![
             ("freeze", self.freeze_chart()),
             ("freeze-tails", self.tails_chart()),

@@ -13,7 +13,7 @@ use crate::rig::stock::{BATCH, SMALL_BYTES, Stock};
 use crate::rig::turns::{Turns, compare, each};
 use crate::stop::Stop;
 use narad_core::defaults::DEDUP_WINDOW_MAX_MS;
-use narad_wire::client::{Client, ClientOptions, FullRecord, Produced, Settings};
+use narad_wire::client::{Client, ClientOptions, FullRecord, Settings};
 use narad_wire::runtime::Glommio;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
@@ -23,8 +23,6 @@ const TOPICS: [&str; 2] = ["narad-bench-once-ids", "narad-bench-once-plain"];
 const ID_BYTES: usize = 44;
 /// Before a move, so that the work of the one before is over.
 const REST: Duration = Duration::from_millis(300);
-/// Between two repeats; it is part of the measured time.
-const REPEAT_EVERY: Duration = Duration::from_millis(5);
 
 fn record(number: u64) -> FullRecord {
     FullRecord::new(value(SMALL_BYTES)).dedup_id(dedup_id(number))
@@ -48,7 +46,9 @@ pub(super) async fn measure(
         let moved = &done.moves[0];
         let seen = Instant::now();
         if side == 0 {
-            until_judged(&stocks[0], &moved.target, ids).await?;
+            let owner = client_of(&stocks[0].client, &moved.target).await?;
+            let stock = Stock::of(&owner, TOPICS[0], stop);
+            stock.until_dropped(&[0, ids - 1].map(record)).await?;
         }
         let since_order_ms = (done.seconds + seen.elapsed().as_secs_f64()) * 1e3;
         Ok([
@@ -107,30 +107,4 @@ async fn client_of(any: &Client, id: &str) -> Result<Client, RigError> {
         .filter(|member| member.id == id)
         .map(|member| member.addr);
     Ok(Client::with(Glommio, ClientOptions::new(addr.collect())))
-}
-
-/// Repeats the oldest and the newest id until the new owner answers them itself, without its
-/// ingress WAL.
-async fn until_judged(stock: &Stock, owner: &str, ids: u64) -> Result<(), RigError> {
-    let began = Instant::now();
-    let client = client_of(&stock.client, owner).await?;
-    let repeats = [0, ids - 1].map(record);
-    loop {
-        let mut is_direct = true;
-        let answers = client.produce_once_full(stock.topic, &repeats, None).await;
-        for answer in call("repeating records", answers)? {
-            let stored = call("repeating a record", answer.map_err(Into::into))?;
-            if stored.place != Produced::Accepted && !stored.is_duplicate {
-                return Err(RigError::Failed(format!(
-                    "{owner} has stored a repeat after a move"
-                )));
-            }
-            is_direct &= stored.is_duplicate;
-        }
-        if is_direct {
-            return Ok(());
-        }
-        stock.go_on(began, "the new owner to know its ids")?;
-        glommio::timer::sleep(REPEAT_EVERY).await;
-    }
 }

@@ -10,6 +10,7 @@ use crate::error::{RigError, call};
 use crate::link::Link;
 use crate::node::{Cluster, certificates};
 use narad_core::access::Principal;
+use narad_core::budget::MEMORY_PER_DEDUP_ID_BYTES;
 use narad_core::ids::NodeId;
 use narad_wire::client::{Client, ClientOptions, Credentials, Settings};
 use narad_wire::error::ErrorCode;
@@ -21,6 +22,10 @@ use tempfile::TempDir;
 
 /// How long founders may take to register, so that a topic is spread over all of them.
 const FOUND_WITHIN: Duration = Duration::from_secs(30);
+/// A node's budget beside its ids, in MiB.
+const BASE_MIB: u64 = 1_024;
+/// One partition's ids may take about a thirteenth of a node's budget.
+const BUDGET_PER_ID_BYTES: u64 = 16 * MEMORY_PER_DEDUP_ID_BYTES;
 
 /// Where the cluster comes from.
 #[derive(Clone, Debug, clap::Args)]
@@ -65,6 +70,11 @@ impl Measured {
     /// Starts `count` nodes, or uses those that were named.
     pub async fn start(args: &ClusterArgs, count: usize) -> Result<Self, RigError> {
         Self::start_with(args, count, &[]).await
+    }
+
+    /// A value of `--memory` that has room for so many ids.
+    pub(crate) fn memory_for_ids(ids: u64) -> String {
+        format!("{}MiB", BASE_MIB + ((ids * BUDGET_PER_ID_BYTES) >> 20))
     }
 
     /// One node of our program and one of the `baseline` program, whose directory must outlive it.

@@ -160,6 +160,21 @@ impl Mover {
         })
     }
 
+    /// The address of a node that takes no part in a topic's next move on this route.
+    pub(crate) async fn bystander(&self, topic: &str, route: Route) -> Result<String, RigError> {
+        let (owner, _) = self.owner(topic).await?;
+        let members = self.servers.next().members().await;
+        let leader = call("looking at the members", members)?.leader;
+        let target = self.target(&owner, route, &leader);
+
+        let mut others = self.nodes.iter().filter(|node| node.id != owner);
+        let found = others.find(|node| Some(node.id.as_str()) != target);
+        let why = "no third node is alive; --keep leaves the nodes' logs";
+        found
+            .map(|node| node.addr.clone())
+            .ok_or_else(|| RigError::Failed(why.into()))
+    }
+
     /// Returns the move's id, when the order that counted was sent, and whether others were refused
     /// before it.
     async fn order(

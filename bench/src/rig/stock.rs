@@ -11,7 +11,7 @@ use narad_core::defaults::{CONFIGURABLE_LEASES_MAX, VISIBILITY_MAX_MS, WAITING_R
 use narad_core::ids::PartitionIndex;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
 use narad_wire::client::{
-    Client, Delivery, FullRecord, Lease, PartitionView, Record, TopicSettingsView,
+    Client, Delivery, FullRecord, Lease, PartitionView, Produced, Record, TopicSettingsView,
 };
 use narad_wire::error::{WireError, WireFault};
 use std::time::{Duration, Instant};
@@ -28,6 +28,8 @@ pub(crate) const PUT_OFF: Settle = Settle::Nack {
 const WITHIN: Duration = Duration::from_secs(60);
 /// Between two looks; it is part of measured times.
 const LOOK_EVERY: Duration = Duration::from_millis(2);
+/// Between two repeats; it is part of measured times too.
+const REPEAT_EVERY: Duration = Duration::from_millis(5);
 
 /// A partition with more waiting records delivers no fresh ones.
 pub(crate) fn waiting_parser() -> clap::builder::RangedU64ValueParser {
@@ -125,6 +127,30 @@ impl Stock {
             .client
             .produce_once_full(self.topic, records, Some(PartitionIndex(0)));
         all_stored(produced.await)
+    }
+
+    /// Repeats stored records until the owner drops them itself, without an ingress WAL. It is an
+    /// error if it stores one.
+    pub(crate) async fn until_dropped(&self, repeats: &[FullRecord]) -> Result<(), RigError> {
+        let began = Instant::now();
+        loop {
+            let mut is_direct = true;
+            let answers = self.client.produce_once_full(self.topic, repeats, None);
+            for answer in call("repeating records", answers.await)? {
+                let stored = call("repeating a record", answer.map_err(Into::into))?;
+                if stored.place != Produced::Accepted && !stored.is_duplicate {
+                    let why = format!("{} has stored a repeat after a move", self.topic);
+                    return Err(RigError::Failed(why));
+                }
+                is_direct &= stored.is_duplicate;
+            }
+            if is_direct {
+                return Ok(());
+            }
+
+            self.go_on(began, "the new owner to know its ids")?;
+            glommio::timer::sleep(REPEAT_EVERY).await;
+        }
     }
 
     /// Adds ready records.

@@ -5,6 +5,7 @@ mod client;
 #[path = "../support/mod.rs"]
 mod support;
 
+mod client_pauses;
 mod deaths;
 mod end_to_end;
 mod following;
