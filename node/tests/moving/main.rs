@@ -21,5 +21,6 @@ mod sources;
 mod stage;
 mod steering;
 mod stuck;
+mod takeover_ledger;
 mod targets;
 mod throttles;

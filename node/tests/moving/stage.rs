@@ -8,6 +8,7 @@ use crate::support::{Cluster, Node, PATIENCE, founders, wait_for};
 use narad_core::ids::PartitionIndex;
 use narad_wire::client::{Client, PartitionView, Produced, TopicSettingsView};
 use narad_wire::convert::Record;
+use rand::prelude::{SeedableRng, StdRng};
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -29,6 +30,16 @@ pub(crate) const PATIENT: [(&str, &str); 3] = [
     ("--dead-after-ms", "120000"),
     ("--force-promote-after-ms", "240000"),
 ];
+
+/// The generator of one run. Its seed is printed, and can be set with `NARAD_TEST_SEED`.
+pub(crate) fn seeded_rng() -> StdRng {
+    let given = std::env::var("NARAD_TEST_SEED").ok();
+    let seed = given
+        .and_then(|text| text.parse().ok())
+        .unwrap_or_else(rand::random);
+    println!("NARAD_TEST_SEED={seed}");
+    StdRng::seed_from_u64(seed)
+}
 
 pub(crate) async fn partitions(client: &Client) -> Vec<PartitionView> {
     let topic = eventually(async || client.describe_topic(TOPIC).await);
@@ -202,12 +213,18 @@ pub(crate) fn prepare_target(cluster: &mut Cluster, plan: &Plan, fault: &str, st
 pub(crate) struct Steps(UnixListener, std::path::PathBuf);
 
 impl Steps {
+    /// Of all the nodes whose `NARAD_STEP_SOCKET` names this path.
+    pub(crate) fn at(socket: std::path::PathBuf) -> Self {
+        let steps = Self(UnixListener::bind(&socket).unwrap(), socket);
+        steps.0.set_nonblocking(true).unwrap();
+        steps
+    }
+
     pub(crate) fn of_target(cluster: &mut Cluster, plan: &Plan) -> Self {
         // A socket's path must be short.
         let socket =
             std::env::temp_dir().join(format!("narad-steps-{}", cluster.node(&plan.to).pid()));
-        let steps = Self(UnixListener::bind(&socket).unwrap(), socket);
-        steps.0.set_nonblocking(true).unwrap();
+        let steps = Self::at(socket);
         prepare_target(
             cluster,
             plan,

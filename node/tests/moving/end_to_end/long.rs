@@ -2,25 +2,15 @@
 
 use super::{cluster_with_topic, wait};
 use crate::client::{content, text, with_client};
-use crate::stage::TOPIC;
+use crate::stage::{TOPIC, seeded_rng};
 use narad_core::ids::PartitionIndex;
 use narad_wire::convert::Record;
 use nix::sys::signal::Signal;
-use rand::prelude::{Rng, SeedableRng, StdRng};
+use rand::Rng;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-
-/// The generator of one run. Its seed is printed, and can be set with `NARAD_TEST_SEED`.
-fn seeded_rng() -> StdRng {
-    let given = std::env::var("NARAD_TEST_SEED").ok();
-    let seed = given
-        .and_then(|text| text.parse().ok())
-        .unwrap_or_else(rand::random);
-    println!("NARAD_TEST_SEED={seed}");
-    StdRng::seed_from_u64(seed)
-}
 
 /// Rounds of a run; more of them for a long one.
 fn rounds() -> u32 {
