@@ -121,8 +121,11 @@ pub(crate) fn one_at_a_time(history: &History) -> Vec<Finding> {
         .collect()
 }
 
-/// No record of an ordered topic takes an ingress WAL, and only a forced promotion makes one a
-/// salvaged one.
+/// No record of an ordered topic takes an ingress WAL, and only a forced promotion or a flipped bit
+/// makes one a salvaged one.
+///
+/// If a move's source restarts with a flipped bit in its last segment, the target cannot tell that
+/// from a disk that has gone back in time. It salvages the unfinished records of that segment.
 pub(crate) fn marks(history: &History) -> Vec<Finding> {
     let answers = history.answers.iter();
     let in_wal = answers
@@ -130,9 +133,14 @@ pub(crate) fn marks(history: &History) -> Vec<Finding> {
         .map(|answer| Err(format!("ordered through a WAL: {answer:?}")));
     let salvaged = history.salvaged.iter().map(|(id, place)| {
         let sent = &history.sent[*id];
-        match promoted(history, place.0, Span(sent.at, Time::MAX)) {
-            true => Ok("order: salvaged and marked".into()),
-            false => Err(format!("marked without a promotion: {id} at {place:?}")),
+        let mut earlier_holes = history.holes.range((place.0, 0)..*place);
+
+        if promoted(history, place.0, Span(sent.at, Time::MAX)) {
+            Ok("order: salvaged and marked".into())
+        } else if earlier_holes.next().is_some() {
+            Ok("order: salvaged after a flipped bit, and marked".into())
+        } else {
+            Err(format!("marked without a promotion: {id} at {place:?}"))
         }
     });
     in_wal.chain(salvaged).collect()

@@ -169,6 +169,16 @@ fn only_an_unknown_outcome_or_a_marked_salvage_comes_late() {
         promote(h, KEY, Span(0, 15));
     };
     assert_eq!(swapped(salvaged), "");
+
+    fn mark_beside_hole(h: &mut History, hole: Place) {
+        mark(h);
+        h.holes.insert(hole);
+    }
+    assert_eq!(swapped(|h| mark_beside_hole(h, (KEY, 0))), "");
+    assert_eq!(
+        swapped(|h| mark_beside_hole(h, ((1, 1), 0))),
+        "marked without a promotion"
+    );
 }
 
 #[test]
