@@ -55,7 +55,7 @@ pub use options::Options;
 pub use removal::{RemovalPace, removed_bytes, set_removal_pace};
 pub use scan::{FrameScanner, ScanEvent};
 pub use staging::{
-    StageBuf, Staging, WriteGate, WritePriority, installed_manifest, rescue_staging,
+    RecordVisitor, StageBuf, Staging, WriteGate, WritePriority, installed_manifest, rescue_staging,
     roll_back_install,
 };
 pub use store::LogStats;

@@ -196,6 +196,14 @@ impl FrameScanner {
         }
     }
 
+    /// The position and the header of the frame inside which the bytes fed end.
+    pub(crate) const fn open_frame(&self) -> Option<(u64, FrameHeader)> {
+        match self.state {
+            State::Payload { pos, header, .. } => Some((pos, header)),
+            State::Start | State::Frames => None,
+        }
+    }
+
     /// Scans the next bytes.
     ///
     /// # Errors

@@ -43,7 +43,7 @@ impl Staging {
                 self.segments[index].cut(kept.durable_len).await?;
             }
         }
-        self.drop_high_marks();
+        self.forget_dropped_frames();
 
         // Save the progress before new bytes arrive, or a restart would pair them with old digests.
         self.sync().await
@@ -114,7 +114,7 @@ impl Staging {
             kept_paths.push(target);
         }
 
-        self.drop_high_marks();
+        self.forget_dropped_frames();
         Ok(kept_paths)
     }
 

@@ -39,6 +39,7 @@ mod compare;
 mod discard;
 mod finish;
 mod gate;
+mod records;
 mod rescue;
 mod resume;
 mod rollback;
@@ -47,6 +48,7 @@ mod writes;
 
 pub use buffer::StageBuf;
 pub use gate::{WriteGate, WritePriority};
+pub use records::RecordVisitor;
 pub(crate) use rescue::RESCUED_EPOCH;
 pub use rescue::rescue_staging;
 pub use rollback::{installed_manifest, roll_back_install};
@@ -65,7 +67,8 @@ use narad_core::ids::{MoveId, Offset, PartitionKey};
 use narad_core::leases::OffsetRange;
 use narad_core::manifest::{SegmentId, SegmentState};
 use narad_hooks::tasks;
-use segment::{BadBytes, FrameMark, StagedSegment, Verdict};
+use records::{FrameAssembler, VerifiedChunk};
+use segment::{BadBytes, StagedSegment, Verdict};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -84,6 +87,7 @@ pub struct Staging {
     /// The deduplication marks of the staged frames: the highest sequence number from each ingress
     /// WAL. The new owner uses them to drop records that a WAL sends again.
     marks: Marks,
+    assembler: FrameAssembler,
     /// The writes in flight, oldest first.
     pending: VecDeque<tasks::Task<Result<(), StorageError>>>,
     gate: Option<Rc<WriteGate>>,
@@ -157,6 +161,7 @@ impl Staging {
             segments: Vec::new(),
             open_segments: BTreeSet::new(),
             marks: Marks::new(),
+            assembler: FrameAssembler::default(),
             pending: VecDeque::new(),
             gate: None,
             declared_damage: BTreeMap::new(),
@@ -314,6 +319,20 @@ impl Staging {
         at: u64,
         bytes: StageBuf,
     ) -> Result<(), StageError> {
+        self.write_visiting(segment, at, bytes, None).await
+    }
+
+    /// As [`Self::write`], and shows a visitor the records that these bytes complete.
+    ///
+    /// # Errors
+    /// As [`Self::write`].
+    pub async fn write_visiting(
+        &mut self,
+        segment: SegmentId,
+        at: u64,
+        bytes: StageBuf,
+        visitor: Option<&mut dyn RecordVisitor>,
+    ) -> Result<(), StageError> {
         self.check_usable()?;
 
         // The scanner and the digest need every byte exactly once, and in order.
@@ -352,17 +371,30 @@ impl Staging {
             Some(damage) => damage.ranges.as_slice(),
             None => &[],
         };
-        let Verdict { bad, marks } = staged.verify(bytes.as_ref(), damaged_ranges);
+        let Verdict { bad, frames } = staged.verify(bytes.as_ref(), damaged_ranges);
         if let Some(BadBytes { at, what }) = bad {
             // The segment was rewound. A write in flight may hold the start of the corrupt frame,
             // and must not land on top of the correct bytes that the caller fetches next.
             self.wait_for_writes().await?;
-            self.drop_high_marks();
+            self.forget_dropped_frames();
             return Err(StageError::BadBytes { segment, at, what });
         }
 
-        for FrameMark { origin, end } in marks {
-            raise_mark(&mut self.marks, origin, end);
+        for (_, header) in &frames {
+            if let Some(origin) = header.origin {
+                raise_mark(&mut self.marks, origin, header.end());
+            }
+        }
+
+        if let Some(visitor) = visitor {
+            let chunk = VerifiedChunk {
+                segment,
+                at,
+                bytes: bytes.as_ref(),
+                frames: &frames,
+                open_frame: staged.scanner.open_frame(),
+            };
+            self.assembler.visit(&chunk, visitor);
         }
 
         let result = self.start_write(index, at, bytes).await;
@@ -489,10 +521,12 @@ impl Staging {
         Ok(())
     }
 
-    /// Drops the deduplication marks of frames beyond the staged end. Call this whenever the
-    /// staging shrinks. A missing mark can only cause a duplicate. A mark without its frame loses
-    /// records, because the new owner would drop them as duplicates when a WAL sends them again.
-    fn drop_high_marks(&mut self) {
+    /// Forgets what is known of frames beyond the staged end. Call this whenever the staging
+    /// shrinks. A missing deduplication mark can only cause a duplicate. A mark without its frame
+    /// loses records, because the new owner would drop them when a WAL sends them again.
+    fn forget_dropped_frames(&mut self) {
+        self.assembler.reset();
+
         let Some(last) = self.segments.last() else {
             self.marks.clear();
             return;

@@ -58,7 +58,7 @@ impl Staging {
         }
 
         self.marks = progress.marks();
-        self.drop_high_marks();
+        self.forget_dropped_frames();
         Ok(())
     }
 

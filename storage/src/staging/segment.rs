@@ -27,6 +27,7 @@ mod footer;
 
 use crate::disk::{self, DiskFile};
 use crate::error::{StageError, StorageError};
+use crate::format::frame::FrameHeader;
 use crate::format::list::{IndexPoint, Totals};
 use crate::format::segment::SegmentIdent;
 use crate::limits::{FIRST_EXTENT_BYTES, MAX_HOLES, MIN_BLOCK_BYTES, PAGE_BYTES};
@@ -39,7 +40,7 @@ use crate::store::opening::pad;
 use crate::store::repair;
 use crate::store::scanning::scan_file;
 use glommio::io::DmaBuffer;
-use narad_core::ids::{Offset, Origin};
+use narad_core::ids::Offset;
 use narad_core::leases::OffsetRange;
 use narad_core::manifest::{SegmentId, SegmentState};
 use std::path::Path;
@@ -71,23 +72,17 @@ pub(super) struct StagedSegment {
     pub(super) last_write: u64,
 }
 
-/// The result of verifying a chunk. If `bad` is set, the chunk and its marks must be discarded.
+/// The result of verifying a chunk. If `bad` is set, the chunk and its frames must be discarded.
 pub(super) struct Verdict {
     pub(super) bad: Option<BadBytes>,
-    pub(super) marks: Vec<FrameMark>,
+    /// The intact frames that end in the chunk, each with its position.
+    pub(super) frames: Vec<(u64, FrameHeader)>,
 }
 
 /// The position in the segment at which verification failed, and the reason.
 pub(super) struct BadBytes {
     pub(super) at: u64,
     pub(super) what: String,
-}
-
-/// The deduplication mark of a frame that came from an ingress WAL.
-pub(super) struct FrameMark {
-    pub(super) origin: Origin,
-    /// The offset after the frame's last record.
-    pub(super) end: Offset,
 }
 
 /// A write whose position and length are multiples of the disk's block.
@@ -248,7 +243,7 @@ impl StagedSegment {
     pub(super) fn verify(&mut self, bytes: &[u8], declared: &[OffsetRange]) -> Verdict {
         let mut verdict = Verdict {
             bad: None,
-            marks: Vec::new(),
+            frames: Vec::new(),
         };
         let previous_resume_point = self.resume_point;
 
@@ -267,10 +262,7 @@ impl StagedSegment {
                         time_before: before.last_time,
                     },
                 );
-                if let Some(origin) = header.origin {
-                    let end = header.end();
-                    verdict.marks.push(FrameMark { origin, end });
-                }
+                verdict.frames.push((pos, header));
             }
             ScanEvent::Hole(hole) => {
                 if !is_declared(hole.from, declared) {

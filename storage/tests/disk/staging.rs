@@ -2,6 +2,7 @@
 
 mod damage;
 mod hidden_records;
+mod visiting;
 mod write_gate;
 
 use crate::common::*;
