@@ -587,6 +587,9 @@ struct Move {
                            # throttle source_disk link target_disk processor source_or_link; more may come.
                            # Empty: the copy was too short, the move is not copying now, or a node is before 0.15.0.
   copyTimes @24 :CopyTimes;  # since the move began; absent, so all 0, if nothing was measured
+  readyUs @25 :UInt64;     # from the end of the freeze until the new owner had its leases, dedup ids and keys.
+                           # 0: it is not ready yet, it could not read them, or a node is before 0.20.0.
+  rereadBytes @26 :UInt64; # of the records that the new owner has read from its disk for those ids and keys
 }
 
 struct CopyTimes {

@@ -276,6 +276,8 @@ pub fn read_full_move(reader: move_::Reader<'_>) -> Result<FullMoveView, WireErr
         progress: read_move(reader)?,
         bottleneck: Bottleneck::from_name(&text(reader.get_bottleneck()?)?),
         copy_times: reader.has_copy_times().then_some(times),
+        ready_us: reader.get_ready_us(),
+        reread_bytes: reader.get_reread_bytes(),
     })
 }
 
@@ -287,6 +289,8 @@ pub fn write_full_move(mut builder: move_::Builder<'_>, view: &FullMoveView) {
     if let Some(times) = &view.copy_times {
         write_copy_times(builder.reborrow().init_copy_times(), times);
     }
+    builder.set_ready_us(view.ready_us);
+    builder.set_reread_bytes(view.reread_bytes);
     write_move(builder, &view.progress);
 }
 

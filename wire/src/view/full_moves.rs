@@ -70,6 +70,14 @@ pub struct FullMoveView {
     /// measure it.
     #[serde(default)]
     pub copy_times: Option<CopyTimesView>,
+    /// The time from the end of the freeze until the new owner had its leases, dedup ids and keys.
+    /// Clients wait for at most this and the freeze. It is 0 until the owner is ready, and for a
+    /// target before release 0.20.0.
+    #[serde(default)]
+    pub ready_us: u64,
+    /// The bytes of the records that the new owner has read from its disk for those ids and keys.
+    #[serde(default)]
+    pub reread_bytes: u64,
 }
 
 fn to_name<S: Serializer>(part: &Option<Bottleneck>, to: S) -> Result<S::Ok, S::Error> {

@@ -104,6 +104,8 @@ fn history_table(view: &FullMovesView) -> String {
         ">flip",
         ">takeover",
         ">other",
+        ">ready?",
+        ">reread?",
     ];
 
     let rows = view.finished.iter().map(|move_view| {
@@ -122,7 +124,7 @@ fn history_table(view: &FullMovesView) -> String {
         let times = [move_view.freeze_us]
             .into_iter()
             .chain(parts)
-            .chain([other_us]);
+            .chain([other_us, move_view.ready_us]);
         let mut row = vec![
             format!("{}/{}", move_view.topic, move_view.partition),
             move_view.target.clone(),
@@ -131,11 +133,23 @@ fn history_table(view: &FullMovesView) -> String {
             0 => "-".to_owned(),
             us => format!("{:.2}", us as f64 / 1_000.0),
         }));
+        row.push(match move_view.reread_bytes {
+            0 => "-".to_owned(),
+            bytes => units::format_size(bytes),
+        });
         row
     });
 
+    let has_ready_time = view.finished.iter().any(|move_view| move_view.ready_us > 0);
+    let ready_legend = match has_ready_time {
+        true => {
+            "ready: from the end of the freeze until the new owner had its leases, dedup ids and keys\n"
+        }
+        false => "",
+    };
+
     format!(
-        "{}\n\nfreezes and their parts in ms; other: the call that freezes, and waits between the parts\n{}",
+        "{}\n\nfreezes and their parts in ms; other: the call that freezes, and waits between the parts\n{ready_legend}{}",
         finished(&view.finished),
         render_rows(&heads, &Vec::from_iter(rows))
     )
@@ -550,6 +564,18 @@ mod tests {
         stalled.last_error = "n1 does not answer".into();
         let view = FullMovesView::new(vec![stalled.into()], Vec::new());
         assert!(summarize_running_moves(&view, 0).contains("n1 does not answer"));
+    }
+
+    #[test]
+    fn the_history_shows_when_the_new_owner_was_ready() {
+        let mut done = FullMoveView::from(moving());
+        done.progress.freeze_us = 3_000;
+        done.ready_us = 4_500_000;
+        done.reread_bytes = 500 << 20;
+
+        let text = history(&FullMovesView::new(Vec::new(), vec![done]));
+        let words = Vec::from_iter(text.split_whitespace()).join(" ");
+        assert!(words.ends_with("3.00 4500.00 500 MiB"), "{text}");
     }
 
     #[test]

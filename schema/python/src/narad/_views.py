@@ -169,6 +169,8 @@ class Move(View):
     outcome: str
     bottleneck: str
     copyTimes: CopyTimes
+    readyUs: int
+    rereadBytes: int
 
 
 class Moves(View):

@@ -153,6 +153,7 @@ function moveRow(move) {
     [duration(move.elapsed_ms), move.eta_ms && small(`${duration(move.eta_ms)} left`)],
     [count(move.passes), move.passes && move.tails.length && small(`last tail ${size(move.tails.at(-1))}`)],
     freezeUs ? [duration(freezeUs / 1_000), !outcome && !move.freeze_us && small("frozen now", "warn")] : UNKNOWN,
+    move.ready_us ? [duration(move.ready_us / 1_000), move.reread_bytes > 0 && small(`${size(move.reread_bytes)} read again`)] : UNKNOWN,
   ];
 }
 
@@ -183,7 +184,7 @@ function showMoves() {
   const rows = [...moves.slice(0, ROWS_MAX), ...finished.slice(-FINISHED_MAX).reverse()].map(moveRow);
   show("moves",
     note(moves.length ? `${count(moves.length)} running` : "No partition is moving."),
-    rows.length && table(["Partition", "Phase", "Copied", ">Speed", "Bottleneck", ">Time", ">Passes", ">Freeze"], rows));
+    rows.length && table(["Partition", "Phase", "Copied", ">Speed", "Bottleneck", ">Time", ">Passes", ">Freeze", ">Ready after"], rows));
 }
 
 // These need a leader, so the refresh does not wait for them, and their failure is shown only here.
