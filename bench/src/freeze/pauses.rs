@@ -140,7 +140,8 @@ async fn at_size(
     let mut cases = args.cases.clone();
     cases.sort_unstable();
     cases.dedup();
-    let memory = Measured::memory_for_ids(size.records * cases.len() as u64);
+    // One node may get all cases, and a target prepares ids and keys only in spare memory.
+    let memory = Measured::memory_for_ids(3 * size.records * cases.len() as u64);
 
     let mut programs = vec![place.narad.clone()];
     programs.extend(args.baseline.clone().map(Some));

@@ -38,6 +38,7 @@ pub mod process;
 pub mod rescues;
 pub mod security;
 pub mod stuck_moves;
+pub mod summaries;
 pub mod suspects;
 pub mod task;
 pub mod watches;

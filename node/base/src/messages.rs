@@ -23,7 +23,7 @@ pub use shard::{
     AppendFailure, AppendedOffsets, CopySessionInfo, DeliveredRecord, FrozenLogSnapshot, LeaseRef,
     LeaseRequest, LocalPartitionCopyState, PartitionCounters, PartitionSize, PartitionStat,
     ReplayBatch, ReplayRange, SegmentDamageReport, Settle, SettleAction, ShardHealth,
-    ShardHeartbeatSummary, TopicStats, WalSequencedBatch,
+    ShardHeartbeatSummary, TakeoverCost, TopicStats, WalSequencedBatch,
 };
 
 /// The channel for a request's response.

@@ -165,6 +165,10 @@ declare! {
         pub move_seconds: Histogram = "move" in Seconds, long_durations();
         /// Duration of a move's freeze, by phase and in total
         pub freeze_seconds: Family<FreezeLabel, Histogram> = "freeze" in Seconds, Family::new_with_constructor(durations);
+        /// Time from the end of a move's freeze until the new owner has its leases, ids and keys
+        pub move_ready_seconds: Histogram = "move_ready" in Seconds, durations();
+        /// Bytes of records that new owners have read back for their dedup ids and keys
+        pub move_reread_bytes: Counter = "move_reread" in Bytes;
         /// Bytes copied under one freeze
         pub freeze_bytes: Histogram = "freeze_read" in Bytes, sizes();
         /// Bytes of partition copies

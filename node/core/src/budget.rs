@@ -27,7 +27,9 @@ pub const MEMORY_PER_DEDUP_ID_BYTES: u64 = 96;
 /// Memory cost of a record that waits for an earlier record of its key, in an ordered topic.
 pub const KEY_BLOCKED_RECORD_BYTES: u64 = 64;
 /// Memory cost of a key of an ordered topic that has an unfinished record.
-pub const MEMORY_PER_ORDERED_KEY_BYTES: u64 = 144;
+pub const MEMORY_PER_ORDERED_KEY_BYTES: u64 = 176;
+/// Memory cost of a record whose key a move has brought, until the key is indexed.
+pub const MEMORY_PER_KEY_SUMMARY_BYTES: u64 = 48;
 /// Memory cost of a leased record.
 pub const MEMORY_PER_LEASE_BYTES: u64 = 160;
 /// Memory cost of a long poll.

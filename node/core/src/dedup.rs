@@ -1,23 +1,27 @@
 //! The dedup ids of one partition's recent records.
 //!
 //! The log is the truth, and this table is rebuilt from its visible records. So nothing of it is
-//! saved or moved, and an id of a hidden or torn record does not count.
+//! saved or sent, and an id of a hidden or torn record does not count. A move's target
+//! [builds its own](PreparedIds) from the records that it copies.
 //!
 //! Invariants: a duplicate is dropped only if the original is durable or in the same batch; the
 //! dedup window is measured between the times at which the two were accepted, however late either
 //! arrives. A table is used either with a window, or with ids that count [until their records are
 //! done](DedupTable::deduplicate_against_unfinished).
 
-mod queue;
+mod prepared;
+mod rule;
 mod until_done;
 
 use crate::budget::MEMORY_PER_DEDUP_ID_BYTES;
+use crate::chunked_queue::ChunkedQueue;
 use crate::ids::{Offset, WallMs};
 use crate::leases::OffsetRange;
 pub use crate::meta::DedupScope;
 use alloc::collections::btree_map::{BTreeMap, Entry};
 use alloc::vec::Vec;
-use queue::ChunkedQueue;
+pub use prepared::{IdSummaries, PreparedIds};
+pub use rule::DedupRule;
 
 /// Dedup ids are kept this many ms beyond their window, so that duplicates arriving from an ingress
 /// WAL still match.
@@ -95,6 +99,11 @@ impl DedupTable {
     /// The start of the dedup window of a record that was accepted at this time.
     pub const fn window_start(accepted: WallMs, window_ms: u64) -> WallMs {
         WallMs(accepted.0.saturating_sub(window_ms))
+    }
+
+    /// The time from which the table has the ids of all accepted records.
+    pub const fn since(&self) -> WallMs {
+        self.since
     }
 
     /// Whether the table has the ids of all records accepted from this time on.
@@ -213,8 +222,13 @@ impl DedupTable {
     /// Suspends the expiry of ids if this record arrives long after it was accepted.
     pub fn pause_expiry_if_late(&mut self, accepted: WallMs, now: WallMs) {
         if accepted.0.saturating_add(EXPIRY_GRACE_MS / 2) < now.0 {
-            self.hold_until = WallMs(now.0.saturating_add(LATE_HOLD_MS));
+            self.pause_expiry(now);
         }
+    }
+
+    /// Suspends the expiry of ids for a while, because late records are expected.
+    pub const fn pause_expiry(&mut self, now: WallMs) {
+        self.hold_until = WallMs(now.0.saturating_add(LATE_HOLD_MS));
     }
 
     /// Forgets at most `max` ids whose window is over. While memory `is_short`, none is kept for
@@ -224,6 +238,10 @@ impl DedupTable {
             return;
         }
         let before = Self::window_start(now, window_ms.saturating_add(EXPIRY_GRACE_MS));
+        self.forget_ids_before(before, max);
+    }
+
+    fn forget_ids_before(&mut self, before: WallMs, max: usize) {
         for _ in 0..max {
             let Some(id) = self.expiry.pop_front_if(|id| id.accepted < before) else {
                 break;

@@ -13,6 +13,7 @@ pub mod affinity;
 pub mod backoff;
 pub mod backup;
 pub mod budget;
+mod chunked_queue;
 pub mod compaction;
 pub mod consumers;
 pub mod dedup;

@@ -210,6 +210,8 @@ pub(super) struct Download {
     pub(super) follows: bool,
     pub(super) sends_pieces: bool,
     pub(super) is_throttled: bool,
+    /// The token of the copy session.
+    pub(super) bulk_token: u64,
 }
 
 impl Download {
@@ -229,6 +231,7 @@ impl Download {
             follows,
             sends_pieces: source.sends_pieces,
             is_throttled: !source.template.drain,
+            bulk_token: source.template.token,
             lanes: Some(Box::new(Lanes {
                 source,
                 requests: Requests::new(ranges, follows),

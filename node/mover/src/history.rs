@@ -4,7 +4,9 @@
 
 use crate::limits::FINISHED_MOVES_KEPT;
 use narad_base::context::NodeContext;
+use narad_base::messages::TakeoverCost;
 use narad_base::metrics::{FreezeLabel, Metrics, MoveFreezePhase, MoveLabel, MoveOutcome as Ended};
+use narad_core::ids::MoveId;
 use narad_core::moves::MoveOutcome;
 use narad_core::moves::target::{MovePhase, MoveProgress};
 use narad_wire::view::{FreezeSplitView, FullMoveView, MoveView};
@@ -165,6 +167,21 @@ impl FinishedMoveHistory {
     /// The recently finished moves, oldest first.
     pub(super) fn all(&self) -> Vec<FullMoveView> {
         self.finished.iter().cloned().collect()
+    }
+
+    /// Adds to a finished move, and to the metrics, what it took until its new owner was ready.
+    pub(super) fn add_takeover(&mut self, move_id: MoveId, cost: TakeoverCost, metrics: &Metrics) {
+        metrics
+            .move_ready_seconds
+            .observe(cost.ready_after.as_secs_f64());
+        metrics.move_reread_bytes.inc_by(cost.reread_bytes);
+
+        let mut latest_first = self.finished.iter_mut().rev();
+        if let Some(view) = latest_first.find(|view| view.move_id == move_id.0) {
+            // In the view, 0 means that the time is not known.
+            view.ready_us = us(cost.ready_after).max(1);
+            view.reread_bytes = cost.reread_bytes;
+        }
     }
 
     /// Records a finished move in the history and in the metrics.

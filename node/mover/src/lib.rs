@@ -33,6 +33,7 @@ mod source;
 mod staged_copy;
 mod streams;
 mod stuck;
+mod summaries;
 mod task;
 mod throttle;
 mod watchers;

@@ -59,6 +59,11 @@ pub(super) const SOURCE_REPORT_SAVE_INTERVAL_MS: u64 = 250;
 /// Shortest interval between two lease updates of a move. They only keep the handover small, and a
 /// short pass leaves few changes.
 pub(super) const LEASE_UPDATE_INTERVAL_MS: u64 = 100;
+/// Most summarised records of one move that wait for their shard. They take 5 MiB, and a tenth of a
+/// second of the shard's time.
+pub(super) const SUMMARY_QUEUE_RECORDS: u32 = 65_536;
+/// One message of summaries counts as at least this many records, so that few messages wait.
+pub(super) const SUMMARY_MESSAGE_MIN_RECORDS: u32 = 1_024;
 /// Interval at which a long pass asks for a new report, so that operators see the partition grow.
 pub(super) const SOURCE_REPORT_INTERVAL_MS: u64 = 2_000;
 /// How long a following move waits for the bytes of the source's last report before it prepares its

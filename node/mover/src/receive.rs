@@ -2,7 +2,7 @@
 //!
 //! Invariants: bytes are staged in order and verified on arrival; bytes staged before a failure are
 //! kept; checkpoints make them durable without pausing the copy; memory is bounded by the writes in
-//! flight; only a copy outside the freeze waits for the rate limit.
+//! flight; only a copy outside the freeze waits for the rate limit or for the shard.
 
 use crate::download::{Chunk, Download, DownloadSizes, LogPosition};
 use crate::events::SideEvents;
@@ -13,13 +13,15 @@ use crate::measurements::MoveMeasurements;
 use crate::priority::MoverThreadPriority;
 use crate::source::{MoveSourceClient, SourceNotInCluster};
 use crate::staged_copy::StagedCopy;
+use crate::summaries::SummarySender;
 use crate::throttle::InboundCopyThrottle;
 use narad_base::metrics::{DirectionLabel, Metrics, MoveDirection};
+use narad_base::summaries::RecordSummaries;
 use narad_core::ids::HandoffId;
 use narad_core::moves::attribution::{SourceTimes, TargetTimes, attribute};
 use narad_core::moves::tail::BufferedLogTail;
 use narad_core::moves::target::InboundMoveInput;
-use narad_storage::{StageBuf, StageError};
+use narad_storage::{RecordVisitor, StageBuf, StageError};
 use narad_wire::bulk::BulkError;
 use narad_wire::runtime::cold;
 use narad_wire::runtime::thread_busy_time;
@@ -55,6 +57,7 @@ pub(super) struct Receiver<'a> {
     pub(super) stop: &'a MoveCancelSignal,
     pub(super) measurements: &'a MoveMeasurements,
     pub(super) events: &'a SideEvents,
+    pub(super) summaries: Option<&'a SummarySender>,
     pub(super) metrics: &'a Metrics,
     pub(super) makes_checkpoints: bool,
     /// False while the source may have nothing to send, since waiting then says nothing.
@@ -137,7 +140,7 @@ impl Receiver<'_> {
             stopwatch.spent.socket_us += stopwatch.lap_us();
 
             let source_times = chunk.source_times;
-            self.write(staging, chunk).await?;
+            let summaries = self.write(staging, chunk, download.bulk_token).await?;
             // Beside clients, the throttle lets only a few bytes at a time go to the disk.
             match self
                 .throttle
@@ -145,6 +148,13 @@ impl Receiver<'_> {
             {
                 true => stopwatch.spent.throttle_us += stopwatch.lap_us(),
                 false => stopwatch.spent.disk_us += stopwatch.lap_us(),
+            }
+
+            self.send_summaries(summaries, download.bulk_token).await;
+            let shard_us = stopwatch.lap_us();
+            if self.is_timed {
+                self.measurements
+                    .add_times(|times| times.processor_us += shard_us);
             }
 
             // A source that sends pieces reports its times with only some of them, so the laps add
@@ -163,11 +173,20 @@ impl Receiver<'_> {
         Ok(())
     }
 
-    async fn write(&self, staging: &mut StagedCopy, chunk: Chunk) -> Result<(), StageError> {
+    /// Stages a chunk, and returns the summaries of the records that it completes.
+    async fn write(
+        &self,
+        staging: &mut StagedCopy,
+        chunk: Chunk,
+        bulk_token: u64,
+    ) -> Result<Option<RecordSummaries>, StageError> {
         let len = chunk.bytes.len();
         let gate = self.throttle.map(InboundCopyThrottle::disk_write_limiter);
+        let mut summaries = self.summaries.and_then(|sender| sender.begin(bulk_token));
+
+        let visitor = summaries.as_mut().map(|all| all as &mut dyn RecordVisitor);
         staging
-            .write(chunk.segment, chunk.at, chunk.bytes, gate.cloned())
+            .write(chunk.segment, chunk.at, chunk.bytes, gate.cloned(), visitor)
             .await?;
 
         if chunk.is_below_hwm
@@ -179,7 +198,15 @@ impl Receiver<'_> {
             throttle.charge(len as u64, self.tail_bytes);
         }
         self.count(len);
-        Ok(())
+        Ok(summaries)
+    }
+
+    /// A copy that is exempt from the throttle is frozen or far behind, so it waits for nothing.
+    async fn send_summaries(&self, summaries: Option<RecordSummaries>, bulk_token: u64) {
+        if let Some((sender, summaries)) = self.summaries.zip(summaries) {
+            let may_wait = self.throttle.is_some();
+            sender.send(summaries, bulk_token, may_wait).await;
+        }
     }
 
     /// Stages the log's last bytes, which came with the capture, but for those that were followed
@@ -188,6 +215,7 @@ impl Receiver<'_> {
         &self,
         staging: &mut StagedCopy,
         tail: &BufferedLogTail,
+        bulk_token: u64,
     ) -> Result<(), SegmentCopyError> {
         let last_staged = staging
             .progress()
@@ -209,7 +237,8 @@ impl Receiver<'_> {
                 is_below_hwm: false,
                 source_times: None,
             };
-            self.write(staging, chunk).await?;
+            let summaries = self.write(staging, chunk, bulk_token).await?;
+            self.send_summaries(summaries, bulk_token).await;
         }
         Ok(())
     }

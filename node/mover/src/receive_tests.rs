@@ -226,6 +226,7 @@ impl Target {
             stop: &self.interrupt,
             measurements: &self.measurements,
             events: &self.events,
+            summaries: None,
             metrics: &self.metrics,
             makes_checkpoints: true,
             is_timed: true,

@@ -43,6 +43,7 @@ use crate::reports::SourceReports;
 use crate::source::MoveSourceClient;
 use crate::staged_copy::StagedCopy;
 use crate::streams::MoveStreams;
+use crate::summaries::SummarySender;
 use copying::CopyKind;
 use futures::future::join;
 use narad_base::messages::{LocalPartitionCopyState, MoveStepRequest, ProposeError};
@@ -72,6 +73,7 @@ pub(super) struct InboundMoveDriver {
     staging: RefCell<Option<StagedCopy>>,
     streams: MoveStreams,
     lease_updates: LeaseUpdates,
+    summaries: SummarySender,
     damage: RefCell<damage::SegmentDamageTracker>,
     events: SideEvents,
     measurements: MoveMeasurements,
@@ -104,6 +106,17 @@ fn comes_after_failure(effect: &InboundMoveEffect) -> bool {
     )
 }
 
+/// Whether this effect drops staged records, which their summaries must not outlive.
+fn drops_staged_records(effect: &InboundMoveEffect) -> bool {
+    matches!(
+        effect,
+        InboundMoveEffect::SetAside { .. }
+            | InboundMoveEffect::RescueStaging(_)
+            | InboundMoveEffect::ResetStaging { .. }
+            | InboundMoveEffect::TrimStaging { .. }
+    )
+}
+
 impl InboundMoveDriver {
     pub(super) fn new(
         mover: Rc<PartitionMover>,
@@ -123,6 +136,7 @@ impl InboundMoveDriver {
             permit: HandoffPermit::new(mover.inbound.handoff_permits.clone()),
             boost: HandoffCpuBoost::new(mover.priority.clone()),
             reports: Rc::new(SourceReports::new(&mover.root, key, move_id)),
+            summaries: SummarySender::new(mover.ctx.clone(), CopyId { key, epoch }),
             mover,
             key,
             move_id,
@@ -202,6 +216,10 @@ impl InboundMoveDriver {
         // because no later step of the freeze reads a stream whose following has ended.
         if !self.boost.is_active() {
             self.streams.close_unless_following();
+        }
+
+        if drops_staged_records(&effect) {
+            self.summaries.forget().await;
         }
 
         match effect {

@@ -8,7 +8,9 @@ use crate::reports::{ReportNotSaved, SourceReports};
 use narad_core::ids::{CopyId, MoveId, PartitionKey};
 use narad_core::leases::OffsetRange;
 use narad_core::manifest::{InstallMark, Manifest, SegmentId};
-use narad_storage::{InstalledCopy, Options, StageBuf, StageError, Staging, WriteGate};
+use narad_storage::{
+    InstalledCopy, Options, RecordVisitor, StageBuf, StageError, Staging, WriteGate,
+};
 use std::ops::Deref;
 use std::path::Path;
 use std::rc::Rc;
@@ -81,10 +83,13 @@ impl StagedCopy {
         at: u64,
         bytes: StageBuf,
         gate: Option<Rc<WriteGate>>,
+        visitor: Option<&mut dyn RecordVisitor>,
     ) -> Result<(), StageError> {
         self.has_unsynced_bytes = true;
         self.staging.set_gate(gate);
-        self.staging.write(segment, at, bytes).await
+        self.staging
+            .write_visiting(segment, at, bytes, visitor)
+            .await
     }
 
     /// Starts a sync in the background if the report is saved, and returns whether it is.

@@ -13,7 +13,9 @@ use futures::FutureExt;
 use futures::future::{Either, LocalBoxFuture, select};
 use narad_base::clock::mono_ms;
 use narad_base::failpoint::steps;
-use narad_core::ids::MoveId;
+use narad_base::messages::MoveStepRequest;
+use narad_base::task;
+use narad_core::ids::{CopyId, MoveId};
 use narad_core::meta::MetaState;
 use narad_core::moves::bottleneck::{Bottleneck, CopyTimes, RecentBottleneck};
 use narad_core::moves::recent_rate::RecentRate;
@@ -116,6 +118,29 @@ pub(super) async fn run_inbound_move(mover: Rc<PartitionMover>, mut machine: Inb
     drop(operation);
     let view = current_view(&mover, &machine, &shell, began, &mut earlier_views);
     finish(&mover, &machine, &shell, view, outcome).await;
+
+    if outcome == MoveOutcome::Flipped {
+        let epoch = machine.source_epoch().next();
+        let recording = record_takeover(mover.clone(), CopyId { key, epoch }, move_id);
+        task::spawn("waiting for a new owner", recording);
+    }
+}
+
+/// Records when the new owner is ready. The move has ended by then, so that it holds up no other.
+async fn record_takeover(mover: Rc<PartitionMover>, copy: CopyId, move_id: MoveId) {
+    let shard = mover.ctx.shard_for_partition(copy.key);
+    let asking = shard.send_and_await_reply(|answer| MoveStepRequest::AwaitReady { copy, answer });
+    let Ok(Some(cost)) = asking.await else {
+        return;
+    };
+
+    let ready_us = cost.ready_after.as_micros();
+    tracing::info!(key = %copy.key, %move_id, ready_us, reread_bytes = cost.reread_bytes, "new owner ready");
+
+    let mut moves = mover.inbound.lock();
+    moves
+        .history
+        .add_takeover(move_id, cost, &mover.ctx.metrics);
 }
 
 enum Wakeup {

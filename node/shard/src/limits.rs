@@ -252,6 +252,13 @@ pub(crate) const SENT_TIMESTAMP_TOLERANCE_MS: u64 = 5_000;
 /// New delayed records and dedup ids are refused once this percentage of the memory budget for
 /// delivery state is used. The rest is kept for deliveries.
 pub(crate) const DELAY_AND_DEDUP_MEMORY_PERCENT: u64 = 75;
+/// A move's target prepares no more dedup ids and keys once this percentage of that budget is used.
+pub(crate) const PREPARING_MEMORY_PERCENT: u64 = 60;
+/// Beyond this percentage it drops them, so that its own partitions refuse no produces.
+pub(crate) const PREPARED_MEMORY_MAX_PERCENT: u64 = 70;
+const _: () = assert!(PREPARED_MEMORY_MAX_PERCENT < DELAY_AND_DEDUP_MEMORY_PERCENT);
+/// Summaries whose keys are indexed in one step: about a third of a millisecond.
+pub(crate) const KEY_STEP_SUMMARIES: usize = 256;
 /// Records that are read at a time to learn their keys, in an ordered topic.
 pub(crate) const KEY_INDEXING_BATCH_RECORDS: usize = 1_024;
 /// How long a produce waits for a partition's dedup ids to be read, in ms, before it falls back to

@@ -302,7 +302,8 @@ impl Shard {
             note_reopening(&log).await.map_err(open_failed)?;
         }
 
-        let (leases, previous_owner) = self.load_lease_table(&log, assignment).await;
+        let (standby, prepared) = self.take_standby(&log, assignment).unzip();
+        let (leases, previous_owner) = self.load_lease_table(&log, assignment, standby).await;
         let partition = Partition::new(
             self.ctx.clone(),
             log,
@@ -314,13 +315,15 @@ impl Shard {
             partition_log_was_created(assignment),
         );
 
+        let _takeover = partition.begin_takeover(prepared);
         partition.on_lease_table_changed();
         partition.preload_dedup_ids();
         partition.start_lease_table_indexing();
         if let Some(previous_owner) = previous_owner {
+            let step = partition.begin_takeover_step();
             let work = self
                 .clone()
-                .take_over_leases(partition.clone(), previous_owner);
+                .take_over_leases(partition.clone(), previous_owner, step);
             task::spawn("a handover", work);
         }
         Ok(partition)

@@ -10,12 +10,14 @@ pub(crate) mod dedup;
 mod delivery;
 pub(crate) mod feeders;
 mod memory;
+pub(crate) mod prepared;
 pub mod read_failures;
 pub(crate) mod readiness;
 pub(crate) mod saving;
 pub(crate) mod scheduling;
 pub(crate) mod source;
 pub mod stall;
+pub(crate) mod takeover;
 mod write_rate;
 
 use crate::partition_queue::PartitionQueue;
@@ -46,6 +48,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
+use takeover::Takeover;
 use tokio::sync::Semaphore;
 
 /// The shard's signals and counters that an open partition uses.
@@ -77,6 +80,7 @@ pub(crate) struct Partition {
     pub(crate) saving: TableSaving,
     pub(crate) feeders: ChildFeeders,
     pub(crate) dedup: DedupState,
+    pub(crate) takeover: Takeover,
     pub(crate) rate_meter: RefCell<RateMeter>,
     memory: TableMemory,
     timer: PartitionTimer,
@@ -126,6 +130,7 @@ impl Partition {
             source: MoveSource::new(source),
             feeders: ChildFeeders::default(),
             dedup: DedupState::default(),
+            takeover: Takeover::default(),
             memory: TableMemory::new(ctx.clone()),
             timer: PartitionTimer::new(mono_ms()),
             mark,

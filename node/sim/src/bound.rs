@@ -16,6 +16,8 @@ pub enum Bound {
     Decays,
     /// The target makes a call of the catch-up.
     Follows,
+    /// The target summarises the records that it has not seen, or all but the first.
+    Summaries,
     /// A call or an answer is late, lost or repeated.
     Mishaps,
     /// A move is frozen, and completed in a later step.

@@ -79,7 +79,7 @@ pub struct Table {
 /// The target's copy of a source's table.
 #[derive(Clone, Debug, Hash)]
 pub struct Standby {
-    table: Table,
+    pub(crate) table: Table,
     /// The [`Table::opening`] that it follows.
     pub session: u64,
     /// Position in the source's stream of lease updates.
@@ -111,9 +111,14 @@ impl Standby {
         let is_taken =
             self.stream.accept_response(call) || self.table.is_off(Mutation::LateAnswerApplied);
         if is_taken {
-            self.table
-                .leases
-                .apply_sync_update(update, Offset(u64::MAX), now, 0);
+            let ignores_keys = self.table.is_off(Mutation::LeasedStaysDeliverable);
+            let leases = &mut self.table.leases;
+            let policy = leases.policy();
+            let ordered = policy.ordered && !ignores_keys;
+
+            leases.set_policy(DeliveryPolicy { ordered, ..policy });
+            leases.apply_sync_update(update, Offset(u64::MAX), now, 0);
+            leases.set_policy(policy);
         }
         is_taken
     }

@@ -15,6 +15,7 @@ pub const SUITES: &[Suite] = &[
     due::SUITE,
     dedup::SUITE,
     crate::until_done::SUITE,
+    crate::takeover::SUITE,
     crate::verdicts::SUITE,
     ordered::SUITE,
     orders::SUITE,

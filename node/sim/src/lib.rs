@@ -44,6 +44,7 @@ pub mod senders;
 pub mod setup;
 pub mod shared;
 pub mod stalling;
+pub mod takeover;
 pub mod until_done;
 pub mod verdicts;
 pub mod voters;

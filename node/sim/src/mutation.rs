@@ -202,6 +202,18 @@ mutations! {
     FramesAfterDamageCount = "an ordered topic's journal counts beyond a damaged frame",
     /// The promoted owner runs the key's older record again.
     SalvageSkipsAckedOfKey = "a salvage after a promotion skips an ordered topic's acked records",
+    /// The ids and the summaries are cut at the log's end, not at its high-watermark.
+    SummariesOfHiddenCount = "a new owner keeps the prepared ids of hidden records",
+    /// They are kept when the source comes back with a shorter log.
+    SummariesOutliveSession = "summaries outlive the records that they describe",
+    /// The new owner does not compare the rules.
+    PreparedIdsIgnoreRule = "prepared ids are used after a purge has freed them",
+    /// The new owner reads nothing from its log.
+    UncoveredIdsNotRead = "ids without a summary are not read",
+    /// A summary is indexed although an earlier one is missing.
+    IndexSkipsGap = "the standby's key index skips a gap",
+    /// The standby takes updates as if it had no key index.
+    LeasedStaysDeliverable = "a record that the source has leased stays deliverable",
     /// The purge reads the logs' ends at once.
     PurgeSkipsWals = "a purge does not wait for the ingress WALs",
     /// The WAL is looked at once.

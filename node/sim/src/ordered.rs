@@ -39,6 +39,14 @@ const FIRST_SAVES: Bounds = &[
     (Restarts, 1),
 ];
 const PROMOTIONS: Bounds = &[(Produces, 2), (Consumes, 2), (Follows, 2), (Promotions, 1)];
+const PREPARED: Bounds = &[(Consumes, 2), (Summaries, 1), (Follows, 1), (Moves, 1)];
+const PREPARED_PROMOTIONS: Bounds = &[
+    (Produces, 2),
+    (Consumes, 1),
+    (Summaries, 2),
+    (Follows, 1),
+    (Promotions, 1),
+];
 
 /// The models, and the rules that they need.
 #[rustfmt::skip]
@@ -54,6 +62,9 @@ pub const SUITE: Suite = Suite {
         ("there and back", &[(Consumes, 2), (Follows, 1), (Moves, 2)], |bounds, off| explore(bounds, off, 2, None)),
         ("promotions", PROMOTIONS, |bounds, off| explore(bounds, off, 2, Some(1))),
         ("a new owner's first save", FIRST_SAVES, |bounds, off| explore(bounds, off, 2, Some(0))),
+        ("prepared keys", PREPARED, |bounds, off| explore(bounds, off, 2, None)),
+        ("prepared due times", PREPARED, |bounds, off| explore(bounds, off, 2, Some(3))),
+        ("promoted keys", PREPARED_PROMOTIONS, |bounds, off| explore(bounds, off, 2, None)),
         ("damaged journals", &[(Consumes, 2), (Saves, 3), (Decays, 1)], |bounds, off| explore(bounds, off, 2, Some(0))),
     ],
     rules: &[
@@ -68,6 +79,8 @@ pub const SUITE: Suite = Suite {
         (Mutation::JournalSkipsAhead, "a new owner's first save", Check::J6, "behind it does not"),
         (Mutation::FramesAfterDamageCount, "damaged journals", Check::J6, "behind it does not"),
         (Mutation::SalvageSkipsAckedOfKey, "promotions", Check::J6, "is not salvaged"),
+        (Mutation::IndexSkipsGap, "prepared keys", Check::J6, "the adopted index"),
+        (Mutation::LeasedStaysDeliverable, "prepared keys", Check::J6, "the adopted index"),
     ],
 };
 
@@ -319,6 +332,7 @@ impl Model {
     /// A key that waits holds no other back, and with time every key comes to its end.
     fn check_progress(mut self) -> Result<(), Violation> {
         self.partition.finish_handover();
+        self.partition.check_adopted_index()?;
         self.work_off()?;
 
         let partition = &self.partition;

@@ -6,8 +6,10 @@
 //! `node/shard/src/open.rs`, `deliver/saving.rs` and `moves/handover.rs`.
 
 mod leasing;
+mod preparing;
 
 pub(crate) use leasing::Delivered;
+pub(crate) use preparing::id_hash;
 
 use crate::bound::Bound;
 use crate::check::Ledger;
@@ -15,8 +17,10 @@ use crate::delivery::{Rules, Standby, Table};
 use crate::disk::{Copy, Record};
 use crate::mutation::Mutation;
 use crate::shared::Shared;
+use narad_core::dedup::DedupRule;
 use narad_core::ids::{Epoch, MonoMs, NodeId, Offset, WallMs};
 use narad_core::leases::{ClockSnapshot, LeaseHandoverSource, LeaseSyncRequest, LeaseTableUpdate};
+use preparing::Prepared;
 
 /// The true time at which every model begins.
 pub(crate) const START: WallMs = WallMs(1_800_000_000_000);
@@ -54,6 +58,10 @@ pub(crate) enum Event {
     Save,
     Restart(End),
     Follow(Way),
+    /// The target summarises the owner's new records. It may miss the first.
+    Summarise {
+        has_gap: bool,
+    },
     Freeze,
     Flip,
     Move,
@@ -75,6 +83,7 @@ impl Event {
             Self::Restart(_) => &[Bound::Restarts],
             Self::Follow(Way::Ok) => &[Bound::Follows],
             Self::Follow(_) => &[Bound::Follows, Bound::Mishaps],
+            Self::Summarise { .. } => &[Bound::Summaries],
             Self::Freeze => &[Bound::Freezes],
             Self::Move => &[Bound::Moves],
             Self::Promote => &[Bound::Promotions, Bound::Failures],
@@ -92,6 +101,8 @@ pub(crate) struct Settings {
     pub due_times: Vec<(Record, WallMs)>,
     /// The keys of an ordered topic's records, which repeat after the last.
     pub keys: &'static [u64],
+    /// The rule for the records' dedup ids, if a move's target prepares them.
+    pub dedup_rule: Option<DedupRule>,
     /// A former owner goes on serving consumers. Otherwise it only answers the handover.
     pub former_serves: bool,
     /// A restart is one of the machine, so the monotonic clock begins anew.
@@ -134,6 +145,10 @@ pub(crate) struct Partition {
     captured_end: Option<Offset>,
     /// The target's standby, and the log as it was at the freeze, or else when the session began.
     target: Option<(Shared<Standby>, Shared<Copy>)>,
+    /// What the target has prepared in its session.
+    prepared: Option<Shared<Prepared>>,
+    /// What the owner has taken over of that, until it starts again.
+    pub adopted: Option<Shared<Prepared>>,
     /// With the opening that it is meant for.
     late_call: Option<(u64, LeaseSyncRequest)>,
     late_answer: Option<Shared<(LeaseSyncRequest, LeaseTableUpdate, WallMs)>>,
@@ -168,6 +183,8 @@ impl Partition {
             ledger: None,
             captured_end: None,
             target: None,
+            prepared: None,
+            adopted: None,
             late_call: None,
             late_answer: None,
             ignores_keys: false,
@@ -239,6 +256,8 @@ impl Partition {
                 self.owner.copy.journal.len() > 1,
             ),
             (Restart(End::TornTail), self.owner.copy.hwm > 0),
+            (Summarise { has_gap: false }, !awaits_handover),
+            (Summarise { has_gap: true }, !awaits_handover),
             (Freeze, may_move),
             (Flip, self.is_frozen),
             (Move, may_move),
@@ -260,6 +279,7 @@ impl Partition {
                 let call = self.session().0.stream.next_request(false);
                 self.send(self.owner.table.opening, call, way);
             }
+            Event::Summarise { has_gap } => self.summarise(has_gap),
             Event::Freeze => {
                 self.session().1 = self.capture();
                 self.is_frozen = true;
@@ -349,6 +369,7 @@ impl Partition {
             self.captured_end = None;
         }
 
+        self.adopted.take_if(|_| side == Side::Owner);
         if self.settings.reboots {
             self.skews[side as usize].booted_ms = self.now.0 - START.0;
         }
@@ -368,6 +389,9 @@ impl Partition {
         let target = match self.target.take() {
             Some(target) if target.0.session == self.owner.table.opening => target,
             old => {
+                let is_kept = self.is_off(Mutation::SummariesOutliveSession);
+                self.prepared.take_if(|_| !is_kept);
+
                 let old = old.map(|(old, _)| Standby::clone(&old));
                 let nonce_seed = self.draw();
                 let standby = Standby::of(&self.owner.table, old, nonce_seed, self.settings.rules);
@@ -394,6 +418,7 @@ impl Partition {
         self.is_frozen = false;
         self.skews.swap(0, 1);
         self.open(Side::Owner, Some(Standby::clone(&standby)));
+        self.adopt();
     }
 
     fn send(&mut self, opening: u64, call: LeaseSyncRequest, way: Way) {
@@ -421,6 +446,10 @@ impl Partition {
             Some((standby, _)) => standby.answered(*call, update, there),
             None => false,
         };
+        if is_taken && !call.handover {
+            self.use_summaries();
+        }
+
         if let Some(ledger) = self.ledger.as_mut().filter(|_| is_taken) {
             ledger.delayed(self.now.0 - sent.0);
             if call.handover && self.owner.table.pending_handover.is_none() {
@@ -449,6 +478,8 @@ impl Partition {
         let records = std::mem::take(&mut self.owner.copy).shown_from(0).collect();
         self.reclaim();
         self.target = None;
+        self.prepared = None;
+        self.adopted = None;
         self.skews.swap(0, 1);
         self.open(Side::Owner, None);
         records

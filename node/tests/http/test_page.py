@@ -80,6 +80,7 @@ def test_from_an_empty_node_through_a_move_to_an_outage(browser: Browser, tmp_pa
             answer(page, "Set")
             expect(cell(page, "moves", "orders/0", "Phase")).to_contain_text("done")
             expect(cell(page, "moves", "orders/0", "Freeze")).to_have_text(re.compile(r"\d m?s"))
+            expect(cell(page, "moves", "orders/0", "Ready after")).to_have_text(re.compile(r"\d m?s"))
             expect(cell(page, "moves", "orders/0", "Passes")).to_have_text(re.compile(r"^[1-9]"))
             expect(page.locator("#moving")).to_be_hidden()
             [empty] = node.get(node.create("empty"))["partitions"]

@@ -21,6 +21,7 @@ mod sources;
 mod stage;
 mod steering;
 mod stuck;
+mod takeover;
 mod takeover_ledger;
 mod targets;
 mod throttles;

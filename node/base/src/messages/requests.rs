@@ -8,8 +8,9 @@ use super::commands::{QueueCommandOutcome, QueueCommandRequest};
 use super::shard::{
     AppendFailure, AppendedOffsets, CopySessionInfo, DeliveredRecord, FrozenLogSnapshot, LeaseRef,
     LeaseRequest, LocalPartitionCopyState, ReplayBatch, ReplayRange, SegmentDamageReport,
-    SettleAction, ShardHealth, ShardHeartbeatSummary, TopicStats, WalSequencedBatch,
+    SettleAction, ShardHealth, ShardHeartbeatSummary, TakeoverCost, TopicStats, WalSequencedBatch,
 };
+use crate::summaries::RecordSummaries;
 use narad_core::ids::{
     CopyId, Epoch, HandoffId, MoveId, NodeId, Offset, PartitionKey, TopicId, WalId,
 };
@@ -19,6 +20,7 @@ use narad_core::retention::Retention;
 use narad_storage::{Batch, FoundStaging, InstalledCopy};
 use narad_wire::error::WireFault;
 use std::time::Instant;
+use tokio::sync::OwnedSemaphorePermit;
 
 /// A request to a shard.
 #[allow(missing_docs, reason = "the types say it")]
@@ -248,6 +250,22 @@ pub enum MoveStepRequest {
         /// answered.
         answer: ReplySender<()>,
     },
+    /// Prepare the dedup ids and the keys of records that the mover has staged.
+    Summaries {
+        /// The moving partition and its epoch at the source node.
+        copy: CopyId,
+        /// The token of the copy session in which the records came.
+        bulk_token: u64,
+        /// The records' ids and keys.
+        summaries: Box<RecordSummaries>,
+        /// The summaries' place in the move's queue, which is freed when the shard has used them.
+        room: OwnedSemaphorePermit,
+    },
+    /// Drop what was prepared from summaries, because the mover has dropped staged records.
+    ForgetSummaries {
+        /// The partition that is being moved.
+        key: PartitionKey,
+    },
     /// Tell the target of a move the next changes of a lease table.
     LeaseUpdate {
         /// The moving partition and its epoch on this node, the source.
@@ -305,6 +323,13 @@ pub enum MoveStepRequest {
         copy: CopyId,
         /// Receives the time at which the new owner opened the moved partition.
         answer: ReplySender<Result<Instant, WireFault>>,
+    },
+    /// Wait until a partition that has moved here has its leases, its dedup ids and its keys.
+    AwaitReady {
+        /// The partition and its epoch on this node.
+        copy: CopyId,
+        /// Receives `None` if the partition has closed, or could not read what it needs.
+        answer: ReplySender<Option<TakeoverCost>>,
     },
 }
 

@@ -468,3 +468,12 @@ impl std::iter::Sum for TopicStats {
         all
     }
 }
+
+/// What it took until a partition's new owner was ready for every client.
+#[derive(Clone, Copy, Debug)]
+pub struct TakeoverCost {
+    /// The time from the end of the freeze until the owner had its leases, dedup ids and keys.
+    pub ready_after: std::time::Duration,
+    /// The bytes of the records that it has read from its log for those.
+    pub reread_bytes: u64,
+}

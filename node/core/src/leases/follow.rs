@@ -274,6 +274,12 @@ impl LeaseTable {
         // record that does not fit stays unseen, and is later delivered as if it were new.
         let has_room =
             self.tracked_job_count() < WAITING_RECORDS_MAX + CONFIGURABLE_LEASES_MAX as usize;
+
+        // The target of a move indexes keys while updates still arrive.
+        let may_be_indexed = self.policy.ordered && has_room && self.unseen.contains(range.from);
+        if may_be_indexed && !self.prepare_index_for(snapshot) {
+            return;
+        }
         let was_unseen = has_room && self.unseen.remove(range);
 
         // A record without a job either did not fit, or is done. An old snapshot must not revive a
@@ -310,6 +316,10 @@ impl LeaseTable {
     /// A log can be shorter than its table, as after a forced promotion. New records then reuse the
     /// missing offsets. They would never be delivered if they inherited the old acks.
     pub fn truncate_to(&mut self, end: Offset) {
+        if self.keys.is_indexed(end) {
+            self.forget_keys();
+        }
+
         self.remove_jobs(OffsetRange { from: end, to: END });
         self.unseen.insert_all_from(end);
     }

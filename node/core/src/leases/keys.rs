@@ -2,7 +2,8 @@
 //!
 //! The owner reads the log ahead of its consumers, and [indexes](LeaseTable::index_key) each
 //! unfinished record. The first of a key is its *head*, and the others wait behind it. None of this
-//! is saved or moved: a new owner reads the log again, so lost state cannot put a record before an
+//! is saved or sent. A new owner learns the keys from the records themselves, if it can
+//! [while it copies them](super::prepared_keys). So lost state cannot put a record before an
 //! earlier one of its key.
 //!
 //! Invariants: only a key's head is delivered, or a [run](super::runs) that begins with it; a
@@ -19,16 +20,19 @@ use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 /// and less than 1 MiB.
 const UNREAD_MAX: u64 = 4_096;
 
-/// What is known about the keys of a partition's unfinished records. A key is a hash: two keys that
-/// share one only wait for each other.
+/// A keyed hash of a record's key. With 128 bits, no two keys ever share one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct KeyHash(pub [u64; 2]);
+
+/// What is known about the keys of a partition's unfinished records.
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct KeyOrderIndex {
     /// Every unfinished record below this offset is indexed.
     end: Offset,
     /// The key hash of each head (the first unfinished record of a key), by offset.
-    heads: BTreeMap<Offset, u64>,
+    heads: BTreeMap<Offset, KeyHash>,
     /// For each key, the records that wait behind its first unfinished record, in order.
-    queues: BTreeMap<u64, VecDeque<Offset>>,
+    queues: BTreeMap<KeyHash, VecDeque<Offset>>,
     /// The total number of records in all per-key queues.
     behind: u64,
     /// The number of finished records still in the queues. Their keys are unknown, so they stay
@@ -38,7 +42,7 @@ pub(super) struct KeyOrderIndex {
     free: BTreeSet<Offset>,
     /// Records reserved in a batch behind their key's first record: the key of each, and its
     /// predecessor in that batch.
-    followers: BTreeMap<Offset, (u64, Option<Offset>)>,
+    followers: BTreeMap<Offset, (KeyHash, Option<Offset>)>,
 }
 
 impl KeyOrderIndex {
@@ -75,6 +79,18 @@ impl KeyOrderIndex {
         self.free.contains(&offset)
     }
 
+    pub(super) fn deliverable_count(&self) -> usize {
+        self.free.len()
+    }
+
+    pub(super) fn has_unfinished_record_of(&self, key: KeyHash) -> bool {
+        self.queues.contains_key(&key)
+    }
+
+    pub(super) fn has_followers(&self) -> bool {
+        !self.followers.is_empty()
+    }
+
     pub(super) fn is_batched_behind_head(&self, offset: Offset) -> bool {
         self.followers.contains_key(&offset)
     }
@@ -82,7 +98,7 @@ impl KeyOrderIndex {
     pub(super) fn add_batched_behind_head(
         &mut self,
         offset: Offset,
-        key: u64,
+        key: KeyHash,
         after: Option<Offset>,
     ) {
         self.followers.insert(offset, (key, after));
@@ -96,7 +112,7 @@ impl KeyOrderIndex {
     pub(super) fn key_queue_behind(
         &self,
         head: Offset,
-    ) -> Option<(u64, impl Iterator<Item = Offset>)> {
+    ) -> Option<(KeyHash, impl Iterator<Item = Offset>)> {
         let key = *self.heads.get(&head)?;
         Some((key, self.queues[&key].iter().copied()))
     }
@@ -148,32 +164,31 @@ impl LeaseTable {
         if !self.policy.ordered || self.policy.paused || !self.is_authoritative() {
             return None;
         }
-        let has_room = !self.out_of_memory
-            && self.keys.behind + (self.tracked_job_count() as u64) < WAITING_RECORDS_MAX as u64;
         let is_short = self.keys.free.len() < wanted.min(self.fresh_room());
         let next = self
             .unfinished_entries_from(self.keys.end)
             .next()?
             .offset_range()
             .from;
-        (next < hwm && (self.has_unindexed_job() || (is_short && has_room))).then_some(next)
+        let is_needed = self.has_unindexed_job() || (is_short && self.has_room_for_keys());
+        (next < hwm && is_needed).then_some(next)
+    }
+
+    pub(super) fn has_room_for_keys(&self) -> bool {
+        !self.out_of_memory
+            && self.keys.behind + (self.tracked_job_count() as u64) < WAITING_RECORDS_MAX as u64
     }
 
     /// Notes the hash of a record's key. The caller goes on from [`Self::next_key_index_offset`]
     /// without a gap, and [skips](Self::mark_done) what cannot be read.
-    pub fn index_key(&mut self, offset: Offset, key: Option<u64>) {
+    pub fn index_key(&mut self, offset: Offset, key: Option<KeyHash>) {
         if !self.policy.ordered || !self.is_authoritative() || self.keys.is_indexed(offset) {
             return;
         }
 
         self.keys.end = offset.plus(1);
         let is_unseen = self.unseen.contains(offset);
-        let is_unfinished = is_unseen
-            || self
-                .unfinished_entries_from(offset)
-                .next()
-                .is_some_and(|next| next.offset_range().from == offset);
-        if !is_unfinished {
+        if !is_unseen && self.is_done(offset) {
             return;
         }
 

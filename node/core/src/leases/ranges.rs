@@ -6,7 +6,7 @@ use alloc::collections::BTreeMap;
 
 /// A set of offsets, stored as disjoint ranges.
 #[derive(Clone, Debug, Hash)]
-pub(super) struct OffsetRangeSet {
+pub(crate) struct OffsetRangeSet {
     /// Maps each range's end to its start. The end is the key because ranges shrink from the front.
     starts: BTreeMap<Offset, Offset>,
     offsets: u64,
@@ -14,7 +14,7 @@ pub(super) struct OffsetRangeSet {
 
 impl OffsetRangeSet {
     /// All offsets from `from` on.
-    pub(super) fn all_offsets_from(from: Offset) -> Self {
+    pub(crate) fn all_offsets_from(from: Offset) -> Self {
         Self {
             starts: BTreeMap::from([(END, from)]),
             offsets: END.0 - from.0,
@@ -32,7 +32,7 @@ impl OffsetRangeSet {
     }
 
     /// The part of the set at and above `at`.
-    pub(super) fn ranges_from(&self, at: Offset) -> impl Iterator<Item = OffsetRange> {
+    pub(crate) fn ranges_from(&self, at: Offset) -> impl Iterator<Item = OffsetRange> {
         use core::ops::Bound::{Excluded, Unbounded};
         let later = self.starts.range((Excluded(at), Unbounded));
         later.map(move |(&to, &from)| OffsetRange {
@@ -51,7 +51,7 @@ impl OffsetRangeSet {
     }
 
     /// Removes the offsets of a range, and returns whether the set had any of them.
-    pub(super) fn remove(&mut self, run: OffsetRange) -> bool {
+    pub(crate) fn remove(&mut self, run: OffsetRange) -> bool {
         let before = self.offsets;
         loop {
             let next = self.ranges_from(run.from).next();
@@ -91,7 +91,7 @@ impl OffsetRangeSet {
     }
 
     /// Adds all offsets from `from` on.
-    pub(super) fn insert_all_from(&mut self, from: Offset) {
+    pub(crate) fn insert_all_from(&mut self, from: Offset) {
         self.remove(OffsetRange { from, to: END });
         let start = self.starts.remove(&from).unwrap_or(from);
         self.starts.insert(END, start);

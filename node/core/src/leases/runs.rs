@@ -6,7 +6,7 @@
 //! Invariants: a follower is leased only in an answer that has every earlier unfinished record of
 //! its key; a follower that comes back waits until it is the head, or joins the head's next run.
 
-use super::{Job, LeaseTable, OffsetRange};
+use super::{Job, KeyHash, LeaseTable, OffsetRange};
 use crate::ids::{MonoMs, Offset};
 use alloc::vec::Vec;
 
@@ -106,7 +106,7 @@ impl LeaseTable {
 
     /// Keeps the lease and delivery count of a restored job that is not the first of its key.
     /// Returns whether it had either.
-    pub(super) fn restore_job_behind_head(&mut self, offset: Offset, key: u64) -> bool {
+    pub(super) fn restore_job_behind_head(&mut self, offset: Offset, key: KeyHash) -> bool {
         let waiting = self.waiting.get(offset).filter(|job| job.deliveries > 0);
         let is_kept = self.policy.runs
             && (waiting.is_some()

@@ -12,6 +12,7 @@ mod following;
 mod keys;
 mod model;
 mod orders;
+mod prepared_keys;
 mod rate;
 mod reasons;
 mod retries;
@@ -35,6 +36,10 @@ fn offsets(runs: &[OffsetRange]) -> Vec<Offset> {
     runs.iter()
         .flat_map(|r| (r.from.0..r.to.0).map(Offset))
         .collect()
+}
+
+fn key(n: impl Into<u64>) -> Option<KeyHash> {
+    Some(KeyHash([n.into(), 0]))
 }
 
 fn nack(delay_ms: u64) -> Settle {

@@ -153,6 +153,7 @@ impl InboundMoveDriver {
             stop,
             measurements: &self.measurements,
             events: &self.events,
+            summaries: Some(&self.summaries),
             metrics: &self.mover.ctx.metrics,
             makes_checkpoints: false,
             is_timed: false,
@@ -238,8 +239,9 @@ impl InboundMoveDriver {
         self.download_ranges(receiver, staging, by_stream, DownloadMode::AT_ONCE)
             .await?;
 
+        let token = self.session.get().token;
         match tail {
-            Some(tail) => receiver.write_tail_to_staging(staging, &tail).await,
+            Some(tail) => receiver.write_tail_to_staging(staging, &tail, token).await,
             None => Ok(()),
         }
     }

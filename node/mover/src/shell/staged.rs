@@ -161,6 +161,9 @@ impl InboundMoveDriver {
         // The handover must be the last lease update, and a promotion needs the standby of this
         // session (P4).
         self.while_following(self.lease_updates.ended()).await;
+        // Clients would wait after the flip for whatever the shard has not done by then.
+        self.while_following(self.summaries.drained()).await;
+
         let permit = self.permit.acquire(self.session.get().partition_bytes);
         if self.while_following(permit).await {
             return InboundMoveInput::WaitedForPermit;

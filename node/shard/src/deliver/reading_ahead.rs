@@ -12,9 +12,10 @@ use crate::limits::{
 };
 use crate::partition::Partition;
 use crate::partition::scheduling::due_time_of_record;
+use crate::partition::takeover::TakeoverStep;
+use narad_base::summaries::hash_key;
 use narad_base::task;
 use narad_core::ids::{Offset, WallMs};
-use narad_core::routing;
 use narad_storage::{ReadBatch, StorageError};
 use narad_wire::runtime::slices::give_way;
 use std::rc::{Rc, Weak};
@@ -24,15 +25,18 @@ impl Partition {
     /// it can deliver.
     pub(crate) fn start_lease_table_indexing(self: &Rc<Self>) {
         let table = self.leases.borrow();
-        let is_needed = table.due_time_review_offset().is_some() || table.has_unindexed_job();
+        // Otherwise the time until a new owner is ready would depend on when consumers come.
+        let has_moved_in = table.policy().ordered && self.takeover.follows_move();
+        let is_needed =
+            has_moved_in || table.due_time_review_offset().is_some() || table.has_unindexed_job();
         drop(table);
         if is_needed && self.delivery.begin_reading_ahead() {
-            let work = Self::read_until_ready(Rc::downgrade(self));
+            let work = Self::read_until_ready(Rc::downgrade(self), self.begin_takeover_step());
             task::spawn_unboxed("reading ahead of consumers", work);
         }
     }
 
-    async fn read_until_ready(partition: Weak<Self>) {
+    async fn read_until_ready(partition: Weak<Self>, _step: TakeoverStep) {
         // A new task runs at once, while its spawner may be halfway through a change of the
         // partition.
         glommio::executor().yield_now().await;
@@ -78,9 +82,14 @@ impl Partition {
         }
     }
 
-    /// In an ordered topic, reads and indexes the keys of more records below `end`, if fewer than
-    /// `wanted` are deliverable. Returns whether it did.
+    /// In an ordered topic, indexes more of the keys that a move has brought. Without those, it
+    /// reads the keys of more records below `end`, if fewer than `wanted` are deliverable. Returns
+    /// whether it did either.
     pub(super) async fn index_ordering_keys(&self, end: Offset, wanted: usize) -> bool {
+        if self.index_prepared_keys() {
+            return true;
+        }
+
         let Some(first) = self.leases.borrow().next_key_index_offset(end, wanted) else {
             return false;
         };
@@ -88,15 +97,18 @@ impl Partition {
             .read_for_delivery(first, KEY_INDEXING_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES)
             .await;
         let Ok(batch) = read.inspect_err(|error| self.set_consumer_read_error(first, error)) else {
+            self.takeover.note_failure();
             return false;
         };
+        self.takeover.count_read(&batch);
+
         self.trim_leases_to_log_start();
         let mut at = first;
         for (offset, record) in &batch.records {
             self.skip_missing_offsets(&batch, at, *offset);
             self.leases
                 .borrow_mut()
-                .index_key(*offset, record.get().key.map(routing::stable_hash));
+                .index_key(*offset, record.get().key.map(hash_key));
             at = offset.plus(1);
         }
         self.skip_missing_offsets(&batch, at, batch.next);

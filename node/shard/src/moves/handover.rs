@@ -1,19 +1,19 @@
 //! Moves a lease table with its partition: the I/O layer around
 //! [`narad_core::leases::LeaseHandoverSource`].
 //!
-//! Invariants: the target's standby table comes from one session of the source, so it describes the
-//! same history as the staged bytes; it is cut to the log before it is used; the source keeps its
+//! Invariants: the target's standby table is cut to the log before it is used; the source keeps its
 //! table until its copy is reclaimed, which waits until the target has saved the handover.
 
 use crate::limits::{
     LEASE_HANDOVER_RETRY_MS, LEASE_SYNC_UPDATES_MAX, PEER_CALL_TIMEOUT_MS, SETTLE_PARTITION_WAIT_MS,
 };
 use crate::partition::Partition;
+use crate::partition::takeover::TakeoverStep;
 use crate::{Shard, peers, sleep_ms};
 use narad_base::clock::mono_ms;
 use narad_core::defaults::LEASE_HANDOVER_TIMEOUT_MS;
 use narad_core::features::Feature;
-use narad_core::ids::{CopyId, MonoMs, NodeId, Offset, PartitionKey};
+use narad_core::ids::{CopyId, NodeId, Offset, PartitionKey};
 use narad_core::leases::{
     LeaseHandoverSource, LeaseSyncCursor, LeaseSyncRequest, LeaseTable, LeaseTableUpdate,
     LeaseUpdateReceiver,
@@ -22,28 +22,18 @@ use narad_core::meta::Assignment;
 use narad_storage::Log;
 use narad_storage::format::update::encode_update;
 use narad_wire::error::{ErrorCode, WireFault};
-use narad_wire::runtime::slices::give_way;
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::Mutex;
 
-/// A move target's replica of the source's lease table.
-struct Standby {
-    source: CopyId,
-    bulk_token: u64,
-    stream: LeaseSyncCursor,
-    table: LeaseTable,
-}
-
 /// The lease table of a partition that has moved away, with its dead-letter lock.
 type Leaving = (Rc<RefCell<LeaseTable>>, Rc<Mutex<()>>);
 
-/// A shard's lease tables that belong to no open partition.
+/// The lease tables of a shard's partitions that have moved away.
 #[derive(Default)]
 pub(crate) struct HandoverLeaseTables {
-    standbys: RefCell<HashMap<PartitionKey, Standby>>,
     left: RefCell<HashMap<CopyId, Leaving>>,
 }
 
@@ -61,40 +51,13 @@ pub(crate) struct HandoverSource {
     stream: LeaseSyncCursor,
 }
 
-impl Standby {
-    /// Applies one step of the response to the latest request, and returns whether that ends it.
-    ///
-    /// Only a whole update is confirmed to the source. If the handover begins between two steps,
-    /// the source therefore sends these changes again, as after a lost response.
-    fn apply_step(
-        &mut self,
-        request: LeaseSyncRequest,
-        update: &LeaseTableUpdate,
-        step: usize,
-        received_at: MonoMs,
-    ) -> bool {
-        let mut confirmed = self.stream;
-        if !confirmed.accept_response(request) {
-            return false;
-        }
-        self.table
-            .apply_sync_step(update, step, Offset(u64::MAX), received_at, 0);
-
-        let is_last = step + 1 == update.step_count();
-        if is_last {
-            self.stream = confirmed;
-        }
-        is_last
-    }
-}
-
 fn no_table(partition: &narad_base::names::PartitionLabel) -> WireFault {
     let message = format!("this node has no lease table of {partition} for that call");
     WireFault::new(ErrorCode::Refused, message).hint("go on without it")
 }
 
 impl Shard {
-    async fn ask_for_update(
+    pub(super) async fn ask_for_update(
         &self,
         node: &NodeId,
         source: CopyId,
@@ -113,107 +76,7 @@ impl Shard {
             .map_err(narad_wire::error::WireError::into_fault)
     }
 
-    /// Syncs this node's replica of an incoming partition's lease table. After a failure, the final
-    /// handover just has more to fetch.
-    pub(crate) async fn sync_standby_leases(&self, source: CopyId, bulk_token: u64) {
-        let state = self.ctx.applied_metadata();
-        let standbys = &self.moves.tables.standbys;
-        let is_for_this_session =
-            |standby: &Standby| (standby.source, standby.bulk_token) == (source, bulk_token);
-        // A replica from another copy session is replaced by an empty one.
-        if !standbys
-            .borrow()
-            .get(&source.key)
-            .is_some_and(is_for_this_session)
-        {
-            let standby = Standby {
-                source,
-                bulk_token,
-                stream: LeaseSyncCursor::new(rand::random()),
-                table: self.new_table(source.key, Offset(0)),
-            };
-            standbys.borrow_mut().insert(source.key, standby);
-        }
-
-        let assignment = state.assignment(source.key);
-        let Some(assignment) =
-            assignment.filter(|_| state.all_members_support(Feature::DeliveryState))
-        else {
-            return;
-        };
-
-        // The partition may open here, or a new copy session begin, while the request for lease
-        // changes is in flight.
-        let with_standby = |work: &mut dyn FnMut(&mut Standby)| {
-            let mut standbys = standbys.borrow_mut();
-            standbys
-                .get_mut(&source.key)
-                .filter(|standby| is_for_this_session(standby))
-                .map(work);
-        };
-
-        for _ in 0..LEASE_SYNC_UPDATES_MAX {
-            let is_handover = false;
-            let mut request = None;
-            with_standby(&mut |standby| request = Some(standby.stream.next_request(is_handover)));
-            let Some(request) = request else { return };
-
-            let response = self.ask_for_update(&assignment.owner, source, bulk_token, request);
-            let update = match response.await {
-                Ok(update) => update,
-                Err(fault) => {
-                    return tracing::debug!(%source, %fault, "the lease table is not copied now");
-                }
-            };
-
-            let received_at = mono_ms();
-            let mut is_applied = false;
-            for step in 0..update.step_count() {
-                if step > 0 {
-                    give_way().await;
-                }
-                with_standby(&mut |standby| {
-                    is_applied = standby.apply_step(request, &update, step, received_at)
-                });
-            }
-
-            if !is_applied || !update.more {
-                return;
-            }
-        }
-    }
-
-    /// Drops the lease table replicas of partitions that are no longer moving to this node.
-    pub(crate) fn drop_stale_standby_leases(&self) {
-        let state = self.ctx.applied_metadata();
-        self.moves
-            .tables
-            .standbys
-            .borrow_mut()
-            .retain(|key, standby| {
-                state.assignment(*key).is_some_and(|now| {
-                    if standby.source.epoch < now.born {
-                        return self.awaits_rescue(|rescued| rescued == *key);
-                    }
-
-                    let is_target = now.target.as_ref().is_some_and(|t| t.node == self.ctx.id);
-                    is_target
-                        || (self.node_owns_partition(now)
-                            && now.epoch == standby.source.epoch.next())
-                })
-            });
-    }
-
-    /// The replica of the lease table of an owner that was forgotten during its move to this node.
-    pub(super) fn forgotten_owners_leases(&self, key: PartitionKey) -> Option<LeaseTable> {
-        let born = self.ctx.applied_metadata().assignment(key)?.born;
-        let standbys = self.moves.tables.standbys.borrow();
-        let standby = standbys.get(&key)?;
-
-        (standby.source.epoch < born).then(|| standby.table.clone())
-    }
-
-    fn new_table(&self, key: PartitionKey, frontier: Offset) -> LeaseTable {
+    pub(super) fn new_table(&self, key: PartitionKey, frontier: Offset) -> LeaseTable {
         let mut table = LeaseTable::new(frontier, Self::random_lease_nonce());
         if let Some(topic) = self.ctx.applied_metadata().topics.get(&key.topic) {
             table.set_policy(topic.delivery_policy());
@@ -227,21 +90,12 @@ impl Shard {
         &self,
         log: &Log,
         assignment: &Assignment,
+        standby: Option<(LeaseTable, LeaseSyncCursor)>,
     ) -> (LeaseTable, Option<HandoverSource>) {
         let copy = log.copy();
         let handover = LeaseHandoverSource::from_assignment(assignment);
-        // The replica that was synced during the move is of use only if it is from the epoch just
-        // before this one. An heir leaves it for the salvage of what was staged.
-        let standby = match handover {
-            LeaseHandoverSource::Nothing if assignment.born == copy.epoch => None,
-            _ => self.moves.tables.standbys.borrow_mut().remove(&copy.key),
-        };
-        let standby = standby.filter(|standby| {
-            handover != LeaseHandoverSource::Nothing && standby.source.epoch.next() == copy.epoch
-        });
-
         let (mut table, stream) = match standby {
-            Some(standby) => (standby.table, standby.stream),
+            Some(standby) => standby,
             None => (
                 self.new_table(copy.key, log.frontier()),
                 LeaseSyncCursor::new(rand::random()),
@@ -292,6 +146,7 @@ impl Shard {
         self: Rc<Self>,
         partition: Rc<Partition>,
         mut previous_owner: HandoverSource,
+        _step: TakeoverStep,
     ) {
         let mut answered_at = mono_ms();
         let mut failures_in_a_row = 0;

@@ -3,21 +3,23 @@
 //! `session` answers the target's calls, from opening the copy session to the freeze and the
 //! capture. It reports the partition's write rate. If the copy cannot catch up with that rate,
 //! `steering` diverts new records to sibling partitions. `handover` moves the lease table, on both
-//! sides. After the ownership change, `retire` deletes the old copy, once `salvage` has saved what
-//! only that copy holds.
+//! sides, and `standby` has what the target prepares for that. After the ownership change, `retire`
+//! deletes the old copy, once `salvage` has saved what only that copy holds.
 
 pub(super) mod handover;
 mod requests;
 mod retire;
 mod salvage;
 pub(super) mod session;
+mod standby;
 mod steering;
 
 pub(super) use requests::{dropped_by_failpoint, handle_move_request};
 
 use handover::HandoverLeaseTables;
-use narad_core::ids::{CopyId, Offset};
+use narad_core::ids::{CopyId, Offset, PartitionKey};
 use narad_core::meta::EpochEndCause;
+use standby::Standby;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -38,6 +40,7 @@ pub(super) struct ShardMoveState {
     /// Partition copies on disk that the metadata does not account for, kept here so that each is
     /// logged once.
     strays: RefCell<HashSet<CopyId>>,
-    /// Lease tables of partitions that are arriving or have left.
+    /// What is known of the partitions that are arriving.
+    standbys: RefCell<HashMap<PartitionKey, Standby>>,
     tables: HandoverLeaseTables,
 }

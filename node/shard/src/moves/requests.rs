@@ -1,10 +1,11 @@
 //! Handles a shard's requests from movers, the executors that copy partitions between nodes.
 
+use super::standby::StandbySession;
 use crate::Shard;
 use crate::limits::{MOVE_METADATA_WAIT_MS, OWNER_CHANGE_WAIT_MS};
 use crate::partition::Partition;
 use narad_base::faults;
-use narad_base::messages::{LocalPartitionCopyState, MoveStepRequest};
+use narad_base::messages::{LocalPartitionCopyState, MoveStepRequest, TakeoverCost};
 use narad_core::ids::{CopyId, MoveId, PartitionKey};
 use narad_core::reclaim::{PartitionCopyStatus, classify_partition_copy};
 use narad_storage::layout;
@@ -108,12 +109,27 @@ pub(crate) async fn handle_move_request(shard: Rc<Shard>, request: MoveStepReque
             let _ = answer.send(recheck.await);
         }
         MoveStepRequest::FollowLeases {
-            copy,
+            copy: source,
             bulk_token,
             answer,
         } => {
-            shard.sync_standby_leases(copy, bulk_token).await;
+            let session = StandbySession { source, bulk_token };
+            shard.sync_standby_leases(session).await;
             let _ = answer.send(());
+        }
+        MoveStepRequest::Summaries {
+            copy: source,
+            bulk_token,
+            summaries,
+            room,
+        } => {
+            let session = StandbySession { source, bulk_token };
+            shard.prepare_standby(session, *summaries).await;
+            drop(room);
+        }
+        MoveStepRequest::ForgetSummaries { key } => shard.forget_summaries(key),
+        MoveStepRequest::AwaitReady { copy, answer } => {
+            let _ = answer.send(await_ready(&shard, copy).await);
         }
         MoveStepRequest::LeaseUpdate {
             copy,
@@ -216,6 +232,11 @@ async fn open_for_move(
         .applied_within(MOVE_METADATA_WAIT_MS, |state| state.applied.0 >= move_id.0)
         .await;
     shard.get_or_open_partition(key).await
+}
+
+async fn await_ready(shard: &Shard, copy: CopyId) -> Option<TakeoverCost> {
+    let open = shard.existing_partition_slot(copy.key)?.partition_if_open();
+    open.filter(|open| open.copy == copy)?.takeover_cost().await
 }
 
 /// Opens a partition that a move has copied here, once its ownership change is applied. Returns the

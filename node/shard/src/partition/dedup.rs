@@ -1,8 +1,8 @@
 //! Deduplicates records by dedup id at a partition's owner: the I/O layer around
 //! [`narad_core::dedup`].
 //!
-//! Invariants: a duplicate is answered under the same checks as an append; the id table is read
-//! from the log in a task of its own, so no freeze waits for it; a partition without ids reads and
+//! Invariants: a duplicate is answered under the same checks as an append; the id table is
+//! completed in a task of its own, so no freeze waits for it; a partition without ids reads and
 //! keeps nothing.
 
 mod loading;
@@ -18,48 +18,25 @@ use futures::future::select;
 use narad_base::clock::mono_ms;
 use narad_base::faults;
 use narad_base::messages::{AppendFailure, AppendedOffsets};
+use narad_base::summaries::id_of;
 use narad_base::task;
 use narad_core::dedup::{
-    AdmitError, AdmittedBatch, AssignedOffset, DedupScope, DedupTable, EXPIRY_GRACE_MS,
-    TimestampedIdHash,
+    AdmitError, AdmittedBatch, AssignedOffset, DedupRule, DedupTable, EXPIRY_GRACE_MS, IdSummaries,
+    PreparedIds, TimestampedIdHash,
 };
 use narad_core::defaults::DEDUP_WINDOW_MS;
 use narad_core::ids::{MonoMs, Offset, Origin, WallMs};
-use narad_core::meta::PurgedDedupRange;
 use narad_core::retention::should_seal_within_dedup_window;
-use narad_storage::{Batch, Pin, RecordRef};
+use narad_storage::{Batch, Pin};
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::runtime::slices::give_way;
-use siphasher::sip128::{Hasher128, SipHasher13};
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
 use std::rc::Rc;
-use std::sync::LazyLock;
 use tokio::sync::Notify;
-
-/// A random hash key per process, so that no producer can make two dedup ids collide.
-static HASH_KEY: LazyLock<[u8; 16]> = LazyLock::new(rand::random);
 
 /// The error detail when a partition's owner has no memory for more dedup ids.
 pub(crate) const DEDUP_MEMORY_FULL_DETAIL: &str = "dedup_ids";
-
-/// The rule for which dedup ids are still in force. The id table is reloaded when it changes.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-struct Rule {
-    scope: DedupScope,
-    is_until_done: bool,
-    forgotten: Option<PurgedDedupRange>,
-    /// The end offset of the records that are hidden after a move's target replaced a dead owner.
-    /// The next append makes them visible, and then they can be cancelled.
-    hidden_end: Option<Offset>,
-}
-
-impl Rule {
-    fn forgets(self, offset: Offset, accepted: WallMs) -> bool {
-        self.forgotten
-            .is_some_and(|ids| ids.contains_record(offset, accepted))
-    }
-}
 
 /// The dedup ids of one open partition.
 #[derive(Default)]
@@ -67,7 +44,7 @@ pub(crate) struct DedupState {
     /// The table of dedup ids; `None` until it has been read from the log.
     table: RefCell<Option<DedupTable>>,
     /// The deduplication rule that was in force when the ids were loaded.
-    rule: Cell<Rule>,
+    rule: Cell<DedupRule>,
     /// At the last load, the dedup ids of the unfinished records did not fit into memory.
     is_too_large: Cell<bool>,
     /// How many records were finished at the last full sweep for obsolete dedup ids.
@@ -112,6 +89,26 @@ impl Drop for LoadingTable {
     }
 }
 
+/// The ids that a move has brought. They too are [discarded](discard) unless a load takes them.
+#[derive(Default)]
+pub(super) struct PreparedTable(pub(super) PreparedIds);
+
+impl PreparedTable {
+    pub(super) fn add(&mut self, summaries: IdSummaries) {
+        self.0.add(summaries).into_iter().for_each(discard);
+    }
+
+    fn take_table(&mut self) -> DedupTable {
+        std::mem::take(&mut self.0).into_table()
+    }
+}
+
+impl Drop for PreparedTable {
+    fn drop(&mut self) {
+        discard(self.take_table());
+    }
+}
+
 /// Frees a table. A large one gets a thread, because a task cannot be started while the executor
 /// ends. If there is no thread to be had, the table is freed here.
 fn discard(table: DedupTable) {
@@ -123,22 +120,6 @@ fn discard(table: DedupTable) {
     }
 }
 
-fn id_of(record: RecordRef<'_>, scope: DedupScope) -> Option<TimestampedIdHash> {
-    let fields = record.extras.fields();
-    let accepted = fields.accepted.unwrap_or(record.time);
-    Some(hashed(scope, record.key, fields.dedup_id?, accepted))
-}
-
-fn hashed(scope: DedupScope, key: Option<&[u8]>, id: &[u8], accepted: WallMs) -> TimestampedIdHash {
-    let mut hasher = SipHasher13::new_with_key(&HASH_KEY);
-    scope.hash_id(key, id, accepted, &mut hasher);
-    let hash = hasher.finish128();
-    TimestampedIdHash {
-        fingerprint: [hash.h1, hash.h2],
-        accepted,
-    }
-}
-
 impl Partition {
     fn window_ms(&self) -> u64 {
         let state = self.ctx.applied_metadata();
@@ -146,26 +127,19 @@ impl Partition {
         topic.map_or(DEDUP_WINDOW_MS, |topic| topic.settings.dedup_window_ms)
     }
 
-    fn dedup_rule(&self) -> Rule {
+    fn dedup_rule(&self) -> DedupRule {
         let state = self.ctx.applied_metadata();
         let Some(topic) = state.topics.get(&self.key().topic) else {
-            return Rule::default();
+            return DedupRule::default();
         };
-        let mut rule = Rule {
-            scope: topic.dedup_scope(),
-            is_until_done: topic.settings.dedup_until_done,
-            ..Rule::default()
-        };
+
+        let mut rule = topic.dedup_rule(self.key().partition);
         if rule.is_until_done {
-            // Records with equal dedup ids are duplicates regardless of when they were accepted.
-            rule.scope.cleared = WallMs(u64::MAX);
             rule.hidden_end = self
                 .log
                 .fence()
                 .map(|(_, end)| end)
                 .filter(|end| self.log.hwm() < *end);
-        } else {
-            rule.forgotten = topic.purged_dedup_range(self.key().partition);
         }
         rule
     }
@@ -318,7 +292,7 @@ impl Partition {
         }
     }
 
-    fn knows_ids(&self, rule: Rule, since: WallMs) -> bool {
+    fn knows_ids(&self, rule: DedupRule, since: WallMs) -> bool {
         let has_tried = self.dedup.gave_up.get().is_some_and(|tried| tried <= since);
         let table = self.dedup.table.borrow();
         self.dedup.loading.get().is_none()

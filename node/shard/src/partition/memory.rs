@@ -25,11 +25,32 @@ impl TableMemory {
         }
     }
 
-    fn charge(&self, bytes: u64) {
+    pub(super) fn charge(&self, bytes: u64) {
         let grown = bytes as i64 - self.counted_bytes.replace(bytes) as i64;
         if grown != 0 {
             self.ctx.metrics.memory.delivery_bytes.inc_by(grown);
         }
+    }
+
+    fn usage(&self, percent: u64) -> MemoryShareUsage {
+        let config = &self.ctx.config;
+        let share_bytes = MemoryShares::from_budget(config.memory_bytes, config.shards).delivery;
+
+        MemoryShareUsage {
+            limit: share_bytes / 100 * percent,
+            used: self.ctx.metrics.memory.delivery_bytes.get() as u64,
+            held: self.counted_bytes.get(),
+            is_privileged: false,
+        }
+    }
+
+    /// Whether every partition of the node, however large, may grow within `percent` of the budget.
+    pub(super) fn has_room_for_all(&self, percent: u64) -> bool {
+        let largest = MemoryShareUsage {
+            held: u64::MAX,
+            ..self.usage(percent)
+        };
+        largest.may_reserve(0)
     }
 }
 
@@ -48,14 +69,7 @@ impl Partition {
     /// Whether this partition's tables may grow within `percent` of the node's memory budget for
     /// delivery state.
     pub(crate) fn is_within_memory_budget(&self, percent: u64) -> bool {
-        let config = &self.ctx.config;
-        let standing = MemoryShareUsage {
-            limit: MemoryShares::from_budget(config.memory_bytes, config.shards).delivery / 100
-                * percent,
-            used: self.ctx.metrics.memory.delivery_bytes.get() as u64,
-            held: self.memory.counted_bytes.get(),
-            is_privileged: false,
-        };
+        let standing = self.memory.usage(percent);
         // A partition that uses no memory yet is always allowed one batch.
         standing.held == 0 || standing.may_reserve(0)
     }

@@ -21,7 +21,7 @@ pub(crate) async fn run_move_source_timers(shard: Rc<Shard>) {
         if tick == 0 {
             shard.sweep_waiting_topics();
         }
-        shard.drop_stale_standby_leases();
+        shard.drop_stale_standbys();
 
         // Only a moving partition has deadlines.
         let state = shard.ctx.applied_metadata();

@@ -8,7 +8,7 @@ use crate::check::{Check, Violation, broken};
 use crate::disk::Record;
 use crate::mutation::Mutation;
 use narad_core::ids::{Nonce, Offset, WallMs};
-use narad_core::leases::{DeliveryPolicy, GrantedLease, Settle};
+use narad_core::leases::{DeliveryPolicy, GrantedLease, KeyHash, Settle};
 
 /// A record with its offset and its new lease.
 pub(crate) type Delivered = (Offset, Record, GrantedLease);
@@ -117,6 +117,10 @@ impl Partition {
     }
 
     fn index_keys(&mut self, side: Side, max: usize) -> bool {
+        if side == Side::Owner && self.index_adopted_keys(max) {
+            return true;
+        }
+
         let Owner { copy, table, .. } = self.at(side);
         let hwm = copy.hwm;
         let policy = table.leases.policy();
@@ -132,7 +136,7 @@ impl Partition {
             let key = self.key(record);
             let leases = &mut self.at(side).table.leases;
             leases.set_policy(DeliveryPolicy { runs, ..policy });
-            leases.index_key(offset, Some(key));
+            leases.index_key(offset, Some(KeyHash([key, 0])));
             leases.set_policy(policy);
         }
         true

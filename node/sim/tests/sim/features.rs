@@ -3,7 +3,7 @@
 
 use narad_core::defaults::LEASES_MAX;
 use narad_core::ids::{MonoMs, Nonce, Offset, WallMs};
-use narad_core::leases::{ClockSnapshot, DeliveryPolicy, LeaseTable, OffsetRange};
+use narad_core::leases::{ClockSnapshot, DeliveryPolicy, KeyHash, LeaseTable, OffsetRange};
 use narad_sim::delivery::both_clocks;
 use narad_sim::{dedup, deleting, due, jobs, ordered, orders, report};
 
@@ -25,6 +25,11 @@ fn a_record_with_a_dedup_id_is_stored_once_in_every_order() {
 #[test]
 fn an_id_counts_until_its_job_is_done_or_cancelled_in_every_order() {
     assert!(report::suite(&narad_sim::until_done::SUITE));
+}
+
+#[test]
+fn prepared_ids_judge_repeats_as_the_log_does_in_every_order() {
+    assert!(report::suite(&narad_sim::takeover::SUITE));
 }
 
 #[test]
@@ -85,7 +90,7 @@ fn a_delayed_record_behind_a_backlog_does_not_make_the_owner_read_it_all() {
             ..DeliveryPolicy::default()
         });
 
-        table.index_key(Offset(0), Some(0));
+        table.index_key(Offset(0), Some(KeyHash([0, 0])));
         assert_eq!(
             table.reserve_for_delivery(mono, hwm, 1, true),
             [OffsetRange::single_offset(Offset(0))]
@@ -101,7 +106,7 @@ fn a_delayed_record_behind_a_backlog_does_not_make_the_owner_read_it_all() {
             let next = table
                 .next_key_index_offset(hwm, 1)
                 .expect("the retry comes");
-            table.index_key(next, Some(0));
+            table.index_key(next, Some(KeyHash([0, 0])));
             indexed += 1;
         }
         indexed

@@ -5,6 +5,8 @@ use super::{
 };
 use crate::old_data::{details, jobs};
 use crate::recovery::salvage;
+use crate::support::commands::run;
+use crate::support::wait_for;
 use narad_core::features::Feature;
 
 #[test]
@@ -40,6 +42,35 @@ fn compacted_segments_move_from_an_old_node_to_a_new_one() {
 #[test]
 fn compacted_segments_move_from_a_new_node_to_an_old_one() {
     move_compacted(LAST, "n2");
+}
+
+#[test]
+fn a_new_owner_reads_nothing_again_for_the_ids_and_keys_of_an_old_source() {
+    let cluster = super::mixed_pair("mixed-takeover", LAST, "n1");
+    let target = &cluster.nodes[1];
+    let server = target.addr();
+    let with_old_id = "produce steps --count 1 --size 20 --key k --dedup-id old";
+
+    run(&server, "topic create steps --partitions 1 --ordered");
+    jobs::gather(target, &["steps"], "n1");
+    run(&server, with_old_id);
+    run(
+        &server,
+        "produce steps --count 500 --size 10000 --key k --auto-dedup",
+    );
+
+    jobs::gather(target, &["steps"], "n2");
+    let reread_bytes = wait_for("a ready owner", || {
+        let moves = target.get("/v1/cluster/moves")?;
+        let mut finished = moves["finished"].as_array()?.iter();
+        let ready = finished.find(|view| view["target"] == "n2" && view["ready_us"] != 0)?;
+        ready["reread_bytes"].as_u64()
+    });
+    run(&server, with_old_id);
+
+    assert_eq!(reread_bytes, 0);
+    let topic = target.get("/v1/topics/steps").unwrap();
+    assert_eq!(topic["partitions"][0]["hwm"], 501);
 }
 
 #[test]

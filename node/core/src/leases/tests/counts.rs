@@ -93,7 +93,7 @@ impl History {
                 .set_due_time_review_offset(next.map(|next| next.plus(1)));
         }
         while let Some(at) = self.table.next_key_index_offset(self.hwm(), usize::MAX) {
-            self.table.index_key(at, Some(self.log[at.0 as usize].key));
+            self.table.index_key(at, key(self.log[at.0 as usize].key));
             self.note_due(at);
         }
     }

@@ -16,7 +16,7 @@ fn ordered() -> LeaseTable {
 fn ready(t: &mut LeaseTable, keys: &[u8], now: u64) -> Vec<(u64, Nonce)> {
     let hwm = keys.len() as u64;
     while let Some(at) = t.next_key_index_offset(Offset(hwm), keys.len()) {
-        t.index_key(at, Some(keys[at.0 as usize].into()));
+        t.index_key(at, key(keys[at.0 as usize]));
     }
     let got = deliver(t, now, hwm, keys.len()).into_iter();
     got.map(|(offset, grant)| (offset.0, grant.nonce)).collect()

@@ -18,7 +18,7 @@ fn a_paused_table_delivers_neither_fresh_records_nor_retries_and_takes_acks() {
             ordered,
             ..DeliveryPolicy::default()
         });
-        (0..4).for_each(|at| t.index_key(Offset(at), Some(at)));
+        (0..4).for_each(|at| t.index_key(Offset(at), key(at)));
         let got = deliver(&mut t, 0, 4, 2);
         pause(&mut t, true);
         t.settle(got[0].0, got[0].1.nonce, Settle::Ack, MonoMs(1))

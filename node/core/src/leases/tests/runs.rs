@@ -19,7 +19,7 @@ fn fifo() -> LeaseTable {
 fn reserve(t: &mut LeaseTable, keys: &[u8], now: u64, max: usize) -> Vec<Offset> {
     let hwm = Offset(keys.len() as u64);
     while let Some(at) = t.next_key_index_offset(hwm, keys.len()) {
-        t.index_key(at, Some(keys[at.0 as usize].into()));
+        t.index_key(at, key(keys[at.0 as usize]));
     }
     offsets(&t.reserve_same_key_batches(MonoMs(now), hwm, max, true))
 }

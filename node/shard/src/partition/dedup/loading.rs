@@ -1,23 +1,31 @@
-//! Rebuilds a partition's table of dedup ids from its log.
+//! Builds a partition's table of dedup ids from what a move has prepared, and from its log.
 //!
 //! A load gives way to other work, so the settings may change or the topic may be purged meanwhile.
 //! The table keeps the rule that it was loaded under, and is loaded again if that is outdated.
 
-use super::{LoadingTable, discard, id_of};
+use super::{LoadingTable, discard};
 use crate::limits::{
     DEDUP_STEP_IDS, DELAY_AND_DEDUP_MEMORY_PERCENT, LOG_SCAN_BATCH_BYTES, LOG_SCAN_BATCH_RECORDS,
     RECONCILE_RETRY_MS,
 };
 use crate::partition::Partition;
 use crate::sleep_ms;
+use narad_base::summaries::id_of;
 use narad_base::task;
 use narad_core::dedup::{DedupTable, EXPIRY_GRACE_MS, TimestampedIdHash};
 use narad_core::ids::{Offset, WallMs};
+use narad_core::leases::OffsetRange;
 use narad_core::retention::CLOCK_JUMP_MS;
 use narad_storage::StorageError;
 use narad_wire::runtime::slices::give_way;
 use std::rc::Rc;
 use std::time::Instant;
+
+/// The earliest time at which a record that was accepted at `accepted` may have been stored. The
+/// accepting node's clock may be ahead of the one that stamped the log.
+const fn stored_since(accepted: WallMs) -> WallMs {
+    WallMs(accepted.0.saturating_sub(CLOCK_JUMP_MS))
+}
 
 impl Partition {
     /// Preloads the dedup ids that are in force, so that the first produce after a start or a move
@@ -43,7 +51,10 @@ impl Partition {
         let since = WallMs(since.0.saturating_sub(EXPIRY_GRACE_MS)).min(self.window_start());
 
         let partition = self.clone();
+        let step = self.begin_takeover_step();
         task::spawn("reading dedup ids", async move {
+            let _step = step;
+
             // Wait for appends in flight, so that their ids can be read from the log.
             loop {
                 let changed = partition.dedup.changed.notified();
@@ -69,6 +80,10 @@ impl Partition {
                 true => partition.load_unfinished_dedup_ids().await,
                 false => partition.read_ids(since).await,
             };
+            if !matches!(loaded_table, Ok(Some(_))) {
+                partition.takeover.note_failure();
+            }
+
             match loaded_table {
                 Ok(table) => {
                     if let ids @ 1.. = table.as_ref().map_or(0, DedupTable::ids_per_full_sweep) {
@@ -89,17 +104,51 @@ impl Partition {
         });
     }
 
-    /// Passes the ids of one read to `insert`, and returns the offset for the next read.
+    /// The table from which a load of the ids since this time starts, and the offsets that are left
+    /// to read. Only the first load after a move starts with any ids, and may reach further back.
+    pub(super) async fn begin_table(&self, since: WallMs) -> (DedupTable, Vec<OffsetRange>) {
+        let rule = self.dedup.rule.get();
+        let prepared = self.takeover.take_prepared_ids();
+        let Some(mut prepared) = prepared.filter(|ids| ids.0.is_valid_for(rule, since)) else {
+            return (
+                DedupTable::new(since),
+                self.log.with_ids(stored_since(since)),
+            );
+        };
+
+        self.dedup.loading.set(Some(prepared.0.memory_bytes()));
+        self.on_lease_table_changed();
+        while prepared
+            .0
+            .insert_pending(&self.leases.borrow(), DEDUP_STEP_IDS)
+        {
+            give_way().await;
+        }
+
+        let with_ids = self.log.with_ids(stored_since(prepared.0.since()));
+        let unread = prepared.0.uncovered_within(&with_ids);
+        let mut table = prepared.take_table();
+
+        // The records that have waited in ingress WALs during the move come next.
+        table.pause_expiry(self.ctx.clock.mono_and_trusted_wall().1);
+        (table, unread)
+    }
+
+    /// Passes the ids of one read at the front of `run` to `insert`, and returns the offset for the
+    /// next read.
     pub(super) async fn read_batch_of_ids(
         &self,
-        from: Offset,
+        run: OffsetRange,
         insert: &mut dyn FnMut(TimestampedIdHash, Offset),
     ) -> Result<Offset, StorageError> {
         let scope = self.dedup.rule.get().scope;
+        let from = run.from;
+        let count = (run.to.0 - from.0).min(LOG_SCAN_BATCH_RECORDS as u64);
         let read = self
-            .read_for_delivery(from, LOG_SCAN_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES)
+            .read_for_delivery(from, count as usize, LOG_SCAN_BATCH_BYTES)
             .await;
         let batch = read.inspect_err(|error| self.record_read_failure(from, error))?;
+        self.takeover.count_read(&batch);
 
         for step in batch.records.chunks(DEDUP_STEP_IDS) {
             give_way().await;
@@ -109,23 +158,21 @@ impl Partition {
                 }
             }
         }
-        Ok(batch.next.max(from.plus(1)))
+        Ok(batch.next)
     }
 
     /// Builds the dedup id table from the log. Returns `None` if the partition has moved away
     /// meanwhile.
     async fn read_ids(self: &Rc<Self>, since: WallMs) -> Result<Option<DedupTable>, StorageError> {
-        // The accepting node's clock may be ahead of the one that stamped the log.
-        let stored_since = WallMs(since.0.saturating_sub(CLOCK_JUMP_MS));
+        let (table, runs) = self.begin_table(since).await;
         let mut loading = LoadingTable(None);
-        let table = loading.0.insert(DedupTable::new(since));
-        let runs = self.log.with_ids(stored_since);
+        let table = loading.0.insert(table);
         if runs.is_empty() {
             return Ok(loading.0.take());
         }
         let mut next_offset = self
             .log
-            .stored_since(stored_since)
+            .stored_since(stored_since(table.since()))
             .await
             .unwrap_or_default();
 
@@ -142,7 +189,11 @@ impl Partition {
                         table.insert_from_log(id, offset);
                     }
                 };
-                next_offset = self.read_batch_of_ids(next_offset, &mut insert).await?;
+                let rest = OffsetRange {
+                    from: next_offset,
+                    ..run
+                };
+                next_offset = self.read_batch_of_ids(rest, &mut insert).await?;
 
                 let is_memory_short = !self.is_within_memory_budget(DELAY_AND_DEDUP_MEMORY_PERCENT);
                 if is_memory_short {

@@ -4,7 +4,7 @@
 //! Invariants: the table has the ids of all unfinished records, or there is no table; a cancel is
 //! answered after its save, under the checks of an append.
 
-use super::{DEDUP_MEMORY_FULL_DETAIL, LoadingTable, hashed};
+use super::{DEDUP_MEMORY_FULL_DETAIL, LoadingTable};
 use crate::limits::{
     DEDUP_LOAD_MEMORY_PERCENT, DEDUP_LOAD_RETRY_MS, DEDUP_STEP_IDS, DEDUP_SWEEP_FOR_ROOM_IDS,
     DELAY_AND_DEDUP_MEMORY_PERCENT, LOG_SCAN_BATCH_RECORDS,
@@ -13,6 +13,7 @@ use crate::partition::Partition;
 use crate::sleep_ms;
 use narad_base::clock::mono_ms;
 use narad_base::faults;
+use narad_base::summaries::hash_id;
 use narad_core::dedup::{AdmitError, AdmittedBatch, AssignedOffset, DedupTable, TimestampedIdHash};
 use narad_core::ids::{Offset, WallMs};
 use narad_core::leases::{JobState, OffsetRange, UnfinishedJob};
@@ -55,10 +56,11 @@ impl Partition {
     pub(super) async fn load_unfinished_dedup_ids(
         self: &Rc<Self>,
     ) -> Result<Option<DedupTable>, StorageError> {
+        let (table, runs) = self.begin_table(WallMs(0)).await;
         let mut loading = LoadingTable(None);
-        let table = loading.0.insert(DedupTable::new(WallMs(0)));
+        let table = loading.0.insert(table);
 
-        for mut run in self.log.with_ids(WallMs(0)) {
+        for mut run in runs {
             while let Some(next_offset) = self.next_unfinished(run) {
                 if !self.may_consume() {
                     return Ok(None);
@@ -76,7 +78,8 @@ impl Partition {
                 let mut insert = |id, offset| {
                     table.insert_from_log_if_unfinished(id, offset, &self.leases.borrow())
                 };
-                run.from = self.read_batch_of_ids(next_offset, &mut insert).await?;
+                run.from = next_offset;
+                run.from = self.read_batch_of_ids(run, &mut insert).await?;
 
                 self.dedup.loading.set(Some(table.memory_bytes()));
                 self.on_lease_table_changed();
@@ -209,7 +212,7 @@ impl Partition {
         let mut table = self.dedup.table.borrow_mut();
         let mut leases = self.leases.borrow_mut();
         let table = table.as_mut().expect("the ids are known");
-        let id = hashed(rule.scope, key, id, WallMs(0));
+        let id = hash_id(rule.scope, key, id, WallMs(0));
         let cancelled_jobs = table.cancel_by_dedup_id(id, self.log.hwm(), &mut leases, now);
         let cancelled_jobs =
             cancelled_jobs.ok_or_else(|| faults::awaiting_handover(&self.label()))?;

@@ -7,25 +7,31 @@ use alloc::collections::VecDeque;
 const CHUNK_ITEMS: usize = 4_096;
 
 #[derive(Clone, Debug, Hash)]
-pub(super) struct ChunkedQueue<T> {
+pub(crate) struct ChunkedQueue<T> {
     /// No chunk is empty.
     chunks: VecDeque<VecDeque<T>>,
     len: usize,
 }
 
+impl<T> Default for ChunkedQueue<T> {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl<T> ChunkedQueue<T> {
-    pub(super) const fn new() -> Self {
+    pub(crate) const fn new() -> Self {
         Self {
             chunks: VecDeque::new(),
             len: 0,
         }
     }
 
-    pub(super) const fn len(&self) -> usize {
+    pub(crate) const fn len(&self) -> usize {
         self.len
     }
 
-    pub(super) fn push_back(&mut self, item: T) {
+    pub(crate) fn push_back(&mut self, item: T) {
         match self.chunks.back_mut() {
             Some(last) if last.len() < CHUNK_ITEMS => last.push_back(item),
             Some(_) | None => self.chunks.push_back([item].into()),
@@ -33,11 +39,11 @@ impl<T> ChunkedQueue<T> {
         self.len += 1;
     }
 
-    pub(super) fn pop_front(&mut self) -> Option<T> {
+    pub(crate) fn pop_front(&mut self) -> Option<T> {
         self.pop_front_if(|_| true)
     }
 
-    pub(super) fn pop_front_if(&mut self, is_wanted: impl FnOnce(&mut T) -> bool) -> Option<T> {
+    pub(crate) fn pop_front_if(&mut self, is_wanted: impl FnOnce(&mut T) -> bool) -> Option<T> {
         let first = self.chunks.front_mut()?;
         let item = first.pop_front_if(is_wanted)?;
         self.len -= 1;
@@ -46,6 +52,21 @@ impl<T> ChunkedQueue<T> {
             self.chunks.pop_front();
         } else if first.capacity() > 4 * first.len() {
             first.shrink_to(2 * first.len());
+        }
+        Some(item)
+    }
+
+    pub(crate) fn back(&self) -> Option<&T> {
+        self.chunks.back()?.back()
+    }
+
+    pub(crate) fn pop_back_if(&mut self, is_wanted: impl FnOnce(&mut T) -> bool) -> Option<T> {
+        let last = self.chunks.back_mut()?;
+        let item = last.pop_back_if(is_wanted)?;
+        self.len -= 1;
+
+        if last.is_empty() {
+            self.chunks.pop_back();
         }
         Some(item)
     }

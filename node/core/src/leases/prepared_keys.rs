@@ -1,0 +1,221 @@
+//! The keys of an ordered topic that a move's target collects while it copies the log.
+//!
+//! An ordered partition delivers nothing before it knows the keys of its running and scheduled
+//! jobs, and of every unfinished record before them. Reading those from the log would take seconds.
+//! So the mover sends the partition's shard a *summary* of each record that it stages.
+//!
+//! Indexing half a million keys takes a second even without a read, so that cannot wait for the
+//! handover either. The target indexes them in its standby lease table, which goes on taking the
+//! source's updates. An ack passes its key on to the next record, as it does at an owner. A job's
+//! snapshot needs more care, because the source has delivered a record that is still *unseen* here:
+//!
+//! ```text
+//!   here, the record is         the snapshot says    so
+//!   not indexed                 anything             it gets its job
+//!   the head of its key         anything             it gets its job, and is no longer deliverable
+//!   behind the head of its key  never delivered      it stays there
+//!   behind the head of its key  delivered            it gets its job, and the index is dropped
+//! ```
+//!
+//! Updates tell of a key's ack before its next lease, so only the runs of a FIFO queue normally
+//! reach the last row. Such a queue keeps its summaries, and indexes them after the handover.
+//!
+//! # Invariants
+//!
+//! - The index has no gap. It stops at an unfinished record without a summary, and the owner reads
+//!   that record from its log. A missing summary never finishes a record.
+//! - Indexing on a standby drops no lease and no delivery count. So the index ends up as one that
+//!   was built after the handover, which `tests/prepared_keys.rs` and the simulator check.
+
+use super::{
+    ClockSnapshot, Job, JobSnapshot, KeyHash, KeyOrderIndex, LeaseTable, OffsetRange, WaitingJobs,
+};
+use crate::budget::{MEMORY_PER_KEY_SUMMARY_BYTES, MEMORY_PER_RETRY_BYTES};
+use crate::chunked_queue::ChunkedQueue;
+use crate::defaults::{LEASES_MAX, WAITING_RECORDS_MAX};
+use crate::ids::{MonoMs, Offset, WallMs};
+
+/// Summaries are indexed until this many records can be delivered. That lasts through the time
+/// between the source's last update and the handover, and costs less than 1 MiB.
+const DELIVERABLE_WANTED: usize = 4 * LEASES_MAX;
+
+const _: () = assert!(size_of::<KeySummary>() as u64 <= MEMORY_PER_KEY_SUMMARY_BYTES);
+
+/// What the key index needs to know of one record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct KeySummary {
+    /// The record's offset.
+    pub offset: Offset,
+    /// The record's key. A dead letter may have none.
+    pub key: Option<KeyHash>,
+    /// The due time that the record carries.
+    pub due: Option<WallMs>,
+}
+
+/// The summaries that are not indexed yet, in offset order.
+#[derive(Clone, Debug, Default, Hash)]
+pub struct PreparedKeys {
+    summaries: ChunkedQueue<KeySummary>,
+}
+
+impl PreparedKeys {
+    /// Queues summaries. Those that come again or late are dropped, and so are those beyond the
+    /// most records that a lease table tracks.
+    pub fn add(&mut self, summaries: &[KeySummary], leases: &LeaseTable) {
+        let last = self.summaries.back();
+        let mut next = last.map_or(Offset(0), |last| last.offset.plus(1));
+        next = next.max(leases.ack_frontier());
+
+        for summary in summaries {
+            if summary.offset >= next && self.summaries.len() < WAITING_RECORDS_MAX {
+                self.summaries.push_back(*summary);
+                next = summary.offset.plus(1);
+            }
+        }
+    }
+
+    /// Forgets the records from `end` on, as [`LeaseTable::truncate_to`] does.
+    pub fn truncate_to(&mut self, end: Offset) {
+        let is_beyond = |summary: &mut KeySummary| summary.offset >= end;
+        while self.summaries.pop_back_if(is_beyond).is_some() {}
+    }
+
+    /// Indexes at most `max` summaries in a standby table, and returns whether it used any.
+    pub fn index_on_standby(
+        &mut self,
+        leases: &mut LeaseTable,
+        clock: ClockSnapshot,
+        max: usize,
+    ) -> bool {
+        if leases.policy.runs {
+            let frontier = leases.ack_frontier();
+            let is_done = |summary: &mut KeySummary| summary.offset < frontier;
+            let done = core::iter::from_fn(|| self.summaries.pop_front_if(is_done));
+            return done.take(max).count() > 0;
+        }
+
+        self.index_while(leases, clock, max, |leases, summary| {
+            !leases.is_delivered_behind_head(summary)
+        })
+    }
+
+    /// Indexes at most `max` summaries in the new owner's table, and returns whether it used any.
+    /// It uses none before the handover has ended.
+    pub fn index_at_owner(
+        &mut self,
+        leases: &mut LeaseTable,
+        clock: ClockSnapshot,
+        max: usize,
+    ) -> bool {
+        self.index_while(leases, clock, max, |_, _| true)
+    }
+
+    fn index_while(
+        &mut self,
+        leases: &mut LeaseTable,
+        clock: ClockSnapshot,
+        max: usize,
+        is_allowed: fn(&LeaseTable, &KeySummary) -> bool,
+    ) -> bool {
+        let count_before = self.summaries.len();
+        if count_before == 0 || !leases.wants_key_summaries() {
+            return false;
+        }
+
+        for _ in 0..max {
+            let is_next = |summary: &mut KeySummary| {
+                leases.has_no_gap_before(summary.offset) && is_allowed(leases, summary)
+            };
+            let Some(summary) = self.summaries.pop_front_if(is_next) else {
+                break;
+            };
+            leases.index_summary(summary, clock);
+        }
+        self.summaries.len() < count_before
+    }
+
+    /// The approximate memory use.
+    pub fn memory_bytes(&self) -> u64 {
+        self.summaries.len() as u64 * MEMORY_PER_KEY_SUMMARY_BYTES
+    }
+}
+
+impl LeaseTable {
+    /// Unlike [`Self::next_key_index_offset`], this ignores a pause and a low limit on leases. The
+    /// summaries will be gone when those end.
+    fn wants_key_summaries(&self) -> bool {
+        let is_short = self.keys.deliverable_count() < DELIVERABLE_WANTED;
+        self.policy.ordered
+            && self.is_authoritative()
+            && (self.has_unindexed_job() || (is_short && self.has_room_for_keys()))
+    }
+
+    /// Whether every unfinished record below this offset is indexed.
+    fn has_no_gap_before(&self, offset: Offset) -> bool {
+        let indexed_end = self.keys.indexed_end();
+        if offset <= indexed_end {
+            return true;
+        }
+
+        let next = self.unfinished_entries_from(indexed_end).next();
+        next.is_none_or(|entry| entry.offset_range().from >= offset)
+    }
+
+    /// Whether [`Self::index_key`] would take this record's lease or delivery count away.
+    fn is_delivered_behind_head(&self, summary: &KeySummary) -> bool {
+        let offset = summary.offset;
+        if self.keys.is_indexed(offset) || self.unseen.contains(offset) {
+            return false;
+        }
+
+        let was_delivered = |set: &WaitingJobs| set.get(offset).is_some_and(Job::was_delivered);
+        let is_behind_head = |key| self.keys.has_unfinished_record_of(key);
+        (self.held.contains_key(&offset) || self.waiting_sets().into_iter().any(was_delivered))
+            && summary.key.is_some_and(is_behind_head)
+    }
+
+    fn index_summary(&mut self, summary: KeySummary, clock: ClockSnapshot) {
+        self.index_key(summary.offset, summary.key);
+
+        // In a FIFO queue, the queue's delay counts in place of the record's due time.
+        if let Some(due) = summary.due
+            && self.policy.queue_delay_ms.is_none()
+        {
+            self.schedule_delayed_record(summary.offset, due, clock);
+        }
+    }
+
+    /// Keeps the key index right before a job's snapshot takes its record out of `unseen`. Returns
+    /// false if the record has to stay there.
+    pub(super) fn prepare_index_for(&mut self, snapshot: JobSnapshot) -> bool {
+        let offset = snapshot.offset;
+        let is_behind_head = self.keys.is_indexed(offset) && !self.keys.is_deliverable(offset);
+
+        if is_behind_head {
+            let job = Job::from_snapshot(snapshot, MonoMs(0));
+            if snapshot.held_ms.is_none() && !job.was_delivered() {
+                return false;
+            }
+            self.forget_keys();
+        }
+
+        self.keys
+            .remove_from_deliverable(OffsetRange::single_offset(offset));
+        self.later.remove(offset);
+        true
+    }
+
+    /// Drops the key index of a table that has delivered nothing yet. The keys are then read from
+    /// the log.
+    pub fn forget_keys(&mut self) {
+        debug_assert!(!self.keys.has_followers(), "a run would lose its order");
+
+        self.keys = KeyOrderIndex::default();
+        self.later = WaitingJobs::default();
+    }
+
+    /// The part of [`Self::memory_bytes`] that indexing has added.
+    pub fn key_index_bytes(&self) -> u64 {
+        self.keys.memory_bytes() + self.later.len() as u64 * MEMORY_PER_RETRY_BYTES
+    }
+}

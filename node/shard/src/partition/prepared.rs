@@ -1,0 +1,118 @@
+//! Holds the dedup ids and the keys that a move's target prepares, and charges their memory.
+//!
+//! Invariants: all of it only saves reads after the flip. So it gives way to the node's own
+//! partitions when memory is short, and may be dropped at any time.
+
+use super::dedup::PreparedTable;
+use super::memory::TableMemory;
+use crate::limits::{
+    DEDUP_STEP_IDS, KEY_STEP_SUMMARIES, PREPARED_MEMORY_MAX_PERCENT, PREPARING_MEMORY_PERCENT,
+};
+use narad_base::context::NodeContext;
+use narad_base::summaries::RecordSummaries;
+use narad_core::ids::{CopyId, Offset};
+use narad_core::leases::{ClockSnapshot, LeaseTable, PreparedKeys};
+use std::sync::Arc;
+
+/// What one standby lease table has been told of its log. Each method takes that table.
+pub(crate) struct Prepared {
+    source: CopyId,
+    ids: PreparedTable,
+    keys: PreparedKeys,
+    memory: TableMemory,
+    has_warned: bool,
+}
+
+impl Prepared {
+    pub(crate) fn new(ctx: Arc<NodeContext>, source: CopyId) -> Self {
+        Self {
+            source,
+            ids: PreparedTable::default(),
+            keys: PreparedKeys::default(),
+            memory: TableMemory::new(ctx),
+            has_warned: false,
+        }
+    }
+
+    /// Queues summaries for [`Self::step`], if there is memory for them.
+    pub(crate) fn add(&mut self, summaries: RecordSummaries, standby: &LeaseTable) {
+        if !self.memory.has_room_for_all(PREPARING_MEMORY_PERCENT) {
+            return self.warn_of_memory();
+        }
+
+        self.keys.add(&summaries.keys, standby);
+        self.ids.add(summaries.ids);
+        self.charge(standby.key_index_bytes());
+    }
+
+    /// Uses some queued summaries, and returns whether it did. Keys wait until the standby table
+    /// `is_synced`, because until then every record looks unfinished.
+    pub(crate) fn step(
+        &mut self,
+        standby: &mut LeaseTable,
+        is_synced: bool,
+        clock: ClockSnapshot,
+    ) -> bool {
+        let may_index = is_synced && self.memory.has_room_for_all(PREPARING_MEMORY_PERCENT);
+        let has_advanced = self.ids.0.insert_pending(standby, DEDUP_STEP_IDS)
+            || (may_index
+                && self
+                    .keys
+                    .index_on_standby(standby, clock, KEY_STEP_SUMMARIES));
+
+        self.charge(standby.key_index_bytes());
+        has_advanced
+    }
+
+    /// Drops the ids, the summaries and the standby table's key index.
+    pub(crate) fn forget(&mut self, standby: &mut LeaseTable) {
+        self.ids = PreparedTable::default();
+        self.keys = PreparedKeys::default();
+        standby.forget_keys();
+        self.charge(0);
+    }
+
+    /// Drops everything if the node's own partitions are about to need the memory.
+    pub(crate) fn forget_if_memory_is_short(&mut self, standby: &mut LeaseTable) {
+        let used_bytes = self.summary_bytes() + standby.key_index_bytes();
+        if used_bytes > 0 && !self.memory.has_room_for_all(PREPARED_MEMORY_MAX_PERCENT) {
+            self.warn_of_memory();
+            self.forget(standby);
+        }
+    }
+
+    /// Cuts the summaries to the log that has been opened. From now on, its partition is charged
+    /// for the key index.
+    pub(crate) fn truncate_to(&mut self, hwm: Offset) {
+        self.ids.0.truncate_to(hwm);
+        self.keys.truncate_to(hwm);
+        self.charge(0);
+    }
+
+    pub(super) fn take_ids(&mut self) -> PreparedTable {
+        let ids = std::mem::take(&mut self.ids);
+        self.charge(0);
+        ids
+    }
+
+    /// Indexes some of the remaining keys in the new owner's table, and returns whether it did.
+    pub(super) fn index_keys(&mut self, leases: &mut LeaseTable, clock: ClockSnapshot) -> bool {
+        let has_advanced = self.keys.index_at_owner(leases, clock, KEY_STEP_SUMMARIES);
+        self.charge(0);
+        has_advanced
+    }
+
+    fn summary_bytes(&self) -> u64 {
+        self.ids.0.memory_bytes() + self.keys.memory_bytes()
+    }
+
+    fn charge(&self, key_index_bytes: u64) {
+        self.memory.charge(self.summary_bytes() + key_index_bytes);
+    }
+
+    fn warn_of_memory(&mut self) {
+        if !std::mem::replace(&mut self.has_warned, true) {
+            tracing::warn!(key = %self.source.key, "memory is too short to prepare the dedup ids and keys of an incoming partition: its clients will wait while they are read after the move");
+        }
+    }
+}
