@@ -102,6 +102,15 @@ impl Stage {
         })
     }
 
+    /// Lets the target copy and sync all that there is, so that it has no summaries of that.
+    fn copy_and_kill_target(&mut self) {
+        let steps = Steps::of_target(&mut self.cluster, &self.plan);
+        self.order();
+
+        let _held = steps.hold("begin");
+        self.cluster.node(&self.plan.to).kill();
+    }
+
     fn move_and_count(&mut self) -> u64 {
         self.order();
         self.reread_bytes()
@@ -174,11 +183,7 @@ fn a_restarted_target_reads_only_what_it_had_staged_before() {
     stage.fill_backlog("--key busy --auto-dedup");
     assert_eq!(stage.lease_keys("20s"), ["busy"]);
 
-    let steps = Steps::of_target(&mut stage.cluster, &stage.plan);
-    stage.order();
-    let held = steps.hold("begin");
-    stage.cluster.node(&stage.plan.to).kill();
-    drop((held, steps));
+    stage.copy_and_kill_target();
 
     for _ in 0..3 {
         stage.fill_backlog("--key busy --auto-dedup");
@@ -194,6 +199,16 @@ fn a_restarted_target_reads_only_what_it_had_staged_before() {
     );
     assert_eq!(stage.lease_keys("20s"), ["other"]);
     assert!(!stage.stores("early"));
+}
+
+#[test]
+fn a_new_owner_is_not_ready_merely_because_its_first_job_is() {
+    let mut stage = Stage::new("takeover-first-job", "--ordered");
+    stage.fill_backlog("--key busy");
+    stage.copy_and_kill_target();
+    stage.cluster.node(&stage.plan.to).start_ready();
+
+    assert!(stage.reread_bytes() >= BACKLOG_BYTES);
 }
 
 #[test]

@@ -15,6 +15,7 @@ use crate::partition::scheduling::due_time_of_record;
 use crate::partition::takeover::TakeoverStep;
 use narad_base::summaries::hash_key;
 use narad_base::task;
+use narad_core::defaults::LEASES_MAX;
 use narad_core::ids::{Offset, WallMs};
 use narad_storage::{ReadBatch, StorageError};
 use narad_wire::runtime::slices::give_way;
@@ -49,9 +50,16 @@ impl Partition {
             let permit = partition.signals.opens.acquire().await;
             let guard = partition.delivery.lock().await;
             partition.check_lease_table_limits();
+
+            // After a move, one deliverable record is not enough. The next consumer would have to
+            // read on, although the partition has been reported ready.
+            let wanted = match partition.takeover.follows_move() {
+                true => LEASES_MAX,
+                false => 1,
+            };
             let has_advanced = partition.may_consume()
                 && (partition.recompute_due_times().await
-                    || partition.index_ordering_keys(end, 1).await);
+                    || partition.index_ordering_keys(end, wanted).await);
             partition.on_lease_table_changed();
             if !has_advanced {
                 return partition.delivery.end_reading_ahead();

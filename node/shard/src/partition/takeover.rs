@@ -10,6 +10,7 @@ use super::Partition;
 use super::dedup::PreparedTable;
 use super::prepared::Prepared;
 use narad_base::messages::TakeoverCost;
+use narad_core::ids::Offset;
 use narad_storage::ReadBatch;
 use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
@@ -22,6 +23,7 @@ pub(crate) struct Takeover {
     /// Set if a move has brought the partition.
     prepared: RefCell<Option<Prepared>>,
     running_steps: Cell<u32>,
+    first_new_offset: Cell<Offset>,
     reread_bytes: Cell<u64>,
     has_failed: Cell<bool>,
     ended_after: Cell<Option<Duration>>,
@@ -63,15 +65,12 @@ impl Takeover {
         self.prepared.borrow_mut().as_mut().map(Prepared::take_ids)
     }
 
-    /// Counts records that were read for their ids or keys.
+    /// Counts the records that were read for their ids or keys, apart from those appended here.
     pub(crate) fn count_read(&self, batch: &ReadBatch) {
-        if self.is_running() {
-            let sizes = batch
-                .records
-                .iter()
-                .map(|(_, record)| record.bytes() as u64);
-            self.reread_bytes
-                .set(self.reread_bytes.get() + sizes.sum::<u64>());
+        for (offset, record) in &batch.records {
+            if self.is_running() && *offset < self.first_new_offset.get() {
+                self.reread_bytes.update(|sum| sum + record.bytes() as u64);
+            }
         }
     }
 
@@ -86,6 +85,7 @@ impl Partition {
     /// Begins the takeover. The caller starts its tasks before it drops the result.
     pub(crate) fn begin_takeover(self: &Rc<Self>, prepared: Option<Prepared>) -> TakeoverStep {
         self.takeover.prepared.replace(prepared);
+        self.takeover.first_new_offset.set(self.log.end());
         self.begin_takeover_step()
     }
 
