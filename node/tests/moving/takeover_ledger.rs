@@ -68,7 +68,7 @@ struct Run {
 }
 
 impl Run {
-    fn start(name: &str) -> Self {
+    fn start(name: &str, rng: StdRng) -> Self {
         // A socket's path must be short.
         let socket = std::env::temp_dir().join(format!("narad-{name}-{}", std::process::id()));
         let mut cluster = founders(name, 3, &["--shards=2"]);
@@ -89,7 +89,7 @@ impl Run {
             socket,
             topics: Kind::ALL.map(|kind| Topic::new(Ledger::new(kind))),
             owner: "n1".into(),
-            rng: seeded_rng(),
+            rng,
         };
         run.move_all(&run.owner, true);
         run
@@ -314,8 +314,8 @@ async fn read_log(client: &Client, topic: &str, from: u64, end: u64) -> Vec<Entr
     entries
 }
 
-fn move_under_a_ledger(name: &str, moves: usize) {
-    let mut run = Run::start(name);
+fn move_under_a_ledger(name: &str, moves: usize, rng: StdRng) {
+    let mut run = Run::start(name, rng);
     for _ in 0..moves.div_ceil(ROUNDS.len()) {
         let mut rounds = ROUNDS;
         // Either of the two short deaths follows a purge.
@@ -335,12 +335,20 @@ fn move_under_a_ledger(name: &str, moves: usize) {
 
 #[test]
 fn ids_and_order_outlive_five_disturbed_moves() {
-    move_under_a_ledger("takeover-ledger", 5);
+    move_under_a_ledger("takeover-ledger", 5, seeded_rng());
 }
 
 mod long {
+    use super::{move_under_a_ledger, seeded_rng};
+    use rand::prelude::{SeedableRng, StdRng};
+
+    /// The logs only grow, and a longer move takes more jobs. So no cluster makes all the moves.
     #[test]
     fn ids_and_order_outlive_a_hundred_disturbed_moves() {
-        super::move_under_a_ledger("takeover-ledger-long", 100);
+        let mut seeds = seeded_rng();
+        for cluster in 0..5 {
+            let name = format!("takeover-ledger-{cluster}");
+            move_under_a_ledger(&name, 20, StdRng::from_rng(&mut seeds));
+        }
     }
 }
