@@ -25,7 +25,10 @@ const KEYS_PER_PRODUCER: usize = 3;
 const REPEATS_AMONG: [usize; 4] = [10, 10, 300, usize::MAX];
 /// Between two calls; it leaves the processors to the nodes.
 const PAUSE: Duration = Duration::from_millis(60);
-const POLL_MS: u32 = 300;
+/// The held jobs lie scattered, and each takes a read of its own. A poll asks for few, so that a
+/// slow owner can answer well within its wait.
+const POLL_RECORDS: u32 = 20;
+const POLL_MS: u32 = 1_000;
 /// The repeats that each topic must drop before a move, and again after it.
 const DROPPED_REPEATS: usize = 10;
 
@@ -207,7 +210,7 @@ async fn work(client: &Client, topic: &Topic, flags: &Flags) {
     let mut held: Vec<(Entry, Lease)> = Vec::new();
     while !flags.should_stop.load(Ordering::SeqCst) {
         let asked = topic.ledger().tick();
-        let deliveries = match client.consume_once_full(name, ask(200, POLL_MS)).await {
+        let deliveries = match client.consume_once_full(name, ask(POLL_RECORDS, POLL_MS)).await {
             Ok(deliveries) => deliveries,
             Err(error) => {
                 assert_passing(name, &error);
