@@ -210,7 +210,10 @@ async fn work(client: &Client, topic: &Topic, flags: &Flags) {
     let mut held: Vec<(Entry, Lease)> = Vec::new();
     while !flags.should_stop.load(Ordering::SeqCst) {
         let asked = topic.ledger().tick();
-        let deliveries = match client.consume_once_full(name, ask(POLL_RECORDS, POLL_MS)).await {
+        let deliveries = match client
+            .consume_once_full(name, ask(POLL_RECORDS, POLL_MS))
+            .await
+        {
             Ok(deliveries) => deliveries,
             Err(error) => {
                 assert_passing(name, &error);
