@@ -60,7 +60,7 @@ const ROUNDS: [(Purging, Kill); 5] = [
 
 struct Run {
     cluster: Cluster,
-    /// Where the nodes announce their steps, while somebody listens there.
+    /// The socket at which the nodes announce their steps, while the test listens on it.
     socket: PathBuf,
     topics: [Topic; 3],
     owner: String,

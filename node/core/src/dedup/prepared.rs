@@ -94,8 +94,8 @@ impl PreparedIds {
         }
     }
 
-    /// The table is meant for the ids that were accepted at this time or later. Whoever completes
-    /// it has to read the uncovered records from that time on.
+    /// The table is meant for the ids that were accepted at this time or later. The loader that
+    /// completes it has to read the uncovered records from that time on.
     pub const fn since(&self) -> WallMs {
         self.table.since
     }
