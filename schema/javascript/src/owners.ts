@@ -128,6 +128,7 @@ export class Owners {
   }
 
   async #lookUp(): Promise<void> {
+    const beganMs = performance.now();
     const path = this.#path;
     const request = { method: "GET", path, expects: "owners", limitMs: LOOKUP_MS } as const;
     const answer = await this.#cluster.send(request, { atSuspect: "repeat" }).catch(asValue);
@@ -139,8 +140,9 @@ export class Owners {
     this.#isUnsupported = hasFailed && answer.code === "tooOld";
     if (layout) this.#adopt(layout);
 
+    // Only an answer can end a doubt, and only one that was asked for after the doubt's time.
     for (const [owner, untilMs] of this.#doubtedUntilMs) {
-      if (untilMs < this.#lookedUpMs) this.#doubtedUntilMs.delete(owner);
+      if (!hasFailed && untilMs < beganMs) this.#doubtedUntilMs.delete(owner);
     }
 
     const isCalm = layout?.avoided?.length === 0 && this.#doubtedUntilMs.size === 0;

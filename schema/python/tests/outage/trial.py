@@ -270,6 +270,17 @@ class Trial:
         await self.put({"jobs": "bait", "owners": HEALTHY}, through="n1")
         await self._until("n1 to avoid its peers", avoids_both)
 
+    async def avoided_by_peers(self, _: object) -> None:
+        """A client may guess that sooner, but gives up a guess that the nodes are slow to confirm."""
+
+        async def avoids_n1(node: str) -> bool:
+            (layout,) = await self._cluster.lines(node, f"GET {self._path}/owners")
+            return "n1" in layout["avoided"]
+
+        for node in HEALTHY:
+            await self.put({"jobs": "bait", "owners": ["n1"]}, through=node)
+            await self._until(f"{node} to avoid n1", partial(avoids_n1, node))
+
     async def passed_n1(self, group: str) -> None:
         if not await self._has_passed_n1(group):
             raise Missed("no job has passed n1")
