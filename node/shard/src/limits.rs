@@ -157,6 +157,9 @@ pub const LOG_SCAN_BATCH_BYTES: usize = 1 << 20;
 
 /// Longest sleep of an idle dispatcher, which new records end sooner.
 pub(crate) const WAL_DISPATCH_IDLE_MS: u64 = 10_000;
+/// After so long, a consume answers with the records that it has. Scattered retries take a read
+/// each, and a node that has forwarded the call would give a late answer's records back.
+pub(crate) const DELIVERY_BUDGET_MS: u64 = 1_000;
 /// A long poll pauses after this many turns that brought nothing, so that a record which is ready
 /// but undeliverable does not make it spin.
 pub(crate) const LONG_POLL_TRIES_PER_PAUSE: u32 = 8;
@@ -324,6 +327,7 @@ const _: () = {
     assert!(LOG_SCAN_BATCH_BYTES < READ_MAX_BYTES);
     assert!(MOVE_SOURCE_TICK_MS * 8 <= MOVE_FREEZE_TIMEOUT_MS);
     assert!(PEER_CALL_TIMEOUT_MS > HEARTBEAT_MS);
+    assert!(2 * DELIVERY_BUDGET_MS < PEER_CALL_TIMEOUT_MS);
     assert!((REMOTE_LONG_POLL_MS as u64) < PEER_CALL_TIMEOUT_MS);
     assert!(
         REMOTE_POLL_HEDGE_MS < REMOTE_SHORT_POLL_TIMEOUT_MS

@@ -4,7 +4,7 @@
 use crate::client::{
     ask, eventually, leases, one_node, only_if, text, three_nodes, topic, value, with_client,
 };
-use crate::support::wait_for;
+use crate::support::{founders, wait_for};
 use narad_core::ids::PartitionIndex;
 use narad_core::meta::Setting;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
@@ -189,5 +189,55 @@ fn a_consumer_holds_no_other_lease_while_a_job_runs_alone() {
             consumer.ack(&batch).await;
             done += batch.len();
         }
+    });
+}
+
+#[test]
+fn a_slow_read_of_scattered_retries_ends_the_answer_and_the_rest_come_next() {
+    let mut cluster = founders("retries-slow", 1, &["--cache-bytes=65536"]);
+    let hold = cluster.dir.join("hold");
+    let variable = ("NARAD_HOLD_READS".into(), hold.display().to_string());
+    cluster.nodes[0].env.push(variable);
+    cluster.start_ready();
+
+    let addrs = cluster.addrs();
+    with_client(addrs.clone(), async |client| {
+        topic(&client, "t", 1, TopicSettingsView::default()).await;
+        fill(&client, 0, &["x".repeat(40_000).as_str(); 20]).await;
+
+        let mut all = Vec::new();
+        while all.len() < 20 {
+            all.extend(leases(
+                &client.consume_once("t", ask(20, 1_000)).await.unwrap(),
+            ));
+        }
+        for (first, how) in [(0, Settle::Nack { delay_ms: 0 }), (1, Settle::Ack)] {
+            let half = Vec::from_iter(all.iter().copied().skip(first).step_by(2));
+            client.settle_once("t", &half, how).await.unwrap();
+        }
+    });
+
+    let consume = || {
+        with_client(addrs.clone(), async |client| {
+            client.consume_once("t", ask(10, 0)).await.unwrap().len()
+        })
+    };
+    std::fs::write(&hold, "").unwrap();
+    let first = std::thread::scope(|threads| {
+        let call = threads.spawn(consume);
+        let is_held = || cluster.nodes[0].log().contains("held on purpose");
+        wait_for("a held read", || is_held().then_some(()));
+
+        // This uses up the call's time for reading.
+        std::thread::sleep(std::time::Duration::from_millis(1_100));
+        std::fs::remove_file(&hold).unwrap();
+        call.join().unwrap()
+    });
+    assert_eq!(first, 1);
+
+    let mut delivered = first;
+    wait_for("the rest", || {
+        delivered += consume();
+        (delivered == 10).then_some(())
     });
 }

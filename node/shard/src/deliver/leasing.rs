@@ -6,7 +6,9 @@
 //! from the log before every lease.
 
 use crate::Shard;
-use crate::limits::{DEAD_LETTER_WAIT_MS, DUE_SCAN_BUDGET_MS, RECONCILE_RETRY_MS};
+use crate::limits::{
+    DEAD_LETTER_WAIT_MS, DELIVERY_BUDGET_MS, DUE_SCAN_BUDGET_MS, RECONCILE_RETRY_MS,
+};
 use crate::partition::Partition;
 use crate::partition::read_failures::unreadable_partition_error;
 use crate::partition::scheduling::due_time_of_record;
@@ -76,6 +78,7 @@ impl Partition {
         self: &Rc<Self>,
         request: &LeaseRequest,
         topic: &Topic,
+        answer_by: MonoMs,
     ) -> Vec<DeliveredRecord> {
         let mut deadline = None;
         while self.may_consume() {
@@ -83,7 +86,7 @@ impl Partition {
             let has_indexed = self
                 .index_ordering_keys(self.log.hwm(), request.max_records)
                 .await;
-            let taken = self.take(request, topic).await;
+            let taken = self.take(request, topic, answer_by).await;
 
             let has_advanced =
                 taken.has_deferred || taken.has_skipped || has_indexed || has_reviewed;
@@ -106,8 +109,13 @@ impl Partition {
     }
 
     /// Reserves offsets in the lease table, reads their records, and leases them up to the
-    /// request's limits.
-    async fn take(self: &Rc<Self>, request: &LeaseRequest, topic: &Topic) -> Taken {
+    /// request's limits. After `answer_by`, it begins no further read once it has a record.
+    async fn take(
+        self: &Rc<Self>,
+        request: &LeaseRequest,
+        topic: &Topic,
+        answer_by: MonoMs,
+    ) -> Taken {
         let clock = self.ctx.clock.time_for_lease_table();
         let now = clock.mono;
         self.leases.borrow_mut().set_clock(clock);
@@ -126,8 +134,13 @@ impl Partition {
         let mut taken = Taken::default();
         let mut bytes = 0usize;
         for run in &mut reserved.runs {
-            // At least one record is delivered, even if it exceeds the limit of bytes.
-            while run.from < run.to && (bytes < request.max_bytes || taken.delivered.is_empty()) {
+            while run.from < run.to {
+                // At least one record is delivered, even if it exceeds the limits.
+                let has_records = !taken.delivered.is_empty();
+                if has_records && (bytes >= request.max_bytes || mono_ms() >= answer_by) {
+                    break;
+                }
+
                 let count = usize::try_from(run.to.0 - run.from.0).unwrap_or(usize::MAX);
                 let bytes_left = request.max_bytes.saturating_sub(bytes).max(1);
                 match self.read_for_delivery(run.from, count, bytes_left).await {
@@ -418,6 +431,7 @@ async fn deliver_from(
 ) -> Vec<DeliveredRecord> {
     let mut delivered = Vec::new();
     let now = mono_ms();
+    let answer_by = now.plus_ms(DELIVERY_BUDGET_MS);
 
     for partition in partitions {
         partition.apply_latest_metadata();
@@ -440,7 +454,7 @@ async fn deliver_from(
             break;
         }
 
-        let records = partition.deliver(&request, topic).await;
+        let records = partition.deliver(&request, topic, answer_by).await;
         if records.is_empty() {
             partition.publish_readiness();
         }
@@ -451,7 +465,7 @@ async fn deliver_from(
             true => delivered = records,
             false => delivered.extend(records),
         }
-        if !wants_more {
+        if !wants_more || (!delivered.is_empty() && mono_ms() >= answer_by) {
             break;
         }
     }

@@ -25,8 +25,7 @@ const KEYS_PER_PRODUCER: usize = 3;
 const REPEATS_AMONG: [usize; 4] = [10, 10, 300, usize::MAX];
 /// Between two calls; it leaves the processors to the nodes.
 const PAUSE: Duration = Duration::from_millis(60);
-/// The held jobs lie scattered, and each takes a read of its own. A poll asks for few, so that a
-/// slow owner can answer well within its wait.
+/// The held jobs lie scattered, and each takes a read of its own, so a poll asks for few.
 const POLL_RECORDS: u32 = 20;
 const POLL_MS: u32 = 1_000;
 /// The repeats that each topic must drop before a move, and again after it.
