@@ -175,7 +175,9 @@ impl PreparedIds {
             hidden_end: self.rule.hidden_end,
             ..rule
         };
-        rule == self.rule && self.since() <= since && !self.covers_nothing_from(Offset(0))
+        rule == self.rule
+            && self.table.has_all_ids_since(since)
+            && !self.covers_nothing_from(Offset(0))
     }
 
     /// The parts of these ranges whose ids have to be read from the log.
