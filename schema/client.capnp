@@ -590,6 +590,7 @@ struct Move {
   readyUs @25 :UInt64;     # from the end of the freeze until the new owner had its leases, dedup ids and keys.
                            # 0: it is not ready yet, it could not read them, or a node is before 0.20.0.
   rereadBytes @26 :UInt64; # of the records that the new owner has read from its disk for those ids and keys
+  waitsFor @27 :Text;      # "topic/partition" of the move that has precedence at the target, while this one waits for it
 }
 
 struct CopyTimes {

@@ -129,6 +129,13 @@ impl WriteSteeringTable {
         self.lock().get(&key)?.active_at(crate::clock::mono_ms())
     }
 
+    /// Whether new records are diverted from any partition.
+    pub fn is_any_active(&self) -> bool {
+        let now = crate::clock::mono_ms();
+        let table = self.lock();
+        table.values().any(|one| one.active_at(now).is_some())
+    }
+
     /// Looks up a partition's diversion for a record that may always be diverted, and notes that
     /// such records arrive there.
     pub fn steering_for_new_record(&self, key: PartitionKey) -> Option<Steer> {

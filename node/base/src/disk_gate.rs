@@ -5,8 +5,11 @@
 //! calls that it has made room for.
 
 use crate::clock::mono_ms;
+use crate::pace::SharedCopyThrottleState;
 use narad_core::ids::MonoMs;
-use narad_core::overload::{Applicant, DiskAdmission, Grant, OpenWrite, Place, WriteKind};
+use narad_core::overload::{
+    Applicant, CopyDemand, DiskAdmission, Grant, OpenWrite, Place, WriteKind,
+};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -22,8 +25,9 @@ const CALM_MS: u64 = 10_000;
 type Admission = DiskAdmission<oneshot::Sender<Grant>>;
 
 /// The admission of produces to a node's disk.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct DiskGate {
+    copies: Arc<SharedCopyThrottleState>,
     admission: Mutex<Admission>,
     is_open: AtomicBool,
     /// During an overload, when a call was last held up.
@@ -31,6 +35,16 @@ pub struct DiskGate {
 }
 
 impl DiskGate {
+    /// The gate of a disk that these copies use too.
+    pub fn new(copies: Arc<SharedCopyThrottleState>) -> Self {
+        Self {
+            copies,
+            admission: Mutex::default(),
+            is_open: AtomicBool::default(),
+            held_up_at: Mutex::default(),
+        }
+    }
+
     fn lock(&self) -> MutexGuard<'_, Admission> {
         self.admission
             .lock()
@@ -43,7 +57,10 @@ impl DiskGate {
     }
 
     fn change<T>(&self, change: impl FnOnce(&mut Admission) -> T) -> T {
+        let copy_bytes = self.copies.reads.in_flight_bytes() + self.copies.writes.in_flight_bytes();
+
         let mut admission = self.lock();
+        admission.set_copy_bytes(copy_bytes);
         let result = change(&mut admission);
 
         // Grants are sent under the lock, so a call that leaves has either its place or its grant.
@@ -51,12 +68,22 @@ impl DiskGate {
             && let Some((waiter, grant)) = admission.admit_next(mono_ms())
         {
             if let Err(grant) = waiter.send(grant) {
-                admission.release(grant);
+                admission.release(grant, mono_ms());
             }
         }
 
         self.is_open.store(admission.is_open(), Relaxed);
         result
+    }
+
+    /// Whether calls have had to wait for a while.
+    pub fn is_saturated(&self) -> bool {
+        self.read(|admission| admission.is_saturated(mono_ms()))
+    }
+
+    /// Keeps a part of a saturated disk for copies, and returns it in bytes.
+    pub fn share_with_copies(&self, demand: Option<CopyDemand>) -> Option<u64> {
+        self.change(|admission| admission.share_with_copies(demand, mono_ms()))
     }
 
     /// Whether a call of this size may go on without asking for admission.
@@ -144,7 +171,7 @@ struct Waiter<'a> {
 impl Drop for Waiter<'_> {
     fn drop(&mut self) {
         self.gate.change(|admission| match self.granted.try_recv() {
-            Ok(grant) => admission.release(grant),
+            Ok(grant) => admission.release(grant, mono_ms()),
             Err(_) => admission.leave(self.place, mono_ms()),
         });
     }
@@ -166,7 +193,7 @@ impl DiskPermit {
 impl Drop for DiskPermit {
     fn drop(&mut self) {
         if let Some((gate, grant)) = &self.0 {
-            gate.change(|admission| admission.release(*grant));
+            gate.change(|admission| admission.release(*grant, mono_ms()));
         }
     }
 }

@@ -94,7 +94,13 @@ pub struct SharedCopyThrottleState {
     pub in_flight_bytes: AtomicU64,
     /// The disk writes under that limit.
     pub writes: Arc<DiskMeter>,
-    /// Whether those writes give way to the clients'.
+    /// The disk reads of outbound copies, under the same limit.
+    pub reads: Arc<DiskMeter>,
+    /// Whether that limit is the copies' part of a saturated disk, and so holds for all writes.
+    pub is_disk_saturated: AtomicBool,
+    /// Whether an inbound move has precedence.
+    pub has_precedence: AtomicBool,
+    /// Whether the copies' writes give way to the clients'.
     pub yields_to_clients: AtomicBool,
     /// Whether copy threads run at low CPU priority, except for a frozen partition.
     pub low_priority: AtomicBool,

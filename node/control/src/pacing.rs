@@ -1,5 +1,5 @@
 //! Applies the throttle for partition copies: a fixed rate from the metadata, no limit, or an
-//! adaptive limit.
+//! adaptive limit. On a saturated disk, the admission decides how much of it the copies get.
 //!
 //! Invariants: the limit applies separately to outbound and inbound bytes; on an idle node, a check
 //! costs only a few atomic loads.
@@ -8,6 +8,8 @@ use crate::ControlCore;
 use futures::future::select;
 use narad_core::features::Feature;
 use narad_core::ids::NodeId;
+use narad_core::meta::MetaState;
+use narad_core::overload::CopyDemand;
 use narad_core::throttle::{
     AdaptiveCopyThrottle, CopyThrottleLimits, MovePattern, ProbeAnswer, THROTTLE_WINDOW_MS,
     ThrottleSetting, ThrottleWindowStats,
@@ -116,7 +118,18 @@ fn update(
             tracing::debug!(?window, ?limits, baseline_us, "copies and what others bear");
         }
     }
-    apply(core, bulk, machine.limits());
+
+    let part_bytes = part_of_saturated_disk(core, &state, setting);
+    let limits = match part_bytes {
+        Some(part_bytes) => CopyThrottleLimits::on_saturated_disk(part_bytes, setting),
+        None => machine.limits(),
+    };
+    apply(core, bulk, limits);
+
+    windows.is_disk_saturated = part_bytes.is_some();
+    let pace = &core.ctx.pace;
+    pace.is_disk_saturated
+        .store(windows.is_disk_saturated, Ordering::Relaxed);
 
     // Deletion spares clients even if copies do not.
     narad_storage::set_removal_pace(if state.is_leaving(core.id()) {
@@ -127,6 +140,30 @@ fn update(
         RemovalPace::Normal
     });
     invitations.unwrap_or_default()
+}
+
+/// What copies may have in flight in each direction, if there are any and the disk is saturated.
+fn part_of_saturated_disk(
+    core: &ControlCore,
+    state: &MetaState,
+    setting: ThrottleSetting,
+) -> Option<u64> {
+    let ctx = &core.ctx;
+    if !ctx.disk_gate.is_saturated() {
+        return ctx.disk_gate.share_with_copies(None);
+    }
+
+    let is_in_a_hurry = setting == ThrottleSetting::Unlimited
+        || ctx.pace.has_precedence.load(Ordering::Relaxed)
+        || ctx.steered.is_any_active();
+    let demand = CopyDemand::of(state, core.id(), is_in_a_hurry);
+    let part_bytes = ctx.disk_gate.share_with_copies(demand)?;
+
+    let counts = state.partition_counts(core.id());
+    match counts.inbound > 0 && counts.outbound > 0 {
+        true => Some(part_bytes / 2),
+        false => Some(part_bytes),
+    }
 }
 
 async fn invite(core: Rc<ControlCore>, peer: NodeId) {
@@ -162,6 +199,8 @@ struct Windows {
     removed_before: u64,
     /// Whether any bytes were copied in the previous window, or a probe has begun since.
     copying: bool,
+    /// Whether copies have a part of the admission's window, which changes quickly.
+    is_disk_saturated: bool,
 }
 
 /// Bytes that this node has sent and received.
@@ -178,6 +217,7 @@ impl Windows {
             before: (0, 0),
             removed_before: 0,
             copying: false,
+            is_disk_saturated: false,
         }
     }
 
@@ -188,7 +228,10 @@ impl Windows {
 
     /// Time until the copy throttle next checks whether to end its measurement window.
     fn next_look(&self) -> Duration {
-        let most = if self.copying { LOOK } else { Duration::MAX };
+        let most = match self.copying || self.is_disk_saturated {
+            true => LOOK,
+            false => Duration::MAX,
+        };
         self.left().min(most)
     }
 

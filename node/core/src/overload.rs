@@ -9,24 +9,33 @@
 //! Records that were confirmed earlier, such as those from an ingress WAL, fill the window too, but
 //! never wait.
 //!
+//! The disk is *saturated* once the line has not been empty for a second. The copies of moves then
+//! get [a part of the window](CopyDemand), so that one account covers the disk's whole queue.
+//!
 //! Invariants: no call waits while nothing is on its way to the disk. A call's size does not keep
 //! it out, so the window can be exceeded by one call.
 
+mod copies;
+mod express;
 mod key_order;
 mod line;
 #[cfg(test)]
 mod tests;
 mod window;
 
+pub use copies::CopyDemand;
 pub use key_order::KeyOrder;
 pub use line::{Flow, Place};
 
 use crate::ids::{MonoMs, TopicId};
+use express::ExpressHistory;
 use line::Line;
 use window::{WINDOW_MIN_BYTES, Window, WriteSample};
 
 /// A disk is overloaded once a call has waited for this long, or is refused.
 pub const OVERLOADED_AFTER_MS: u64 = 1_000;
+/// A disk is saturated once calls have waited for this long without a break. A burst ends sooner.
+const SATURATED_AFTER_MS: u64 = 1_000;
 /// A call up to this size may pass a full window, if no other call of its flow waits.
 const EXPRESS_CALL_MAX_BYTES: u64 = 16 << 10;
 /// What such calls may have unanswered together. It adds little to the queue of any disk.
@@ -92,7 +101,12 @@ pub enum Grant {
     /// that go to another node thus hold nothing while that node is silent.
     Window(u64),
     /// Bytes beyond the window, until the call is answered.
-    Express(u64),
+    Express {
+        /// The size of its records.
+        bytes: u64,
+        /// When it was admitted.
+        since: MonoMs,
+    },
 }
 
 /// Whose records a write has.
@@ -121,8 +135,13 @@ pub struct DiskAdmission<W> {
     line: Line<(Applicant, W)>,
     granted_bytes: u64,
     express_bytes: u64,
+    express_history: ExpressHistory,
     new_bytes: u64,
     confirmed_bytes: u64,
+    /// The part of the window that is kept for copies; `None` unless the disk is saturated.
+    copy_demand: Option<CopyDemand>,
+    /// What copies have on its way to or from the disk. It counts only while they have a part.
+    copy_bytes: u64,
 }
 
 impl<W> Default for DiskAdmission<W> {
@@ -132,8 +151,11 @@ impl<W> Default for DiskAdmission<W> {
             line: Line::new(),
             granted_bytes: 0,
             express_bytes: 0,
+            express_history: ExpressHistory::default(),
             new_bytes: 0,
             confirmed_bytes: 0,
+            copy_demand: None,
+            copy_bytes: 0,
         }
     }
 }
@@ -148,7 +170,18 @@ impl<W> DiskAdmission<W> {
         if self.queued_bytes() < WINDOW_MIN_BYTES {
             self.window.forget_if_unused(now);
         }
-        self.grant(call, self.line.is_empty(), now)
+
+        if self.has_time(call, now) {
+            return self.grant(call, self.line.is_empty(), now);
+        }
+
+        // The estimate comes from the flood's large writes, and is doubled. A small call often
+        // needs far less, so it is judged by how its own kind has fared.
+        let left_ms = call.deadline?.since(now);
+        if self.express_history.warns_of(left_ms, now) {
+            return None;
+        }
+        self.grant_express(call, now)
     }
 
     /// Puts a call into the line.
@@ -164,42 +197,62 @@ impl<W> DiskAdmission<W> {
     /// Admits the call whose turn it is. After any other change, call this until it returns `None`.
     pub fn admit_next(&mut self, now: MonoMs) -> Option<(W, Grant)> {
         let (place, (call, _)) = self.line.peek(now)?;
+        if !self.has_time(*call, now) {
+            return None;
+        }
+
         let grant = self.grant(*call, true, now)?;
         let (_, waker) = self.line.serve(place)?;
         Some((waker, grant))
     }
 
     fn grant(&mut self, call: Applicant, is_first: bool, now: MonoMs) -> Option<Grant> {
-        if !self.has_time(call, now) {
-            return None;
-        }
-
         if is_first && self.has_room() {
             self.granted_bytes += call.bytes;
             return Some(Grant::Window(call.bytes));
         }
-        if call.bytes <= EXPRESS_CALL_MAX_BYTES && self.express_bytes < EXPRESS_MAX_BYTES {
-            self.express_bytes += call.bytes;
-            return Some(Grant::Express(call.bytes));
+        self.grant_express(call, now)
+    }
+
+    fn grant_express(&mut self, call: Applicant, now: MonoMs) -> Option<Grant> {
+        if call.bytes > EXPRESS_CALL_MAX_BYTES || self.express_bytes >= EXPRESS_MAX_BYTES {
+            return None;
         }
-        None
+
+        self.express_bytes += call.bytes;
+        Some(Grant::Express {
+            bytes: call.bytes,
+            since: now,
+        })
     }
 
     /// Latency is not a queue: if little is ahead of a call, waiting would not make it quicker.
+    /// Nor does it help to wait for copies, which fill their part again at once.
     fn has_time(&self, call: Applicant, now: MonoMs) -> bool {
-        let ahead_bytes = self.queued_bytes() + self.granted_bytes;
-        let Some(deadline) = call.deadline.filter(|_| ahead_bytes >= WINDOW_MIN_BYTES) else {
+        let admitted_bytes = self.queued_bytes() + self.granted_bytes;
+        let Some(deadline) = call.deadline.filter(|_| admitted_bytes >= WINDOW_MIN_BYTES) else {
             return true;
         };
 
         // The estimate is an average, and a write that ends late is likely to be stored twice.
+        let ahead_bytes = self.load_bytes() + self.granted_bytes;
         2 * self.window.time_to_write_ms(ahead_bytes + call.bytes) <= deadline.since(now)
     }
 
     fn has_room(&self) -> bool {
-        // Producers keep the least window, however many confirmed and express records come.
-        self.windowed_bytes() + self.granted_bytes < WINDOW_MIN_BYTES
-            || self.queued_bytes() + self.granted_bytes < self.window.limit_bytes()
+        // Producers keep the least window, however many other bytes come.
+        self.windowed_bytes() + self.granted_bytes < WINDOW_MIN_BYTES || self.is_below_limit()
+    }
+
+    /// The copies' part is kept free even while they use less. A freeze consists of several small
+    /// writes and syncs, one after the other, and each of them then finds a short queue.
+    fn is_below_limit(&self) -> bool {
+        let limit_bytes = self.window.limit_bytes();
+        let reserved_bytes = match self.copy_demand {
+            Some(demand) => demand.part_of(limit_bytes).max(self.copy_bytes),
+            None => 0,
+        };
+        self.queued_bytes() + self.granted_bytes + reserved_bytes < limit_bytes
     }
 
     const fn windowed_bytes(&self) -> u64 {
@@ -210,9 +263,35 @@ impl<W> DiskAdmission<W> {
         self.new_bytes + self.confirmed_bytes
     }
 
+    /// The disk's whole queue, as far as it counts.
+    const fn load_bytes(&self) -> u64 {
+        match self.copy_demand {
+            Some(_) => self.queued_bytes() + self.copy_bytes,
+            None => self.queued_bytes(),
+        }
+    }
+
+    /// Whether calls have had to wait for a while.
+    pub fn is_saturated(&self, now: MonoMs) -> bool {
+        let since = self.line.occupied_since();
+        since.is_some_and(|since| now.since(since) >= SATURATED_AFTER_MS)
+    }
+
+    /// Takes what this node's moves ask for, if it has any. On a saturated disk, returns how many
+    /// bytes their copies may have in flight. Call this several times a second while moves run.
+    pub fn share_with_copies(&mut self, demand: Option<CopyDemand>, now: MonoMs) -> Option<u64> {
+        self.copy_demand = demand.filter(|_| self.is_saturated(now));
+        Some(self.copy_demand?.part_of(self.window.limit_bytes()))
+    }
+
+    /// Takes the bytes that copies have in flight now.
+    pub const fn set_copy_bytes(&mut self, bytes: u64) {
+        self.copy_bytes = bytes;
+    }
+
     /// Whether no call waits, and the window is not full.
     pub fn is_open(&self) -> bool {
-        self.line.is_empty() && self.queued_bytes() + self.granted_bytes < self.window.limit_bytes()
+        self.line.is_empty() && self.is_below_limit()
     }
 
     /// Whether a call waits.
@@ -221,10 +300,13 @@ impl<W> DiskAdmission<W> {
     }
 
     /// Gives back what a call has held.
-    pub const fn release(&mut self, grant: Grant) {
+    pub fn release(&mut self, grant: Grant, now: MonoMs) {
         match grant {
             Grant::Window(bytes) => self.granted_bytes -= bytes,
-            Grant::Express(bytes) => self.express_bytes -= bytes,
+            Grant::Express { bytes, since } => {
+                self.express_bytes -= bytes;
+                self.express_history.add(now.since(since), now);
+            }
         }
     }
 
@@ -239,7 +321,7 @@ impl<W> DiskAdmission<W> {
             kind,
             bytes,
             began: now,
-            queued_bytes: self.queued_bytes(),
+            queued_bytes: self.load_bytes(),
             is_probe,
         }
     }
@@ -250,13 +332,13 @@ impl<W> DiskAdmission<W> {
             let sample = WriteSample {
                 bytes: write.bytes,
                 queued_bytes: write.queued_bytes,
-                load_bytes: write.queued_bytes.max(self.queued_bytes()),
+                load_bytes: write.queued_bytes.max(self.load_bytes()),
                 took_ms: now.since(write.began),
             };
 
             if write.is_probe {
-                // Confirmed records are not held back for a probe, so their share is taken off.
-                let own_ms = sample.took_ms * self.new_bytes / self.queued_bytes().max(1);
+                // Confirmed records and copies go on in a probe, so their share is taken off.
+                let own_ms = sample.took_ms * self.new_bytes / self.load_bytes().max(1);
                 self.window.add_probe(write.bytes, own_ms, now);
             }
             self.window.adapt(sample, now);
@@ -310,9 +392,10 @@ impl<W> DiskAdmission<W> {
         }
     }
 
-    /// When a refused call should come again: once the present line is written.
-    pub fn retry_after_ms(&self) -> u32 {
-        let ahead_bytes = self.queued_bytes() + self.line.bytes();
+    /// When a refused call should come again: once the waiting calls of its flow are written. So a
+    /// quiet flow returns soon, and a flood stays away.
+    pub fn retry_after_ms(&self, flow: Flow) -> u32 {
+        let ahead_bytes = self.load_bytes() + self.line.bytes_until_served(flow);
         let ahead_ms = self.window.time_to_write_ms(ahead_bytes);
         ahead_ms.clamp(RETRY_AFTER_MIN_MS, RETRY_AFTER_MAX_MS) as u32
     }

@@ -10,6 +10,7 @@ use crate::throttle::CopyTokenBucket;
 use narad_base::pace::SharedCopyThrottleState;
 use narad_base::stuck_moves::StuckInboundMoves;
 use narad_core::ids::{MoveId, PartitionKey, RaftIndex};
+use narad_core::moves::precedence::{PrecedenceQueue, Standing};
 use narad_core::moves::target::InboundMoveMachine;
 use narad_core::planner::move_weight_for_size;
 use narad_wire::view::FullMoveView;
@@ -31,6 +32,7 @@ pub(super) struct RunningMove {
 #[derive(Default)]
 pub(super) struct InboundMoveTable {
     pub(super) running: BTreeMap<PartitionKey, RunningMove>,
+    precedence: PrecedenceQueue,
     pub(super) history: FinishedMoveHistory,
     /// Partitions whose move ran out of space. The janitor deletes their staging without the usual
     /// delay.
@@ -141,9 +143,40 @@ impl InboundMoves {
 
     pub(super) fn remove_ended_move(&self, key: PartitionKey) {
         let mut moves = self.lock();
-        moves.running.remove(&key);
+        if let Some(ended) = moves.running.remove(&key) {
+            self.set_asking(&mut moves, ended.move_id, false);
+        }
         self.count_busy(&moves);
         self.slot_freed.notify_one();
+    }
+
+    /// Takes whether a move asks for precedence, and returns its standing.
+    pub(super) fn standing_of(
+        &self,
+        move_id: MoveId,
+        asks: bool,
+        is_disk_saturated: bool,
+    ) -> Standing {
+        let mut moves = self.lock();
+        self.set_asking(&mut moves, move_id, asks);
+
+        let move_count = moves.running.len();
+        moves
+            .precedence
+            .standing_of(move_id, move_count, is_disk_saturated)
+    }
+
+    fn set_asking(&self, moves: &mut InboundMoveTable, move_id: MoveId, asks: bool) {
+        moves.precedence.set_asking(move_id, asks);
+        self.bucket.set_has_precedence(moves.precedence.is_held());
+    }
+
+    /// The partition of a running move, as operators know it.
+    pub(super) fn label_of(&self, move_id: MoveId) -> Option<String> {
+        let moves = self.lock();
+        let mut running = moves.running.values();
+        let view = running.find(|one| one.move_id == move_id)?.view.as_ref()?;
+        Some(format!("{}/{}", view.topic, view.partition))
     }
 
     fn count_busy(&self, moves: &InboundMoveTable) {

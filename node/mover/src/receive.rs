@@ -50,6 +50,8 @@ pub(super) enum SegmentCopyError {
 /// How the bytes of one pass, of the drain, or of the time between them are staged.
 pub(super) struct Receiver<'a> {
     pub(super) throttle: Option<&'a InboundCopyThrottle>,
+    /// The throttle for a copy that is exempt from it, which still shares a saturated disk.
+    pub(super) saturated_throttle: Option<&'a InboundCopyThrottle>,
     pub(super) priority: &'a MoverThreadPriority,
     /// The frozen source, whose freeze is renewed as bytes arrive.
     pub(super) renew: Option<(&'a MoveSourceClient, HandoffId)>,
@@ -125,7 +127,7 @@ impl Receiver<'_> {
 
             let sizes = DownloadSizes {
                 chunk_bytes: self
-                    .throttle
+                    .disk_throttle()
                     .map_or(COPY_CHUNK_BYTES, InboundCopyThrottle::chunk_bytes),
                 stripe_bytes: self.stripe_bytes,
                 follows_on_one_stream: self.follows_on_one_stream,
@@ -173,6 +175,13 @@ impl Receiver<'_> {
         Ok(())
     }
 
+    /// What limits the bytes in flight. Without a limit, a tail would add its chunks to the queue
+    /// of a saturated disk, and produces that were admitted in time would end late.
+    fn disk_throttle(&self) -> Option<&InboundCopyThrottle> {
+        let saturated = self.saturated_throttle.filter(|it| it.is_disk_saturated());
+        self.throttle.or(saturated)
+    }
+
     /// Stages a chunk, and returns the summaries of the records that it completes.
     async fn write(
         &self,
@@ -181,7 +190,9 @@ impl Receiver<'_> {
         bulk_token: u64,
     ) -> Result<Option<RecordSummaries>, StageError> {
         let len = chunk.bytes.len();
-        let gate = self.throttle.map(InboundCopyThrottle::disk_write_limiter);
+        let gate = self
+            .disk_throttle()
+            .map(InboundCopyThrottle::disk_write_limiter);
         let mut summaries = self.summaries.and_then(|sender| sender.begin(bulk_token));
 
         let visitor = summaries.as_mut().map(|all| all as &mut dyn RecordVisitor);

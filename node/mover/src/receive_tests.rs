@@ -221,6 +221,7 @@ impl Target {
     fn receiver<'a>(&'a self, throttle: Option<&'a InboundCopyThrottle>) -> Receiver<'a> {
         Receiver {
             throttle,
+            saturated_throttle: None,
             priority: &self.priority,
             renew: None,
             stop: &self.interrupt,

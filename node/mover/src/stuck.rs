@@ -59,6 +59,9 @@ impl<'a> StuckWatch<'a> {
         }
 
         let timer = &mut self.timer;
+        if machine.waits_for().is_some() {
+            timer.note_waiting(mono_ms());
+        }
         let reason = timer.observe(
             progress,
             view.bytes_done,
@@ -89,6 +92,10 @@ impl<'a> StuckWatch<'a> {
                 error => format!("{error} (stuck: {})", reason.explain()),
             };
         }
+    }
+
+    pub(super) const fn is_stuck(&self) -> bool {
+        self.shown.is_some()
     }
 
     fn show(&mut self, reason: Option<StuckReason>) {

@@ -18,6 +18,7 @@ use narad_base::task;
 use narad_core::ids::{CopyId, MoveId};
 use narad_core::meta::MetaState;
 use narad_core::moves::bottleneck::{Bottleneck, CopyTimes, RecentBottleneck};
+use narad_core::moves::precedence::Standing;
 use narad_core::moves::recent_rate::RecentRate;
 use narad_core::moves::target::{
     InboundMoveEffect, InboundMoveInput, InboundMoveMachine, MoveLoggingEvent, MovePhase,
@@ -59,6 +60,7 @@ pub(super) async fn run_inbound_move(mover: Rc<PartitionMover>, mut machine: Inb
     let mut earlier_views = EarlierViews::new(&mover, move_id);
     let mut operation: Option<LocalBoxFuture<'_, InboundMoveInput>> = None;
     let mut inputs = VecDeque::from([InboundMoveInput::Start]);
+    let mut standing = Standing::default();
 
     let outcome = loop {
         // Feed the machine all that has happened. An effect that needs I/O becomes the one running
@@ -92,6 +94,15 @@ pub(super) async fn run_inbound_move(mover: Rc<PartitionMover>, mut machine: Inb
         mover.inbound.update_progress(key, view);
         if let Some(outcome) = final_outcome {
             break outcome;
+        }
+
+        // The moves of a node learn of each other's standing here, at the latest with the tick.
+        let asks = machine.asks_for_precedence() && !earlier_views.stuck.is_stuck();
+        let is_saturated = mover.throttle.is_disk_saturated();
+        let new_standing = mover.inbound.standing_of(move_id, asks, is_saturated);
+        if std::mem::replace(&mut standing, new_standing) != new_standing {
+            inputs.push_back(InboundMoveInput::StandingChanged(standing));
+            continue;
         }
 
         // Wait for the operation's result, a change of the metadata, or the timer that checks the
@@ -252,6 +263,12 @@ fn current_view(
     name_bottleneck(&mut view, bottleneck);
     view.copy_times = (times != CopyTimes::default()).then(|| times.into());
 
+    if let Some(holder) = machine.waits_for() {
+        view.waits_for = mover.inbound.label_of(holder).unwrap_or_default();
+        view.progress.bytes_per_s = 0;
+        view.bottleneck = None;
+    }
+
     earlier.stuck.observe(machine, shell, &progress, &mut view);
     view
 }
@@ -367,6 +384,9 @@ fn log(machine: &InboundMoveMachine, event: &MoveLoggingEvent) {
         }
         MoveLoggingEvent::Converged { tail, lag_bound } => {
             tracing::info!(%key, %move_id, tail, lag_bound, "converged: handing over");
+        }
+        MoveLoggingEvent::AskedForPrecedence { tail } => {
+            tracing::info!(%key, %move_id, tail, "the copy falls behind: it takes precedence over other moves into this node");
         }
         MoveLoggingEvent::Stalled { tail, why } => {
             tracing::info!(%key, %move_id, tail, ?why, "the tail does not shrink: asking the source to steer records away");

@@ -2,7 +2,8 @@
 //!
 //! Invariants: throttled copies stay within the limit on bytes in flight to the disk, rounded up to
 //! whole requests for each mover; over any second or more, they receive at most the rate limit,
-//! plus one chunk each and the bucket's burst; a drain in a freeze bypasses this module.
+//! plus one chunk each and the bucket's burst; a drain in a freeze bypasses this module, unless
+//! the disk is saturated. The limit on bytes in flight then holds for it too.
 //!
 //! Each source applies the same rate to its output, so this limit binds only with several sources.
 //! A reader that waits here slows its source through TCP backpressure.
@@ -45,6 +46,10 @@ impl CopyTokenBucket {
             }),
             busy_movers: AtomicU64::new(0),
         })
+    }
+
+    pub(super) fn set_has_precedence(&self, is_held: bool) {
+        self.pace.has_precedence.store(is_held, Ordering::Relaxed);
     }
 
     pub(super) fn set_busy_mover_count(&self, movers: usize) {
@@ -96,7 +101,11 @@ impl InboundCopyThrottle {
 
         // Exclusive writes go one at a time, so each mover may use the whole limit. Yielding ones
         // get whole requests: a queue with unusable parts would never look full, and never grow.
-        let movers = self.bucket.busy_movers.load(Ordering::Relaxed).max(1);
+        // Beside a move that has precedence, the other movers write next to nothing.
+        let movers = match self.bucket.pace.has_precedence.load(Ordering::Relaxed) {
+            true => 1,
+            false => self.bucket.busy_movers.load(Ordering::Relaxed).max(1),
+        };
         let share_bytes = match priority {
             WritePriority::Normal => max_bytes / movers,
             WritePriority::Yielding => {
@@ -125,6 +134,11 @@ impl InboundCopyThrottle {
             true => COPY_CHUNK_BYTES,
             false => COPY_CHUNK_MIN_BYTES,
         }
+    }
+
+    /// Whether even a copy that is exempt from the throttle has to keep to the in-flight limit.
+    pub(super) fn is_disk_saturated(&self) -> bool {
+        self.bucket.pace.is_disk_saturated.load(Ordering::Relaxed)
     }
 
     /// Whether the copy's writes give way to those of clients.

@@ -32,6 +32,7 @@ pub mod orders;
 mod partition;
 pub mod placing;
 pub mod play;
+pub mod precedence;
 pub mod rate;
 pub mod report;
 pub mod retaining;

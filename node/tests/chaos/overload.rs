@@ -290,6 +290,30 @@ fn an_owner_refuses_forwarded_records_in_time_and_takes_all_from_a_wal() {
 }
 
 #[test]
+fn a_waiting_call_is_refused_when_the_disk_is_declared_hung() {
+    with_disk(1, |nodes, disk| {
+        nodes[0].set("--disk-hung-after-ms", "5000");
+        nodes[0].restart();
+        let node = &nodes[0];
+        disk.set(Health::Slow(50));
+        answers(produce(node, "flood", "", 10), &[" 202 "]);
+
+        // One call fills the window and stays unanswered. It may be either of them.
+        disk.set(Health::Fading(0));
+        let calls = [(); 2].map(|()| produce(node, "flood", "", (1 << 20) - 1));
+        for call in &calls {
+            call.set_nonblocking(true).unwrap();
+        }
+        let refused = wait_for("a refusal", || {
+            calls.iter().find(|call| call.peek(&mut [0]).is_ok())
+        });
+
+        refused.set_nonblocking(false).unwrap();
+        answers(refused.try_clone().unwrap(), &[" 503 ", "disk hangs"]);
+    });
+}
+
+#[test]
 fn a_shard_does_not_sleep_in_the_journal() {
     with_disk(1, |nodes, disk| {
         let node = &nodes[0];

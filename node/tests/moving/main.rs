@@ -14,6 +14,7 @@ mod jobs;
 mod long_freeze;
 mod many_segments;
 mod movers;
+mod precedence;
 mod promotions;
 mod rust_client;
 mod small_partitions;

@@ -205,6 +205,7 @@ impl Drop for Permit {
     fn drop(&mut self) {
         let in_flight_bytes = &self.gate.in_flight_bytes;
         in_flight_bytes.set(in_flight_bytes.get() - self.bytes);
+        self.gate.meter.end_request(self.bytes);
         self.gate.wake_first();
     }
 }
@@ -236,6 +237,7 @@ impl Future for Acquire {
             drop(waiting);
             gate.in_flight_bytes
                 .set(gate.in_flight_bytes.get() + self.bytes);
+            gate.meter.begin_request(self.bytes);
 
             // One released permit can make room for several waiters, but it wakes only the first.
             gate.wake_first();

@@ -11,7 +11,7 @@ use super::sender::{CopyPath, SplicePipePool, probe_splice};
 use super::session::SessionTable;
 use super::shared::BulkServerState;
 use crate::limits;
-use narad_core::throttle::DiskWork;
+use narad_core::throttle::{DiskMeter, DiskWork};
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
 use std::io;
@@ -41,6 +41,8 @@ pub struct BulkOptions {
     /// Runs each read made under `disk_lock`, after waiting a few milliseconds at most for more
     /// urgent I/O on that disk.
     pub schedule_read: ReadScheduler,
+    /// Counts the reads that are under the [limit](BulkServer::set_read_limit).
+    pub read_meter: Arc<DiskMeter>,
     /// Returns the block size of a segment's file. The default is the largest, which suits every
     /// disk.
     pub block_bytes: fn(&std::fs::File) -> io::Result<u64>,
@@ -56,6 +58,7 @@ impl BulkOptions {
             idle: Duration::from_millis(limits::BULK_IDLE_MS),
             disk_lock: Arc::default(),
             schedule_read: |read| read(),
+            read_meter: Arc::default(),
             block_bytes: |_| Ok(limits::BULK_BLOCK_MAX_BYTES as u64),
         }
     }
@@ -128,7 +131,11 @@ impl BulkServer {
             refused: AtomicU64::new(0),
             interrupted: AtomicU64::new(0),
             stopping: AtomicBool::new(false),
-            reads: DiskReadLimiter::new(options.disk_lock, options.schedule_read),
+            reads: DiskReadLimiter::new(
+                options.disk_lock,
+                options.schedule_read,
+                options.read_meter,
+            ),
             reads_ahead: AtomicBool::new(false),
             spare_senders: AtomicUsize::new(0),
             low_priority: AtomicBool::new(false),

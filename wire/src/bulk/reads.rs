@@ -28,7 +28,7 @@ pub(super) struct DiskReadLimiter {
     /// [`schedule_read`](super::listener::BulkOptions::schedule_read).
     schedule_read: ReadScheduler,
     state: Mutex<State>,
-    pub(super) meter: DiskMeter,
+    pub(super) meter: Arc<DiskMeter>,
 }
 
 #[derive(Default)]
@@ -57,14 +57,18 @@ pub(super) struct DiskReadPermit<'a> {
 
 impl DiskReadLimiter {
     /// Creates a disk read limiter with no limit set.
-    pub(super) fn new(disk_lock: Arc<Mutex<()>>, schedule_read: ReadScheduler) -> Self {
+    pub(super) fn new(
+        disk_lock: Arc<Mutex<()>>,
+        schedule_read: ReadScheduler,
+        meter: Arc<DiskMeter>,
+    ) -> Self {
         Self {
             max_bytes: AtomicU64::new(u64::MAX),
             protects_foreground: AtomicBool::new(false),
             disk_lock,
             schedule_read,
             state: Mutex::default(),
-            meter: DiskMeter::default(),
+            meter,
         }
     }
 
@@ -111,6 +115,8 @@ impl DiskReadLimiter {
     /// stopping server ends the wait.
     pub(super) fn acquire(&self, bytes: usize, stopping: &AtomicBool) -> DiskReadPermit<'_> {
         let mut permit = self.acquire_bytes(bytes as u64, stopping);
+        self.meter.begin_request(permit.bytes);
+
         let is_single = self.max_bytes.load(Ordering::Relaxed) <= DISK_REQUEST_MAX_BYTES;
         if self.protects_foreground() && is_single && !stopping.load(Ordering::Relaxed) {
             // The lock guards no data, so poisoning is harmless.
@@ -188,6 +194,7 @@ impl DiskReadPermit<'_> {
 impl Drop for DiskReadPermit<'_> {
     fn drop(&mut self) {
         self.disk_guard.take();
+        self.gate.meter.end_request(self.bytes);
         let mut state = self.gate.lock();
         state.in_flight_bytes -= self.bytes;
         self.gate.grant(&mut state);
@@ -203,7 +210,7 @@ mod tests {
 
     #[test]
     fn a_read_is_no_longer_than_the_bound() {
-        let gate = DiskReadLimiter::new(Arc::default(), |read| read());
+        let gate = DiskReadLimiter::new(Arc::default(), |read| read(), Arc::default());
         assert_eq!(gate.max_read_bytes(1 << 20), 1 << 20);
         gate.set_limit(300 << 10, false);
         assert_eq!(gate.max_read_bytes(1 << 20), 256 << 10);
@@ -214,7 +221,11 @@ mod tests {
 
     #[test]
     fn reads_are_let_in_in_the_order_in_which_they_came() {
-        let gate = Arc::new(DiskReadLimiter::new(Arc::default(), |read| read()));
+        let gate = Arc::new(DiskReadLimiter::new(
+            Arc::default(),
+            |read| read(),
+            Arc::default(),
+        ));
         gate.set_limit(10, false);
         let first = gate.acquire(10, &AtomicBool::new(false));
 
@@ -248,7 +259,11 @@ mod tests {
 
     #[test]
     fn a_read_waits_for_room_for_a_wider_bound_and_for_a_stop() {
-        let gate = Arc::new(DiskReadLimiter::new(Arc::default(), |read| read()));
+        let gate = Arc::new(DiskReadLimiter::new(
+            Arc::default(),
+            |read| read(),
+            Arc::default(),
+        ));
         let stopping = Arc::new(AtomicBool::new(false));
         gate.set_limit(10, false);
         let first = gate.acquire(100, &stopping);

@@ -477,10 +477,11 @@ mod tests {
     fn the_disk_lock_is_held_for_all_pieces_of_a_chunk_and_urgent_writes_go_before_each() {
         static LET_FIRST: AtomicUsize = AtomicUsize::new(0);
         let disk_lock = Arc::<Mutex<()>>::default();
-        let gate = DiskReadLimiter::new(disk_lock.clone(), |read| {
+        let schedule_read = |read: &mut dyn FnMut()| {
             LET_FIRST.fetch_add(1, Ordering::Relaxed);
             read();
-        });
+        };
+        let gate = DiskReadLimiter::new(disk_lock.clone(), schedule_read, Arc::default());
         gate.set_limit(4096, true);
         let stop = AtomicBool::new(false);
         let reads = DiskReadLimits {

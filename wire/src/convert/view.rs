@@ -278,6 +278,7 @@ pub fn read_full_move(reader: move_::Reader<'_>) -> Result<FullMoveView, WireErr
         copy_times: reader.has_copy_times().then_some(times),
         ready_us: reader.get_ready_us(),
         reread_bytes: reader.get_reread_bytes(),
+        waits_for: text(reader.get_waits_for()?)?,
     })
 }
 
@@ -291,6 +292,7 @@ pub fn write_full_move(mut builder: move_::Builder<'_>, view: &FullMoveView) {
     }
     builder.set_ready_us(view.ready_us);
     builder.set_reread_bytes(view.reread_bytes);
+    builder.set_waits_for(view.waits_for.as_str());
     write_move(builder, &view.progress);
 }
 

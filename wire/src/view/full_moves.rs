@@ -78,6 +78,10 @@ pub struct FullMoveView {
     /// The bytes of the records that the new owner has read from its disk for those ids and keys.
     #[serde(default)]
     pub reread_bytes: u64,
+    /// The partition, as `topic/index`, whose move has precedence at the target while this one
+    /// waits for it. Otherwise it is empty.
+    #[serde(default)]
+    pub waits_for: String,
 }
 
 fn to_name<S: Serializer>(part: &Option<Bottleneck>, to: S) -> Result<S::Ok, S::Error> {

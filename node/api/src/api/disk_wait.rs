@@ -246,6 +246,9 @@ impl Api {
                 break;
             }
 
+            // The client need not wait for its timeout to go elsewhere.
+            self.ctx().refuse_if_disk_hangs()?;
+
             if let Either::Left((permit, _)) = first {
                 return Ok(permit);
             }
@@ -272,7 +275,8 @@ impl Api {
                 .plus_ms(patience.timeout.earliest_refusal_ms())
                 .since(mono_ms()),
         };
-        let fault = faults::disk_overloaded(gate.read(|admission| admission.retry_after_ms()));
+        let flow = Flow::new(topic.id, patience.timeout);
+        let fault = faults::disk_overloaded(gate.read(|admission| admission.retry_after_ms(flow)));
         NotAdmitted { fault, delay_ms }
     }
 

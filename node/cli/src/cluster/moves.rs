@@ -262,7 +262,7 @@ fn overview(view: &FullMovesView) -> String {
     let mut text = if view.moves.is_empty() {
         "nothing moves".to_owned()
     } else {
-        running(&view.moves) + &copy_times(&view.moves)
+        running(&view.moves) + &waits(&view.moves) + &copy_times(&view.moves)
     };
     if !view.finished.is_empty() {
         let from = view.finished.len().saturating_sub(FINISHED_SHOWN);
@@ -270,6 +270,22 @@ fn overview(view: &FullMovesView) -> String {
         text.push_str(&finished(&view.finished[from..]));
     }
     text
+}
+
+/// Says which moves wait for others, as lines to append.
+fn waits(moves: &[FullMoveView]) -> String {
+    let waiting = moves.iter().filter(|one| !one.waits_for.is_empty());
+    let lines = String::from_iter(waiting.map(|one| {
+        format!(
+            "\n{}/{} waits for {}, which has fallen behind and goes first at {}",
+            one.topic, one.partition, one.waits_for, one.target
+        )
+    }));
+
+    match lines.is_empty() {
+        true => lines,
+        false => format!("\n{lines}"),
+    }
 }
 
 /// Formats the table of running moves.

@@ -18,6 +18,8 @@
 //!     +-------------------+------ the tail fits the freeze budget --------------> Converged
 //! ```
 //!
+//! A move that shares its target tries [precedence](super::precedence) before it steers.
+//!
 //! Real writers are bursty, so a stall is judged by the trend over several passes. A move that gave
 //! up after one bad pass would freeze just when a burst had made the tail long.
 
@@ -27,6 +29,7 @@ use crate::defaults::{
     KEYED_WRITE_STEERING_MAX_MS, LAG_AT_FREEZE_MAX_BYTES, MOVE_FREEZE_GOAL_MS,
     STALLED_COPY_PASSES_MAX, WRITE_STEERING_MAX_MS,
 };
+use core::ops::RangeInclusive;
 
 /// A smaller pass does not measure bandwidth, because round trips dominate its time.
 const SAMPLE_MIN_BYTES: u64 = 1 << 20;
@@ -62,6 +65,12 @@ const PROBE_SHARE: u64 = 8;
 /// The steering could otherwise run out and leave the rest to the freeze, which is not throttled
 /// either.
 const STEERED_THROTTLED_MS: u64 = WRITE_STEERING_MAX_MS * 3 / 4;
+
+/// Behind a busy disk's queue, even a pass over a few bytes takes this long. The tail then *hovers*
+/// at what is written meanwhile. The upper end bounds the freeze that such a tail can cause.
+const HOVERING_PASS_MS: RangeInclusive<u64> = 101..=1_000;
+/// After so many passes like that without progress, a short tail counts as converged.
+const HOVERING_PASSES: u32 = 2;
 
 /// How often a catch-up goes on after a slow preparation. The first syncs the bulk of the copy. If
 /// the next ones are slow too, the disk is, and no further one would be quicker.
@@ -154,8 +163,14 @@ pub struct CatchUpTracker {
     flat_passes: u32,
     /// Consecutive passes that clearly grew the tail.
     growing_passes: u32,
+    /// The time of the latest pass.
+    pass_ms: u64,
+    /// Passes since the shortest tail that copied a whole tail slowly, and did not shrink it.
+    hovering_passes: u32,
     /// The latest pass did not shrink the tail, so the next pass is a probe.
     probe_next: bool,
+    /// The next pass does not count towards the trend, as other moves take a moment to give way.
+    is_next_pass_ignored: bool,
     /// Bytes that the latest pass left for the next because of [`Self::pass_max_bytes`].
     deferred_bytes: u64,
     /// The bandwidth of the latest pass that was large enough to measure it.
@@ -267,6 +282,7 @@ impl CatchUpTracker {
         }
 
         self.passes = self.passes.saturating_add(1);
+        self.pass_ms = elapsed_us / 1_000;
         if bytes >= SAMPLE_MIN_BYTES {
             let rate = u128::from(bytes) * 1_000_000 / u128::from(elapsed_us.max(1));
             self.bytes_per_s = Some(u64::try_from(rate).unwrap_or(u64::MAX));
@@ -294,14 +310,14 @@ impl CatchUpTracker {
     pub fn decide_copy_or_freeze(&mut self, tail: u64) -> CatchUpDecision {
         // `record_tail` needs the deferred bytes of the previous pass, so it has to come first.
         self.record_tail(tail);
-        self.deferred_bytes = match self.pass_max_bytes() {
-            Some(max_bytes) => tail.saturating_sub(max_bytes),
-            None => 0,
-        };
+        self.plan_pass(tail);
 
         // Before the first pass, nothing shows that the copy works or how fast it is. Even a small
         // partition is therefore copied once without a freeze.
         if tail == 0 || (self.passes > 0 && tail <= self.max_lag_for_freeze()) {
+            return CatchUpDecision::Converged;
+        }
+        if self.is_hovering(tail) {
             return CatchUpDecision::Converged;
         }
 
@@ -340,6 +356,45 @@ impl CatchUpTracker {
                 CatchUpDecision::Continue
             }
         }
+    }
+
+    /// A tail that keeps growing is no floor but a fast writer, against which steering helps.
+    fn is_hovering(&self, tail: u64) -> bool {
+        self.hovering_passes >= HOVERING_PASSES
+            && self.growing_passes < GROWING_PASSES
+            && HOVERING_PASS_MS.contains(&self.pass_ms)
+            && !self.exceeds_lag_bound_max(tail)
+    }
+
+    /// Whether the catch-up has stalled, and asks for steering or has done so.
+    pub const fn has_stalled(&self) -> bool {
+        self.stalled.is_some()
+    }
+
+    /// Whether the partition was written at more than half of the speed of its copy so far.
+    pub const fn is_slow_to_converge(&self) -> bool {
+        self.written_bytes > self.copied_bytes / 2
+    }
+
+    /// Starts the trend again at `tail`, and takes back a stall, because the copy is about to get
+    /// more of its target. That may not help, so the next passes are only probes.
+    pub fn restart_trend(&mut self, tail: u64) {
+        let passes = self.passes;
+        self.restart();
+        self.passes = passes;
+
+        self.record_tail(tail);
+        self.probe_next = true;
+        self.is_next_pass_ignored = true;
+        self.plan_pass(tail);
+    }
+
+    /// Notes what the next pass leaves of `tail`.
+    fn plan_pass(&mut self, tail: u64) {
+        self.deferred_bytes = match self.pass_max_bytes() {
+            Some(max_bytes) => tail.saturating_sub(max_bytes),
+            None => 0,
+        };
     }
 
     /// Which new records the target should ask the source to steer to other partitions, if any.
@@ -383,7 +438,8 @@ impl CatchUpTracker {
     /// Updates the stall counters with the uncopied bytes that the latest pass left.
     fn record_tail(&mut self, tail: u64) {
         self.first_tail.get_or_insert(tail);
-        if let Some(previous_tail) = self.previous_tail.replace(tail) {
+        let is_ignored = core::mem::take(&mut self.is_next_pass_ignored);
+        if let Some(previous_tail) = self.previous_tail.replace(tail).filter(|_| !is_ignored) {
             // The bytes that a short pass left out are part of both tails. Counting them would
             // bring the ratio close to one, and make a successful short pass look like a stall.
             let copied = previous_tail.saturating_sub(self.deferred_bytes);
@@ -415,6 +471,9 @@ impl CatchUpTracker {
                 if self.is_well_above_shortest(tail) {
                     self.burst_passes = self.burst_passes.saturating_add(1);
                 }
+                if self.deferred_bytes == 0 && HOVERING_PASS_MS.contains(&self.pass_ms) {
+                    self.hovering_passes = self.hovering_passes.saturating_add(1);
+                }
             }
         }
 
@@ -428,6 +487,7 @@ impl CatchUpTracker {
             self.shortest_tail = Some(tail);
             self.unproductive_passes = 0;
             self.burst_passes = 0;
+            self.hovering_passes = 0;
         }
     }
 

@@ -56,6 +56,7 @@ pub mod convergence;
 pub mod following;
 pub mod lease;
 pub mod owner_watch;
+pub mod precedence;
 pub mod recent_rate;
 pub mod source;
 pub mod steering;

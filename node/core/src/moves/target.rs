@@ -49,10 +49,12 @@
 //! owner's log. Before `Install`, the worker closes as soon as the metadata no longer shows its
 //! move. The only failure that makes the worker give up is a full disk.
 //!
-//! The steps are handled in `local`, `catchup`, `handoff` and `flip`, in that order.
+//! The steps are handled in `local`, `catchup`, `handoff` and `flip`, in that order. `giving_way`
+//! pauses the catch-up while another move has precedence.
 
 mod catchup;
 mod flip;
+mod giving_way;
 mod handoff;
 mod local;
 mod messages;
@@ -145,6 +147,7 @@ pub struct InboundMoveMachine {
     /// restarting the copy does not forget which records a promoted copy must have.
     latest_source_hwm: Offset,
     convergence: CatchUpTracker,
+    precedence: giving_way::PrecedenceState,
     /// How the catch-up ended: `Ok` if it converged, or else the reason for the stall.
     catch_up_result: Option<Result<(), CatchUpStallReason>>,
     /// The last pass, which is logged once the next manifest shows how long a tail it has left.
@@ -199,6 +202,7 @@ impl InboundMoveMachine {
             report: None,
             latest_source_hwm: Offset(0),
             convergence: CatchUpTracker::default(),
+            precedence: giving_way::PrecedenceState::default(),
             catch_up_result: None,
             last_pass: None,
             staging_open: false,
@@ -384,6 +388,7 @@ impl InboundMoveMachine {
                 self.replace_report(SourcePartitionReport::new(self.move_id, &manifest));
             }
             InboundMoveInput::RoundTripMeasured { us } => self.convergence.record_round_trip(us),
+            InboundMoveInput::StandingChanged(standing) => self.on_standing(standing, &mut effects),
             InboundMoveInput::Shutdown => self.end(MoveOutcome::Stopped, &mut effects),
             InboundMoveInput::Start => self.start(&mut effects),
             result => self.handle_result(result, &mut effects),
@@ -513,6 +518,7 @@ impl InboundMoveMachine {
     }
 
     fn note_error(&mut self, why: String, effects: &mut Vec<InboundMoveEffect>) {
+        self.precedence.note_failure();
         self.progress.last_error = Some(why.clone());
         effects.push(InboundMoveEffect::Log(MoveLoggingEvent::Retrying { why }));
     }
@@ -529,6 +535,7 @@ impl InboundMoveMachine {
     }
 
     fn retry_leader(&mut self, step: InboundMoveStep, effects: &mut Vec<InboundMoveEffect>) {
+        self.precedence.note_failure();
         let ms = next_backoff_ms(LEADER_CALL_BACKOFF_MS, &mut self.leader_failures);
         self.pause(step, ms, effects);
     }

@@ -59,6 +59,7 @@ struct Entry<T> {
 #[derive(Debug, Default)]
 struct History {
     served_bytes: u64,
+    waiting_bytes: u64,
     hung_up_after_ms: Option<u64>,
 }
 
@@ -71,6 +72,8 @@ pub(super) struct Line<T> {
     /// The flows that have calls, by their served bytes.
     turns: BTreeSet<(u64, Flow)>,
     level_bytes: u64,
+    /// When the line was last empty; `None` while it is.
+    occupied_since: Option<MonoMs>,
 }
 
 impl<T> Line<T> {
@@ -82,6 +85,7 @@ impl<T> Line<T> {
             histories: BTreeMap::new(),
             turns: BTreeSet::new(),
             level_bytes: 0,
+            occupied_since: None,
         }
     }
 
@@ -89,8 +93,16 @@ impl<T> Line<T> {
         self.entries.is_empty()
     }
 
-    pub(super) const fn bytes(&self) -> u64 {
-        self.bytes
+    pub(super) const fn occupied_since(&self) -> Option<MonoMs> {
+        self.occupied_since
+    }
+
+    /// The most bytes that leave the line until this flow's calls have, if no others come.
+    pub(super) fn bytes_until_served(&self, flow: Flow) -> u64 {
+        let history = self.histories.get(&flow);
+        let own_bytes = history.map_or(0, |history| history.waiting_bytes);
+        let flow_count = self.turns.len() as u64;
+        own_bytes.saturating_mul(flow_count).min(self.bytes)
     }
 
     pub(super) fn has(&self, flow: Flow) -> bool {
@@ -106,7 +118,9 @@ impl<T> Line<T> {
         // This changes nothing for a flow that has calls, since none of those is below the level.
         let history = self.histories.entry(flow).or_default();
         history.served_bytes = self.level_bytes.max(history.served_bytes);
+        history.waiting_bytes += bytes;
         self.turns.insert((history.served_bytes, flow));
+        self.occupied_since.get_or_insert(joined);
 
         let number = self.next_number;
         let place = Place { flow, number };
@@ -160,6 +174,7 @@ impl<T> Line<T> {
     fn remove(&mut self, place: Place) -> Option<T> {
         let entry = self.entries.remove(&place)?;
         self.bytes -= entry.bytes;
+        self.histories.get_mut(&place.flow)?.waiting_bytes -= entry.bytes;
 
         if !self.has(place.flow) {
             self.turns
@@ -167,6 +182,7 @@ impl<T> Line<T> {
         }
         if self.is_empty() {
             self.histories.clear();
+            self.occupied_since = None;
         }
         Some(entry.call)
     }

@@ -1,5 +1,7 @@
 //! The admission in front of model disks.
 
+mod saturated;
+
 use super::*;
 use crate::testing::Rng;
 use alloc::collections::BTreeMap;
@@ -34,6 +36,7 @@ fn load(bytes_per_s: u64, call_bytes: u64, timeout_ms: u64) -> Load {
 #[derive(Clone, Copy, Debug, Default)]
 struct Tally {
     confirmed_bytes: u64,
+    confirmed: u64,
     refused: u64,
     /// Stored after the caller had given up.
     late: u64,
@@ -57,6 +60,8 @@ struct Model {
     free_at_us: u64,
     writes: BTreeMap<MonoMs, Vec<(OpenWrite, Option<Grant>, Call)>>,
     expiries: BTreeMap<MonoMs, Vec<Place>>,
+    copies: saturated::Copies,
+    off: Option<saturated::Mutation>,
 }
 
 impl Model {
@@ -70,20 +75,27 @@ impl Model {
             free_at_us: 0,
             writes: BTreeMap::new(),
             expiries: BTreeMap::new(),
+            copies: saturated::Copies::default(),
+            off: None,
         }
+    }
+
+    /// Queues a request, and returns when it ends.
+    fn submit(&mut self, bytes: u64) -> MonoMs {
+        self.free_at_us = self.free_at_us.max(self.now.0 * 1_000);
+        self.free_at_us += bytes * 1_000_000 / self.bytes_per_s;
+        let latency_ms = self.latency_ms + self.rng.next() % self.latency_ms;
+        MonoMs(self.free_at_us / 1_000 + latency_ms)
     }
 
     fn write(&mut self, call: Call, mut grant: Option<Grant>) {
         let bytes = call.load.call_bytes;
         let write = self.admission.begin_write(call.load.kind, bytes, self.now);
         if let Some(grant) = grant.take_if(|grant| matches!(grant, Grant::Window(_))) {
-            self.admission.release(grant);
+            self.admission.release(grant, self.now);
         }
 
-        self.free_at_us = self.free_at_us.max(self.now.0 * 1_000);
-        self.free_at_us += bytes * 1_000_000 / self.bytes_per_s;
-        let latency_ms = self.latency_ms + self.rng.next() % self.latency_ms;
-        let end = MonoMs(self.free_at_us / 1_000 + latency_ms);
+        let end = self.submit(bytes);
         self.writes
             .entry(end)
             .or_default()
@@ -123,6 +135,11 @@ impl Model {
         let mut tallies = [Tally::default(); N];
         for _ in 0..seconds * 1_000 {
             self.now = self.now.plus_ms(1);
+            self.run_copies();
+            if self.off == Some(saturated::Mutation::ExpressHistoryIsIgnored) {
+                self.admission.express_history = ExpressHistory::default();
+            }
+
             for (index, load) in loads.iter().enumerate() {
                 let bytes = load.bytes_per_s / 1_000 + self.rng.next() % load.call_bytes;
                 (0..bytes / load.call_bytes).for_each(|_| self.arrive(index, *load));
@@ -131,14 +148,17 @@ impl Model {
             for (write, grant, call) in self.writes.remove(&self.now).unwrap_or_default() {
                 self.admission.end_write(write, Some(self.now));
                 if let Some(grant) = grant {
-                    self.admission.release(grant);
+                    self.admission.release(grant, self.now);
                 }
 
                 let tally = &mut tallies[call.index];
                 let took_ms = self.now.since(call.arrived);
                 tally.slowest_ms = tally.slowest_ms.max(took_ms);
                 match took_ms <= call.load.timeout_ms {
-                    true => tally.confirmed_bytes += call.load.call_bytes,
+                    true => {
+                        tally.confirmed += 1;
+                        tally.confirmed_bytes += call.load.call_bytes;
+                    }
                     false => tally.late += 1,
                 }
             }

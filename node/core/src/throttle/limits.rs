@@ -112,6 +112,32 @@ impl CopyThrottleLimits {
         low_priority: false,
     };
 
+    /// The limits on a saturated disk, whose admission gives copies `part_bytes` of its window.
+    ///
+    /// Producers wait in the admission's line there, so their latency says nothing about the
+    /// copies. Yielding to them would only starve a move. A rate that the operator has set stays.
+    pub fn on_saturated_disk(part_bytes: u64, setting: ThrottleSetting) -> Self {
+        let bytes_per_s = match setting {
+            ThrottleSetting::Fixed { bytes_per_s } => Some(bytes_per_s),
+            ThrottleSetting::Adaptive | ThrottleSetting::Unlimited => None,
+        };
+
+        // Copies use only whole requests, so the part is rounded to the nearest. Below one request,
+        // they use a single one of half the size.
+        let half_request_bytes = DISK_REQUEST_MAX_BYTES / 2;
+        let requests = (part_bytes + half_request_bytes) / DISK_REQUEST_MAX_BYTES;
+        let rounded_bytes = match part_bytes < DISK_REQUEST_MAX_BYTES / 4 * 3 {
+            true => half_request_bytes,
+            false => requests * DISK_REQUEST_MAX_BYTES,
+        };
+
+        Self {
+            bytes_per_s,
+            in_flight_max_bytes: rounded_bytes.min(COPY_IN_FLIGHT_MAX_BYTES),
+            ..Self::UNTHROTTLED
+        }
+    }
+
     /// Whether the disk needs more requests than one from each stream.
     pub const fn reads_ahead(&self) -> bool {
         if self.yields_to_clients {

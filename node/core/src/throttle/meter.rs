@@ -32,9 +32,25 @@ pub struct DiskMeter {
     bytes: AtomicU64,
     request_us: AtomicU64,
     fastest_bytes_per_s: AtomicU64,
+    in_flight_bytes: AtomicU64,
 }
 
 impl DiskMeter {
+    /// Counts a request as in flight, until [`Self::end_request`].
+    pub fn begin_request(&self, bytes: u64) {
+        self.in_flight_bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Ends a request, whatever its outcome.
+    pub fn end_request(&self, bytes: u64) {
+        self.in_flight_bytes.fetch_sub(bytes, Ordering::Relaxed);
+    }
+
+    /// The bytes of the requests that have begun and not ended.
+    pub fn in_flight_bytes(&self) -> u64 {
+        self.in_flight_bytes.load(Ordering::Relaxed)
+    }
+
     /// Counts a request that has succeeded, with the time for which it held its place in the queue.
     pub fn record(&self, bytes: u64, time: Duration) {
         let us = u64::try_from(time.as_micros()).unwrap_or(u64::MAX).max(1);

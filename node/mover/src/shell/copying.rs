@@ -28,6 +28,8 @@ pub(super) enum CopyKind {
 enum CopyFailure {
     /// This node's disk is full, so another node may be a better target.
     NoRoom(String),
+    /// The state machine has stopped the copy between two writes.
+    Stopped(String),
     /// Any other failure; a retry may succeed.
     Other(String),
 }
@@ -37,6 +39,7 @@ impl From<SegmentCopyError> for CopyFailure {
         let why = error.to_string();
         match error {
             SegmentCopyError::Stage(StageError::Full { .. }) => Self::NoRoom(why),
+            SegmentCopyError::Interrupted => Self::Stopped(why),
             _ => Self::Other(why),
         }
     }
@@ -82,12 +85,15 @@ impl InboundMoveDriver {
     }
 
     async fn copy_failed(&self, mut staging: StagedCopy, failure: CopyFailure) -> InboundMoveInput {
-        if let Err(error) = staging.sync().await {
+        let synced = staging.sync().await;
+        if let Err(error) = &synced {
             tracing::warn!(key = %self.key, %error, "staged bytes not synced");
         }
 
-        // An installed copy is reopened only after it is rolled back.
-        if !staging.is_installed() {
+        // Reopening reads the last segment again, which would slow the move that this one gives way
+        // to. An installed copy is reopened only after it is rolled back.
+        let is_sound = synced.is_ok() && matches!(failure, CopyFailure::Stopped(_));
+        if !is_sound && !staging.is_installed() {
             staging.close().await;
             staging = match self.open_staged_copy().await {
                 Ok(staging) => staging,
@@ -98,7 +104,9 @@ impl InboundMoveDriver {
         let staged = self.put_back_staging(staging);
         match failure {
             CopyFailure::NoRoom(why) => InboundMoveInput::NoRoom { staged, why },
-            CopyFailure::Other(why) => InboundMoveInput::CopyFailed { staged, why },
+            CopyFailure::Stopped(why) | CopyFailure::Other(why) => {
+                InboundMoveInput::CopyFailed { staged, why }
+            }
         }
     }
 
@@ -139,7 +147,7 @@ impl InboundMoveDriver {
         older.fold(own_bytes, |sum, view| sum.saturating_add(view.bytes_left))
     }
 
-    /// A receiver that applies no limit, makes no checkpoint and measures no time.
+    /// A receiver that is not throttled, makes no checkpoint and measures no time.
     pub(super) fn receiver<'a>(
         &'a self,
         stop: &'a MoveCancelSignal,
@@ -148,6 +156,7 @@ impl InboundMoveDriver {
         let lag = self.session.get().lag_of(&staging.progress());
         Receiver {
             throttle: None,
+            saturated_throttle: Some(&self.mover.throttle),
             priority: &self.mover.priority,
             renew: None,
             stop,

@@ -8,6 +8,7 @@ use narad_base::context::{
     ExecutorRequestSender, MoveLeaseExpiry, NodeContext, PendingSalvage, StoredClusterId,
 };
 use narad_base::data_dir::{BoundTcpListeners, DataDir};
+use narad_base::disk_gate::DiskGate;
 use narad_base::disk_watch::DiskWatch;
 use narad_base::limits;
 use narad_base::messages::{
@@ -137,7 +138,7 @@ impl NodeExecutors {
             restored: dir.is_restored_copy(),
             disk_warning: narad_base::data_dir::disk_warning(&config.data_dir),
             disk_watch,
-            disk_gate: Arc::default(),
+            disk_gate: Arc::new(DiskGate::new(pace.clone())),
             cluster: StoredClusterId::new(dir.cluster_id()),
             config,
             meta: meta.subscribe(),
@@ -338,6 +339,7 @@ fn start_bulk(
             .or(ctx.config.moves.copy_path),
         disk_lock: ctx.pace.disk_lock.clone(),
         schedule_read: |read| narad_storage::with_low_priority(read),
+        read_meter: ctx.pace.reads.clone(),
         block_bytes: narad_storage::block_bytes,
         ..BulkOptions::new(&ctx.config.data_dir)
     };

@@ -8,6 +8,7 @@ mod mutations;
 mod parts;
 mod phases;
 mod placing;
+mod precedence;
 mod promises;
 mod scenarios;
 mod search;

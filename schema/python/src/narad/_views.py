@@ -171,6 +171,7 @@ class Move(View):
     copyTimes: CopyTimes
     readyUs: int
     rereadBytes: int
+    waitsFor: str
 
 
 class Moves(View):

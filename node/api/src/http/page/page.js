@@ -144,6 +144,7 @@ function moveRow(move) {
     [`${move.topic}/${move.partition}`, small(`${move.source} → ${move.target}`)],
     [
       outcome === "flipped" ? badge("done", "good") : badge((outcome || move.phase).replaceAll("_", " "), "warn"),
+      move.waits_for && small(`for ${move.waits_for}, which goes first`),
       small(move.last_error, "bad"),
       small(move.damage, "bad"),
     ],

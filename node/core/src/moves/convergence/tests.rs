@@ -231,3 +231,25 @@ fn the_lag_bound_allows_for_half_of_the_shortest_round_trip() {
         assert_eq!(c.max_lag_for_freeze(), B * budget_ms / 1_000);
     }
 }
+
+/// The decision after two passes of `pass_ms`, each of which leaves `tail` again.
+fn after_flat_passes(tail: u64, pass_ms: u64) -> CatchUpDecision {
+    let mut c = CatchUpTracker::default();
+    for _ in 0..2 {
+        assert_eq!(c.decide_copy_or_freeze(tail), CatchUpDecision::Continue);
+        c.record_copy_pass(tail, pass_ms * 1_000);
+    }
+    c.decide_copy_or_freeze(tail)
+}
+
+#[test]
+fn a_short_tail_that_hovers_behind_a_disks_queue_has_converged() {
+    assert_eq!(after_flat_passes(MIB, 300), CatchUpDecision::Converged);
+}
+
+#[test]
+fn quick_passes_very_slow_ones_and_long_tails_do_not_hover() {
+    for (tail, pass_ms) in [(MIB, 20), (MIB, 3_000), (5 * MIB, 300)] {
+        assert_eq!(after_flat_passes(tail, pass_ms), CatchUpDecision::Continue);
+    }
+}

@@ -91,7 +91,10 @@ impl InboundMoveMachine {
             }
             InboundMoveInput::CopyFailed { staged, why } if step == InboundMoveStep::Pass => {
                 self.staged = staged;
-                self.retry_source_or_promote(why, effects);
+                match self.precedence.is_giving_way() {
+                    true => self.give_way(effects),
+                    false => self.retry_source_or_promote(why, effects),
+                }
             }
             InboundMoveInput::NoRoom { staged, why } if step == InboundMoveStep::Pass => {
                 self.staged = staged;
@@ -247,7 +250,16 @@ impl InboundMoveMachine {
         self.progress.tails.push(tail);
         self.log_pass(tail, effects);
 
-        match self.convergence.decide_copy_or_freeze(tail) {
+        if self.decide_to_give_way(tail, self.convergence.copy_pass_count() > 0) {
+            return self.give_way(effects);
+        }
+
+        let decision = self.convergence.decide_copy_or_freeze(tail);
+        if self.should_ask_for_precedence(decision, tail) {
+            return self.ask_for_precedence(tail, effects);
+        }
+
+        match decision {
             CatchUpDecision::Continue => self.begin_step(InboundMoveStep::Pass, effects),
             CatchUpDecision::Steer { why } => {
                 // The response to the steering request reports the tail again. Without this, the

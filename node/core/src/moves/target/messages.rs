@@ -9,6 +9,7 @@ use crate::ids::{CopyId, DeathGeneration, HandoffId, Offset, RaftIndex};
 use crate::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
 use crate::meta::{Assignment, Command, Refusal};
 use crate::moves::convergence::CatchUpStallReason;
+use crate::moves::precedence::Standing;
 use crate::moves::source::SourceRefusal;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -78,6 +79,8 @@ pub enum InboundMoveInput {
         /// The duration of the call.
         us: u64,
     },
+    /// What the move shares this node with has changed.
+    StandingChanged(Standing),
 
     /// The result of CheckLocal: no real copy of the partition is on this node.
     LocalClear,
@@ -348,6 +351,11 @@ pub enum MoveLoggingEvent {
         tail: u64,
         /// The most uncopied bytes at which the copy counts as caught up.
         lag_bound: u64,
+    },
+    /// The copy is not catching up, so it asks to go before the node's other moves.
+    AskedForPrecedence {
+        /// Bytes left to copy.
+        tail: u64,
     },
     /// The copy is not catching up, so the source is asked to divert new records to other
     /// partitions.

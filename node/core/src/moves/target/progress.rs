@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MovePhase {
-    /// The move has not begun, or an old copy of the partition must first be removed from the
-    /// target.
+    /// The move has not begun, an old copy of the partition must first be removed from the target,
+    /// or another move has precedence.
     Waiting,
     /// The copy session is being opened, or the source does not answer.
     Opening,
@@ -99,6 +99,7 @@ impl InboundMoveMachine {
             MoveWorkerState::Busy(step) | MoveWorkerState::Pausing(step) => step,
         };
         match step {
+            _ if self.waits_for().is_some() => MovePhase::Waiting,
             InboundMoveStep::CheckLocal => MovePhase::Waiting,
             InboundMoveStep::OpenStaging
             | InboundMoveStep::OpenSource

@@ -157,6 +157,11 @@ impl StuckTimer {
         }
     }
 
+    /// Notes that the move waits for another. Its own turn comes when that one ends or is stuck.
+    pub const fn note_waiting(&mut self, now: MonoMs) {
+        self.progressed_at = now;
+    }
+
     /// Takes the move's state, and returns the reason if it is stuck. `staged_bytes` includes those
     /// of a running pass. `arriving_bytes` are those of a chunk that is not whole yet, which can
     /// take minutes on a slow link.
