@@ -240,7 +240,7 @@ fn current_view(
     earlier.manual |= base_view.manual;
     base_view.manual = earlier.manual;
 
-    if progress.phase == MovePhase::CatchUp {
+    if progress.phase == MovePhase::CatchUp || machine.waits_for().is_some() {
         // The partition grows during a long pass.
         let session = shell.session();
         let bytes_left = session.partition_bytes.saturating_sub(base_view.bytes_done);

@@ -66,6 +66,14 @@ impl InboundMoveDriver {
                 result.map_err(CopyFailure::from)
             }
         };
+
+        // The bytes count as live until the state machine learns of them. Otherwise they would
+        // vanish from the move's view while a failed copy is synced.
+        let outcome = match result {
+            Ok(()) => Ok(self.put_back_staging(staging)),
+            Err(failure) => Err(self.copy_failed(staging, failure).await),
+        };
+
         let copied = self.measurements.end_copy();
         if let CopyKind::Tail(_) = kind {
             self.measurements.note_freeze(|freeze| {
@@ -74,13 +82,13 @@ impl InboundMoveDriver {
             });
         }
 
-        match result {
-            Ok(()) => InboundMoveInput::Copied {
-                staged: self.put_back_staging(staging),
+        match outcome {
+            Ok(staged) => InboundMoveInput::Copied {
+                staged,
                 bytes: copied.bytes,
                 elapsed_us: copied.us,
             },
-            Err(failure) => self.copy_failed(staging, failure).await,
+            Err(failed) => failed,
         }
     }
 
