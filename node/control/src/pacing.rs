@@ -2,7 +2,7 @@
 //! adaptive limit. On a saturated disk, the admission decides how much of it the copies get.
 //!
 //! Invariants: the limit applies separately to outbound and inbound bytes; on an idle node, a check
-//! costs only a few atomic loads.
+//! costs only a few atomic loads and uncontended locks.
 
 use crate::ControlCore;
 use futures::future::select;

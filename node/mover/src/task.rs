@@ -97,9 +97,7 @@ pub(super) async fn run_inbound_move(mover: Rc<PartitionMover>, mut machine: Inb
         }
 
         // The moves of a node learn of each other's standing here, at the latest with the tick.
-        let asks = machine.asks_for_precedence() && !earlier_views.stuck.is_stuck();
-        let is_saturated = mover.throttle.is_disk_saturated();
-        let new_standing = mover.inbound.standing_of(move_id, asks, is_saturated);
+        let new_standing = update_standing(&mover, &machine, &earlier_views.stuck);
         if std::mem::replace(&mut standing, new_standing) != new_standing {
             inputs.push_back(InboundMoveInput::StandingChanged(standing));
             continue;
@@ -135,6 +133,18 @@ pub(super) async fn run_inbound_move(mover: Rc<PartitionMover>, mut machine: Inb
         let recording = record_takeover(mover.clone(), CopyId { key, epoch }, move_id);
         task::spawn("waiting for a new owner", recording);
     }
+}
+
+/// A stuck move asks for no precedence, since the others would be stuck behind it.
+fn update_standing(
+    mover: &PartitionMover,
+    machine: &InboundMoveMachine,
+    stuck: &StuckWatch<'_>,
+) -> Standing {
+    let asks = machine.asks_for_precedence() && !stuck.is_stuck();
+    let is_saturated = mover.throttle.is_disk_saturated();
+    let move_id = machine.move_id();
+    mover.inbound.standing_of(move_id, asks, is_saturated)
 }
 
 /// Records when the new owner is ready. The move has ended by then, so that it holds up no other.
