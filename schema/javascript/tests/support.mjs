@@ -117,7 +117,12 @@ export class Nodes {
 
   /** A figure of `topic describe`, summed over the partitions. It asks n1, without TLS. */
   async sum(topic, figure) {
-    const answer = await fetch(`${this.url("n1")}/v1/topics/${topic}`);
+    // On a busy machine, fetch can give up connecting, or use a connection that was just closed.
+    let answer;
+    await until(async () => {
+      answer = await fetch(`${this.url("n1")}/v1/topics/${topic}`).catch(() => undefined);
+      return answer;
+    });
     assert.equal(answer.status, 200);
 
     const { partitions } = await answer.json();

@@ -8,6 +8,9 @@ from support import CLUSTER, Case, numbered, run, until
 
 import narad
 
+#: Workers extend after a third of this. The rest has to outlast a restart of their node on a busy machine.
+LEASE_MS = 10_000
+
 
 class Outage(Case):
     partitions = 3
@@ -52,9 +55,10 @@ class Outage(Case):
             await until(lambda: len(begun) == count)
 
         # The first is full with half of the jobs. The second has room, so it would get whatever came again.
-        workers = [asyncio.create_task(client.work(self.topic, handle, concurrency=12, visibility_ms=3_000, stop=stop))]
+        options = {"concurrency": 12, "visibility_ms": LEASE_MS, "stop": stop}
+        workers = [asyncio.create_task(client.work(self.topic, handle, **options))]
         await produce(12)
-        options = {"concurrency": 24, "visibility_ms": 3_000, "stop": stop_plain}
+        options = {"concurrency": 24, "visibility_ms": LEASE_MS, "stop": stop_plain}
         workers.append(asyncio.create_task(asyncio.to_thread(plain.work, self.topic, handle_plain, **options)))
         await produce(24)
         await self.move(0)
@@ -65,7 +69,7 @@ class Outage(Case):
             await asyncio.sleep(0.05)
         await self.crash()
         try:
-            await asyncio.sleep(3)  # the leases' time passes
+            await asyncio.sleep(LEASE_MS / 1_000)  # the leases' time passes
             finish[2].set()
             await asyncio.sleep(0.5)
         finally:
