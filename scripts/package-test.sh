@@ -2,7 +2,8 @@
 # usage: [NARAD=PROGRAM] [NARAD_BEFORE=PROGRAM] scripts/package-test.sh [deb] [tarball] [image]
 # Builds the packages and uses them: the .deb and the tarball on a minimal Debian that systemd-nspawn boots, the image
 # with Podman. All of it runs in namespaces that have no way out and end with the script. Needs root; takes minutes.
-# The .deb is upgraded from NARAD_BEFORE, an earlier build, or else from the same program in an earlier revision.
+# The .deb is upgraded from NARAD_BEFORE, 0.19.0 or later, and taken back to it. The default is the
+# last release, built from the history. Exits with 77 where this machine does not allow the test.
 set -Eeuo pipefail
 SELF="$(readlink -f "${BASH_SOURCE[0]}")"
 source "$(dirname "$SELF")/lib/lib.sh"
@@ -23,18 +24,56 @@ debian_tree() {
   mv "$RUN/tree.tar" "$TREE"
 }
 
+# Prints the program that the .deb is upgraded from.
+earlier_program() {
+  local commit
+  commit="$(sed -n 's/^RELEASES=(\([0-9a-f]*\))$/\1/p' "$ROOT/scripts/releases.sh")"
+  [[ -n "$commit" ]] || die "scripts/releases.sh names no last release"
+
+  if [[ -n "${NARAD_BEFORE:-}" ]]; then
+    echo "$NARAD_BEFORE"
+  elif has_commit "$commit"; then
+    "$ROOT/scripts/build-old-release.sh" "$commit"
+  else
+    say "this clone has no history, so the .deb is upgraded from the same program"
+    echo "${NARAD:-}"
+  fi
+}
+
+# Makes the packages that the .deb is upgraded from and to.
+other_debs() {
+  local earlier version
+  earlier="$(earlier_program)"
+  NARAD="$earlier" NARAD_REVISION=1 "$ROOT/scripts/package.sh" deb
+
+  # These have today's scripts, another version, and a program that cannot start.
+  dpkg-deb --raw-extract "$NARAD_PACKAGES"/narad_*-2_*.deb "$RUN/stub"
+  printf '#!/bin/sh\necho "a bad release" >&2\nexit 1\n' >"$RUN/stub/usr/bin/narad"
+  for version in 0.18.0 0.19.0 99.0.0; do
+    sed -i "s/^Version: .*/Version: $version-1/" "$RUN/stub/DEBIAN/control"
+    dpkg-deb -Znone --build "$RUN/stub" "$NARAD_PACKAGES/stub-$version.deb" >/dev/null
+  done
+}
+
 outside() {
-  ((EUID == 0)) || die "it needs root"
-  ensure_packages mmdebstrap=mmdebstrap systemd-nspawn=systemd-container podman=podman runc=runc ip=iproute2 jq=jq
-  GROUP="$(findmnt -fn -t cgroup2 -o TARGET)" || die "it needs cgroup2"
-  GROUP+="$(sed -n 's/^0:://p' /proc/self/cgroup)/narad-package-$$"
-  mkdir "$GROUP"
+  local groups
+  groups="$(findmnt -fn -t cgroup2 -o TARGET || true)"
+  GROUP="$groups$(sed -n 's/^0:://p' /proc/self/cgroup)/narad-package-$$"
+  if [[ -z "$groups" ]] || ! unshare --mount --net true 2>/dev/null || ! mkdir "$GROUP" 2>/dev/null; then
+    say "skipped: it needs root, namespaces and a cgroup2 that it may write"
+    exit "$SKIPPED"
+  fi
   RUN="$(scratch_dir narad-package-test)"
   trap 'rm -rf --one-file-system -- "$RUN"; find "$GROUP" -depth -type d -delete' EXIT
+
+  ensure_packages mmdebstrap=mmdebstrap systemd-nspawn=systemd-container ip=iproute2 jq=jq pgrep=procps
+  [[ "$*" != *image* ]] || ensure_packages podman=podman runc=runc
   debian_tree
+
   export RUN TREE NARAD_PACKAGES="$RUN/packages"
   NARAD_REVISION=2 "$ROOT/scripts/package.sh" "$@"
-  [[ "$*" != *deb* ]] || NARAD="${NARAD_BEFORE:-${NARAD:-}}" NARAD_REVISION=1 "$ROOT/scripts/package.sh" deb
+  [[ "$*" != *deb* ]] || other_debs
+
   local kind
   for kind in "$@"; do
     mkdir "$GROUP/$kind"
@@ -90,53 +129,220 @@ boot() {
   trap '(($? == 0)) || on "journalctl -n 10 -u narad"' EXIT
 }
 
-test_deb() {
-  local first='/packages/narad_*-1_*.deb' second='/packages/narad_*-2_*.deb' pid='systemctl show narad -P MainPID' before
-  unpack deb
-  say "install and purge where no systemd runs"
-  says 0 'narad:narad 700' systemd-nspawn --quiet --register=no --keep-unit --pipe --volatile=overlay --directory deb \
-    sh -ec "dpkg -i $first; stat -c '%U:%G %a' /var/lib/narad; dpkg --purge narad"
-  boot deb
+FIRST='/packages/narad_*-1_*.deb'
+SECOND='/packages/narad_*-2_*.deb'
+INSTALL='apt-get install -y --allow-downgrades'
 
+node_pid() { on 'systemctl show narad -P MainPID'; }
+
+# restarts_node SCRIPT: it succeeds, and by then a new process serves with the installed program.
+restarts_node() {
+  local before
+  before="$(node_pid)"
+  says 0 '' on "$1; systemctl is-active narad"
+  [[ "$(node_pid)" != "$before" ]]
+  on "test /proc/$(node_pid)/exe -ef /usr/bin/narad"
+}
+
+# spares_node CODE TEXT SCRIPT: like `says`, and the node's process is the same afterwards.
+spares_node() {
+  local before
+  before="$(node_pid)"
+  says "$1" "$2" on "$3"
+  [[ "$before" != 0 && "$(node_pid)" == "$before" ]]
+}
+
+# Each step takes the next job, which shows that the jobs have come through it.
+next_job_is() { says 0 "job-$1" on 'narad consume t --count 1'; }
+
+deb_install() {
   say "install, start, produce, consume"
-  says 0 'systemctl enable --now narad' on "apt-get install -y $first"
+  says 0 'systemctl enable --now narad' on "$INSTALL $FIRST"
   says 3 inactive on 'systemctl is-active narad'
   on 'cd /usr/share; ls man/man1/narad{,-consume}.1.gz narad/{alerts.yml,dashboard.json} doc/narad/{handbook.md,narad.toml,NOTICES} \
     zsh/vendor-completions/_narad fish/vendor_completions.d/narad.fish' >/dev/null
   says 0 narad on 'source /usr/share/bash-completion/completions/narad; complete -p narad'
-  on 'systemctl enable --now narad; narad topic create t --partitions 1; printf "one\ntwo\nthree\n" | narad produce t'
-  says 0 one on 'narad consume t --count 1'
-  before="$(on "$pid")"
-  says 0 narad:narad on "stat -c %U:%G /proc/$before"
 
+  on 'systemctl enable --now narad; narad topic create t --partitions 1'
+  on 'seq -f job-%g 5 | narad produce t'
+  next_job_is 1
+  says 0 narad:narad on "stat -c %U:%G /proc/$(node_pid)"
+}
+
+deb_upgrade_and_go_back() {
   say "upgrade"
-  on "sed -i s/7422/7500/ /etc/narad/narad.toml; apt-get install -y $second" >/dev/null
-  [[ "$(on "$pid")" != "$before" ]]
-  on "test /proc/$(on "$pid")/exe -ef /usr/bin/narad"
+  restarts_node "sed -i s/7422/7500/ /etc/narad/narad.toml; $INSTALL $SECOND"
   on ': </dev/tcp/127.0.0.1/7500'
-  says 0 two on 'narad consume t --count 1'
+  next_job_is 2
 
-  say "downgrade"
-  says 1 'refusing to downgrade' on "dpkg -i $first"
+  say "go back"
+  restarts_node "$INSTALL $FIRST"
+  says 0 '-1 install ok installed' on "dpkg-query -Wf '\${Version} \${Status}' narad"
+  on 'systemctl is-enabled --quiet narad; : </dev/tcp/127.0.0.1/7500'
+  next_job_is 3
+}
+
+deb_bad_release() {
+  say "a release that cannot start fails the upgrade"
+  # Debian's own helper would not start a unit again that has failed and is not enabled.
+  on 'systemctl disable --quiet narad'
+  says 100 'the node has failed to start' on "$INSTALL /packages/stub-99.0.0.deb"
+  says 1 'a bad release' on 'dpkg --configure narad'
+
+  say "going back starts a node that systemd has given up"
+  eventually on 'systemctl is-failed narad'
+  restarts_node "$INSTALL $SECOND"
+  on 'systemctl enable --quiet narad'
+  next_job_is 4
+}
+
+deb_without_restart() {
+  say "no restart against policy-rc.d, for another tree, or of a masked unit"
+  on 'printf "#!/bin/sh\nexit 101\n" >/usr/sbin/policy-rc.d; chmod +x /usr/sbin/policy-rc.d'
+  spares_node 0 'policy-rc.d forbids' "dpkg -i $SECOND"
+  on 'echo "#!/bin/sh" >/usr/sbin/policy-rc.d; mkdir -p /other/{etc,usr/lib}'
+  on 'cp -r /usr/lib/sysusers.d /other/usr/lib'
+  spares_node 0 '' 'DPKG_ROOT=/other DPKG_MAINTSCRIPT_PACKAGE=narad \
+    /var/lib/dpkg/info/narad.postinst configure 0.19.0-1'
+  spares_node 0 'is masked' "systemctl mask narad; dpkg -i $SECOND; systemctl unmask narad"
+
+  # Nothing forbids it any more.
+  restarts_node "dpkg -i $SECOND"
+  on 'rm -r /usr/sbin/policy-rc.d /other'
+}
+
+deb_refused_downgrades() {
+  say "no downgrade below 0.19.0, or after the upgrade is finalised"
+  spares_node 1 'needs release 0.19.0 or later' 'dpkg -i /packages/stub-0.18.0.deb'
+  on 'narad cluster finalize-upgrade'
+  eventually grep oldest_release deb/var/lib/narad/node.json
+  spares_node 1 'refusing to downgrade' 'dpkg -i /packages/stub-0.19.0.deb'
   says 0 '-2 install ok installed' on "dpkg-query -Wf '\${Version} \${Status}' narad"
-  on 'narad ping'
+}
 
+# downgrade_to VERSION SETTING NODE_JSON: runs preinst on a tree that has its data in /srv/data.
+downgrade_to() {
+  mkdir -p other/{etc/narad,srv/data}
+  printf '%s\n' '# data_dir = "/var/lib/narad"' "$2" >other/etc/narad/narad.toml
+  echo "$3" >other/srv/data/node.json
+  DPKG_ROOT="$PWD/other" sh stub/DEBIAN/preinst upgrade 99.0.0-1 "$1"
+}
+
+deb_oldest_release() {
+  say "the oldest release is read from the configured data directory"
+  local plain='data_dir = "/srv/data"'
+  local finalised=$'{\n  "format": 2,\n  "oldest_release": "0.20.0"\n}'
+  local setting
+  for setting in "$plain" "  data_dir='/srv/data' # a disk of its own" '"data_dir" = "srv/data"'; do
+    says 1 'needs release 0.20.0' downgrade_to 0.19.0-2 "$setting" "$finalised"
+  done
+  says 0 '' downgrade_to 0.20.0-1 "$plain" "$finalised"
+  says 0 '' downgrade_to 0.100.0-1 "$plain" "$finalised"
+  says 0 '' downgrade_to 0.20.0~rc1-1 "$plain" "${finalised/0.20.0/0.20.0-rc1}"
+  says 0 '' downgrade_to 0.19.0-2 'data_dir = "/srv/empty"' "$finalised"
+  says 0 '' downgrade_to 0.19.0-2 "$plain" '{"format": 1}'
+  says 1 'does not say' downgrade_to 0.19.0-2 "$plain" '{"format": 10}'
+  says 1 'does not say' downgrade_to 0.19.0-2 "$plain" ''
+}
+
+deb_remove() {
   say "remove, and install again"
   says 0 'are kept' on 'apt-get remove -y narad'
-  [[ "$(on "$pid")" == 0 && ! -e deb/usr/bin/narad ]]
-  says 1 'refusing to downgrade' on "dpkg -i $first"
-  on "dpkg -i $second; systemctl is-enabled narad; systemctl start narad; : </dev/tcp/127.0.0.1/7500" >/dev/null
-  says 0 three on 'narad consume t --count 1'
-  says 3 inactive on "systemctl stop narad; dpkg -i $second; systemctl is-active narad"
+  [[ "$(node_pid)" == 0 && ! -e deb/usr/bin/narad ]]
+  says 1 'refusing to downgrade' on 'dpkg -i /packages/stub-0.19.0.deb'
+  on "dpkg -i $SECOND; systemctl is-enabled narad; systemctl start narad; : </dev/tcp/127.0.0.1/7500" >/dev/null
+  next_job_is 5
+  says 3 inactive on "systemctl stop narad; dpkg -i $SECOND; systemctl is-active narad"
+}
 
+deb_purge() {
   say "purge"
-  says 0 'deleting all records' on 'systemctl start narad; apt-get purge -y narad'
-  [[ "$(on "$pid")" == 0 ]]
+  on 'cp -a /var/lib/narad /disk; systemctl start narad'
+  says 0 'deleting all records' on 'apt-get purge -y narad'
+  [[ "$(node_pid)" == 0 ]]
   says 1 '' on 'find /etc /usr /var/lib -name "*narad*" | grep .'
-  on 'mkdir /disk; touch /disk/record; ln -s /disk /var/lib/narad'
-  says 0 'is a link' on "dpkg -i $first; dpkg --purge narad; test -e /disk/record"
+
+  on 'ln -s /disk /var/lib/narad'
+  says 0 'is a link' on "dpkg -i $SECOND; dpkg --purge narad; test -e /disk/node.json"
+}
+
+deb_purge_of_mount_point() {
+  say "a purge of a mount point deletes what Narad made, and nothing else"
+  # A new entry in the description of the format fails this test until postrm knows it.
+  local entries entry
+  entries="$(grep -oP '^DIR/\K\S+' "$ROOT/storage/FORMAT.md" | sed 's/<[a-z]*>/1/g')"
+  for entry in $entries; do
+    mkdir -p "deb/disk/$(dirname "${entry}x")"
+    touch "deb/disk/$entry"
+  done
+
+  # The operator has moved data aside, once under a name that Narad uses too.
+  on 'cd /disk; mkdir lost+found old; touch notes; cp -a node.json raft partitions old/'
+  on 'cd /disk; cp -a old/* aside/'
+  local kept
+  kept="$(cd deb/disk && find . | grep -P '^\.(/(old|aside|notes|lost\+found)\b|$)' |
+    grep -v '^./aside/t1-' | sort)"
+
   on 'rm /var/lib/narad; mkdir /var/lib/narad; mount --bind /disk /var/lib/narad'
-  says 0 'itself is left' on "dpkg -i $first; dpkg --purge narad; test ! -e /disk/record"
+  says 0 '/var/lib/narad/old is kept' on "dpkg -i $SECOND; dpkg --purge narad"
+  diff <(echo "$kept") <(cd deb/disk && find . | sort)
+  on 'umount /var/lib/narad'
+}
+
+# descendant PID NAME: prints the id of the process of this name that PID has started, at any depth.
+descendant() {
+  local child
+  [[ "$(<"/proc/$1/comm")" != "$2" ]] || { echo "$1" && return 0; }
+  for child in $(pgrep --parent "$1"); do
+    if descendant "$child" "$2"; then return 0; fi
+  done
+  return 1
+}
+
+runs_new_process() { [[ "$(node_pid)" != 0 && "$(node_pid)" != "$1" ]]; }
+
+deb_without_quorum() {
+  say "without a quorum the upgrade fails in the end, and the node goes on starting"
+  local before upgrade code=0
+  on "dpkg -i $SECOND" >/dev/null
+  sed -i 's/^peers = \[/&"n2=127.0.0.1:7430", /' deb/etc/narad/narad.toml
+  on 'systemctl start --no-block narad'
+  eventually runs_new_process 0
+  before="$(node_pid)"
+
+  on "dpkg -i $SECOND" >upgrade.log 2>&1 &
+  upgrade=$!
+  eventually runs_new_process "$before"
+  # This signal tells `timeout` that its time is up.
+  kill -ALRM "$(descendant "$upgrade" timeout)"
+  wait "$upgrade" || code=$?
+  [[ "$code" == 1 ]]
+  says 0 'is still starting' cat upgrade.log
+
+  say "once the node serves, finishing the upgrade does not restart it"
+  on 'systemd-run --quiet -p LimitMEMLOCK=infinity narad serve --node-id n2 --data-dir /srv/n2 \
+    --listen 127.0.0.1:7430 --peers n1=127.0.0.1:7420,n2=127.0.0.1:7430'
+  eventually on 'systemctl is-active narad'
+  spares_node 0 '' 'dpkg --configure narad'
+}
+
+test_deb() {
+  deb_oldest_release
+  unpack deb
+  say "install and purge where no systemd runs"
+  says 0 'narad:narad 700' systemd-nspawn --quiet --register=no --keep-unit --pipe --volatile=overlay --directory deb \
+    sh -ec "dpkg -i $FIRST; stat -c '%U:%G %a' /var/lib/narad; dpkg --purge narad"
+
+  boot deb
+  deb_install
+  deb_upgrade_and_go_back
+  deb_bad_release
+  deb_without_restart
+  deb_refused_downgrades
+  deb_remove
+  deb_purge
+  deb_purge_of_mount_point
+  deb_without_quorum
 }
 
 as_user() { on "setpriv --reuid 1000 --regid 1000 --clear-groups env HOME=/home/u PATH=/home/u/bin:/usr/bin sh -ec '$1'"; }
@@ -220,7 +426,7 @@ fi
 for kind in "$@"; do
   case "$kind" in
   deb | tarball | image) ;;
-  -h | --help) sed -n '2,5s/^# //p' "$SELF" && exit 0 ;;
+  -h | --help) sed -n '2,6s/^# //p' "$SELF" && exit 0 ;;
   *) wrong_usage "unknown argument '$kind'" ;;
   esac
 done
