@@ -5,6 +5,15 @@
 groups:
   - name: narad
     rules:
+      - alert: NaradClusterDown
+        # The other critical rules need a node that answers, so they end when the last one stops.
+        expr: max by (job) (up{job=~"narad.*"}) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: No node of {{ $labels.job }} answers Prometheus
+          description: See systemctl status narad on the nodes, and the errors on the targets page.
+
       - alert: NaradNodeDown
         expr: up{job=~"narad.*"} == 0
         for: 2m
@@ -12,6 +21,27 @@ groups:
         annotations:
           summary: Prometheus cannot scrape {{ $labels.instance }}
           description: See systemctl status narad there, and the error on the targets page.
+
+      - alert: NaradNodeRestarting
+        # Nodes before 0.20.0 give no start time, but a counter that always rises falls at a start.
+        # A node that dies before any scrape reaches it counts as down instead.
+        expr: |
+          changes(narad_start_time_seconds[15m]) > 3
+          or resets(narad_shard_clock_reads_total[15m]) > 3
+        labels: {severity: warning}
+        annotations:
+          summary: Node {{ $labels.instance }} has restarted at least {{ $value }} times in 15 minutes
+          description: journalctl -u narad there says why it ends.
+
+      - alert: NaradCrashLoop
+        # A node that keeps coming back is never down or dead for long enough to page anybody.
+        # The wait is as long as the warning's window, so that one burst of restarts ends first.
+        expr: max without (alertname, alertstate, severity) (ALERTS{alertname="NaradNodeRestarting"})
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: Node {{ $labels.instance }} keeps restarting
+          description: journalctl -u narad there says why it ends.
 
       - alert: NaradMemberDead
         expr: max by (job) (narad_members_dead) > 0
@@ -116,6 +146,14 @@ groups:
         annotations:
           summary: Node {{ $labels.instance }} has met damaged records
           description: Its log names them. See "Leaving a bad disk" in the handbook.
+
+      - alert: NaradWalRecordsLost
+        # The last value bridges a restart, which would otherwise end the alert and page again.
+        expr: sum without (shard) (last_over_time(narad_wal_lost_records[1h])) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: Node {{ $labels.instance }} has lost up to {{ $value | printf "%.0f" }} accepted records
+          description: See "A WAL segment is missing" in recovery.md of the manual.
 
       - alert: NaradRecordsExpired
         expr: |

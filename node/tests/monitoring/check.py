@@ -13,8 +13,9 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from pathlib import Path
 
+import dashboard
 import manual
-from rig import ROOT, RULES, RUN, Node, Prometheus, Server, narad, request, wait_for
+from rig import RULES, RUN, Node, Prometheus, Server, narad, request, wait_for
 
 CLUSTER = n1, n2, n3 = [Node("n1"), Node("n2"), Node("n3")]
 # A cluster of its own, with TLS and a small disk.
@@ -72,6 +73,8 @@ def start() -> None:
     for node in CLUSTER:
         node.start(CLUSTER)
     (RUN / "small/certs").symlink_to(RUN / "certs")
+    # On the frozen disk, a line for the log would block the thread that answers scrapes.
+    (RUN / "small/log").symlink_to(RUN / "small.log")
     small.start([small])
     small.login = "--certs-dir certs --as-node small"
     for node in *CLUSTER, small:
@@ -102,6 +105,8 @@ def healthy_cluster_is_quiet() -> None:
     prometheus.sees('sum(narad_topic_acked_records_total{topic="orders"}) == 10')
     # This machine's disk may really be low.
     prometheus.sees('absent(ALERTS{job="narad",alertname!="NaradDiskLow"})')
+    green = [title for title in dashboard.HEALTH_TILES if title != "Warnings"]
+    dashboard.shows(prometheus, "narad", "green", *green)
     quiet_at = time.monotonic()
 
 
@@ -140,6 +145,9 @@ def node_dies() -> None:
     fires("MemberDead", job="narad")
     fires("MoveStuck", instance=n1.http, reason="target_dead")
     fires("DrainStuck", node="n1", reason="paused")
+    red = "Critical alerts", "Nodes down", "Dead members", "Stuck moves and drains"
+    dashboard.shows(prometheus, "narad", "red", *red)
+    dashboard.shows(prometheus, "narad", "orange", "Warnings")
     n1.ask("cluster decommission n1 --cancel")
     n1.ask("cluster throttle adaptive")
     n1.ask("topic delete slow")
@@ -213,10 +221,14 @@ def disk_hangs_and_fills() -> None:
     fires("DiskSlow", stall_under_load, instance=small.http)
     with frozen(disk):
         fires("DiskHung", instance=small.http)
+        dashboard.shows(prometheus, "narad-tls", "red", "Full or hung disks")
     with (disk / "filler").open("wb") as filler:
         os.posix_fallocate(filler.fileno(), 0, shutil.disk_usage(disk).free - 2**25)
     fires("DiskLow", instance=small.http)
     fires("DiskFull", instance=small.http)
+    prometheus.sees('narad_disk_hung{job="narad-tls"} == 0')
+    dashboard.shows(prometheus, "narad-tls", "red", "Full or hung disks")
+    (disk / "filler").unlink()
 
 
 def disks_and_clocks_fail() -> None:
@@ -224,6 +236,7 @@ def disks_and_clocks_fail() -> None:
     (RUN / "n2.clock").write_text("600000")
     disk_hangs_and_fills()
     fires("PartitionFailed", instance=n3.http)
+    dashboard.shows(prometheus, "narad", "red", "Failed partitions")
     fires("RecordsDamaged", instance=n3.http)
     n1.ask("topic attach dead --to decaying --from start")
     n3.ask("consume decaying --count 1 --follow")
@@ -232,6 +245,19 @@ def disks_and_clocks_fail() -> None:
     prometheus.sees(f'ALERTS{{alertname="NaradRecordsDamaged",instance="{n2.http}"}}')
     fires("ClockSkew", job="narad")
     fires("ClockDoubted", instance=n2.http)
+
+
+def crash_loop() -> None:
+    starts = f'narad_start_time_seconds{{instance="{small.http}"}}'
+    for _ in range(4):
+        [before] = prometheus.query(f"last_over_time({starts}[15m])")
+        small.kill()
+        small.start([small])
+        # Two starts within one second could have the same time.
+        prometheus.sees(f"({starts} > {before['value'][1]}) < time() - 1")
+    fires("NodeRestarting", instance=small.http)
+    fires("CrashLoop", instance=small.http)
+    dashboard.shows(prometheus, "narad-tls", "red", "Restarts in 15 minutes")
 
 
 def quorum_is_lost() -> None:
@@ -245,31 +271,43 @@ def quorum_is_lost() -> None:
     ]
     for node in sorted(CLUSTER, key=lambda node: node.http in leaders)[:2]:
         node.kill()
+    # This uses the time until the leader steps down.
+    crash_loop()
     fires("NoLeader", job="narad")
+    dashboard.shows(prometheus, "narad", "red", "Leaders")
 
     # Without a majority no node is marked dead, so the survivor goes on suspecting.
     [last] = [node for node in CLUSTER if node.process.poll() is None]
     fires("PeerSuspect", lambda: request(last.http, "/v1/topics"), instance=last.http)
 
 
+def last_node_dies_and_loses_a_file() -> None:
+    [last] = [node for node in CLUSTER if node.process.poll() is None]
+    # The topic's owner is down, so these records wait in the ingress WAL.
+    topic = "decaying" if last is n1 else "flaky"
+    last.ask(f"produce {topic} --partition 0 --count 16 --size 512KiB")
+    last.kill()
+    fires("ClusterDown", job="narad")
+    # Warnings are never red, and the count of restarts outlasts the nodes.
+    red = set(dashboard.HEALTH_TILES) - {"Warnings", "Restarts in 15 minutes"}
+    dashboard.shows(prometheus, "narad", "red", *red, "Nodes that answer")
+    dashboard.offers_cluster(prometheus, "narad")
+
+    # All the kills so far have lost nothing.
+    assert not prometheus.query("max_over_time(narad_wal_lost_records[15m]) > 0")
+    sorted(RUN.glob(f"{last.name}/data/shards/0/wal/*.seg"))[-2].unlink()
+    last.start(CLUSTER)
+    fires("WalRecordsLost", instance=last.http)
+
+
 def everything_asked_for_exists() -> None:
-    dashboard = (ROOT / "node/package/dashboard.json").read_text()
-    asked = set(re.findall(r"\bnarad_\w+", RULES + dashboard))
+    asked = set(re.findall(r"\bnarad_\w+", RULES + dashboard.TEXT))
     missing = asked - set(prometheus.get("label/__name__/values"))
     assert not missing, f"no node has told of {missing}"
-    queries = [
-        target["expr"]
-        for panel in json.loads(dashboard)["panels"]
-        for target in panel.get("targets", [])
-    ]
-    for expr in queries:
-        expr = expr.replace('="$job"', '=~"narad.*"').replace("$topic", "orders|poison")
-        expr = expr.replace("$__rate_interval", "20s")
-        assert prometheus.query(f"last_over_time(({expr})[15m:1s])"), f"empty: {expr}"
     for rule in prometheus.get("rules")["groups"][0]["rules"]:
         assert rule["health"] == "ok", rule
     assert not unfired, f"nothing here causes {unfired}"
-    print(f"{len(asked)} metrics exist, and {len(queries)} panels have data")
+    print(f"the {len(asked)} metrics of the rules and the dashboard exist")
 
 
 def main() -> None:
@@ -282,7 +320,9 @@ def main() -> None:
         node_dies()
         disks_and_clocks_fail()
         quorum_is_lost()
+        last_node_dies_and_loses_a_file()
         everything_asked_for_exists()
+        dashboard.queries_have_data(prometheus)
         manual.lists_every_metric(prometheus)
         manual.queries_have_data(prometheus)
     except Exception:

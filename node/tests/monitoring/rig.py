@@ -99,7 +99,8 @@ class Node(Server):
 class Prometheus(Server):
     def start(self, cluster: list[Node], secured: Node) -> None:
         rules = re.sub(r"for: \w+", "for: 1s", RULES)
-        rules = rules.replace("15m", "20s").replace("[5m]", "[6s]")
+        # Restarts keep their window, since a busy machine may take long over each.
+        rules = re.sub(r"15m(?!\]\) > 3)", "20s", rules).replace("[5m]", "[6s]")
         # Ages are written as minutes times 60.
         (RUN / "alerts.yml").write_text(re.sub(r"> \d+ \* (60|1000)\b", "> 2", rules))
         jobs = [

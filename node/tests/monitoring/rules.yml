@@ -101,3 +101,117 @@ tests:
             exp_annotations:
               summary: 25% of the deliveries of broken fail
               description: narad peek broken --delayed and the web page show why.
+  - name: an outage of one cluster stays critical after its last node has stopped answering
+    interval: 1m
+    input_series:
+      - {series: 'up{job="narad",instance="a"}', values: 1x4 0x25 1x9}
+      - {series: 'up{job="narad",instance="b"}', values: 1x9 0x30}
+      - {series: 'narad_leader{job="narad",instance="b"}', values: 1x4 0x4 stale}
+      - {series: 'up{job="narad-2",instance="c"}', values: 1x40}
+    promql_expr_test:
+      - expr: &paging count by (alertname, job) (ALERTS{alertstate="firing",severity="critical"})
+        eval_time: 9m
+        exp_samples: [{labels: '{alertname="NaradNoLeader",job="narad"}', value: 1}]
+      - {expr: *paging, eval_time: 32m, exp_samples: []}
+    alert_rule_test:
+      - alertname: NaradClusterDown
+        eval_time: 11m
+        exp_alerts: &down
+          - exp_labels: {job: narad, severity: critical}
+            exp_annotations:
+              summary: No node of narad answers Prometheus
+              description: See systemctl status narad on the nodes, and the errors on the targets page.
+      - {alertname: NaradClusterDown, eval_time: 30m, exp_alerts: *down}
+  - name: a single node pages when it stops, and when it dies before its first scrape
+    interval: 1m
+    input_series:
+      - {series: 'up{job="narad-stopped"}', values: 1x4 0x15}
+      - {series: 'narad_leader{job="narad-stopped"}', values: 1x4 stale}
+      - {series: 'up{job="narad-unseen"}', values: 0x20}
+    promql_expr_test:
+      - expr: *paging
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="NaradClusterDown",job="narad-stopped"}', value: 1}
+          - {labels: '{alertname="NaradClusterDown",job="narad-unseen"}', value: 1}
+  - name: a member that dies before any scrape pages as dead, while the others answer
+    interval: 1m
+    input_series:
+      - {series: 'up{job="narad",instance="a"}', values: 1x10}
+      - {series: 'up{job="narad",instance="b"}', values: 0x10}
+      - {series: 'narad_members_dead{job="narad",instance="a"}', values: 1x10}
+    promql_expr_test:
+      - expr: *paging
+        eval_time: 10m
+        exp_samples: [{labels: '{alertname="NaradMemberDead",job="narad"}', value: 1}]
+  - name: a crash loop warns and then pages, also if scrapes fail or the node gives no start time
+    interval: 1m
+    input_series:
+      # No scrape fails, and each finds a process that has counted as far as the one before it.
+      - {series: 'narad_start_time_seconds{job="narad",instance="quick"}', values: 0+60x30 1800x30}
+      - {series: 'narad_shard_clock_reads_total{job="narad",instance="quick"}', values: 7x60}
+      - series: narad_start_time_seconds{job="narad",instance="gaps"}
+        values: 1 stale _ 2 stale _ 3 stale _ 4 stale _ 5 stale _ 6 stale _ 7 stale _ 8 stale _ 9 stale _ 10x30
+      - series: narad_shard_clock_reads_total{job="narad",instance="old"}
+        values: 9 1 9 1 9 1 9 1 9 1 9 1 9 1 9 1 9 1 9 1 9 1 9 1 9 1 9 1 9+9x30
+    promql_expr_test:
+      - {expr: count(ALERTS), eval_time: 3m, exp_samples: []}
+      - {expr: 'count(ALERTS{alertname="NaradNodeRestarting",alertstate="firing"})', eval_time: 12m, exp_samples: [{value: 3}]}
+      - expr: *paging
+        eval_time: 28m
+        exp_samples: [{labels: '{alertname="NaradCrashLoop",job="narad"}', value: 3}]
+      - {expr: count(ALERTS), eval_time: 45m, exp_samples: []}
+    alert_rule_test:
+      - alertname: NaradNodeRestarting
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {job: narad, instance: quick, severity: warning}
+            exp_annotations:
+              summary: Node quick has restarted at least 4 times in 15 minutes
+              description: journalctl -u narad there says why it ends.
+      - alertname: NaradCrashLoop
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {job: narad, instance: quick, severity: critical}
+            exp_annotations:
+              summary: Node quick keeps restarting
+              description: journalctl -u narad there says why it ends.
+  - name: one burst of restarts warns once and pages nobody
+    interval: 1m
+    input_series:
+      - {series: 'narad_start_time_seconds{job="narad"}', values: 1 2 3 4 5 6 7x40}
+      - {series: 'narad_shard_clock_reads_total{job="narad"}', values: 7 6 5 4 3 2 1+1x40}
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertstate="firing"})', eval_time: 6m, exp_samples: [{value: 1}]}
+      - {expr: 'count_over_time(ALERTS{alertstate="firing",severity="critical"}[40m])', eval_time: 40m, exp_samples: []}
+  - name: three rolling restarts in a row, for an upgrade, its way back and another try, wake nobody
+    interval: 1m
+    input_series:
+      - {series: 'up{job="narad",instance="a"}', values: 1 0 1 1 1 0 1 1 1 0 1x20}
+      - {series: 'up{job="narad",instance="b"}', values: 1 1 0 1 1 1 0 1 1 1 0 1x19}
+      - {series: 'up{job="narad",instance="c"}', values: 1 1 1 0 1 1 1 0 1 1 1 0 1x18}
+      - {series: 'narad_leader{job="narad",instance="a"}', values: 1 stale 0 0 1 stale 0 0 1 stale 0 0 1x18}
+      - {series: 'narad_leader{job="narad",instance="b"}', values: 0 0 stale 0 0 0 stale 0 0 0 stale 0x19}
+      - {series: 'narad_leader{job="narad",instance="c"}', values: 0 0 1 stale 0 0 1 stale 0 0 1 stale 0x18}
+      - {series: 'narad_members_dead{job="narad",instance="a"}', values: 0 stale 1 1 0 stale 1 1 0 stale 1 1 0x18}
+      - {series: 'narad_members_dead{job="narad",instance="b"}', values: 0 1 stale 1 0 1 stale 1 0 1 stale 1 0x18}
+      - {series: 'narad_start_time_seconds{job="narad",instance="a"}', values: _ _ 90 90 90 stale _ _ _ _ 570x20}
+      - {series: 'narad_start_time_seconds{job="narad",instance="b"}', values: 1 1 stale 150 150 150 stale 390 390 390 stale 630x19}
+      - {series: 'narad_shard_clock_reads_total{job="narad",instance="a"}', values: 9 stale 1 2 3 stale 1 2 3 stale 1+1x20}
+    promql_expr_test:
+      - {expr: 'count_over_time(ALERTS{alertstate="firing"}[30m])', eval_time: 30m, exp_samples: []}
+  - name: lost records page without a break over a reboot, until the operator clears them
+    interval: 1m
+    input_series:
+      - {series: 'narad_wal_lost_records{job="narad",instance="a",shard="0"}', values: 0x4 1234560x4 stale _x9 1234560x9 0x9}
+      - {series: 'narad_wal_lost_records{job="narad",instance="a",shard="1"}', values: 0x4 7x4 stale _x9 7x9 0x9}
+    promql_expr_test:
+      - {expr: 'sum(count_over_time(ALERTS{alertstate="firing"}[40m]))', eval_time: 39m, exp_samples: [{value: 25}]}
+    alert_rule_test:
+      - alertname: NaradWalRecordsLost
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {job: narad, instance: a, severity: critical}
+            exp_annotations:
+              summary: Node a has lost up to 1234567 accepted records
+              description: See "A WAL segment is missing" in recovery.md of the manual.
