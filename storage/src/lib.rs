@@ -62,6 +62,7 @@ pub use store::LogStats;
 pub use store::cache::{cached_bytes, limit_caches};
 pub use store::compact::Compacted;
 pub use store::installed::InstalledCopy;
+pub use store::missing::MissingSegment;
 pub use store::queued::AppendedRange;
 pub use store::read::ReadBatch;
 pub use store::report::{Cut, Damage, RecoveryReport};

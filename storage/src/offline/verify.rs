@@ -14,6 +14,7 @@ use crate::format::segment::{Owner, SegmentIdent, file_name, parse_file_name};
 use crate::layout::{LIST_FILE, META_FILE};
 use crate::limits::{JOURNAL_MAX_BYTES, MAX_LIST_BYTES};
 use crate::scan::{Hole, ScanEvent};
+use crate::store::missing::MissingSegment;
 use crate::wal::DAMAGED;
 use narad_core::ids::Offset;
 use narad_core::manifest::SegmentId;
@@ -234,7 +235,25 @@ fn verify_log(dir: &Path) -> Result<LogReport, StorageError> {
     }
     // Offsets that a compaction had left out are no loss.
     report.missing = report.missing.saturating_sub(compacted_offsets);
+
+    if matches!(owner, Owner::Wal(_)) {
+        report_earlier_losses(dir, &mut report)?;
+    }
     Ok(report)
+}
+
+/// Reports the segment files that a start of the node has found missing in a WAL.
+fn report_earlier_losses(dir: &Path, report: &mut LogReport) -> Result<(), StorageError> {
+    let losses = MissingSegment::read_all(dir).map_err(|e| StorageError::io("list", dir, e))?;
+
+    for MissingSegment { name, records } in losses {
+        report.missing = report.missing.saturating_add(records);
+        report.problems.push(format!(
+            "{name}: the file went missing, with up to {} not dispatched",
+            count_with_noun(records, "record that was", "records that were")
+        ));
+    }
+    Ok(())
 }
 
 /// Checks the segment files but those that a compacted one has replaced, and that none of the list

@@ -50,6 +50,7 @@ mod list;
 pub(crate) mod losses;
 pub(crate) mod maintenance;
 pub(crate) mod meta;
+pub(crate) mod missing;
 pub(crate) mod opening;
 mod pieces;
 pub(crate) mod pins;

@@ -6,6 +6,7 @@
 
 use super::append::push_point;
 use super::index::footer_at;
+use super::missing::MissingSegment;
 use super::queued::raise_mark;
 use super::report::{Cut, Damage, RecoveryReport};
 use super::scanning::scan_file;
@@ -172,7 +173,12 @@ impl Recovery<'_> {
         }
 
         without_file.extend(unpaired);
-        self.report_missing_files(&without_file, start);
+        without_file.retain(|entry| !self.is_replaced(entry.id));
+        match self.owner {
+            Owner::Partition(_) => self.report_missing_files(&without_file, start),
+            Owner::Wal(_) => self.report_missing_wal_files(&without_file, meta).await,
+        }
+
         for id in replaced {
             // The name of its replacement may not be durable yet.
             disk::sync_dir(self.dir).await?;
@@ -198,8 +204,7 @@ impl Recovery<'_> {
 
     fn report_missing_files(&mut self, entries: &[&ListEntry], start: Offset) {
         for entry in entries {
-            if entry.totals.end > start && self.owner_is_partition() && !self.is_replaced(entry.id)
-            {
+            if entry.totals.end > start {
                 self.report.damage.push(Damage {
                     segment: entry.id,
                     at: 0,
@@ -208,6 +213,25 @@ impl Recovery<'_> {
                 });
                 self.report
                     .note(format!("{}: the file is gone", file_name(entry.id)));
+            }
+        }
+    }
+
+    async fn report_missing_wal_files(&mut self, entries: &[&ListEntry], meta: Option<&Meta>) {
+        let frontier = meta.map_or(Offset(0), |meta| meta.frontier);
+        let durable_end = meta.map_or(Offset(0), |meta| meta.durable_end);
+        let losses = entries
+            .iter()
+            .filter_map(|entry| MissingSegment::of(entry, frontier, durable_end));
+
+        for missing in losses {
+            // A full disk must not keep the WAL's other records from their owners.
+            let is_lost = missing.save(self.dir).await.unwrap_or_else(|error| {
+                tracing::warn!(%error, "noting a missing WAL segment failed, so only this log will tell of it");
+                true
+            });
+            if is_lost {
+                self.report.missing.push(missing);
             }
         }
     }

@@ -225,7 +225,7 @@ impl Store {
             state.active = recovery.active;
             state.preallocation.restart(recovery.allocated);
 
-            let needs_new_list = report.scanned_segments > 0;
+            let needs_new_list = report.scanned_segments > 0 || !report.missing.is_empty();
             let store = Self::new(dir, owner, epoch, options, state);
 
             // Both steps remove saved acks that lie beyond the recovered log. They must finish
@@ -237,7 +237,8 @@ impl Store {
                 .recover_journal(meta_has_journal, listing.journal, &mut report)
                 .await?;
 
-            // A new list saves the next recovery from scanning the same bytes again.
+            // A new list saves the next recovery from scanning the same bytes, or from counting the
+            // same loss again.
             if needs_new_list {
                 store.schedule_list_write();
             }

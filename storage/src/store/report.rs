@@ -1,5 +1,6 @@
 //! What the recovery of a log has found.
 
+use super::missing::MissingSegment;
 use crate::limits::MAX_HOLES;
 use narad_core::ids::Offset;
 use narad_core::manifest::SegmentId;
@@ -41,6 +42,8 @@ pub struct RecoveryReport {
     pub cut: Option<Cut>,
     /// Damage found; it stays, and reads skip it.
     pub damage: Vec<Damage>,
+    /// The segment files of a WAL that were found missing.
+    pub missing: Vec<MissingSegment>,
     /// Other differences from a clean close, as text for operators.
     pub notes: Vec<String>,
 }

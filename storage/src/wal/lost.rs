@@ -5,11 +5,12 @@
 //! `narad verify` finds it. The segment list records the loss durably before the frontier passes
 //! it, so a restart knows of the loss too.
 
-use super::Inner;
 use super::deletion::must_keep_segments;
 use super::waiting::span_of;
+use super::{Inner, Wal};
 use crate::disk;
 use crate::error::StorageError;
+use crate::store::missing::MissingSegment;
 use crate::store::read::ReadBatch;
 use narad_core::ids::Offset;
 use narad_core::leases::OffsetRange;
@@ -18,6 +19,21 @@ use std::ops::Range;
 
 /// Directory of segments with lost entries, in the directory of their WAL.
 pub(crate) const DAMAGED: &str = "damaged";
+
+impl Wal {
+    /// The most records that were lost with missing segment files, by the evidence on the disk.
+    ///
+    /// # Errors
+    /// The disk's error.
+    pub async fn count_missing_records(&self) -> Result<u64, StorageError> {
+        let dir = &self.0.store.dir;
+        let path = dir.clone();
+        let missing = disk::blocking("list", dir, move || MissingSegment::read_all(&path)).await?;
+
+        let counts = missing.iter().map(|segment| segment.records);
+        Ok(counts.fold(0, u64::saturating_add))
+    }
+}
 
 impl Inner {
     /// Marks waiting entries as done that a read has passed without finding them.

@@ -180,6 +180,7 @@ impl Wal {
             .meta
             .raise_frontier(Offset(waiting.frontier()));
 
+        let missing_count = report.missing.iter().map(|missing| missing.records).sum();
         let wal = Self(Rc::new(Inner {
             cap: Cap::new(options.cap_bytes, store.stats().bytes),
             store,
@@ -189,7 +190,7 @@ impl Wal {
             waiting: RefCell::new(waiting),
             journal: journal::JournalState::default(),
             planner: RefCell::default(),
-            lost_count: Cell::new(0),
+            lost_count: Cell::new(missing_count),
             has_unlisted_loss: Cell::new(false),
             checkpoint_end: Cell::new(0),
             is_cleaning: Cell::new(false),

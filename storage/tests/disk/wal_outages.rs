@@ -44,6 +44,7 @@ fn entry(seq: u64, value_bytes: usize) -> WalEntry {
 async fn open(dir: &Path) -> Wal {
     let (wal, found) = Wal::open(dir, &small()).await.unwrap();
     assert!(found.report.damage.is_empty(), "{found:?}");
+    assert!(found.report.missing.is_empty(), "{found:?}");
     wal
 }
 
@@ -463,5 +464,32 @@ fn the_saved_wal_with_compacted_segments_and_a_journal_opens_whole() {
             waiting(&open(&root.join("wal")).await).await,
             one_in(EVERY, 450)
         );
+    });
+}
+
+#[test]
+fn a_missing_segment_at_any_place_is_counted_once_and_stays_visible() {
+    run("wal-missing", |root| async move {
+        for place in 0..3 {
+            let dir = root.join(place.to_string());
+            let wal = open(&dir).await;
+            while wal.stats().segments < 3 {
+                pass(&wal, 50, 1, VALUE_BYTES).await;
+            }
+            let stored_count = wal.pending().records;
+            wal.close().await.unwrap();
+
+            fs::remove_file(&segment_files(&dir)[place]).unwrap();
+            let (wal, found) = Wal::open(&dir, &small()).await.unwrap();
+            let lost_count = stored_count - waiting(&wal).await.len() as u64;
+            assert!(lost_count > 0);
+            assert_eq!(found.pending.lost, lost_count);
+            wal.close().await.unwrap();
+
+            let wal = open(&dir).await;
+            assert_eq!(wal.count_missing_records().await.unwrap(), lost_count);
+            wal.close().await.unwrap();
+            assert!(!offline::verify(&dir).unwrap().is_clean());
+        }
     });
 }
