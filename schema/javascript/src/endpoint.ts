@@ -22,6 +22,8 @@ const CROWD = 32;
 const BUSY_WAIT_MS = 1;
 /** A longer round trip is more likely a lost packet or a blocked event loop. */
 const ROUND_TRIP_MAX_MS = 500;
+/** For one attempt. A playbook may set the same password once for each of its hosts. */
+const LOGINS_MAX = 16;
 
 export interface Request {
   method: "GET" | "POST";
@@ -117,22 +119,27 @@ export class Endpoint {
 
   /** Makes one attempt. It fails only with a `NaradError`. */
   async send(request: Request, onOpen?: OnOpen): Promise<Answer> {
-    const { authorization } = this.#credentials ?? this.#loadCredentials();
+    for (let logins = 1; ; logins++) {
+      const { authorization } = this.#credentials ?? this.#loadCredentials();
 
-    try {
-      return await this.#exchange(request, authorization, onOpen);
-    } catch (error) {
-      // A secret or a certificate may have been rotated.
-      const { code } = error as NaradError;
-      const isLoginOver = code === "wrongSecret" || code === "loginEnded";
-      if (isLoginOver || code === "refused") this.#loadCredentials();
-      else this.#refreshCredentials();
-
-      const renewed = this.#credentials?.authorization;
-      if (!isLoginOver || renewed === authorization) throw error;
-
-      return await this.#exchange(request, renewed, onOpen);
+      try {
+        return await this.#exchange(request, authorization, onOpen);
+      } catch (error) {
+        const mayPass = this.#renewLogin(error as NaradError, authorization);
+        if (!mayPass || logins === LOGINS_MAX) throw error;
+      }
     }
+  }
+
+  /** Rereads the credentials, which may have been rotated. Says whether a new login may pass. */
+  #renewLogin({ code }: NaradError, refused: Credentials["authorization"]): boolean {
+    const isAboutLogin = code === "wrongSecret" || code === "loginEnded" || code === "refused";
+    if (isAboutLogin) this.#loadCredentials();
+    else this.#refreshCredentials();
+
+    // Setting a password ends its logins even if it is the same as before.
+    if (code === "loginEnded") return true;
+    return code === "wrongSecret" && this.#credentials?.authorization !== refused;
   }
 
   #loadCredentials(): Credentials {

@@ -201,6 +201,23 @@ test("logins", async (t) => {
     await queue.add(1);
   });
 
+  await t.test("a worker outlives the same password", async () => {
+    const setPassword = (command) => nodes.narad(`echo 'the same password' | narad user ${command}`);
+    await nodes.narad("narad topic create kept");
+    await setPassword("add bob consume:kept");
+    const connection = { servers, certsDir, user: "bob", password: "the same password" };
+    let runs = 0;
+    const worker = new Worker("kept", () => ++runs === 2 && void worker.close(), { connection });
+
+    await nodes.narad("narad produce kept --count 1 --size 1");
+    await until(() => runs === 1);
+    await Promise.all(numbered(4).map(() => setPassword("passwd bob")));
+    await nodes.narad("narad produce kept --count 1 --size 1");
+
+    await worker.done;
+    assert.equal(runs, 2);
+  });
+
   await t.test("a refusal names its cause", async () => {
     await assert.rejects(add({}), { code: "noLogin" });
     await assert.rejects(add({ user: "ann", password: "wrong" }), { code: "wrongSecret" });

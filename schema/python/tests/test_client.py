@@ -170,6 +170,19 @@ class Logins(Case):
         del former
         await client.produce(self.topic, numbered(1))
 
+    async def test_a_poll_outlives_the_same_password(self) -> None:
+        secret = b"open sesame 1\n"
+        await run(NARAD, "user", "add", "cy", f"consume:{self.topic}", f"produce:{self.topic}", stdin=secret)
+        client = self.connect(credentials=Credentials(CERTS, "cy", "open sesame 1"))
+        await client.connected()
+        poll = asyncio.ensure_future(client.consume(self.topic, wait_ms=30_000))
+
+        for _ in range(4):
+            await run(NARAD, "user", "passwd", "cy", stdin=secret)
+        await client.produce(self.topic, numbered(1))
+
+        self.assertEqual(len(await poll), 1)
+
 
 class BrokenConnections(Case):
     async def relay(self, pause_at: int | None) -> narad.Client:

@@ -5,7 +5,7 @@
 
 use super::failover::{Route, Target};
 use super::probes::WatchedNodes;
-use crate::error::{DISK_OVERLOADED_DETAIL, ErrorCode, WireError};
+use crate::error::{DISK_OVERLOADED_DETAIL, ErrorCode, WireError, denied};
 use crate::limits;
 use crate::runtime::Runtime;
 use narad_core::backoff::Doubling;
@@ -34,6 +34,8 @@ pub(super) struct Attempts<'a> {
     last_error: Option<WireError>,
     is_redirected: bool,
     has_preferred_failed: bool,
+    /// The error after which this call has last logged in again.
+    ended_login: Option<WireError>,
 }
 
 impl<'a> Attempts<'a> {
@@ -57,6 +59,7 @@ impl<'a> Attempts<'a> {
             last_error: None,
             is_redirected: false,
             has_preferred_failed: false,
+            ended_login: None,
         }
     }
 
@@ -107,6 +110,20 @@ impl<'a> Attempts<'a> {
         // A timeout reports the time of all attempts.
         if matches!(error, WireError::Timeout { .. }) {
             error = WireError::timeout(self.deadline - self.time_left());
+        }
+
+        // A playbook may set the password once for each of its hosts, so this can repeat.
+        if self.nodes.may_pass_after_login(&error) {
+            self.last_error = Some(error.clone());
+            self.ended_login = Some(error);
+            self.route.first = addr;
+            return Ok(());
+        }
+        // The first error says why the secret is wrong now.
+        if error.has_detail(denied::WRONG_SECRET)
+            && let Some(ended_login) = self.ended_login.take()
+        {
+            return Err(ended_login);
         }
 
         let is_in_doubt = self.route.kind.is_sent_once() && error.outcome_unknown();

@@ -362,14 +362,24 @@ impl WatchedNodes {
         kind: CallKind,
         attempt: Pin<&mut (dyn Future<Output = Result<T, WireError>> + '_)>,
     ) -> Result<T, WireError> {
+        let began = Instant::now();
         let outcome = match select(attempt, pin!(self.until_abandoned(addr, kind))).await {
             Either::Left((outcome, _)) => outcome,
             Either::Right((error, _)) => Err(error),
         };
         if let Err(error) = &outcome {
             self.note_error(addr, error);
+            if self.may_pass_after_login(error) {
+                self.pool.renew_login(addr, began);
+            }
         }
         outcome
+    }
+
+    /// Whether a new login may cure this error. Setting a password ends its logins even if the new
+    /// one is the same, as when a playbook runs again.
+    pub(super) fn may_pass_after_login(&self, error: &WireError) -> bool {
+        error.has_detail(denied::LOGIN_ENDED) && self.pool.has_login()
     }
 
     /// Has a node probed for as long as a call to it is late.

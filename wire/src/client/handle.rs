@@ -209,7 +209,14 @@ impl<R: Runtime> Client<R> {
             outcome => outcome?,
         };
         let attempt = pin!(op(node, self.options().attempt));
-        self.nodes().watch(addr, kind, attempt).await
+
+        match self.nodes().watch(addr, kind, attempt).await {
+            // The caller's next attempt logs in again, and is refused if the secret has changed.
+            Err(error) if self.nodes().may_pass_after_login(&error) => {
+                Err(not_sent(addr, "the login has ended"))
+            }
+            outcome => outcome,
+        }
     }
 
     /// Calls one node after another until a call succeeds, an error is final, or `deadline` has

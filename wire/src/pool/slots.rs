@@ -39,8 +39,8 @@ struct Slot {
     state: State,
     /// The number of consecutive failed attempts to connect to this address.
     failures: u32,
-    /// The connections that fell silent, the latest first. Closing one would fail its open produces
-    /// and revoke the leases whose receipts it still carries.
+    /// The connections that fell silent or lost their login, the latest first. Closing one would
+    /// fail its open produces and revoke the leases whose receipts it still carries.
     replaced: Vec<Rc<PooledConnection>>,
 }
 
@@ -235,6 +235,28 @@ impl<R: Runtime> NodePool<R> {
     pub(crate) fn replace_if_silent(&self, addr: &str) {
         if let Some(conn) = self.open_connection(addr) {
             self.inner.replace_if_silent(addr, &conn);
+        }
+    }
+
+    /// Whether the pool's connections log in with a password or a token.
+    pub(crate) fn has_login(&self) -> bool {
+        self.inner.dialler.credentials.login.is_some()
+    }
+
+    /// Gives later calls a new connection, and so a new login, unless there has been one since
+    /// `refused_call_began`. The old connection stays open for the answers that it owes.
+    pub(crate) fn renew_login(&self, addr: &str, refused_call_began: Instant) {
+        let mut slots = self.inner.slots.borrow_mut();
+        let Some(slot) = slots.get_mut(addr) else {
+            return;
+        };
+
+        if let State::Live(conn) = &slot.state
+            && conn.since <= refused_call_began
+        {
+            slot.replaced.insert(0, conn.clone());
+            slot.replaced.truncate(limits::REPLACED_CONNECTIONS_MAX);
+            slot.state = State::Idle;
         }
     }
 

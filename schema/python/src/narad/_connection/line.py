@@ -35,6 +35,8 @@ T = TypeVar("T")
 _LEARNED_DIALS = 2
 #: The least time between two detours, each of which costs a dial and a login.
 _DETOUR_PAUSE_S = 3.0
+#: The logins of one call. A playbook may set the same password once for each of its hosts.
+_LOGINS_MAX = 16
 #: The codes and details with which a node says that it cannot store.
 _REFUSALS: dict[str, Cause] = {"diskFull": "disk_full", "shuttingDown": "not_serving", "disk_hangs": "disk_stalled"}
 
@@ -149,7 +151,8 @@ class Line:
         With `may_repeat` any call can be abandoned, and its caller has to repeat it.
         """
         main = self._main
-        for _ in range(2):
+        is_repeated = False
+        for _ in range(_LOGINS_MAX):
             if self.suspects.by_address and self.suspects.of_node(self.node_id):
                 if self is not main:
                     return await main.attempt(send, read, wait_s, may_repeat)
@@ -170,11 +173,15 @@ class Line:
                 return result
 
             error = explain_no_login(result, self._credentials)
-            if error.detail == "login_ended":  # once more: the file may have the new secret
+            if error.detail == "login_ended":  # the secret may be the same, or the file may have the new one
                 self._retire(connection)
             elif error.detail != ABANDONED or may_repeat:
                 self.note_failure(error, connection)
                 break
+            elif is_repeated:
+                break
+            else:
+                is_repeated = True
         return error
 
     def _is_detour_due(self, error: NaradError, connection: Connection) -> bool:
