@@ -20,19 +20,17 @@ impl CopyDemand {
     /// The demand of the moves into and out of `node`, if it has any. `is_in_a_hurry` is what only
     /// the node knows, such as that a move has precedence.
     pub fn of(state: &MetaState, node: &NodeId, is_in_a_hurry: bool) -> Option<Self> {
-        let moving = state.moving_partitions().into_iter();
-        let demands = moving.filter_map(|(_, assignment)| {
-            let target = assignment.target.as_ref()?;
-            let ends = [&assignment.owner, &target.node];
-            if !ends.contains(&node) || !ends.iter().all(|end| state.is_alive(end)) {
-                return None;
-            }
+        let own_moves = state
+            .living_moves()
+            .filter(|(source, target)| *source == node || target.node == *node);
 
-            Some(match is_in_a_hurry || target.handoff.is_some() {
-                true => Self::Urgent,
-                false => Self::Normal,
-            })
-        });
+        let demands =
+            own_moves.map(
+                |(_, target)| match is_in_a_hurry || target.handoff.is_some() {
+                    true => Self::Urgent,
+                    false => Self::Normal,
+                },
+            );
         demands.max()
     }
 

@@ -36,15 +36,9 @@ pub struct MovePattern(Vec<Move>);
 impl MovePattern {
     /// The pattern of `node`. A move from or to a dead member copies nothing, and is left out.
     pub fn of(state: &MetaState, node: &NodeId) -> Self {
-        let mut moves = Vec::new();
-        for (_, assignment) in state.moving_partitions() {
-            if let Some(target) = &assignment.target
-                && state.is_alive(&assignment.owner)
-                && state.is_alive(&target.node)
-            {
-                moves.push((&assignment.owner, &target.node));
-            }
-        }
+        let living = state.living_moves();
+        let moves = Vec::from_iter(living.map(|(source, target)| (source, &target.node)));
+
         Self::among(&moves, node)
     }
 

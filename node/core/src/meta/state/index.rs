@@ -5,7 +5,7 @@
 //! made from, and a question first applies what differs from that. So an index that is behind costs
 //! time, but is never wrong.
 
-use super::{Assignment, MetaState, NodePartitionCounts, Topic};
+use super::{Assignment, MetaState, MoveTarget, NodePartitionCounts, Topic};
 use crate::ids::{NodeId, PartitionKey, TopicId, TopicName};
 use crate::meta::chunks::ChunkedMap;
 use crate::meta::users::TopicCreationInfo;
@@ -246,6 +246,15 @@ impl MetaState {
 
         keys.filter_map(|key| Some((*key, self.assignment(*key)?)))
             .collect()
+    }
+
+    /// The source and the target of each move that can make progress, since both are alive.
+    pub fn living_moves(&self) -> impl Iterator<Item = (&NodeId, &MoveTarget)> {
+        let moving = self.moving_partitions().into_iter();
+
+        moving
+            .filter_map(|(_, assignment)| Some((&assignment.owner, assignment.target.as_ref()?)))
+            .filter(|(source, target)| self.is_alive(source) && self.is_alive(&target.node))
     }
 
     /// The topics of a kind, in the order of their ids.
