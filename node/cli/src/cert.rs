@@ -1,5 +1,6 @@
 //! `narad cert`: a cluster's authority, and certificates for its nodes and users.
 
+mod existing;
 mod hosts;
 mod issuer;
 mod lifetimes;
@@ -33,6 +34,9 @@ pub enum CertCommand {
         /// ones in ca.crt
         #[arg(long)]
         rotate: bool,
+        /// Succeed if ca.crt exists, and leave it as it is
+        #[arg(long, conflicts_with = "rotate")]
+        if_not_exists: bool,
         /// How long it is valid. Default: 3650d, or with --rotate as long as the old one was
         #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
         lifetime: Option<Duration>,
@@ -63,6 +67,9 @@ pub struct LeafArgs {
     /// Replace the files if they exist
     #[arg(long)]
     renew: bool,
+    /// Leave certificates that exist as they are, and make only the others
+    #[arg(long, conflicts_with = "renew")]
+    if_not_exists: bool,
     /// How long they are valid. Default: 825d, or with --renew as long as the old ones were
     #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
     lifetime: Option<Duration>,
@@ -92,7 +99,16 @@ pub(super) fn run_cert_command(command: CertCommand, global: &GlobalArgs) -> Cli
         CertCommand::Ca { .. } | CertCommand::List => usize::MAX,
     };
     let files = match command {
-        CertCommand::Ca { rotate, lifetime } => vec![authority(dir, rotate, lifetime, note)?],
+        CertCommand::Ca {
+            if_not_exists: true,
+            ..
+        } if dir.join(CA_FILE).exists() => {
+            existing::keep(&dir.join(CA_FILE), &[], note)?;
+            vec![dir.join(CA_FILE)]
+        }
+        CertCommand::Ca {
+            rotate, lifetime, ..
+        } => vec![authority(dir, rotate, lifetime, note)?],
         CertCommand::Node { leaves, host } => {
             let hosts = narad_text::user_input::split_list(&host);
             if let Some(invalid_host) = hosts
@@ -233,10 +249,30 @@ fn sign(
     holder: fn(NodeId) -> Principal,
     note: impl Fn(&str),
 ) -> CliResult<Vec<PathBuf>> {
+    let holders = Vec::from_iter(leaves.names.iter().cloned().map(holder));
+    let certificate_files = Vec::from_iter(holders.iter().map(|holder| {
+        let [certificate_file, _] = tls::files_of(dir, holder);
+        certificate_file
+    }));
+
+    let mut new_holders = Vec::new();
+    for holder in holders {
+        let files = tls::files_of(dir, &holder);
+        if leaves.if_not_exists && files.iter().all(|file| file.exists()) {
+            existing::keep(&files[0], hosts, &note)?;
+        } else {
+            new_holders.push(holder);
+        }
+    }
+    // The authority's key may be locked away by now.
+    if new_holders.is_empty() {
+        return Ok(certificate_files);
+    }
+
     let issuer = CertificateIssuer::load(dir)?;
     let mut certificates = Vec::new();
     let mut notes = BTreeSet::new();
-    for holder in leaves.names.iter().cloned().map(holder) {
+    for holder in new_holders {
         let files = tls::files_of(dir, &holder);
         if !leaves.renew {
             keep(&files, "--renew")?;
@@ -261,11 +297,9 @@ fn sign(
     }
     notes.iter().for_each(|text| note(text));
 
-    let mut certificate_files = Vec::new();
     for ([certificate_file, key_file], certificate) in certificates {
         replace_atomically(&key_file, &certificate.key_pem, 0o600)?;
         replace_atomically(&certificate_file, &certificate.chain_pem, 0o644)?;
-        certificate_files.push(certificate_file);
     }
     Ok(certificate_files)
 }

@@ -4,6 +4,7 @@
 
 mod args;
 mod children;
+mod existing;
 pub(crate) mod queues;
 mod redrive;
 mod removal;
@@ -26,6 +27,7 @@ use narad_core::plural::count_with_noun;
 use narad_core::retention::UNDELETABLE_ACKED_WARN_BYTES;
 use narad_text::units;
 use narad_wire::client::{FullTopicView, JobAction, PartitionView, TopicView};
+use narad_wire::error::{ErrorCode, code_name};
 use narad_wire::view::Count;
 use serde_json::json;
 use tables::{partitions_table, spread, topics_table};
@@ -44,6 +46,9 @@ pub(crate) async fn run_topic_command(
 ) -> CliResult {
     let mut out = BufferedStdout::new();
     match command {
+        TopicCommand::Create(args) if args.if_not_exists => {
+            create_unless_it_exists(session, args, &mut out).await?;
+        }
         TopicCommand::Create(args) => create(session, args, &mut out).await?,
         TopicCommand::List => list(session, &mut out).await?,
         TopicCommand::Describe { name } => describe_with_children(session, &name, &mut out).await?,
@@ -107,6 +112,27 @@ async fn describe_with_children(
         return Ok(());
     }
     out.write_line(format_args!("\n{}", children::format_child_lag_table(&fed)))
+}
+
+async fn create_unless_it_exists(
+    session: &CliSession,
+    args: TopicCreateArgs,
+    out: &mut BufferedStdout,
+) -> CliResult {
+    // Looking comes first, because a repeated creation could be refused for the user's quota.
+    let wanted = existing::WantedTopic::of(&args)?;
+    if wanted.report_if_it_exists(session, out).await? {
+        return Ok(());
+    }
+
+    let created = create(session, args, out).await;
+    let has_lost_race = created
+        .as_ref()
+        .is_err_and(|error| error.code == code_name(ErrorCode::TopicExists));
+    if has_lost_race && wanted.report_if_it_exists(session, out).await? {
+        return Ok(());
+    }
+    created
 }
 
 async fn create(

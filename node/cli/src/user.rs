@@ -3,10 +3,11 @@
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
 use crate::number::whole;
-use crate::terminal::output::{render_table, table_with_headers};
+use crate::terminal::output::{print_result, print_warning, render_table, table_with_headers};
 use narad_core::access::{Grant, Secret};
 use narad_core::plural::count_with_noun;
 use narad_wire::client::{AccessKey, NewSecret};
+use narad_wire::error::{ErrorCode, code_name};
 use narad_wire::view::UserView;
 use serde_json::{Value, json};
 use std::io::IsTerminal;
@@ -22,6 +23,9 @@ pub enum UserCommand {
         /// As in produce:orders, 'consume:orders.*', 'create:tmp.*' or admin
         #[arg(value_name = "GRANT", value_parser = grant)]
         grants: Vec<String>,
+        /// Succeed if the user exists, and leave the grants and the login as they are
+        #[arg(long)]
+        if_not_exists: bool,
     },
     /// List the users and their grants
     List,
@@ -152,7 +156,64 @@ async fn new_key(
     ))
 }
 
+/// Prints the result of `user add --if-not-exists` if the user exists, and returns whether so.
+async fn report_if_user_exists(
+    session: &CliSession,
+    name: &str,
+    grants: &[String],
+) -> CliResult<bool> {
+    let users = session.users().await?;
+    let Some(user) = users.iter().find(|user| user.name == name) else {
+        return Ok(false);
+    };
+
+    let lacking = grants.iter().filter(|grant| !user.grants.contains(grant));
+    let lacking = Vec::from_iter(lacking.cloned()).join(", ");
+    if !lacking.is_empty() {
+        let warning = format!("{name} lacks {lacking}; narad user grant adds that");
+        print_warning(&warning, session.json);
+    }
+
+    // A script takes what standard output has for the new token.
+    if session.json {
+        let mut value = json!(user);
+        value["existed"] = true.into();
+        print_result(true, &value, "")?;
+    } else {
+        stderr_line!("narad: user {name} exists; nothing was changed");
+    }
+    Ok(true)
+}
+
 pub(super) async fn run_user_command(session: &CliSession, command: UserCommand) -> CliResult {
+    let UserCommand::Add {
+        who,
+        grants,
+        if_not_exists: true,
+    } = &command
+    else {
+        return carry_out(session, command).await;
+    };
+
+    // Looking comes first, so that no password is asked for in vain.
+    let name = who.name.clone();
+    let grants = grants.clone();
+    if report_if_user_exists(session, &name, &grants).await? {
+        return Ok(());
+    }
+
+    // Another machine's run of the same playbook may have been quicker.
+    let added = carry_out(session, command).await;
+    let is_refused = added
+        .as_ref()
+        .is_err_and(|error| error.code == code_name(ErrorCode::Refused));
+    if is_refused && report_if_user_exists(session, &name, &grants).await? {
+        return Ok(());
+    }
+    added
+}
+
+async fn carry_out(session: &CliSession, command: UserCommand) -> CliResult {
     let render_user = |user: UserView| (json!(user), listed(&[user]));
     let mut token = Secret::default();
     let (mut value, mut text) = match command {
@@ -160,13 +221,15 @@ pub(super) async fn run_user_command(session: &CliSession, command: UserCommand)
             let users = session.users().await?;
             (json!({ "users": users }), listed(&users))
         }
-        UserCommand::Add { who: login, grants } if login.access_key => {
-            new_key(session, &login.name, Some(&grants)).await?
-        }
+        UserCommand::Add {
+            who: login, grants, ..
+        } if login.access_key => new_key(session, &login.name, Some(&grants)).await?,
         UserCommand::Passwd(login) if login.access_key => {
             new_key(session, &login.name, None).await?
         }
-        UserCommand::Add { who: login, grants } => {
+        UserCommand::Add {
+            who: login, grants, ..
+        } => {
             let (user, new_token) = session
                 .add_user(&login.name, &grants, &login.secret(&session.in_context)?)
                 .await?;
@@ -206,5 +269,5 @@ pub(super) async fn run_user_command(session: &CliSession, command: UserCommand)
         value["token"] = json!(token.0);
         text = token.0;
     }
-    crate::terminal::output::print_result(session.json, &value, text)
+    print_result(session.json, &value, text)
 }

@@ -47,6 +47,17 @@ pub(super) fn choose(
     hosts
 }
 
+/// Those of the `named_hosts` that the certificate in `file` is not valid for.
+pub(super) fn lacking<'a>(file: &Path, named_hosts: &'a [String]) -> Vec<&'a str> {
+    let mut valid_hosts = read_hosts(file).unwrap_or_default();
+    valid_hosts.extend(LOOPBACK[0].iter().map(|host| (*host).to_owned()));
+
+    let named = named_hosts.iter().map(String::as_str);
+    named
+        .filter(|host| !valid_hosts.iter().any(|valid| is_same_host(valid, host)))
+        .collect()
+}
+
 fn is_same_host(host: &str, other: &str) -> bool {
     let address = |host: &str| host.trim_matches(['[', ']']).parse::<IpAddr>().ok();
     host.eq_ignore_ascii_case(other) || (address(host).is_some() && address(host) == address(other))

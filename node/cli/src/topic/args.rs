@@ -119,6 +119,9 @@ pub struct TopicCreateArgs {
     /// Topic that feeds this one
     #[arg(long, value_name = "TOPIC")]
     pub parent: Option<String>,
+    /// Succeed if the topic exists, and leave it as it is
+    #[arg(long)]
+    pub if_not_exists: bool,
     /// How it is fed
     #[command(flatten)]
     pub feed: FeedArgs,

@@ -9,6 +9,7 @@ use crate::terminal::interrupt::Interrupt;
 use crate::terminal::output::{
     BufferedStdout, ProgressDisplay, escape_bytes, print_result, render_table, table_with_headers,
 };
+use crate::terminal::question::is_answered_yes;
 use crate::terminal::screen;
 use narad_core::plural::count_with_noun;
 use narad_text::units;
@@ -117,15 +118,9 @@ async fn confirm(session: &CliSession, name: &str, interrupt: &mut Interrupt) ->
         session.in_context
     );
 
-    let input_line = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()?.ok());
-    let answer = interrupt
-        .unless_interrupted(input_line)
-        .await
-        .and_then(Result::ok)
-        .flatten();
-    match answer.unwrap_or_default().trim().to_lowercase().as_str() {
-        "y" | "yes" => Ok(()),
-        _ => Err(CliError::new(
+    match is_answered_yes(interrupt).await {
+        true => Ok(()),
+        false => Err(CliError::new(
             "declined",
             "nothing was purged",
             "answer y, or use --yes",

@@ -92,7 +92,7 @@ fn label(field: &str) -> String {
 macro_rules! flags {
     ($($(#[$doc:meta])* $variant:ident $field:ident: $stored:ty = $default:expr, $sent:ty, $unit:ident;)*) => {
         /// Settings of a topic; 0 or none takes one back to its default.
-        #[derive(Debug, clap::Args)]
+        #[derive(Clone, Debug, clap::Args)]
         #[command(
             mut_arg("ordered", switch),
             mut_arg("delete_acked", switch),
