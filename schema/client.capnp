@@ -9,11 +9,12 @@ using Peer = import "peer.capnp";
 
 interface Node {
   info @0 () -> (info :NodeInfo, timeMs :UInt64, cluster :UInt64, condition :NodeCondition,
-                 cutOff :Bool, membersStamp :UInt64);
+                 cutOff :Bool, membersStamp :UInt64, backingUp :Bool);
   # Who answers: id, version, limits; its wall clock and the id of its cluster (each 0: not reported).
   # It waits for no disk, so it serves as a probe.
   # cutOff: it reaches no leader, or fewer than half of the members, so another node may serve a client better.
   # membersStamp: changes when a member joins, restarts, dies, returns or leaves. Nodes before 0.19.0 leave it 0.
+  # backingUp: a backup of this node runs. Nodes before 0.20.0 do not say.
 
   produce @1 (topic :Text, records :List(Common.Record), partition :Int32 = -1, hops :UInt8 = 0, timeoutMs :UInt32 = 0)
       -> (results :List(ProduceResult), error :Common.Error);
@@ -91,7 +92,11 @@ interface Node {
   # Detaches its children. Topics whose dead-letter topic it is keep their exhausted records. See previewRemoval.
 
   members @11 (local :Bool = false)
-      -> (members :List(Member), leader :Text, term :UInt64, applied :UInt64, error :Common.Error, local :Bool);
+      -> (members :List(Member), leader :Text, term :UInt64, applied :UInt64, error :Common.Error, local :Bool,
+          oldestRelease :Text, awaitsFinalization :List(Text), cluster :Text, answeredBy :Text, user :Text);
+  # oldestRelease: what nodes can go back to; awaitsFinalization: the features that wait for finalizeUpgrade.
+  # cluster, answeredBy, user: the cluster's id in hexadecimal, the asked node, and the caller's login.
+  # These five are empty from a node before 0.20.0, and if local is asked for.
   # Ask with local to learn addresses: from 0.10.0 on the node then answers by itself, without leader, roles and figures.
   # local: what the asked node has applied so far, because the leader could not be asked. It may be old.
   moves @12 () -> (moves :List(Move), finished :List(Move), error :Common.Error);
@@ -262,6 +267,9 @@ interface Node {
       -> (steps :List(PlanStep), notes :List(Text), error :Common.Error, blocked :List(Text),
           later :List(PlanStep), totalSteps :UInt64, totalBytes :UInt64);
   # As decommission, for all of the nodes or none. Unsupported for several until every member is of 0.19.0.
+  finalizeUpgrade @55 () -> (oldestRelease :Text, error :Common.Error);
+  # Ends the time in which nodes can go back to an earlier release, for good. Repeating it is harmless.
+  # Refused until all members are alive and of the same release.
 }
 
 enum CancelOutcome {
@@ -536,6 +544,7 @@ struct Member {
   diskHung @21 :Bool;      # it is alive, but its disk ends no writes: it is not ready and refuses produce
   suspects @22 :List(Unreached);  # the living members that it routes around
   load @23 :Load;          # of the partitions that it owns; absent if the leader does not know it
+  health @24 :Text;        # well | suspect | degraded | full | hung | unreachable | dead; empty from a node before 0.20.0
 }
 
 struct Load {

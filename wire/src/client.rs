@@ -50,18 +50,19 @@ mod settling;
 mod spreader;
 mod suspects;
 mod turns;
+mod upgrades;
 mod users;
 
 pub use crate::credentials::Credentials;
 pub use crate::record::{FullRecord, Record};
 pub use crate::view::{
-    Attach, AttachedView, Bottleneck, CancelOutcome, ChildView, ConsumerView, ConsumersView,
-    CopyTimesView, EvenOutView, FoundJobs, FreezeSplitView, FullJobView, FullJobsView,
-    FullMemberView, FullMembersView, FullMoveView, FullMovesView, FullTopicView, JobAction,
-    JobSearch, JobState, JobView, JobsQuery, JobsView, LoadView, LocationView, LossView,
+    Attach, AttachedView, Bottleneck, CanStopView, CancelOutcome, ChildView, ConsumerView,
+    ConsumersView, CopyTimesView, EvenOutView, FoundJobs, FreezeSplitView, FullJobView,
+    FullJobsView, FullMemberView, FullMembersView, FullMoveView, FullMovesView, FullTopicView,
+    JobAction, JobSearch, JobState, JobView, JobsQuery, JobsView, LoadView, LocationView, LossView,
     LostCopyView, LostPartitionView, MemberView, MembersView, MoveView, MovesView, NodeOutlookView,
     NodeView, PartitionView, PauseView, PlanStepView, PlanView, PurgeView, Settings,
-    TopicSettingsView, TopicView, TouchView, Unreached,
+    StopReasonView, TopicSettingsView, TopicView, TouchView, Unreached,
 };
 pub use consumer::worker::{Failure, SlotGuard, Task, Topics, Worker, WorkerOptions, WorkerStats};
 pub use consumer::{Consumer, ConsumerOptions, Settled};
@@ -74,6 +75,8 @@ pub use narad_core::ids::WallMs;
 pub use producer::{Producer, ProducerOptions, Receipt};
 pub use replayer::Replay;
 pub use spreader::RoundRobinProducer;
+#[doc(hidden)]
+pub use upgrades::probe_before_stop;
 pub use users::{AccessKey, NewSecret};
 
 // Programs written against earlier releases use these names.

@@ -236,6 +236,9 @@ pub const CLIENT_LEAST_ATTEMPT_MS: u64 = 100;
 /// The connect timeout for a discovered address, in ms. It is short, because behind a proxy none of
 /// these addresses is reachable.
 pub const DISCOVERED_NODE_CONNECT_MS: u64 = 500;
+/// How long `can-stop` waits for a member's connection, and again for its answer. A node that needs
+/// longer is not one to count on.
+pub const STOP_PROBE_TIMEOUT_MS: u64 = 3_000;
 /// How often a client refreshes its list of cluster members, in ms: sooner than a node can join and
 /// another be drained.
 pub const CLIENT_MEMBERS_MS: u64 = 2_000;

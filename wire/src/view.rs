@@ -3,8 +3,10 @@
 //! Invariants: a view is printed as it was sent; its JSON field names are stable (fields are only
 //! added) and carry their units.
 
+mod can_stop;
 mod children;
 
+pub use can_stop::{CanStopView, StopReasonView};
 pub use children::{Attach, AttachedView, ChildView};
 mod full_jobs;
 mod full_members;

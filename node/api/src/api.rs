@@ -26,6 +26,7 @@ pub(crate) mod redrive;
 pub(crate) mod relocation;
 mod roster;
 pub(crate) mod topics;
+mod upgrades;
 mod upkeep;
 pub(crate) mod users;
 pub(crate) mod whole_batch;
@@ -234,8 +235,16 @@ impl Api {
         narad_base::lookup::require_cluster_feature(self.ctx(), feature, "this").await
     }
 
-    /// Proposes a command in a task of its own, so that it is audited even if the caller hangs up.
+    /// Proposes a caller's command, after finalising the upgrade if the command needs that.
     async fn propose(&self, command: Command) -> Result<Reply, WireFault> {
+        match Box::pin(self.finalize_for(&command)).await? {
+            Some(refusal) => Ok(Reply::Refused { refusal }),
+            None => self.propose_audited(command).await,
+        }
+    }
+
+    /// Proposes a command in a task of its own, so that it is audited even if the caller hangs up.
+    async fn propose_audited(&self, command: Command) -> Result<Reply, WireFault> {
         let ctx = self.shard().ctx.clone();
         let caller = self.caller.clone();
         let details = audit::describe_command(&command, &ctx.applied_metadata());

@@ -10,6 +10,7 @@ mod check;
 mod place;
 mod problems;
 mod security;
+mod variables;
 
 pub use crate::process::cpus::CpuPinning;
 pub use args::{AccessControlMode, ServeArgs};
@@ -19,7 +20,15 @@ pub use security::SecuritySettings;
 use narad_core::ids::NodeId;
 use narad_wire::bulk::CopyPath;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+
+/// The file that makes a directory the data directory of a node.
+pub(crate) const NODE_FILE: &str = "node.json";
+
+/// Whether a node has started on this directory before.
+pub fn has_node(data_dir: &Path) -> bool {
+    data_dir.join(NODE_FILE).is_file()
+}
 
 /// How this node becomes part of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -166,6 +175,8 @@ pub struct Config {
     pub min_voters: usize,
     /// Learners are promoted while there are fewer voters than this.
     pub max_voters: usize,
+    /// Whether a request that uses a new stored feature finalises the upgrade, or is refused.
+    pub finalizes_on_use: bool,
 }
 
 impl Config {

@@ -191,6 +191,8 @@ pub struct NodeContext {
     pub disk_watch: Arc<crate::disk_watch::DiskWatch>,
     /// Holds back the produces that the disk cannot write in time.
     pub disk_gate: Arc<crate::disk_gate::DiskGate>,
+    /// Each running backup holds a clone, so none is counted after its caller has gone.
+    pub running_backups: Arc<()>,
     /// The cluster that the data directory belongs to.
     pub cluster: StoredClusterId,
     /// The node's validated configuration.
@@ -294,6 +296,19 @@ impl NodeContext {
         } else {
             NodeCondition::Ready
         }
+    }
+
+    /// Whether this node reaches no leader, or fewer than half of the members.
+    pub fn is_cut_off(&self) -> bool {
+        // The lease runs out when the leader stops answering heartbeats. That shows a cut even on
+        // an idle node, which has no suspects.
+        let has_leader = crate::clock::mono_ms() <= self.lease.valid_until();
+        !has_leader || self.suspects.get().is_cut_off(&self.applied_metadata())
+    }
+
+    /// Whether a backup of this node runs.
+    pub fn is_backing_up(&self) -> bool {
+        Arc::strong_count(&self.running_backups) > 1
     }
 
     /// The partition's name for an error message.

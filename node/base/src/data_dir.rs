@@ -22,19 +22,26 @@ pub use persistence::{disk_warning, warn_unless_persistent};
 use power::sync_file_system;
 
 use crate::clock::wall_ms;
-use crate::config::{BootstrapMode, Config};
+use crate::config::{BootstrapMode, Config, NODE_FILE, has_node};
 use crate::limits;
 use narad_core::ids::{ClusterId, NodeId, WallMs};
+use narad_core::release::Release;
 use serde::{Deserialize, Serialize};
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 
-/// The format version of the data directories that this release writes.
-pub const FORMAT_VERSION: u32 = 1;
+/// The newest format version of data directories. One gets it when its cluster's upgrade is
+/// finalised, because releases before 0.20.0 refuse it, and know no `oldest_release`.
+pub const FORMAT_VERSION: u32 = 2;
+/// The format version of new data directories, which every release opens.
+const FIRST_FORMAT_VERSION: u32 = 1;
 pub(crate) const LOCK: &str = "LOCK";
-const NODE: &str = "node.json";
+
+/// Held while a running node changes `node.json`, so that two threads lose none of their changes.
+static CHANGING_NODE_FILE: Mutex<()> = Mutex::new(());
 
 /// The contents of `node.json`, which identifies the node and cluster that own a data directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,6 +60,9 @@ pub struct NodeIdentityFile {
     /// The cluster name that was given to `restore --new-cluster`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_name: Option<String>,
+    /// The oldest release that may open the directory, once an upgrade has been finalised.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub oldest_release: Option<Release>,
     /// In an unmodified backup: its original file totals, for detecting an incomplete copy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<contents::BackupFileTotals>,
@@ -182,12 +192,16 @@ pub fn open_and_lock(config: &Config) -> Result<DataDir, DataDirError> {
 }
 
 /// Checks that [`open_and_lock`] would accept the data directory once it is unlocked. Changes
-/// nothing.
-pub fn check_can_open(config: &Config) -> Result<(), DataDirError> {
+/// nothing. Returns the oldest release that may open it.
+pub fn check_can_open(config: &Config) -> Result<Release, DataDirError> {
     let path = config.data_dir.as_path();
-    inspect(path, config)?;
+    let node = inspect(path, config)?;
+
     let nearest = path.ancestors().find(|at| at.exists()).unwrap_or(path);
-    narad_storage::access::check(nearest).map_err(io("write to", path))
+    narad_storage::access::check(nearest).map_err(io("write to", path))?;
+
+    let finalized = node.and_then(|node| node.oldest_release);
+    Ok(finalized.unwrap_or(Release::BEFORE_FINALIZATION))
 }
 
 /// Locks the existing directory of a stopped node, whatever its id.
@@ -195,7 +209,7 @@ pub fn check_can_open(config: &Config) -> Result<(), DataDirError> {
 /// # Errors
 /// [`DataDirError`]; the directory is left as it was.
 pub fn lock_existing(path: &Path) -> Result<DataDir, DataDirError> {
-    if !path.join(NODE).is_file() {
+    if !has_node(path) {
         return Err(DataDirError::NoNode {
             path: path.to_path_buf(),
         });
@@ -241,7 +255,7 @@ fn inspect(path: &Path, config: &Config) -> Result<Option<NodeIdentityFile>, Dat
     let mut foreign = false;
     for entry in entries {
         let name = entry.map_err(io("read", path))?.file_name();
-        if name == NODE {
+        if name == NODE_FILE {
             return read_node(path, config);
         }
         foreign |= !claim::counts_as_empty(&name.to_string_lossy());
@@ -280,7 +294,7 @@ fn read_node(path: &Path, config: &Config) -> Result<Option<NodeIdentityFile>, D
 }
 
 fn read_node_file(path: &Path) -> Result<NodeIdentityFile, DataDirError> {
-    let file_path = path.join(NODE);
+    let file_path = path.join(NODE_FILE);
     let damaged = |reason: String| DataDirError::Damaged {
         path: file_path.clone(),
         reason,
@@ -309,7 +323,15 @@ fn read_node_file(path: &Path) -> Result<NodeIdentityFile, DataDirError> {
         });
     }
 
-    serde_json::from_value(value).map_err(|error| damaged(error.to_string()))
+    let node: NodeIdentityFile =
+        serde_json::from_value(value).map_err(|error| damaged(error.to_string()))?;
+    match node.oldest_release {
+        Some(oldest) if oldest > Release::current() => Err(DataDirError::Finalized {
+            path: path.to_path_buf(),
+            oldest,
+        }),
+        _ => Ok(node),
+    }
 }
 
 /// Takes the directory's lock, which lasts as long as the returned file is open.
@@ -370,13 +392,14 @@ fn temporary(name: &str) -> String {
 
 fn write_node(path: &Path, config: &Config) -> Result<NodeIdentityFile, DataDirError> {
     let node = NodeIdentityFile {
-        format: FORMAT_VERSION,
+        format: FIRST_FORMAT_VERSION,
         node_id: config.node_id.clone(),
         // A disk id is never zero, so that a missing field is recognised.
         disk: rand::random::<u64>().max(1),
         created_ms: wall_ms(),
         cluster: None,
         cluster_name: None,
+        oldest_release: None,
         backup: None,
     };
     claim::set_unclaimed(path, true)?;
@@ -394,6 +417,10 @@ fn write_node(path: &Path, config: &Config) -> Result<NodeIdentityFile, DataDirE
 /// # Errors
 /// [`DataDirError`]; then nothing is noted.
 pub fn save_cluster_id(path: &Path, cluster: ClusterId) -> Result<(), DataDirError> {
+    let _changing = CHANGING_NODE_FILE
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner);
+
     let mut node = read_node_file(path)?;
     if node.cluster.is_some() {
         return Ok(());
@@ -403,9 +430,30 @@ pub fn save_cluster_id(path: &Path, cluster: ClusterId) -> Result<(), DataDirErr
     save_node(path, &node)
 }
 
+/// Durably closes a directory that this process has locked to the releases before `oldest`.
+///
+/// # Errors
+/// [`DataDirError`]; then nothing is noted.
+pub fn save_oldest_release(path: &Path, oldest: Release) -> Result<(), DataDirError> {
+    let _changing = CHANGING_NODE_FILE
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner);
+
+    let mut node = read_node_file(path)?;
+    if node.oldest_release >= Some(oldest) {
+        return Ok(());
+    }
+
+    node.format = FORMAT_VERSION;
+    node.oldest_release = Some(oldest);
+    save_node(path, &node)?;
+    tracing::info!(%oldest, "the upgrade is finalised: earlier releases cannot run on this data directory");
+    Ok(())
+}
+
 /// Replaces `node.json` as a whole.
 fn save_node(path: &Path, node: &NodeIdentityFile) -> Result<(), DataDirError> {
-    replace_json_file(path, NODE, |_| Ok(node))
+    replace_json_file(path, NODE_FILE, |_| Ok(node))
 }
 
 /// Atomically and durably replaces a small JSON file in the data directory. The `content` callback

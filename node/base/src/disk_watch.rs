@@ -5,11 +5,12 @@
 //! the disk.
 //!
 //! Invariants: executors only read what these threads have found, so no heartbeat or readiness
-//! check waits for the disk; a hang is logged once, and so is its end.
+//! check waits for the disk; a hang or a full disk is logged once, and so is its end.
 
 use crate::config::Config;
 use crate::data_dir::LOCK;
 use crate::limits::DISK_LOOKS_PER_HANG_LIMIT;
+use narad_core::defaults::{DISK_FULL_BYTES, DISK_FULL_END_BYTES};
 use narad_core::disk_hang::HangDetector;
 use std::fs::OpenOptions;
 use std::io::{self, Write as _};
@@ -45,6 +46,8 @@ impl DiskSpace {
 pub struct DiskWatch {
     is_hung: AtomicBool,
     is_stalled: AtomicBool,
+    /// The log has said that the disk is full, and not yet that it has room again.
+    is_logged_as_full: AtomicBool,
     /// The file system is being asked for its space.
     is_measuring: AtomicBool,
     space: Mutex<Option<DiskSpace>>,
@@ -103,8 +106,21 @@ impl DiskWatch {
         self.is_measuring.store(false, Relaxed);
 
         *self.space.lock().unwrap_or_else(PoisonError::into_inner) = space.ok();
-        if let Err(error) = space {
-            tracing::warn!(%error, "the disk cannot be asked for its free space");
+        match space {
+            Ok(space) => self.log_if_full(space.free_bytes),
+            Err(error) => tracing::warn!(%error, "the disk cannot be asked for its free space"),
+        }
+    }
+
+    fn log_if_full(&self, free_bytes: u64) {
+        if free_bytes < DISK_FULL_BYTES && !self.is_logged_as_full.swap(true, Relaxed) {
+            tracing::error!(
+                free_bytes,
+                "the disk is full: produces that need new space fail, while consumers go on. Free some space, or add a node"
+            );
+        }
+        if free_bytes >= DISK_FULL_END_BYTES && self.is_logged_as_full.swap(false, Relaxed) {
+            tracing::info!(free_bytes, "the disk has room again");
         }
     }
 }

@@ -152,3 +152,9 @@ pub(crate) const TOPIC_LOOKUP_TIMEOUT_MS: u64 = 3_000;
 const _: () = assert!(
     ELECTION_MAX_MS < TOPIC_LOOKUP_TIMEOUT_MS && TOPIC_LOOKUP_TIMEOUT_MS < CLIENT_ATTEMPT_MS
 );
+
+/// How long a node that has run before waits for its address or its name. After a power cut,
+/// switches and name servers may boot minutes later than the node.
+pub const LATE_ADDRESS_WAIT_MS: u64 = 600_000;
+/// The pause between two attempts in that time.
+pub const LATE_ADDRESS_RETRY_MS: u64 = 1_000;

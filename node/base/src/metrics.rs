@@ -40,6 +40,10 @@ use std::sync::atomic::AtomicU64;
 declare! {
     /// All metrics of one node. Clones of a metric share its value.
     pub struct Metrics {
+        /// 1, with the release that this node runs
+        build_info: Family<[(&'static str, &'static str); 1], Gauge> = "build_info";
+        /// When this process started, as a Unix time
+        start_time_seconds: Gauge = "start_time" in Seconds;
         /// Completed data-plane calls, by outcome: ok or an error code
         pub calls: Family<CallLabel, CallCounter> = "calls";
         /// Answered calls to SQS, by action and by outcome: ok or an error's code
@@ -112,6 +116,8 @@ declare! {
         pub wal_bytes: Family<ShardLabel, Gauge> = "wal_bytes";
         /// Size that each shard's ingress WAL may reach
         pub wal_cap_bytes: Family<ShardLabel, Gauge> = "wal_cap_bytes";
+        /// The most records that each shard's ingress WALs have lost with missing segment files
+        pub wal_lost_records: Family<ShardLabel, Gauge> = "wal_lost_records";
         /// Group commits
         pub commits: Counter = "commits";
         /// Time until an append is durable: its wait for the group commit, the write and the sync
@@ -277,7 +283,7 @@ impl Metrics {
         }
     }
 
-    /// Creates and registers all metrics, at zero.
+    /// Creates and registers all metrics, at the start of the process.
     pub fn new() -> Self {
         let mut registry = Registry::with_prefix("narad");
         let made = Self::default();
@@ -291,6 +297,11 @@ impl Metrics {
         for reason in StuckReason::ALL {
             made.stuck_moves(reason).set(0);
         }
+
+        let version = [("version", env!("CARGO_PKG_VERSION"))];
+        made.build_info.get_or_create(&version).set(1);
+        let now_s = crate::clock::wall_ms().0 / 1_000;
+        made.start_time_seconds.set(now_s as i64);
         Self { registry, ..made }
     }
 

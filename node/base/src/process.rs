@@ -6,6 +6,7 @@
 pub mod cpus;
 pub mod executors;
 pub mod files;
+mod journal;
 pub mod log;
 pub mod memlock;
 pub mod memory;

@@ -35,6 +35,7 @@ impl TlsAndLoginState {
             ConfigErrors(vec![ConfigProblem {
                 flag: "--certs-dir",
                 message: format!("{error}; see narad cert --help"),
+                may_pass: false,
             }])
         })?;
         if tls.is_some() && !settings.bulk_tls {

@@ -7,11 +7,11 @@ mod clock;
 mod decommission;
 mod even_out;
 mod forget;
-mod health;
 mod load;
 mod members;
 mod moves;
 mod plan;
+mod upgrades;
 
 pub(crate) use args::ClusterCommand;
 
@@ -95,6 +95,12 @@ pub(crate) async fn run_cluster_command(
                 out.flush()?;
                 return Err(forget::loss_not_accepted_error(&node));
             }
+        }
+        ClusterCommand::CanStop(args) => {
+            upgrades::run_can_stop_command(session, &args, interrupt, &mut out).await?;
+        }
+        ClusterCommand::FinalizeUpgrade { yes } => {
+            upgrades::run_finalize_command(session, yes, interrupt).await?;
         }
         ClusterCommand::ConfirmClock { node } => {
             clock::run_confirm_clock_command(session, &node, &mut out).await?

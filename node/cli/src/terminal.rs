@@ -3,5 +3,6 @@
 pub(crate) mod interrupt;
 pub(crate) mod output;
 pub(crate) mod pipe;
+pub(crate) mod question;
 pub(crate) mod screen;
 pub(crate) mod totals;

@@ -43,13 +43,9 @@ pub fn fill_node_info_response(mut results: node::info_results::Builder<'_>, ctx
     results.set_time_ms(narad_base::clock::wall_ms().0);
     results.set_cluster(ctx.known_cluster_id().map_or(0, |cluster| cluster.0));
     results.set_condition(ctx.condition());
-
-    // The lease runs out when the leader stops answering heartbeats. That shows a cut even on an
-    // idle node, which has no suspects.
-    let state = ctx.applied_metadata();
-    let has_leader = narad_base::clock::mono_ms() <= ctx.lease.valid_until();
-    results.set_cut_off(!has_leader || ctx.suspects.get().is_cut_off(&state));
-    results.set_members_stamp(members_stamp(&state));
+    results.set_cut_off(ctx.is_cut_off());
+    results.set_backing_up(ctx.is_backing_up());
+    results.set_members_stamp(members_stamp(&ctx.applied_metadata()));
 
     write_node(results.init_info(), &who(ctx));
 }

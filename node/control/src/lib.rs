@@ -20,6 +20,7 @@ mod controller;
 mod decommission;
 mod even_out;
 mod failure_detector;
+mod finalization;
 mod founding;
 mod heartbeat;
 mod heartbeat_reports;
@@ -242,7 +243,8 @@ async fn run(ctx: Arc<NodeContext>, setup: ControlCoreChannels) -> Result<(), Fa
         .await
         .map_err(|error| FatalControlError::Raft(error.to_string()))?;
 
-    let machine = Rc::new(RefCell::new(MetadataStateMachine::new(meta)));
+    let machine = MetadataStateMachine::new(meta).in_data_dir(ctx.config.data_dir.clone());
+    let machine = Rc::new(RefCell::new(machine));
     let pool = ctx.new_peer_pool(Endpoint::Shard);
     let peers = ctx.new_peer_pool(Endpoint::Control);
     let reach = Rc::<reach::PeerAddresses>::default();
@@ -399,6 +401,8 @@ struct ControlCore {
     steadiness: RefCell<narad_core::voters::LearnerSteadiness>,
     /// Held while a restored voter's loan is recorded and the voter is not out of Raft yet.
     lending_vote: tokio::sync::Mutex<()>,
+    /// Registrations share this while they are proposed, and a finalisation holds it alone.
+    versions: tokio::sync::RwLock<()>,
     /// Founding members that announced their exit with an empty disk, and have reported no other
     /// disk state since.
     ended_founders: RefCell<BTreeSet<NodeId>>,
@@ -456,6 +460,7 @@ impl ControlCore {
             leading_since: Cell::default(),
             steadiness: RefCell::default(),
             lending_vote: Default::default(),
+            versions: Default::default(),
             ended_founders: RefCell::default(),
             part: Cell::new(part),
             remembered,

@@ -4,10 +4,12 @@
 //! Invariants: every applied batch is published once, before any of its proposers gets a response;
 //! an entry of a newer release is never skipped: the node stops before it.
 
+use narad_base::data_dir::save_oldest_release;
 use narad_core::ids::{RaftIndex, RaftTerm};
 use narad_core::meta::{Command, MetaState, ProvenanceMismatch, RaftLogPosition, Reply};
 use narad_raft::rescue::Contents;
 use narad_raft::{Machine, MembershipView, Unfit};
+use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::watch;
 
@@ -17,6 +19,8 @@ pub struct MetadataStateMachine {
     published: watch::Sender<Arc<MetaState>>,
     changed: bool,
     unreadable: Option<String>,
+    /// The node's data directory, which a finalisation closes to earlier releases.
+    data_dir: Option<PathBuf>,
 }
 
 impl MetadataStateMachine {
@@ -27,11 +31,32 @@ impl MetadataStateMachine {
             published,
             changed: false,
             unreadable: None,
+            data_dir: None,
         }
     }
-}
 
-impl MetadataStateMachine {
+    /// Makes the machine note finalisations in a node's data directory.
+    pub(super) fn in_data_dir(self, data_dir: PathBuf) -> Self {
+        Self {
+            data_dir: Some(data_dir),
+            ..self
+        }
+    }
+
+    /// Must come before finalised metadata is published: shards may then write formats that an
+    /// earlier release would misread. This blocks the control core for one small write, which
+    /// happens once for each release.
+    fn note_finalization(&self) -> Result<(), String> {
+        let (Some(dir), Some(oldest)) = (&self.data_dir, self.state.oldest_release) else {
+            return Ok(());
+        };
+        if self.published.borrow().oldest_release == Some(oldest) {
+            return Ok(());
+        }
+
+        save_oldest_release(dir, oldest).map_err(|error| error.to_string())
+    }
+
     /// The parse error of the log entry at which Raft stopped, if a newer release wrote one.
     pub(super) fn unparsable_entry_error(&self) -> Option<&str> {
         self.unreadable.as_deref()
@@ -76,6 +101,10 @@ impl Machine for MetadataStateMachine {
             why
         })?;
         let reply = self.state.apply(RaftIndex(index), &command);
+        if matches!(command, Command::Finalize { .. }) {
+            self.note_finalization()?;
+        }
+
         self.changed = true;
         Ok(serde_json::to_vec(&reply).expect("a reply is JSON"))
     }
@@ -106,6 +135,8 @@ impl Machine for MetadataStateMachine {
 
     fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
         self.state = serde_json::from_slice(snapshot).map_err(|error| newer(&error))?;
+        self.note_finalization()?;
+
         self.changed = true;
         Ok(())
     }

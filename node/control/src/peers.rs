@@ -194,7 +194,7 @@ impl ControlCore {
         let answer = rpc::call(limit, call.send(), |results| {
             convert::check(results.has_error(), results.get_error())?;
             Ok(
-                read_fields!(results, FullMembersView; members[full_member], leader, term, applied, local),
+                read_fields!(results, FullMembersView; members[full_member], leader, term, applied, local, oldest_release),
             )
         });
         noted(&self.pool, addr, answer.await)

@@ -180,6 +180,11 @@ impl ControlCore {
 
     /// Proposes a command to the local Raft instance. Fails if this node is not the leader.
     pub(super) async fn propose_as_leader(self: &Rc<Self>, command: &Command) -> ProposeResult {
+        let (_versions_guard, refusal) = self.guard_way_back(command).await?;
+        if let Some(refusal) = refusal {
+            return Ok((self.state().applied, Reply::Refused { refusal }));
+        }
+
         self.may_propose(command)?;
         let replacement = match self.judge_placement(command).await {
             PlacementVerdict::Propose => None,

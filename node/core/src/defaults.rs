@@ -134,6 +134,9 @@ pub const APPEND_MIN_FREE_DISK_BYTES: u64 = 256 << 20;
 /// With fewer free bytes a disk counts as full: the reserve leaves no room for the largest write,
 /// of 4 MiB.
 pub const DISK_FULL_BYTES: u64 = APPEND_MIN_FREE_DISK_BYTES + (4 << 20);
+/// A full disk is logged as having room again only with so many free bytes. One that hovers at the
+/// limit would otherwise fill the log.
+pub const DISK_FULL_END_BYTES: u64 = DISK_FULL_BYTES + (32 << 20);
 /// A node needs more free bytes than this to get a partition, even an empty one: the reserve and
 /// one segment.
 pub const PLACEMENT_MIN_FREE_DISK_BYTES: u64 = APPEND_MIN_FREE_DISK_BYTES + SEGMENT_BYTES;

@@ -3,8 +3,13 @@
 //! A member's features follow from the version that it registers, which every release stores and
 //! passes on. So a new feature comes with a new version of the workspace.
 //!
+//! A feature that stores something also waits until the upgrade is finalised, so that every node
+//! can go back until then.
+//!
 //! Invariants: an unparsable version supports no feature; a dead member counts too, since it may
 //! come back.
+
+use crate::release::Release;
 
 /// A change to the format of metadata, manifests or moved files, which older releases cannot read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,11 +68,13 @@ pub enum Feature {
     /// Several nodes begin or cancel their drains in one step:
     /// [`crate::meta::Command::SetDrainingTogether`].
     JointDrains,
+    /// Ending the time in which nodes can go back: [`crate::meta::Command::Finalize`].
+    Finalization,
 }
 
 impl Feature {
     /// Every feature, with the name that operators see and the first version that supports it.
-    const ALL: [(Self, &str, [u32; 3]); 23] = [
+    const ALL: [(Self, &str, [u32; 3]); 24] = [
         (Self::AckedRanges, "acked_ranges", [0, 2, 0]),
         (Self::StoredTimes, "stored_times", [0, 2, 0]),
         (Self::PlacementByRoom, "placement_by_room", [0, 2, 0]),
@@ -95,20 +102,65 @@ impl Feature {
         (Self::LoadSpreading, "load_spreading", [0, 19, 0]),
         (Self::ShortProbes, "short_probes", [0, 19, 0]),
         (Self::JointDrains, "joint_drains", [0, 19, 0]),
+        (Self::Finalization, "finalization", [0, 20, 0]),
     ];
+
+    /// Whether using the feature leaves something on a disk that earlier releases cannot read.
+    const fn is_stored(self) -> bool {
+        match self {
+            Self::Access
+            | Self::AckedRanges
+            | Self::StoredTimes
+            | Self::PlacementByRoom
+            | Self::FanOut
+            | Self::AlterWithoutDeadLetter
+            | Self::DeliveryState
+            | Self::Quotas
+            | Self::Extras
+            | Self::QueueCommands
+            | Self::Sqs
+            | Self::Redrives
+            | Self::JobControl
+            | Self::Compaction
+            | Self::MaxRate
+            | Self::HeirsByRoom
+            | Self::SalvagePoints
+            | Self::LentVotes
+            | Self::LoadSpreading
+            | Self::JointDrains => true,
+            Self::RedriveOne | Self::JobSearch | Self::ShortProbes => false,
+            // It is stored, but cannot wait for itself.
+            Self::Finalization => false,
+        }
+    }
+
+    /// The first release that supports the feature.
+    pub fn since(self) -> Release {
+        let row = Self::ALL.iter().find(|(feature, ..)| *feature == self);
+        Release(row.expect("every feature has a row").2)
+    }
+
+    /// Whether the feature must not be used while nodes may go back to `oldest`.
+    pub fn awaits_finalization(self, oldest: Release) -> bool {
+        self.is_stored() && self.since() > oldest
+    }
+
+    /// The names of the features that must not be used while nodes may go back to `oldest`.
+    pub fn names_awaiting_finalization(oldest: Release) -> impl Iterator<Item = &'static str> {
+        Self::ALL
+            .into_iter()
+            .filter(move |(feature, ..)| feature.awaits_finalization(oldest))
+            .map(|(_, name, _)| name)
+    }
 
     /// The features that a version does not support, with their names.
     pub fn unsupported_by_version(
         version: &str,
     ) -> impl Iterator<Item = (Self, &'static str)> + use<> {
-        let mut parts = version
-            .split(['.', '-', '+'])
-            .map_while(|part| part.parse::<u32>().ok())
-            .fuse();
-        let version = [(); 3].map(|()| parts.next().unwrap_or(0));
+        let release = Release::of_version(version);
         Self::ALL
             .into_iter()
-            .filter(move |(_, _, since)| version < *since)
+            .filter(move |(_, _, since)| release < Release(*since))
             .map(|(feature, name, _)| (feature, name))
     }
 

@@ -74,6 +74,12 @@ impl Suspicion {
             Self::Silent => "it does not answer",
         }
     }
+
+    /// Whether a peer's report says that the suspect does not respond at all. Every release since
+    /// 0.18.0 sends only the [reason](Self::reason), so those clauses must never change.
+    pub fn means_no_response(reason: &str) -> bool {
+        [Self::Unreachable.reason(), Self::Silent.reason()].contains(&reason)
+    }
 }
 
 /// One node's opinion of the peers that are not well.

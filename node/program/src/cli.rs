@@ -17,9 +17,12 @@ mod restore;
 use args::{Cli, Command};
 use clap::{ArgMatches, CommandFactory, FromArgMatches};
 use narad_api::http::LINE_NAMES;
+use narad_base::config::{Config, ServeArgs};
 use narad_base::process::memlock::MemlockBudget;
+use narad_base::process::{log, signals};
 use narad_cli::{BufferedStdout, CliError, CliResult, no_executor};
 use narad_text::bare_numbers::forgotten_unit_warning;
+use std::io::IsTerminal;
 use std::process::ExitCode;
 
 /// Runs the program with the arguments of the process.
@@ -35,9 +38,9 @@ pub fn run() -> ExitCode {
             check(dev::with_dev_defaults(*args), as_json)
         }
         Command::Serve { args, check: true } => check(*args, as_json),
-        Command::Serve { args, .. } if !dev::is_dev_mode(&args) => serve(*args, |_| ()),
+        Command::Serve { args, .. } if !dev::is_dev_mode(&args) => serve_as_daemon(&args),
         Command::Serve { args, .. } | Command::Dev(args) => {
-            serve(dev::with_dev_defaults(*args), dev::print_banner)
+            serve(&dev::with_dev_defaults(*args), dev::print_banner)
         }
         Command::Completions { shell, words } => {
             finish(completions::run_completions_command(shell, words), false)
@@ -122,21 +125,29 @@ fn not_understood(error: &clap::Error) -> ExitCode {
     finish(Err(CliError::usage(message, rest.join("; "))), as_json)
 }
 
-fn serve(
-    args: narad_base::config::ServeArgs,
-    when_ready: fn(&narad_base::config::Config),
-) -> ExitCode {
+/// Runs a node that outlives SIGHUP, unless that means that its terminal has gone.
+fn serve_as_daemon(args: &ServeArgs) -> ExitCode {
+    if !std::io::stderr().is_terminal()
+        && let Err(error) = signals::block_hangup()
+    {
+        log::write_last_words(&format_args!("cannot block signals: {error}"));
+        return ExitCode::FAILURE;
+    }
+    serve(args, |_| ())
+}
+
+fn serve(args: &ServeArgs, when_ready: fn(&Config)) -> ExitCode {
     match crate::serve::run_node(args, when_ready) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            narad_cli::stderr_line!("narad: {error}");
+            log::write_last_words(&error);
             ExitCode::from(error.exit_code())
         }
     }
 }
 
 /// Runs `narad serve --check`, which validates the setup without starting a node.
-fn check(args: narad_base::config::ServeArgs, as_json: bool) -> ExitCode {
+fn check(args: ServeArgs, as_json: bool) -> ExitCode {
     let config_or_error = crate::serve::run_startup_checks(args).map_err(|error| CliError {
         usage: error.exit_code() == 2,
         ..CliError::new(
@@ -146,7 +157,7 @@ fn check(args: narad_base::config::ServeArgs, as_json: bool) -> ExitCode {
         )
     });
 
-    let printed = config_or_error.and_then(|config| {
+    let printed = config_or_error.and_then(|(config, oldest_release)| {
         let node = &config.node_id;
         let dir = config.data_dir.display().to_string();
         let addr = &config.addr;
@@ -155,9 +166,10 @@ fn check(args: narad_base::config::ServeArgs, as_json: bool) -> ExitCode {
 
         let mut out = BufferedStdout::new();
         if as_json {
-            out.write_json_line(&serde_json::json!({"node": node, "data_dir": dir, "addr": addr, "bulk_addr": bulk, "shards": shards}))?;
+            out.write_json_line(&serde_json::json!({"node": node, "data_dir": dir, "addr": addr, "bulk_addr": bulk, "shards": shards, "oldest_release": oldest_release}))?;
         } else {
             out.write_line(format_args!("the configuration can be used: node {node} at {addr}, bulk {bulk}, data in {dir}, shards {shards}"))?;
+            out.write_line(format_args!("the oldest release that may open this data is {oldest_release}"))?;
         }
         out.flush()
     });

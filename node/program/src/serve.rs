@@ -5,6 +5,7 @@
 //! (leadership is transferred, shards close, then Raft stops); the process exits if any executor
 //! ends.
 
+mod late_addresses;
 mod parts;
 
 pub use narad_base::config::ServeArgs;
@@ -16,6 +17,7 @@ use narad_base::data_dir::{self, DataDir, DataDirError};
 use narad_base::process::memlock::{ExecutorSetupError, MemlockBudget};
 use narad_base::process::{files, log, notify, panics, signals};
 use narad_base::security::TlsAndLoginState;
+use narad_core::release::Release;
 use narad_wire::credentials::Credentials;
 use parts::{ExecutorRole, MainThreadEvent, NodeExecutors};
 use std::sync::{Arc, mpsc};
@@ -81,10 +83,8 @@ impl ServeError {
     }
 }
 
-/// Validates the settings, and that the machine can run their executors, before anything is
-/// changed.
-fn prepare(args: ServeArgs) -> Result<(Config, TlsAndLoginState, MemlockBudget), ServeError> {
-    let mut config = Config::from_args_and_file(args)?;
+/// Checks the certificates, and that the machine can run the executors, before anything is changed.
+fn prepare(mut config: Config) -> Result<(Config, TlsAndLoginState, MemlockBudget), ServeError> {
     // Besides its shards, a node needs two executors: one for Raft and cluster control, and one for
     // partition moves.
     let memory =
@@ -108,15 +108,15 @@ fn prepare(args: ServeArgs) -> Result<(Config, TlsAndLoginState, MemlockBudget),
 }
 
 /// `narad serve --check`: everything that can be checked beside a running node. Binds and changes
-/// nothing.
+/// nothing. Returns the settings, and the oldest release that may open the data directory.
 ///
 /// # Errors
 /// The [`ServeError`] that a start would end with.
-pub fn run_startup_checks(args: ServeArgs) -> Result<Config, ServeError> {
+pub fn run_startup_checks(args: ServeArgs) -> Result<(Config, Release), ServeError> {
     log::start(watch::channel(Arc::default()).1);
-    let (config, ..) = prepare(args)?;
-    data_dir::check_can_open(&config)?;
-    Ok(config)
+    let (config, ..) = prepare(Config::from_args_and_file(args)?)?;
+    let oldest_release = data_dir::check_can_open(&config)?;
+    Ok((config, oldest_release))
 }
 
 /// Runs a node until it is told to stop (SIGTERM, SIGINT) or cannot go on. Call it from a process
@@ -124,13 +124,14 @@ pub fn run_startup_checks(args: ServeArgs) -> Result<Config, ServeError> {
 ///
 /// # Errors
 /// [`ServeError`]; its text says what to do.
-pub fn run_node(args: ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeError> {
+pub fn run_node(args: &ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeError> {
     let metadata = watch::Sender::new(Arc::default());
     log::start(metadata.subscribe());
 
-    let (config, security, memory) = prepare(args)?;
+    let patience = late_addresses::Patience::new();
+    let (config, security, memory) = prepare(patience.resolve(args)?)?;
     let tls = security.tls.clone();
-    let listeners = data_dir::bind_ports(&config)?;
+    let listeners = patience.bind(&config)?;
     data_dir::private::set_restrictive_umask();
     let dir = data_dir::open_and_lock(&config)?;
 

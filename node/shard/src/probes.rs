@@ -14,7 +14,7 @@ use narad_base::task;
 use narad_core::ids::{NodeId, ShardIndex};
 use narad_core::meta::Member;
 use narad_core::suspicion::{CALL_LATE_MS, PEER_LOOK_MS, PeerHealth, ProbeOutcome, Suspects};
-use narad_schema::client_capnp::NodeCondition;
+use narad_schema::client_capnp::{NodeCondition, node};
 use narad_wire::convert::trouble_of;
 use narad_wire::error::{ErrorCode, WireError};
 use narad_wire::pool::PeerPool;
@@ -75,6 +75,14 @@ impl WatchedPool {
         self.probers
             .borrow_mut()
             .retain(|id, _| members.contains_key(id));
+    }
+
+    /// The client interface of a member.
+    ///
+    /// # Errors
+    /// [`WireError::Connect`] when there is no connection.
+    pub async fn connect(&self, id: &NodeId, addr: &str) -> Result<node::Client, WireError> {
+        self.connections.member(id, addr).await
     }
 
     /// Probes every living peer, and waits briefly until each has proved well or is a suspect.

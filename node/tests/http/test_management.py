@@ -91,6 +91,16 @@ def test_probes(node: Node) -> None:
     assert "# TYPE narad_" in node.http.get("/metrics").text
 
 
+def test_a_lone_node_may_stop_and_its_upgrade_is_finalised(alone: Node) -> None:
+    until(lambda: alone.http.get("/v1/cluster/members/n1/can-stop").is_success)
+    assert refusal(alone.http.get("/v1/cluster/members/n9/can-stop")) == (404, "notMember")
+
+    finalized = alone.http.post("/v1/cluster/finalize-upgrade").json()
+
+    members = alone.get("/v1/cluster/members")
+    assert finalized["oldest_release"] == members["oldest_release"] == members["members"][0]["version"]
+
+
 def test_a_member_is_drained_dies_and_is_forgotten(tmp_path: Path) -> None:
     args = "--min-voters 1 --max-voters 1".split()
     args += "--heartbeat-ms 200 --move-lease-ms 2500 --clock-drift-ms 200 --dead-after-ms 3000".split()
@@ -112,6 +122,7 @@ def test_a_member_is_drained_dies_and_is_forgotten(tmp_path: Path) -> None:
             assert node.http.delete(f"/go{drain}").status_code == 204
             assert node.http.delete(drain).json() == {"id": "n2", "draining": False}
         until(lambda: node.get("/v1/cluster/members")["members"][1]["status"] == "dead")
+        assert refusal(node.http.get("/v1/cluster/members/n1/can-stop")) == (503, "cannotStop")
         for path in f"{topic}/records?partition={index}", f"/go{topic}/consume?partition={index}", f"/go{topic}":
             answer = node.http.get(path)
             assert answer.status_code == 503 and "retry-after" in answer.headers, path

@@ -4,9 +4,10 @@
 //! write it.
 
 pub(crate) mod compacted;
-mod compacted_wal;
+pub(crate) mod compacted_wal;
 pub(crate) mod details;
 pub(crate) mod failures;
+mod finalized;
 mod ingress_wal;
 pub(crate) mod jobs;
 mod rerouted;

@@ -8,6 +8,7 @@ mod dependent_topics;
 mod distant_clients;
 mod grant_matrix;
 mod logins;
+mod playbooks;
 mod private_topics;
 mod quotas;
 mod turning_on_and_off;

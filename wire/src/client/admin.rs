@@ -278,16 +278,22 @@ impl<R: Runtime> Client<R> {
         self.full_members().await.map(MembersView::from)
     }
 
-    /// As [`Self::members`], with the warnings about their disks.
+    /// As [`Self::members`], with their health and the warnings about their disks.
     pub async fn full_members(&self) -> Result<FullMembersView, WireError> {
-        let view = self
+        let mut view = self
             .call_idempotent(async |node, _, time| {
                 let request = node.members_request();
                 answer!(self, time, request, |r| {
-                    Ok(read_fields!(r, FullMembersView; members[full_member], leader, term, applied, local))
+                    Ok(read_fields!(r, FullMembersView; members[full_member], leader, term, applied, local,
+                        oldest_release, awaits_finalization[], cluster, answered_by, user))
                 })
             })
             .await?;
+
+        // A node before release 0.20.0 leaves that to its clients.
+        if view.members.iter().any(|member| member.health.is_empty()) {
+            view.judge_health();
+        }
         self.known_nodes().update_members(&view.members, true);
         Ok(view)
     }

@@ -245,6 +245,7 @@ pub fn read_full_member(reader: member::Reader<'_>) -> Result<FullMemberView, Wi
             .then(|| read_load(reader.get_load()?))
             .transpose()?,
         disk_hung: reader.get_disk_hung(),
+        health: text(reader.get_health()?)?,
         suspects: reader
             .get_suspects()?
             .iter()
@@ -262,7 +263,7 @@ pub fn write_full_member(mut builder: member::Builder<'_>, view: &FullMemberView
     if let Some(load) = &view.load {
         write_load(builder.reborrow().init_load(), load);
     }
-    write_fields!(builder.reborrow(), view; disk_hung, suspects[unreached]);
+    write_fields!(builder.reborrow(), view; disk_hung, suspects[unreached], health);
     write_member(builder, view);
 }
 

@@ -3,6 +3,7 @@
 //! In JSON and OpenAPI these types are [`MemberView`] and [`MembersView`] with more fields.
 
 use super::{LoadView, MemberView, MembersView, Unreached, schemas};
+use narad_core::health::{self, Symptoms};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::borrow::Borrow;
@@ -33,6 +34,11 @@ pub struct FullMemberView {
     /// takes release 0.19.0 on the leader, and on the node that is asked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub load: Option<LoadView>,
+    /// The worst that is known about the node, also without a leader: `well`, `suspect`,
+    /// `degraded`, `full`, `hung`, `unreachable` or `dead`. Absent in a list that was asked for
+    /// with `local`.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub health: String,
 }
 
 impl From<MemberView> for FullMemberView {
@@ -43,6 +49,7 @@ impl From<MemberView> for FullMemberView {
             disk_hung: false,
             suspects: Vec::new(),
             load: None,
+            health: String::new(),
         }
     }
 }
@@ -80,23 +87,76 @@ pub struct FullMembersView {
     /// may be stale.
     #[serde(default)]
     pub local: bool,
+    /// The oldest release that nodes can go back to; absent from a node before release 0.20.0.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub oldest_release: String,
+    /// The features that wait until the upgrade is finalised.
+    #[serde(default)]
+    pub awaits_finalization: Vec<String>,
+    /// The cluster's id in hexadecimal, if it is known.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub cluster: String,
+    /// The id of the node that was asked.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub answered_by: String,
+    /// The user who has asked, if there is a login.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub user: String,
 }
 
-/// Converts between the two lists, whose other fields are the same.
-macro_rules! convert_members {
-    ($from:ty => $to:ty, $each:expr) => {
-        impl From<$from> for $to {
-            fn from(view: $from) -> Self {
-                Self {
-                    members: view.members.into_iter().map($each).collect(),
-                    leader: view.leader,
-                    term: view.term,
-                    applied: view.applied,
-                    local: view.local,
-                }
-            }
+impl FullMembersView {
+    /// Whether a leader has confirmed the list. A follower remembers its last leader, even if that
+    /// one does not answer.
+    pub fn has_leader(&self) -> bool {
+        !self.local && !self.leader.is_empty()
+    }
+
+    /// Sets each member's `health`.
+    #[doc(hidden)]
+    pub fn judge_health(&mut self) {
+        let symptoms = Vec::from_iter(self.members.iter().map(symptoms_of));
+        let judged = health::judge(&symptoms);
+
+        for (member, health) in self.members.iter_mut().zip(judged) {
+            member.health = health.name().into();
         }
-    };
+    }
 }
-convert_members!(MembersView => FullMembersView, FullMemberView::from);
-convert_members!(FullMembersView => MembersView, |full| full.member);
+
+fn symptoms_of(member: &FullMemberView) -> Symptoms<'_> {
+    let suspects = member.suspects.iter();
+
+    Symptoms {
+        id: &member.id,
+        is_dead: member.status != "alive",
+        is_disk_hung: member.disk_hung,
+        is_disk_full: member.is_disk_full(),
+        has_failed_partitions: member.failed_partitions > 0,
+        suspects: suspects.map(|peer| (&*peer.node, &*peer.reason)).collect(),
+    }
+}
+
+impl From<MembersView> for FullMembersView {
+    fn from(view: MembersView) -> Self {
+        Self {
+            members: view.members.into_iter().map(Into::into).collect(),
+            leader: view.leader,
+            term: view.term,
+            applied: view.applied,
+            local: view.local,
+            ..Self::default()
+        }
+    }
+}
+
+impl From<FullMembersView> for MembersView {
+    fn from(view: FullMembersView) -> Self {
+        Self {
+            members: view.members.into_iter().map(|full| full.member).collect(),
+            leader: view.leader,
+            term: view.term,
+            applied: view.applied,
+            local: view.local,
+        }
+    }
+}

@@ -42,6 +42,7 @@ pub(crate) struct NodeBackupInProgress {
     progress: Cell<Option<Progress>>,
     /// Blocks moves until the caller drops the backup, after all nodes have finished.
     finished_shards: Cell<Vec<PinnedShard>>,
+    _counted_as_running: Arc<()>,
 }
 
 struct Progress {
@@ -84,6 +85,7 @@ impl Api {
         ctx.raft_read_barrier().await?;
         metadata_without_moves()?;
 
+        let counted_as_running = ctx.running_backups.clone();
         let shards = try_join_all(ctx.shards.iter().map(async |shard| {
             shard
                 .send_and_await_reply(|answer| ShardAdminRequest::PinForBackup { answer })
@@ -107,6 +109,7 @@ impl Api {
                 cluster_at_cut: None,
             })),
             finished_shards: Cell::default(),
+            _counted_as_running: counted_as_running,
         })
     }
 }

@@ -37,6 +37,14 @@ impl Api {
             }
         }
 
+        view.judge_health();
+        self.add_upgrade_state(&mut view);
+
+        let cluster = self.ctx().known_cluster_id();
+        view.cluster = cluster.map_or_else(String::new, |id| format!("{:016x}", id.0));
+        view.answered_by = self.ctx().id.to_string();
+        view.user = self.caller.who.user().unwrap_or_default().into();
+
         Ok(self.redact_members(view))
     }
 

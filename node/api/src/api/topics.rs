@@ -317,7 +317,7 @@ impl Api {
         &self,
         name: &str,
         settings: TopicSettings,
-        change: Vec<Setting>,
+        mut change: Vec<Setting>,
     ) -> Result<TopicView, WireFault> {
         let _permit = self.enter(Operation::ChangeTopic, name).await?;
         self.check_topic_settings(name, &settings).await?;
@@ -326,6 +326,16 @@ impl Api {
         let current = resolve_topic(self.ctx(), name).await?;
         let topic = current.id;
         let state = self.ctx().applied_metadata();
+
+        // Before the finalisation every topic has the default of a new setting. Naming that default
+        // changes nothing, and must not cost the way back.
+        change.retain(|setting| {
+            let is_waiting = setting
+                .feature()
+                .is_some_and(|feature| state.awaits_finalization(feature));
+            !is_waiting || settings.chosen().any(|chosen| chosen == *setting)
+        });
+
         // `SetTopicSettings` is refused while the dead-letter topic is missing.
         // `AlterWithoutDeadLetter` is not, but every member must know it.
         let keeps_missing_dead_letter =

@@ -7,6 +7,7 @@ use super::reply::{
     response_with_body,
 };
 use hyper::body::Bytes;
+use hyper::header::RETRY_AFTER;
 use narad_text::json::fields::{self, CheckedJsonParser};
 use narad_text::json::ignored::IgnoredNames;
 use narad_text::json::line::PRINTED_RECORD_FIELDS;
@@ -96,7 +97,11 @@ impl<T: DeserializeOwned + JsonSchema> RequestBody for Json<T> {
 
 impl<T: Serialize + JsonSchema, const STATUS: u16> ResponseBody for Json<T, STATUS> {
     fn into_reply(self) -> Reply {
-        json_response(STATUS, &self.0)
+        let mut reply = json_response(STATUS, &self.0);
+        if STATUS == 503 {
+            reply.headers_mut().insert(RETRY_AFTER, 1.into());
+        }
+        reply
     }
 
     fn responses(schemas: &mut SchemaGenerator) -> Vec<(u16, Value)> {

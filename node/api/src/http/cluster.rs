@@ -9,7 +9,7 @@ use hyper::Method;
 use narad_base::context::NodeContext;
 use narad_core::ids::NodeId;
 use narad_core::meta::Refusal;
-use narad_wire::client::{FullMembersView, FullMovesView, LossView, PlanView};
+use narad_wire::client::{CanStopView, FullMembersView, FullMovesView, LossView, PlanView};
 use narad_wire::convert::trouble_of;
 use narad_wire::error::refused;
 use narad_wire::error::{ErrorCode, WireFault};
@@ -266,6 +266,51 @@ pub(super) async fn forget(
     Ok(Json(Forgotten {
         forgotten: true,
         id: id.0,
+    }))
+}
+
+/// Why a node may not be stopped now, or why that is unknown.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct CannotStop {
+    error: Problem,
+    #[serde(flatten)]
+    view: Option<CanStopView>,
+}
+
+pub(super) async fn can_stop(
+    call: &HttpCall<'_>,
+    _: NoQuery,
+    (): (),
+) -> HandlerResult<Either<Json<CanStopView>, Json<CannotStop, 503>>> {
+    let api = call.caller_api_session().await?;
+    let view = api.can_stop(&node(call)?).await.map_err(operator_problem)?;
+
+    if view.can_stop {
+        return Ok(Either::Left(Json(view)));
+    }
+    let hint = "ask again later; /v1/cluster/members shows more";
+    Ok(Either::Right(Json(CannotStop {
+        error: Problem::new(503, "cannotStop", view.describe_refusal(), hint),
+        view: Some(view),
+    })))
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Finalized {
+    /// The oldest release that may run in the cluster from now on.
+    oldest_release: String,
+}
+
+pub(super) async fn finalize_upgrade(
+    call: &HttpCall<'_>,
+    _: NoQuery,
+    (): (),
+) -> HandlerResult<Json<Finalized>> {
+    let api = call.caller_api_session().await?;
+    let release = api.finalize_upgrade().await.map_err(operator_problem)?;
+
+    Ok(Json(Finalized {
+        oldest_release: release.to_string(),
     }))
 }
 

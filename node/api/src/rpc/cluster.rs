@@ -20,7 +20,8 @@ pub(super) async fn members(
         true => api.local_member_list().await?.into(),
         false => api.list_cluster_members().await?,
     };
-    write_fields!(results.get(), view; members[full_member], leader, term, applied, local);
+    write_fields!(results.get(), view; members[full_member], leader, term, applied, local,
+        oldest_release, awaits_finalization[], cluster, answered_by, user);
     Ok(())
 }
 
@@ -196,5 +197,15 @@ pub(super) async fn confirm_clock(
 ) -> RpcResult {
     let now = api.trust_clock_after_jump().await?;
     results.get().set_time_ms(now.0);
+    Ok(())
+}
+
+pub(super) async fn finalize_upgrade(
+    api: &Api,
+    _: node::FinalizeUpgradeParams,
+    results: &mut node::FinalizeUpgradeResults,
+) -> RpcResult {
+    let release = api.finalize_upgrade().await?;
+    results.get().set_oldest_release(release.to_string());
     Ok(())
 }

@@ -54,6 +54,7 @@ impl node::Server for Api {
         pause_rebalance => cluster::pause,
         forget => cluster::forget,
         confirm_clock => cluster::confirm_clock,
+        finalize_upgrade => cluster::finalize_upgrade,
         peer => peer,
         login => users::login,
         list_users => users::list,

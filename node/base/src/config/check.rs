@@ -6,7 +6,7 @@
 use super::advertise::advertised_addresses;
 use super::place::{parse_bootstrap_mode, resolve_listen_addresses, resolve_shards_cpus_memory};
 use super::problems::{ConfigErrors, ConfigProblemCollector};
-use super::{ClusterTimings, Config, PartitionMoveSettings, ServeArgs, StorageSettings};
+use super::{ClusterTimings, Config, PartitionMoveSettings, ServeArgs, StorageSettings, variables};
 use crate::limits;
 use narad_core::defaults;
 use narad_core::ids::NodeId;
@@ -34,6 +34,8 @@ pub(super) fn build_validated_config(args: ServeArgs) -> Result<Config, ConfigEr
     let storage = storage(&args, &mut problems);
     let (min_voters, max_voters) = voters(&args, &mut problems);
     let node_id = node_id(&args, &mut problems);
+    let finalizes_on_use = variables::finalizes_on_use(&mut problems);
+    variables::check_log_format(&mut problems);
 
     // Make the path absolute, because the runtime does not open relative paths.
     let data_dir = args.data_dir.as_ref().map(|dir| {
@@ -54,7 +56,13 @@ pub(super) fn build_validated_config(args: ServeArgs) -> Result<Config, ConfigEr
 
     let start = parse_bootstrap_mode(&args, &node_id, &mut problems);
     let security = super::SecuritySettings::from_args(&args, &mut problems);
-    let binds = resolve_listen_addresses(&args, security.requires_tls_and_login(), &mut problems);
+    let has_run = data_dir.as_deref().is_some_and(super::has_node);
+    let binds = resolve_listen_addresses(
+        &args,
+        security.requires_tls_and_login(),
+        has_run,
+        &mut problems,
+    );
     let (shards, cpus, memory_bytes) = resolve_shards_cpus_memory(&args, &mut problems);
     let addrs = binds.as_ref().and_then(|binds| {
         advertised_addresses(&args, binds, &start, node_id.as_ref(), &mut problems)
@@ -98,6 +106,7 @@ pub(super) fn build_validated_config(args: ServeArgs) -> Result<Config, ConfigEr
         storage,
         min_voters,
         max_voters,
+        finalizes_on_use,
     })
 }
 

@@ -106,6 +106,7 @@ pub(super) struct BindAddresses {
 fn bind_addr(
     flag: &'static str,
     text: &str,
+    has_run: bool,
     problems: &mut ConfigProblemCollector,
 ) -> Option<SocketAddr> {
     let text = text.trim();
@@ -125,13 +126,10 @@ fn bind_addr(
             None
         }
         Ok(None) | Err(_) => {
-            let unresolved = format!("{text:?} is not a HOST:PORT that this machine can resolve");
-            problems.add(
-                flag,
-                user_input::split_host_and_port(text)
-                    .err()
-                    .unwrap_or(unresolved),
-            );
+            match user_input::split_host_and_port(text) {
+                Ok(_) => problems.add_unresolved(flag, text, has_run),
+                Err(why) => problems.add(flag, why),
+            }
             None
         }
     }
@@ -140,6 +138,7 @@ fn bind_addr(
 pub(super) fn resolve_listen_addresses(
     args: &ServeArgs,
     requires_tls_and_login: bool,
+    has_run: bool,
     problems: &mut ConfigProblemCollector,
 ) -> Option<BindAddresses> {
     let listen = match &args.listen {
@@ -150,11 +149,11 @@ pub(super) fn resolve_listen_addresses(
             );
             None
         }
-        Some(text) => bind_addr("--listen", text, problems),
+        Some(text) => bind_addr("--listen", text, has_run, problems),
     };
 
     let bulk = match &args.bulk {
-        Some(text) => bind_addr("--bulk", text, problems),
+        Some(text) => bind_addr("--bulk", text, has_run, problems),
         None => listen.and_then(|listen| match listen.port().checked_add(1) {
             Some(port) => Some(SocketAddr::new(listen.ip(), port)),
             None => {
@@ -170,7 +169,7 @@ pub(super) fn resolve_listen_addresses(
     let http = args
         .http
         .as_ref()
-        .and_then(|text| bind_addr("--http", text, problems));
+        .and_then(|text| bind_addr("--http", text, has_run, problems));
 
     for (flag, addr) in [("--listen", listen), ("--bulk", bulk), ("--http", http)] {
         if let Some(addr) = addr

@@ -9,11 +9,20 @@ pub struct ConfigProblem {
     pub flag: &'static str,
     /// What is wrong and what to do.
     pub message: String,
+    /// A name does not resolve although the node has run before, so its name server may be late.
+    pub may_pass: bool,
 }
 
 /// Everything that is wrong with the configuration.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub struct ConfigErrors(pub Vec<ConfigProblem>);
+
+impl ConfigErrors {
+    /// Whether waiting may cure all problems.
+    pub fn may_pass(&self) -> bool {
+        self.0.iter().all(|problem| problem.may_pass)
+    }
+}
 
 impl fmt::Display for ConfigErrors {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -33,6 +42,15 @@ impl ConfigProblemCollector {
         self.0.push(ConfigProblem {
             flag,
             message: message.into(),
+            may_pass: false,
+        });
+    }
+
+    pub(super) fn add_unresolved(&mut self, flag: &'static str, name: &str, has_run: bool) {
+        self.0.push(ConfigProblem {
+            flag,
+            message: format!("{name:?} is not a HOST:PORT that this machine can resolve"),
+            may_pass: has_run,
         });
     }
 

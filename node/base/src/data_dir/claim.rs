@@ -9,7 +9,9 @@
 
 use super::copying::list_recursively;
 use super::restored::set_flag;
-use super::{DataDirError, LOCK, NODE, io, is_leftover, lock, read_node_file, sync_dir, temporary};
+use super::{
+    DataDirError, LOCK, NODE_FILE, io, is_leftover, lock, read_node_file, sync_dir, temporary,
+};
 use narad_wire::error::{ErrorCode, WireError, WireFault, refused};
 use narad_wire::runtime::wakers::blocking;
 use std::fs::{self, File};
@@ -19,12 +21,12 @@ use std::path::{Path, PathBuf};
 /// An empty file: no cluster has registered this directory.
 const UNCLAIMED: &str = "unclaimed";
 /// What a node writes before it is a member, apart from Raft's preallocated files.
-const START_FILES: [&str; 4] = [NODE, "start.json", "clock.json", "identity"];
+const START_FILES: [&str; 4] = [NODE_FILE, "start.json", "clock.json", "identity"];
 
 /// Whether an entry of a data directory leaves it as good as empty.
 pub(super) fn counts_as_empty(name: &str) -> bool {
     // An ext4 root has its lost+found. The others are left by a first start that was cut off.
-    [LOCK, UNCLAIMED, "lost+found"].contains(&name) || name == temporary(NODE)
+    [LOCK, UNCLAIMED, "lost+found"].contains(&name) || name == temporary(NODE_FILE)
 }
 
 /// Durably sets or removes the marker of a directory that this process has locked.
@@ -97,7 +99,7 @@ pub(super) fn clear_if_free(dir: &Path) -> Result<(), DataDirError> {
         return Ok(());
     }
 
-    let node_file = dir.join(NODE);
+    let node_file = dir.join(NODE_FILE);
     let paths = contents(dir).map_err(io("read", dir))?;
     for path in paths.iter().filter(|path| **path != node_file) {
         let removed = match path.is_dir() {

@@ -110,7 +110,7 @@ impl DirectoryCopy {
 
     /// Finds out with a small file whether the file system clones between the two directories.
     fn try_clone(&self) -> io::Result<bool> {
-        let small = self.from.join(super::NODE);
+        let small = self.from.join(super::NODE_FILE);
         let trial = self.partial.join("clone");
         let from = File::open(&small).map_err(at(&small))?;
         let to = File::create_new(&trial).map_err(at(&self.to))?;

@@ -2,6 +2,7 @@
 
 use super::FORMAT_VERSION;
 use narad_core::ids::NodeId;
+use narad_core::release::Release;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
@@ -41,6 +42,16 @@ pub enum DataDirError {
         path: PathBuf,
         /// The directory's format version.
         found: u64,
+    },
+    /// The cluster's upgrade to a newer release is finalised.
+    #[error(
+        "{path} needs release {oldest} or later, because that upgrade is finalised: start the newer narad"
+    )]
+    Finalized {
+        /// The data directory's path.
+        path: PathBuf,
+        /// The oldest release that may open it.
+        oldest: Release,
     },
     /// The directory's node.json cannot be read.
     #[error(
@@ -87,9 +98,13 @@ pub enum DataDirError {
         /// The path of the restored data directory.
         path: PathBuf,
     },
-    /// A port is taken.
+    /// A port is taken, or its address is not one of this machine.
     #[error(
-        "{flag} {addr} cannot be bound ({source}): stop what uses it, which may be a node that runs already, or choose another address"
+        "{flag} {addr} cannot be bound ({source}): {}",
+        match .source.kind() {
+            std::io::ErrorKind::AddrNotAvailable => "bring up the interface that has this address, or choose another",
+            _ => "stop what uses it, which may be a node that runs already, or choose another address",
+        }
     )]
     Port {
         /// The flag that set the address.

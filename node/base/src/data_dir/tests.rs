@@ -79,10 +79,10 @@ fn what_is_refused_is_left_as_it_was() {
 
     let file = place.root.path().join("data/node.json");
     let good = std::fs::read(&file).unwrap();
-    std::fs::write(&file, "{\"format\": 2, \"of\": \"the future\"}").unwrap();
+    std::fs::write(&file, "{\"format\": 3, \"of\": \"the future\"}").unwrap();
     let error = open_and_lock(&place.config("a", true)).unwrap_err();
     assert!(
-        matches!(error, DataDirError::NewerFormat { found: 2, .. }),
+        matches!(error, DataDirError::NewerFormat { found: 3, .. }),
         "{error}"
     );
     std::fs::write(&file, "{\"form").unwrap();

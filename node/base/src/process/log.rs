@@ -1,11 +1,17 @@
 //! The log goes to standard error, and its latest lines are kept for bug reports.
 
+use super::journal;
+use crate::names;
+use narad_core::ids::TopicId;
 use narad_core::meta::MetaState;
+use serde_json::{Map, Value};
 use std::borrow::Cow;
 use std::collections::VecDeque;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::watch;
+use tracing::{Level, Metadata};
+use tracing_subscriber::fmt::MakeWriter;
 
 /// How many recent log lines are kept in memory, and how many bytes of each: 1 MiB at most.
 const LINES: usize = 1_000;
@@ -16,6 +22,28 @@ static LATEST: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
 /// The default log filter: the Raft library logs only errors, except those of its own clean
 /// shutdown.
 const QUIET: &str = "audit=info,openraft=error,openraft::raft::raft_inner=off";
+
+pub(crate) const FORMAT_VARIABLE: &str = "NARAD_LOG_FORMAT";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LogFormat {
+    Text,
+    /// One JSON object for each line.
+    Json,
+}
+
+impl LogFormat {
+    /// The format that the environment asks for, or the value that names none.
+    pub(crate) fn from_env() -> Result<Self, String> {
+        let value = std::env::var_os(FORMAT_VARIABLE).unwrap_or_default();
+
+        match value.to_string_lossy().trim() {
+            "" | "text" => Ok(Self::Text),
+            "json" => Ok(Self::Json),
+            other => Err(other.into()),
+        }
+    }
+}
 
 /// Starts the log, at the levels in `NARAD_LOG`.
 pub fn start(metadata: watch::Receiver<Arc<MetaState>>) {
@@ -30,13 +58,23 @@ pub fn start(metadata: watch::Receiver<Arc<MetaState>>) {
     };
     let filter = EnvFilter::try_new(format!("{QUIET},{}", with_crate_targets(asked)))
         .unwrap_or_else(|_| EnvFilter::new(format!("{QUIET},info")));
-    let writer = StderrLogWriter { metadata };
-    // This fails only if a tracing subscriber is installed already, and that one should stay.
-    let _ = tracing_subscriber::fmt()
+
+    // The check of the settings reports a wrong format.
+    let format = LogFormat::from_env().unwrap_or(LogFormat::Text);
+    let writer = StderrLogWriter {
+        metadata,
+        format,
+        level: Level::INFO,
+    };
+    let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(move || writer.clone())
-        .with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()))
-        .try_init();
+        .with_writer(writer);
+
+    // This fails only if a tracing subscriber is installed already, and that one should stay.
+    let _ = match format {
+        LogFormat::Text => builder.with_ansi(io::stderr().is_terminal()).try_init(),
+        LogFormat::Json => builder.json().try_init(),
+    };
 }
 
 /// The module paths that filters and log lines have, each with the path in its crate. The first
@@ -85,45 +123,99 @@ fn with_public_target(line: Cow<'_, str>) -> Cow<'_, str> {
     renamed.map_or(line, Cow::Owned)
 }
 
-/// The log writer. It expects one line per write, and appends the topic's name to lines that
-/// contain a topic id.
+/// The log writer. It expects one line per write, and adds the topic's name to lines that contain a
+/// topic id.
 #[derive(Clone)]
 struct StderrLogWriter {
     metadata: watch::Receiver<Arc<MetaState>>,
+    format: LogFormat,
+    level: Level,
+}
+
+impl MakeWriter<'_> for StderrLogWriter {
+    type Writer = Self;
+
+    fn make_writer(&self) -> Self {
+        self.clone()
+    }
+
+    fn make_writer_for(&self, event: &Metadata<'_>) -> Self {
+        Self {
+            level: *event.level(),
+            ..self.clone()
+        }
+    }
+}
+
+impl StderrLogWriter {
+    fn topic_name(&self, id: TopicId) -> Option<String> {
+        let state = self.metadata.borrow().clone();
+        Some(state.topics.get(&id)?.name.to_string())
+    }
+
+    fn edit_text(&self, bytes: &[u8]) -> String {
+        let text = with_public_target(String::from_utf8_lossy(bytes));
+        // Append no topic name to an audit log line, which must end with its JSON.
+        let topic = names::topic_in_log_line(&text).filter(|_| !text.ends_with("}\n"));
+
+        match topic.and_then(|id| self.topic_name(id)) {
+            Some(name) => format!("{} topic={name}\n", text.trim_end()),
+            None => text.into_owned(),
+        }
+    }
+
+    /// Edits the parsed line, since changes to its text could corrupt it. An event's own fields
+    /// stay nested, because some are called `target` too.
+    fn edit_json(&self, bytes: &[u8]) -> Option<String> {
+        let mut line: Map<String, Value> = serde_json::from_slice(bytes).ok()?;
+        let target = with_public_target(line.get("target")?.as_str()?.into()).into_owned();
+        let fields = line.get_mut("fields")?.as_object_mut()?;
+
+        let message = fields.remove("message").unwrap_or_default();
+        let mut values = fields.values().filter_map(Value::as_str);
+        let topic = values.find_map(names::topic_in_log_field);
+        if let Some(name) = topic.and_then(|id| self.topic_name(id)) {
+            fields.insert("topic".into(), name.into());
+        }
+
+        line.insert("message".into(), message);
+        line.insert("target".into(), target.into());
+        Some(format!("{}\n", Value::Object(line)))
+    }
 }
 
 impl Write for StderrLogWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let text = with_public_target(String::from_utf8_lossy(bytes));
-        // Append no topic name to an audit log line, which must end with its JSON.
-        let topic = crate::names::topic_in_log_line(&text).filter(|_| !text.ends_with("}\n"));
-        let line_with_topic = topic.and_then(|id| {
-            let state = self.metadata.borrow().clone();
-            Some(format!(
-                "{} topic={}\n",
-                text.trim_end(),
-                state.topics.get(&id)?.name
-            ))
-        });
-        let line = line_with_topic
-            .as_ref()
-            .map_or(text.as_bytes(), String::as_bytes);
+        let line = match self.format {
+            LogFormat::Text => self.edit_text(bytes),
+            LogFormat::Json => self
+                .edit_json(bytes)
+                .unwrap_or_else(|| String::from_utf8_lossy(bytes).into_owned()),
+        };
 
-        let shortened_line = String::from_utf8_lossy(&line[..line.len().min(LINE_BYTES)])
-            .trim_end()
-            .to_owned();
+        let shortened_line = line[..line.floor_char_boundary(LINE_BYTES)].trim_end();
         let mut latest = LATEST.lock().unwrap_or_else(PoisonError::into_inner);
         if latest.len() == LINES {
             latest.pop_front();
         }
-        latest.push_back(shortened_line);
+        latest.push_back(shortened_line.to_owned());
         drop(latest);
 
-        io::stderr().write_all(line).map(|()| bytes.len())
+        journal::write_to_stderr(self.level, &line).map(|()| bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+/// Says why the node ends, in a form that the reader of its log understands.
+pub fn write_last_words(error: &dyn std::fmt::Display) {
+    if LogFormat::from_env() == Ok(LogFormat::Json) && tracing::enabled!(Level::ERROR) {
+        tracing::error!("{error}");
+    } else {
+        // Nobody could be told of a failure.
+        let _ = journal::write_to_stderr(Level::ERROR, &format!("narad: {error}\n"));
     }
 }
 

@@ -55,6 +55,17 @@ pub enum ClusterCommand {
         #[arg(long, requires = "accept_loss", value_name = "N", value_parser = whole::<u64>(..))]
         deaths: Option<u64>,
     },
+    /// Say whether a node may be stopped now, for an upgrade or a reboot
+    ///
+    /// It exits with 0 if so, and with 1 if not or if that is unknown. It probes every member, so
+    /// it must reach their addresses. It reserves nothing: stop one node at a time.
+    CanStop(CanStopArgs),
+    /// End the time in which nodes can go back to an earlier release; this cannot be undone
+    FinalizeUpgrade {
+        /// Do not ask on a terminal
+        #[arg(long)]
+        yes: bool,
+    },
     /// Confirm a node's clock after a jump, so that retention resumes there
     ConfirmClock {
         /// The node's id
@@ -76,13 +87,14 @@ pub enum ClusterCommand {
 impl ClusterCommand {
     pub(crate) fn changes_cluster(&self) -> bool {
         match self {
-            Self::Members(_) | Self::Moves(_) | Self::Plan => false,
+            Self::Members(_) | Self::Moves(_) | Self::Plan | Self::CanStop(_) => false,
             Self::EvenOut { dry_run } => !dry_run,
             Self::Decommission(args) => !args.dry_run,
             Self::Forget { accept_loss, .. } => *accept_loss,
             Self::Throttle { rate } => rate.is_some(),
             Self::Move { .. }
             | Self::CancelMove { .. }
+            | Self::FinalizeUpgrade { .. }
             | Self::ConfirmClock { .. }
             | Self::Pause
             | Self::Resume => true,
@@ -125,6 +137,19 @@ pub struct MovesArgs {
     #[arg(long, conflicts_with = "wait")]
     pub watch: bool,
     /// Wait until no move is running or planned
+    #[arg(long)]
+    pub wait: bool,
+    /// With --wait: give up after this many seconds, or a time as in 10m
+    #[arg(long, value_name = "SECONDS", requires = "wait", value_parser = parse_seconds)]
+    pub for_seconds: Option<Duration>,
+}
+
+/// `narad cluster can-stop`.
+#[derive(Debug, Args)]
+pub struct CanStopArgs {
+    /// The node's id
+    pub node: String,
+    /// Wait until it may be stopped
     #[arg(long)]
     pub wait: bool,
     /// With --wait: give up after this many seconds, or a time as in 10m

@@ -1,8 +1,9 @@
 //! Formats the output of `narad cluster members`.
 
-use super::health::{Health, health_of};
 use super::load::format_member_loads;
+use super::upgrades::describe_way_back;
 use crate::terminal::output::{escape_bytes, render_table, table_with_headers, wrap_text};
+use narad_core::health::Health;
 use narad_core::plural::count_with_noun;
 use narad_text::units;
 use narad_wire::client::{FullMemberView, FullMembersView};
@@ -22,9 +23,10 @@ fn format_reported(value: Option<u64>, format: fn(u64) -> String) -> String {
 pub(super) fn format_members(view: &FullMembersView) -> String {
     let mut notes = Vec::from_iter(view.members.iter().flat_map(notes_about));
     notes.extend(disk_warnings(view));
+    notes.extend(describe_way_back(view));
     notes.extend(outage_summary(&view.members));
 
-    if has_leader(view) {
+    if view.has_leader() {
         notes.push(format!(
             "leader {}, term {}, applied {}",
             view.leader, view.term, view.applied
@@ -42,11 +44,6 @@ pub(super) fn format_members(view: &FullMembersView) -> String {
     format!("{table}\n{loads}\n{}", lines.join("\n"))
 }
 
-/// A follower remembers its last leader, even if that one does not answer.
-fn has_leader(view: &FullMembersView) -> bool {
-    !view.local && !view.leader.is_empty()
-}
-
 fn format_table(view: &FullMembersView) -> String {
     let heads = [
         "node", "status", "role", ">owned", ">in/out", ">WAL", ">used", ">free", ">sh", "version",
@@ -55,9 +52,9 @@ fn format_table(view: &FullMembersView) -> String {
     let mut rows = table_with_headers(&heads);
 
     for member in &view.members {
-        let status = format_status(health_of(member, &view.members), member.draining);
+        let status = format_status(member);
         let role = match member.role.as_str() {
-            "leader" if !has_leader(view) => "voter",
+            "leader" if !view.has_leader() => "voter",
             role => role,
         };
 
@@ -84,16 +81,19 @@ fn format_table(view: &FullMembersView) -> String {
     render_table(&rows)
 }
 
-fn format_status(health: Health, is_draining: bool) -> String {
-    match (health, is_draining) {
-        (Health::Well, false) => "alive".into(),
-        (Health::Well, true) => "draining".into(),
-        (Health::Sick(trouble), false) => format!("alive, {trouble}"),
-        (Health::Sick(trouble), true) => format!("draining, {trouble}"),
-        (Health::Unreachable, false) => "unreachable".into(),
-        (Health::Unreachable, true) => "unreachable, draining".into(),
-        (Health::Dead, false) => "dead".into(),
-        (Health::Dead, true) => "dead, draining".into(),
+fn format_status(member: &FullMemberView) -> String {
+    let health = Health::from_name(&member.health);
+    let name = health.name();
+    let activity = if member.draining { "draining" } else { "alive" };
+
+    if health == Health::Well {
+        activity.into()
+    } else if health.is_up() {
+        format!("{activity}, {name}")
+    } else if member.draining {
+        format!("{name}, draining")
+    } else {
+        name.into()
     }
 }
 
@@ -102,10 +102,10 @@ fn outage_summary(members: &[FullMemberView]) -> Option<String> {
     let mut well_count = 0;
     let mut sick_count = 0;
     for member in members {
-        match health_of(member, members) {
+        match Health::from_name(&member.health) {
             Health::Well => well_count += 1,
-            Health::Sick(_) => sick_count += 1,
-            Health::Unreachable | Health::Dead => {}
+            health if health.is_up() => sick_count += 1,
+            _ => {}
         }
     }
     if well_count == members.len() {
@@ -183,7 +183,12 @@ mod tests {
     use narad_wire::view::Unreached;
 
     fn members(view: &MembersView) -> String {
-        format_members(&view.clone().into())
+        judged_and_formatted(view.clone().into())
+    }
+
+    fn judged_and_formatted(mut view: FullMembersView) -> String {
+        view.judge_health();
+        format_members(&view)
     }
 
     #[test]
@@ -304,7 +309,7 @@ mod tests {
     }
 
     fn assert_shows(view: &FullMembersView, parts: &[&str]) {
-        let text = format_members(view);
+        let text = judged_and_formatted(view.clone());
         let words = Vec::from_iter(text.split_whitespace()).join(" ");
 
         for part in parts {

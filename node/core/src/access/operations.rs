@@ -59,6 +59,7 @@ operations! {
         "GET /v1/topics", "GET /v1/topics/{topic}", "GET /v1/topics/{topic}/age", "GET /v1/topics/{topic}/children",
         "GET /v1/cluster/members", "GET /v1/cluster/moves", "GET /v1/cluster/plan", "GET /v1/cluster/pause", "GET /v1/cluster/throttle",
         "GET /v1/cluster/members/{id}/decommission", "GET /v1/cluster/members/{id}/forget",
+        "GET /v1/cluster/members/{id}/can-stop",
     ];
     /// Looks up the nodes that records should be sent to.
     Locate: RequiredPermission::Login, ["locate", "farewell", "GET /v1/topics/{topic}/owners"];
@@ -93,7 +94,7 @@ operations! {
     /// Runs an operator's command on the cluster. A dry run counts as [`Self::Look`].
     Order: RequiredPermission::Admin, [
         "moveTo", "cancelMove", "decommission", "decommissionNodes", "throttle", "pauseRebalance", "forget", "confirmClock",
-        "backup", "report",
+        "backup", "report", "finalizeUpgrade", "POST /v1/cluster/finalize-upgrade",
         "POST /v1/cluster/members/{id}/decommission", "DELETE /v1/cluster/members/{id}/decommission",
         "POST /v1/cluster/members/{id}/forget", "POST /v1/cluster/pause", "DELETE /v1/cluster/pause",
         "PUT /v1/cluster/throttle",

@@ -109,6 +109,7 @@ impl MetaState {
                 self.allows_compaction = true;
                 Ok(index)
             }
+            Command::Finalize { release } => self.finalize(index, *release),
             Command::ForgetIds { topic, purged } => {
                 self.forget_purged_dedup_ids(index, *topic, purged)
             }

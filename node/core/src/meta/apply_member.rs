@@ -234,6 +234,7 @@ impl MetaState {
         if self.removed.contains_key(&new.id) {
             return Err(Refusal::MemberRemoved);
         }
+        self.check_not_finalized_against(&new)?;
         self.check_release(&new)?;
         self.check_release_knows_placement(&new)?;
 

@@ -9,6 +9,7 @@ use crate::ids::{
 };
 use crate::meta::{ChildAttachmentSpec, QuorumRecovery, Setting, TopicSettings};
 use crate::plural::count_with_noun;
+use crate::release::Release;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
@@ -352,6 +353,12 @@ pub enum Command {
     /// Allow compacted segments, for good. An older release stops at this entry, so it never owns
     /// one.
     AllowCompaction,
+    /// Finalise an upgrade, for good. Releases before 0.20.0 stop at this entry even if it is
+    /// refused, so the leader checks the members' versions before it appends it.
+    Finalize {
+        /// The oldest release that may run in the cluster from now on.
+        release: Release,
+    },
     /// Free the dedup ids of purged records.
     ForgetIds {
         /// The purged topic.

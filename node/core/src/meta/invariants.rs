@@ -123,6 +123,9 @@ impl MetaState {
         if next.applied <= self.applied {
             return Err(format!("applied {} after {}", next.applied, self.applied));
         }
+        if next.oldest_release < self.oldest_release {
+            return Err("a finalisation is undone".into());
+        }
 
         for (key, old) in self.assignments() {
             let Some(new) = next.assignment(key) else {

@@ -14,6 +14,7 @@ mod changes;
 mod children;
 mod chunks;
 mod command;
+mod finalization;
 mod invariants;
 mod placement;
 mod provenance;

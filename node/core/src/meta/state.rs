@@ -15,6 +15,7 @@ use crate::ids::{
     NodeIncarnation, Offset, PartitionIndex, PartitionKey, RaftIndex, RaftTerm, RecoveryId,
     TopicId, TopicName, WallMs,
 };
+use crate::release::Release;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -264,6 +265,9 @@ pub struct MetaState {
     /// The log has commands that spread their partitions, so every member must know that rule.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub spreads_partitions: bool,
+    /// The release of the latest finalisation; see [`Self::oldest_allowed_release`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub oldest_release: Option<Release>,
     /// Answers questions about all topics; see [`Self::update_index`].
     #[serde(skip)]
     pub index: super::TopicIndex,
@@ -344,9 +348,10 @@ impl MetaState {
         members.filter(move |member| !feature.is_supported_by_version(&member.version))
     }
 
-    /// Whether every member's release supports a feature.
+    /// Whether every member's release supports a feature, and so does every release that a member
+    /// may go back to.
     pub fn all_members_support(&self, feature: Feature) -> bool {
-        self.members_lacking_feature(feature).next().is_none()
+        !self.awaits_finalization(feature) && self.members_lacking_feature(feature).next().is_none()
     }
 }
 

@@ -139,6 +139,7 @@ impl NodeExecutors {
             disk_warning: narad_base::data_dir::disk_warning(&config.data_dir),
             disk_watch,
             disk_gate: Arc::new(DiskGate::new(pace.clone())),
+            running_backups: Arc::default(),
             cluster: StoredClusterId::new(dir.cluster_id()),
             config,
             meta: meta.subscribe(),

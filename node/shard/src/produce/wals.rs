@@ -35,6 +35,8 @@ struct RunningDispatcher {
     upkeep: Option<tasks::Task<()>>,
     /// The lost records of this opening of the WAL that the metrics have counted.
     counted_losses: u64,
+    /// The records that were lost with missing segment files, by the evidence on the disk.
+    missing_records: u64,
     /// Recovers the WAL after a disk error.
     supervisor: Option<tasks::Task<()>>,
 }
@@ -135,8 +137,16 @@ impl IngressWalDispatchers {
     /// Reopens a WAL whenever a disk error has stopped it.
     async fn supervise(&self, wal_index: usize, shard: &Rc<Shard>) {
         let mut logged_reason = String::new();
+        self.count_missing_records(wal_index).await;
+
         loop {
             glommio::timer::sleep(Duration::from_millis(WAL_RECOVERY_INTERVAL_MS)).await;
+
+            // An operator clears the metric by deleting the evidence.
+            if self.all[wal_index].borrow().missing_records > 0 {
+                self.count_missing_records(wal_index).await;
+            }
+
             let dispatcher = self.all[wal_index].borrow().dispatcher.clone();
             let Some(reason) = dispatcher.wal.failed() else {
                 continue;
@@ -148,7 +158,10 @@ impl IngressWalDispatchers {
             }
 
             match self.reopen(wal_index, shard, &dispatcher).await {
-                Ok(()) => logged_reason.clear(),
+                Ok(()) => {
+                    logged_reason.clear();
+                    self.count_missing_records(wal_index).await;
+                }
                 Err(error) => {
                     let error = error.to_string();
                     if logged_reason == reason {
@@ -162,6 +175,15 @@ impl IngressWalDispatchers {
                     logged_reason = reason;
                 }
             }
+        }
+    }
+
+    async fn count_missing_records(&self, wal_index: usize) {
+        let wal = self.all[wal_index].borrow().dispatcher.wal.clone();
+
+        // After an error the earlier count stands. A failing disk is reported by its writers.
+        if let Ok(records) = wal.count_missing_records().await {
+            self.all[wal_index].borrow_mut().missing_records = records;
         }
     }
 
@@ -279,10 +301,12 @@ impl IngressWalDispatchers {
     pub(crate) fn update_metrics(&self, ctx: &NodeContext, shard: ShardIndex) {
         let metrics = &ctx.metrics;
         let mut used_bytes = 0;
+        let mut missing_records: u64 = 0;
 
         for running in &self.all {
             let mut running = running.borrow_mut();
             used_bytes += running.dispatcher.wal.used_bytes();
+            missing_records = missing_records.saturating_add(running.missing_records);
 
             let lost_count = running.dispatcher.wal.pending().lost;
             metrics
@@ -292,7 +316,7 @@ impl IngressWalDispatchers {
         }
 
         let label = ShardLabel { shard: shard.0 };
-        let gauge = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
+        let gauge = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
         metrics
             .wal_bytes
             .get_or_create(&label)
@@ -301,6 +325,10 @@ impl IngressWalDispatchers {
             .wal_cap_bytes
             .get_or_create(&label)
             .set(gauge(self.options.cap_bytes));
+        metrics
+            .wal_lost_records
+            .get_or_create(&label)
+            .set(gauge(missing_records));
     }
 
     /// Undispatched records in all WALs.
@@ -336,7 +364,13 @@ async fn close_wal(running: &RefCell<RunningDispatcher>) -> Result<(), StorageEr
 /// Opens a WAL and logs any damage.
 async fn open_wal(dir: &Path, options: &WalOptions) -> Result<Wal, StorageError> {
     let (wal, recovery) = Wal::open(dir, options).await?;
-    if recovery.pending.lost > 0 || !recovery.report.damage.is_empty() {
+    for missing in &recovery.report.missing {
+        tracing::error!(
+            dir = %dir.display(), file = missing.name, records_at_most = missing.records,
+            "a segment file of the ingress WAL is missing: its confirmed jobs that had not reached their partitions are lost"
+        );
+    }
+    if !recovery.report.damage.is_empty() {
         tracing::error!(dir = %dir.display(), ?recovery, "the ingress WAL is damaged; narad verify lists what is lost");
     }
     if wal.cap_bytes() > options.cap_bytes {
@@ -352,6 +386,7 @@ impl RunningDispatcher {
             dispatching: None,
             upkeep: None,
             counted_losses: 0,
+            missing_records: 0,
             supervisor: None,
         }
     }

@@ -18,7 +18,14 @@ fn three(name: &str) -> Cluster {
 
 #[test]
 fn two_of_three_founders_with_empty_disks_refuse_to_found_beside_the_third() {
-    let mut cluster = three("two-wiped");
+    let mut cluster = started("two-wiped", 3, &[]);
+    // A node notes late which entries are committed. Killed so soon, n3 could come back with a log
+    // that has n1's registration, but without having applied it.
+    cluster.node("n3").restart();
+    assert!(cluster.node("n3").stop().success());
+    cluster.node("n1").kill();
+    cluster.node("n2").kill();
+
     let mut since = Vec::new();
     for node in &mut cluster.nodes {
         since.push(node.log().len());

@@ -143,6 +143,11 @@ fn a_full_node_stays_ready_and_gets_partitions_only_when_it_has_room_again_as_ro
 
     std::fs::remove_file(filler).unwrap();
     wait_owned(&cluster, &[9, 9]);
+    wait_for("both changes are logged", || {
+        let log = cluster.nodes[2].log();
+        log.find("the disk is full: produces")?;
+        log.find("the disk has room again")
+    });
 }
 
 #[test]

@@ -87,6 +87,18 @@ fn the_service_manager_hears_of_readiness_when_there_is_some_and_of_the_stop() {
     cluster.nodes[1].start_ready();
 }
 
+#[test]
+fn a_node_outlives_sighup() {
+    let mut cluster = crate::support::started("sighup", 1, &[]);
+    let node = &mut cluster.nodes[0];
+
+    node.signal(nix::sys::signal::Signal::SIGHUP);
+    wait_for("it is logged", || node.log().find("SIGHUP is ignored"));
+
+    node.wait_ready();
+    assert!(node.stop().success());
+}
+
 /// What systemd says about a unit.
 fn verified(unit: &str) -> String {
     let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("unit-{}", std::process::id()));

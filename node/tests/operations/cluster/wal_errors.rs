@@ -51,3 +51,30 @@ fn an_ingress_wal_that_an_error_has_stopped_is_open_again_without_a_restart() {
     cluster.node(&owner).start_ready();
     wait_consumed(&server, "t", &lines);
 }
+
+#[test]
+fn a_missing_segment_is_logged_and_counted_until_its_evidence_is_deleted() {
+    let mut cluster = crate::voter_and_learner("wal-missing");
+    let server = crate::with_topic(&mut cluster);
+    crate::move_to(&server, "n2");
+    assert!(cluster.node("n2").stop().success());
+    let entry = &mut cluster.nodes[0];
+    let jobs = r#"[{"payload": 1}, {"payload": 2}, {"payload": 3}]"#;
+    entry.send("POST", "/v1/topics/t/records", "", jobs);
+    crate::wait_metric(entry, "narad_undispatched_records 3");
+    assert!(entry.stop().success());
+
+    let wal = entry.dir.join("shards/0/wal");
+    let files = wal.read_dir().unwrap().map(|file| file.unwrap().path());
+    for segment in files.filter(|path| path.extension() == Some("seg".as_ref())) {
+        std::fs::remove_file(segment).unwrap();
+    }
+    entry.start_ready();
+    crate::wait_metric(entry, "narad_skipped_records_total 3");
+    crate::says(&entry.log(), &["ingress WAL is missing"]);
+
+    entry.restart();
+    crate::wait_metric(entry, r#"narad_wal_lost_records{shard="0"} 3"#);
+    std::fs::remove_dir_all(wal.join("damaged")).unwrap();
+    crate::wait_metric(entry, r#"narad_wal_lost_records{shard="0"} 0"#);
+}

@@ -27,6 +27,25 @@ fn wait_undispatched(node: &Node, count: usize) {
     wait_metric(node, &format!("narad_undispatched_records {count}"));
 }
 
+/// The owner of the topics `t` and `filler` is away. Returns the jobs that wait for it.
+pub(crate) fn leave_compacted_wal(entry: &Node) -> Vec<String> {
+    let filler = json!({"payload": "x".repeat(FILLER_BYTES)});
+    for job in numbered("waits", WAITING_COUNT) {
+        let record = json!({"payload": job, "key": job, "headers": {"trace": job}});
+        post(entry, "/t/records", &record);
+        for _ in 0..FILLERS_EACH {
+            post(entry, "/filler/records", &filler);
+        }
+    }
+
+    run(&entry.addr(), "topic delete filler");
+    wait_undispatched(entry, WAITING_COUNT);
+    wait_for("the WAL is compacted", || {
+        has_compacted_wal(entry).then_some(())
+    });
+    numbered("waits", WAITING_COUNT)
+}
+
 fn write_archive() {
     let mut cluster = voter_and_learner("saved-compacted-wal");
     for node in &mut cluster.nodes {
@@ -43,21 +62,7 @@ fn write_archive() {
     wait_appended(&server, 1);
     back_up_and_stop(&mut cluster, "n2");
 
-    let entry = &cluster.nodes[0];
-    let filler = json!({"payload": "x".repeat(FILLER_BYTES)});
-    for job in numbered("waits", WAITING_COUNT) {
-        let record = json!({"payload": job, "key": job, "headers": {"trace": job}});
-        post(entry, "/t/records", &record);
-        for _ in 0..FILLERS_EACH {
-            post(entry, "/filler/records", &filler);
-        }
-    }
-
-    run(&server, "topic delete filler");
-    wait_undispatched(entry, WAITING_COUNT);
-    wait_for("the WAL is compacted", || {
-        has_compacted_wal(entry).then_some(())
-    });
+    leave_compacted_wal(&cluster.nodes[0]);
     back_up_and_stop(&mut cluster, "n1");
     pack(&cluster, ARCHIVE);
 }

@@ -1,5 +1,7 @@
 //! The last release beside this one. CI builds no other.
 
+mod going_back;
+
 use super::{
     LAST, assert_surface_listed, move_compacted, move_jobs_and_failures, upgrade_under_load,
 };

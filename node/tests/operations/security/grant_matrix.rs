@@ -24,6 +24,7 @@ async fn rpc(node: &node::Client, method: &str) -> String {
 
     calls! { p;
         listTopics {} members {} moves {} plan {} planEvenOut {} throttle {} pauseRebalance {} confirmClock {} listUsers {}
+        finalizeUpgrade {}
         produce { p.set_topic("x") } consume { p.set_topic("x") } ack { p.set_topic("x") } nack { p.set_topic("x") }
         replay { p.set_topic("x") } locate { p.set_topic("x") } cancelMove { p.set_topic("x") }
         extend { p.set_topic("x"); p.set_visibility_ms(1) } moveTo { p.set_topic("x"); p.set_to("x") }
@@ -58,7 +59,9 @@ fn http(node: &crate::support::Node, way: &str, token: &str) -> &'static str {
         (_, "quota") => ("", r#"{"partitions":1}"#),
         (_, "password") => ("", r#"{"new_password":"long enough"}"#),
         (_, "forget") => ("?accept_loss=true", ""),
-        (_, "leases" | "decommission" | "pause" | "purge" | "redrive") => ("", ""),
+        (_, "leases" | "decommission" | "pause" | "purge" | "redrive" | "finalize-upgrade") => {
+            ("", "")
+        }
         (_, "give-back" | "dead-letter" | "discard" | "redrive-one") => {
             ("?partition=0&offset=0", "")
         }

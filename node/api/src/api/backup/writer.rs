@@ -176,11 +176,13 @@ impl BackupWriter {
         on_thread(move |_| {
             let is_of_node = |name: &str| name.ends_with(".json");
             let is_of_raft = |name: &str| name != "spare" && !name.ends_with(".tmp");
-            self.copy()
-                .copy_files_when_stable(&root, is_of_node)
-                .map_err(failed)?;
+
+            // `node.json` comes second, so that it names any finalisation that was applied.
             self.copy()
                 .copy_files_when_stable(&root.join("raft"), is_of_raft)
+                .map_err(failed)?;
+            self.copy()
+                .copy_files_when_stable(&root, is_of_node)
                 .map_err(failed)?;
             Ok(self)
         })

@@ -8,6 +8,7 @@ use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
 use crate::terminal::interrupt::Interrupt;
 use crate::terminal::output::ProgressDisplay;
+use crate::terminal::question::is_answered_yes;
 use narad_wire::client::PlanView;
 use std::io::IsTerminal;
 
@@ -83,9 +84,9 @@ pub(super) async fn confirm_drain_if_blocked(
         "drain {nodes}{} anyway? The drain waits while it is blocked [y/N]",
         session.in_context
     ));
-    match interrupt.unless_interrupted(answer()).await {
-        Some(line) if is_yes(&line) => Ok(()),
-        _ => Err(not_started(
+    match is_answered_yes(interrupt).await {
+        true => Ok(()),
+        false => Err(not_started(
             nodes,
             "it was not confirmed",
             "--yes starts it without asking",
@@ -99,22 +100,6 @@ fn not_started(nodes: &str, why: &str, otherwise: &str) -> CliError {
         format!("the drain of {nodes} is not started: {why}"),
         format!("first remove what blocks it; {otherwise}"),
     )
-}
-
-/// Reads the user's reply on another thread, so that the blocking read does not delay signals.
-async fn answer() -> String {
-    let (tell, told) = tokio::sync::oneshot::channel();
-    std::thread::spawn(move || {
-        let mut line = String::new();
-        // End of input counts as "no".
-        let _ = std::io::stdin().read_line(&mut line);
-        let _ = tell.send(line);
-    });
-    told.await.unwrap_or_default()
-}
-
-fn is_yes(line: &str) -> bool {
-    matches!(line.trim().to_ascii_lowercase().as_str(), "y" | "yes")
 }
 
 #[cfg(test)]
@@ -134,14 +119,6 @@ mod tests {
         assert_eq!(step(true, false, false, false), Step::Start);
         assert_eq!(step(true, true, false, false), Step::Refuse);
         assert_eq!(step(true, true, false, true), Step::Refuse);
-    }
-
-    #[test]
-    fn only_yes_is_yes() {
-        assert!(is_yes("y\n") && is_yes(" YES "));
-        for no in ["", "\n", "n", "yess", "no"] {
-            assert!(!is_yes(no), "{no:?}");
-        }
     }
 
     #[test]

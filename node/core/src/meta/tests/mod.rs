@@ -1,6 +1,7 @@
 //! Tests of the metadata machine: each guard by a case, all of them together by random commands.
 
 mod children;
+mod finalization;
 mod forget;
 mod heritage;
 mod index;

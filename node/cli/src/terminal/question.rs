@@ -1,0 +1,34 @@
+//! Reads the user's answer to a question.
+
+use super::interrupt::Interrupt;
+
+/// Whether the user answers yes. The end of the input and a signal count as no.
+pub(crate) async fn is_answered_yes(interrupt: &mut Interrupt) -> bool {
+    // The read blocks, and on this thread it would delay signals.
+    let (sender, line) = tokio::sync::oneshot::channel();
+    std::thread::spawn(move || {
+        let mut line = String::new();
+        let _ = std::io::stdin().read_line(&mut line);
+        let _ = sender.send(line);
+    });
+
+    let answer = interrupt.unless_interrupted(line).await;
+    answer
+        .and_then(Result::ok)
+        .is_some_and(|line| is_yes(&line))
+}
+
+fn is_yes(line: &str) -> bool {
+    matches!(line.trim().to_ascii_lowercase().as_str(), "y" | "yes")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_clear_yes_counts() {
+        assert!(["y\n", " YES "].into_iter().all(is_yes));
+        assert!(!["", "\n", "n", "yes?"].into_iter().any(is_yes));
+    }
+}

@@ -1,0 +1,125 @@
+//! Finalising an upgrade, and what waits for it.
+
+use super::*;
+use crate::features::Feature;
+use crate::release::Release;
+
+const V0_20: Release = Release([0, 20, 0]);
+const FINALIZE: Command = Command::Finalize { release: V0_20 };
+
+fn world_of(versions: &[&str]) -> World {
+    let mut world = World::new(0);
+    for (number, version) in (1..).zip(versions) {
+        world.done(member(number, version));
+    }
+    world
+}
+
+/// A cluster that may go back to the release before [`Feature::MaxRate`].
+fn before_max_rate() -> World {
+    let mut world = world_of(&["0.20.0"]);
+    world.state.oldest_release = Some(Release([0, 15, 0]));
+    world
+}
+
+fn create_with_rate(topic: &str) -> Command {
+    let mut command = create(topic, 1, None);
+    if let Command::CreateTopic { settings, .. } = &mut command {
+        settings.max_rate = Rate::parse("5/s").unwrap();
+    }
+    command
+}
+
+#[test]
+fn one_old_member_holds_the_finalisation_back() {
+    let mut world = world_of(&["0.20.0", "0.19.0"]);
+
+    let refusal = format!("{}", world.refused(&FINALIZE));
+
+    assert!(refusal.contains("held back by n2 (0.19.0)"), "{refusal}");
+}
+
+#[test]
+fn a_dead_member_holds_the_finalisation_back() {
+    let mut world = world_of(&["0.20.0", "0.20.0"]);
+    world.done(mark_dead(&world.state, 2));
+
+    let refusal = format!("{}", world.refused(&FINALIZE));
+
+    assert!(refusal.contains("held back by n2 (dead)"), "{refusal}");
+}
+
+#[test]
+fn an_older_node_registers_until_the_finalisation() {
+    let mut world = world_of(&["0.20.0"]);
+    let mut undecided = World {
+        state: world.state.clone(),
+    };
+    world.done(FINALIZE);
+
+    undecided.done(member(2, "0.19.0"));
+    world.refused(&member(2, "0.19.9"));
+    world.done(member(2, "0.20.0"));
+}
+
+#[test]
+fn a_late_finalisation_of_an_earlier_release_changes_nothing() {
+    let mut world = world_of(&["0.21.0"]);
+    let release = Release([0, 21, 0]);
+
+    world.done(Command::Finalize { release });
+    world.done(FINALIZE);
+
+    assert_eq!(world.state.oldest_allowed_release(), release);
+}
+
+#[test]
+fn no_feature_of_release_0_19_waits_since_its_nodes_apply_the_same_log() {
+    let world = world_of(&["0.20.0"]);
+
+    for (feature, name) in Feature::unsupported_by_version("0.1.0") {
+        let is_of_0_19 = feature.is_supported_by_version("0.19.0");
+        assert!(
+            !is_of_0_19 || world.state.all_members_support(feature),
+            "{name}"
+        );
+    }
+}
+
+#[test]
+fn only_features_that_store_something_wait() {
+    let mut world = before_max_rate();
+    assert!(!world.state.all_members_support(Feature::LentVotes));
+    assert!(world.state.all_members_support(Feature::JobSearch));
+
+    world.done(FINALIZE);
+    assert!(world.state.all_members_support(Feature::LentVotes));
+}
+
+#[test]
+fn a_new_setting_needs_its_release_finalised_and_a_default_does_not() {
+    let state = before_max_rate().state;
+    let wrapped = Command::WithinQuota {
+        user: "ann".into(),
+        at_ms: 0,
+        change: create_with_rate("a").into(),
+    };
+
+    let needed = Some(Feature::MaxRate.since());
+    assert_eq!(state.finalization_needed_for(&wrapped), needed);
+    assert_eq!(state.finalization_needed_for(&create("a", 1, None)), None);
+}
+
+#[test]
+fn a_request_that_would_be_refused_is_found_out_before_the_finalisation() {
+    let mut world = before_max_rate();
+    world.topic("taken", 1, None);
+    let attempt = |topic| {
+        world
+            .state
+            .try_as_if_finalized(V0_20, &create_with_rate(topic))
+    };
+
+    assert_eq!(attempt("taken"), Err(Refusal::TopicExists));
+    assert_eq!(attempt("free"), Ok(()));
+}

@@ -1,0 +1,50 @@
+//! The number of a release, as nodes compare it.
+
+use alloc::string::{String, ToString};
+use core::fmt;
+use serde::{Deserialize, Serialize};
+
+/// The three numbers of a version. It is stored as text, as in `0.20.0`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(from = "String", into = "String")]
+pub struct Release(pub [u32; 3]);
+
+impl Release {
+    /// The oldest release that a cluster can go back to if it was never finalised. Earlier ones
+    /// cannot read formats that this one writes unasked.
+    pub const BEFORE_FINALIZATION: Self = Self([0, 19, 0]);
+
+    /// The release of this program.
+    pub fn current() -> Self {
+        Self::of_version(env!("CARGO_PKG_VERSION"))
+    }
+
+    /// The release of a version. What cannot be parsed is older than any release.
+    pub fn of_version(version: &str) -> Self {
+        let mut parts = version
+            .split(['.', '-', '+'])
+            .map_while(|part| part.parse::<u32>().ok())
+            .fuse();
+
+        Self([(); 3].map(|()| parts.next().unwrap_or(0)))
+    }
+}
+
+impl fmt::Display for Release {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let [major, minor, patch] = self.0;
+        write!(f, "{major}.{minor}.{patch}")
+    }
+}
+
+impl From<String> for Release {
+    fn from(version: String) -> Self {
+        Self::of_version(&version)
+    }
+}
+
+impl From<Release> for String {
+    fn from(release: Release) -> Self {
+        release.to_string()
+    }
+}

@@ -1,0 +1,82 @@
+//! The client's calls for upgrades and reboots.
+
+use super::handle::{Client, answer};
+use crate::convert::{text, trouble_of};
+use crate::error::{ErrorCode, WireError, WireFault};
+use crate::limits::STOP_PROBE_TIMEOUT_MS;
+use crate::rpc::call_on;
+use crate::runtime::{Runtime, within};
+use crate::view::{CanStopView, MemberView};
+use futures::future::join_all;
+use narad_core::stopping::StopProbe;
+use narad_core::suspicion::Suspicion;
+use narad_schema::client_capnp::node;
+use std::time::Duration;
+
+impl<R: Runtime> Client<R> {
+    /// Whether the member `id` may be stopped now. This client must reach every member's address.
+    /// It works with older nodes, but those before release 0.20.0 do not report their backups.
+    ///
+    /// # Errors
+    /// [`WireError`]; `notMember` if there is no such member.
+    pub async fn can_stop(&self, id: &str) -> Result<CanStopView, WireError> {
+        let view = self.full_members().await?;
+
+        let probes = view.members.iter().map(|member| {
+            let connecting = async {
+                let connection = self.pool().greet(&member.addr).await?;
+                Ok(connection.link.node().clone())
+            };
+            probe_before_stop(self.runtime(), member, connecting)
+        });
+        Ok(CanStopView::judge(id, &view, join_all(probes).await)?)
+    }
+
+    /// Ends the time in which nodes can go back to an earlier release, for good. Returns the oldest
+    /// release that may run in the cluster from now on.
+    ///
+    /// # Errors
+    /// [`WireError`]; doing it again is harmless.
+    pub async fn finalize_upgrade(&self) -> Result<String, WireError> {
+        let call = self.call_non_idempotent(async |node, _, time| {
+            let request = node.finalize_upgrade_request();
+            answer!(self, time, request, |r| text(r.get_oldest_release()?))
+        });
+
+        call.await.map_err(|error| match error.code() {
+            Some(ErrorCode::Unsupported) => {
+                let message = "the upgrade is not finalised: a node is older than release 0.20.0";
+                let fault = WireFault::new(ErrorCode::Unsupported, message);
+                WireError::Fault(fault.hint("narad cluster members shows the versions"))
+            }
+            _ => error,
+        })
+    }
+}
+
+/// Asks a member how it is. Returns `None` if it does not answer in time, or another node does.
+pub async fn probe_before_stop<R: Runtime>(
+    runtime: &R,
+    member: &MemberView,
+    connecting: impl Future<Output = Result<node::Client, WireError>>,
+) -> Option<StopProbe> {
+    let timeout = Duration::from_millis(STOP_PROBE_TIMEOUT_MS);
+    let node = within(runtime, timeout, connecting).await.ok()?;
+
+    let answer = call_on(runtime, timeout, node.info_request().send(), |results| {
+        let info = results.get_info()?;
+        let mut trouble = results.get_condition().ok().and_then(trouble_of);
+        // The list describes an earlier process, so this one has only just started.
+        if info.get_incarnation() != member.incarnation {
+            trouble = Some(Suspicion::NotServing);
+        }
+
+        let probe = StopProbe {
+            trouble,
+            is_cut_off: results.get_cut_off(),
+            is_backing_up: results.get_backing_up(),
+        };
+        Ok((info.get_id()? == member.id.as_str()).then_some(probe))
+    });
+    answer.await.ok().flatten()
+}
