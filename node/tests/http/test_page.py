@@ -69,8 +69,12 @@ def test_from_an_empty_node_through_a_move_to_an_outage(browser: Browser, tmp_pa
             held_up["moves"][0]["last_error"] = MARKUP
             page.route("**/v1/cluster/moves", lambda route: route.fulfill(json=held_up))
             expect(page.locator("#moving")).to_contain_text(MARKUP)
+            expect(page.locator("#moving")).to_contain_text("orders/0 is held up")
             page.unroute("**/v1/cluster/moves")
             page.get_by_role("link", name="reminders").click()
+            expect(page.locator("#topic-title")).to_contain_text("reminders")
+            expect(page.locator("#topic-moving")).to_be_empty()
+            page.goto("/#/orders")
             expect(page.locator("#topic-moving")).to_have_text(banner)
             expect(page.locator("#topic-moving")).to_be_in_viewport()
             look(page, "moving-topic")
@@ -136,6 +140,8 @@ def test_a_thousand_topics_behind_a_prefix(browser: Browser, node: Node, topic: 
         if path.endswith("/age"):
             ages.append(path)
             route.fulfill(json={"oldest_waiting_ms": 5_000})
+        elif "/consumers" in path:
+            route.fulfill(json={"consumers": [], "unreached": []})
         else:
             route.fulfill(json={"topics": topics} if path == "/v1/topics" else node.get(path))
 
@@ -309,12 +315,41 @@ def test_a_disk_that_can_lose_records_is_named(browser: Browser, node: Node) -> 
         look(page, "disk")
 
 
+def test_the_heading_and_the_dialog_name_the_cluster(browser: Browser, node: Node, topic: str, name: str) -> None:
+    place = f"cluster {node.get('/v1/cluster/members')['cluster'][:8]} · node n1"
+    with tab(browser, node) as page:
+        page.goto(f"/#/{name}")
+        for part in "#place", "#topic-place":
+            expect(page.locator(part)).to_contain_text(place)
+
+
+def test_a_topic_whose_jobs_nobody_takes_is_marked(browser: Browser, node: Node, topic: str, name: str) -> None:
+    node.fill(topic, [{"payload": "job"}] * 2)
+    with tab(browser, node) as page:
+        page.goto("/")
+        expect(page.locator("#topics")).to_contain_text("no consumers")
+        look(page, "no-consumers")
+
+        node.get(f"{topic}/consume", wait="30s")
+        expect(page.locator("#topics")).not_to_contain_text("no consumers")
+
+
+def test_a_move_that_was_stuck_says_so_after_its_end(browser: Browser, node: Node) -> None:
+    """The move is the test's."""
+    move = {"topic": "t", "partition": 0, "source": "n1", "target": "n2", "outcome": "flipped", "passes": 0}
+    move |= {"bytes_done": 1, "bytes_left": 0, "elapsed_ms": 362_000, "copy_times": {"throttle_us": 2_000_000}}
+    with tab(browser, node) as page:
+        page.route("/v1/cluster/moves", lambda route: route.fulfill(json={"moves": [], "finished": [move]}))
+        page.goto("/")
+        expect(page.locator("#moves")).to_contain_text("6 min without copying")
+
+
 def test_a_disk_that_hangs_is_named(browser: Browser, node: Node) -> None:
     """The hang is the test's, since a real one needs root."""
     cluster = node.get("/v1/cluster/members")
     [member] = cluster["members"]
     assert member["disk_hung"] is False
-    cluster["members"].append({**member, "id": "n2", "disk_hung": True})
+    cluster["members"].append({**member, "id": "n2", "disk_hung": True, "health": "hung"})
     with tab(browser, node) as page:
         page.route("/v1/cluster/members", lambda route: route.fulfill(json=cluster))
         page.goto("/")
@@ -330,7 +365,7 @@ def test_suspects_and_undispatched_records_are_shown(browser: Browser, node: Nod
     listed = node.get(topic)
     assert (member["suspects"], listed["undispatched"]) == ([], 0)
     member["suspects"] = [{"node": "n9", "reason": MARKUP}]
-    cluster["members"].append({**member, "id": "n9", "suspects": []})
+    cluster["members"].append({**member, "id": "n9", "suspects": [], "health": "suspect"})
     listed["undispatched"] = 7
 
     with tab(browser, node) as page:

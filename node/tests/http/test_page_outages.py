@@ -85,15 +85,15 @@ def test_each_trouble_is_in_the_row_of_the_sick_node(browser: Browser, alone: No
     with tab(browser, alone) as page:
         page.route("/v1/cluster/members", lambda route: route.fulfill(json=cluster))
 
-        # A node that is cut off blames its peers too.
+        # A node that is cut off blames its peers too. The page shows that, but the node has judged.
         n1["suspects"] = n2["suspects"] = silent("n3")
-        n3["suspects"] = silent("n1", "n2")
+        n3.update(suspects=silent("n1", "n2"), health="unreachable")
         open_with_held_clock(page)
         expect_nodes(page, "2 of 3", "alive", "alive", "unreachable")
 
-        n1.update(suspects=[], disk_full=True)
-        n2.update(suspects=[], failed_partitions=1)
-        n3.update(suspects=[], status="dead", draining=True)
+        n1.update(suspects=[], disk_full=True, health="full")
+        n2.update(suspects=[], failed_partitions=1, health="degraded")
+        n3.update(suspects=[], status="dead", draining=True, health="dead")
         refresh(page)
         expect_nodes(page, "2 of 3, 2 sick", "full", "degraded", "dead", "draining")
         expect(page.locator("#outage")).to_have_text("n3 is dead. Its jobs wait.")
@@ -102,6 +102,7 @@ def test_each_trouble_is_in_the_row_of_the_sick_node(browser: Browser, alone: No
         # A follower still names the leader that it has lost.
         cluster["local"] = True
         n2["suspects"] = silent("n1")
+        n1["health"] = "unreachable"
         refresh(page)
         expect(page.locator("#outage")).to_contain_text("No leader: n2 cannot reach n1, and n3 is dead.")
         expect(page.locator('#nodes td[data-label="Role"]')).to_have_text(["voter"] * 3)

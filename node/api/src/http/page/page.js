@@ -6,7 +6,7 @@ import { marks } from "./overview.js";
 import {
   $, UNKNOWN, atLeast, badge, count, counted, duration, element, enable, gauge, getJson, note, present, show, size, small, sum, table, topicPath,
 } from "./parts.js";
-import { followAddress, showTopic } from "./topic.js";
+import { followAddress, openedName, showTopic } from "./topic.js";
 
 const REFRESH_MS = 2_000;
 // After a slow refresh the page rests this many times as long, so that it never keeps a node busy.
@@ -14,54 +14,43 @@ const REST_FACTOR = 3;
 const REST_MAX_MS = 15_000;
 // A node lists the members sooner, even without a leader. A paused one would look well until the request times out.
 const MEMBERS_LATE_MS = 8_000;
-// The reasons of a suspect that does not respond at all, as in node/core/src/suspicion.rs.
-const UNREACHABLE_REASONS = ["connections to it fail", "it does not answer"];
-// Rows of a table. Ages are asked for the topics in these rows only.
+// Rows of a table. Ages and consumers are asked for the topics in these rows only.
 const ROWS_MAX = 25;
 const FINISHED_MAX = 5;
 // Moves that the banner names. It must leave room for the page on a phone.
 const BANNER_MOVES_MAX = 2;
 // An age costs a disk read in each partition.
 const AGE_KEPT_MS = 10_000;
+// A move that has spent so long on something other than copying says so.
+const STALL_MIN_MS = 10_000;
 
 const state = {
   cluster: null, moves: null, topics: null,
   isBalancingPaused: null, throttle: null, askingPlanner: false,
-  page: 0, shown: [], ages: new Map(), askingAges: false,
+  page: 0, shown: [], ages: new Map(), askingAges: false, unattended: new Set(), withoutGrant: new Set(),
   paused: false, denied: false, refreshing: false, isOutdated: false, timer: 0,
 };
 
-// --- Outages. `narad cluster members` follows the same rules (node/cli/src/cluster/health.rs).
+// --- Outages
 
 const names = (nodes) => new Intl.ListFormat("en-GB").format(nodes.map((node) => node.id));
 const isDown = (node) => ["dead", "unreachable"].includes(node.trouble);
 
-// `reports` are what the node's peers say about it. Returns null for a healthy node.
-function troubleOf(node, reports) {
-  if (node.status !== "alive") return "dead";
-  if (reports.some((report) => UNREACHABLE_REASONS.includes(report.reason))) return "unreachable";
-  if (node.disk_hung) return "hung";
-  if (node.disk_full) return "full";
-  if (node.failed_partitions) return "degraded";
-  return reports.length ? "suspect" : null;
-}
-
-// Only a leader marks nodes dead, so `status` alone would hide the worst outages.
-function withHealth({ members, leader, local }) {
+// Gives each node its `trouble`, which is null if it is well, and the `reports` of its peers about it.
+function withTroubles({ members, leader, local }) {
   const reportsAbout = new Map(members.map((node) => [node.id, []]));
   for (const { id, suspects = [] } of members) {
     for (const { node, reason } of suspects) reportsAbout.get(node)?.push({ by: id, reason });
   }
 
-  const judge = (node) => {
-    const reports = reportsAbout.get(node.id);
-    // A node that is cut off suspects all its peers. It is outvoted, since more nodes suspect it than them.
-    const credible = reports.filter(({ by }) => reportsAbout.get(by).length <= reports.length);
-    return { ...node, reports, trouble: troubleOf(node, credible) };
+  const describe = (node) => {
+    // Behind a load balancer, the list may come from a node before 0.20.0, which has only `status`.
+    const health = node.health ?? node.status;
+    return { ...node, reports: reportsAbout.get(node.id), trouble: ["well", "alive"].includes(health) ? null : health };
   };
 
   // A follower remembers its last leader, even if that one does not answer.
-  return { members: members.map(judge), leader: local ? "" : leader, isCurrent: true };
+  return { members: members.map(describe), leader: local ? "" : leader, isCurrent: true };
 }
 
 function outageNotes({ members, leader }) {
@@ -120,13 +109,20 @@ function nodeRow(node) {
   ];
 }
 
+// The dialogs cover the heading, and they have the buttons that must not be pressed in the wrong cluster.
+function showPlace({ cluster, answered_by: node, user }) {
+  const place = present([location.host, cluster && `cluster ${cluster.slice(0, 8)}`, node && `node ${node}`, user && `user ${user}`]);
+  for (const id of ["place", "topic-place", "ask-place"]) show(id, place.join(" · "));
+}
+
 function showNodes() {
   const { members, leader, isCurrent } = state.cluster;
   for (const id of ["outage", "topic-outage"]) show(id, isCurrent && outageNotes(state.cluster));
 
   show("nodes",
     !leader && note("Without a leader, these figures may be missing or out of date.", "warn"),
-    table(["Node", "State", "Role", "Version", "Disk", ">Partitions", ">Stored", ">Jobs/s"], members.map(nodeRow)));
+    table(["Node", "State", "Role", "Version", "Disk", ">Partitions", ">Stored", ">Jobs/s"], members.map(nodeRow)),
+    note("Jobs/s is the mean of about five minutes."));
 }
 
 function bottleneckCell({ bottleneck, copy_times: times }) {
@@ -134,6 +130,13 @@ function bottleneckCell({ bottleneck, copy_times: times }) {
   const words = (name) => name.replace(/_us$/, "").replaceAll("_", " ");
   const parts = Object.entries(times ?? {}).filter(([, us]) => us >= 1_000).sort(([, a], [, b]) => b - a);
   return [words(bottleneck), small(parts.map(([name, us]) => `${words(name)} ${duration(us / 1_000)}`).join(", "))];
+}
+
+// The speed and the bottleneck describe only the copying, so a move that was stuck would look healthy once it has ended.
+function stallNote({ outcome, elapsed_ms: elapsedMs, copy_times: times }) {
+  if (!outcome || !times) return null;
+  const stalledMs = elapsedMs - sum(Object.values(times), (us) => us / 1_000);
+  return stalledMs >= Math.max(STALL_MIN_MS, elapsedMs / 2) && small(`${duration(stalledMs)} without copying`, "warn");
 }
 
 function moveRow(move) {
@@ -151,7 +154,7 @@ function moveRow(move) {
     outcome ? size(done) : move.percent == null ? UNKNOWN : [`${size(done)} of ${size(total)}`, gauge("Copied", done, total)],
     move.bytes_per_s ? `${size(move.bytes_per_s)}/s` : UNKNOWN,
     bottleneckCell(move),
-    [duration(move.elapsed_ms), move.eta_ms && small(`${duration(move.eta_ms)} left`)],
+    [duration(move.elapsed_ms), move.eta_ms && small(`${duration(move.eta_ms)} left`), stallNote(move)],
     [count(move.passes), move.passes && move.tails.length && small(`last tail ${size(move.tails.at(-1))}`)],
     freezeUs ? [duration(freezeUs / 1_000), !outcome && !move.freeze_us && small("frozen now", "warn")] : UNKNOWN,
     move.ready_us ? [duration(move.ready_us / 1_000), move.reread_bytes > 0 && small(`${size(move.reread_bytes)} read again`)] : UNKNOWN,
@@ -160,7 +163,7 @@ function moveRow(move) {
 
 function moveSentence({ topic, partition, source, target, percent, bytes_done: done, bytes_left: left, eta_ms: etaMs, last_error: error }) {
   return note([
-    element("strong", {}, `${topic}/${partition} is moving`),
+    element("strong", {}, `${topic}/${partition} is ${error ? "held up on its way" : "moving"}`),
     ` from ${source} to ${target}`,
     percent != null && `: ${size(done)} of ${size(done + left)} copied`,
     etaMs && `, ${duration(etaMs)} left`,
@@ -169,18 +172,22 @@ function moveSentence({ topic, partition, source, target, percent, bytes_done: d
   ], "");
 }
 
-// A topic's dialog covers the page, so it has a banner of its own.
-function showBanners(moves) {
+function showBanner(id, moves) {
   const more = moves.length - BANNER_MOVES_MAX;
   const heldUpFirst = [...moves].sort((a, b) => !a.last_error - !b.last_error);
-  for (const id of ["moving", "topic-moving"]) {
-    show(id, heldUpFirst.slice(0, BANNER_MOVES_MAX).map(moveSentence), more > 0 && note(`${counted(more, "more partition is", "more partitions are")} moving.`));
-  }
+  show(id, heldUpFirst.slice(0, BANNER_MOVES_MAX).map(moveSentence), more > 0 && note(`${counted(more, "more partition is", "more partitions are")} moving.`));
+}
+
+// A topic's dialog covers the page, so it has a banner of its own.
+function showBanners() {
+  const moves = state.moves?.moves ?? [];
+  showBanner("moving", moves);
+  showBanner("topic-moving", moves.filter((move) => move.topic === openedName()));
 }
 
 function showMoves() {
   const { moves, finished } = state.moves;
-  showBanners(moves);
+  showBanners();
 
   const rows = [...moves.slice(0, ROWS_MAX), ...finished.slice(-FINISHED_MAX).reverse()].map(moveRow);
   show("moves",
@@ -210,6 +217,9 @@ async function askPlanner() {
 // --- Topics
 
 const hasDueRecords = (topic) => topic.ready + topic.blocked > 0;
+// Dead letters are meant to wait, and a topic that only feeds its children needs no consumer.
+const mayLackConsumers = (topic) =>
+  topic.ready > 0 && !topic.inFlight && !topic.dead_letter_sources.length && !(topic.settings.feed_only && topic.children.length);
 
 function topicRow(topic) {
   const { name, unavailable, failedPerS, delay_ms: delayMs } = topic;
@@ -223,6 +233,7 @@ function topicRow(topic) {
         delayMs && ` after ${duration(delayMs)}`,
         topic.delayedInParent && `; ${count(topic.delayedInParent)} delayed there`,
       ]),
+      mayLackConsumers(topic) && state.unattended.has(topic.id) && small("no consumers", "warn"),
       topic.dead_letter_missing && small(`dead-letter topic ${topic.settings.dead_letter} is missing, so spent records stay`, "bad"),
       unavailable && small(`${unavailable} of ${counted(topic.partitions.length, "partition")} unavailable`, "bad"),
     ],
@@ -256,15 +267,29 @@ function showTopics() {
   enable("next", state.page < last);
 }
 
+async function askForConsumers({ id, name }) {
+  const found = await getJson(`${topicPath(name)}/consumers`).catch((failure) => {
+    // Each refusal would be a line in the audit log.
+    if ([401, 403].includes(failure.status)) state.withoutGrant.add(id);
+  });
+
+  const hasNone = found && !found.consumers.length && !found.unreached.length;
+  if (hasNone) state.unattended.add(id);
+  else state.unattended.delete(id);
+}
+
 async function askAges() {
   if (state.askingAges) return;
   state.askingAges = true;
   const due = state.shown.filter(hasDueRecords);
   state.ages = new Map(due.map(({ id }) => [id, state.ages.get(id)]));
-  for (const { id, name } of due) {
+  state.unattended = new Set(due.filter(mayLackConsumers).map(({ id }) => id).filter((id) => state.unattended.has(id)));
+  for (const topic of due) {
+    const { id, name } = topic;
     if (state.denied || state.ages.get(id)?.untilMs > performance.now()) continue;
     const age = await getJson(`${topicPath(name)}/age`).catch(() => null);
     state.ages.set(id, { ms: age?.oldest_waiting_ms, untilMs: performance.now() + AGE_KEPT_MS });
+    if (mayLackConsumers(topic) && !state.withoutGrant.has(id)) await askForConsumers(topic);
   }
   state.askingAges = false;
   showTopics();
@@ -303,7 +328,7 @@ function showSummary() {
   show("summary",
     nodesTile(cluster),
     tile("Topics", count(topics.length),
-      unavailable ? `partitions unavailable: ${count(unavailable)}` : `${size(total("bytes"))} on disk`, unavailable),
+      !unavailable && `${size(total("bytes"))} on disk`, false, unavailable && `partitions unavailable: ${count(unavailable)}`),
     tile("Unfinished records", atLeast(total("unfinished"), unavailable), statesText(states(topics.flatMap((one) => one.partitions)))),
     tile("Produced/s", atLeast(total("producedPerS"), unavailable), `${count(total("finishedPerS"))} finished/s, ${count(total("failedPerS"))} failed/s`));
 }
@@ -340,7 +365,11 @@ function doubtNodes(failure) {
 
 async function refreshNodes() {
   const lateTimer = setTimeout(doubtNodes, MEMBERS_LATE_MS, new Error("This node has not answered yet."));
-  const failure = await refreshPart("nodes", "cluster/members", (cluster) => { state.cluster = withHealth(cluster); showNodes(); });
+  const failure = await refreshPart("nodes", "cluster/members", (cluster) => {
+    state.cluster = withTroubles(cluster);
+    showPlace(cluster);
+    showNodes();
+  });
   clearTimeout(lateTimer);
 
   if (failure) doubtNodes(failure);
@@ -399,6 +428,9 @@ document.addEventListener("changed", () => {
   refresh();
 });
 document.onvisibilitychange = refreshIfWatched;
-window.onhashchange = followAddress;
+window.onhashchange = () => {
+  followAddress();
+  showBanners();
+};
 followAddress();
 refresh();

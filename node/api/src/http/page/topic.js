@@ -26,6 +26,7 @@ let topics = null;
 // `text` what to search it for. `tokens` lead to the pages so far, and `next` to the one after.
 // `read` is the topic as it was when the `shown` records were read.
 let view = null;
+export const openedName = () => view?.name;
 const opened = () => topics?.find((topic) => topic.name === view?.name);
 
 // --- Figures
