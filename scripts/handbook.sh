@@ -13,7 +13,7 @@ DOCS="$ROOT/node/docs"
 HANDBOOK="$DOCS/guides/handbook.md"
 
 # Far beyond what a busy machine needs.
-PATIENCE_SECONDS=600
+PATIENCE_SECONDS=900
 
 outside() {
   [[ -x "${NARAD:-}" ]] || die "NARAD names no program" "NARAD=target/debug/narad scripts/handbook.sh"
@@ -26,7 +26,7 @@ outside() {
   fi
   RUN="$(scratch_dir narad-handbook)"
   trap 'rm -rf --one-file-system -- "$RUN"; find "$GROUP" -depth -type d -delete' EXIT
-  ensure_packages systemctl=systemd ip=iproute2 curl=curl jq=jq useradd=passwd strip=binutils
+  ensure_packages systemctl=systemd ip=iproute2 curl=curl jq=jq useradd=passwd setpriv=util-linux strip=binutils
   strip -o "$RUN/narad" "$NARAD"
   export RUN GROUP
   if ! timeout -s KILL "$PATIENCE_SECONDS" unshare --mount --net --pid --fork --kill-child --mount-proc \
@@ -38,7 +38,7 @@ outside() {
   local part
   for part in "n4 is out of the cluster" "bills/0 stays where it is" "no more moves are started" \
     "restored into the new cluster drill" "nothing was changed" "n5 is given up" "handed to the cluster" "n2 is given up" \
-    "n3 is the only voter now" "n6 is given up"; do
+    "n5 may be stopped" "the upgrade is finalised" "n3 is the only voter now" "n6 is given up"; do
     grep -qF "$part" "$RUN/output" || die "no command has said: $part"
   done
   say "every command of the handbook does what it says"
@@ -97,7 +97,11 @@ boot() {
   ssh "$node" "ip link set lo up && ip addr add 10.0.0.$1/24 dev eth0 && ip link set eth0 up"
 }
 
-ssh() { nsenter --all --target "$(<"$RUN/$1.pid")" env -i PATH=/usr/sbin:/usr/bin sh -c "${*:2}"; }
+ssh() {
+  # A real reboot would end the machine's namespaces.
+  [[ "${*:2}" != "systemctl reboot" ]] || set -- "$1" systemctl restart --no-block narad
+  nsenter --all --target "$(<"$RUN/$1.pid")" env -i PATH=/usr/sbin:/usr/bin sh -c "${*:2}"
+}
 scp() {
   local to="${*: -1}"
   cp "${@:1:$#-1}" "/proc/$(<"$RUN/${to%%:*}.pid")/root${to#*:}"
@@ -116,15 +120,16 @@ block() { awk -v wanted="$1" '/^```/ { inside = $0 == "```sh" && ++count == want
 with_failure() {
   rm -f called
   # shellcheck disable=SC2016
-  failing="$2" backup=name timeout 10 bash -c '
+  failing="$2" nodes="n1 n2" node=n1 spare=n4 new_id=n6 address=host old=old new=new backup=name timeout 10 bash -c '
     step() { echo "${BASH_LINENO[1]}" >>called && ((BASH_LINENO[1] != failing)) && echo saved; }
-    ssh() { step; }; scp() { step; }; narad() { step; }; prepare() { step; }
+    ssh() { step; }; scp() { step; }; narad() { step; }; prepare() { step; }; deploy() { step; }
+    incarnation() { step && echo "$BASHPID"; }; sleep() { :; }
     source "$0"' "$1" >/dev/null
 }
 
 check_that_blocks_stop() (
   mkdir blocks && cd blocks
-  touch name-n{1,2,3,5}.tar
+  touch name-n{1,2}.tar
   local number line status
   for ((number = 1; number <= $(grep -c '^```sh$' "$HANDBOOK"); number++)); do
     block "$number" >block
@@ -171,6 +176,10 @@ give_up() {
     narad cluster forget "$id" --accept-loss --deaths "$deaths"
   done
 }
+wait_ready() {
+  local node
+  for node in "$@"; do ssh "$node" systemctl start narad; done
+}
 has_saved() { narad peek bills | grep -ax saved; }
 # An upgrade to a program that fails its check touches no node.
 fail_upgrade() {
@@ -179,7 +188,7 @@ fail_upgrade() {
   before="$(processes)"
   mkdir faulty
   printf '#!/bin/sh\nexit 2\n' | install /dev/stdin faulty/narad
-  if (cd faulty && RUN="$RUN" bash -c "$(declare -f ssh scp; block 1)"); then die "a faulty program was installed"; fi
+  if bash -c "$(declare -f ssh scp deploy); set -e; deploy n1 faulty/narad"; then die "a faulty program was installed"; fi
   ssh n1 grep -x "'exit 2'" /usr/bin/narad.new
   [[ "$(processes)" == "$before" ]]
 }
