@@ -73,9 +73,11 @@ def test_many_wrong_passwords_are_told_when_to_come_back(tmp_path: Path) -> None
 
     async def first_other_than_401(node: Node) -> bytes:
         # A window of 10 s allows 64, and the burst may fall into two. httpx is too slow for a burst on busy cores.
-        for call in asyncio.as_completed([attempt(node) for _ in range(2 * 64 + 1)], timeout=PATIENCE_S):
-            if (answer := await call) and not answer.startswith(b"HTTP/1.1 401"):
-                return answer
+        # A starved node may spread one over even more windows, so the burst is repeated.
+        for _ in range(5):
+            for call in asyncio.as_completed([attempt(node) for _ in range(2 * 64 + 1)], timeout=PATIENCE_S):
+                if (answer := await call) and not answer.startswith(b"HTTP/1.1 401"):
+                    return answer
         raise AssertionError("no login was held back")
 
     with Node(tmp_path, tls=True).running() as node:

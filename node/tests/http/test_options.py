@@ -13,7 +13,7 @@ from nodes import Node, ndjson
 IGNORED = "Narad-Ignored-Parameter"
 PLANNED = ["dedup_window", "ordered", "delete_acked"]
 # Earlier releases let these pass on every route, and requests that worked must go on working.
-LATER = {"search", "newest", "detail"}
+LATER = {"search", "newest", "detail", "if-not-exists"}
 UNKNOWN = "_ t ts cb v rand nocache trace_id request_id order_id utm_source date site relay leader id note".split()
 
 

@@ -327,11 +327,12 @@ def test_a_topic_whose_jobs_nobody_takes_is_marked(browser: Browser, node: Node,
     node.fill(topic, [{"payload": "job"}] * 2)
     with tab(browser, node) as page:
         page.goto("/")
-        expect(page.locator("#topics")).to_contain_text("no consumers")
+        row = page.locator("#topics tr", has_text=name)
+        expect(row).to_contain_text("no consumers")
         look(page, "no-consumers")
 
         node.get(f"{topic}/consume", wait="30s")
-        expect(page.locator("#topics")).not_to_contain_text("no consumers")
+        expect(row).not_to_contain_text("no consumers")
 
 
 def test_a_move_that_was_stuck_says_so_after_its_end(browser: Browser, node: Node) -> None:

@@ -2,6 +2,7 @@
 
 import json
 import re
+from functools import partial
 from typing import Any
 
 from rig import ROOT, Prometheus, wait_for
@@ -33,14 +34,14 @@ def colour(tile: Any, value: float | None) -> str:
 def shows(prometheus: Prometheus, job: str, wanted: str, *titles: str) -> None:
     """Waits until each of these tiles has the wanted colour for this cluster."""
 
-    def shown(title: str) -> str:
+    def has_colour(title: str) -> bool:
         [target] = TILES[title]["targets"]
         rows = prometheus.query(target["expr"].replace("$job", job))
         assert len(rows) <= 1, f"{title} has several values: {rows}"
-        return colour(TILES[title], float(rows[0]["value"][1]) if rows else None)
+        return colour(TILES[title], float(rows[0]["value"][1]) if rows else None) == wanted
 
     for title in titles:
-        wait_for(f"{title} of {job} is {wanted}", lambda: shown(title) == wanted)
+        wait_for(f"{title} of {job} is {wanted}", partial(has_colour, title))
 
 
 def offers_cluster(prometheus: Prometheus, job: str) -> None:

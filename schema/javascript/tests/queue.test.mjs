@@ -202,7 +202,8 @@ test("logins", async (t) => {
   });
 
   await t.test("a worker outlives the same password", async () => {
-    const setPassword = (command) => nodes.narad(`echo 'the same password' | narad user ${command}`);
+    const setPassword = (command) =>
+      nodes.narad(`echo 'the same password' | narad user ${command}`);
     await nodes.narad("narad topic create kept");
     await setPassword("add bob consume:kept");
     const connection = { servers, certsDir, user: "bob", password: "the same password" };
