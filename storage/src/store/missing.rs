@@ -47,6 +47,13 @@ impl MissingSegment {
         })
     }
 
+    /// The most records that these losses can have cost. A file may hold any number, so the sum
+    /// saturates.
+    pub(crate) fn count_records(missing: &[Self]) -> u64 {
+        let counts = missing.iter().map(|segment| segment.records);
+        counts.fold(0, u64::saturating_add)
+    }
+
     /// Saves the evidence. Returns `false` for a segment that was only moved to `damaged/`, just
     /// before a crash.
     pub(super) async fn save(&self, wal_dir: &Path) -> Result<bool, StorageError> {

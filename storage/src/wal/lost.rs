@@ -10,15 +10,13 @@ use super::waiting::span_of;
 use super::{Inner, Wal};
 use crate::disk;
 use crate::error::StorageError;
+use crate::layout::DAMAGED;
 use crate::store::missing::MissingSegment;
 use crate::store::read::ReadBatch;
 use narad_core::ids::Offset;
 use narad_core::leases::OffsetRange;
 use narad_core::manifest::SegmentId;
 use std::ops::Range;
-
-/// Directory of segments with lost entries, in the directory of their WAL.
-pub(crate) const DAMAGED: &str = "damaged";
 
 impl Wal {
     /// The most records that were lost with missing segment files, by the evidence on the disk.
@@ -30,8 +28,7 @@ impl Wal {
         let path = dir.clone();
         let missing = disk::blocking("list", dir, move || MissingSegment::read_all(&path)).await?;
 
-        let counts = missing.iter().map(|segment| segment.records);
-        Ok(counts.fold(0, u64::saturating_add))
+        Ok(MissingSegment::count_records(&missing))
     }
 }
 

@@ -30,13 +30,13 @@ mod waiting;
 pub(crate) use entry::known_identity;
 #[cfg(feature = "failpoints")]
 pub(crate) use entry::{batch as entry_batch, decode_identity, encode_identity};
-pub(crate) use lost::DAMAGED;
 
 use crate::disk;
 use crate::error::{AppendError, StorageError};
 use crate::format::record::Record;
 use crate::format::segment::Owner;
 use crate::options::Options;
+use crate::store::missing::MissingSegment;
 use crate::store::report::RecoveryReport;
 use crate::store::{LogStats, Store};
 use entry::{ROUTE_BYTES, identity};
@@ -180,7 +180,7 @@ impl Wal {
             .meta
             .raise_frontier(Offset(waiting.frontier()));
 
-        let missing_count = report.missing.iter().map(|missing| missing.records).sum();
+        let missing_count = MissingSegment::count_records(&report.missing);
         let wal = Self(Rc::new(Inner {
             cap: Cap::new(options.cap_bytes, store.stats().bytes),
             store,

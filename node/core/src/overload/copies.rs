@@ -4,7 +4,7 @@
 //! user's share of its queue. Dividing the window therefore divides the disk.
 
 use crate::ids::NodeId;
-use crate::meta::MetaState;
+use crate::meta::{MetaState, MoveTarget};
 
 /// What a node's moves ask of its disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -24,14 +24,11 @@ impl CopyDemand {
             .living_moves()
             .filter(|(source, target)| *source == node || target.node == *node);
 
-        let demands =
-            own_moves.map(
-                |(_, target)| match is_in_a_hurry || target.handoff.is_some() {
-                    true => Self::Urgent,
-                    false => Self::Normal,
-                },
-            );
-        demands.max()
+        let demand_of = |target: &MoveTarget| match is_in_a_hurry || target.handoff.is_some() {
+            true => Self::Urgent,
+            false => Self::Normal,
+        };
+        own_moves.map(|(_, target)| demand_of(target)).max()
     }
 
     pub(super) const fn part_of(self, window_bytes: u64) -> u64 {
