@@ -206,13 +206,7 @@ impl Machine {
 
     /// The latest acks of the partitions here may be forgotten.
     fn excuse(&self, reason: &'static str, event: Time) {
-        let acks = Span(
-            self.trouble
-                .since
-                .unwrap_or(event)
-                .saturating_sub(ACK_GRACE_US),
-            now(),
-        );
+        let acks = Span(earliest_unsaved_ack(self.trouble.since, event), now());
         let copies = list(&self.data().join("partitions"));
         let excuses = copies
             .iter()
@@ -339,5 +333,26 @@ impl Machine {
             history.unanswered(key, source, at);
             history.count("moves: handover unanswered", 1);
         }
+    }
+}
+
+/// Saving may have stopped with the machine's trouble. But an episode's later faults can also strike
+/// a machine long after a blackout has ended its process.
+fn earliest_unsaved_ack(trouble_since: Option<Time>, event: Time) -> Time {
+    let stopped_saving = trouble_since.map_or(event, |since| since.min(event));
+
+    stopped_saving.saturating_sub(ACK_GRACE_US)
+}
+
+#[test]
+fn a_fault_after_a_crash_does_not_shorten_its_excuse() {
+    let crash = 3 * ACK_GRACE_US;
+
+    for (trouble_since, expected) in [(None, 2), (Some(2), 1), (Some(5), 2)] {
+        let trouble_since = trouble_since.map(|graces| graces * ACK_GRACE_US);
+        assert_eq!(
+            earliest_unsaved_ack(trouble_since, crash),
+            expected * ACK_GRACE_US
+        );
     }
 }
