@@ -102,15 +102,16 @@ interface Node {
   moves @12 () -> (moves :List(Move), finished :List(Move), error :Common.Error);
   # Running moves, and the latest finished ones (a bounded history of this cluster's targets).
   plan @13 () -> (steps :List(PlanStep), notes :List(Text), error :Common.Error,
-                  later :List(PlanStep), totalSteps :UInt64, totalBytes :UInt64);
+                  later :List(PlanStep), totalSteps :UInt64, totalBytes :UInt64, facts :List(Fact));
   # steps: what is started now; later: what waits for running moves to end. At most 1000 together are listed;
   # totalSteps counts all that have to move, those included of which the leader does not know enough yet to
   # plan them; totalBytes are their bytes as far as they are known.
+  # facts: the sentences for programs, each obstacle once. A node before 0.20.0 sends and relays only the sentences.
   moveTo @14 (topic :Text, partition :UInt32, to :Text) -> (moveId :UInt64, error :Common.Error);
   cancelMove @15 (topic :Text, partition :UInt32) -> (error :Common.Error);
   decommission @16 (node :Text, cancel :Bool = false, dryRun :Bool = false)
       -> (steps :List(PlanStep), notes :List(Text), error :Common.Error, blocked :List(Text),
-          later :List(PlanStep), totalSteps :UInt64, totalBytes :UInt64);
+          later :List(PlanStep), totalSteps :UInt64, totalBytes :UInt64, facts :List(Fact));
   # blocked: what keeps it from ending until somebody does something about it, a sentence each.
   throttle @17 (bytesPerS :UInt64 = 0, set :Bool = true, adaptive :Bool = false)
       -> (bytesPerS :UInt64, error :Common.Error, adaptive :Bool, sinceMoveId :UInt64);
@@ -265,7 +266,7 @@ interface Node {
   # while a member is dead or draining. Unsupported until every member is of 0.19.0.
   decommissionNodes @54 (nodes :List(Text), cancel :Bool = false, dryRun :Bool = false)
       -> (steps :List(PlanStep), notes :List(Text), error :Common.Error, blocked :List(Text),
-          later :List(PlanStep), totalSteps :UInt64, totalBytes :UInt64);
+          later :List(PlanStep), totalSteps :UInt64, totalBytes :UInt64, facts :List(Fact));
   # As decommission, for all of the nodes or none. Unsupported for several until every member is of 0.19.0.
   finalizeUpgrade @55 () -> (oldestRelease :Text, error :Common.Error);
   # Ends the time in which nodes can go back to an earlier release, for good. Repeating it is harmless.
@@ -545,11 +546,65 @@ struct Member {
   suspects @22 :List(Unreached);  # the living members that it routes around
   load @23 :Load;          # of the partitions that it owns; absent if the leader does not know it
   health @24 :Text;        # well | suspect | degraded | full | hung | unreachable | dead; empty from a node before 0.20.0
+  facts @25 :List(Fact);   # what holds its removal back; a node before 0.20.0 sends only held and holds
 }
 
 struct Load {
   bytes @0 :UInt64;
   recordsPerHour @1 :UInt64;  # appended, on average over about five minutes; 0 from a node before 0.19.0
+  writtenBytesPerS @2 :UInt64;  # likewise; 0 from a node before 0.20.0
+  discountedBytes @3 :UInt64; # the part of bytes that is no load: the first 64 MiB of each partition that deletes acked jobs
+}
+
+struct Fact {
+  # One note of a plan, or one obstacle to a node's removal. What its kind does not name is empty or 0.
+  kind @0 :Kind;
+  node @1 :Text;
+  peer @2 :Text;
+  count @3 :UInt64;
+  needed @4 :UInt64;       # voters; for noRoom, the bytes of the largest partition
+  roomBytes @5 :UInt64;    # for noRoom, the room on peer
+  blocks @6 :Bool;         # the drain of node cannot end until an operator acts
+  text @7 :Text;           # for people
+
+  enum Kind {
+    other @0;              # A kind that this release does not know, or a sentence of a node before 0.20.0.
+    balanced @1;           # Nothing more has to move; count moves are running.
+    skewed @2;             # The counts are equal, but node is far above its share of the load.
+    paused @3;             # Rebalancing is paused.
+    noReceiver @4;         # No member is alive and not draining.
+    diskFull @5;           # node gets no partitions, because its disk is full or nearly so.
+    diskHung @6;           # node gets no partitions, because its disk hangs.
+    awaitsDisk @7;         # count partitions of node can go only to peer, whose disk hangs.
+    dead @8;               # node is dead, and keeps its partitions.
+    sourceDead @9;         # count moves wait for their source peer, which is dead.
+    targetDead @10;        # A manual move waits for its target peer, which is dead.
+    stuck @11;             # count moves from node to peer get no further.
+    retargeting @12;       # As stuck, but the planner will choose another target.
+    cancelled @13;         # A running move or its handoff is being taken back.
+    atATime @14;           # Only count of the large moves can run at a time.
+    waiting @15;           # count moves wait for running ones to end.
+    awaitsJoins @16;       # count moves to new nodes wait a few seconds, in case more nodes join.
+    unplanned @17;         # count more partitions have to move, and have no target yet.
+    unlisted @18;          # count planned moves are not listed.
+    noPlace @19;           # count partitions of node wait until other nodes have deleted their old copies.
+    noRoom @20;            # count partitions of node fit nowhere; peer has the most room.
+    sizesUnreported @21;   # count partitions of node wait until sizes and free space are reported.
+    notMember @22;         # node is not a member.
+    notDraining @23;       # node is not draining.
+    owned @24;             # node owns count partitions.
+    inbound @25;           # count partitions are moving to node.
+    endedCopies @26;       # count old copies of node are not deleted yet.
+    heldCopies @27;        # node reports count old copies on its disk.
+    unreported @28;        # node has not reported what it holds.
+    undispatched @29;      # node has yet to deliver count accepted records.
+    ownerDead @30;         # count accepted records of node wait for their owner peer, which is dead.
+    leader @31;            # node is the leader.
+    learnerFirst @32;      # The learner peer must become a voter before node can leave.
+    minVoters @33;         # Without node, count voters would be left, and needed must stay.
+    otherDrains @34;       # As minVoters, but only together with the other drains.
+    quorum @35;            # Without node, count living voters would be left, and a quorum is needed.
+  }
 }
 
 struct Hold {

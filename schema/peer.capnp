@@ -19,8 +19,8 @@ interface Peer {
 
   heartbeat @3 (beat :Heartbeat) -> (commitIndex :UInt64, leaseMs :UInt32, term :UInt64,
                                       registered :Bool,
-          error :Common.Error, timeMs :UInt64);
-  # timeMs: the leader's wall clock; 0: not reported.
+          error :Common.Error, timeMs :UInt64, wantsEnds :Bool);
+  # timeMs: the leader's wall clock; 0: not reported. wantsEnds: the next heartbeats should have growth for all partitions.
   # At the leader. leaseMs 0: this answer renews no lease (the node is marked dead, or unknown).
   # A lease counts from the sending of the beat, once commitIndex is applied at the sender.
 
@@ -135,6 +135,13 @@ struct Heartbeat {
   recordsPerHour @14 :List(UInt64);  # of the first partitions of partitionBytes; the others are idle
   stuckMoves @15 :List(StuckMove);   # the moves into it that get no further; bounded
   damagedMoves @16 :List(UInt64);    # the moves into it, stuck or not, that have met damage; bounded
+  diskOverloaded @17 :Bool;    # its disk cannot keep up with its producers
+  growth @18 :List(LogGrowth); # of the first partitions of partitionBytes; the others are idle
+}
+
+struct LogGrowth {
+  end @0 :UInt64;              # the offset after the log's last record
+  writtenBytesPerS @1 :UInt64;
 }
 
 struct StuckMove {

@@ -57,12 +57,13 @@ pub use crate::credentials::Credentials;
 pub use crate::record::{FullRecord, Record};
 pub use crate::view::{
     Attach, AttachedView, Bottleneck, CanStopView, CancelOutcome, ChildView, ConsumerView,
-    ConsumersView, CopyTimesView, EvenOutView, FoundJobs, FreezeSplitView, FullJobView,
-    FullJobsView, FullMemberView, FullMembersView, FullMoveView, FullMovesView, FullTopicView,
-    JobAction, JobSearch, JobState, JobView, JobsQuery, JobsView, LoadView, LocationView, LossView,
-    LostCopyView, LostPartitionView, MemberView, MembersView, MoveView, MovesView, NodeOutlookView,
-    NodeView, PartitionView, PauseView, PlanStepView, PlanView, PurgeView, Settings,
-    StopReasonView, TopicSettingsView, TopicView, TouchView, Unreached,
+    ConsumersView, CopyTimesView, EvenOutView, Fact, FactKind, FoundJobs, FreezeSplitView,
+    FullJobView, FullJobsView, FullMemberView, FullMembersView, FullMoveView, FullMovesView,
+    FullPlanView, FullTopicView, JobAction, JobSearch, JobState, JobView, JobsQuery, JobsView,
+    LoadView, LocationView, LossView, LostCopyView, LostPartitionView, MemberView, MembersView,
+    MoveView, MovesView, NodeOutlookView, NodeView, PartitionView, PauseView, PlanStepView,
+    PlanView, PurgeView, Settings, StopReasonView, TopicSettingsView, TopicView, TouchView,
+    Unreached,
 };
 pub use consumer::worker::{Failure, SlotGuard, Task, Topics, Worker, WorkerOptions, WorkerStats};
 pub use consumer::{Consumer, ConsumerOptions, Settled};

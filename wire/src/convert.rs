@@ -4,6 +4,7 @@
 //! a panic; encoding cannot fail for values that this program creates.
 
 mod children;
+mod facts;
 mod fault;
 mod fields;
 mod partition;
@@ -12,6 +13,7 @@ mod settings;
 mod view;
 
 pub use children::*;
+pub use facts::*;
 pub use fault::{check, read_fault, trouble_of, write_fault};
 pub use fields::{FromWire, ToWire, write_each};
 pub use partition::*;

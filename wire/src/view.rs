@@ -8,22 +8,27 @@ mod children;
 
 pub use can_stop::{CanStopView, StopReasonView};
 pub use children::{Attach, AttachedView, ChildView};
+mod facts;
 mod full_jobs;
 mod full_members;
 mod full_moves;
+mod full_plan;
 mod full_topics;
 mod holds;
 mod job_search;
 mod load;
+pub(crate) mod older_sentences;
 mod queues;
 mod removal_impact;
 mod schemas;
 mod settings;
 mod warnings;
 
+pub use facts::{Fact, FactKind};
 pub use full_jobs::{FullJobView, FullJobsView};
 pub use full_members::{FullMemberView, FullMembersView};
 pub use full_moves::{Bottleneck, CopyTimesView, FullMoveView, FullMovesView};
+pub use full_plan::FullPlanView;
 pub use full_topics::FullTopicView;
 pub use holds::{DrainBlockerView, HoldKind};
 pub use job_search::{FoundJobs, JobSearch};
@@ -458,15 +463,6 @@ pub struct PlanView {
     /// sentence each.
     #[serde(default)]
     pub blocked: Vec<String>,
-}
-
-impl PlanView {
-    /// Whether the leader has all reports, so that `total_bytes` is the whole size and not a lower
-    /// bound.
-    pub fn are_all_sizes_known(&self) -> bool {
-        let awaits = |note: &String| note.ends_with(narad_core::planner::AWAITS_REPORTS);
-        !self.notes.iter().any(awaits)
-    }
 }
 
 /// Where a topic's partitions are.

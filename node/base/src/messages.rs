@@ -77,6 +77,8 @@ pub struct NodeHeartbeat {
     pub disk_warning: Option<String>,
     /// Whether the sender's disk hangs.
     pub is_disk_hung: bool,
+    /// Whether the sender's disk cannot keep up with its producers.
+    pub is_disk_overloaded: bool,
     /// The moves into the sender that get no further.
     pub stuck_moves: Vec<narad_core::moves::target::StuckMoveReport>,
     /// The moves into the sender that have met damage on their source's disk, or suspect it.
@@ -110,6 +112,8 @@ pub struct HeartbeatResponse {
     pub registered: bool,
     /// The leader's wall clock; 0 from releases that do not tell it.
     pub time: narad_core::ids::WallMs,
+    /// Whether the leader asks where the logs of the node's idle partitions end.
+    pub wants_ends: bool,
 }
 
 /// A node's request to join the cluster, or to register after a restart.
@@ -211,7 +215,7 @@ pub enum ControlPlaneRequest {
         /// Plan the moves as if these nodes were being decommissioned.
         draining: Vec<NodeId>,
         /// The response channel.
-        answer: ReplySender<Result<narad_wire::client::PlanView, WireFault>>,
+        answer: ReplySender<Result<narad_wire::client::FullPlanView, WireFault>>,
     },
     /// Show the moves that would even out the nodes' load.
     PlanEvenOut {

@@ -128,6 +128,8 @@ declare! {
         pub load_bytes: Gauge = "load_bytes";
         /// Records appended to those partitions, on average over about five minutes
         pub load_records_per_second: Gauge<f64, AtomicU64> = "load_records_per_second";
+        /// Bytes appended to those partitions, on average over about five minutes
+        pub load_written_bytes_per_second: Gauge = "load_written_bytes_per_second";
         /// Owned partitions that cannot be opened, written or read
         pub failed_partitions: Gauge = "failed_partitions";
         /// 1 while retention by age is suspended because the clock has jumped

@@ -30,7 +30,7 @@ pub(super) async fn run_bug_report_command(session: &CliSession, file: &Path) ->
         nodes,
         session.describe_topics(),
         session.full_moves(),
-        session.plan()
+        session.full_plan()
     );
 
     for (id, node) in &nodes {

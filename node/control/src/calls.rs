@@ -309,6 +309,7 @@ impl ControlCalls {
         results.set_term(beat.term.0);
         results.set_time_ms(beat.time.0);
         results.set_registered(beat.registered);
+        results.set_wants_ends(beat.wants_ends);
         Ok(())
     }
 
@@ -390,24 +391,6 @@ macro_rules! control_methods {
 fn read_beat(params: &peer::HeartbeatParams) -> Result<NodeHeartbeat, WireFault> {
     let beat = params.get().and_then(|params| params.get_beat())?;
 
-    let partitions = beat.get_partition_bytes()?;
-    check_size_limit(
-        "partitions in a heartbeat",
-        partitions.len() as usize,
-        narad_base::limits::HEARTBEAT_PARTITIONS_MAX,
-    )?;
-    let mut rates = beat.get_records_per_hour()?.iter();
-    let mut partition_bytes = Vec::with_capacity(partitions.len() as usize);
-    for partition in partitions.iter() {
-        let key = read_partition_key(partition.get_partition()?);
-        partition_bytes.push(narad_base::messages::PartitionSize {
-            key,
-            bytes: partition.get_bytes(),
-            spared_bytes: partition.get_spared_bytes(),
-            records_per_hour: rates.next().unwrap_or(0),
-        });
-    }
-
     let backlogs = beat.get_waiting_for()?;
     check_size_limit(
         "nodes in a heartbeat",
@@ -434,14 +417,44 @@ fn read_beat(params: &peer::HeartbeatParams) -> Result<NodeHeartbeat, WireFault>
         held_copies: beat.get_held_copies(),
         failed_partitions: beat.get_failed_partitions(),
         is_disk_hung: beat.get_disk_hung(),
+        is_disk_overloaded: beat.get_disk_overloaded(),
         suspects: read_suspects(beat)?,
         stuck_moves: read_stuck_moves(beat)?,
         damaged_moves: read_damaged_moves(beat)?,
         disk_free_bytes: beat.get_disk_free_bytes(),
         disk_used_bytes: beat.get_disk_used_bytes(),
-        partition_bytes,
+        partition_bytes: read_partitions(beat)?,
         cluster: cluster(beat.get_cluster()),
     })
+}
+
+fn read_partitions(
+    beat: narad_schema::peer_capnp::heartbeat::Reader<'_>,
+) -> Result<Vec<narad_base::messages::PartitionSize>, WireFault> {
+    let partitions = beat.get_partition_bytes()?;
+    check_size_limit(
+        "partitions in a heartbeat",
+        partitions.len() as usize,
+        narad_base::limits::HEARTBEAT_PARTITIONS_MAX,
+    )?;
+
+    let mut rates = beat.get_records_per_hour()?.iter();
+    let mut growth = beat.get_growth()?.iter();
+
+    let sizes = partitions.iter().map(|partition| {
+        let growth = growth.next();
+        Ok(narad_base::messages::PartitionSize {
+            key: read_partition_key(partition.get_partition()?),
+            bytes: partition.get_bytes(),
+            spared_bytes: partition.get_spared_bytes(),
+            rates: narad_core::load::AppendRates {
+                records_per_hour: rates.next().unwrap_or(0),
+                written_bytes_per_s: growth.map_or(0, |growth| growth.get_written_bytes_per_s()),
+            },
+            end: growth.map(|growth| narad_core::ids::Offset(growth.get_end())),
+        })
+    });
+    sizes.collect()
 }
 
 fn read_suspects(

@@ -44,7 +44,11 @@ pub(super) async fn run_reconcile_loop(core: &Rc<ControlCore>, term: u64) {
         }
 
         // Until the next pass is due, start the plan's queued moves as others finish.
-        let mut tick_timer = pin!(glommio::timer::sleep(tick));
+        let wait = match plan.held.is_empty() {
+            true => tick,
+            false => tick.min(core.time_until_held_moves_start()),
+        };
+        let mut tick_timer = pin!(glommio::timer::sleep(wait));
         loop {
             let metadata_changed = pin!(async {
                 if meta.changed().await.is_err() {
@@ -161,6 +165,7 @@ async fn pass(core: &Rc<ControlCore>) -> Option<(Rc<RebalancePlan>, Option<Pendi
     core.reconcile_raft_membership(&state).await;
 
     core.watch_stuck_moves(&state);
+    core.watch_joins();
     let started_at = Instant::now();
     let plan = Rc::new(core.plan_aside(state.clone()).await);
     core.beats
@@ -255,6 +260,19 @@ impl ControlCore {
         }
     }
 
+    fn watch_joins(&self) {
+        let heartbeat_ms = self.ctx.config.timings.heartbeat_ms;
+        let joins = &mut self.beats.borrow_mut().joins;
+
+        joins.observe(&self.state(), heartbeat_ms, mono_ms());
+    }
+
+    fn time_until_held_moves_start(&self) -> Duration {
+        let left_ms = self.beats.borrow().joins.left_ms(mono_ms());
+
+        Duration::from_millis(left_ms.unwrap_or(0))
+    }
+
     /// Computes the rebalance plan from `state` and the nodes' disk reports.
     pub(super) fn plan_rebalance(&self, state: &MetaState) -> RebalancePlan {
         let known = self.disk_usage();
@@ -297,9 +315,15 @@ impl ControlCore {
         planner::preview_drain(state, Some(known.as_reported_usage()))
     }
 
-    /// Updates the disk figures from a command, before the controller pass that it triggers: a move
-    /// cancelled for lack of space, or a newly created log.
+    /// Updates the planner's figures from a command, before the controller pass that it triggers: a
+    /// move cancelled for lack of space, a newly created log, or the end of a pause.
     pub(super) fn update_disk_usage(&self, command: &Command) {
+        if let Command::SetRebalancePaused { paused: false } = command {
+            self.watch_joins();
+            self.beats.borrow_mut().joins.release();
+            self.replan.notify_one();
+        }
+
         let state = self.state();
         let mut beats = self.beats.borrow_mut();
         match command {

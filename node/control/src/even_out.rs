@@ -5,7 +5,7 @@ use crate::ControlCore;
 use crate::plans::{plan_request_fault, topic_name_of_partition};
 use narad_core::meta::MetaState;
 use narad_core::planner::{self, Cure, EvenOutObstacle, EvenOutPlan, EvenOutStep, NodeOutlook};
-use narad_wire::client::{EvenOutView, NodeOutlookView, PlanStepView};
+use narad_wire::client::{EvenOutView, Fact, FactKind, NodeOutlookView, PlanStepView};
 use narad_wire::error::{ErrorCode, WireFault};
 use std::sync::Arc;
 
@@ -39,15 +39,16 @@ impl ControlCore {
     }
 
     /// The notes of `cluster plan` about nodes far above their share.
-    pub(super) async fn skew_notes(&self, state: Arc<MetaState>) -> Vec<String> {
+    pub(super) async fn skew_facts(&self, state: Arc<MetaState>) -> Vec<Fact> {
         let plan = self.plan_even_out(state, false).await.unwrap_or_default();
 
-        // The command line of every release knows from the first word that no move is held back.
-        let notes = plan
-            .skews
-            .iter()
-            .map(|skew| format!("balanced by count, but {skew}"));
-        notes.collect()
+        // Command lines before 0.20.0 know from the first word that no move is held back.
+        let facts = plan.skews.iter().map(|skew| {
+            let mut fact = Fact::new(FactKind::Skewed, format!("balanced by count, but {skew}"));
+            fact.node.clone_from(&skew.node.0);
+            fact
+        });
+        facts.collect()
     }
 
     /// Plans on a helper thread, so that Raft need not wait.

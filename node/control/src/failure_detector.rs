@@ -70,7 +70,7 @@ impl ControlCore {
             node: &beat.node,
             incarnation: beat.incarnation,
         });
-        let answer = receiver.await.unwrap_or_else(|_| {
+        let mut answer = receiver.await.unwrap_or_else(|_| {
             Err(ProposeError::Unavailable {
                 reason: "the node is shutting down".into(),
             })
@@ -79,6 +79,8 @@ impl ControlCore {
         if answer.registered {
             let state = self.state();
             let news = self.beats.borrow_mut().note(&beat, &state);
+            answer.wants_ends = news.lacks_ends;
+
             // This report may unblock the sender's removal, or a move.
             if news.for_planner || (news.for_removal && state.is_leaving(&beat.node)) {
                 self.replan.notify_one();
@@ -106,6 +108,7 @@ impl ControlCore {
                         lease_ms: u32::try_from(lease_ms).unwrap_or(u32::MAX),
                         term,
                         registered,
+                        wants_ends: false,
                     }),
                 ),
                 LivenessEffect::Refuse { beat, busy: true } => self.answer(

@@ -25,7 +25,7 @@ use futures::future::{Either, select};
 use narad_base::clock::{mono_ms, wall_ms};
 use narad_base::limits;
 use narad_base::messages::{
-    HeartbeatResponse, NodeHeartbeat, ShardAdminRequest, ShardHeartbeatSummary,
+    HeartbeatResponse, NodeHeartbeat, PartitionSize, ShardAdminRequest, ShardHeartbeatSummary,
 };
 use narad_core::defaults::MEMBERS_MAX;
 use narad_core::ids::{MonoMs, NodeId, RaftIndex};
@@ -231,9 +231,14 @@ fn update_gauges(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) {
         .iter()
         .flat_map(|summary| &summary.partition_bytes);
     let bytes = sizes.clone().map(|size| size.bytes).sum();
-    let rate = records_per_second(sizes.map(|size| size.records_per_hour).sum());
+    let rates = sizes.map(|size| size.rates);
+    let rate = records_per_second(rates.clone().map(|rates| rates.records_per_hour).sum());
+    let written_bytes_per_s = rates.map(|rates| rates.written_bytes_per_s).sum();
     metrics.load_bytes.set(gauge(bytes));
     metrics.load_records_per_second.set(rate);
+    metrics
+        .load_written_bytes_per_second
+        .set(gauge(written_bytes_per_s));
 
     metrics.undispatched_records.set(gauge(
         summaries.iter().map(|summary| summary.undispatched).sum(),
@@ -259,16 +264,14 @@ fn failed_partition_count(summaries: &[ShardHeartbeatSummary]) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
-/// Builds this node's heartbeat from the latest summaries of its shards.
-fn build_heartbeat(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) -> NodeHeartbeat {
-    // The space is a cached figure, because asking a hung disk would block the heartbeat. A disk
-    // whose space is unknown is reported with zero bytes.
-    let space = core.ctx.disk_watch.space().unwrap_or_default();
-
+/// The partitions that the next heartbeat lists.
+fn list_partitions(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) -> Vec<PartitionSize> {
     let mut partition_bytes: Vec<_> = summaries
         .iter()
         .flat_map(|summary| summary.partition_bytes.iter().copied())
         .collect();
+    let wanted_ends = core.wanted_ends.get().min(partition_bytes.len());
+
     if partition_bytes.len() > limits::HEARTBEAT_PARTITIONS_MAX {
         // The size of a heartbeat is bounded. The reported range rotates, because the leader would
         // otherwise never learn the sizes of the partitions at the end of the list.
@@ -279,8 +282,25 @@ fn build_heartbeat(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) -> N
         partition_bytes.truncate(limits::HEARTBEAT_PARTITIONS_MAX);
     }
 
-    // Rates are sent up to the last busy partition, so idle ones cost no traffic.
-    partition_bytes.sort_by_key(|size| size.records_per_hour == 0);
+    // Rates and ends are sent up to the last busy partition, so idle ones cost no traffic. A log
+    // counts as busy for minutes after an append, so the leader learns its last end.
+    let is_idle = |size: &PartitionSize| size.rates.records_per_hour == 0;
+    partition_bytes.sort_by_key(is_idle);
+    if wanted_ends == 0 {
+        let idle = partition_bytes.iter_mut().filter(|size| is_idle(size));
+        idle.for_each(|size| size.end = None);
+    }
+
+    let ends_left = wanted_ends.saturating_sub(partition_bytes.len());
+    core.wanted_ends.set(ends_left);
+    partition_bytes
+}
+
+/// Builds this node's heartbeat from the latest summaries of its shards.
+fn build_heartbeat(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) -> NodeHeartbeat {
+    // The space is a cached figure, because asking a hung disk would block the heartbeat. A disk
+    // whose space is unknown is reported with zero bytes.
+    let space = core.ctx.disk_watch.space().unwrap_or_default();
 
     let mut waiting_for: BTreeMap<NodeId, u64> = BTreeMap::new();
     for (owner, records) in summaries.iter().flat_map(|summary| &summary.waiting_for) {
@@ -304,10 +324,11 @@ fn build_heartbeat(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) -> N
         disk_free_bytes: space.free_bytes,
         disk_used_bytes: space.used_bytes,
         is_disk_hung: core.ctx.disk_watch.is_hung(),
+        is_disk_overloaded: core.ctx.disk_gate.is_overloaded(),
         suspects: core.ctx.suspects.views(),
         stuck_moves: core.ctx.stuck_moves.reports(),
         damaged_moves: core.ctx.stuck_moves.damaged(),
-        partition_bytes,
+        partition_bytes: list_partitions(core, summaries),
         disk_warning: core.ctx.disk_warning.clone(),
         failed_partitions: failed_partition_count(summaries),
         cluster: core.ctx.known_cluster_id(),
@@ -330,6 +351,10 @@ async fn run_heartbeat(core: &Rc<ControlCore>, lease: &Lease, summaries: &Summar
             // Clock skew makes delayed records early or late, so it gets a metric and a warning. It
             // does not affect the lease, which uses the monotonic clock.
             crate::clock_watch::check_skew_against_leader(core, sent_wall, response.time);
+
+            if response.wants_ends {
+                core.wanted_ends.set(usize::MAX);
+            }
 
             if response.registered {
                 publish_lease(core, lease);
@@ -514,6 +539,7 @@ mod tests {
                 term: RaftTerm(1),
                 registered: true,
                 time: WallMs(0),
+                wants_ends: false,
             })
         };
 

@@ -11,7 +11,7 @@ use narad_core::load::{Load, ReportedRates};
 use narad_core::meta::MetaState;
 use narad_core::moves::target::{StuckMoveReport, StuckReason};
 use narad_core::planner::{
-    DiskCondition, HeardFromNode, RebalancePlan, RemainingDataReport, ReportedDiskUsage,
+    DiskCondition, HeardFromNode, JoinWatch, RebalancePlan, RemainingDataReport, ReportedDiskUsage,
     StuckMoveWatch, StuckMoves,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -33,6 +33,7 @@ pub(super) struct NodeReport {
     pub(super) disk_used_bytes: u64,
     pub(super) disk_warning: Option<String>,
     disk_condition: DiskCondition,
+    is_disk_overloaded: bool,
     pub(super) suspects: Vec<narad_wire::view::Unreached>,
     pub(super) failed_partitions: u32,
     stuck_moves: Vec<StuckMoveReport>,
@@ -47,11 +48,14 @@ pub(super) struct HeartbeatReports {
     reports: BTreeMap<NodeId, NodeReport>,
     sizes: Arc<BTreeMap<PartitionKey, u64>>,
     rates: ReportedRates,
+    writes: ReportedRates,
+    ends: Arc<BTreeMap<PartitionKey, u64>>,
     /// The part of each size that a quota does not count.
     spared: BTreeMap<PartitionKey, u64>,
     /// A version of the metadata that has every partition in `sizes`.
     sized_in: MetaState,
     no_room: NoRoom,
+    pub(super) joins: JoinWatch,
     stuck_watch: StuckMoveWatch,
     stuck: Arc<StuckMoves>,
     /// For each leaving node, the metadata index at which this leader first saw it leaving.
@@ -127,6 +131,7 @@ impl HeartbeatReports {
         let hung = told
             .clone()
             .filter(|(_, told)| told.disk_condition == DiskCondition::Hung);
+        let overloaded = told.clone().filter(|(_, told)| told.is_disk_overloaded);
         let capacities = told.clone().filter_map(|(id, told)| {
             let bytes = told.disk_free_bytes.saturating_add(told.disk_used_bytes);
             (bytes > 0).then(|| (id.clone(), bytes))
@@ -134,6 +139,10 @@ impl HeartbeatReports {
 
         DiskUsageSnapshot {
             rates: self.rates.by_partition().clone(),
+            writes: self.writes.by_partition().clone(),
+            ends: self.ends.clone(),
+            overloaded: overloaded.map(|(id, _)| id.clone()).collect(),
+            newcomers: self.joins.newcomers(mono_ms()),
             capacities: capacities.collect(),
             hung: hung.map(|(id, _)| id.clone()).collect(),
             sizes: self.sizes.clone(),
@@ -155,7 +164,9 @@ impl HeartbeatReports {
         for key in state.partitions_changed_since(&self.sized_in) {
             if state.assignment(key).is_none() {
                 Arc::make_mut(&mut self.sizes).remove(&key);
+                Arc::make_mut(&mut self.ends).remove(&key);
                 self.rates.forget(key);
+                self.writes.forget(key);
                 self.spared.remove(&key);
             }
         }
@@ -166,6 +177,7 @@ impl HeartbeatReports {
     /// Records a newly created log as empty until its owner reports a size.
     pub(super) fn record_new_empty_partition(&mut self, key: PartitionKey) {
         Arc::make_mut(&mut self.sizes).entry(key).or_insert(0);
+        Arc::make_mut(&mut self.ends).entry(key).or_insert(0);
         self.found = None;
     }
 
@@ -187,7 +199,7 @@ impl HeartbeatReports {
         self.forget_deleted_partitions(state);
 
         let known_sizes = self.sizes.len();
-        let load = self.note_partitions(beat, state);
+        let (load, lacks_ends) = self.note_partitions(beat, state);
         let has_first_size = self.sizes.len() > known_sizes;
 
         let drain = RemainingDataReport {
@@ -206,6 +218,7 @@ impl HeartbeatReports {
                 disk_used_bytes: beat.disk_used_bytes,
                 disk_warning: beat.disk_warning.clone(),
                 disk_condition,
+                is_disk_overloaded: beat.is_disk_overloaded,
                 suspects: beat.suspects.clone(),
                 stuck_moves: beat.stuck_moves.clone(),
                 damaged_moves: beat.damaged_moves.clone(),
@@ -216,6 +229,7 @@ impl HeartbeatReports {
         );
 
         let news = News {
+            lacks_ends,
             for_planner: has_first_size
                 || previous
                     .as_ref()
@@ -234,10 +248,12 @@ impl HeartbeatReports {
         news
     }
 
-    /// Stores the sizes and rates in a heartbeat, and returns their sum.
-    fn note_partitions(&mut self, beat: &NodeHeartbeat, state: &MetaState) -> Load {
+    /// Stores the sizes and rates in a heartbeat, and returns their sum. Also returns whether the
+    /// end of one of its logs is still unknown.
+    fn note_partitions(&mut self, beat: &NodeHeartbeat, state: &MetaState) -> (Load, bool) {
         let now = mono_ms();
         let mut sum = Load::default();
+        let mut lacks_ends = false;
 
         for size in beat
             .partition_bytes
@@ -257,17 +273,30 @@ impl HeartbeatReports {
                 spared_bytes => self.spared.insert(key, spared_bytes),
             };
 
+            match size.end {
+                Some(end) => _ = Arc::make_mut(&mut self.ends).insert(key, end.0),
+                None => lacks_ends |= !self.ends.contains_key(&key),
+            }
+
             let meter = (assignment.epoch, beat.incarnation);
-            self.rates.note(now, key, meter, size.records_per_hour);
-            sum = sum.plus(self.partition_load(key));
+            let rates = size.rates;
+            self.rates.note(now, key, meter, rates.records_per_hour);
+            self.writes.note(now, key, meter, rates.written_bytes_per_s);
+            sum = sum.plus(self.partition_load(key, state));
         }
-        sum
+        (sum, lacks_ends)
     }
 
-    fn partition_load(&self, key: PartitionKey) -> Load {
+    fn partition_load(&self, key: PartitionKey, state: &MetaState) -> Load {
+        let Some(topic) = state.topics.get(&key.topic) else {
+            return Load::default();
+        };
+        let bytes = self.sizes.get(&key).copied().unwrap_or(0);
+
         Load {
-            bytes: self.sizes.get(&key).copied().unwrap_or(0),
-            records_per_hour: self.rates.by_partition().get(&key).copied().unwrap_or(0),
+            records_per_hour: self.rates.get(key),
+            written_bytes_per_s: self.writes.get(key),
+            ..Load::of_stored(bytes, &topic.settings)
         }
     }
 
@@ -278,7 +307,7 @@ impl HeartbeatReports {
             .filter(|_| state.is_alive(id))?;
         let add_up = || {
             let owned = state.partitions_owned_by(id);
-            owned.map(|(key, _)| self.partition_load(key)).sum()
+            owned.map(|(key, _)| self.partition_load(key, state)).sum()
         };
 
         Some(report.load.unwrap_or_else(add_up))
@@ -293,16 +322,22 @@ pub(super) struct News {
     /// The planner has learnt a partition's size for the first time, or a new condition of this
     /// node's disk.
     pub(super) for_planner: bool,
+    /// The sender has not told this leader where all of its logs end.
+    pub(super) lacks_ends: bool,
 }
 
 /// Partition sizes and free disk space, as reported to the leader.
 pub(super) struct DiskUsageSnapshot {
     sizes: Arc<BTreeMap<PartitionKey, u64>>,
     rates: Arc<BTreeMap<PartitionKey, u64>>,
+    writes: Arc<BTreeMap<PartitionKey, u64>>,
+    ends: Arc<BTreeMap<PartitionKey, u64>>,
     capacities: BTreeMap<NodeId, u64>,
     free: BTreeMap<NodeId, u64>,
     full: BTreeSet<(PartitionKey, NodeId)>,
     hung: BTreeSet<NodeId>,
+    overloaded: BTreeSet<NodeId>,
+    newcomers: BTreeSet<NodeId>,
     stuck: Arc<StuckMoves>,
 }
 
@@ -311,10 +346,14 @@ impl DiskUsageSnapshot {
         ReportedDiskUsage {
             sizes: &self.sizes,
             rates: &self.rates,
+            writes: &self.writes,
+            ends: &self.ends,
             capacities: &self.capacities,
             free: &self.free,
             full: &self.full,
             hung: &self.hung,
+            overloaded: &self.overloaded,
+            newcomers: &self.newcomers,
             stuck: &self.stuck,
         }
     }
@@ -438,6 +477,7 @@ mod tests {
             disk_used_bytes: 0,
             disk_warning: None,
             is_disk_hung: false,
+            is_disk_overloaded: false,
             suspects: Vec::new(),
             stuck_moves: Vec::new(),
             damaged_moves: Vec::new(),

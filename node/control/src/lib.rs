@@ -422,6 +422,8 @@ struct ControlCore {
     /// Where the next heartbeat resumes listing this node's partitions, when they do not all fit
     /// into one.
     next_reported_partition: Cell<usize>,
+    /// For how many more partitions the leader wants to know where their logs end.
+    wanted_ends: Cell<usize>,
     /// When the last warning about clock skew against the leader was logged.
     skew_warned: Cell<Option<std::time::Instant>>,
     /// Whether heartbeats reach a leader.
@@ -469,6 +471,7 @@ impl ControlCore {
             replan: Rc::new(tokio::sync::Notify::new()),
             is_saving_cluster_id: Cell::new(false),
             next_reported_partition: Cell::new(0),
+            wanted_ends: Cell::new(0),
             skew_warned: Cell::default(),
             leader_contact: Cell::default(),
             forwarded: Semaphore::new(limits::FORWARDED_STATUS_QUERIES_MAX),

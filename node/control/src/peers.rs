@@ -10,12 +10,12 @@ use narad_base::messages::{HeartbeatResponse, JoinRequest, NodeHeartbeat};
 use narad_core::ids::{ClusterId, NodeId, RaftIndex, RaftTerm, WallMs};
 use narad_core::meta::{Command, Reply};
 use narad_schema::peer_capnp::{heartbeat, join_request, peer};
-use narad_wire::client::{EvenOutView, FullMembersView, LossView, PlanView};
+use narad_wire::client::{EvenOutView, FullMembersView, FullPlanView, LossView};
 use narad_wire::convert;
 use narad_wire::error::WireError;
 use narad_wire::pool::PeerPool;
-use narad_wire::read_fields;
 use narad_wire::rpc;
+use narad_wire::{read_fields, read_plan};
 use std::time::Duration;
 
 /// The message kind of the bootstrap query for a founder's disk state, far from Raft's own kinds.
@@ -125,6 +125,7 @@ impl ControlCore {
                 term: RaftTerm(results.get_term()),
                 registered: results.get_registered(),
                 time: narad_core::ids::WallMs(results.get_time_ms()),
+                wants_ends: results.get_wants_ends(),
             })
         });
         noted(&self.peers, addr, answer.await)
@@ -225,14 +226,14 @@ impl ControlCore {
         &self,
         (leader, addr): &(NodeId, String),
         draining: &[NodeId],
-    ) -> Result<PlanView, WireError> {
+    ) -> Result<FullPlanView, WireError> {
         let node = self.pool.member(leader, addr).await?;
         let timeout = self.status_timeout();
         let answer = match draining {
             [] => {
                 rpc::call(timeout, node.plan_request().send(), |results| {
                     convert::check(results.has_error(), results.get_error())?;
-                    Ok(read_fields!(results, PlanView; steps[plan_step], later[plan_step], notes[], total_steps, total_bytes))
+                    Ok(read_plan!(results))
                 })
                 .await
             }
@@ -243,7 +244,7 @@ impl ControlCore {
                 call.get().set_dry_run(true);
                 rpc::call(timeout, call.send(), |results| {
                     convert::check(results.has_error(), results.get_error())?;
-                    Ok(read_fields!(results, PlanView; steps[plan_step], later[plan_step], notes[], total_steps, total_bytes, blocked[]))
+                    Ok(read_plan!(results; blocked[]))
                 })
                 .await
             }
@@ -254,7 +255,7 @@ impl ControlCore {
                 call.get().set_dry_run(true);
                 rpc::call(timeout, call.send(), |results| {
                     convert::check(results.has_error(), results.get_error())?;
-                    Ok(read_fields!(results, PlanView; steps[plan_step], later[plan_step], notes[], total_steps, total_bytes, blocked[]))
+                    Ok(read_plan!(results; blocked[]))
                 })
                 .await
             }
@@ -309,6 +310,7 @@ fn write_beat(mut builder: heartbeat::Builder<'_>, beat: &NodeHeartbeat) {
         builder.set_disk_warning(warning);
     }
     builder.set_disk_hung(beat.is_disk_hung);
+    builder.set_disk_overloaded(beat.is_disk_overloaded);
     builder.set_disk_free_bytes(beat.disk_free_bytes);
     builder.set_disk_used_bytes(beat.disk_used_bytes);
     builder.set_cluster(beat.cluster.map_or(0, |cluster| cluster.0));
@@ -329,17 +331,33 @@ fn write_beat(mut builder: heartbeat::Builder<'_>, beat: &NodeHeartbeat) {
         narad_wire::write_fields!(list.reborrow().get(slot), suspect; node, reason);
     }
 
-    write_troubled_moves(builder.reborrow(), beat);
+    if !beat.stuck_moves.is_empty() || !beat.damaged_moves.is_empty() {
+        write_troubled_moves(builder.reborrow(), beat);
+    }
+    write_partitions(builder, beat);
+}
 
-    let rates = beat
-        .partition_bytes
-        .iter()
-        .map(|size| size.records_per_hour);
+fn write_partitions(mut builder: heartbeat::Builder<'_>, beat: &NodeHeartbeat) {
+    let partitions = beat.partition_bytes.iter();
+
+    let rates = partitions.clone().map(|size| size.rates.records_per_hour);
     let last_busy = rates.clone().rposition(|rate| rate > 0);
     let rates = Vec::from_iter(rates.take(last_busy.map_or(0, |index| index + 1)));
     builder
         .set_records_per_hour(&rates[..])
         .expect("a list of plain values");
+
+    // Even an empty list of structs takes a word, and an idle cluster's heartbeats should be small.
+    let growth = Vec::from_iter(partitions.map_while(|size| Some((size.end?, size.rates))));
+    if !growth.is_empty() {
+        let list = builder
+            .reborrow()
+            .init_growth(convert::list_len(growth.len()));
+        convert::write_each(list, &growth, |mut entry, (end, rates)| {
+            entry.set_end(end.0);
+            entry.set_written_bytes_per_s(rates.written_bytes_per_s);
+        });
+    }
 
     let mut list = builder.init_partition_bytes(convert::list_len(beat.partition_bytes.len()));
     for (slot, size) in (0..).zip(&beat.partition_bytes) {

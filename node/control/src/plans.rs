@@ -14,7 +14,7 @@ use narad_core::planner::{
     blockers_needing_operator, list_node_removal_obstacles, with_draining, write_dead_target_note,
 };
 use narad_core::plural::count_with_noun;
-use narad_wire::client::{PlanStepView, PlanView};
+use narad_wire::client::{Fact, FactKind, FullPlanView, PlanStepView};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,7 +40,7 @@ pub(super) fn plan_request_fault(error: WireError) -> WireFault {
 
 impl ControlCore {
     /// The plan for draining `nodes`, with everything that delays or blocks their removal.
-    pub(super) fn drain_plan_view(&self, nodes: &[NodeId]) -> PlanView {
+    pub(super) fn drain_plan_view(&self, nodes: &[NodeId]) -> FullPlanView {
         // In a dry run the nodes are not draining yet, so the obstacles are found as if they were.
         let state = with_draining(&self.state(), nodes);
         let plan = self.preview_drain(&state);
@@ -48,16 +48,15 @@ impl ControlCore {
         let mut view = move_plan_to_view(&state, &plan, beats.partition_sizes());
 
         let totals = DrainTotals::new(&state, &plan, beats.partition_sizes());
-        view.total_steps = totals.partitions as u64;
-        view.total_bytes = totals.bytes;
+        view.plan.total_steps = totals.partitions as u64;
+        view.plan.total_bytes = totals.bytes;
         // The planner does not look at the sizes of partitions that have nowhere to go, or whose
         // owner is dead.
         if totals.unknown_sizes > 0 && view.are_all_sizes_known() {
             let dead = nodes.iter().find(|node| !state.is_alive(node));
             let node = dead.unwrap_or(&nodes[0]).clone();
             let partitions = totals.unknown_sizes;
-            view.notes
-                .push(PlanNote::Unreported { node, partitions }.to_string());
+            view.add(Fact::from(&PlanNote::Unreported { node, partitions }));
         }
 
         let steps = plan.steps.iter().chain(&plan.later);
@@ -71,7 +70,7 @@ impl ControlCore {
             .count()
             > at_a_time
         {
-            view.notes.push(PlanNote::AtATime(at_a_time).to_string());
+            view.add(Fact::from(&PlanNote::AtATime(at_a_time)));
         }
 
         for node in nodes {
@@ -85,7 +84,7 @@ impl ControlCore {
         state: &MetaState,
         node: &NodeId,
         plan: &RebalancePlan,
-        view: &mut PlanView,
+        view: &mut FullPlanView,
     ) {
         let beats = self.beats.borrow();
         let report = beats.latest_report(node, state).map(|report| &report.drain);
@@ -94,8 +93,9 @@ impl ControlCore {
             list_node_removal_obstacles(state, node, report, Some(plan), group.as_borrowed_view());
 
         let blockers = blockers_needing_operator(state, node, &obstacles, group.as_borrowed_view());
-        view.blocked
-            .extend(blockers.iter().map(|blocker| blocker.sentence_about(node)));
+        for blocker in &blockers {
+            view.add(Fact::of_blocker(node, blocker));
+        }
 
         // Drop the blockers that the plan's notes already mention.
         obstacles.retain(|obstacle| {
@@ -109,8 +109,12 @@ impl ControlCore {
                     | NodeRemovalObstacle::SizesUnreported(_)
             )
         });
-        let notes = worth_listing(&obstacles).map(|obstacle| obstacle.sentence_about(node));
-        view.notes.extend(notes);
+        for obstacle in worth_listing(&obstacles) {
+            let mut note = Fact::of_obstacle(node, obstacle);
+            note.text = obstacle.sentence_about(node);
+            note.blocks = false;
+            view.add(note);
+        }
     }
 }
 
@@ -120,69 +124,75 @@ pub(super) fn move_plan_to_view(
     state: &MetaState,
     plan: &RebalancePlan,
     sizes: &BTreeMap<PartitionKey, u64>,
-) -> PlanView {
+) -> FullPlanView {
     let bytes_of = |step: &PlannedMove| sizes.get(&step.key).copied().unwrap_or(0);
-    let to_views = |steps: &[PlannedMove], max_steps: usize| {
-        let steps = steps.iter().take(max_steps);
-        let views = steps.map(|step| PlanStepView {
-            topic: topic_name_of_partition(state, step.key),
-            partition: step.key.partition.0,
-            from: step.owner.0.clone(),
-            to: step.target.0.clone(),
-            reason: step.reason.to_string(),
-            bytes: bytes_of(step),
-        });
-        views.collect::<Vec<PlanStepView>>()
+    let to_view = |step: &PlannedMove| PlanStepView {
+        topic: topic_name_of_partition(state, step.key),
+        partition: step.key.partition.0,
+        from: step.owner.0.clone(),
+        to: step.target.0.clone(),
+        reason: step.reason.to_string(),
+        bytes: bytes_of(step),
     };
 
-    let mut notes: Vec<String> = plan.notes.iter().map(|n| note(state, n)).collect();
-    for cancel in &plan.cancels {
-        notes.push(format!(
-            "{}/{}: the running move or its handoff is taken back, because {}",
-            topic_name_of_partition(state, cancel.key),
-            cancel.key.partition,
-            cancel.reason
-        ));
-    }
-
-    let planned_count = plan.steps.len() + plan.later.len();
-    if planned_count > limits::PLAN_LISTED_MOVES_MAX {
-        let hidden_count = planned_count - limits::PLAN_LISTED_MOVES_MAX;
-        notes.push(format!(
-            "{} not shown",
-            count_with_noun(hidden_count, "more step is", "more steps are")
-        ));
-    }
+    let later = plan.later.iter().chain(&plan.held);
+    let all_steps = plan.steps.iter().chain(later.clone());
+    let planned_count = all_steps.clone().count();
 
     let unreported_counts = plan.notes.iter().map(|note| match note {
         PlanNote::Unreported { partitions, .. } => *partitions,
         _ => 0,
     });
     let unplanned_count = plan.more + unreported_counts.sum::<usize>();
-    let steps = to_views(&plan.steps, limits::PLAN_LISTED_MOVES_MAX);
-    let all_steps = plan.steps.iter().chain(&plan.later);
-    PlanView {
-        later: to_views(&plan.later, limits::PLAN_LISTED_MOVES_MAX - steps.len()),
-        steps,
-        total_steps: (planned_count + unplanned_count) as u64,
-        total_bytes: all_steps.fold(plan.more_bytes, |sum, step| {
-            sum.saturating_add(bytes_of(step))
-        }),
-        notes,
-        blocked: Vec::new(),
+
+    let mut view = FullPlanView::default();
+    let first_steps = plan.steps.iter().take(limits::PLAN_LISTED_MOVES_MAX);
+    view.plan.steps = first_steps.map(to_view).collect();
+    let later = later.take(limits::PLAN_LISTED_MOVES_MAX - view.steps.len());
+    view.plan.later = later.map(to_view).collect();
+
+    view.plan.total_steps = (planned_count + unplanned_count) as u64;
+    view.plan.total_bytes = all_steps
+        .map(bytes_of)
+        .fold(plan.more_bytes, u64::saturating_add);
+
+    add_notes(state, plan, &mut view);
+    if planned_count > limits::PLAN_LISTED_MOVES_MAX {
+        view.add(unlisted_fact(planned_count - limits::PLAN_LISTED_MOVES_MAX));
+    }
+    view
+}
+
+/// Adds the planner's notes and cancellations, with topic names in place of ids.
+fn add_notes(state: &MetaState, plan: &RebalancePlan, view: &mut FullPlanView) {
+    let label = |key| format!("{}/{}", topic_name_of_partition(state, key), key.partition);
+
+    for note in &plan.notes {
+        let mut fact = Fact::from(note);
+        if let PlanNote::ManualTargetDead { key, target } = note {
+            fact.text.clear();
+            // Writing to a `String` cannot fail.
+            let _ = write_dead_target_note(&mut fact.text, &label(*key), target);
+        }
+        view.add(fact);
+    }
+
+    for cancel in &plan.cancels {
+        let text = format!(
+            "{}: the running move or its handoff is taken back, because {}",
+            label(cancel.key),
+            cancel.reason
+        );
+        view.add(Fact::new(FactKind::Cancelled, text));
     }
 }
 
-/// Formats a planner's note, with topic names in place of ids.
-fn note(state: &MetaState, note: &PlanNote) -> String {
-    let PlanNote::ManualTargetDead { key, target } = note else {
-        return note.to_string();
-    };
-    let partition = format!("{}/{}", topic_name_of_partition(state, *key), key.partition);
-    let mut text = String::new();
-    // Writing to a `String` cannot fail.
-    let _ = write_dead_target_note(&mut text, &partition, target);
-    text
+fn unlisted_fact(count: usize) -> Fact {
+    let steps = count_with_noun(count, "more step is", "more steps are");
+
+    let mut fact = Fact::new(FactKind::Unlisted, format!("{steps} not shown"));
+    fact.count = count as u64;
+    fact
 }
 
 /// Describes the blockers of a drain.
@@ -232,7 +242,8 @@ mod tests {
     fn a_list_that_is_cut_short_says_how_much_there_is() {
         let plan = RebalancePlan {
             steps: steps(0, 8),
-            later: steps(8, 2_992),
+            later: steps(8, 492),
+            held: steps(500, 2_500),
             more: 2_000,
             more_bytes: 20_000,
             notes: vec![PlanNote::Unreported {
@@ -242,7 +253,7 @@ mod tests {
             ..RebalancePlan::default()
         };
 
-        let all = plan.steps.iter().chain(&plan.later);
+        let all = plan.steps.iter().chain(&plan.later).chain(&plan.held);
         let sizes = all.map(|step| (step.key, 10)).collect();
         let view = move_plan_to_view(&MetaState::default(), &plan, &sizes);
 

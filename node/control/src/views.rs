@@ -10,15 +10,15 @@ use narad_base::context::NodeContext;
 use narad_base::messages::ProposeError;
 use narad_core::ids::NodeId;
 use narad_core::meta::{EpochEndCause, Member, MemberStatus, MetaState};
-use narad_core::planner::RebalancePlan;
+use narad_core::planner::NodeRemovalObstacle;
 use narad_core::plural::count_with_noun;
 use narad_wire::client::{
-    FullMemberView, FullMembersView, LossView, LostCopyView, LostPartitionView, MemberView,
-    PlanView,
+    FullMemberView, FullMembersView, FullPlanView, LossView, LostCopyView, LostPartitionView,
+    MemberView,
 };
 use narad_wire::error::refused;
 use narad_wire::error::{ErrorCode, WireFault};
-use narad_wire::view::Unreached;
+use narad_wire::view::{Fact, Unreached};
 use std::rc::Rc;
 
 /// Builds a member's view from its metadata entry alone.
@@ -112,7 +112,11 @@ impl ControlCore {
             .map(|member| {
                 let counts = state.partition_counts(&member.id);
                 let to_u32 = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
-                let mut view = self.member_view(&state, member, plan.as_deref());
+                let obstacles = match member.draining {
+                    true => self.node_removal_blockers(&state, &member.id, plan.as_deref()),
+                    false => Vec::new(),
+                };
+                let mut view = self.member_view(&state, member, &obstacles);
                 view.owned = to_u32(counts.owned);
                 view.inbound = to_u32(counts.inbound);
                 view.outbound = to_u32(counts.outbound);
@@ -129,6 +133,8 @@ impl ControlCore {
                 .to_owned();
 
                 let mut view = FullMemberView::from(view);
+                let describe = |obstacle| Fact::of_obstacle(&member.id, obstacle);
+                view.facts = obstacles.iter().map(describe).collect();
                 view.disk_warning = self.disk_warning(&state, &member.id);
                 view.disk_hung = self.has_hung_disk(&state, &member.id);
                 view.suspects = self.suspects_of(&state, &member.id);
@@ -186,7 +192,7 @@ impl ControlCore {
         &self,
         state: &MetaState,
         member: &Member,
-        plan: Option<&RebalancePlan>,
+        obstacles: &[NodeRemovalObstacle],
     ) -> MemberView {
         let report = self
             .beats
@@ -194,17 +200,13 @@ impl ControlCore {
             .latest_report(&member.id, state)
             .cloned();
         let report = report.as_ref();
-        let obstacles = match member.draining {
-            true => self.node_removal_blockers(state, &member.id, plan),
-            false => Vec::new(),
-        };
 
         MemberView {
             disk_free_bytes: report.map(|report| report.disk_free_bytes),
             disk_used_bytes: report.map(|report| report.disk_used_bytes),
             undispatched: report.map(|report| report.drain.undispatched),
             failed_partitions: report.map_or(0, |report| report.failed_partitions),
-            held: describe_drain_blockers(&obstacles).join("; "),
+            held: describe_drain_blockers(obstacles).join("; "),
             holds: obstacles.iter().map(Into::into).collect(),
             ..member_from_metadata(member)
         }
@@ -215,7 +217,7 @@ impl ControlCore {
     pub(super) async fn rebalance_plan_view(
         self: &Rc<Self>,
         draining: Vec<NodeId>,
-    ) -> Result<PlanView, WireFault> {
+    ) -> Result<FullPlanView, WireFault> {
         for node in &draining {
             require_member(&self.ctx, node, self.raft_read_barrier()).await?;
         }
@@ -235,7 +237,9 @@ impl ControlCore {
         let mut view =
             plans::move_plan_to_view(&state, &plan, self.beats.borrow().partition_sizes());
         if plan.is_balanced() {
-            view.notes.extend(self.skew_notes(state).await);
+            for fact in self.skew_facts(state).await {
+                view.add(fact);
+            }
         }
         Ok(view)
     }

@@ -70,11 +70,13 @@ pub enum Feature {
     JointDrains,
     /// Ending the time in which nodes can go back: [`crate::meta::Command::Finalize`].
     Finalization,
+    /// Owners report the bytes that their partitions write.
+    WrittenBytes,
 }
 
 impl Feature {
     /// Every feature, with the name that operators see and the first version that supports it.
-    const ALL: [(Self, &str, [u32; 3]); 24] = [
+    const ALL: [(Self, &str, [u32; 3]); 25] = [
         (Self::AckedRanges, "acked_ranges", [0, 2, 0]),
         (Self::StoredTimes, "stored_times", [0, 2, 0]),
         (Self::PlacementByRoom, "placement_by_room", [0, 2, 0]),
@@ -103,6 +105,7 @@ impl Feature {
         (Self::ShortProbes, "short_probes", [0, 19, 0]),
         (Self::JointDrains, "joint_drains", [0, 19, 0]),
         (Self::Finalization, "finalization", [0, 20, 0]),
+        (Self::WrittenBytes, "written_bytes", [0, 20, 0]),
     ];
 
     /// Whether using the feature leaves something on a disk that earlier releases cannot read.
@@ -128,7 +131,7 @@ impl Feature {
             | Self::LentVotes
             | Self::LoadSpreading
             | Self::JointDrains => true,
-            Self::RedriveOne | Self::JobSearch | Self::ShortProbes => false,
+            Self::RedriveOne | Self::JobSearch | Self::ShortProbes | Self::WrittenBytes => false,
             // It is stored, but cannot wait for itself.
             Self::Finalization => false,
         }

@@ -1,23 +1,45 @@
-//! The load of a partition or a node: the bytes that it stores, and the rate of its new records.
+//! The load of a partition or a node: the bytes that it stores, and how fast records and bytes come.
 //!
-//! Both count, because a healthy queue is busy and small, whereas an archive is large and idle.
-//! Rates are records per hour, so that many slow partitions add up without fractions.
+//! All count, because a healthy queue is busy and small, an archive is large and idle, and a queue
+//! of a few large jobs may be neither, yet cause most writes. Rates of records are per hour, so
+//! that many slow partitions add up without fractions.
 
-use crate::ids::{Epoch, MonoMs, NodeIncarnation, Offset, PartitionKey};
-use alloc::collections::BTreeMap;
-use alloc::sync::Arc;
+mod meter;
+mod reported;
+
+pub use meter::{AppendRates, LoadMeter};
+pub use reported::{MeterId, ReportedRates};
+
+use crate::meta::TopicSettings;
 
 /// The time over which rates are averaged. It spans several bursts of a job that runs each minute.
 const RATE_WINDOW_MS: u64 = 300_000;
 
-/// The shortest time that a rate is taken over, so that a first batch does not look like a flood.
-const RATE_SPAN_MIN_MS: u64 = 60_000;
-
-const MS_PER_HOUR: f64 = 3_600_000.0;
+/// A partition that deletes its acked jobs fills a segment and drops it again, so sizes up to this
+/// are chance.
+const DISCOUNTED_MAX_BYTES: u64 = 64 << 20;
 
 /// Converts a rate for display.
 pub fn records_per_second(records_per_hour: u64) -> f64 {
     records_per_hour as f64 / 3_600.0
+}
+
+/// One of the things that the planner spreads over the nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LoadKind {
+    /// Stored bytes, without the discounted ones.
+    Bytes,
+    /// Appended records per hour.
+    Jobs,
+    /// Appended bytes per second.
+    Writes,
+    /// All records that were ever appended. They stand in for the rates in a quiet cluster.
+    PastJobs,
+}
+
+impl LoadKind {
+    /// Every kind.
+    pub const ALL: [Self; 4] = [Self::Bytes, Self::Jobs, Self::Writes, Self::PastJobs];
 }
 
 /// What a partition costs its owner, or the sum of that for several partitions.
@@ -25,199 +47,79 @@ pub fn records_per_second(records_per_hour: u64) -> f64 {
 pub struct Load {
     /// The size of the logs.
     pub bytes: u64,
-    /// The rate of appends.
+    /// The part of `bytes` that is no load, although it needs room.
+    pub discounted_bytes: u64,
+    /// The rate of appended records.
     pub records_per_hour: u64,
+    /// The rate of appended bytes.
+    pub written_bytes_per_s: u64,
+    /// The records that were ever appended, or 0 if they do not count now.
+    pub past_records: u64,
 }
 
 impl Load {
+    /// The load of a partition of this size that gets no records.
+    pub const fn of_stored(bytes: u64, settings: &TopicSettings) -> Self {
+        let discounted_bytes = match settings.delete_acked {
+            true if bytes < DISCOUNTED_MAX_BYTES => bytes,
+            true => DISCOUNTED_MAX_BYTES,
+            false => 0,
+        };
+
+        Self {
+            bytes,
+            discounted_bytes,
+            records_per_hour: 0,
+            written_bytes_per_s: 0,
+            past_records: 0,
+        }
+    }
+
+    /// The figure of one kind.
+    pub const fn amount(self, kind: LoadKind) -> u64 {
+        match kind {
+            LoadKind::Bytes => self.bytes.saturating_sub(self.discounted_bytes),
+            LoadKind::Jobs => self.records_per_hour,
+            LoadKind::Writes => self.written_bytes_per_s,
+            LoadKind::PastJobs => self.past_records,
+        }
+    }
+
     /// The sum. It saturates, since peers report the figures.
     #[must_use]
-    pub const fn plus(self, other: Self) -> Self {
-        Self {
-            bytes: self.bytes.saturating_add(other.bytes),
-            records_per_hour: self.records_per_hour.saturating_add(other.records_per_hour),
-        }
+    pub fn plus(self, other: Self) -> Self {
+        self.combine(other, u64::saturating_add)
     }
 
     /// The difference, or zero.
     #[must_use]
-    pub const fn minus(self, other: Self) -> Self {
+    pub fn minus(self, other: Self) -> Self {
+        self.combine(other, u64::saturating_sub)
+    }
+
+    fn combine(self, other: Self, with: impl Fn(u64, u64) -> u64) -> Self {
         Self {
-            bytes: self.bytes.saturating_sub(other.bytes),
-            records_per_hour: self.records_per_hour.saturating_sub(other.records_per_hour),
+            bytes: with(self.bytes, other.bytes),
+            discounted_bytes: with(self.discounted_bytes, other.discounted_bytes),
+            records_per_hour: with(self.records_per_hour, other.records_per_hour),
+            written_bytes_per_s: with(self.written_bytes_per_s, other.written_bytes_per_s),
+            past_records: with(self.past_records, other.past_records),
         }
     }
 
-    /// The bytes and the rate, as multiples of those of `fair`.
-    pub fn multiples_of(self, fair: Self) -> [f64; 2] {
-        [
-            self.bytes as f64 / fair.bytes.max(1) as f64,
-            self.records_per_hour as f64 / fair.records_per_hour.max(1) as f64,
-        ]
+    /// The figure of one kind, as a multiple of that of `fair`.
+    pub fn multiple_of(self, fair: Self, kind: LoadKind) -> f64 {
+        self.amount(kind) as f64 / fair.amount(kind).max(1) as f64
+    }
+
+    /// The multiples of all kinds, in the order of [`LoadKind::ALL`].
+    pub fn multiples_of(self, fair: Self) -> [f64; 4] {
+        LoadKind::ALL.map(|kind| self.multiple_of(fair, kind))
     }
 }
 
 impl core::iter::Sum for Load {
     fn sum<I: Iterator<Item = Self>>(loads: I) -> Self {
         loads.fold(Self::default(), Self::plus)
-    }
-}
-
-/// An owner's measure of a partition's rate. It samples the end of the log, so an append pays
-/// nothing for it.
-///
-/// The result is the plain mean until the log has been open for a whole window, and a moving
-/// average after that. A node that has started a minute ago therefore does not look idle.
-#[derive(Clone, Copy, Debug)]
-pub struct RateMeter {
-    sampled_at: MonoMs,
-    sampled_end: Offset,
-    span_ms: u64,
-    records_per_ms: f64,
-}
-
-impl RateMeter {
-    /// Begins to measure a log that ends at `end`.
-    pub const fn new(now: MonoMs, end: Offset) -> Self {
-        Self {
-            sampled_at: now,
-            sampled_end: end,
-            span_ms: 1,
-            records_per_ms: 0.0,
-        }
-    }
-
-    /// Notes where the log ends now, and returns its records per hour.
-    pub fn sample(&mut self, now: MonoMs, end: Offset) -> u64 {
-        let elapsed_ms = now.since(self.sampled_at);
-        let appended = end.0.saturating_sub(self.sampled_end.0) as f64;
-        self.sampled_at = now;
-        self.sampled_end = end;
-
-        let expected = self.records_per_ms * elapsed_ms as f64;
-        self.span_ms = (self.span_ms + elapsed_ms).min(RATE_WINDOW_MS.max(elapsed_ms));
-        self.records_per_ms += (appended - expected) / self.span_ms as f64;
-
-        let observed = (self.span_ms as f64 / RATE_SPAN_MIN_MS as f64).min(1.0);
-        (self.records_per_ms * observed * MS_PER_HOUR) as u64
-    }
-}
-
-/// Identifies a [`RateMeter`]. Each move and each restart of the owner begins a new one.
-pub type MeterId = (Epoch, NodeIncarnation);
-
-#[derive(Debug)]
-struct RateSource {
-    meter: MeterId,
-    /// When the meter replaced another, and the partition's rate until then.
-    inherited: Option<(MonoMs, u64)>,
-}
-
-/// The leader's table of the partitions' rates.
-///
-/// A new meter knows only its first seconds, in which the producers may not even have found the
-/// new owner. The planner would take the target of a move for idle, and send it all busy
-/// partitions. So the earlier rate stands in for the part of the window that the meter has missed.
-#[derive(Debug, Default)]
-pub struct ReportedRates {
-    rates: Arc<BTreeMap<PartitionKey, u64>>,
-    sources: BTreeMap<PartitionKey, RateSource>,
-}
-
-impl ReportedRates {
-    /// Notes the records per hour that a partition's owner has reported.
-    pub fn note(&mut self, now: MonoMs, key: PartitionKey, meter: MeterId, reported: u64) {
-        let inherited = match self.sources.get(&key) {
-            Some(source) if source.meter == meter => source.inherited,
-            Some(_) => Some((now, self.rates.get(&key).copied().unwrap_or(0))),
-            None => None,
-        };
-        let rate = inherited.map_or(reported, |(since, earlier)| {
-            let covered = (now.since(since) as f64 / RATE_WINDOW_MS as f64).min(1.0);
-            (covered * reported as f64 + (1.0 - covered) * earlier as f64) as u64
-        });
-
-        self.sources.insert(key, RateSource { meter, inherited });
-        let rates = Arc::make_mut(&mut self.rates);
-        match rate {
-            0 => rates.remove(&key),
-            _ => rates.insert(key, rate),
-        };
-    }
-
-    /// Drops a partition's entry.
-    pub fn forget(&mut self, key: PartitionKey) {
-        if self.sources.remove(&key).is_some() {
-            Arc::make_mut(&mut self.rates).remove(&key);
-        }
-    }
-
-    /// The records per hour of each busy partition.
-    pub const fn by_partition(&self) -> &Arc<BTreeMap<PartitionKey, u64>> {
-        &self.rates
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::ids::TopicId;
-    use crate::meta::tests::key;
-
-    #[test]
-    fn a_meter_is_right_soon_smooths_bursts_and_returns_to_zero() {
-        let mut steady = RateMeter::new(MonoMs(0), Offset(5_000));
-        let mut bursty = RateMeter::new(MonoMs(0), Offset(0));
-
-        for second in 1..=3_600 {
-            let now = MonoMs(second * 1_000);
-            let rate = steady.sample(now, Offset(5_000 + second));
-            assert!(second < 60 || rate.abs_diff(3_600) < 180, "{rate}");
-
-            let rate = bursty.sample(now, Offset(second / 60 * 6));
-            assert!(second < 900 || rate.abs_diff(360) < 50, "{rate}");
-        }
-
-        let idle = (61..120).map(|minute| steady.sample(MonoMs(minute * 60_000), Offset(8_600)));
-        assert_eq!(idle.min(), Some(0));
-        assert_eq!(bursty.sample(MonoMs(7_200_000), Offset(360)), 0);
-    }
-
-    #[test]
-    fn a_burst_just_after_a_restart_is_no_flood() {
-        let reported = RateMeter::new(MonoMs(0), Offset(0)).sample(MonoMs(3_000), Offset(600));
-        assert!(reported.abs_diff(36_000) <= 1, "{reported}");
-
-        let key = key(TopicId(1), 0);
-        let mut rates = ReportedRates::default();
-        for (ms, incarnation, rate) in [(0, 1, 0), (0, 2, 0), (60_000, 2, reported)] {
-            rates.note(
-                MonoMs(ms),
-                key,
-                (Epoch(1), NodeIncarnation(incarnation)),
-                rate,
-            );
-        }
-        assert!(rates.by_partition()[&key].abs_diff(600 * 12) <= 1);
-    }
-
-    #[test]
-    fn a_rate_outlives_a_move_or_a_restart_for_one_window() {
-        let key = key(TopicId(1), 0);
-
-        for (epoch, incarnation) in [(2, 1), (1, 2)] {
-            let mut rates = ReportedRates::default();
-            rates.note(MonoMs(0), key, (Epoch(1), NodeIncarnation(1)), 1_000);
-
-            let mut note = |ms, reported| {
-                let meter = (Epoch(epoch), NodeIncarnation(incarnation));
-                rates.note(MonoMs(ms), key, meter, reported);
-                rates.by_partition().get(&key).copied()
-            };
-            assert_eq!(note(0, 0), Some(1_000));
-            assert_eq!(note(RATE_WINDOW_MS / 2, 200), Some(600));
-            assert_eq!(note(RATE_WINDOW_MS, 200), Some(200));
-            assert_eq!(note(2 * RATE_WINDOW_MS, 0), None);
-        }
     }
 }

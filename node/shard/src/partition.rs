@@ -36,7 +36,7 @@ use narad_base::names::PartitionLabel;
 use narad_base::{failpoint, faults};
 use narad_core::ids::{CopyId, PartitionKey, RaftIndex, WallMs};
 use narad_core::leases::{LeaseTable, LeaseUpdateReceiver, OffsetRange};
-use narad_core::load::RateMeter;
+use narad_core::load::LoadMeter;
 use narad_core::moves::{MoveSourceInput, MoveSourceMachine};
 use narad_core::retention::SizeLimit;
 use narad_storage::{Log, StorageError};
@@ -81,7 +81,7 @@ pub(crate) struct Partition {
     pub(crate) feeders: ChildFeeders,
     pub(crate) dedup: DedupState,
     pub(crate) takeover: Takeover,
-    pub(crate) rate_meter: RefCell<RateMeter>,
+    pub(crate) load_meter: RefCell<LoadMeter>,
     memory: TableMemory,
     timer: PartitionTimer,
     /// Tells the consumers of all shards what the partition has for them.
@@ -118,7 +118,7 @@ impl Partition {
 
         let partition = Rc::new(Self {
             copy,
-            rate_meter: RateMeter::new(mono_ms(), log.end()).into(),
+            load_meter: LoadMeter::new(mono_ms(), log.end()).into(),
             log,
             opened_at: Instant::now(),
             signals,
@@ -143,6 +143,7 @@ impl Partition {
         partition.log.on_durable(move |bytes| {
             if let Some(partition) = weak.upgrade() {
                 partition.source.count_written(bytes);
+                partition.load_meter.borrow_mut().count_written(bytes);
                 partition.publish_durable_group();
                 partition.publish_readiness();
             }

@@ -225,14 +225,11 @@ impl World {
         let tells_hangs = self.off != Some(Mutation::HangIsNotReported);
         let hung = self.disks.keys().filter(|id| tells_hangs && self.hangs(id));
 
+        let sizes = self.state.assignments().map(|(key, _)| (key, 0)).collect();
+
         decide(ReportedDiskUsage {
-            sizes: &self.state.assignments().map(|(key, _)| (key, 0)).collect(),
-            free: &free.collect(),
-            rates: &BTreeMap::new(),
-            capacities: &BTreeMap::new(),
-            full: &BTreeSet::new(),
             hung: &hung.cloned().collect(),
-            stuck: &StuckMoves::default(),
+            ..ReportedDiskUsage::of_space(&sizes, &free.collect(), &StuckMoves::default())
         })
     }
 

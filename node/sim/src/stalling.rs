@@ -295,14 +295,10 @@ impl World {
 
     fn plan(&mut self, stuck: &StuckMoves) -> Result<(), Broken> {
         let hangs = self.trouble.is_some() && self.upset == Some(Upset::TargetHangs);
+        let free = (1..=5).map(|number| (node(number), 1 << 40)).collect();
         let disks = ReportedDiskUsage {
-            sizes: &self.sizes,
-            free: &(1..=5).map(|number| (node(number), 1 << 40)).collect(),
-            rates: &BTreeMap::new(),
-            capacities: &BTreeMap::new(),
-            full: &BTreeSet::new(),
             hung: &BTreeSet::from_iter(hangs.then(|| node(5))),
-            stuck,
+            ..ReportedDiskUsage::of_space(&self.sizes, &free, stuck)
         };
         let plan =
             compute_rebalance_plan(&self.state, Some(disks), ConcurrentMoveLimits::default());

@@ -11,14 +11,14 @@ use crate::convert::{
     setting_to_wire, write_settings_view,
 };
 use crate::error::{ErrorCode, WireError, denied};
-use crate::read_fields;
 use crate::rpc::call_on;
 use crate::runtime::Runtime;
 use crate::view::{
-    EvenOutView, FarewellView, FullMembersView, FullMovesView, FullTopicView, LocationView,
-    LossView, MembersView, MovesView, NodeView, PlanView, Retention, Settings, TopicSettingsView,
-    TopicView,
+    EvenOutView, FarewellView, FullMembersView, FullMovesView, FullPlanView, FullTopicView,
+    LocationView, LossView, MembersView, MovesView, NodeView, PlanView, Retention, Settings,
+    TopicSettingsView, TopicView,
 };
+use crate::{read_fields, read_plan};
 use narad_core::ids::{ClusterId, PartitionIndex, RecoveryId};
 use narad_core::meta::Setting;
 use narad_schema::client_capnp::topic;
@@ -316,11 +316,14 @@ impl<R: Runtime> Client<R> {
 
     /// The moves that the rebalance planner would start now, and what holds back the others.
     pub async fn plan(&self) -> Result<PlanView, WireError> {
+        Ok(self.full_plan().await?.plan)
+    }
+
+    /// As [`Self::plan`], with its notes in a form for programs.
+    pub async fn full_plan(&self) -> Result<FullPlanView, WireError> {
         self.call_idempotent(async |node, _, time| {
             let request = node.plan_request();
-            answer!(self, time, request, |r| {
-                Ok(read_fields!(r, PlanView; steps[plan_step], later[plan_step], notes[], total_steps, total_bytes))
-            })
+            answer!(self, time, request, |r| Ok(read_plan!(r)))
         })
         .await
     }
@@ -384,17 +387,22 @@ impl<R: Runtime> Client<R> {
         cancel: bool,
         dry_run: bool,
     ) -> Result<PlanView, WireError> {
+        Ok(self.decommission_one(member, cancel, dry_run).await?.plan)
+    }
+
+    async fn decommission_one(
+        &self,
+        member: &str,
+        cancel: bool,
+        dry_run: bool,
+    ) -> Result<FullPlanView, WireError> {
         let op = async |node: narad_schema::client_capnp::node::Client, _, time| {
             let mut request = node.decommission_request();
             let mut params = request.get();
             params.set_node(member);
             params.set_cancel(cancel);
             params.set_dry_run(dry_run);
-            answer!(self, time, request, |r| {
-                Ok(
-                    read_fields!(r, PlanView; steps[plan_step], later[plan_step], notes[], total_steps, total_bytes, blocked[]),
-                )
-            })
+            answer!(self, time, request, |r| Ok(read_plan!(r; blocked[])))
         };
 
         if dry_run {
@@ -412,8 +420,18 @@ impl<R: Runtime> Client<R> {
         cancel: bool,
         dry_run: bool,
     ) -> Result<PlanView, WireError> {
+        Ok(self.full_decommission(members, cancel, dry_run).await?.plan)
+    }
+
+    /// As [`Client::decommission_nodes`], with the plan's notes in a form for programs.
+    pub async fn full_decommission(
+        &self,
+        members: &[String],
+        cancel: bool,
+        dry_run: bool,
+    ) -> Result<FullPlanView, WireError> {
         if let [member] = members {
-            return self.decommission(member, cancel, dry_run).await;
+            return self.decommission_one(member, cancel, dry_run).await;
         }
 
         let op = async |node: narad_schema::client_capnp::node::Client, _, time| {
@@ -422,11 +440,7 @@ impl<R: Runtime> Client<R> {
             params.set_nodes(members)?;
             params.set_cancel(cancel);
             params.set_dry_run(dry_run);
-            answer!(self, time, request, |r| {
-                Ok(
-                    read_fields!(r, PlanView; steps[plan_step], later[plan_step], notes[], total_steps, total_bytes, blocked[]),
-                )
-            })
+            answer!(self, time, request, |r| Ok(read_plan!(r; blocked[])))
         };
 
         if dry_run {

@@ -1,13 +1,14 @@
 //! Cap'n Proto conversions for the admin API's response types: topics, members, moves and so on.
 
 use super::fields::mirror;
-use super::text;
+use super::{read_facts, text};
 use crate::error::WireError;
 use crate::view::{
     Backlog, Bottleneck, ConsumerView, CopyTimesView, DrainBlockerView, EvenOutView,
     FreezeSplitView, FullMemberView, FullMoveView, FullTopicView, HoldKind, JobAction, JobState,
     LoadView, LossView, LostCopyView, LostPartitionView, MemberView, MoveView, NodeOutlookView,
     NodeView, PartitionView, PlanStepView, TopicView, TouchView, Unreached, UserView,
+    older_sentences,
 };
 use crate::{read_fields, write_fields};
 use narad_schema::client_capnp::{
@@ -31,7 +32,7 @@ mirror!(move, move_, MoveView;
 mirror!(copy_times, copy_times, CopyTimesView;
     throttle_us, source_disk_us, link_us, target_disk_us, processor_us, source_or_link_us);
 mirror!(plan_step, plan_step, PlanStepView; topic, partition, from, to, reason, bytes);
-mirror!(load, load, LoadView; bytes, records_per_hour);
+mirror!(load, load, LoadView; bytes, records_per_hour, written_bytes_per_s, discounted_bytes);
 mirror!(node_outlook, node_outlook, NodeOutlookView; node, fair(load), now(load), after(load));
 mirror!(even_out, even_out, EvenOutView;
     steps[plan_step], later[plan_step], nodes[node_outlook], partial, notes[], waits_for);
@@ -238,8 +239,15 @@ pub fn write_member(mut builder: member::Builder<'_>, view: &MemberView) {
 /// # Errors
 /// [`WireError::Protocol`] when the bytes are not valid.
 pub fn read_full_member(reader: member::Reader<'_>) -> Result<FullMemberView, WireError> {
+    let member = read_member(reader)?;
+    let mut facts = read_facts(reader.get_facts()?)?;
+    if facts.is_empty() {
+        facts = older_sentences::obstacles_of(&member);
+    }
+
     Ok(FullMemberView {
-        member: read_member(reader)?,
+        member,
+        facts,
         load: reader
             .has_load()
             .then(|| read_load(reader.get_load()?))
@@ -263,7 +271,7 @@ pub fn write_full_member(mut builder: member::Builder<'_>, view: &FullMemberView
     if let Some(load) = &view.load {
         write_load(builder.reborrow().init_load(), load);
     }
-    write_fields!(builder.reborrow(), view; disk_hung, suspects[unreached], health);
+    write_fields!(builder.reborrow(), view; disk_hung, suspects[unreached], health, facts[fact]);
     write_member(builder, view);
 }
 

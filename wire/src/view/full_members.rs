@@ -2,7 +2,7 @@
 //!
 //! In JSON and OpenAPI these types are [`MemberView`] and [`MembersView`] with more fields.
 
-use super::{LoadView, MemberView, MembersView, Unreached, schemas};
+use super::{Fact, LoadView, MemberView, MembersView, Unreached, older_sentences, schemas};
 use narad_core::health::{self, Symptoms};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -39,11 +39,16 @@ pub struct FullMemberView {
     /// with `local`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub health: String,
+    /// What holds back the removal of this draining node. If the leader or the node that is asked
+    /// is of a release before 0.20.0, most have the kind `other`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub facts: Vec<Fact>,
 }
 
 impl From<MemberView> for FullMemberView {
     fn from(member: MemberView) -> Self {
         Self {
+            facts: older_sentences::obstacles_of(&member),
             member,
             disk_warning: None,
             disk_hung: false,

@@ -13,6 +13,20 @@ pub struct LoadView {
     pub bytes: u64,
     /// Appended records, on average over about five minutes. It is 0 for a node before 0.19.0.
     pub records_per_hour: u64,
+    /// Appended bytes, averaged likewise. It is 0 for a node before 0.20.0.
+    #[serde(default)]
+    pub written_bytes_per_s: u64,
+    /// The part of `bytes` that is no load: the first 64 MiB of each partition whose topic deletes
+    /// acked jobs.
+    #[serde(default)]
+    pub discounted_bytes: u64,
+}
+
+impl LoadView {
+    /// The stored bytes that count as load.
+    pub const fn counted_bytes(&self) -> u64 {
+        self.bytes.saturating_sub(self.discounted_bytes)
+    }
 }
 
 impl From<Load> for LoadView {
@@ -20,6 +34,8 @@ impl From<Load> for LoadView {
         Self {
             bytes: load.bytes,
             records_per_hour: load.records_per_hour,
+            written_bytes_per_s: load.written_bytes_per_s,
+            discounted_bytes: load.discounted_bytes,
         }
     }
 }

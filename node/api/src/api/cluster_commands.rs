@@ -9,7 +9,7 @@ use narad_core::access::Operation;
 use narad_core::features::Feature;
 use narad_core::ids::{DeathGeneration, MoveId, NodeId, WallMs};
 use narad_core::meta::{Command, Refusal, Reply};
-use narad_wire::client::{EvenOutView, FullMembersView, LossView, PlanView};
+use narad_wire::client::{EvenOutView, FullMembersView, FullPlanView, LossView};
 use narad_wire::error::WireFault;
 use std::sync::atomic::Ordering;
 
@@ -52,7 +52,7 @@ impl Api {
     pub(crate) async fn preview_rebalance_plan(
         &self,
         draining: Vec<NodeId>,
-    ) -> Result<PlanView, WireFault> {
+    ) -> Result<FullPlanView, WireFault> {
         let _permit = self.enter(Operation::Look, "").await?;
         if draining.len() > 1 {
             self.require_joint_drains().await?;
@@ -76,7 +76,7 @@ impl Api {
         &self,
         ids: &[NodeId],
         draining: bool,
-    ) -> Result<PlanView, WireFault> {
+    ) -> Result<FullPlanView, WireFault> {
         if draining {
             return self.preview_rebalance_plan(ids.to_vec()).await;
         }

@@ -7,7 +7,7 @@
 use super::Api;
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::{
-    EvenOutView, FullMembersView, FullMovesView, HIDDEN_TOPIC, LossView, PlanView, TopicView,
+    EvenOutView, FullMembersView, FullMovesView, FullPlanView, HIDDEN_TOPIC, LossView, TopicView,
     TouchView,
 };
 
@@ -80,14 +80,17 @@ impl Api {
         view
     }
 
-    pub(super) fn redact_plan(&self, mut plan: PlanView) -> PlanView {
+    pub(super) fn redact_plan(&self, mut view: FullPlanView) -> FullPlanView {
+        view.facts.retain(|fact| self.may_read(&fact.text));
+
+        let plan = &mut view.plan;
         for steps in [&mut plan.steps, &mut plan.later] {
             steps.retain(|step| self.may_see_topic(&step.topic));
         }
         for notes in [&mut plan.notes, &mut plan.blocked] {
             notes.retain(|note| self.may_read(note));
         }
-        plan
+        view
     }
 
     /// The moves of hidden topics stay listed, or a skewed cluster would look even.
@@ -111,14 +114,11 @@ impl Api {
 
     pub(super) fn redact_members(&self, mut view: FullMembersView) -> FullMembersView {
         // These reasons name the partitions that hold a drain back.
-        for member in view
-            .members
-            .iter_mut()
-            .map(|entry| &mut entry.member)
-            .filter(|member| !self.may_read(&member.held))
-        {
-            member.held = HIDDEN_TOPIC.into();
-            member.holds = Vec::new();
+        let members = view.members.iter_mut();
+        for entry in members.filter(|entry| !self.may_read(&entry.held)) {
+            entry.member.held = HIDDEN_TOPIC.into();
+            entry.member.holds = Vec::new();
+            entry.facts = Vec::new();
         }
         view
     }

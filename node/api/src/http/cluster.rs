@@ -9,7 +9,7 @@ use hyper::Method;
 use narad_base::context::NodeContext;
 use narad_core::ids::NodeId;
 use narad_core::meta::Refusal;
-use narad_wire::client::{CanStopView, FullMembersView, FullMovesView, LossView, PlanView};
+use narad_wire::client::{CanStopView, FullMembersView, FullMovesView, FullPlanView, LossView};
 use narad_wire::convert::trouble_of;
 use narad_wire::error::refused;
 use narad_wire::error::{ErrorCode, WireFault};
@@ -121,7 +121,11 @@ pub(super) async fn moves(
     ))
 }
 
-pub(super) async fn plan(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<PlanView>> {
+pub(super) async fn plan(
+    call: &HttpCall<'_>,
+    _: NoQuery,
+    (): (),
+) -> HandlerResult<Json<FullPlanView>> {
     Ok(Json(
         call.caller_api_session()
             .await?
@@ -134,7 +138,7 @@ pub(super) async fn dry_run(
     call: &HttpCall<'_>,
     _: NoQuery,
     (): (),
-) -> HandlerResult<Json<PlanView>> {
+) -> HandlerResult<Json<FullPlanView>> {
     Ok(Json(
         call.caller_api_session()
             .await?
@@ -178,7 +182,7 @@ pub(super) async fn decommission(
     if query.if_possible {
         let blockers = match api.decommission_plan(slice::from_ref(&id), true).await {
             Err(fault) if fault.detail == refused::REASON_NODE_REMOVED => return removed(),
-            plan => plan?.blocked,
+            plan => plan?.plan.blocked,
         };
         if !blockers.is_empty() {
             let hint =

@@ -6,7 +6,7 @@ use narad_base::methods::RpcResult;
 use narad_core::defaults::MEMBERS_MAX;
 use narad_core::ids::NodeId;
 use narad_schema::client_capnp::node;
-use narad_wire::client::PlanView;
+use narad_wire::client::FullPlanView;
 use narad_wire::convert::{write_even_out, write_loss};
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::write_fields;
@@ -41,7 +41,7 @@ pub(super) async fn plan(
     results: &mut node::PlanResults,
 ) -> RpcResult {
     let plan = api.preview_rebalance_plan(Vec::new()).await?;
-    write_fields!(results.get(), plan; steps[plan_step], later[plan_step], notes[], total_steps, total_bytes);
+    write_fields!(results.get(), plan; steps[plan_step], later[plan_step], notes[], total_steps, total_bytes, facts[fact]);
     Ok(())
 }
 
@@ -89,7 +89,7 @@ pub(super) async fn decommission(
     let id = parse_node_id(params.get_node()?.to_str()?)?;
 
     let plan = decommission_all(api, &[id], params.get_cancel(), params.get_dry_run()).await?;
-    write_fields!(results.get(), plan; steps[plan_step], later[plan_step], notes[], blocked[], total_steps, total_bytes);
+    write_fields!(results.get(), plan; steps[plan_step], later[plan_step], notes[], blocked[], total_steps, total_bytes, facts[fact]);
     Ok(())
 }
 
@@ -115,7 +115,7 @@ pub(super) async fn decommission_nodes(
     }
 
     let plan = decommission_all(api, &ids, params.get_cancel(), params.get_dry_run()).await?;
-    write_fields!(results.get(), plan; steps[plan_step], later[plan_step], notes[], blocked[], total_steps, total_bytes);
+    write_fields!(results.get(), plan; steps[plan_step], later[plan_step], notes[], blocked[], total_steps, total_bytes, facts[fact]);
     Ok(())
 }
 
@@ -124,17 +124,16 @@ async fn decommission_all(
     ids: &[NodeId],
     cancel: bool,
     dry_run: bool,
-) -> Result<PlanView, WireFault> {
+) -> Result<FullPlanView, WireFault> {
     if !dry_run {
         api.set_draining(ids, !cancel).await?;
     }
 
     match api.decommission_plan(ids, !cancel).await {
         // The command has taken effect, so the call must not report a failure.
-        Err(fault) if !dry_run => Ok(PlanView {
-            notes: vec![format!("done; the plan cannot be shown now: {fault}")],
-            ..PlanView::default()
-        }),
+        Err(fault) if !dry_run => Ok(FullPlanView::of_remark(format!(
+            "done; the plan cannot be shown now: {fault}"
+        ))),
         plan => plan,
     }
 }

@@ -413,8 +413,10 @@ pub struct PartitionSize {
     /// The part of `bytes` that a quota does not count; see
     /// [`narad_core::retention::SizeLimit::spared_bytes`].
     pub spared_bytes: u64,
-    /// The average rate of appends.
-    pub records_per_hour: u64,
+    /// The average rates of appends.
+    pub rates: narad_core::load::AppendRates,
+    /// Where the log ends. A heartbeat leaves that out if the leader should know it already.
+    pub end: Option<Offset>,
 }
 
 impl SegmentDamageReport {

@@ -21,7 +21,7 @@ use departure::{
     check_decommissioned, confirm_node_removed, describe_already_removed, is_former_member,
     print_already_removed,
 };
-use narad_wire::client::{MembersView, PlanView};
+use narad_wire::client::{Fact, FactKind, FullPlanView, MembersView};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use std::collections::BTreeSet;
 
@@ -44,7 +44,7 @@ pub(super) async fn run_decommission_command(
         let dry_run = true;
         let mut preview = match request(session, &mut args, dry_run, out).await? {
             Some(preview) => preview,
-            None if args.dry_run => PlanView::default(),
+            None if args.dry_run => FullPlanView::default(),
             None => return Ok(()),
         };
 
@@ -54,20 +54,22 @@ pub(super) async fn run_decommission_command(
             estimate::estimate(&args.nodes, &preview, &moves, limit, since_move_id);
         if args.dry_run {
             let gone = named.iter().filter(|node| !args.nodes.contains(node));
-            preview
-                .notes
-                .extend(gone.map(|node| describe_already_removed(node)));
+            for node in gone {
+                let mut note = Fact::new(FactKind::NotMember, describe_already_removed(node));
+                note.node.clone_from(node);
+                preview.add(note);
+            }
             return print_dry_run(session, &preview, &estimate, estimated_ms, out);
         }
 
         let progress = ProgressDisplay::new(session.json);
-        for note in precheck::notes_beside_blockers(&preview) {
-            progress.print_notice(&note);
+        for note in preview.remarks() {
+            progress.print_notice(&note.text);
         }
         progress.print_notice(&estimate);
         precheck::confirm_drain_if_blocked(session, &preview.blocked, &args, &progress, interrupt)
             .await?;
-        announced_notes = preview.notes;
+        announced_notes = preview.plan.notes;
     }
 
     let dry_run = false;
@@ -91,7 +93,7 @@ pub(super) async fn run_decommission_command(
 /// Prints the moves of a drain that has begun. Its totals and most notes were announced before.
 fn print_started(
     nodes: &[String],
-    plan: &PlanView,
+    plan: &FullPlanView,
     announced_notes: &[String],
     out: &mut BufferedStdout,
 ) -> CliResult {
@@ -122,10 +124,10 @@ async fn request(
     args: &mut DecommissionArgs,
     dry_run: bool,
     out: &mut BufferedStdout,
-) -> CliResult<Option<PlanView>> {
+) -> CliResult<Option<FullPlanView>> {
     while !args.nodes.is_empty() {
         let error = match session
-            .decommission_nodes(&args.nodes, args.cancel, dry_run)
+            .full_decommission(&args.nodes, args.cancel, dry_run)
             .await
         {
             Ok(plan) => return Ok(Some(plan)),
@@ -183,7 +185,7 @@ async fn print_cancelled(
     session: &CliSession,
     staying: &[String],
     gone: BTreeSet<String>,
-    plan: &PlanView,
+    plan: &FullPlanView,
     out: &mut BufferedStdout,
 ) -> CliResult {
     if session.json {
@@ -214,7 +216,7 @@ async fn print_cancelled(
 
 fn print_dry_run(
     session: &CliSession,
-    preview: &PlanView,
+    preview: &FullPlanView,
     estimate: &str,
     estimated_ms: Option<u64>,
     out: &mut BufferedStdout,
@@ -225,11 +227,7 @@ fn print_dry_run(
         return out.write_json_line(&plan);
     }
 
-    let shown = PlanView {
-        notes: precheck::notes_beside_blockers(preview),
-        ..preview.clone()
-    };
-    out.write_line(format_plan_with_totals(&shown, estimate))?;
+    out.write_line(format_plan_with_totals(preview, estimate))?;
     for blocker in &preview.blocked {
         out.write_line(format_args!("the drain is blocked: {blocker}"))?;
     }
@@ -242,14 +240,12 @@ async fn found_out(
     session: &CliSession,
     args: &DecommissionArgs,
     lost: WireError,
-) -> Result<PlanView, CliError> {
+) -> Result<FullPlanView, CliError> {
     if !was_carried_out(&session.members().await?, args) {
         return Err(lost.into());
     }
-    Ok(PlanView {
-        notes: vec![format!("done, although its answer was lost: {lost}")],
-        ..PlanView::default()
-    })
+    let remark = format!("done, although its answer was lost: {lost}");
+    Ok(FullPlanView::of_remark(remark))
 }
 
 /// Whether the member list shows that the command took effect.

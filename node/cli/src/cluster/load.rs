@@ -13,7 +13,23 @@ fn format_rate(load: LoadView) -> String {
     }
 }
 
-/// A paragraph with each member's bytes and rate; nothing while no member is known to store any.
+fn format_stored(load: LoadView) -> String {
+    let stored = units::format_size(load.bytes);
+
+    match load.discounted_bytes {
+        0 => stored,
+        _ => format!(
+            "{stored} ({} counted)",
+            units::format_size(load.counted_bytes())
+        ),
+    }
+}
+
+fn format_writes(load: LoadView) -> String {
+    format!("{}/s", units::format_size(load.written_bytes_per_s))
+}
+
+/// A paragraph with each member's bytes and rates; nothing while no member is known to store any.
 pub(super) fn format_member_loads(members: &[FullMemberView]) -> String {
     if members
         .iter()
@@ -24,41 +40,50 @@ pub(super) fn format_member_loads(members: &[FullMemberView]) -> String {
     }
 
     let rows = members.iter().map(|member| {
-        let has_rate = Feature::LoadSpreading.is_supported_by_version(&member.version);
-        let bytes = member.load.map(|load| units::format_size(load.bytes));
-        let rate = member.load.filter(|_| has_rate).map(format_rate);
+        let load_with = |feature: Feature| {
+            let is_reported = feature.is_supported_by_version(&member.version);
+            member.load.filter(|_| is_reported)
+        };
 
-        let cells = [Some(member.id.clone()), bytes, rate];
+        let cells = [
+            Some(member.id.clone()),
+            member.load.map(format_stored),
+            load_with(Feature::LoadSpreading).map(format_rate),
+            load_with(Feature::WrittenBytes).map(format_writes),
+        ];
         Vec::from(cells.map(|cell| cell.unwrap_or_else(|| "-".into())))
     });
 
-    let table = render_rows(&["node", ">stored", ">jobs/s"], &Vec::from_iter(rows));
-    format!("\n{table}\n")
+    let heads = ["node", ">stored", ">jobs/s", ">written"];
+    format!("\n{}\n", render_rows(&heads, &Vec::from_iter(rows)))
 }
 
 /// A table of the nodes' load as multiples of their shares, and what it would be after the moves.
 pub(super) fn format_outlooks(nodes: &[NodeOutlookView]) -> String {
     let has_moves = nodes.iter().any(|node| node.now != node.after);
-    let multiple = |value: u64, fair: u64| format!("{:.2}", value as f64 / fair.max(1) as f64);
-    let expected = |value: u64, fair: u64| match has_moves {
-        true => multiple(value, fair),
-        false => String::new(),
-    };
 
     let rows = nodes.iter().map(|node| {
-        vec![
-            node.node.clone(),
-            units::format_size(node.now.bytes),
-            multiple(node.now.bytes, node.fair.bytes),
-            expected(node.after.bytes, node.fair.bytes),
-            format_rate(node.now),
-            multiple(node.now.records_per_hour, node.fair.records_per_hour),
-            expected(node.after.records_per_hour, node.fair.records_per_hour),
-        ]
+        let cells = |text: fn(LoadView) -> String, amount: fn(LoadView) -> u64| {
+            let fair = amount(node.fair).max(1) as f64;
+            let multiple = |load| format!("{:.2}", amount(load) as f64 / fair);
+            let expected = has_moves.then(|| multiple(node.after));
+            [
+                text(node.now),
+                multiple(node.now),
+                expected.unwrap_or_default(),
+            ]
+        };
+
+        let mut row = vec![node.node.clone()];
+        row.extend(cells(format_stored, |load| load.counted_bytes()));
+        row.extend(cells(format_rate, |load| load.records_per_hour));
+        row.extend(cells(format_writes, |load| load.written_bytes_per_s));
+        row
     });
 
-    let heads = [
-        "node", ">stored", ">x share", ">after?", ">jobs/s", ">x share", ">after?",
-    ];
+    let mut heads = vec!["node"];
+    for kind in [">stored", ">jobs/s", ">written"] {
+        heads.extend([kind, ">x share", ">after?"]);
+    }
     render_rows(&heads, &Vec::from_iter(rows))
 }

@@ -3,11 +3,11 @@
 use crate::terminal::output::{render_table, table_with_headers};
 use narad_core::plural::count_with_noun;
 use narad_text::units;
-use narad_wire::client::PlanView;
+use narad_wire::client::{Fact, FactKind, FullPlanView};
 
 /// The number of partitions that have to move, their known bytes, and whether that is all of their
 /// size.
-pub(super) fn totals(view: &PlanView) -> (u64, u64, bool) {
+pub(super) fn totals(view: &FullPlanView) -> (u64, u64, bool) {
     let sizes = || view.steps.iter().map(|step| step.bytes);
     match view.total_steps {
         // An older node sends no totals beyond the listed steps, and reports an unknown size as 0.
@@ -21,7 +21,7 @@ pub(super) fn totals(view: &PlanView) -> (u64, u64, bool) {
 }
 
 /// Says how many partitions have to move, and how large they are.
-pub(super) fn format_totals(view: &PlanView) -> String {
+pub(super) fn format_totals(view: &FullPlanView) -> String {
     let (count, bytes, is_whole) = totals(view);
     let partitions = count_with_noun(count, "partition", "partitions");
     format!(
@@ -31,14 +31,14 @@ pub(super) fn format_totals(view: &PlanView) -> String {
 }
 
 /// Formats the partition moves and notes of a plan as human-readable text.
-pub(super) fn format_move_plan(view: &PlanView) -> String {
+pub(super) fn format_move_plan(view: &FullPlanView) -> String {
     format_plan_with_totals(view, &format_totals(view))
 }
 
 /// As [`format_move_plan`], with the caller's line of `totals`.
-pub(super) fn format_plan_with_totals(view: &PlanView, totals: &str) -> String {
+pub(super) fn format_plan_with_totals(view: &FullPlanView, totals: &str) -> String {
     let mut text = if view.steps.is_empty() && view.later.is_empty() {
-        let is_at_rest = view.notes.iter().all(|note| note.starts_with("balanced"));
+        let is_at_rest = view.facts.iter().all(holds_nothing_back);
         match view.total_steps {
             0 if is_at_rest => "nothing to move".to_owned(),
             0 => "no move is planned".to_owned(),
@@ -48,15 +48,19 @@ pub(super) fn format_plan_with_totals(view: &PlanView, totals: &str) -> String {
         format!("{}\n{totals}", format_steps(view))
     };
 
-    for note in &view.notes {
+    for note in view.remarks() {
         text.push_str("\nnote: ");
-        text.push_str(note);
+        text.push_str(&note.text);
     }
     text
 }
 
+fn holds_nothing_back(fact: &Fact) -> bool {
+    fact.kind == FactKind::Skewed || (fact.kind == FactKind::Balanced && fact.count == 0)
+}
+
 /// The table of the planned moves.
-pub(super) fn format_steps(view: &PlanView) -> String {
+pub(super) fn format_steps(view: &FullPlanView) -> String {
     let mut rows = table_with_headers(&["partition", "from", "to", ">size", "start", "reason"]);
     let first_steps = view.steps.iter().map(|step| (step, "now"));
     for (step, start) in first_steps.chain(view.later.iter().map(|step| (step, "later"))) {
@@ -75,11 +79,14 @@ pub(super) fn format_steps(view: &PlanView) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use narad_wire::client::PlanStepView;
+    use narad_wire::client::{PlanStepView, PlanView};
 
     #[test]
     fn a_plan_shows_steps_and_notes() {
-        assert_eq!(format_move_plan(&PlanView::default()), "nothing to move");
+        assert_eq!(
+            format_move_plan(&FullPlanView::default()),
+            "nothing to move"
+        );
 
         let view = PlanView {
             steps: vec![PlanStepView {
@@ -101,7 +108,7 @@ mod tests {
             blocked: Vec::new(),
         };
 
-        let text = format_move_plan(&view);
+        let text = format_move_plan(&view.into());
         let row = |part: &str| {
             let row = text.lines().find(|line| line.contains(part));
             row.unwrap_or_else(|| panic!("{part}: {text}")).to_owned()

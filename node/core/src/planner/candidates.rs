@@ -1,6 +1,7 @@
 //! Selects which of a node's partitions the planner compares when it chooses the next move.
 
 use super::view::MovablePartition;
+use crate::load::{Load, LoadKind};
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 
@@ -12,21 +13,21 @@ pub(super) fn largest_size_if_unconstrained(items: &VecDeque<MovablePartition>) 
     })
 }
 
-/// The indexes of a topic's smallest partition, which is the cheapest to copy, and of those that
-/// relieve their owner most.
+/// The indexes of a topic's smallest partition, which is the cheapest to copy, of its quietest,
+/// which suits an overloaded node, and of those that relieve their owner most in each kind.
 #[derive(Clone, Copy)]
 struct Extremes {
     smallest: usize,
-    largest: usize,
-    busiest: usize,
+    quietest: usize,
+    heaviest: [usize; LoadKind::ALL.len()],
 }
 
 impl Extremes {
     const fn new(index: usize) -> Self {
         Self {
             smallest: index,
-            largest: index,
-            busiest: index,
+            quietest: index,
+            heaviest: [index; LoadKind::ALL.len()],
         }
     }
 
@@ -36,18 +37,26 @@ impl Extremes {
         if item.bytes < items[self.smallest].bytes {
             self.smallest = index;
         }
-        if item.bytes > items[self.largest].bytes {
-            self.largest = index;
+
+        let work = |load: Load| (load.written_bytes_per_s, load.records_per_hour);
+        if work(item.load) < work(items[self.quietest].load) {
+            self.quietest = index;
         }
-        if item.records_per_hour > items[self.busiest].records_per_hour {
-            self.busiest = index;
+
+        for (kind, heaviest) in LoadKind::ALL.into_iter().zip(&mut self.heaviest) {
+            if item.load.amount(kind) > items[*heaviest].load.amount(kind) {
+                *heaviest = index;
+            }
         }
     }
 
     fn offer(self, candidates: &mut Vec<usize>) {
         let start = candidates.len();
 
-        for index in [self.smallest, self.largest, self.busiest] {
+        for index in [self.smallest, self.quietest]
+            .into_iter()
+            .chain(self.heaviest)
+        {
             if !candidates[start..].contains(&index) {
                 candidates.push(index);
             }
@@ -115,7 +124,7 @@ mod tests {
                 withheld: false,
                 bytes: if n == 99 { bytes } else { 1 },
                 size_known: true,
-                records_per_hour: 0,
+                load: Load::default(),
                 is_latest_arrival: false,
                 interchangeable: interchangeable || n != 99,
                 barred: Vec::new(),

@@ -19,6 +19,7 @@ use core::cmp::Reverse;
 struct Cost {
     is_route_avoided: bool,
     colocation: i64,
+    overload: i64,
     undoes_latest_arrival: bool,
     topic_spread: i64,
     is_new_move: bool,
@@ -252,12 +253,13 @@ fn cost(view: &PlacementModel<'_>, item: &MovablePartition, target: usize) -> Co
     Cost {
         is_route_avoided: view.is_route_avoided(item.owner, target),
         colocation: view.parent_child_colocation_cost(item, target),
+        overload: view.loads.overload_cost(item.load, target),
         undoes_latest_arrival: item.is_latest_arrival,
         topic_spread: view.topic_spread_cost(item, target),
         is_new_move: item.replaces.is_none(),
-        excess: view.loads.move_cost(item.load(), item.owner, target),
+        excess: view.loads.move_cost(item.load, item.owner, target),
         bytes: item.bytes,
-        target_crowding: view.loads.crowding(item.load(), target),
+        target_crowding: view.loads.crowding(item.load, target),
         target_count: view.counts[target],
         tie_break: (item.key, target),
     }

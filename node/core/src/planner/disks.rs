@@ -13,6 +13,10 @@ pub struct ReportedDiskUsage<'a> {
     pub sizes: &'a BTreeMap<PartitionKey, u64>,
     /// The records per hour of the partitions that are not idle.
     pub rates: &'a BTreeMap<PartitionKey, u64>,
+    /// The written bytes per second of the partitions that are not idle.
+    pub writes: &'a BTreeMap<PartitionKey, u64>,
+    /// Where the logs end. Older owners do not say, so this may have fewer entries than `sizes`.
+    pub ends: &'a BTreeMap<PartitionKey, u64>,
     /// The size of each node's disk in bytes, where it is known.
     pub capacities: &'a BTreeMap<NodeId, u64>,
     /// Free bytes per node, of which copies leave [`MOVE_MIN_FREE_DISK_BYTES`] unused. A node
@@ -25,6 +29,10 @@ pub struct ReportedDiskUsage<'a> {
     pub full: &'a BTreeSet<(PartitionKey, NodeId)>,
     /// The nodes whose disks hang.
     pub hung: &'a BTreeSet<NodeId>,
+    /// The nodes whose disks cannot keep up with their producers.
+    pub overloaded: &'a BTreeSet<NodeId>,
+    /// The nodes that have just joined; see [`JoinWatch`](super::JoinWatch).
+    pub newcomers: &'a BTreeSet<NodeId>,
     /// The moves that get no further.
     pub stuck: &'a StuckMoves,
 }
@@ -57,7 +65,28 @@ impl DiskCondition {
     }
 }
 
-impl ReportedDiskUsage<'_> {
+impl<'a> ReportedDiskUsage<'a> {
+    /// Reports that tell nothing but sizes, free space and stuck moves.
+    pub const fn of_space(
+        sizes: &'a BTreeMap<PartitionKey, u64>,
+        free: &'a BTreeMap<NodeId, u64>,
+        stuck: &'a StuckMoves,
+    ) -> Self {
+        Self {
+            sizes,
+            free,
+            stuck,
+            rates: const { &BTreeMap::new() },
+            writes: const { &BTreeMap::new() },
+            ends: const { &BTreeMap::new() },
+            capacities: const { &BTreeMap::new() },
+            full: const { &BTreeSet::new() },
+            hung: const { &BTreeSet::new() },
+            overloaded: const { &BTreeSet::new() },
+            newcomers: const { &BTreeSet::new() },
+        }
+    }
+
     /// The condition of a node's disk.
     pub fn condition(&self, node: &NodeId) -> DiskCondition {
         let free_bytes = self.free.get(node).copied().unwrap_or(u64::MAX);

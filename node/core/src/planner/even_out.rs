@@ -8,11 +8,11 @@
 
 use super::choose::choose_rebalance_moves;
 use super::loads::millionths;
-use super::skew::{FAR_ABOVE_SHARE, Skew, explain_skew};
+use super::skew::{Skew, explain_skew, skewed_kinds};
 use super::view::{MovablePartition, PlacementModel};
 use super::{ConcurrentMoveLimits, ReportedDiskUsage};
 use crate::ids::{NodeId, PartitionKey};
-use crate::load::Load;
+use crate::load::{Load, LoadKind};
 use crate::meta::MetaState;
 use alloc::collections::BTreeSet;
 use alloc::vec;
@@ -108,10 +108,8 @@ pub struct NodeOutlook {
 impl NodeOutlook {
     /// Whether the node is far above its share, and the moves take at least `relief` off it.
     fn is_relieved_by(&self, relief: f64) -> bool {
-        let now = self.now.multiples_of(self.fair);
-        let after = self.after.multiples_of(self.fair);
-
-        (0..2).any(|kind| now[kind] > FAR_ABOVE_SHARE && now[kind] - after[kind] >= relief)
+        skewed_kinds(self.now, self.fair)
+            .any(|(kind, multiple)| multiple - self.after.multiple_of(self.fair, kind) >= relief)
     }
 }
 
@@ -222,7 +220,15 @@ fn choose_steps(view: &mut PlacementModel<'_>) -> (Vec<EvenOutStep>, bool) {
     let mut visits = 0;
 
     while steps.len() < STEPS_MAX && visits < VISITS_MAX {
-        let excess = |node: &usize| millionths(view.loads.excess(*node, view.loads.held[*node]));
+        // Past jobs weigh here as they do for the controller, whose answer must be foreseen. But
+        // they are no reason to move anything.
+        let excess = |node: &usize| {
+            let present = Load {
+                past_records: 0,
+                ..view.loads.held[*node]
+            };
+            millionths(view.loads.excess(*node, present))
+        };
         let sources = (0..view.nodes.len()).filter(|node| !is_given_up[*node] && excess(node) > 0);
         let Some(source) = sources.max_by_key(excess) else {
             return (steps, false);
@@ -250,9 +256,9 @@ fn rank_candidates(
     let loads = &view.loads;
 
     // Beside one huge partition, even a tiny one lowers the excess. It is not worth two moves.
-    let is_heavy = |index: &usize| loads.weight(items[*index].load()) >= mean_weight / 2.0;
+    let is_heavy = |index: &usize| loads.weight(items[*index].load) >= mean_weight / 2.0;
     let excess_without = |index: usize| {
-        millionths(loads.excess(source, loads.held[source].minus(items[index].load())))
+        millionths(loads.excess(source, loads.held[source].minus(items[index].load)))
     };
     let heavy = (0..items.len()).filter(is_heavy);
     let mut heavy = Vec::from_iter(heavy.map(|index| (excess_without(index), index)));
@@ -262,16 +268,16 @@ fn rank_candidates(
     let mut ranked = Vec::new();
     for (_, index) in heavy {
         let item = &items[index];
-        for target in (0..view.nodes.len()).filter(|node| view.partition_fits_on_node(item, *node))
-        {
-            let cost = loads.move_cost(item.load(), source, target);
+        let targets = (0..view.nodes.len()).filter(|node| !loads.is_overloaded[*node]);
+        for target in targets.filter(|node| view.partition_fits_on_node(item, *node)) {
+            let cost = loads.move_cost(item.load, source, target);
             let keeps_apart = view.parent_child_colocation_cost(item, target) <= 0
                 && view.topic_spread_cost(item, target) < 0;
 
             // A move that is bad by itself may be made good by the one that comes back.
             let is_good = Reverse((cost < 0, keeps_apart));
             ranked.push((
-                (is_good, cost, loads.crowding(item.load(), target)),
+                (is_good, cost, loads.crowding(item.load, target)),
                 (index, target),
             ));
         }
@@ -308,9 +314,10 @@ fn try_exchange(
             .change_cost(node, before[node], view.loads.held[node])
     };
     let cost: f64 = (0..before.len()).map(cost_at).sum();
+    let moved: Load = moves.iter().map(|(item, _)| item.load).sum();
     let copied = Load {
-        records_per_hour: 0,
-        ..moves.iter().map(|(item, _)| item.load()).sum()
+        bytes: moved.amount(LoadKind::Bytes),
+        ..Load::default()
     };
     let price = gain_min + GAIN_PER_COPIED_SHARE * view.loads.weight(copied);
 

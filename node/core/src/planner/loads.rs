@@ -1,20 +1,23 @@
 //! How far each node's [`Load`] is above its fair share, and what a move would change about that.
 //!
-//! The cluster's bytes are shared in proportion to the sizes of the disks, and its rate equally.
+//! The cluster's bytes are shared in proportion to the sizes of the disks, and its rates equally.
 //! What a node has beyond its share and a tolerance, squared, is its *excess*. The square makes the
 //! worst node count most. Within the tolerance all moves tie, so an even cluster copies the fewest
 //! bytes.
 
-use crate::load::Load;
+use crate::load::{Load, LoadKind};
 use alloc::vec::Vec;
 
 /// A node may have this multiple of its fair load without any excess.
 const TOLERANCE: f64 = 1.1;
 
 /// The least fair load, so that a cluster that is nearly empty or idle has no excess.
-const FAIR_LOAD_MIN: Load = Load {
+pub(super) const FAIR_LOAD_MIN: Load = Load {
     bytes: 1 << 20,
+    discounted_bytes: 0,
     records_per_hour: 3_600,
+    written_bytes_per_s: 10_000,
+    past_records: 1_000,
 };
 
 /// New excess counts this many times as much as excess that is removed. Otherwise a partition that
@@ -32,6 +35,8 @@ pub(super) struct NodeLoads {
     pub(super) held: Vec<Load>,
     /// `None` for a node that receives no partitions. It has no excess.
     pub(super) fair: Vec<Option<Load>>,
+    /// Whether the node receives partitions, but should get only quiet ones.
+    pub(super) is_overloaded: Vec<bool>,
     /// The fair load of a node with a disk of the mean size.
     mean: Load,
 }
@@ -45,9 +50,19 @@ impl NodeLoads {
         let known_bytes: f64 = known_sizes.map(|bytes| bytes as f64).sum();
 
         let count = receivers.len().max(1) as u64;
-        let fair_for = |relative_size: f64| Load {
-            bytes: (((total.bytes / count) as f64 * relative_size) as u64).max(FAIR_LOAD_MIN.bytes),
-            records_per_hour: (total.records_per_hour / count).max(FAIR_LOAD_MIN.records_per_hour),
+        let fair_for = |relative_size: f64| {
+            let by_size = |bytes: u64| ((bytes / count) as f64 * relative_size) as u64;
+            let equally = |kind| (total.amount(kind) / count).max(FAIR_LOAD_MIN.amount(kind));
+            let bytes = by_size(total.bytes).max(FAIR_LOAD_MIN.bytes);
+            let counted_bytes = by_size(total.amount(LoadKind::Bytes)).max(FAIR_LOAD_MIN.bytes);
+
+            Load {
+                bytes,
+                discounted_bytes: bytes.saturating_sub(counted_bytes),
+                records_per_hour: equally(LoadKind::Jobs),
+                written_bytes_per_s: equally(LoadKind::Writes),
+                past_records: equally(LoadKind::PastJobs),
+            }
         };
 
         self.mean = fair_for(1.0);
@@ -59,14 +74,41 @@ impl NodeLoads {
         }
     }
 
-    /// The bytes and the rate of `load`, as multiples of the node's fair ones.
-    pub(super) fn multiples(&self, node: usize, load: Load) -> [f64; 2] {
-        self.fair[node].map_or([0.0; 2], |fair| load.multiples_of(fair))
+    /// Each kind of `load`, as a multiple of the node's fair one.
+    pub(super) fn multiples(&self, node: usize, load: Load) -> [f64; 4] {
+        self.fair[node].map_or([0.0; 4], |fair| load.multiples_of(fair))
     }
 
-    /// A partition's part of a typical node's bytes, plus its part of that node's rate.
+    /// Whether `load` is this part of the node's share in any kind of which the cluster has more
+    /// than a trifle.
+    pub(super) fn reaches(&self, node: usize, load: Load, part: f64) -> bool {
+        let matters = |kind| self.mean.amount(kind) > FAIR_LOAD_MIN.amount(kind);
+        let mut kinds = LoadKind::ALL.into_iter().zip(self.multiples(node, load));
+
+        kinds.any(|(kind, multiple)| matters(kind) && multiple >= part)
+    }
+
+    /// A partition's parts of a typical node's load, added up over all kinds.
     pub(super) fn weight(&self, load: Load) -> f64 {
         load.multiples_of(self.mean).iter().sum()
+    }
+
+    /// The same without the stored bytes, which give a disk no work.
+    pub(super) fn activity(&self, load: Load) -> f64 {
+        let rates = [LoadKind::Jobs, LoadKind::Writes, LoadKind::PastJobs];
+
+        rates
+            .map(|kind| load.multiple_of(self.mean, kind))
+            .iter()
+            .sum()
+    }
+
+    /// The work that `load` would add to an overloaded node, in millionths.
+    pub(super) fn overload_cost(&self, load: Load, target: usize) -> i64 {
+        match self.is_overloaded[target] {
+            true => millionths(self.activity(load)),
+            false => 0,
+        }
     }
 
     /// The node's excess if it held `load`.
@@ -95,10 +137,15 @@ impl NodeLoads {
     /// How much a node already has of what `load` brings, in millionths. So a large partition
     /// prefers an empty node, and a busy one an idle node.
     pub(super) fn crowding(&self, load: Load, node: usize) -> i64 {
-        let [bytes, rate] = self.multiples(node, self.held[node].plus(load));
-        let [added_bytes, added_rate] = load.multiples_of(self.mean);
+        let held = self.multiples(node, self.held[node].plus(load));
+        let added = load.multiples_of(self.mean);
 
-        millionths(bytes * added_bytes + rate * added_rate)
+        millionths(
+            held.iter()
+                .zip(added)
+                .map(|(held, added)| held * added)
+                .sum(),
+        )
     }
 
     /// The bytes that a node holds beyond its share and the tolerance.

@@ -11,13 +11,15 @@
 //!   was cancelled;
 //! * every step gets closer to balance, so replanning reaches a fixpoint and never oscillates;
 //! * preferences (child apart from its parent, topics spread, even load, fewest bytes) choose
-//!   among equally short plans and never lengthen one, so load alone starts no move.
+//!   among equally short plans and never lengthen one, so load alone starts no move;
+//! * a node that has just joined gets some of its steps only a few seconds later.
 
 mod candidates;
 mod choose;
 mod disks;
 mod drain;
 mod even_out;
+mod joins;
 mod loads;
 mod notes;
 mod preview;
@@ -39,19 +41,21 @@ pub use drain::{
     blockers_needing_operator, list_node_removal_obstacles,
 };
 pub use even_out::{EvenOutObstacle, EvenOutPlan, EvenOutStep, NodeOutlook, plan_even_out};
+pub use joins::JoinWatch;
 pub use notes::{
     AWAITS_REPORTS, GETS_OTHER_TARGET, HumanReadableBytes, PlanNote, RUN_AT_A_TIME, StuckOutlook,
     StuckRoute, write_dead_target_note,
 };
 pub use preview::{DrainTotals, preview_drain, with_draining};
 pub use queue::PendingMoveQueue;
-pub use skew::{Cure, Skew};
+pub use skew::{Cure, Remedy, Skew};
 pub use slots::{ConcurrentMoveLimits, ConcurrentMoveSlots, move_weight_for_size};
 pub use stuck_drains::{DrainState, StuckDrains};
 pub use stuck_moves::{HeardFromNode, Route, StuckMove, StuckMoveWatch, StuckMoves};
 pub use verdict::{PlacementVerdict, judge_placement, places_partitions};
 
 use crate::ids::{Epoch, HandoffId, MoveId, NodeId, PartitionKey, RaftIndex};
+use crate::load::Load;
 use crate::meta::{Command, MetaState};
 use alloc::vec::Vec;
 use core::fmt;
@@ -214,6 +218,8 @@ pub struct RebalancePlan {
     pub cancels: Vec<PlannedMoveCancellation>,
     /// Planned moves that wait because of the limits on concurrent moves, in starting order.
     pub later: Vec<PlannedMove>,
+    /// Planned moves that wait in case more nodes join. A later plan starts or replaces them.
+    pub held: Vec<PlannedMove>,
     /// The number of partitions that must move beyond the computed steps.
     pub more: usize,
     /// The estimated bytes of the partitions that must move but have no planned move yet.
@@ -227,7 +233,10 @@ pub struct RebalancePlan {
 impl RebalancePlan {
     /// Whether the plan has no steps, cancellations or waiting steps.
     pub const fn is_balanced(&self) -> bool {
-        self.steps.is_empty() && self.cancels.is_empty() && self.later.is_empty()
+        self.steps.is_empty()
+            && self.cancels.is_empty()
+            && self.later.is_empty()
+            && self.held.is_empty()
     }
 }
 
@@ -261,6 +270,7 @@ pub fn plan_with_step_limit(
     max_steps: usize,
 ) -> RebalancePlan {
     let mut view = PlacementModel::new(state, disks);
+    let loads_before = view.loads.held.clone();
     let mut plan = RebalancePlan::default();
 
     let chosen = if state.rebalance_paused {
@@ -282,11 +292,16 @@ pub fn plan_with_step_limit(
 
     view.collect_cancellations(&chosen, &mut plan.cancels);
     let moving = view.holders.len();
-    emit(&mut view, chosen, limits, &mut plan);
+    emit(&mut view, chosen, loads_before, limits, &mut plan);
 
     if !plan.later.is_empty() {
         view.add_plan_note(PlanNote::Waiting {
             steps: plan.later.len(),
+        });
+    }
+    if !plan.held.is_empty() {
+        view.add_plan_note(PlanNote::AwaitsJoins {
+            steps: plan.held.len(),
         });
     }
     if plan.more > 0 {
@@ -303,10 +318,11 @@ pub fn plan_with_step_limit(
 }
 
 /// Puts as many steps into `plan.steps` as there are slots, and the rest into `plan.later`.
-/// Retargets go first, then drains, then balance.
+/// Retargets go first, then drains, then balance. `loads` are those of the nodes before any step.
 fn emit(
     view: &mut PlacementModel<'_>,
     mut chosen: Vec<view::ChosenPartitionMove>,
+    mut loads: Vec<Load>,
     limits: ConcurrentMoveLimits,
     plan: &mut RebalancePlan,
 ) {
@@ -327,6 +343,14 @@ fn emit(
             reason: step.reason,
             bytes: step.item.bytes,
         };
+
+        let target_load = &mut loads[step.target];
+        if step.reason == MoveReason::Balance && view.has_first_part(step.target, *target_load) {
+            plan.held.push(planned);
+            continue;
+        }
+
+        *target_load = target_load.plus(step.item.load);
         if !step.item.withheld && planned.take_slot(&mut plan.slots) {
             plan.steps.push(planned);
         } else {

@@ -10,12 +10,12 @@ use crate::plural::count_with_noun;
 use alloc::string::String;
 use core::fmt;
 
-/// The end of [`PlanNote::Unreported`] in every release. Clients know from it that a plan's size
-/// may be incomplete.
+/// The end of [`PlanNote::Unreported`] in every release. Clients before 0.20.0 know from it that a
+/// plan's size may be incomplete.
 pub const AWAITS_REPORTS: &str = "until sizes and free space are reported to this leader";
 
-/// The words of [`StuckOutlook::OtherTarget`] in every release. Clients know from them that a
-/// drain goes on by itself.
+/// The words of [`StuckOutlook::OtherTarget`] in every release. Clients before 0.20.0 know from
+/// them that a drain goes on by itself.
 pub const GETS_OTHER_TARGET: &str = "gets another target if this lasts";
 
 /// What follows the number in [`PlanNote::AtATime`] in every release.
@@ -153,6 +153,11 @@ pub enum PlanNote {
         /// The number of planned moves that the concurrency limit holds back.
         steps: usize,
     },
+    /// Moves to nodes that have just joined wait, in case more nodes join.
+    AwaitsJoins {
+        /// The number of moves that are held.
+        steps: usize,
+    },
     /// Further partitions must move; their targets are chosen after the planned steps.
     More {
         /// The number of partitions without a planned move.
@@ -243,6 +248,11 @@ impl fmt::Display for PlanNote {
                 f,
                 "{} for running ones to end",
                 count_with_noun(steps, "more move waits", "more moves wait")
+            ),
+            Self::AwaitsJoins { steps } => write!(
+                f,
+                "{} a few seconds in case more nodes join; narad cluster resume ends the wait",
+                count_with_noun(steps, "move waits", "moves wait")
             ),
             Self::More { partitions } => write!(
                 f,

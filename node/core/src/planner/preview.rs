@@ -9,7 +9,7 @@ use super::{
 use crate::ids::{NodeId, PartitionKey};
 use crate::meta::MetaState;
 use crate::reclaim::partition_log_was_created;
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 
 /// The metadata as it would be if `nodes` were draining.
@@ -28,6 +28,11 @@ pub fn with_draining(state: &MetaState, nodes: &[NodeId]) -> MetaState {
 pub fn preview_drain(state: &MetaState, disks: Option<ReportedDiskUsage<'_>>) -> RebalancePlan {
     let mut state = state.clone();
     let is_paused = core::mem::take(&mut state.rebalance_paused);
+
+    // A hold is over long before a drain is.
+    let newcomers = &BTreeSet::new();
+    let disks = disks.map(|disks| ReportedDiskUsage { newcomers, ..disks });
+
     let mut plan = compute_rebalance_plan(&state, disks, ConcurrentMoveLimits::UNLIMITED);
     if is_paused {
         plan.later.splice(..0, plan.steps.drain(..));

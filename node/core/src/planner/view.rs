@@ -18,7 +18,6 @@ use super::{
     ReportedDiskUsage,
 };
 use crate::defaults::MOVE_MIN_FREE_DISK_BYTES;
-use crate::features::Feature;
 use crate::ids::{Epoch, MoveId, NodeId, PartitionIndex, PartitionKey, RaftIndex, TopicId};
 use crate::load::Load;
 use crate::meta::{Assignment, MetaState, MoveTarget};
@@ -28,6 +27,7 @@ use alloc::string::String;
 use alloc::vec;
 use alloc::vec::Vec;
 use detours::StuckPartition;
+use weighing::Scales;
 
 /// A partition that may move.
 #[derive(Clone, Debug)]
@@ -43,7 +43,7 @@ pub(super) struct MovablePartition {
     /// The partition's size; 0 until its owner has reported it.
     pub(super) bytes: u64,
     pub(super) size_known: bool,
-    pub(super) records_per_hour: u64,
+    pub(super) load: Load,
     /// The partition is the last that has moved to its owner. An operator may have put it there, so
     /// the owner gives another one away.
     pub(super) is_latest_arrival: bool,
@@ -54,15 +54,6 @@ pub(super) struct MovablePartition {
     pub(super) barred: Vec<usize>,
     /// Nodes that ran out of space for the partition despite their reports.
     pub(super) full: Vec<usize>,
-}
-
-impl MovablePartition {
-    pub(super) const fn load(&self) -> Load {
-        Load {
-            bytes: self.bytes,
-            records_per_hour: self.records_per_hour,
-        }
-    }
 }
 
 #[derive(Clone, Debug)]
@@ -99,8 +90,7 @@ pub(super) struct PlacementModel<'a> {
     /// Each node's disk space for inbound partitions; `None` until the node has reported.
     room: Vec<Option<u64>>,
     disks: Option<ReportedDiskUsage<'a>>,
-    /// An older node reports no rates, and would look idle. Beside it, only bytes count.
-    uses_rates: bool,
+    scales: Scales<'a>,
     home: BTreeMap<PartitionKey, usize>,
     of_topic: BTreeMap<(TopicId, usize), i64>,
     parent: BTreeMap<PartitionKey, PartitionKey>,
@@ -137,7 +127,7 @@ impl<'a> PlacementModel<'a> {
                 .collect(),
             room: nodes.iter().map(room_of).collect(),
             disks,
-            uses_rates: state.all_members_support(Feature::LoadSpreading),
+            scales: Scales::new(state, disks),
             nodes,
             counts: vec![0; node_count],
             loads: NodeLoads::default(),
@@ -324,7 +314,6 @@ impl<'a> PlacementModel<'a> {
         let has_relatives = self.parent.contains_key(&key) || self.children.contains_key(&key);
         let size = self.partition_size_bytes(key, assignment);
         let size_known = size.is_some();
-        let records_per_hour = self.reported_load(key).records_per_hour;
 
         MovablePartition {
             key,
@@ -334,7 +323,7 @@ impl<'a> PlacementModel<'a> {
             withheld: stale.is_some_and(|target| target.handoff.is_some()),
             bytes: size.unwrap_or(0),
             size_known,
-            records_per_hour,
+            load: self.reported_load(key),
             is_latest_arrival: false,
             interchangeable: size_known
                 && stale.is_none()
@@ -403,8 +392,8 @@ impl<'a> PlacementModel<'a> {
             self.counts[from] -= 1;
         }
         self.counts[to] += 1;
-        self.loads.held[from] = self.loads.held[from].minus(item.load());
-        self.loads.held[to] = self.loads.held[to].plus(item.load());
+        self.loads.held[from] = self.loads.held[from].minus(item.load);
+        self.loads.held[to] = self.loads.held[to].plus(item.load);
 
         if to != item.owner {
             self.take_room(to, item.bytes);

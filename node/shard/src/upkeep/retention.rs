@@ -68,14 +68,14 @@ impl Partition {
     pub(crate) fn size(&self) -> PartitionSize {
         let bytes = self.log.stats().bytes;
         let spared = |limit: SizeLimit| limit.spared_bytes(bytes, self.log.first_segment_bytes());
+        let end = self.log.end();
+
         PartitionSize {
             key: self.key(),
             bytes,
             spared_bytes: self.size_limit().map_or(0, spared),
-            records_per_hour: self
-                .rate_meter
-                .borrow_mut()
-                .sample(mono_ms(), self.log.end()),
+            rates: self.load_meter.borrow_mut().sample(mono_ms(), end),
+            end: Some(end),
         }
     }
 

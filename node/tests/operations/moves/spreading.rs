@@ -70,6 +70,74 @@ fn a_new_node_takes_a_large_and_a_busy_partition() {
     }
 }
 
+/// Of four partitions with equally few bytes, only two have ever had many jobs.
+#[test]
+fn a_node_that_joins_after_a_restart_takes_a_partition_that_was_busy() {
+    let mut cluster = started("join-after-restart", 1, &[]);
+    let server = cluster.nodes[0].addr();
+    for (topic, jobs) in [
+        ("busy-a", "--count 3000 --size 1"),
+        ("busy-b", "--count 3000 --size 1"),
+        ("quiet-a", "--count 1 --size 1"),
+        ("quiet-b", "--count 1 --size 1"),
+    ] {
+        run(&server, &format!("topic create {topic} --partitions 1"));
+        run(&server, &format!("produce {topic} {jobs}"));
+    }
+
+    cluster.nodes[0].restart();
+    wait_for("the sizes", || {
+        (figures(&cluster, "/load/bytes")?[0] > 0).then_some(())
+    });
+    let joined = cluster.add("n2", &[&format!("--join={server}")]);
+    cluster.nodes[joined].start_ready();
+    wait_for("equal counts", || {
+        (figures(&cluster, "/owned")? == [2, 2]).then_some(())
+    });
+
+    let owner = |topic| crate::described(&server, topic)["partitions"][0]["owner"].clone();
+    assert_ne!(owner("busy-a"), owner("busy-b"));
+}
+
+#[test]
+fn the_leader_learns_what_another_node_writes_and_discounts_a_queue_that_deletes() {
+    let mut cluster = started("written-bytes", 3, &[]);
+    cluster.lead("n1");
+    let server = cluster.nodes[0].addr();
+    run(&server, "topic create jobs --delete-acked");
+
+    wait_for("the written bytes of n2", || {
+        run(&server, "produce jobs --partition 1 --count 2 --size 50000");
+        let written = figures(&cluster, "/load/written_bytes_per_s")?;
+        (written[0] == 0 && written[1] > 0).then_some(())
+    });
+
+    let load = &json(&server, &words("cluster members"))["members"][1]["load"];
+    assert!(load["bytes"].as_u64() >= Some(100_000), "{load}");
+    assert_eq!(load["discounted_bytes"], load["bytes"]);
+}
+
+#[test]
+fn a_dry_run_through_a_follower_has_each_obstacle_as_one_fact() {
+    let mut cluster = started("plan-facts", 3, &[]);
+    cluster.lead("n1");
+    let server = cluster.nodes[1].addr();
+    run(&server, "topic create t");
+    run(&server, "cluster pause");
+
+    let plan = json(&server, &words("cluster decommission n3 --dry-run"));
+    let facts = plan["facts"].as_array().unwrap().iter();
+    let blockers = facts.clone().filter(|fact| fact["blocks"] == true);
+    let summary =
+        |fact: &serde_json::Value| format!("{} {} {}", fact["kind"], fact["node"], fact["needed"]);
+
+    assert_eq!(
+        Vec::from_iter(blockers.map(summary)),
+        [r#""paused" "n3" 0"#, r#""min_voters" "n3" 3"#]
+    );
+    assert_eq!(facts.filter(|fact| fact["kind"] == "paused").count(), 1);
+}
+
 #[test]
 fn a_skewed_cluster_is_named_and_evened_out_once() {
     let mut cluster = started("even-out", 3, &[]);

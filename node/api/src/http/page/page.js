@@ -77,7 +77,7 @@ function outageNotes({ members, leader }) {
 
 // --- Nodes and moves
 
-const reportsRate = (node) => node.version.localeCompare("0.19", "en", { numeric: true }) >= 0;
+const isSince = (release, node) => node.version.localeCompare(release, "en", { numeric: true }) >= 0;
 
 function stateBadges({ trouble, draining }) {
   if (!state.cluster.isCurrent) return badge("unknown", "muted");
@@ -104,8 +104,9 @@ function nodeRow(node) {
       node.disk_warning && small(node.disk_warning, "bad cause"),
     ],
     count(node.owned),
-    node.load ? size(node.load.bytes) : UNKNOWN,
-    node.load && reportsRate(node) ? count(node.load.records_per_hour / 3_600) : UNKNOWN,
+    node.load ? [size(node.load.bytes), node.load.discounted_bytes > 0 && small(`${size(node.load.bytes - node.load.discounted_bytes)} counted`)] : UNKNOWN,
+    node.load && isSince("0.19", node) ? count(node.load.records_per_hour / 3_600) : UNKNOWN,
+    node.load && isSince("0.20", node) ? `${size(node.load.written_bytes_per_s)}/s` : UNKNOWN,
   ];
 }
 
@@ -121,8 +122,8 @@ function showNodes() {
 
   show("nodes",
     !leader && note("Without a leader, these figures may be missing or out of date.", "warn"),
-    table(["Node", "State", "Role", "Version", "Disk", ">Partitions", ">Stored", ">Jobs/s"], members.map(nodeRow)),
-    note("Jobs/s is the mean of about five minutes."));
+    table(["Node", "State", "Role", "Version", "Disk", ">Partitions", ">Stored", ">Jobs/s", ">Written"], members.map(nodeRow)),
+    note("Jobs/s and Written are means of about five minutes."));
 }
 
 function bottleneckCell({ bottleneck, copy_times: times }) {

@@ -4,9 +4,7 @@
 //! leader has confirmed is ignored.
 
 use crate::error::{CliError, CliResult};
-use narad_core::planner::GETS_OTHER_TARGET;
-use narad_wire::client::{FullMovesView, MemberView};
-use narad_wire::view::{DrainBlockerView, HoldKind};
+use narad_wire::client::{FactKind, FullMemberView, FullMovesView};
 use std::time::{Duration, Instant};
 
 /// A drain counts as stuck when its blockers are unchanged and no move has progressed for this
@@ -73,7 +71,18 @@ impl Stuck {
     }
 }
 
-fn judge(member: &MemberView) -> Look {
+fn is_held_by(member: &FullMemberView, kind: FactKind) -> bool {
+    member.facts.iter().any(|fact| fact.kind == kind)
+}
+
+/// The kind and count of each obstacle. Free bytes change all the time, and are no progress.
+type Holds = Vec<(FactKind, u64)>;
+
+fn holds_of(member: &FullMemberView) -> Holds {
+    Vec::from_iter(member.facts.iter().map(|fact| (fact.kind, fact.count)))
+}
+
+fn judge(member: &FullMemberView) -> Look {
     if !member.draining {
         return Look::Kept;
     }
@@ -81,25 +90,24 @@ fn judge(member: &MemberView) -> Look {
     if member.status == "dead" && member.outbound == 0 {
         return Look::Stuck(Stuck::Dead);
     }
-    let is_held_by = |kind| member.holds.iter().any(|hold| hold.kind == kind);
-    if member.owned > 0 && is_held_by(HoldKind::NoReceiver) {
+    if member.owned > 0 && is_held_by(member, FactKind::NoReceiver) {
         return Look::Stuck(Stuck::NoReceiver);
     }
-    if drained && is_held_by(HoldKind::MinVoters) {
+    if drained && is_held_by(member, FactKind::MinVoters) {
         return Look::Stuck(Stuck::MinVoters);
     }
     Look::Going
 }
 
 /// A snapshot of the values whose change shows that the drain is progressing.
-type Trace = (u32, u32, u32, u64, Vec<DrainBlockerView>, u64, u64);
+type Trace = (u32, u32, u32, u64, Holds, u64, u64);
 
 /// Least freed disk space that counts as progress. Old copies are deleted in steps but reported
 /// only when gone, so disk usage is the only sign until then.
 const FREED_BYTES: u64 = 16 << 20;
 
 /// `least_used` is the draining node's lowest disk usage seen so far, in bytes.
-fn trace(member: &MemberView, moves: &FullMovesView, least_used: u64) -> Trace {
+fn trace(member: &FullMemberView, moves: &FullMovesView, least_used: u64) -> Trace {
     // The node may be waiting for its turn, while others' empty partitions come and go.
     let marks = moves
         .moves
@@ -111,7 +119,7 @@ fn trace(member: &MemberView, moves: &FullMovesView, least_used: u64) -> Trace {
         member.inbound,
         member.outbound,
         member.undispatched.unwrap_or(0),
-        member.holds.clone(),
+        holds_of(member),
         done,
         least_used / FREED_BYTES,
     )
@@ -122,7 +130,7 @@ pub(super) struct Drain<'a> {
     pub(super) node: &'a str,
     /// The current blocker, and the number of consecutive polls that have shown it.
     stuck: Option<(Stuck, u32)>,
-    holds: Vec<DrainBlockerView>,
+    holds: Holds,
     least_used: u64,
     last: Option<(Trace, Instant)>,
     /// Since when no leader has confirmed the cluster's state.
@@ -165,7 +173,7 @@ impl<'a> Drain<'a> {
     /// if the drain is stuck.
     pub(super) fn look(
         &mut self,
-        member: &MemberView,
+        member: &FullMemberView,
         moves: &FullMovesView,
         now: Instant,
     ) -> CliResult<bool> {
@@ -194,11 +202,12 @@ impl<'a> Drain<'a> {
             Look::Going => self.stuck = None,
         }
 
-        let have_holds_changed = member.holds != self.holds;
+        let holds = holds_of(member);
+        let have_holds_changed = holds != self.holds;
         if have_holds_changed {
             // The other blockers (deliveries, reclaim, leadership) are still changing.
             self.stuck = None;
-            self.holds.clone_from(&member.holds);
+            self.holds = holds;
         }
 
         if let Some((why, looks)) = self.stuck
@@ -215,7 +224,7 @@ impl<'a> Drain<'a> {
         let snapshot = trace(member, moves, self.least_used);
         match &self.last {
             Some((last_snapshot, since))
-                if *last_snapshot == snapshot && !member.held.contains(GETS_OTHER_TARGET) =>
+                if *last_snapshot == snapshot && !is_held_by(member, FactKind::Retargeting) =>
             {
                 if !member.held.is_empty() && now - *since >= STUCK_AFTER {
                     return Err(self.standstill(&member.held));
@@ -251,6 +260,11 @@ fn held(node: &str, why: &str, state: &str, hint: String) -> CliError {
 mod tests {
     use super::*;
     use narad_core::planner::NodeRemovalObstacle;
+    use narad_wire::client::{Fact, MemberView};
+
+    fn judge(member: &MemberView) -> Look {
+        super::judge(&member.clone().into())
+    }
 
     fn member() -> MemberView {
         MemberView {
@@ -283,12 +297,29 @@ mod tests {
                     ..member()
                 };
                 let now = start + Duration::from_secs(second);
-                drain.look(&deletes, &moves, now).err()
+                drain.look(&deletes.into(), &moves, now).err()
             })
         };
         assert!(looks(|second| (300 - second) << 24).is_none());
         let error = looks(|second| (300 + second % 2) << 24).expect("it stands still");
         assert!(error.message.contains("nothing has changed"), "{error}");
+    }
+
+    #[test]
+    fn a_move_that_will_get_another_target_is_awaited_whatever_the_words() {
+        for (kind, fails) in [(FactKind::Retargeting, false), (FactKind::Stuck, true)] {
+            let mut held = FullMemberView::from(member());
+            held.member.held = "in other words".into();
+            held.facts = vec![Fact::new(kind, held.held.clone())];
+
+            let start = Instant::now();
+            let moves = FullMovesView::default();
+            let mut drain = Drain::of("n1");
+            drain.look(&held, &moves, start).expect("it may pass");
+
+            let later = drain.look(&held, &moves, start + STUCK_AFTER);
+            assert_eq!(later.is_err(), fails, "{kind:?}");
+        }
     }
 
     #[test]
@@ -302,7 +333,9 @@ mod tests {
         let mut drain = Drain::of("n1");
         drain.unconfirmed(start).expect("it may pass");
         let moves = FullMovesView::default();
-        drain.look(&member(), &moves, start).expect("it goes on");
+        drain
+            .look(&member().into(), &moves, start)
+            .expect("it goes on");
         drain.unconfirmed(start + STUCK_AFTER).expect("it may pass");
     }
 
@@ -322,7 +355,8 @@ mod tests {
                     held,
                     holds,
                     ..member()
-                },
+                }
+                .into(),
                 &FullMovesView::default(),
                 0,
             )

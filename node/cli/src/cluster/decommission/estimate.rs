@@ -2,16 +2,16 @@
 
 use super::time_left::scale;
 use crate::cluster::plan::{format_totals, totals};
-use narad_core::planner::{ConcurrentMoveLimits, RUN_AT_A_TIME};
+use narad_core::planner::ConcurrentMoveLimits;
 use narad_text::units;
-use narad_wire::client::{FullMovesView, PlanStepView, PlanView};
+use narad_wire::client::{FactKind, FullMovesView, FullPlanView, PlanStepView};
 use std::collections::BTreeMap;
 
 /// How much has to move off `nodes`, and how long that takes, as text and in ms. The pace is that
 /// of the moves after `since_move_id`, which ran under the present `limit` of a node (0: none).
 pub(super) fn estimate(
     nodes: &[String],
-    plan: &PlanView,
+    plan: &FullPlanView,
     moves: &FullMovesView,
     limit: u64,
     since_move_id: u64,
@@ -36,7 +36,7 @@ pub(super) fn estimate(
     let copied = running.clone().map(|view| view.bytes_done);
     let bytes = copied.fold(bytes, u64::saturating_sub);
     let mut plan = plan.clone();
-    plan.steps.extend(running.map(|view| PlanStepView {
+    plan.plan.steps.extend(running.map(|view| PlanStepView {
         from: view.source.clone(),
         to: view.target.clone(),
         bytes: view.bytes_left,
@@ -97,7 +97,7 @@ struct Shape {
 }
 
 impl Shape {
-    fn of(plan: &PlanView, total_bytes: u64) -> Self {
+    fn of(plan: &FullPlanView, total_bytes: u64) -> Self {
         let steps = || plan.steps.iter().chain(&plan.later);
         let sums_by = |node: fn(&PlanStepView) -> &String| {
             let mut sums = BTreeMap::<&String, u64>::new();
@@ -115,11 +115,10 @@ impl Shape {
         let listed_sums = sent.values().chain(received.values()).copied();
 
         // An older leader does not say what its limits allow.
-        let mut notes = plan.notes.iter();
-        let said = notes.find_map(|note| note.strip_suffix(RUN_AT_A_TIME)?.parse().ok());
+        let said = plan.find(FactKind::AtATime).map(|fact| fact.count);
         let by_default =
             ConcurrentMoveLimits::default().moves_at_a_time(sent.len(), received.len());
-        let lanes = said.unwrap_or(by_default).max(1) as u64;
+        let lanes = said.unwrap_or(by_default as u64).max(1);
 
         Self {
             busiest_node_bytes: listed_sums.fold(total_bytes / narrower_side, u64::max),
@@ -133,7 +132,8 @@ impl Shape {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use narad_wire::client::MoveView;
+    use narad_core::planner::PlanNote;
+    use narad_wire::client::{MoveView, PlanView};
 
     #[test]
     fn moves_run_side_by_side_as_far_as_the_limits_and_the_largest_partition_allow() {
@@ -153,11 +153,15 @@ mod tests {
             ..MoveView::default()
         };
         let moves = FullMovesView::new(Vec::new(), vec![earlier.into()]);
-        let seconds =
-            |plan: &PlanView, limit| estimate(&[], plan, &moves, limit, 0).1.unwrap() / 1_000;
+        let seconds = |plan: &PlanView, limit| {
+            estimate(&[], &plan.clone().into(), &moves, limit, 0)
+                .1
+                .unwrap()
+                / 1_000
+        };
 
         assert_eq!([seconds(&plan, 0), seconds(&plan, 2_000)], [2, 4]);
-        plan.notes.push(format!("2{RUN_AT_A_TIME}"));
+        plan.notes.push(PlanNote::AtATime(2).to_string());
         assert_eq!(seconds(&plan, 0), 8);
         plan.steps[0].bytes = 60_000;
         assert_eq!(seconds(&plan, 0), 60);
@@ -182,7 +186,10 @@ mod tests {
                 ..MoveView::default()
             };
             let moves = FullMovesView::new(vec![running.into(); 3], Vec::new());
-            assert_eq!(estimate(&["n4".into()], &plan, &moves, 0, 0).1, expected_ms);
+            assert_eq!(
+                estimate(&["n4".into()], &plan.clone().into(), &moves, 0, 0).1,
+                expected_ms
+            );
         }
     }
 
@@ -203,7 +210,7 @@ mod tests {
         let moves = FullMovesView::new(Vec::new(), finished.map(Into::into).collect());
 
         let says = |plan: &PlanView, limit, since_move_id, words: &str| {
-            let (text, ms) = estimate(&[], plan, &moves, limit, since_move_id);
+            let (text, ms) = estimate(&[], &plan.clone().into(), &moves, limit, since_move_id);
             assert_eq!(ms.is_some(), text.contains("about"), "{text}");
             assert!(text.contains(words), "{text}");
         };

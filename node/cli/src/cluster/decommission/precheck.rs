@@ -9,7 +9,6 @@ use crate::error::{CliError, CliResult};
 use crate::terminal::interrupt::Interrupt;
 use crate::terminal::output::ProgressDisplay;
 use crate::terminal::question::is_answered_yes;
-use narad_wire::client::PlanView;
 use std::io::IsTerminal;
 
 /// How to proceed with the decommission.
@@ -30,26 +29,6 @@ fn step(blocked: bool, if_possible: bool, yes: bool, person: bool) -> Step {
         (true, false) if person && !yes => Step::Ask,
         (true, false) => Step::Start,
     }
-}
-
-/// The notes of a plan, without those that repeat one of its blockers.
-pub(super) fn notes_beside_blockers(plan: &PlanView) -> Vec<String> {
-    // The planner's notes have words of their own for these blockers.
-    const SYNONYMS: [(&str, &str); 3] = [
-        ("rebalancing is paused", "rebalancing is paused"),
-        ("no member is alive", "no other node can take"),
-        ("no node has room", "no other node has disk room"),
-    ];
-    let repeats = |note: &str, blocker: &str| {
-        let is_synonym = |(in_note, in_blocker): (&str, &str)| {
-            note.contains(in_note) && blocker.contains(in_blocker)
-        };
-        note == blocker || SYNONYMS.into_iter().any(is_synonym)
-    };
-
-    let mut notes = plan.notes.clone();
-    notes.retain(|note| !plan.blocked.iter().any(|blocker| repeats(note, blocker)));
-    notes
 }
 
 /// Prints what blocks the drain. Fails if it should therefore not start.
@@ -106,7 +85,7 @@ fn not_started(nodes: &str, why: &str, otherwise: &str) -> CliError {
 mod tests {
     use super::*;
     use narad_core::ids::NodeId;
-    use narad_core::planner::{NodeRemovalObstacle as Obstacle, PlanNote};
+    use narad_core::planner::NodeRemovalObstacle as Obstacle;
 
     #[test]
     fn only_a_person_is_asked_and_only_about_what_cannot_end() {
@@ -128,40 +107,6 @@ mod tests {
         assert!(error.message.contains("not started"), "{error}");
         assert!(error.message.contains("start it again"), "{error}");
         assert!(error.hint.contains("--yes"), "{}", error.hint);
-    }
-
-    #[test]
-    fn a_note_is_left_out_only_if_a_blocker_says_the_same() {
-        let node = NodeId("n1".into());
-        let no_room = (
-            PlanNote::NoRoom {
-                node: node.clone(),
-                partitions: 1,
-                largest: 9,
-                roomiest: None,
-            },
-            Obstacle::NoRoom {
-                partitions: 1,
-                largest: 9,
-                roomiest: None,
-            },
-        );
-
-        for (note, obstacle) in [
-            (PlanNote::Paused, Obstacle::Paused),
-            (PlanNote::NoReceiver, Obstacle::NoReceiver),
-            no_room,
-        ] {
-            let blocker = obstacle.sentence_about(&node);
-            let mut plan = PlanView {
-                notes: vec![note.to_string(), blocker.clone(), "other".into()],
-                ..PlanView::default()
-            };
-            assert_eq!(notes_beside_blockers(&plan), plan.notes);
-
-            plan.blocked.push(blocker);
-            assert_eq!(notes_beside_blockers(&plan), ["other"]);
-        }
     }
 
     #[test]

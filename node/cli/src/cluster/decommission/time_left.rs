@@ -6,7 +6,7 @@
 
 use crate::cluster::plan::totals;
 use narad_text::units;
-use narad_wire::client::{FullMovesView, MemberView, PlanView};
+use narad_wire::client::{FullMovesView, FullPlanView, MemberView};
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -55,7 +55,7 @@ impl fmt::Display for DrainForecast {
 }
 
 /// The bytes that have yet to leave the node; `None` until its partitions' sizes are reported.
-fn bytes_left(member: &MemberView, plan: &PlanView, moves: &FullMovesView) -> Option<u64> {
+fn bytes_left(member: &MemberView, plan: &FullPlanView, moves: &FullMovesView) -> Option<u64> {
     let (mut unlisted, mut unlisted_bytes, is_whole) = totals(plan);
     let mut own = BTreeMap::new();
     let planned = plan.steps.iter().chain(&plan.later);
@@ -101,7 +101,7 @@ impl DrainPace {
     pub(super) fn observe(
         &mut self,
         member: &MemberView,
-        plan: &PlanView,
+        plan: &FullPlanView,
         moves: &FullMovesView,
         limit: u64,
         now: Instant,
@@ -109,8 +109,8 @@ impl DrainPace {
         let bytes = bytes_left(member, plan, moves);
 
         // What blocks one node leaves the others their forecasts.
-        let is_own = |why: &String| why.split(' ').next() == Some(&member.id);
-        let movable_bytes = bytes.filter(|_| !plan.blocked.iter().any(is_own));
+        let is_blocked = plan.blockers().any(|blocker| blocker.node == member.id);
+        let movable_bytes = bytes.filter(|_| !is_blocked);
         // Earlier samples say nothing about the pace after a blockage, or under another limit.
         if movable_bytes.is_none() || limit != self.limit {
             self.samples.clear();

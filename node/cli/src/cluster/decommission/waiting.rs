@@ -11,8 +11,7 @@ use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
 use crate::terminal::interrupt::Interrupt;
 use crate::terminal::output::{BufferedStdout, ProgressDisplay};
-use narad_core::planner::NodeRemovalObstacle;
-use narad_wire::client::{FullMovesView, MemberView, MembersView};
+use narad_wire::client::{FactKind, FullMemberView, FullMembersView, FullMovesView};
 use serde_json::json;
 use std::time::{Duration, Instant};
 
@@ -38,7 +37,7 @@ struct Leaving<'a> {
 }
 
 impl Leaving<'_> {
-    fn member<'v>(&self, view: &'v MembersView) -> Option<&'v MemberView> {
+    fn member<'v>(&self, view: &'v FullMembersView) -> Option<&'v FullMemberView> {
         view.members
             .iter()
             .find(|member| member.id == self.drain.node)
@@ -47,7 +46,7 @@ impl Leaving<'_> {
     /// Takes a poll, and returns the node's line of the display. Fails if its drain is stuck.
     fn look(
         &mut self,
-        member: &MemberView,
+        member: &FullMemberView,
         moves: &FullMovesView,
         progress: &ProgressDisplay,
     ) -> CliResult<String> {
@@ -108,7 +107,7 @@ pub(super) async fn wait_until_removed(
     };
 
     loop {
-        let view = session.members().await?;
+        let view = session.full_members().await?;
         // Only the leader's view counts, since a node's own may be stale.
         if view.local {
             wait.show_no_leader()?;
@@ -139,7 +138,7 @@ impl Wait<'_> {
 
     async fn print_departures(
         &mut self,
-        view: &MembersView,
+        view: &FullMembersView,
         out: &mut BufferedStdout,
     ) -> CliResult {
         for node in std::mem::take(&mut self.leaving) {
@@ -159,7 +158,7 @@ impl Wait<'_> {
         Ok(())
     }
 
-    async fn show_progress(&mut self, view: &MembersView) -> CliResult {
+    async fn show_progress(&mut self, view: &FullMembersView) -> CliResult {
         let moves = self.session.full_moves().await?;
         self.update_forecasts(view, &moves).await;
 
@@ -184,7 +183,7 @@ impl Wait<'_> {
         Ok(())
     }
 
-    async fn update_forecasts(&mut self, view: &MembersView, moves: &FullMovesView) {
+    async fn update_forecasts(&mut self, view: &FullMembersView, moves: &FullMovesView) {
         let began = Instant::now();
         let members = self.leaving.iter().filter_map(|node| node.member(view));
         let owners = members.filter(|member| member.owned > 0);
@@ -193,7 +192,7 @@ impl Wait<'_> {
             return;
         }
 
-        let preview = self.session.decommission_nodes(&owners, false, true);
+        let preview = self.session.full_decommission(&owners, false, true);
         let (plan, limit) = futures::join!(preview, self.session.copy_limit_since());
         for node in &mut self.leaving {
             node.forecast = match (node.member(view), &plan, &limit) {
@@ -209,7 +208,7 @@ impl Wait<'_> {
     }
 }
 
-fn message(member: &MemberView, moves: &FullMovesView, left: DrainForecast) -> String {
+fn message(member: &FullMemberView, moves: &FullMovesView, left: DrainForecast) -> String {
     let mut text = format!(
         "{}: {} owned, {} moving away",
         member.id, member.owned, member.outbound
@@ -226,8 +225,10 @@ fn message(member: &MemberView, moves: &FullMovesView, left: DrainForecast) -> S
     }
 
     // That it still owns partitions is said above, and is no trouble.
-    let only_owns = NodeRemovalObstacle::Owned(member.owned as usize).to_string();
-    if !member.held.is_empty() && member.held != only_owns {
+    let mut kinds = member.facts.iter().map(|fact| fact.kind);
+    let only_owns = kinds.clone().any(|kind| kind == FactKind::Owned)
+        && kinds.all(|kind| matches!(kind, FactKind::Owned | FactKind::Leader));
+    if !member.held.is_empty() && !only_owns {
         text.push_str("; not removed yet: ");
         text.push_str(&member.held);
     }

@@ -94,7 +94,11 @@ fn where_moves_cannot_help_the_topic_is_named() {
         ([HEAVY; 3], Some(more_partitions)),
         (
             [(0, 0), HEAVY, (0, 0)],
-            Some(Cure::SpreadRecords(topic, PartitionIndex(1))),
+            Some(Cure::SpreadRecords(
+                topic,
+                PartitionIndex(1),
+                Remedy::FindProducer,
+            )),
         ),
         ([(1_000, 100); 3], None),
     ];

@@ -1,7 +1,8 @@
 //! A cluster with uneven topics, on which the planner runs tick by tick with its default limits.
 
 use super::*;
-use crate::ids::TopicId;
+use crate::ids::{TopicId, TopicName};
+use crate::meta::TopicSettings;
 
 pub(super) const DISK_BYTES: u64 = 1 << 42;
 
@@ -54,7 +55,21 @@ impl Fleet {
 
     /// Creates a topic as the leader would, with these bytes and rates in its partitions.
     pub(super) fn add_topic(&mut self, name: &str, loads: &[(u64, u64)]) -> TopicId {
-        let topic = TopicId(self.propose(create(name, loads.len() as u32, None)));
+        self.add_topic_with(name, loads, TopicSettings::default())
+    }
+
+    pub(super) fn add_topic_with(
+        &mut self,
+        name: &str,
+        loads: &[(u64, u64)],
+        settings: TopicSettings,
+    ) -> TopicId {
+        let topic = TopicId(self.propose(Command::CreateTopic {
+            name: TopicName(name.into()),
+            partitions: loads.len() as u32,
+            parent: None,
+            settings,
+        }));
         open_all(&mut self.world);
 
         for (index, (bytes, rate)) in (0..).zip(loads) {
@@ -104,13 +119,19 @@ impl Fleet {
         carry_out(&mut self.world, &plan);
     }
 
-    /// Plans, and ends some of the running moves, until nothing moves.
+    /// Runs moves until the counts are equal.
     pub(super) fn settle(&mut self) {
+        self.run_moves();
+        assert!(spread(&self.world.state) <= 1);
+    }
+
+    /// Plans, and ends some of the running moves, until nothing moves.
+    pub(super) fn run_moves(&mut self) {
         loop {
             self.tick();
             let running = moving(&self.world.state);
             if running.is_empty() {
-                return assert!(spread(&self.world.state) <= 1);
+                return;
             }
 
             for key in running {
@@ -122,6 +143,16 @@ impl Fleet {
             }
             assert!(self.moves < 2_000, "the planner comes to no rest");
         }
+    }
+
+    /// The part of all `figures` that the nodes from this number on have.
+    pub(super) fn part_from(&self, first_node: u64, figures: &BTreeMap<PartitionKey, u64>) -> f64 {
+        let nodes = Vec::from_iter((first_node..=self.world.state.members.len() as u64).map(node));
+        let theirs = figures
+            .iter()
+            .filter(|(key, _)| nodes.contains(&self.world.at(**key).owner));
+
+        theirs.map(|(_, figure)| figure).sum::<u64>() as f64 / figures.values().sum::<u64>() as f64
     }
 
     /// The worst node's bytes and rate as multiples of its share, without the planner's code.

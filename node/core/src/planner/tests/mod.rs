@@ -6,11 +6,13 @@ mod drains;
 mod even_out;
 mod fleet;
 mod histories;
+mod joins;
 mod loads;
 mod optimum;
 mod queue;
 mod rooms;
 mod stuck;
+mod weighing;
 
 use super::*;
 use crate::meta::tests::*;
@@ -31,10 +33,14 @@ fn whole(state: &MetaState) -> RebalancePlan {
 struct DiskReports {
     sizes: BTreeMap<PartitionKey, u64>,
     rates: BTreeMap<PartitionKey, u64>,
+    writes: BTreeMap<PartitionKey, u64>,
+    ends: BTreeMap<PartitionKey, u64>,
     capacities: BTreeMap<NodeId, u64>,
     free: BTreeMap<NodeId, u64>,
     full: BTreeSet<(PartitionKey, NodeId)>,
     hung: BTreeSet<NodeId>,
+    overloaded: BTreeSet<NodeId>,
+    newcomers: BTreeSet<NodeId>,
     stuck: StuckMoves,
 }
 
@@ -58,19 +64,27 @@ impl DiskReports {
         let Self {
             sizes,
             rates,
+            writes,
+            ends,
             capacities,
             free,
             full,
             hung,
+            overloaded,
+            newcomers,
             stuck,
         } = self;
         Some(ReportedDiskUsage {
             sizes,
             rates,
+            writes,
+            ends,
             capacities,
             free,
             full,
             hung,
+            overloaded,
+            newcomers,
             stuck,
         })
     }

@@ -85,15 +85,10 @@ fn small_partitions_share_slots_and_one_that_stalls_keeps_only_its_part() {
     for (bytes, small_per_slot, at_once) in [(LARGE - 1, 8, 32), (LARGE, 8, 4), (0, 1, 4)] {
         let mut world = owned_by(4, &[1; 200]);
         let state = Arc::new(world.state.clone());
-        let disks = ReportedDiskUsage {
-            sizes: &state.assignments().map(|(key, _)| (key, bytes)).collect(),
-            free: &(1..=4).map(|n| (node(n), 1 << 40)).collect(),
-            rates: &BTreeMap::new(),
-            capacities: &BTreeMap::new(),
-            full: &BTreeSet::new(),
-            hung: &BTreeSet::new(),
-            stuck: &StuckMoves::default(),
-        };
+        let sizes = state.assignments().map(|(key, _)| (key, bytes)).collect();
+        let free = (1..=4).map(|n| (node(n), 1 << 40)).collect();
+        let stuck = StuckMoves::default();
+        let disks = ReportedDiskUsage::of_space(&sizes, &free, &stuck);
         for (key, now) in state.assignments() {
             world.done(Command::MarkOpened {
                 key,

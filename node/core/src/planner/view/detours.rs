@@ -124,7 +124,7 @@ impl PlacementModel<'_> {
                 self.stuck.iter().any(|other| other.target == *node),
                 self.counts[*node],
                 self.parent_child_colocation_cost(item, *node),
-                self.loads.move_cost(item.load(), partition.target, *node),
+                self.loads.move_cost(item.load, partition.target, *node),
             )
         };
 

@@ -1,7 +1,7 @@
 //! Forecasts of drains of every shape.
 
 use super::*;
-use narad_wire::client::{MoveView, PlanStepView};
+use narad_wire::client::{MoveView, PlanStepView, PlanView};
 
 const MIB: u64 = 1 << 20;
 
@@ -50,7 +50,13 @@ fn forecasts(until_s: u64, at: impl Fn(u64) -> (Draining, u64)) -> Vec<Option<u6
     let forecast = |second| {
         let now = start + Duration::from_secs(second);
         let (drain, limit) = at(second);
-        let left = pace.observe(&drain.member, &drain.plan, &drain.moves, limit, now);
+        let left = pace.observe(
+            &drain.member,
+            &drain.plan.clone().into(),
+            &drain.moves,
+            limit,
+            now,
+        );
         left.eta_ms.map(|ms| ms / 1_000)
     };
     (0..=until_s).step_by(2).map(forecast).collect()
@@ -63,7 +69,8 @@ fn large(mib: u64) -> Draining {
 
 #[test]
 fn the_bytes_are_those_of_all_partitions_of_this_node_alone() {
-    let left = |drain: &Draining| bytes_left(&drain.member, &drain.plan, &drain.moves);
+    let left =
+        |drain: &Draining| bytes_left(&drain.member, &drain.plan.clone().into(), &drain.moves);
     assert_eq!(left(&draining(3, 100, 40)), Some(260));
     assert_eq!(left(&draining(5_000, 100, 40)), Some(499_960));
     let mut drain = draining(3, 100, 40);
