@@ -270,7 +270,13 @@ fn list_partitions(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) -> V
         .iter()
         .flat_map(|summary| summary.partition_bytes.iter().copied())
         .collect();
-    let wanted_ends = core.wanted_ends.get().min(partition_bytes.len());
+
+    // A new leader, or one that hears of a log for the first time, may plan before it could ask.
+    let listed = (core.raft.term(), partition_bytes.len());
+    let wanted_ends = match core.last_listed.replace(listed) == listed {
+        true => core.wanted_ends.get().min(partition_bytes.len()),
+        false => partition_bytes.len(),
+    };
 
     if partition_bytes.len() > limits::HEARTBEAT_PARTITIONS_MAX {
         // The size of a heartbeat is bounded. The reported range rotates, because the leader would

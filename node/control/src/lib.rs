@@ -424,6 +424,8 @@ struct ControlCore {
     next_reported_partition: Cell<usize>,
     /// For how many more partitions the leader wants to know where their logs end.
     wanted_ends: Cell<usize>,
+    /// The Raft term and the number of open partitions at the last heartbeat.
+    last_listed: Cell<(u64, usize)>,
     /// When the last warning about clock skew against the leader was logged.
     skew_warned: Cell<Option<std::time::Instant>>,
     /// Whether heartbeats reach a leader.
@@ -472,6 +474,7 @@ impl ControlCore {
             is_saving_cluster_id: Cell::new(false),
             next_reported_partition: Cell::new(0),
             wanted_ends: Cell::new(0),
+            last_listed: Cell::default(),
             skew_warned: Cell::default(),
             leader_contact: Cell::default(),
             forwarded: Semaphore::new(limits::FORWARDED_STATUS_QUERIES_MAX),

@@ -1,4 +1,4 @@
-//! The load of a partition or a node: the bytes that it stores, and how fast records and bytes come.
+//! The load of a partition or a node: what it stores, and how fast records and bytes come.
 //!
 //! All count, because a healthy queue is busy and small, an archive is large and idle, and a queue
 //! of a few large jobs may be neither, yet cause most writes. Rates of records are per hour, so

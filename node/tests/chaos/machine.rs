@@ -336,8 +336,8 @@ impl Machine {
     }
 }
 
-/// Saving may have stopped with the machine's trouble. But an episode's later faults can also strike
-/// a machine long after a blackout has ended its process.
+/// Saving may have stopped with the machine's trouble. But an episode's later faults can also
+/// strike a machine long after a blackout has ended its process.
 fn earliest_unsaved_ack(trouble_since: Option<Time>, event: Time) -> Time {
     let stopped_saving = trouble_since.map_or(event, |since| since.min(event));
 

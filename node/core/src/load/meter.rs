@@ -7,8 +7,8 @@ use crate::ids::{MonoMs, Offset};
 /// like a flood.
 const NEW_LOG_SPAN_MIN_MS: u64 = 60_000;
 
-/// The same for a log that opens with records. It is short, because a new leader has no earlier rate
-/// to go by, and would take the former leader for idle just after that one's restart.
+/// The same for a log that opens with records. It is short, because a new leader has no earlier
+/// rate to go by, and would take the former leader for idle just after that one's restart.
 const REOPENED_LOG_SPAN_MIN_MS: u64 = 3_000;
 
 /// A writer may pause for this long, however short its work has been.

@@ -46,8 +46,14 @@ impl ReportedRates {
         }
 
         let rate = source.inherited.map_or(reported, |(since, earlier)| {
+            // A low rate that was watched only briefly may merely have been measured too early. A
+            // high one was real, and must last as long as that of a partition that has not moved.
             let watched_ms = since.since(source.watched_since);
-            let fade_ms = watched_ms.clamp(FADE_MIN_MS, RATE_WINDOW_MS);
+            let fade_ms = match reported > earlier {
+                true => watched_ms.clamp(FADE_MIN_MS, RATE_WINDOW_MS),
+                false => RATE_WINDOW_MS,
+            };
+
             let covered = (now.since(since) as f64 / fade_ms as f64).min(1.0);
             (covered * reported as f64 + (1.0 - covered) * earlier as f64) as u64
         });
@@ -99,27 +105,37 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_outlives_a_move_or_a_restart_for_as_long_as_it_was_watched() {
+    fn a_rate_outlives_a_move_or_a_restart_for_one_window() {
         let key = key(TopicId(1), 0);
-        let fades = [(0, 10_000), (60_000, 60_000), (3_600_000, RATE_WINDOW_MS)];
 
-        for meter in [
-            (Epoch(2), NodeIncarnation(1)),
-            (Epoch(1), NodeIncarnation(2)),
-        ] {
-            for (watched_ms, fade_ms) in fades {
-                let mut rates = ReportedRates::default();
-                rates.note(MonoMs(0), key, FIRST_METER, 1_000);
+        for (epoch, incarnation) in [(2, 1), (1, 2)] {
+            let mut rates = ReportedRates::default();
+            rates.note(MonoMs(0), key, FIRST_METER, 1_000);
 
-                let mut note = |ms, reported| {
-                    rates.note(MonoMs(watched_ms + ms), key, meter, reported);
-                    rates.by_partition().get(&key).copied()
-                };
-                assert_eq!(note(0, 0), Some(1_000));
-                assert_eq!(note(fade_ms / 2, 200), Some(600));
-                assert_eq!(note(fade_ms, 200), Some(200));
-                assert_eq!(note(2 * fade_ms, 0), None);
-            }
+            let mut note = |ms, reported| {
+                let meter = (Epoch(epoch), NodeIncarnation(incarnation));
+                rates.note(MonoMs(ms), key, meter, reported);
+                rates.by_partition().get(&key).copied()
+            };
+            assert_eq!(note(0, 0), Some(1_000));
+            assert_eq!(note(RATE_WINDOW_MS / 2, 200), Some(600));
+            assert_eq!(note(RATE_WINDOW_MS, 200), Some(200));
+            assert_eq!(note(2 * RATE_WINDOW_MS, 0), None);
+        }
+    }
+
+    #[test]
+    fn a_low_rate_holds_a_higher_one_down_only_for_as_long_as_it_was_watched() {
+        let key = key(TopicId(1), 0);
+        let moved = (Epoch(2), NodeIncarnation(1));
+
+        for (watched_ms, fade_ms) in [(0, 10_000), (60_000, 60_000), (3_600_000, RATE_WINDOW_MS)] {
+            let mut rates = ReportedRates::default();
+            rates.note(MonoMs(0), key, FIRST_METER, 200);
+            rates.note(MonoMs(watched_ms), key, moved, 0);
+            rates.note(MonoMs(watched_ms + fade_ms / 2), key, moved, 1_000);
+
+            assert_eq!(rates.get(key), 600);
         }
     }
 }
