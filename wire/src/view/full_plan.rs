@@ -53,9 +53,36 @@ impl FullPlanView {
         self.facts.iter().filter(|fact| fact.blocks)
     }
 
-    /// The facts that are no blockers.
+    /// The blockers to show to people. One that holds up every drain alike is listed only once.
+    #[doc(hidden)]
+    pub fn distinct_blockers(&self) -> Vec<String> {
+        let mut shown: Vec<&Fact> = Vec::new();
+
+        for blocker in self.blockers() {
+            let is_common = matches!(
+                blocker.kind,
+                FactKind::Paused
+                    | FactKind::NoReceiver
+                    | FactKind::MinVoters
+                    | FactKind::OtherDrains
+            );
+            if !is_common || shown.iter().all(|earlier| earlier.kind != blocker.kind) {
+                shown.push(blocker);
+            }
+        }
+        shown.into_iter().map(|fact| fact.text.clone()).collect()
+    }
+
+    /// The other facts to show to people. That a dead node reports no sizes goes without saying.
+    #[doc(hidden)]
     pub fn remarks(&self) -> impl Iterator<Item = &Fact> {
-        self.facts.iter().filter(|fact| !fact.blocks)
+        let follows_from_death = |fact: &Fact| {
+            let is_death = |other: &Fact| other.kind == FactKind::Dead && other.node == fact.node;
+            fact.kind == FactKind::SizesUnreported && self.blockers().any(is_death)
+        };
+
+        let notes = self.facts.iter().filter(|fact| !fact.blocks);
+        notes.filter(move |fact| !follows_from_death(fact))
     }
 
     /// The first fact of a kind.
@@ -114,6 +141,24 @@ mod tests {
             assert_eq!(plan.facts, [blocker("n1", obstacle)]);
             assert_eq!((plan.notes.len(), plan.blocked.len()), (2, 1));
         }
+    }
+
+    #[test]
+    fn people_read_of_one_pause_but_of_each_dead_node() {
+        let mut plan = FullPlanView::default();
+        for id in ["n1", "n2"] {
+            plan.add(Fact::from(&PlanNote::Unreported {
+                node: node(id),
+                partitions: 2,
+            }));
+            plan.add(blocker(id, Obstacle::Paused));
+            plan.add(blocker(id, Obstacle::Dead));
+        }
+
+        assert_eq!(
+            (plan.distinct_blockers().len(), plan.remarks().count()),
+            (3, 0)
+        );
     }
 
     #[test]

@@ -67,8 +67,8 @@ pub(super) async fn run_decommission_command(
             progress.print_notice(&note.text);
         }
         progress.print_notice(&estimate);
-        precheck::confirm_drain_if_blocked(session, &preview.blocked, &args, &progress, interrupt)
-            .await?;
+        let blockers = preview.distinct_blockers();
+        precheck::confirm_drain_if_blocked(session, &blockers, &args, &progress, interrupt).await?;
         announced_notes = preview.plan.notes;
     }
 
@@ -228,7 +228,7 @@ fn print_dry_run(
     }
 
     out.write_line(format_plan_with_totals(preview, estimate))?;
-    for blocker in &preview.blocked {
+    for blocker in preview.distinct_blockers() {
         out.write_line(format_args!("the drain is blocked: {blocker}"))?;
     }
     Ok(())

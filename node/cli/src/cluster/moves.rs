@@ -14,7 +14,7 @@ use crate::terminal::output::{
 use crate::terminal::screen::{self, REFRESH_INTERVAL};
 use narad_core::moves::bottleneck::{Bottleneck, CopyTimes};
 use narad_text::units;
-use narad_wire::client::{FullMoveView, FullMovesView, MoveView};
+use narad_wire::client::{FactKind, FullMoveView, FullMovesView, MoveView};
 use std::time::{Duration, Instant};
 
 /// Consecutive polls without moves after which the cluster counts as at rest.
@@ -166,15 +166,15 @@ async fn wait(
     let progress = ProgressDisplay::new(session.json);
     let mut quiet_polls = 0;
 
-    let last_view = loop {
+    let (last_view, last_plan) = loop {
         let view = session.full_moves().await?;
-        let plan = session.plan().await?;
+        let plan = session.full_plan().await?;
         // Moves that wait for the leader to receive disk reports appear only in the total.
         let planned_moves = plan.steps.len().max(plan.total_steps as usize);
         if view.moves.is_empty() && planned_moves == 0 {
             quiet_polls += 1;
             if quiet_polls >= QUIET_LOOKS {
-                break view;
+                break (view, plan);
             }
         } else {
             quiet_polls = 0;
@@ -197,9 +197,13 @@ async fn wait(
     };
 
     if session.json {
-        out.write_json_line(&last_view)
-    } else {
-        out.write_line("nothing moves and nothing is planned")
+        return out.write_json_line(&last_view);
+    }
+
+    out.write_line("nothing moves and nothing is planned")?;
+    match last_plan.find(FactKind::Paused) {
+        Some(pause) => out.write_line(format_args!("note: {}", pause.text)),
+        None => Ok(()),
     }
 }
 

@@ -66,7 +66,9 @@ impl fmt::Display for EvenOutObstacle {
             Self::Dead(node) => write!(f, "{node} is dead"),
             Self::Draining(node) => write!(f, "{node} is draining"),
             Self::Hung(node) => write!(f, "the disk of {node} hangs"),
-            Self::Moving => f.write_str("partitions are moving, as narad cluster moves shows"),
+            Self::Moving => {
+                f.write_str("moves are running or planned, as narad cluster plan shows")
+            }
             Self::Unreported(node) => {
                 write!(
                     f,
