@@ -246,6 +246,12 @@ impl Log {
         self.0.state.borrow().meta.is_dirty()
     }
 
+    /// The log's end, if [`Self::persist_meta`] has not saved it. After a crash, damage in the last
+    /// write before such an end cannot be told from an unfinished write.
+    pub fn unsaved_end(&self) -> Option<Offset> {
+        self.0.state.borrow().meta.unsaved_end()
+    }
+
     /// Makes the frontier, cursors and the rest of the meta file durable.
     ///
     /// # Errors

@@ -20,12 +20,16 @@ use std::rc::Rc;
 /// The offsets and marks that the meta file saves.
 ///
 /// The durable end only grows, and a fence begins at or below it. An append does not make the state
-/// dirty unless it lifts the fence, because recovery finds the durable end in the segments.
+/// dirty unless it lifts the fence, because recovery finds the durable end in the segments. But
+/// only a later frame or this file proves that a group was confirmed. Without that proof, damage in
+/// the last group looks like a torn write, so the owner saves the end of a log that has gone quiet.
 #[derive(Debug, Default)]
 pub(crate) struct MetaState {
     start: Offset,
     frontier: Offset,
     durable: Offset,
+    /// The durable end in the newest slot.
+    saved_durable: Offset,
     fence: Option<(Offset, Offset)>,
     install: Option<InstallMark>,
     cursors: Vec<Cursor>,
@@ -47,6 +51,7 @@ impl MetaState {
                 start: first_base,
                 frontier: first_base,
                 durable: last_end.max(first_base),
+                saved_durable: first_base,
                 ..Self::default()
             };
         };
@@ -64,6 +69,7 @@ impl MetaState {
             start,
             frontier: saved.frontier.min(hwm).max(start),
             durable,
+            saved_durable: saved.durable_end.max(start),
             fence,
             install: saved.install,
             cursors: saved
@@ -86,6 +92,11 @@ impl MetaState {
 
     pub(crate) const fn durable(&self) -> Offset {
         self.durable
+    }
+
+    /// The durable end, if the meta file does not have it yet.
+    pub(crate) fn unsaved_end(&self) -> Option<Offset> {
+        Some(self.durable).filter(|end| *end > self.saved_durable)
     }
 
     pub(super) fn hwm(&self) -> Offset {
@@ -129,14 +140,16 @@ impl MetaState {
     }
 
     /// Ends the write of the next slot. After a failure the same slot is written again.
-    fn end_save(&mut self, file: &DiskFile, is_durable: bool) {
+    fn end_save(&mut self, file: &DiskFile, written_end: Offset, is_durable: bool) {
         self.is_slot_synced[self.next_slot()] = is_durable;
         self.shares_flushes
             .get_or_insert_with(|| file.shares_flushes());
 
-        match is_durable {
-            true => self.generation += 1,
-            false => self.is_dirty = true,
+        if is_durable {
+            self.generation += 1;
+            self.saved_durable = written_end;
+        } else {
+            self.is_dirty = true;
         }
     }
 
@@ -264,12 +277,14 @@ impl Store {
             };
 
             self.state.borrow_mut().meta.is_dirty = false;
-            let slot = self.next_meta().encode();
+            let next = self.next_meta();
+            let slot = next.encode();
             let buffer = disk::buffer_of(&slot, file.block());
             let result = file
                 .write_and_flush(buffer, FORMAT.position(&slot), flush)
                 .await;
-            self.state.borrow_mut().meta.end_save(&file, result.is_ok());
+            let meta = &mut self.state.borrow_mut().meta;
+            meta.end_save(&file, next.durable_end, result.is_ok());
             result
         })
     }

@@ -407,7 +407,7 @@ impl Wal {
 
     /// Whether a checkpoint has work even if no further entry is done.
     pub fn needs_checkpoint(&self) -> bool {
-        self.0.has_unsaved_ranges() || self.has_deletable_segment()
+        self.0.has_unsaved_ranges() || self.has_deletable_segment() || self.0.has_unsaved_end()
     }
 
     /// Counts of work.
@@ -453,6 +453,12 @@ impl Inner {
         self.persist_lost().await
     }
 
+    /// While entries wait for their owner, the frontier stands still and causes no save. Damage in
+    /// the last of them would then pass for a torn write.
+    fn has_unsaved_end(&self) -> bool {
+        self.store.state.borrow().meta.unsaved_end().is_some()
+    }
+
     async fn save_frontier(&self) -> Result<(), StorageError> {
         // Another task's save of the same frontier may not have ended yet.
         drop(self.store.meta_lock.acquire_permit(1).await);
@@ -462,7 +468,7 @@ impl Inner {
             self.store.state.borrow().meta.frontier().0 <= self.waiting().frontier(),
             "the frontier has passed a waiting entry"
         );
-        if self.store.state.borrow().meta.is_dirty() {
+        if self.store.state.borrow().meta.is_dirty() || self.has_unsaved_end() {
             self.store.persist_meta().await?;
         }
         Ok(())

@@ -1,5 +1,5 @@
 //! Releases the resources of idle logs: files, memory and preallocated space, or files alone when
-//! too many are open.
+//! too many are open. It also saves the end of each log that has gone quiet.
 //!
 //! Invariants: an idle node does no work once everything is released.
 
@@ -8,7 +8,7 @@ use crate::{Shard, sleep_ms};
 use futures::future::select;
 use narad_base::failpoint::sweep_speedup;
 use narad_base::process::files;
-use narad_core::ids::CopyId;
+use narad_core::ids::{CopyId, Offset};
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::rc::Rc;
@@ -17,6 +17,7 @@ use std::rc::Rc;
 /// interval.
 pub(crate) async fn release_idle_log_resources(shard: Rc<Shard>) {
     let mut before: BTreeMap<CopyId, u64> = BTreeMap::new();
+    let mut unsaved_ends = BTreeMap::new();
     loop {
         sleep_ms(IDLE_LOG_CHECK_MS / sweep_speedup()).await;
         let mut now = BTreeMap::new();
@@ -36,7 +37,30 @@ pub(crate) async fn release_idle_log_resources(shard: Rc<Shard>) {
             }
         }
         before = now;
+        unsaved_ends = save_quiet_ends(&shard, &unsaved_ends).await;
     }
+}
+
+/// Saves the end of each log that has not grown since the last pass, and returns the other unsaved
+/// ends. A log that grows needs no save, since each write vouches for the one before it.
+async fn save_quiet_ends(
+    shard: &Shard,
+    before: &BTreeMap<CopyId, Offset>,
+) -> BTreeMap<CopyId, Offset> {
+    let mut unsaved = BTreeMap::new();
+    for partition in shard.all_open_partitions() {
+        let log = &partition.log;
+        let Some(end) = log.unsaved_end().filter(|_| log.failed().is_none()) else {
+            continue;
+        };
+
+        if before.get(&partition.copy) != Some(&end) {
+            unsaved.insert(partition.copy, end);
+        } else if let Err(error) = log.persist_meta().await {
+            tracing::warn!(copy = %partition.copy, %error, "failed to save the end of a quiet log; retrying");
+        }
+    }
+    unsaved
 }
 
 /// Keeps this shard's open log files within its share of the process's limit. Beyond it, idle logs

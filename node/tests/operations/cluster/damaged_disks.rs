@@ -354,3 +354,28 @@ fn a_damaged_compacted_segment_counts_its_jobs_and_not_those_that_were_acked_bet
     );
     assert_eq!(run(&server, &before).lines().count(), 1);
 }
+
+#[test]
+fn damage_in_the_last_write_of_a_quiet_log_is_counted_after_a_crash() {
+    let mut cluster = crate::support::sweeping_founders("quiet-damage", 1);
+    let server = with_topic(&mut cluster);
+    produce(&server, "t", &numbered(&format!("{:.<1000}", "record"), 50));
+    wait_appended(&server, 50);
+
+    let node = &mut cluster.nodes[0];
+    let segment = segments(node).1.remove(0);
+    wait_for("the log's end is saved", || {
+        let meta = fs::read(segment.with_file_name("meta")).ok()?;
+        let has_end = |slot: &[u8]| slot.get(64..72) == Some(&50_u64.to_le_bytes());
+        meta.chunks(4_096).any(has_end).then_some(())
+    });
+    node.kill();
+    let lost = damage(&segment, 100, 500).len();
+    node.start_ready();
+
+    let replay = crate::narad(&server, &words("replay t")).output().unwrap();
+    says(
+        &crate::text(&replay),
+        &[&format!(" {lost} record"), "could not be read"],
+    );
+}
