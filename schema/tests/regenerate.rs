@@ -56,6 +56,21 @@ fn checked_in_request_matches_the_interface_files() {
 }
 
 #[test]
+fn the_python_package_has_copies_of_the_interface_files() {
+    for file in FILES {
+        let copy = crate_dir().join("python/src/narad").join(file);
+        let is_same =
+            std::fs::read(&copy).unwrap() == std::fs::read(crate_dir().join(file)).unwrap();
+
+        assert!(!copy.is_symlink(), "a clone on Windows has no links");
+        assert!(
+            is_same,
+            "{file} is stale: run the commands in node/docs/CONTRIBUTING.md"
+        );
+    }
+}
+
+#[test]
 fn error_codes_keep_their_numbers() {
     use narad_schema::common_capnp::ErrorCode as C;
     let stable = [

@@ -7,6 +7,7 @@ import sys
 import traceback
 import warnings
 from datetime import timedelta
+from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, Union
 
 import capnp
@@ -62,6 +63,8 @@ def warn(message: str) -> None:
 class NaradError(Exception):
     """A call has failed. `code` is an `ErrorCode` of common.capnp; `detail` tells refusals apart."""
 
+    _local_cause: LocalCause | None = None
+
     def __init__(self, code: str, message: str, hint: str = "", retry_after_ms: int = 0, detail: str = "") -> None:
         super().__init__(code, message, hint, retry_after_ms, detail)
         self.code = code
@@ -94,6 +97,19 @@ def errors_of(results: list[Any], codes: frozenset[str]) -> dict[int, NaradError
 def any_failed(results: list[Any]) -> bool:
     """Faster than a loop in Python, which would show in the time of every record."""
     return NaradError in set(map(type, results))
+
+
+class LocalCause(Enum):
+    """Why this package has made an error of its own, where the code does not tell it."""
+
+    EXPIRED = auto()
+    SILENT = auto()
+    TOO_OLD = auto()
+
+
+def with_local_cause(error: NaradError, cause: LocalCause) -> NaradError:
+    error._local_cause = cause
+    return error
 
 
 class ProduceError(NaradError):

@@ -11,7 +11,7 @@ from typing import Any
 
 from .._connection.line import Line
 from .._connection.waiting import spawn
-from .._errors import NaradError
+from .._errors import LocalCause, NaradError, with_local_cause
 from .._extras import extras_bytes
 from .._records import Fields
 
@@ -56,7 +56,7 @@ def split(items: list[Fields]) -> Iterator[list[Fields]]:
 def expired(items: list[Fields]) -> list[Any]:
     error = NaradError("unavailable", EXPIRED, "make fewer calls at once, or raise give_up_s")
     error.whole_call = True
-    return [error] * len(items)
+    return [with_local_cause(error, LocalCause.EXPIRED)] * len(items)
 
 
 def _shows_slow_node(result: object) -> bool:

@@ -8,9 +8,20 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Literal, Optional, cast, get_args
 
-from .._connection.connection import TOO_OLD, Send
+from .._connection.connection import Send
 from .._details import read_detail
-from .._errors import TRANSIENT, TRY_AGAIN, NaradError, ProduceError, Reason, any_failed, counted, read_reason, warn
+from .._errors import (
+    TRANSIENT,
+    TRY_AGAIN,
+    LocalCause,
+    NaradError,
+    ProduceError,
+    Reason,
+    any_failed,
+    counted,
+    read_reason,
+    warn,
+)
 from .._extras import Text, give_id, give_random_ids, id_bytes
 from .._numbers import UINT32_MAX, UINT64_MAX, Millis, count, duration, millis, remaining_ms
 from .._records import (
@@ -523,7 +534,7 @@ def _check_choice(name: str, value: str, choices: object) -> None:
 
 def _explained(result: Placed | NaradError, item: Fields) -> Placed | NaradError:
     """Says what a node without `produceFull` is too old for."""
-    if isinstance(result, NaradError) and result.message == TOO_OLD:
+    if isinstance(result, NaradError) and result._local_cause is LocalCause.TOO_OLD:
         what = "dedup ids" if "dedupId" in item else "headers or delays"
         result = NaradError("unsupported", f"the node's release knows no {what}", "upgrade all nodes")
         result.whole_call = True

@@ -19,11 +19,11 @@ from .._connection.contexts import resolve
 from .._connection.line import Line, sends_elsewhere
 from .._connection.waiting import to_event_loop
 from .._credentials import Credentials
-from .._errors import TRANSIENT, UNKNOWN, NaradError, any_failed, errors_of
+from .._errors import TRANSIENT, UNKNOWN, LocalCause, NaradError, any_failed, errors_of
 from .._numbers import UINT32_MAX, Seconds, seconds
 from .._process import fork
 from .._records import Delivery, Fields, lease_fields, read_settled
-from .batching import CALL_MAX_BYTES, EXPIRED, Attempt, size_bytes, split
+from .batching import CALL_MAX_BYTES, Attempt, size_bytes, split
 from .floor import Floor
 from .name import chosen_name, process_name
 from .order import Order, unsent
@@ -291,7 +291,7 @@ class Sender:
             repeated.update(error.code for error in left.values())
             for at, result in zip(left, await attempt([items[at] for at in left], failures)):
                 # If a retry was never sent, the node's last error says more.
-                if type(result) is not NaradError or result.message != EXPIRED:
+                if type(result) is not NaradError or result._local_cause is not LocalCause.EXPIRED:
                     results[at] = result
 
         # A record's refusal would promise that it is not stored. That of a lease promises nothing.

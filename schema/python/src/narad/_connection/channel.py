@@ -61,7 +61,7 @@ class Channel:
             while not self._is_closed:
                 self._received(await self.loop.sock_recv(self._socket, READ_BYTES))
 
-    def close(self, why: str | None = None) -> None:
+    def close(self, why: str | None = None, kind: type[Failure] = Failure) -> None:
         """Without `why` nothing has failed, so the node is told that what is still leased here was never read."""
         if self._is_closed:
             return
@@ -83,7 +83,7 @@ class Channel:
                     self._writing.cancel()
                 self._living.cancel()
         self._socket.close()
-        self.session.end(Failure(why or CLOSED))
+        self.session.end(kind(why or CLOSED))
 
     def on_close(self, callback: Callable[[], object]) -> None:
         """The event loop calls it soon after the end."""

@@ -13,8 +13,8 @@ from typing import Any, NamedTuple, TypeVar
 
 import capnp
 
-from .._errors import NaradError, raise_if_foreign
-from .._protocol.session import MALFORMED, Failure, Goodbye, Question, Unimplemented, words
+from .._errors import LocalCause, NaradError, raise_if_foreign, with_local_cause
+from .._protocol.session import MALFORMED, Failure, Goodbye, Question, Silence, Unimplemented, words
 from .._views import enumerant
 from .channel import Channel
 from .guest import Guest
@@ -28,7 +28,6 @@ T = TypeVar("T")
 Send = Callable[[Any], Question]
 
 #: The message for a method that the node lacks.
-TOO_OLD = "the node is too old for this call"
 #: How often the members are asked for: sooner than a node can join and another be drained.
 _MEMBERS_S = 2.0
 #: The same after a failure, and at a node before 0.10.0, which asks the leader.
@@ -360,7 +359,7 @@ class Connection:
 
     def _expire(self, deadline: float) -> None:
         if not self.channel.is_lent and any(times[0] == deadline for times in self._open.values()):
-            self.channel.close(NO_ANSWER)
+            self.channel.close(NO_ANSWER, Silence)
         else:
             self._check_deadlines()
 
@@ -368,14 +367,16 @@ class Connection:
         if isinstance(cause, _Abandoned):
             return NaradError("unknownOutcome", f"node {self.node_id}: {NO_ANSWER}", "try again", detail=ABANDONED)
         if isinstance(cause, Unimplemented):
-            return NaradError("unsupported", TOO_OLD, "upgrade it")
+            error = NaradError("unsupported", "the node is too old for this call", "upgrade it")
+            return with_local_cause(error, LocalCause.TOO_OLD)
         if isinstance(cause, Goodbye):
             self.retire()
             return NaradError("shuttingDown", "this node is shutting down", "use another node")
         self.channel.close(CLOSED)
         self.close()
         message = f"the answer of a node was lost: {words(cause) or CLOSED}"
-        return NaradError("unknownOutcome", message, "look at the state before you try again")
+        error = NaradError("unknownOutcome", message, "look at the state before you try again")
+        return with_local_cause(error, LocalCause.SILENT) if isinstance(cause, Silence) else error
 
 
 def _has_error(answer: Any) -> bool:

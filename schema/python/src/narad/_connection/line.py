@@ -20,7 +20,7 @@ from operator import methodcaller
 from typing import Any, TypeVar
 
 from .._credentials import Credentials, explain_no_login
-from .._errors import TRANSIENT, NaradError
+from .._errors import TRANSIENT, LocalCause, NaradError
 from .._process.green import log
 from .connection import ABANDONED, Connection, Send, Watch
 from .dialler import CONNECT_S, Dialler
@@ -248,7 +248,7 @@ class Line:
         elif not connection.channel.session.ended:
             return
 
-        cause = "silent" if error.message.endswith(NO_ANSWER) else _REFUSALS.get(error.code)
+        cause = "silent" if error._local_cause is LocalCause.SILENT else _REFUSALS.get(error.code)
         if cause and connection.first_condition == "unreported":
             self.suspects.add(connection.place, connection.node_id, cause, SLOW_PROBE_INTERVAL_S)
         else:
