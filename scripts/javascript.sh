@@ -14,11 +14,13 @@ usage: scripts/javascript.sh [--beside PROGRAM [TREE]]
 
 The package is left in target/javascript.
   NARAD=FILE          the program to start the nodes with (default: it is built)
+  NARAD_RUST_EXAMPLES=DIR
+                      the built examples of the Rust client (default: they are built)
   NARAD_LONG=1        100,000 jobs through the faults instead of 20,000
 USAGE
 }
 
-TESTS=(queue worker proxies tls applications outages manual)
+TESTS=(api queue worker proxies tls applications outages manual rust)
 OLD_TREE=""
 FAILED=()
 case "$#:${1:-}" in
@@ -38,6 +40,11 @@ cd "$ROOT"
 source "$ROOT/scripts/lib/clients-lib.sh"
 MADE="$(readlink -m "$TARGET_DIR/javascript")"
 NARAD="$(program)"
+if [[ -z "${NARAD_RUST_EXAMPLES:-}" && "${TESTS[0]}" != older ]]; then
+  build_debug
+  NARAD_RUST_EXAMPLES="$(readlink -m "$TARGET_DIR/debug/examples")"
+  export NARAD_RUST_EXAMPLES
+fi
 RUN="$(scratch_dir narad-javascript)"
 export NARAD NARAD_ROOT="$ROOT" NARAD_TOOLS="$MADE/node_modules" NARAD_TSC="$MADE/node_modules/.bin/tsc"
 unset NARAD_SERVER NARAD_CONTEXT

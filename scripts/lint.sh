@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # usage: scripts/lint.sh
-# Formatting, lints, the crates' documentation, and the licences of dependencies.
+# Formatting, lints, the crates' documentation, the Rust client's public API, and the licences of dependencies.
 set -Eeuo pipefail
 source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib/lib.sh"
 no_arguments "$@"
@@ -16,10 +16,13 @@ scripts_parse() {
 }
 
 ensure_build_tools fmt clippy
+ensure_packages python3=python3
 step "scripts" scripts_parse
 step "format" cargo fmt --all --check
 step "clippy" cargo clippy --workspace --all-targets --features narad-client/race --locked -- -D warnings
 step "documentation" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
+step "client's public API" python3 -B scripts/lib/rust_api.py "$TARGET_DIR/doc/narad_client" wire/client/api.txt
 step "client without glommio" cargo check --locked -p narad-client
+step "client's packages" cargo package --quiet --no-verify --allow-dirty -p narad-{core,hooks,schema,wire,client}
 step "client commands without glommio" cargo check --locked -p narad-cli
 step "dependencies" scripts/deny.sh

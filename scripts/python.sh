@@ -76,7 +76,8 @@ began "linting"
 "$TOOLS/ruff" check --no-cache . ../examples/python/example.py
 "$TOOLS/ruff" format --no-cache --check . ../examples/python/example.py
 "$TOOLS/mypy" --cache-dir "$MADE/mypy" src
-"$TOOLS/ruff" check --no-cache "$ROOT/node/tests/monitoring" "$ROOT"/bench/{outage,race}
+"$TOOLS/ruff" check --no-cache "$ROOT/node/tests/monitoring" "$ROOT"/bench/{outage,race} "$ROOT/scripts/lib"
+"$TOOLS/mypy" --strict --cache-dir "$MADE/mypy" "$ROOT/scripts/lib/rust_api.py"
 
 began "building"
 rm -rf -- "$MADE/dist"

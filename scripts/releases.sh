@@ -41,8 +41,9 @@ done
 # The examples are compiled against the libraries of the test build: a package of their own would build them all again.
 began "preparing the examples"
 mapfile -t libraries < <(cargo test --workspace --locked --no-run --quiet --message-format json | jq -r '
-  select(.reason == "compiler-artifact" and (.target.name | IN("narad_client", "narad_wire", "narad_core", "tokio", "glommio")))
-  | "--extern=\(.target.name)=\(.filenames[] | select(endswith(".rlib")))"')
+  select(.reason == "compiler-artifact" and ((.package_id | test("#nix@0.30"))
+    or (.target.name | IN("narad_client", "narad_wire", "narad_core", "tokio", "glommio", "tracing_subscriber"))))
+  | select(.target.kind == ["lib"]) | "--extern=\(.target.name)=\(.filenames[] | select(endswith(".rlib")))"')
 python_environment "$MADE/python" schema/examples/python/requirements.txt
 
 NARAD="$(program)"
@@ -61,6 +62,10 @@ for commit in "${RELEASES[@]}"; do
   for example in wire/client/examples/jobs wire/examples/work_queue; do
     rustc --edition 2024 -C strip=debuginfo -L "dependency=$TARGET_DIR/debug/deps" "${libraries[@]}" \
       -o "$RUN/${example##*/}" "$old/$example.rs"
+  done
+  for source in "$old"/wire/client/tests/programs/*.rs; do
+    [[ ! -e "$source" ]] || rustc --edition 2024 --emit metadata -L "dependency=$TARGET_DIR/debug/deps" "${libraries[@]}" \
+      --out-dir "$RUN" "$source"
   done
   timeout 300 "$RUN/jobs"
   timeout 300 "$RUN/work_queue" "${NARAD_SERVER%%,*}"

@@ -3,48 +3,16 @@
 //! Invariants: an error says whether the call may still have taken effect
 //! ([`WireError::outcome_unknown`]); an unknown outcome is never reported as a failure.
 
+mod old_names;
+mod subcode;
+
 use std::fmt;
 use std::time::Duration;
 
 pub use narad_schema::common_capnp::ErrorCode;
-
-/// Machine-readable reasons of a refused registration, in the fault's `detail`.
-pub mod refused {
-    /// Registration is refused because the node was removed from the cluster.
-    pub const REASON_NODE_REMOVED: &str = "member_removed";
-    /// An operator removed the dead member with `narad cluster forget`.
-    pub const REASON_NODE_FORGOTTEN: &str = "member_forgotten";
-    /// Registration is refused because a different data directory is registered under the node's
-    /// id.
-    pub const REASON_DISK_ID_MISMATCH: &str = "other_disk";
-    /// A node restored from a backup is refused because the original process is still running.
-    pub const REASON_ORIGINAL_STILL_RUNNING: &str = "original_runs";
-    /// Registration is refused because a newer process has registered under the node's id.
-    pub const REASON_PROCESS_REPLACED: &str = "old_incarnation";
-    /// The data directory belongs to another cluster.
-    pub const REASON_WRONG_CLUSTER: &str = "other_cluster";
-    /// The data directory holds metadata that a quorum recovery has discarded.
-    pub const REASON_METADATA_DIVERGED: &str = "diverged";
-}
-
-/// The values of an error's `detail` when authentication or authorization fails.
-pub mod denied {
-    /// The node requires TLS, and the connection is in clear text.
-    pub const TLS_REQUIRED: &str = "tls_required";
-    /// The client is unauthenticated: it has neither logged in nor shown a certificate.
-    pub const NO_LOGIN: &str = "no_login";
-    /// The user, password or token is wrong.
-    pub const WRONG_SECRET: &str = "wrong_secret";
-    /// As [`WRONG_SECRET`], but the node could not ask the leader whether the secret has changed.
-    /// Another node may accept it.
-    pub const UNCONFIRMED: &str = "unconfirmed";
-    /// The login is no longer valid: the user was deleted, or its password or token was replaced.
-    pub const LOGIN_ENDED: &str = "login_ended";
-    /// The user lacks a grant, which the message names.
-    pub const MISSING_GRANT: &str = "missing_grant";
-    /// There were too many logins; the code is `busy`.
-    pub const TOO_MANY_LOGINS: &str = "too_many_logins";
-}
+#[doc(hidden)]
+pub use old_names::{DISK_HANGS_DETAIL, DISK_OVERLOADED_DETAIL, denied, refused};
+pub use subcode::Subcode;
 
 /// The reason in the `Abort` message with which a stopping node ends a connection. It promises that
 /// no unanswered call was started, so the client may send those to another node. An `Abort` has no
@@ -132,7 +100,7 @@ pub struct WireFault {
     pub hint: String,
     /// Wait this long before asking again, in ms; 0 is no advice.
     pub retry_after_ms: u32,
-    /// Extra facts as JSON; may be empty.
+    /// A [subcode](Self::subcode), or further facts such as JSON; may be empty.
     pub detail: String,
     /// `host:port` of the node to ask instead; may be empty.
     pub node: String,
@@ -187,7 +155,12 @@ impl WireFault {
         self
     }
 
-    /// Adds machine-readable facts (JSON).
+    /// The cause, if `detail` is a word that this release knows.
+    pub fn subcode(&self) -> Option<Subcode> {
+        Subcode::parse(&self.detail)
+    }
+
+    /// Adds a [`Subcode`], or other machine-readable facts.
     #[must_use]
     pub fn detail(mut self, detail: impl Into<String>) -> Self {
         self.detail = detail.into();
@@ -201,13 +174,6 @@ impl WireFault {
         self
     }
 }
-
-/// The `detail` with which a node refuses records because its disk hangs.
-pub const DISK_HANGS_DETAIL: &str = "disk_hangs";
-
-/// The detail of `busy` when a node's disk could not have written a produce in time. None of its
-/// records is stored.
-pub const DISK_OVERLOADED_DETAIL: &str = "disk_overloaded";
 
 /// Why a call gave no result.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -294,9 +260,9 @@ impl WireError {
         self.fault().map(|fault| fault.code)
     }
 
-    /// Whether the peer sent a typed error with this detail.
-    pub(crate) fn has_detail(&self, detail: &str) -> bool {
-        self.fault().is_some_and(|fault| fault.detail == detail)
+    /// The cause, if the peer sent a typed error with a subcode.
+    pub fn subcode(&self) -> Option<Subcode> {
+        self.fault()?.subcode()
     }
 
     /// Converts the error of a forwarded call into a response for the original caller. A timeout or

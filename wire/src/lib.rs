@@ -11,6 +11,8 @@
 #[cfg(test)]
 crate::runtime_hooks!();
 
+#[doc(hidden)]
+pub mod addresses;
 #[cfg(feature = "glommio")]
 #[doc(hidden)]
 pub mod bulk;

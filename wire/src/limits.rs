@@ -270,9 +270,14 @@ pub const PRODUCER_IN_FLIGHT_MAX: usize = 1_024;
 pub const PRODUCER_PENDING_BYTES: usize = 64 << 20;
 /// The timeout of one attempt to send a batch to a node, in ms.
 pub const PRODUCER_ATTEMPT_MS: u64 = 10_000;
+/// The shortest timeout of a batch whose callers are about to leave. In an ordered topic the next
+/// batch follows a timeout, and a healthy node must have answered by then.
+pub const PRODUCER_LEAST_ATTEMPT_MS: u64 = 1_000;
 /// A batch without success for this long is given up, in ms: longer than a cluster needs to elect
 /// a leader and to declare a node dead.
 pub const PRODUCER_GIVE_UP_MS: u64 = 120_000;
+/// A longer time to give up means never. Clocks and timers overflow at `Duration::MAX`.
+pub const GIVE_UP_MAX_MS: u64 = 365 * 24 * 3_600_000;
 /// The memory overhead of a record in the producer's buffer, in bytes.
 pub const RECORD_COST_BYTES: usize = 128;
 /// The minimum interval between two lookups of a topic's partition owners, in ms.

@@ -6,6 +6,7 @@
 
 mod files;
 mod formats;
+mod provider;
 mod stream;
 mod verify;
 
@@ -19,7 +20,6 @@ pub use verify::{CertificateRejection, Side, verify};
 
 use narad_core::access::Principal;
 use narad_core::ids::NodeId;
-use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::CertificateDer;
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -49,32 +49,6 @@ impl std::str::FromStr for TlsMode {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         serde::Deserialize::deserialize(serde::de::value::StrDeserializer::new(text))
-    }
-}
-
-fn provider() -> CryptoProvider {
-    // AES-128 first: it is faster than AES-256, which rustls prefers.
-    let cipher_suites = vec![
-        ring::cipher_suite::TLS13_AES_128_GCM_SHA256,
-        ring::cipher_suite::TLS13_AES_256_GCM_SHA384,
-        ring::cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
-    ];
-
-    // X25519 first: it matches AES-128, and P-384, which rustls prefers, takes milliseconds.
-    let kx_groups = vec![
-        ring::kx_group::X25519,
-        ring::kx_group::SECP256R1,
-        ring::kx_group::SECP384R1,
-    ];
-
-    #[allow(
-        deprecated,
-        reason = "ring has no post-quantum key exchange, but builds in seconds"
-    )]
-    CryptoProvider {
-        cipher_suites,
-        kx_groups,
-        ..ring::default_provider()
     }
 }
 

@@ -10,6 +10,7 @@ mod tasks;
 use crate::api::Api;
 use crate::api::disk_wait::ClientSocket;
 use crate::api::records::ConsumeCallParams;
+use narad_base::faults::refusal::refusal_of;
 use narad_base::messages::DeliveredRecord;
 use narad_core::access::Operation;
 use narad_core::ids::TopicId;
@@ -19,7 +20,7 @@ use narad_sqs::error::{Error, Kind};
 use narad_sqs::names::Site;
 use narad_sqs::params::Params;
 use narad_sqs::request::{Action, Request};
-use narad_wire::error::{ErrorCode, WireFault, denied};
+use narad_wire::error::{ErrorCode, Subcode, WireFault};
 use std::sync::Arc;
 
 /// The error with which an SQS request fails.
@@ -43,21 +44,21 @@ impl From<WireFault> for SqsCallError {
 /// retries.
 fn error(fault: &WireFault) -> Error {
     use ErrorCode as C;
-    let is_quota = |detail| {
-        ["quota_bytes", "dedup_ids"].contains(&detail)
-            || matches!(serde_json::from_str(detail), Ok(Refusal::OverQuota { .. }))
-    };
+    let is_quota = matches!(
+        fault.subcode(),
+        Some(Subcode::QuotaBytes | Subcode::DedupIds)
+    ) || matches!(refusal_of(fault), Some(Refusal::OverQuota { .. }));
 
-    let kind = match (fault.detail.as_str(), fault.code) {
-        (denied::NO_LOGIN, _) => {
+    let kind = match (fault.subcode(), fault.code) {
+        (Some(Subcode::NoLogin), _) => {
             let message = "This cluster needs signed calls. An administrator can make a key: narad user add NAME GRANT --access-key";
             return Kind::MissingAuthenticationToken.says(message);
         }
-        (denied::WRONG_SECRET | denied::UNCONFIRMED | denied::LOGIN_ENDED, _) => {
+        (Some(Subcode::WrongSecret | Subcode::Unconfirmed | Subcode::LoginEnded), _) => {
             Kind::InvalidClientTokenId
         }
-        (denied::MISSING_GRANT, _) => Kind::AccessDenied,
-        (denied::TLS_REQUIRED, _) => Kind::InvalidSecurity,
+        (Some(Subcode::MissingGrant), _) => Kind::AccessDenied,
+        (Some(Subcode::TlsRequired), _) => Kind::InvalidSecurity,
         // Some clients match on this exact message.
         (_, C::UnknownTopic) => {
             return Kind::QueueDoesNotExist.says("The specified queue does not exist.");
@@ -66,7 +67,7 @@ fn error(fault: &WireFault) -> Error {
         (_, C::Invalid | C::TooLarge | C::UnknownPartition | C::StaleLease) => {
             Kind::InvalidParameterValue
         }
-        (detail, C::Refused) if is_quota(detail) => Kind::OverLimit,
+        (_, C::Refused) if is_quota => Kind::OverLimit,
         (_, C::Refused | C::Unsupported) => Kind::UnsupportedOperation,
         (_, C::Ok | C::Internal | C::Corrupt | C::UnknownOutcome | C::Timeout) => {
             Kind::InternalError

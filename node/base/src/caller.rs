@@ -5,7 +5,7 @@ use crate::context::NodeContext;
 use crate::security::audit;
 use narad_core::access::{AccessDenial, Operation, Principal};
 use narad_core::ids::TopicName;
-use narad_wire::error::{ErrorCode, WireFault, denied};
+use narad_wire::error::{ErrorCode, Subcode, WireFault};
 use narad_wire::tls::TlsMode;
 use std::net::SocketAddr;
 
@@ -17,13 +17,13 @@ pub struct Caller {
 }
 
 pub fn denial_error(
-    detail: &str,
+    subcode: Subcode,
     message: impl Into<String>,
     hint: impl Into<String>,
 ) -> WireFault {
     WireFault::new(ErrorCode::Refused, message)
         .hint(hint)
-        .detail(detail)
+        .detail(subcode)
 }
 
 impl Caller {
@@ -101,7 +101,7 @@ impl Caller {
         let denial = decision.err().filter(|_| !self.lacks_required_tls(ctx));
         let (reason, message, hint) = match denial {
             None => (
-                denied::TLS_REQUIRED,
+                Subcode::TlsRequired,
                 "this node requires TLS".into(),
                 "use the cluster's ca.crt: narad --certs-dir DIR, or https".into(),
             ),
@@ -111,7 +111,7 @@ impl Caller {
         ctx.metrics
             .access
             .denied
-            .get_or_create(&[("reason", reason)])
+            .get_or_create(&[("reason", reason.as_str())])
             .inc();
         let details = serde_json::json!({ "operation": operation, "name": name });
         audit::log_event_unless_flooded(
@@ -119,7 +119,7 @@ impl Caller {
             &self.who,
             self.from,
             details,
-            reason,
+            reason.as_str(),
         );
 
         if is_enforced {
@@ -135,16 +135,16 @@ impl Caller {
         ctx: &NodeContext,
         denial: AccessDenial,
         name: &str,
-    ) -> (&'static str, String, String) {
+    ) -> (Subcode, String, String) {
         let who = &self.who;
         match denial {
             AccessDenial::NoLogin => (
-                denied::NO_LOGIN,
+                Subcode::NoLogin,
                 "no certificate and no login".into(),
                 "name a user or a token; on a node's machine, narad --as-node ID".into(),
             ),
             AccessDenial::LoginEnded => (
-                denied::LOGIN_ENDED,
+                Subcode::LoginEnded,
                 match who.user() {
                     Some(user) if ctx.applied_metadata().access.users.contains_key(user) => {
                         format!("{who} has a new password or token")
@@ -155,7 +155,7 @@ impl Caller {
                 "log in again, or ask an administrator".into(),
             ),
             AccessDenial::NoNode => (
-                denied::MISSING_GRANT,
+                Subcode::MissingGrant,
                 format!("{who} is no node"),
                 "use the node's own certificate".into(),
             ),
@@ -165,7 +165,7 @@ impl Caller {
                 }
                 let user = who.user().unwrap_or_default();
                 (
-                    denied::MISSING_GRANT,
+                    Subcode::MissingGrant,
                     format!("user {user} lacks the grant {grant}"),
                     format!("an administrator can run: narad user grant {user} '{grant}'"),
                 )

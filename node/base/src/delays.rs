@@ -7,7 +7,7 @@
 use crate::clock::mono_ms;
 use narad_core::defaults::DELAYED_RECORDS_MAX;
 use narad_core::ids::{MonoMs, PartitionKey};
-use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::error::{ErrorCode, Subcode, WireFault};
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
@@ -108,7 +108,7 @@ impl PartitionsAtDelayLimit {
         Some(
             WireFault::new(ErrorCode::Refused, message)
                 .hint(hint)
-                .detail("delayed_records"),
+                .detail(Subcode::DelayedRecords),
         )
     }
 }

@@ -16,7 +16,7 @@ use narad_storage::{AppendError, StorageError};
 use narad_text::names::NAME_MAX_BYTES;
 pub use narad_text::names::truncated_and_redacted;
 use narad_text::units;
-use narad_wire::error::{ErrorCode, WireError, WireFault};
+use narad_wire::error::{ErrorCode, Subcode, WireError, WireFault};
 use std::path::Path;
 
 /// Trimming frees nothing behind an unfinished job, and retention deletes unfinished jobs too.
@@ -193,7 +193,7 @@ pub fn cancel_needs_dedup_until_done() -> WireFault {
         "jobs are cancelled only in a topic with dedup_until_done",
     )
     .hint("alter the topic with --dedup-until-done, or end the record with narad topic discard")
-    .detail("not_until_done")
+    .detail(Subcode::NotUntilDone)
 }
 
 /// The error for an append that was written but cannot be confirmed: its outcome is unknown.
@@ -292,7 +292,7 @@ pub fn disk_overloaded(retry_after_ms: u32) -> WireFault {
         ErrorCode::Busy,
         "more records arrive than the node's disk can write",
     )
-    .detail(narad_wire::error::DISK_OVERLOADED_DETAIL)
+    .detail(Subcode::DiskOverloaded)
     .hint("these are not stored; send them again, and add a node if this lasts")
     .retry_after_ms(retry_after_ms)
 }
@@ -300,7 +300,7 @@ pub fn disk_overloaded(retry_after_ms: u32) -> WireFault {
 /// The error for records that are sent to a node whose disk hangs.
 pub fn disk_hangs() -> WireFault {
     WireFault::new(ErrorCode::Unavailable, "this node's disk hangs")
-        .detail(narad_wire::error::DISK_HANGS_DETAIL)
+        .detail(Subcode::DiskHangs)
         .hint("send the records to another node")
         .retry_after_ms(100)
 }

@@ -31,7 +31,7 @@ use narad_text::user_input::SIGNAL_DEBOUNCE;
 use narad_wire::client::{
     Failure, Task, Topics, WorkerOptions, WorkerStats, default_consumer_name, set_consumer_name,
 };
-use narad_wire::error::WireError;
+use narad_wire::error::{Subcode, WireError};
 use narad_wire::limits::{WORKER_AHEAD_MAX, WORKER_GRACE_MS, WORKER_LAST_CALL_MS};
 use nix::sys::signal::{SigHandler, SigSet, Signal, signal};
 use program::WorkerProgram;
@@ -368,7 +368,7 @@ impl Run<'_> {
 
     fn explain(&self, error: WireError) -> CliError {
         match error {
-            WireError::Fault(fault) if fault.detail == Failure::NOT_STARTED => {
+            WireError::Fault(fault) if fault.subcode() == Some(Subcode::NotStarted) => {
                 self.program.cannot_start_error(fault.message, &fault.hint)
             }
             error => error.into(),

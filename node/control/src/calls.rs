@@ -23,7 +23,7 @@ use narad_core::moves::target::{StuckMoveReport, StuckReason};
 use narad_schema::client_capnp::node;
 use narad_schema::peer_capnp::peer;
 use narad_wire::convert::{read_partition_key, write_node};
-use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::error::{ErrorCode, Subcode, WireFault};
 use narad_wire::limits::RAFT_BODY_MAX_BYTES;
 use narad_wire::rpc::serve_over_library;
 use narad_wire::view::NodeView;
@@ -92,7 +92,7 @@ pub(crate) fn wrong_cluster_error(
     });
 
     let fault = WireFault::new(ErrorCode::Refused, format!("a node is refused: {stranger}"))
-        .detail(narad_wire::error::refused::REASON_WRONG_CLUSTER)
+        .detail(Subcode::OtherCluster)
         .hint("correct the address that leads here instead of to the node's own cluster");
     Some(fault)
 }
@@ -169,16 +169,15 @@ fn identify_peer(
 fn refuse_removed(ctx: &NodeContext, id: &NodeId) -> Result<(), WireFault> {
     let state = ctx.applied_metadata();
     if state.removed.contains_key(id) {
-        use narad_wire::error::refused;
         let forgotten = state.forgotten.contains(id);
         return Err(WireFault::new(
             ErrorCode::NotMember,
             format!("node {id} was removed from this cluster"),
         )
         .detail(if forgotten {
-            refused::REASON_NODE_FORGOTTEN
+            Subcode::MemberForgotten
         } else {
-            refused::REASON_NODE_REMOVED
+            Subcode::MemberRemoved
         })
         .hint("start it under a new id with an empty data directory to join again"));
     }

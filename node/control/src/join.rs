@@ -11,7 +11,7 @@ use narad_core::ids::RaftIndex;
 use narad_core::meta::{Command, MetaState, ProvenanceMismatch, Refusal, Reply};
 use narad_core::plural::count_with_noun;
 use narad_raft::{MembershipError, RaftPeer};
-use narad_wire::error::refused;
+use narad_wire::error::Subcode;
 use narad_wire::error::{ErrorCode, WireFault};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -36,17 +36,19 @@ pub(super) fn proposal_error_to_fault(error: ProposeError) -> WireFault {
 
 /// The error for a refused registration, with a machine-readable reason for the joining node.
 fn refusal(state: &MetaState, request: &JoinRequest, refusal: &Refusal) -> WireFault {
-    let (code, detail) = match refusal {
+    let message = format!("{} cannot register: {refusal}", request.node);
+    let fault = |code| WireFault::new(code, message);
+
+    match refusal {
         Refusal::MemberRemoved if state.forgotten.contains(&request.node) => {
-            (ErrorCode::NotMember, refused::REASON_NODE_FORGOTTEN)
+            fault(ErrorCode::NotMember).detail(Subcode::MemberForgotten)
         }
-        Refusal::MemberRemoved => (ErrorCode::NotMember, refused::REASON_NODE_REMOVED),
-        Refusal::OtherDisk => (ErrorCode::Refused, refused::REASON_DISK_ID_MISMATCH),
-        Refusal::OldIncarnation => (ErrorCode::Refused, refused::REASON_PROCESS_REPLACED),
-        Refusal::BadName { .. } | Refusal::BadSettings { .. } => (ErrorCode::Invalid, ""),
-        _ => (ErrorCode::Refused, ""),
-    };
-    WireFault::new(code, format!("{} cannot register: {refusal}", request.node)).detail(detail)
+        Refusal::MemberRemoved => fault(ErrorCode::NotMember).detail(Subcode::MemberRemoved),
+        Refusal::OtherDisk => fault(ErrorCode::Refused).detail(Subcode::OtherDisk),
+        Refusal::OldIncarnation => fault(ErrorCode::Refused).detail(Subcode::OldIncarnation),
+        Refusal::BadName { .. } | Refusal::BadSettings { .. } => fault(ErrorCode::Invalid),
+        _ => fault(ErrorCode::Refused),
+    }
 }
 
 fn register(request: &JoinRequest) -> Command {
@@ -126,14 +128,14 @@ impl ControlCore {
 
         let (detail, hint) = match mismatch {
             ProvenanceMismatch::OtherCluster { .. } | ProvenanceMismatch::NeverMember => (
-                refused::REASON_WRONG_CLUSTER,
+                Subcode::OtherCluster,
                 "correct the addresses that it joins by, so that it finds its own cluster; to make it a member of \
                  this one, start it under a new id with an empty data directory",
             ),
             ProvenanceMismatch::OtherDisk => {
                 return Err(refusal(&state, request, &Refusal::OtherDisk));
             }
-            ProvenanceMismatch::Diverged => (refused::REASON_METADATA_DIVERGED, DIVERGED_HINT),
+            ProvenanceMismatch::Diverged => (Subcode::Diverged, DIVERGED_HINT),
         };
 
         let text = format!("{} is refused: {mismatch}", request.node);
@@ -184,7 +186,7 @@ impl ControlCore {
             "{} runs at {}, on a copy that has replaced this directory",
             request.node, known.addr
         );
-        Err(WireFault::new(ErrorCode::Refused, why).detail(refused::REASON_DISK_ID_MISMATCH))
+        Err(WireFault::new(ErrorCode::Refused, why).detail(Subcode::OtherDisk))
     }
 
     /// Refuses a node whose disk has gone back in time, so that Raft sends it no entries.
@@ -242,7 +244,7 @@ impl ControlCore {
                     ),
                 )
                 .hint("restore its backup; or give it up with narad cluster forget, and then join under a new id")
-                .detail(refused::REASON_DISK_ID_MISMATCH));
+                .detail(Subcode::OtherDisk));
             }
             self.raft.remove_voter(id).await
         } else {

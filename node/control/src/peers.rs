@@ -12,7 +12,7 @@ use narad_core::meta::{Command, Reply};
 use narad_schema::peer_capnp::{heartbeat, join_request, peer};
 use narad_wire::client::{EvenOutView, FullMembersView, FullPlanView, LossView};
 use narad_wire::convert;
-use narad_wire::error::WireError;
+use narad_wire::error::{Subcode, WireError};
 use narad_wire::pool::PeerPool;
 use narad_wire::rpc;
 use narad_wire::{read_fields, read_plan};
@@ -35,7 +35,7 @@ fn noted<T>(pool: &PeerPool, addr: &str, result: Result<T, WireError>) -> Result
     result.map_err(|error| match error {
         // The leader refuses a removed node's certificate. A client must not mistake that error for
         // its own login being revoked.
-        WireError::Fault(fault) if fault.detail == narad_wire::error::denied::LOGIN_ENDED => {
+        WireError::Fault(fault) if fault.subcode() == Some(Subcode::LoginEnded) => {
             narad_base::faults::shutting_down().into()
         }
         other => other,

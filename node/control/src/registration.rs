@@ -12,7 +12,7 @@ use narad_base::config::BootstrapMode;
 use narad_base::limits;
 use narad_base::messages::JoinRequest;
 use narad_core::ids::RaftIndex;
-use narad_wire::error::refused;
+use narad_wire::error::Subcode;
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use narad_wire::runtime::cold;
 use std::collections::BTreeSet;
@@ -225,9 +225,7 @@ async fn attempt(core: &Rc<ControlCore>, request: &JoinRequest) -> Result<RaftIn
 /// Whether a node of another cluster has answered. That means a wrong address, and is not fatal for
 /// a member, whose own cluster may only be down.
 fn is_wrong_cluster(error: &WireError) -> bool {
-    error
-        .fault()
-        .is_some_and(|fault| fault.detail == refused::REASON_WRONG_CLUSTER)
+    error.subcode() == Some(Subcode::OtherCluster)
 }
 
 /// The addresses at which to register, the likeliest leader first; never this node itself.
@@ -270,23 +268,23 @@ pub(super) fn leader_candidate_addresses(core: &ControlCore) -> Vec<String> {
 /// The fatal error for a refused registration; `None` if the registration should be retried.
 fn fatal_refusal(core: &ControlCore, fault: &WireFault) -> Option<FatalControlError> {
     let id = core.id().to_string();
-    match fault.detail.as_str() {
-        refused::REASON_NODE_FORGOTTEN => Some(FatalControlError::Forgotten(id)),
-        refused::REASON_NODE_REMOVED => Some(FatalControlError::Removed(id)),
+    match fault.subcode() {
+        Some(Subcode::MemberForgotten) => Some(FatalControlError::Forgotten(id)),
+        Some(Subcode::MemberRemoved) => Some(FatalControlError::Removed(id)),
         // Only removed nodes are refused as early as the connection setup.
         _ if fault.code == ErrorCode::NotMember => Some(FatalControlError::Removed(id)),
-        refused::REASON_WRONG_CLUSTER if !core.heritage().has_log => {
+        Some(Subcode::OtherCluster) if !core.heritage().has_log => {
             Some(FatalControlError::WrongCluster {
                 id,
                 reason: fault.to_string(),
             })
         }
-        refused::REASON_METADATA_DIVERGED => Some(FatalControlError::Diverged {
+        Some(Subcode::Diverged) => Some(FatalControlError::Diverged {
             id,
             reason: fault.message.clone(),
         }),
-        refused::REASON_PROCESS_REPLACED => Some(FatalControlError::Replaced(id)),
-        refused::REASON_DISK_ID_MISMATCH => Some(FatalControlError::OtherDisk {
+        Some(Subcode::OldIncarnation) => Some(FatalControlError::Replaced(id)),
+        Some(Subcode::OtherDisk) => Some(FatalControlError::OtherDisk {
             id,
             reason: fault.message.clone(),
         }),

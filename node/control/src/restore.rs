@@ -20,7 +20,7 @@ use narad_core::restore::{
 use narad_raft::MembershipView;
 use narad_raft::rescue::{self, RescueError, Standing};
 use narad_raft::store::StoreError;
-use narad_wire::error::refused;
+use narad_wire::error::Subcode;
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use narad_wire::pool::PeerPool;
 use narad_wire::runtime::cold;
@@ -244,7 +244,7 @@ async fn request_removal_from_raft(
         for answer in cold::join_all(requests).await {
             match answer.map_err(WireError::into_fault) {
                 Ok(leader) => return Ok(leader),
-                Err(fault) if fault.detail == refused::REASON_NODE_FORGOTTEN => {
+                Err(fault) if fault.subcode() == Some(Subcode::MemberForgotten) => {
                     return Err(FatalControlError::Forgotten(ctx.id.to_string()));
                 }
                 Err(fault) if fault.code == ErrorCode::NotMember => {
@@ -252,10 +252,10 @@ async fn request_removal_from_raft(
                 }
                 // Fail now: if it kept retrying, the restored node would displace the original node
                 // at the original's next restart.
-                Err(fault) if fault.detail == refused::REASON_ORIGINAL_STILL_RUNNING => {
+                Err(fault) if fault.subcode() == Some(Subcode::OriginalRuns) => {
                     return Err(FatalControlError::Refused(fault.to_string()));
                 }
-                Err(fault) if fault.detail == refused::REASON_WRONG_CLUSTER => {
+                Err(fault) if fault.subcode() == Some(Subcode::OtherCluster) => {
                     let why = refusal.get_or_insert(format!(
                         "{}. Check --peers or --join, and that every node was restored with the same --new-cluster",
                         fault.message
@@ -333,7 +333,7 @@ impl ControlCore {
         )
         .hint("stop one of the two; to try a backup beside its cluster, restore it with --new-cluster NAME");
         if id == self.id() || self.is_registered_process_reachable(id).await {
-            return Err(original_running.detail(refused::REASON_ORIGINAL_STILL_RUNNING));
+            return Err(original_running.detail(Subcode::OriginalRuns));
         }
 
         // If the original node is alive but silent for this long, its lease to append to moving

@@ -16,7 +16,7 @@ use narad_wire::client::{
     FullMemberView, FullMembersView, FullPlanView, LossView, LostCopyView, LostPartitionView,
     MemberView,
 };
-use narad_wire::error::refused;
+use narad_wire::error::Subcode;
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::{Fact, Unreached};
 use std::rc::Rc;
@@ -323,7 +323,7 @@ fn no_member(state: &MetaState, node: &NodeId) -> WireFault {
     let fault = |text: String| WireFault::new(ErrorCode::NotMember, text);
     if state.forgotten.contains(node) {
         return fault(format!("{node} was given up while it was dead (narad cluster forget)"))
-            .detail(refused::REASON_NODE_FORGOTTEN)
+            .detail(Subcode::MemberForgotten)
             .hint(
                 "what only its disk holds is handed over by starting it once more, or by narad salvage; \
                  do not empty the disk before that",
@@ -331,7 +331,7 @@ fn no_member(state: &MetaState, node: &NodeId) -> WireFault {
     }
     if state.removed.contains_key(node) {
         return fault(format!("{node} has left the cluster already"))
-            .detail(refused::REASON_NODE_REMOVED)
+            .detail(Subcode::MemberRemoved)
             .hint("it can be switched off; its id is not used again");
     }
     fault(format!("there is no member {node}")).hint("see narad cluster members for the ids")

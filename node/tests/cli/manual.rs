@@ -143,6 +143,19 @@ fn missing_files_and_headings_and_links_out_of_the_manual_are_found() {
     );
 }
 
+#[test]
+fn the_page_on_rpc_has_the_right_partitions_for_its_keys() {
+    use narad_core::routing::{partition_for_key, stable_hash};
+    let page = include_str!("../../../schema/README.md");
+
+    for key in ["ann", "order-42"] {
+        let hash = stable_hash(key.as_bytes());
+        let [of_3, of_100] = [3, 100].map(|count| partition_for_key(key.as_bytes(), count));
+        let row = format!("| `{key}` | `{hash:#018x}` | {of_3} | {of_100} |");
+        assert!(page.contains(&row), "{row}");
+    }
+}
+
 /// A test of `narad-base` compares the sample file with the program's defaults.
 #[test]
 fn the_page_on_moves_has_each_of_their_settings_with_its_default() {

@@ -41,7 +41,11 @@ export function numbered(count, first = 0) {
 
 /** A Node.js process that ends with the test. */
 export function start(t, args, env) {
-  const child = spawn(process.execPath, args, { env: { ...process.env, ...env } });
+  return startProgram(t, process.execPath, args, env);
+}
+
+export function startProgram(t, file, args, env) {
+  const child = spawn(file, args, { env: { ...process.env, ...env } });
   const program = { child, output: "", errors: "", ended: once(child, "close") };
   child.stdout.on("data", (data) => {
     program.output += data;

@@ -3,12 +3,10 @@
 //! Invariants: records that the caller does not take go back uncounted, whenever it drops its
 //! future.
 
-use crate::{Call, Client, FullRecord, Job, Lease, WireError, millis};
+use crate::thread::{Call, unless_dropped};
+use crate::{Client, FullRecord, Job, Lease, WireError, millis};
 use narad_wire::client::Delivery;
 use narad_wire::client::calls::ConsumeRequest;
-use std::future::poll_fn;
-use std::pin::pin;
-use std::task::Poll;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
@@ -80,18 +78,13 @@ impl Client {
         ask: ConsumeRequest,
     ) -> Result<InTransit, WireError> {
         let calls = self.calls.clone();
+        let give_up = self.give_up;
         self.run(move |state, mut answer| async move {
             // The call is dropped with its caller, which cancels it and gives back what it has
             // leased.
-            let leased = {
-                let mut leasing = pin!(state.client.consume_once_full(&topic, ask));
-                let unless_dropped = poll_fn(|cx| match answer.poll_closed(cx) {
-                    Poll::Ready(()) => Poll::Ready(None),
-                    Poll::Pending => leasing.as_mut().poll(cx).map(Some),
-                });
-                unless_dropped.await
-            };
-            let Some(leased) = leased else {
+            let client = state.local(give_up);
+            let leasing = client.consume_once_full(&topic, ask);
+            let Some(leased) = unless_dropped(&mut answer, leasing).await else {
                 return;
             };
 

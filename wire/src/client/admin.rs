@@ -10,7 +10,7 @@ use crate::convert::{
     check, list_len, read_even_out, read_full_topic, read_loss, read_node, read_topic,
     setting_to_wire, write_settings_view,
 };
-use crate::error::{ErrorCode, WireError, denied};
+use crate::error::{ErrorCode, Subcode, WireError};
 use crate::rpc::call_on;
 use crate::runtime::Runtime;
 use crate::view::{
@@ -96,7 +96,7 @@ impl<R: Runtime> Client<R> {
                 self.describe_topic(name).await
             }
             // A node checks the grant before it looks for the topic.
-            Err(WireError::Fault(fault)) if fault.detail == denied::MISSING_GRANT => {
+            Err(WireError::Fault(fault)) if fault.subcode() == Some(Subcode::MissingGrant) => {
                 match self.describe_topic(name).await {
                     Err(error) if !error.is_transient() => Err(WireError::Fault(fault)),
                     described => described,

@@ -5,7 +5,7 @@
 
 use super::failover::{Route, Target};
 use super::probes::WatchedNodes;
-use crate::error::{DISK_OVERLOADED_DETAIL, ErrorCode, WireError, denied};
+use crate::error::{ErrorCode, Subcode, WireError};
 use crate::limits;
 use crate::runtime::Runtime;
 use narad_core::backoff::Doubling;
@@ -120,7 +120,7 @@ impl<'a> Attempts<'a> {
             return Ok(());
         }
         // The first error says why the secret is wrong now.
-        if error.has_detail(denied::WRONG_SECRET)
+        if error.subcode() == Some(Subcode::WrongSecret)
             && let Some(ended_login) = self.ended_login.take()
         {
             return Err(ended_login);
@@ -130,8 +130,8 @@ impl<'a> Attempts<'a> {
         let is_final = !error.is_transient() || error.code() == Some(ErrorCode::Refused);
         // An overloaded node holds a call for most of its time. Another attempt in the rest could
         // turn a certain refusal into an unknown outcome.
-        let is_too_late =
-            error.has_detail(DISK_OVERLOADED_DETAIL) && self.time_left() < self.deadline / 2;
+        let is_too_late = error.subcode() == Some(Subcode::DiskOverloaded)
+            && self.time_left() < self.deadline / 2;
         if is_final || is_in_doubt || is_too_late || self.nodes.pool.is_closed() {
             return Err(error);
         }

@@ -4,7 +4,7 @@
 //! safe to repeat. So a false alarm costs a detour, and never a duplicate.
 
 use super::probes::WatchedNodes;
-use crate::error::{WireError, denied};
+use crate::error::{Subcode, WireError};
 use crate::limits;
 use crate::runtime::Runtime;
 use futures::future::{Either, FutureExt, LocalBoxFuture, pending, select};
@@ -180,7 +180,7 @@ impl WatchedNodes {
             }
         };
         route.first = None;
-        target
+        target.inspect_err(|error| self.note_failed_connect(error))
     }
 
     /// Connects to the node at `addr`, unless that is avoided or falls silent meanwhile.
@@ -227,7 +227,7 @@ impl WatchedNodes {
     /// Their refusal stands if no other node can be asked.
     async fn choose_accepting(self: &Rc<Self>, route: &mut Route) -> Result<Target, WireError> {
         let refusal = match self.choose(route).await {
-            Err(error) if error.has_detail(denied::UNCONFIRMED) => error,
+            Err(error) if error.subcode() == Some(Subcode::Unconfirmed) => error,
             outcome => return outcome,
         };
 
@@ -238,7 +238,8 @@ impl WatchedNodes {
                     self.roster.borrow_mut().set_preferred_address(&addr);
                     return Ok((node, addr));
                 }
-                Err(error) if error.is_transient() || error.has_detail(denied::UNCONFIRMED) => {}
+                Err(error)
+                    if error.is_transient() || error.subcode() == Some(Subcode::Unconfirmed) => {}
                 Err(error) => return Err(error),
             }
         }
@@ -379,7 +380,7 @@ impl WatchedNodes {
     /// Whether a new login may cure this error. Setting a password ends its logins even if the new
     /// one is the same, as when a playbook runs again.
     pub(super) fn may_pass_after_login(&self, error: &WireError) -> bool {
-        error.has_detail(denied::LOGIN_ENDED) && self.pool.has_login()
+        error.subcode() == Some(Subcode::LoginEnded) && self.pool.has_login()
     }
 
     /// Has a node probed for as long as a call to it is late.

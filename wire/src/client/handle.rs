@@ -4,7 +4,7 @@ use super::attempts::Attempts;
 use super::failover::{CallKind, Route, not_sent};
 use super::probes::WatchedNodes;
 use crate::credentials::Credentials;
-use crate::error::{WireError, denied};
+use crate::error::{Subcode, WireError};
 use crate::limits;
 use crate::pool::{KnownNodes, NodePool, PoolOptions};
 use crate::runtime::{DefaultRuntime, Runtime};
@@ -52,12 +52,15 @@ pub(super) struct ClientState<R: Runtime> {
 /// A client of a cluster. Clones share connections. Not `Send`: create one per executor.
 pub struct Client<R: Runtime = DefaultRuntime> {
     pub(super) inner: Rc<ClientState<R>>,
+    /// Set in a clone that has a deadline of its own.
+    pub(super) own_options: Option<Rc<ClientOptions>>,
 }
 
 impl<R: Runtime> Clone for Client<R> {
     fn clone(&self) -> Self {
         Self {
             inner: self.inner.clone(),
+            own_options: self.own_options.clone(),
         }
     }
 }
@@ -93,6 +96,21 @@ impl<R: Runtime> Client<R> {
                 is_watching: Cell::new(false),
                 repeating: Cell::new(0),
             }),
+            own_options: None,
+        }
+    }
+
+    /// A clone whose calls have this [timeout](ClientOptions::deadline).
+    #[must_use]
+    pub fn with_deadline(&self, deadline: Duration) -> Self {
+        let options = ClientOptions {
+            deadline,
+            ..self.options().clone()
+        };
+
+        Self {
+            inner: self.inner.clone(),
+            own_options: Some(Rc::new(options)),
         }
     }
 
@@ -115,7 +133,7 @@ impl<R: Runtime> Client<R> {
 
     /// The client's bootstrap servers and timeouts.
     pub fn options(&self) -> &ClientOptions {
-        &self.inner.options
+        self.own_options.as_deref().unwrap_or(&self.inner.options)
     }
 
     /// The client's connection pool, for making single [`calls`](super::calls) to a chosen node.
@@ -179,7 +197,7 @@ impl<R: Runtime> Client<R> {
         op: impl AsyncFn(node::Client, Rc<str>, Duration) -> Result<T, WireError>,
     ) -> Result<T, WireError> {
         let mut route = Route::new(CallKind::Query, None);
-        self.call_with_failover(&mut route, self.inner.options.deadline, op)
+        self.call_with_failover(&mut route, self.options().deadline, op)
             .await
     }
 
@@ -190,7 +208,7 @@ impl<R: Runtime> Client<R> {
         op: impl AsyncFn(node::Client, Rc<str>, Duration) -> Result<T, WireError>,
     ) -> Result<T, WireError> {
         let mut route = Route::new(CallKind::Command, None);
-        self.call_with_failover(&mut route, self.inner.options.deadline, op)
+        self.call_with_failover(&mut route, self.options().deadline, op)
             .await
     }
 
@@ -203,7 +221,7 @@ impl<R: Runtime> Client<R> {
     ) -> Result<T, WireError> {
         let node = match self.nodes().connect_to(addr, kind).await {
             // A refusal would end the caller, although other nodes may accept the login.
-            Err(error) if error.has_detail(denied::UNCONFIRMED) => {
+            Err(error) if error.subcode() == Some(Subcode::Unconfirmed) => {
                 return Err(not_sent(addr, "it cannot confirm the login"));
             }
             outcome => outcome?,

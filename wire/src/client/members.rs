@@ -21,7 +21,11 @@ impl<R: Runtime> Client<R> {
         let weak = Rc::downgrade(&self.inner);
         let runtime = self.runtime().clone();
         let watching = async move {
-            while let Some(client) = weak.upgrade().map(|inner| Self { inner }) {
+            while let Some(inner) = weak.upgrade() {
+                let client = Self {
+                    inner,
+                    own_options: None,
+                };
                 let asked = client.learn_members().await;
                 let pause_ms = match asked {
                     Ok(true) => limits::CLIENT_MEMBERS_MS,

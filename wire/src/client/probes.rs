@@ -8,7 +8,7 @@
 
 use super::model::Stored;
 use super::suspects::{Health, Suspects};
-use crate::error::{DISK_HANGS_DETAIL, ErrorCode, WireError, WireFault};
+use crate::error::{ErrorCode, Subcode, WireError, WireFault};
 use crate::limits::{
     CLIENT_ATTEMPT_MS, FAILED_OWNER_COOLDOWN_MS, LATE_CHECK_MIN_MS, NEXT_DIAL_MS, PROBE_AFTER_MS,
     PROBE_INTERVAL_MS, STAND_IN_PROBES,
@@ -32,6 +32,8 @@ pub(super) struct WatchedNodes {
     /// Wakes all waiters after each verdict and each answered probe, and at the alarm.
     pub(super) changed: Notify,
     alarm: Cell<Option<Instant>>,
+    /// The last failure to connect, while no node can be reached.
+    outage: RefCell<Option<WireError>>,
 }
 
 fn is_within(time: Option<Instant>, age_ms: u64) -> bool {
@@ -46,6 +48,7 @@ impl WatchedNodes {
             suspects: RefCell::default(),
             changed: Notify::new(),
             alarm: Cell::new(None),
+            outage: RefCell::default(),
         })
     }
 
@@ -182,6 +185,9 @@ impl WatchedNodes {
             .borrow_mut()
             .entry(addr)
             .note_answer(answer, Instant::now());
+        if self.outage.take().is_some() {
+            tracing::info!(%addr, "a node can be reached again");
+        }
         if let Some(cause) = answer.trouble {
             self.suspect(addr, cause);
         }
@@ -195,6 +201,25 @@ impl WatchedNodes {
         }
     }
 
+    /// Why no node can be reached, while that is so.
+    pub(super) fn outage(&self) -> Option<WireError> {
+        self.outage.borrow().clone()
+    }
+
+    /// Warns once if a failure to connect has left no node, since calls then wait in silence.
+    pub(super) fn note_failed_connect(&self, error: &WireError) {
+        let is_reachable = |addr: &Rc<str>| {
+            self.pool.open_connection(addr).is_some()
+                && self.cause(addr) < Some(Suspicion::Unreachable)
+        };
+        let is_outage = matches!(error, WireError::Connect { .. })
+            && !self.addresses().iter().any(is_reachable);
+
+        if is_outage && self.outage.replace(Some(error.clone())).is_none() {
+            tracing::warn!(%error, "failed to reach any node; calls retry until their time is over");
+        }
+    }
+
     /// Takes note of a failed call or dial. A refusal may come from another owner, so it only has
     /// the node probed.
     pub(super) fn note_error(self: &Rc<Self>, addr: &Rc<str>, error: &WireError) {
@@ -204,7 +229,7 @@ impl WatchedNodes {
             WireError::Fault(fault) => {
                 let is_refusal =
                     matches!(fault.code, ErrorCode::DiskFull | ErrorCode::ShuttingDown);
-                if is_refusal || fault.detail == DISK_HANGS_DETAIL {
+                if is_refusal || fault.subcode() == Some(Subcode::DiskHangs) {
                     self.probe(addr);
                 }
             }

@@ -5,8 +5,10 @@
 //! bytes. Batches of one partition may be reordered, except in an ordered topic, where each
 //! partition has one batch in flight.
 
+mod deadline;
 mod deliver;
 mod pump;
+mod ticket;
 
 use super::dedup_ids::random_dedup_id;
 use super::failover::CallKind;
@@ -31,7 +33,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use ticket::Ticket;
+use tokio::sync::{Mutex, Notify, OwnedSemaphorePermit, Semaphore};
 
 /// The batching, buffering and timeout options of a [`Producer`].
 #[derive(Clone, Copy, Debug)]
@@ -143,6 +146,10 @@ struct Shared<R: Runtime> {
     options: ProducerOptions,
     queues: RefCell<HashMap<Route, Queue>>,
     room: Arc<Semaphore>,
+    /// The line in which calls with a deadline wait to queue a record.
+    entrance: Mutex<()>,
+    /// The buffer that withdrawn records have held since the last sweep, at most.
+    withdrawn_bytes: Cell<usize>,
     /// The permits for batches in flight, by owner.
     flights: RefCell<HashMap<Option<Rc<str>>, Arc<Semaphore>>>,
     /// The number of records that are queued or in flight.
@@ -230,6 +237,8 @@ impl<R: Runtime> Client<R> {
                 options,
                 queues: RefCell::default(),
                 room: Arc::new(Semaphore::new(options.pending_bytes)),
+                entrance: Mutex::default(),
+                withdrawn_bytes: Cell::new(0),
                 flights: RefCell::default(),
                 pending: Cell::new(0),
                 settled: Notify::new(),
@@ -270,8 +279,17 @@ impl<R: Runtime> Producer<R> {
     /// As [`Self::send`].
     pub async fn send_full(
         &self,
+        record: FullRecord,
+        partition: Option<PartitionIndex>,
+    ) -> Result<Receipt<Stored>, WireError> {
+        self.admit(record, partition, None).await
+    }
+
+    async fn admit(
+        &self,
         mut record: FullRecord,
         partition: Option<PartitionIndex>,
+        ticket: Option<Rc<Ticket>>,
     ) -> Result<Receipt<Stored>, WireError> {
         let may_redraw_id =
             self.gives_ids && partition.is_none() && record.as_ref().routing_key().is_none();
@@ -340,6 +358,7 @@ impl<R: Runtime> Producer<R> {
             may_redraw_id,
             queued: shared.locator.now(),
             error: None,
+            ticket,
             done,
             _room: memory_permit,
         };

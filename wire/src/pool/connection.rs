@@ -3,7 +3,7 @@
 use super::KnownNodes;
 use crate::convert::{read_node, trouble_of};
 use crate::credentials::Credentials;
-use crate::error::{ErrorCode, WireError, denied};
+use crate::error::{ErrorCode, Subcode, WireError};
 use crate::limits;
 use crate::rpc::{Endpoint, Link, MessageLoopKind, call_on, connect_and_identify_node};
 use crate::runtime::{AnyRuntime, Runtime, first_to_connect, within};
@@ -104,7 +104,7 @@ impl PooledConnection {
     }
 
     pub(super) fn is_login_unconfirmed(&self) -> bool {
-        matches!(self.session.peek(), Some(Err(error)) if error.has_detail(denied::UNCONFIRMED))
+        matches!(self.session.peek(), Some(Err(error)) if error.subcode() == Some(Subcode::Unconfirmed))
     }
 
     /// The id, version and limits that the node reported when the connection was made.

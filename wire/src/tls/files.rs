@@ -3,8 +3,9 @@
 //!
 //! Files that do not fit together, as in the middle of a renewal, never replace ones that work.
 
+use super::provider::provider;
 use super::verify::{CertificateRejection, Side, move_leaf_to_front, verify};
-use super::{CA_FILE, File, TlsError, TlsMode, files_of, provider};
+use super::{CA_FILE, File, TlsError, TlsMode, files_of};
 use narad_core::access::Principal;
 use rustls::client::Resumption;
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -165,7 +166,8 @@ fn read(dir: &Path, holder: &Principal) -> Result<Vec<File>, TlsError> {
 /// # Errors
 /// [`TlsError`] names the supported key types.
 pub fn signing_key(file: &File) -> Result<Arc<dyn SigningKey>, TlsError> {
-    let key = provider().key_provider.load_private_key(file.key()?);
+    let provider = provider().map_err(|why| file.error(why))?;
+    let key = provider.key_provider.load_private_key(file.key()?);
     key.map_err(|_| {
         file.error("the key is not RSA of 2048 to 4096 bits, ECDSA on P-256 or P-384, or Ed25519")
     })
@@ -205,10 +207,10 @@ fn identity(
 /// Builds the client's TLS configuration, and for a node the server's too. `files` has the
 /// authorities, and then optionally a certificate and its key.
 fn build(who: &Principal, mode: TlsMode, files: Vec<File>) -> Result<Certificates, TlsError> {
-    let provider = Arc::new(provider());
+    let ca = &files[0];
+    let provider = Arc::new(provider().map_err(|why| ca.error(why))?);
     let versions = [&rustls::version::TLS13];
 
-    let ca = &files[0];
     let mut roots = RootCertStore::empty();
     let authorities = ca.certificates()?;
     for (number, authority) in (1..).zip(&authorities) {
@@ -220,7 +222,7 @@ fn build(who: &Principal, mode: TlsMode, files: Vec<File>) -> Result<Certificate
 
     let client_builder = ClientConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&versions)
-        .expect("ring has TLS 1.3")
+        .map_err(|error| ca.error(error))?
         .with_root_certificates(roots.clone());
 
     let mut server = None;
@@ -238,7 +240,7 @@ fn build(who: &Principal, mode: TlsMode, files: Vec<File>) -> Result<Certificate
                     .map_err(|error| ca.error(error))?;
             let mut config = ServerConfig::builder_with_provider(provider)
                 .with_protocol_versions(&versions)
-                .expect("ring has TLS 1.3")
+                .map_err(|error| ca.error(error))?
                 .with_client_cert_verifier(client_verifier)
                 .with_cert_resolver(identity.clone());
             // Disable TLS session resumption, which would skip verifying the peer's certificate

@@ -169,7 +169,10 @@ pub fn verify(
         Side::Server => KeyUsage::server_auth(),
         Side::Client => KeyUsage::client_auth(),
     };
-    let algorithms = super::provider().signature_verification_algorithms.all;
+    // Without a provider no signature is valid.
+    let algorithms = super::provider::provider()
+        .map(|provider| provider.signature_verification_algorithms.all)
+        .unwrap_or_default();
     let refusal = |anchors, intermediates| {
         leaf.verify_for_usage(algorithms, anchors, intermediates, now, usage, None, None)
             .err()

@@ -5,7 +5,7 @@ use futures::future::Either;
 use narad_base::caller::denial_error;
 use narad_base::security::{audit, secrets};
 use narad_core::access::{Operation, Principal, Secret, User};
-use narad_wire::error::{WireFault, denied};
+use narad_wire::error::{Subcode, WireFault};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
@@ -25,12 +25,12 @@ fn wrong_secret_error(is_token: bool, is_confirmed: bool) -> WireFault {
 
     match is_confirmed {
         true => denial_error(
-            denied::WRONG_SECRET,
+            Subcode::WrongSecret,
             message,
             "an administrator can set a new one: narad user passwd NAME",
         ),
         false => denial_error(
-            denied::UNCONFIRMED,
+            Subcode::Unconfirmed,
             message,
             "this node cannot reach the leader; if the login is new or has changed, try another node",
         ),
@@ -84,19 +84,19 @@ impl Api {
     async fn prove(&self, name: &str, secret: &str) -> Result<Principal, WireFault> {
         let _permit = self.enter(Operation::Greet, "").await?;
         let proved = self.try_secret(name, secret).await;
-        match proved.as_ref().map_err(|fault| fault.detail.as_str()) {
+        match proved.as_ref().err().and_then(WireFault::subcode) {
             // Alerts on guessing must count the guesses at a node without a leader too.
-            Err(denied::WRONG_SECRET | denied::UNCONFIRMED) => {
-                self.report_failed_login(name, denied::WRONG_SECRET)
+            Some(Subcode::WrongSecret | Subcode::Unconfirmed) => {
+                self.report_failed_login(name, Subcode::WrongSecret)
             }
-            Err(denied::TOO_MANY_LOGINS) => self.report_failed_login(name, denied::TOO_MANY_LOGINS),
+            Some(Subcode::TooManyLogins) => self.report_failed_login(name, Subcode::TooManyLogins),
             _ => {}
         }
         proved
     }
 
     /// Audits and counts a login that has failed.
-    pub(crate) fn report_failed_login(&self, name: &str, reason: &'static str) {
+    pub(crate) fn report_failed_login(&self, name: &str, reason: Subcode) {
         // An unknown name may be a password in the wrong field.
         let known = self
             .ctx()
@@ -110,10 +110,10 @@ impl Api {
             &self.caller.who,
             self.caller.from,
             details,
-            reason,
+            reason.as_str(),
         );
         let denied = &self.ctx().metrics.access.denied;
-        denied.get_or_create(&[("reason", reason)]).inc();
+        denied.get_or_create(&[("reason", reason.as_str())]).inc();
     }
 
     /// Checks a password or token, within the connection's limits of attempts and sessions.

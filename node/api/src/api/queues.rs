@@ -21,7 +21,7 @@ use narad_shard::limits::{COMMAND_CALL_TIMEOUT_MS, PEER_STATS_TIMEOUT_MS, RECONC
 use narad_shard::upkeep::commands;
 use narad_shard::upkeep::describe::StatsFrom;
 use narad_shard::{peers, sleep_ms};
-use narad_wire::error::{ErrorCode, WireError, WireFault};
+use narad_wire::error::{ErrorCode, Subcode, WireError, WireFault};
 use narad_wire::runtime::cold;
 use narad_wire::view::{JobAction, PauseView, PurgeView, Unreached};
 use serde_json::json;
@@ -580,9 +580,7 @@ impl Api {
                     Ok(is_final || !outcome.partitions.is_empty())
                 }
                 // The job is finished because the former owner's change has arrived.
-                Err(fault)
-                    if was_begun.get() && fault.detail == commands::JOB_FINISHED_ERROR_DETAIL =>
-                {
+                Err(fault) if was_begun.get() && fault.subcode() == Some(Subcode::DoneAlready) => {
                     Ok(true)
                 }
                 Err(fault) => Err(fault),

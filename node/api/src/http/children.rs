@@ -5,6 +5,7 @@ use super::bodies::{Json, NoQuery};
 use super::call::HttpCall;
 use super::reply::{HandlerResult, Problem};
 use super::topics::{AffectedTopicsResponse, Topic, describe_topic_in_url};
+use narad_base::faults::refusal::refusal_of;
 use narad_core::meta::Refusal;
 use narad_wire::view::{Attach, ChildView};
 use schemars::JsonSchema;
@@ -90,12 +91,7 @@ pub(super) async fn detach(
 
     match detaching.await {
         Ok(affected_topics) => Ok(affected_topics),
-        Err(fault)
-            if matches!(
-                serde_json::from_str(&fault.detail),
-                Ok(Refusal::Conflict { .. })
-            ) =>
-        {
+        Err(fault) if matches!(refusal_of(&fault), Some(Refusal::Conflict { .. })) => {
             Err(Problem::new(
                 404,
                 "notAttached",

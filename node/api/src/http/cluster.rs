@@ -7,11 +7,12 @@ use super::reply::{HandlerResult, Problem, Reply, response_with_body};
 use futures::future::Either;
 use hyper::Method;
 use narad_base::context::NodeContext;
+use narad_base::faults::refusal::refusal_of;
 use narad_core::ids::NodeId;
 use narad_core::meta::Refusal;
 use narad_wire::client::{CanStopView, FullMembersView, FullMovesView, FullPlanView, LossView};
 use narad_wire::convert::trouble_of;
-use narad_wire::error::refused;
+use narad_wire::error::Subcode;
 use narad_wire::error::{ErrorCode, WireFault};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -181,7 +182,7 @@ pub(super) async fn decommission(
 
     if query.if_possible {
         let blockers = match api.decommission_plan(slice::from_ref(&id), true).await {
-            Err(fault) if fault.detail == refused::REASON_NODE_REMOVED => return removed(),
+            Err(fault) if fault.subcode() == Some(Subcode::MemberRemoved) => return removed(),
             plan => plan?.plan.blocked,
         };
         if !blockers.is_empty() {
@@ -198,7 +199,7 @@ pub(super) async fn decommission(
 
     match api.set_draining(slice::from_ref(&id), true).await {
         Ok(()) => Ok(Either::Right(Json(drain_status(false)))),
-        Err(fault) if fault.detail == refused::REASON_NODE_REMOVED => removed(),
+        Err(fault) if fault.subcode() == Some(Subcode::MemberRemoved) => removed(),
         Err(fault) => Err(operator_problem(fault)),
     }
 }
@@ -397,17 +398,17 @@ fn node(call: &HttpCall<'_>) -> Result<NodeId, Problem> {
 /// Converts an operator command's error for HTTP, with hints that name routes instead of CLI
 /// commands.
 fn operator_problem(fault: WireFault) -> Problem {
-    let refusal = match (fault.code, fault.detail.as_str()) {
+    let refusal = match (fault.code, fault.subcode()) {
         (ErrorCode::UnknownOutcome, _) => {
             return fault
                 .hint("look at /v1/cluster/members before doing it again; repeating it is harmless")
                 .into();
         }
-        (ErrorCode::NotMember, refused::REASON_NODE_REMOVED | refused::REASON_NODE_FORGOTTEN) => {
+        (ErrorCode::NotMember, Some(Subcode::MemberRemoved | Subcode::MemberForgotten)) => {
             Some(Refusal::MemberRemoved)
         }
-        (ErrorCode::NotMember, "") => Some(Refusal::UnknownMember),
-        (_, detail) => serde_json::from_str(detail).ok(),
+        (ErrorCode::NotMember, _) if fault.detail.is_empty() => Some(Refusal::UnknownMember),
+        _ => refusal_of(&fault),
     };
     let Some(refusal) = refusal else {
         return fault.into();

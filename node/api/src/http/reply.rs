@@ -4,13 +4,14 @@ use hyper::StatusCode;
 use hyper::body::Bytes;
 use hyper::header::{self, HeaderValue};
 use narad_base::context::NodeContext;
+use narad_base::faults::refusal::refusal_of;
 use narad_core::ids::NodeId;
 use narad_core::meta::Refusal;
 use narad_core::suspicion::Suspicion;
 use narad_text::json::ignored::IgnoredNames;
 use narad_text::json::input_error::InputError;
 use narad_wire::convert::trouble_of;
-use narad_wire::error::{DISK_OVERLOADED_DETAIL, ErrorCode, WireFault, code_name, denied};
+use narad_wire::error::{ErrorCode, Subcode, WireFault, code_name};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -168,19 +169,20 @@ impl From<InputError> for Problem {
 
 impl From<WireFault> for Problem {
     fn from(fault: WireFault) -> Self {
-        let (status, code) = match fault.detail.as_str() {
-            denied::NO_LOGIN => (401, "noLogin"),
-            denied::WRONG_SECRET | denied::UNCONFIRMED => (401, "wrongSecret"),
-            denied::LOGIN_ENDED => (401, "loginEnded"),
-            denied::MISSING_GRANT => (403, "missingGrant"),
-            denied::TLS_REQUIRED => (403, "tlsRequired"),
-            denied::TOO_MANY_LOGINS => (429, "tooManyLogins"),
-            detail if matches!(serde_json::from_str(detail), Ok(Refusal::UnknownUser)) => {
-                (404, "unknownUser")
-            }
+        let (status, code) = match fault.subcode() {
+            Some(Subcode::NoLogin) => (401, "noLogin"),
+            Some(Subcode::WrongSecret | Subcode::Unconfirmed) => (401, "wrongSecret"),
+            Some(Subcode::LoginEnded) => (401, "loginEnded"),
+            Some(Subcode::MissingGrant) => (403, "missingGrant"),
+            Some(Subcode::TlsRequired) => (403, "tlsRequired"),
+            Some(Subcode::TooManyLogins) => (429, "tooManyLogins"),
+            _ if matches!(refusal_of(&fault), Some(Refusal::UnknownUser)) => (404, "unknownUser"),
             _ => (status(fault.code), code_name(fault.code)),
         };
 
+        let subcode = fault
+            .subcode()
+            .filter(|subcode| matches!(subcode, Subcode::Unconfirmed | Subcode::DiskOverloaded));
         let hint = if fault.hint.is_empty() {
             "try again; see /v1/cluster/members if it lasts".into()
         } else {
@@ -190,9 +192,7 @@ impl From<WireFault> for Problem {
         Self {
             status,
             code,
-            detail: [denied::UNCONFIRMED, DISK_OVERLOADED_DETAIL]
-                .into_iter()
-                .find(|detail| fault.detail == *detail),
+            detail: subcode.map(Subcode::as_str),
             hint,
             message: fault.message,
             retry_after_ms: fault.retry_after_ms,

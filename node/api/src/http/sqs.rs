@@ -24,7 +24,7 @@ use narad_sqs::names::{self, Site};
 use narad_sqs::request::{Action, Protocol, Request};
 use narad_sqs::signature::{DayKey, Head, Signature};
 use narad_text::json::ignored::IgnoredNames;
-use narad_wire::error::denied;
+use narad_wire::error::Subcode;
 use std::sync::Arc;
 
 const TARGET: &str = "x-amz-target";
@@ -157,7 +157,7 @@ impl Exchange<'_> {
         {
             unsigned_api.report_failed_login(
                 api.caller.who.user().unwrap_or_default(),
-                denied::WRONG_SECRET,
+                Subcode::WrongSecret,
             );
             if self.needs_login() {
                 return Err(error.into());
@@ -200,7 +200,7 @@ impl Exchange<'_> {
         let holder =
             Box::pin(unsigned_api.find_access_key_user(key_id, self.needs_login())).await?;
         if holder.is_none() && self.needs_login() {
-            unsigned_api.report_failed_login("", denied::WRONG_SECRET);
+            unsigned_api.report_failed_login("", Subcode::WrongSecret);
             let message = "No user has this access key. An administrator can make one: narad user add NAME GRANT --access-key";
             return Err(Kind::InvalidClientTokenId.says(message).into());
         }

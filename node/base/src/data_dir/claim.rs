@@ -12,7 +12,7 @@ use super::restored::set_flag;
 use super::{
     DataDirError, LOCK, NODE_FILE, io, is_leftover, lock, read_node_file, sync_dir, temporary,
 };
-use narad_wire::error::{ErrorCode, WireError, WireFault, refused};
+use narad_wire::error::{ErrorCode, Subcode, WireError, WireFault};
 use narad_wire::runtime::wakers::blocking;
 use std::fs::{self, File};
 use std::io::{BufReader, Read};
@@ -170,7 +170,7 @@ pub async fn claim_and_join<T, F: Future<Output = Result<T, WireError>>>(
 /// Whether this answer to a join proves that the cluster does not count on the directory.
 fn rules_registration_out(fault: &WireFault, was_unclaimed: bool) -> bool {
     // These two also settle earlier requests whose answers were lost.
-    if fault.code == ErrorCode::NotMember || fault.detail == refused::REASON_DISK_ID_MISMATCH {
+    if fault.code == ErrorCode::NotMember || fault.subcode() == Some(Subcode::OtherDisk) {
         return true;
     }
 
@@ -198,7 +198,7 @@ mod tests {
     #[test]
     fn only_a_verdict_on_the_disk_or_the_id_settles_a_lost_answer() {
         let fault = |code| WireFault::new(code, "");
-        let other_disk = fault(ErrorCode::Refused).detail(refused::REASON_DISK_ID_MISMATCH);
+        let other_disk = fault(ErrorCode::Refused).detail(Subcode::OtherDisk);
 
         for (fault, at_first, after_lost_answer) in [
             (other_disk, true, true),

@@ -2,7 +2,7 @@
 
 use narad_core::meta::Topic;
 use narad_text::units::{format_millis, format_size};
-use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::error::{ErrorCode, Subcode, WireFault};
 
 /// The refusal for a topic that has reached its quota; `None` if it has none.
 pub fn topic_at_quota(topic: &Topic) -> Option<WireFault> {
@@ -41,6 +41,6 @@ pub fn topic_at_quota(topic: &Topic) -> Option<WireFault> {
     Some(
         WireFault::new(ErrorCode::Refused, message)
             .hint(hint)
-            .detail("quota_bytes"),
+            .detail(Subcode::QuotaBytes),
     )
 }

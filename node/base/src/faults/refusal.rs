@@ -35,6 +35,11 @@ pub fn refusal_to_wire_fault(refusal: &Refusal) -> WireFault {
     WireFault::new(code, message).hint(hint).detail(detail)
 }
 
+/// The refusal from which [`refusal_to_wire_fault`] has made an error, here or at another node.
+pub fn refusal_of(fault: &WireFault) -> Option<Refusal> {
+    serde_json::from_str(&fault.detail).ok()
+}
+
 /// The message and the hint for a refusal.
 fn words(refusal: &Refusal) -> (String, &'static str) {
     match refusal {

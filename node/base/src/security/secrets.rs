@@ -11,7 +11,7 @@ use argon2::password_hash::{PasswordHash, PasswordHasher, PasswordVerifier, Salt
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use narad_core::access::Secret;
 use narad_wire::client::AccessKey;
-use narad_wire::error::{ErrorCode, WireFault, denied};
+use narad_wire::error::{ErrorCode, Subcode, WireFault};
 use rand::distr::{Alphanumeric, SampleString};
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -98,7 +98,7 @@ pub fn login_method_name(hash: Option<&Secret>) -> &'static str {
 pub fn too_many_logins_error() -> WireFault {
     WireFault::new(ErrorCode::Busy, "too many logins")
         .hint("check the password or token, and connect again in a moment")
-        .detail(denied::TOO_MANY_LOGINS)
+        .detail(Subcode::TooManyLogins)
         .retry_after_ms(WINDOW_MS as u32)
 }
 

@@ -14,7 +14,7 @@ use narad_core::ids::PartitionIndex;
 use narad_core::plural::count_with_noun;
 use narad_text::units;
 use narad_wire::client::{EvenOutView, FullPlanView, PlanStepView};
-use narad_wire::error::denied;
+use narad_wire::error::Subcode;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -122,9 +122,7 @@ async fn start_move(
     } = step;
 
     if let Err(error) = session.move_to(topic, PartitionIndex(*partition), to).await {
-        let is_denied = error
-            .fault()
-            .is_some_and(|fault| fault.detail == denied::MISSING_GRANT);
+        let is_denied = error.subcode() == Some(Subcode::MissingGrant);
         return match may_retry && !is_denied {
             true => Ok(false),
             false => Err(error.into()),

@@ -11,8 +11,7 @@ use narad_core::features::Feature;
 use narad_core::plural::count_with_noun;
 use narad_text::units;
 use narad_wire::client::{LossView, LostCopyView, LostPartitionView};
-use narad_wire::error::WireError;
-use narad_wire::error::refused;
+use narad_wire::error::{Subcode, WireError};
 use serde_json::json;
 
 /// Runs `narad cluster forget`. `deaths` is how often the node had been marked dead in the data
@@ -116,9 +115,7 @@ pub(super) fn loss_not_accepted_error(node: &str) -> CliError {
 
 /// Whether the error says that the node was already forgotten.
 fn given_up(error: &WireError) -> bool {
-    error
-        .fault()
-        .is_some_and(|fault| fault.detail == refused::REASON_NODE_FORGOTTEN)
+    error.subcode() == Some(Subcode::MemberForgotten)
 }
 
 fn already(session: &CliSession, node: &str, out: &mut BufferedStdout) -> CliResult {

@@ -17,7 +17,7 @@ use narad_core::features::Feature;
 use narad_core::ids::{MonoMs, PartitionKey, TopicId};
 use narad_core::meta::MetaState;
 use narad_core::reclaim::partition_log_was_created;
-use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::error::{ErrorCode, Subcode, WireFault};
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -92,7 +92,7 @@ impl Shard {
             let message = format!("the record cannot be rejected: {} {problem}", topic.name);
             Err(WireFault::new(ErrorCode::Refused, message)
                 .hint(hint)
-                .detail("no_dead_letter"))
+                .detail(Subcode::NoDeadLetter))
         };
 
         // The topic may just have been altered through another node.

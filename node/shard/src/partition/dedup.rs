@@ -28,15 +28,12 @@ use narad_core::defaults::DEDUP_WINDOW_MS;
 use narad_core::ids::{MonoMs, Offset, Origin, WallMs};
 use narad_core::retention::should_seal_within_dedup_window;
 use narad_storage::{Batch, Pin};
-use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::error::{ErrorCode, Subcode, WireFault};
 use narad_wire::runtime::slices::give_way;
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
 use std::rc::Rc;
 use tokio::sync::Notify;
-
-/// The error detail when a partition's owner has no memory for more dedup ids.
-pub(crate) const DEDUP_MEMORY_FULL_DETAIL: &str = "dedup_ids";
 
 /// The dedup ids of one open partition.
 #[derive(Default)]
@@ -349,7 +346,7 @@ impl Partition {
         };
         WireFault::new(ErrorCode::Refused, message)
             .hint(hint)
-            .detail(DEDUP_MEMORY_FULL_DETAIL)
+            .detail(Subcode::DedupIds)
     }
 
     /// Frees the memory of expired dedup ids, also while nobody produces.

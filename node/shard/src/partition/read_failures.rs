@@ -10,24 +10,21 @@ use crate::limits::{
     SKIP_UNREADABLE_AFTER_MS,
 };
 use narad_core::ids::{MonoMs, Offset};
-use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::error::{ErrorCode, Subcode, WireFault};
 use std::collections::BTreeMap;
-
-/// The error detail that consumers get instead of an empty response while records cannot be read.
-const UNREADABLE: &str = "unreadable";
 
 /// The error that consumers get for a failed read or open. Its code makes clients ask again, so
 /// they go on with the topic's other partitions.
 pub(crate) fn unreadable_partition_error(cause: WireFault) -> WireFault {
     WireFault::new(ErrorCode::Closed, cause.message)
         .hint(cause.hint)
-        .detail(UNREADABLE)
+        .detail(Subcode::Unreadable)
         .retry_after_ms(RECONCILE_RETRY_MS as u32)
 }
 
 /// Whether the error concerns only some partitions, so that a consumer should try the others.
 pub fn is_unreadable_partition_error(fault: &WireFault) -> bool {
-    fault.detail == UNREADABLE
+    fault.subcode() == Some(Subcode::Unreadable)
 }
 
 /// The streaks of failed reads of one partition, and the latest cause.

@@ -19,7 +19,7 @@ use narad_core::meta::Member;
 use narad_core::overload::WriteKind;
 use narad_core::plural::count_with_noun;
 use narad_storage::{AppendError, Record, WalEntry};
-use narad_wire::error::{DISK_OVERLOADED_DETAIL, ErrorCode, WireError, WireFault};
+use narad_wire::error::{ErrorCode, Subcode, WireError, WireFault};
 use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -277,7 +277,7 @@ pub(super) fn may_forward_again(error: &WireError) -> bool {
     match error {
         WireError::Connect { .. } => true,
         // An overloaded node refuses only when the caller's time is nearly up.
-        WireError::Fault(fault) if fault.detail == DISK_OVERLOADED_DETAIL => false,
+        WireError::Fault(fault) if fault.subcode() == Some(Subcode::DiskOverloaded) => false,
         WireError::Fault(fault) => matches!(
             fault.code,
             ErrorCode::ShuttingDown

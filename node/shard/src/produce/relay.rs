@@ -13,7 +13,6 @@ use crate::limits::{
     PEER_APPEND_TIMEOUT_MS, PEER_CALL_TIMEOUT_MS, RELAY_TO_OWNER_TIMEOUT_MS,
     WAL_DRAIN_BEFORE_RELAY_MS,
 };
-use crate::partition::dedup::DEDUP_MEMORY_FULL_DETAIL;
 use crate::placed::ProducedRecordOutcome;
 use crate::{Shard, peers, sleep_ms};
 use futures::future::{Either, select};
@@ -25,7 +24,7 @@ use narad_core::ids::PartitionKey;
 use narad_core::meta::Member;
 use narad_core::overload::WriteKind;
 use narad_storage::{Batch, WalEntry};
-use narad_wire::error::{ErrorCode, WireError, WireFault};
+use narad_wire::error::{ErrorCode, Subcode, WireError, WireFault};
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::rc::Rc;
@@ -187,7 +186,7 @@ impl Shard {
                 self.ctx.metrics.relayed_records.inc_by(slots.len() as u64);
                 Some(Ok(AppendedOffsets::Each(slots)))
             }
-            Err(WireError::Fault(fault)) if fault.detail == DEDUP_MEMORY_FULL_DETAIL => {
+            Err(WireError::Fault(fault)) if fault.subcode() == Some(Subcode::DedupIds) => {
                 Some(Err(fault))
             }
             // The WAL's copy could arrive after the first is done and its id is free again, so the

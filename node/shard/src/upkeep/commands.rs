@@ -19,15 +19,12 @@ use narad_base::messages::commands::{
 };
 use narad_core::ids::{Epoch, MonoMs, Offset, PartitionIndex, PartitionKey, TopicId};
 use narad_core::leases::{GiveBackError, JobState, OffsetRange, UnfinishedJob};
-use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::error::{ErrorCode, Subcode, WireFault};
 use narad_wire::runtime::cold;
 use narad_wire::runtime::slices::give_way;
 use narad_wire::view::JobAction;
 use std::collections::BTreeMap;
 use std::rc::Rc;
-
-/// The error detail for a command on a record that is already finished.
-pub const JOB_FINISHED_ERROR_DETAIL: &str = "done_already";
 
 /// Runs an operator's command on this node's shards, and merges their outcomes.
 pub async fn run_on_all_shards(
@@ -75,7 +72,7 @@ fn not_given_back(why: GiveBackError, partition: &Partition, offset: Offset) -> 
     };
 
     let detail = match why {
-        GiveBackError::Done => JOB_FINISHED_ERROR_DETAIL,
+        GiveBackError::Done => Subcode::DoneAlready.as_str(),
         _ => "",
     };
 

@@ -1,6 +1,8 @@
 //! The worker loop of `narad-client`.
 
 mod acks;
+mod closing;
+mod threads;
 
 use crate::client::one_node;
 use crate::on_tokio;
@@ -13,7 +15,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{sleep, timeout};
 
 /// A node with the topics `t` and `dead`.
-fn queue(name: &str, settings: &str) -> (Cluster, Client) {
+pub(super) fn queue(name: &str, settings: &str) -> (Cluster, Client) {
     let (cluster, addrs) = one_node(name, &[]);
     for topic in ["dead", &format!("t {settings}")] {
         let line = format!("topic create {topic} --partitions 1");
@@ -26,7 +28,7 @@ fn queue(name: &str, settings: &str) -> (Cluster, Client) {
     (cluster, Client::new(addrs, Credentials::default()).unwrap())
 }
 
-fn run<T>(test: impl Future<Output = T>) -> T {
+pub(super) fn run<T>(test: impl Future<Output = T>) -> T {
     on_tokio(async { timeout(PATIENCE, test).await.expect("it ends") })
 }
 
@@ -37,7 +39,7 @@ async fn produce(client: &Client, values: &[&str]) {
     }
 }
 
-async fn wait_in_flight(client: &Client, count: u64) {
+pub(super) async fn wait_in_flight(client: &Client, count: u64) {
     let describe = || client.with(async |c| c.describe_topic("t").await);
     while describe().await.unwrap().partitions[0].backlog.in_flight != count {
         sleep(Duration::from_millis(20)).await;

@@ -116,7 +116,7 @@ pub struct WorkerStats {
     pub rejected: u64,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Phase {
     Working,
     /// The worker is shutting down, and starts no more handlers.
@@ -197,6 +197,8 @@ pub struct Worker<R: Runtime> {
     worked: RefCell<WorkerStats>,
     /// Handlers that are past the time limit, and may still run.
     overrunning: Cell<usize>,
+    /// When a handler last ended; kept only with a time limit.
+    handler_ended: Cell<Instant>,
     has_warned_of_postpone: Cell<bool>,
     has_warned_of_delay: Cell<bool>,
 }
@@ -247,6 +249,7 @@ impl<R: Runtime> Client<R> {
             obstacle: RefCell::default(),
             worked: RefCell::default(),
             overrunning: Cell::new(0),
+            handler_ended: Cell::new(Instant::now()),
             has_warned_of_postpone: Cell::new(false),
             has_warned_of_delay: Cell::new(false),
         }

@@ -7,16 +7,17 @@
 //! the same records to the same disk.
 
 use super::ProducerOptions;
+use super::ticket::Ticket;
 use crate::client::attempts::{BACKOFF, with_jitter};
 use crate::client::calls;
-use crate::client::failover::{CallKind, Route};
+use crate::client::failover::{CallKind, Route, not_sent};
 use crate::client::handle::Client;
 use crate::client::locator::PartitionOwnerCache;
 use crate::client::model::{Produced, Stored};
 use crate::client::records::has_transient_failure;
 use crate::client::turns::Turn;
 use crate::convert::FullRecord;
-use crate::error::{DISK_OVERLOADED_DETAIL, ErrorCode, WireError};
+use crate::error::{ErrorCode, Subcode, WireError};
 use crate::limits;
 use crate::runtime::Runtime;
 use futures::channel::oneshot;
@@ -34,6 +35,8 @@ pub(in crate::client) struct PendingRecord {
     pub(in crate::client) queued: Instant,
     /// What its caller is told if no later attempt stores it.
     pub(in crate::client) error: Option<Rc<WireError>>,
+    /// Set if its caller has a deadline of its own, at which it withdraws the record.
+    pub(in crate::client) ticket: Option<Rc<Ticket>>,
     pub(in crate::client) done: oneshot::Sender<Result<Stored, WireError>>,
     /// The record's share of the producer's buffer, released with its result.
     pub(in crate::client) _room: OwnedSemaphorePermit,
@@ -48,6 +51,24 @@ impl PendingRecord {
             .is_some_and(WireError::outcome_unknown);
         if error.outcome_unknown() || !is_in_doubt {
             self.error = Some(error);
+        }
+
+        if let Some(ticket) = &self.ticket {
+            ticket.is_in_flight.set(false);
+            ticket.error.replace(self.error.clone());
+        }
+    }
+
+    pub(super) fn is_withdrawn(&self) -> bool {
+        let ticket = self.ticket.as_ref();
+        ticket.is_some_and(|ticket| ticket.is_withdrawn.get())
+    }
+
+    /// Whether its caller has gone, or it has no deadline of its own and has waited for `patience`.
+    pub(super) fn is_given_up(&self, now: Instant, patience: Duration) -> bool {
+        match &self.ticket {
+            Some(ticket) => ticket.is_withdrawn.get(),
+            None => now - self.queued >= patience,
         }
     }
 
@@ -110,7 +131,7 @@ pub(in crate::client) async fn send_batch_with_retries<R: Runtime>(
         let is_permanent = !error.is_transient() && !matches!(*error, WireError::Protocol { .. });
         let now = locator.now();
         let is_over =
-            |pending: &mut PendingRecord| is_permanent || now - pending.queued >= options.give_up;
+            |pending: &mut PendingRecord| is_permanent || pending.is_given_up(now, options.give_up);
         left.extract_if(.., is_over)
             .for_each(|pending| pending.fail(&report));
         if left.is_empty() {
@@ -128,7 +149,7 @@ pub(in crate::client) async fn send_batch_with_retries<R: Runtime>(
         retries += 1;
         pause(locator.client(), &error, retries).await;
 
-        let is_overloaded = error.has_detail(DISK_OVERLOADED_DETAIL);
+        let is_overloaded = error.subcode() == Some(Subcode::DiskOverloaded);
         if retries == 1 || is_overloaded {
             route.first = relocate(locator, left, batch.partition).await;
         }
@@ -152,7 +173,7 @@ async fn attempt<R: Runtime>(
     report: impl Fn(PendingRecord, Result<Stored, WireError>),
 ) -> Option<Rc<WireError>> {
     let began = locator.now();
-    let response = send(locator, options, route, &mut batch.records, batch.partition).await;
+    let response = send(locator, options, route, batch, &report).await;
     if let Some(turn) = batch.turn.take() {
         locator.note_wait(&turn, began, has_transient_failure(&response));
     }
@@ -171,14 +192,24 @@ async fn send<R: Runtime>(
     locator: &PartitionOwnerCache<R>,
     options: &ProducerOptions,
     route: &mut Route,
-    batch: &mut [PendingRecord],
-    partition: Option<PartitionIndex>,
+    batch: &mut ProduceBatch,
+    report: impl Fn(PendingRecord, Result<Stored, WireError>),
 ) -> Result<Vec<Result<Stored, crate::error::WireFault>>, WireError> {
     let client = locator.client();
     let nodes = client.nodes();
     let owner = route.first.clone();
     let (node, addr) = nodes.connect(route, options.attempt).await?;
     route.tried.push(addr.clone());
+
+    // Nothing is awaited from here to the call, so no caller can leave in between.
+    let partition = batch.partition;
+    let batch = &mut batch.records;
+    for pending in batch.extract_if(.., |pending| pending.is_withdrawn()) {
+        report(pending, Err(not_sent(&addr, "its caller has gone")));
+    }
+    if batch.is_empty() {
+        return Ok(Vec::new());
+    }
 
     // A batch that reaches its owner keeps its ids, since that node may be cut off from the others.
     let is_detour = owner.as_ref() != Some(&addr);
@@ -191,6 +222,9 @@ async fn send<R: Runtime>(
         .redraw_ids(nodes, &mut unsent);
     for pending in batch.iter_mut() {
         pending.may_redraw_id = false;
+        if let Some(ticket) = &pending.ticket {
+            ticket.is_in_flight.set(true);
+        }
     }
 
     let records = batch.iter().map(|pending| pending.record.as_ref());
@@ -200,7 +234,7 @@ async fn send<R: Runtime>(
     let call = calls::produce_with_hops(
         runtime,
         &node,
-        options.attempt,
+        attempt_timeout(batch, options),
         topic,
         records,
         partition,
@@ -210,6 +244,25 @@ async fn send<R: Runtime>(
     let results = nodes.watch(&addr, route.kind, pin!(call)).await?;
     nodes.note_results(&addr, &results);
     Ok(results)
+}
+
+/// An overloaded node holds a call for most of its timeout, and then refuses it. If that timeout
+/// outlasted the callers, they would get an unknown outcome instead of the refusal.
+fn attempt_timeout(batch: &[PendingRecord], options: &ProducerOptions) -> Duration {
+    let mut last_deadline = None;
+    for pending in batch {
+        let Some(ticket) = &pending.ticket else {
+            return options.attempt;
+        };
+        last_deadline = last_deadline.max(Some(ticket.deadline));
+    }
+
+    let time_left = last_deadline.map_or(options.attempt, |deadline| {
+        deadline.saturating_duration_since(Instant::now())
+    });
+    time_left
+        .max(Duration::from_millis(limits::PRODUCER_LEAST_ATTEMPT_MS))
+        .min(options.attempt)
 }
 
 /// Reports final results and keeps retryable records in `left`. Returns one of their errors.

@@ -140,7 +140,7 @@ fn fail_expired<R: Runtime>(shared: &Shared<R>, route: &Route) {
 
     while let Some(pending) = queue
         .waiting
-        .pop_front_if(|pending| now - pending.queued > patience)
+        .pop_front_if(|pending| pending.is_given_up(now, patience))
     {
         let message = format!(
             "the record was not sent: it waited for {} ms behind earlier ones",

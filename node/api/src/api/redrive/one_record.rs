@@ -18,8 +18,7 @@ use narad_core::meta::Topic;
 use narad_core::record::Record;
 use narad_core::redrive::{RedriveRecord, source_topic};
 use narad_shard::placed::ProducedRecordOutcome;
-use narad_shard::upkeep::commands::JOB_FINISHED_ERROR_DETAIL;
-use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::error::{ErrorCode, Subcode, WireFault};
 use narad_wire::view::JobAction;
 use serde_json::json;
 
@@ -171,7 +170,7 @@ impl Api {
         let by = String::new();
         let ack = QueueCommand::Settle { place, action, by };
         match self.send_command_to_owner(from, place.0, ack).await {
-            Err(fault) if fault.detail != JOB_FINISHED_ERROR_DETAIL => {
+            Err(fault) if fault.subcode() != Some(Subcode::DoneAlready) => {
                 let record = record_name(from, place);
                 let why = fault.message;
                 let message = format!(

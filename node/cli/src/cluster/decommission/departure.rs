@@ -8,8 +8,7 @@ use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
 use crate::terminal::output::BufferedStdout;
 use narad_text::units;
-use narad_wire::error::WireError;
-use narad_wire::error::refused;
+use narad_wire::error::{Subcode, WireError};
 use narad_wire::view::{FullMoveView, FullMovesView};
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -92,17 +91,17 @@ pub(super) fn describe_already_removed(node: &str) -> String {
 /// Whether the error is about a node that was removed or forgotten.
 pub(super) fn is_former_member(error: &WireError) -> bool {
     matches!(
-        error.fault().map(|fault| fault.detail.as_str()),
-        Some(refused::REASON_NODE_REMOVED | refused::REASON_NODE_FORGOTTEN)
+        error.subcode(),
+        Some(Subcode::MemberRemoved | Subcode::MemberForgotten)
     )
 }
 
 /// Interprets a "not a member" error. Succeeds only if the node was decommissioned; in any other
 /// case its disk must not be wiped.
 pub(super) fn check_decommissioned(node: &str, error: WireError) -> CliResult {
-    match error.fault().map(|fault| fault.detail.as_str()) {
-        Some(refused::REASON_NODE_REMOVED) => Ok(()),
-        Some(refused::REASON_NODE_FORGOTTEN) => Err(CliError::new(
+    match error.subcode() {
+        Some(Subcode::MemberRemoved) => Ok(()),
+        Some(Subcode::MemberForgotten) => Err(CliError::new(
             "forgotten",
             format!("{node} has not left cleanly: somebody gave it up while it was dead"),
             "keep its disk until what only it holds is handed over: start the node once more, or narad salvage",
@@ -133,8 +132,8 @@ mod tests {
         let fault =
             |code, detail: &str| WireError::from(WireFault::new(code, "said").detail(detail));
         let end = |code, detail| check_decommissioned("n5", fault(code, detail));
-        assert!(end(ErrorCode::NotMember, refused::REASON_NODE_REMOVED).is_ok());
-        let forgotten = end(ErrorCode::NotMember, refused::REASON_NODE_FORGOTTEN).unwrap_err();
+        assert!(end(ErrorCode::NotMember, "member_removed").is_ok());
+        let forgotten = end(ErrorCode::NotMember, "member_forgotten").unwrap_err();
         assert!(forgotten.hint.contains("keep its disk"), "{forgotten}");
         assert!(end(ErrorCode::NotMember, "").is_err(), "never heard of");
         assert!(end(ErrorCode::Unavailable, "").is_err(), "cannot tell");

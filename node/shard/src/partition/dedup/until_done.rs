@@ -4,7 +4,7 @@
 //! Invariants: the table has the ids of all unfinished records, or there is no table; a cancel is
 //! answered after its save, under the checks of an append.
 
-use super::{DEDUP_MEMORY_FULL_DETAIL, LoadingTable};
+use super::LoadingTable;
 use crate::limits::{
     DEDUP_LOAD_MEMORY_PERCENT, DEDUP_LOAD_RETRY_MS, DEDUP_STEP_IDS, DEDUP_SWEEP_FOR_ROOM_IDS,
     DELAY_AND_DEDUP_MEMORY_PERCENT, LOG_SCAN_BATCH_RECORDS,
@@ -18,7 +18,7 @@ use narad_core::dedup::{AdmitError, AdmittedBatch, AssignedOffset, DedupTable, T
 use narad_core::ids::{Offset, WallMs};
 use narad_core::leases::{JobState, OffsetRange, UnfinishedJob};
 use narad_storage::StorageError;
-use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::error::{ErrorCode, Subcode, WireFault};
 use narad_wire::runtime::slices::give_way;
 use narad_wire::view::CancelOutcome;
 use std::rc::Rc;
@@ -195,7 +195,7 @@ impl Partition {
                 true => (
                     "has no memory for",
                     "wait until some jobs are done, or give the node more memory",
-                    DEDUP_MEMORY_FULL_DETAIL,
+                    Subcode::DedupIds.as_str(),
                 ),
                 false => ("is still reading", "try again shortly", ""),
             };
@@ -229,7 +229,7 @@ impl Partition {
             );
             return Err(WireFault::new(ErrorCode::Unavailable, message)
                 .hint("cancel it again after the next produce to that partition, which shows them")
-                .detail("hidden_records"));
+                .detail(Subcode::HiddenRecords));
         }
 
         Ok(cancelled_jobs)

@@ -1,6 +1,7 @@
 //! The error with which a worker's handler fails, postpones or rejects a job.
 
 use crate::client::model::Explanation;
+use crate::error::Subcode;
 use narad_core::defaults::{NACK_DETAIL_MAX_BYTES, NACK_REASON_MAX_BYTES, VISIBILITY_MAX_MS};
 use std::borrow::Cow;
 use std::error::Error;
@@ -70,7 +71,7 @@ fn plain_line(text: &str) -> String {
 
 impl Failure {
     /// The `detail` of the error with which a worker ends after [`Self::not_started`].
-    pub const NOT_STARTED: &str = "not_started";
+    pub const NOT_STARTED: &str = Subcode::NotStarted.as_str();
 
     fn of(cause: JobFailureKind, error: impl Display) -> Self {
         let failure = Self {

@@ -39,7 +39,8 @@ impl<R: Runtime> Worker<R> {
     ) {
         let id = job.id;
         let deliveries = job.delivery.deliveries;
-        let state = Arc::new(SharedJobState::new(self.sources[id.source].topic.clone()));
+        let topic = self.sources[id.source].topic.clone();
+        let state = Arc::new(SharedJobState::new(topic, self.phase.subscribe()));
         let task = Task {
             record: std::mem::take(&mut job.delivery.record),
             lease: id.lease,

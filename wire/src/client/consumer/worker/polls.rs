@@ -10,7 +10,7 @@ use super::topics::TopicPollScheduler;
 use super::{Phase, Source, Worker, until};
 use crate::client::calls::{self, ConsumeRequest, ConsumeResponse, Purpose};
 use crate::client::failover::{CallKind, Route};
-use crate::error::{ErrorCode, WireError};
+use crate::error::{ErrorCode, Subcode, WireError};
 use crate::limits;
 use crate::runtime::Runtime;
 use futures::channel::oneshot;
@@ -19,10 +19,6 @@ use narad_schema::client_capnp::node;
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
-
-/// The error `detail` that a poll gets instead of an empty response while a partition is
-/// unreadable.
-const UNREADABLE: &str = "unreadable";
 
 /// The age at which a worker looks a topic's settings up again, since nothing tells it of a change.
 const SETTINGS_MAX_AGE: Duration = Duration::from_secs(5);
@@ -185,11 +181,7 @@ impl<R: Runtime> Worker<R> {
         let wait_ms = u32::from(is_hurried);
         let request = source.request(records, wait_ms);
 
-        let is_unreadable = |error: &WireError| {
-            error
-                .fault()
-                .is_some_and(|fault| fault.detail == UNREADABLE)
-        };
+        let is_unreadable = |error: &WireError| error.subcode() == Some(Subcode::Unreadable);
         let leased = self.lease(source, request, ahead, is_unreadable).await;
 
         self.report_outage(source, leased.as_ref().err());

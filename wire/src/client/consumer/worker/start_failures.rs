@@ -4,8 +4,8 @@
 //! Invariants: a start failure counts against a record only after a later record has started. Until
 //! then the record keeps its lease, or it would be the next one delivered.
 
-use super::{Failure, Held, JobId, Phase, Worker, until};
-use crate::error::{ErrorCode, WireFault};
+use super::{Held, JobId, Phase, Worker, until};
+use crate::error::{ErrorCode, Subcode, WireFault};
 use crate::limits::{
     WORKER_START_FAILURE_WAIT_MS, WORKER_START_FAILURES_HELD_MAX, WORKER_UNSTARTABLE_RECORDS_MAX,
 };
@@ -95,7 +95,7 @@ impl<R: Runtime> Worker<R> {
         let message = format!("the work does not start (records tried: {records}): {reason}");
         let fault = WireFault::new(ErrorCode::Refused, message)
             .hint("fix what the worker runs; no delivery was counted")
-            .detail(Failure::NOT_STARTED);
+            .detail(Subcode::NotStarted);
         self.stop_with(fault);
     }
 }

@@ -1,9 +1,13 @@
 //! The job that a worker passes to its handler, and the state that they share.
 
+use super::Phase;
 use crate::client::model::Lease;
 use crate::convert::FullRecord;
-use std::sync::Arc;
+use narad_core::ids::{Nonce, Offset, PartitionIndex};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
+use tokio::sync::watch;
 
 /// The state of one job that the worker shares with the job's handler, which may run on another
 /// thread.
@@ -13,15 +17,23 @@ pub(super) struct SharedJobState {
     pub(super) is_lost: AtomicBool,
     pub(super) is_timed_out: AtomicBool,
     slot_guards: AtomicUsize,
+    phase: watch::Receiver<Phase>,
+    /// Whether the handler is passed to another runtime, where it may have to wait for a thread.
+    pub(super) is_spawned: AtomicBool,
+    /// When such a handler began to run.
+    pub(super) began: OnceLock<Instant>,
 }
 
 impl SharedJobState {
-    pub(super) fn new(topic: Arc<str>) -> Self {
+    pub(super) fn new(topic: Arc<str>, phase: watch::Receiver<Phase>) -> Self {
         Self {
             topic,
             is_lost: false.into(),
             is_timed_out: false.into(),
             slot_guards: 0.into(),
+            phase,
+            is_spawned: false.into(),
+            began: OnceLock::new(),
         }
     }
 
@@ -43,6 +55,56 @@ pub struct Task {
 }
 
 impl Task {
+    /// The first delivery of a record that no worker has leased, for a test of a handler.
+    pub fn new(topic: &str, record: FullRecord) -> Self {
+        let (_, phase) = watch::channel(Phase::Working);
+        let lease = Lease {
+            partition: PartitionIndex(0),
+            offset: Offset(0),
+            nonce: Nonce(0),
+        };
+
+        Self {
+            record,
+            lease,
+            deliveries: 1,
+            state: Arc::new(SharedJobState::new(topic.into(), phase)),
+        }
+    }
+
+    /// The same job in a worker that is shutting down, for a test of a handler.
+    #[must_use]
+    pub fn during_shutdown(self) -> Self {
+        let (_, phase) = watch::channel(Phase::Stopping);
+        let state = Arc::new(SharedJobState::new(self.state.topic.clone(), phase));
+        Self { state, ..self }
+    }
+
+    /// Whether the worker is shutting down, so that the handler has only the grace period left.
+    pub fn is_shutting_down(&self) -> bool {
+        *self.state.phase.borrow() >= Phase::Stopping
+    }
+
+    /// Completes when the worker begins to shut down.
+    pub async fn shutting_down(&self) {
+        let mut phase = self.state.phase.clone();
+        let has_begun = phase.wait_for(|now| *now >= Phase::Stopping).await.is_ok();
+        if !has_begun {
+            std::future::pending().await
+        }
+    }
+
+    /// Keeps the time limit from running until [`Self::start_clock`].
+    #[doc(hidden)]
+    pub fn hold_clock(&self) {
+        self.state.is_spawned.store(true, Ordering::Relaxed);
+    }
+
+    #[doc(hidden)]
+    pub fn start_clock(&self) {
+        self.state.began.get_or_init(Instant::now);
+    }
+
     /// The record's topic.
     pub fn topic(&self) -> &str {
         &self.state.topic

@@ -1,22 +1,27 @@
 //! A worker's time limit for its handlers.
 //!
-//! Invariants: a handler that cannot be stopped keeps its slot, and a worker that has no other slot
-//! does not idle for ever.
+//! Invariants: the limit runs only once the handler does. A handler that cannot be stopped keeps
+//! its slot, and a worker that has no other slot, or no thread, does not idle for ever.
 
 use super::task::SharedJobState;
 use super::{Failure, JobId, Task, Worker, until};
-use crate::error::{ErrorCode, WireFault};
+use crate::error::{ErrorCode, Subcode, WireFault};
 use crate::limits;
 use crate::runtime::Runtime;
 use futures::future::pending;
+use std::pin::pin;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// A worker whose slots are all held past the limit waits so many limits for one, since a handler
 /// may only be slow.
 const HUNG_LIMITS: u32 = 10;
 /// The most that it waits, since no job runs meanwhile.
 const HUNG_MAX: Duration = Duration::from_secs(60);
+
+fn hung_patience(limit: Duration) -> Duration {
+    limit.saturating_mul(HUNG_LIMITS).min(HUNG_MAX)
+}
 
 impl<R: Runtime> Worker<R> {
     /// Drops a handler that passes the time limit.
@@ -29,13 +34,38 @@ impl<R: Runtime> Worker<R> {
         let Some(limit) = self.options.time_limit.filter(|limit| *limit <= most) else {
             return handler(task).await;
         };
+
         let state = task.state.clone();
-        let timer = self.client.runtime().sleep(limit);
-        until(handler(task), timer).await.unwrap_or_else(|| {
-            state.is_timed_out.store(true, Ordering::Relaxed);
-            self.overrunning.update(|count| count + 1);
-            Err(Failure::timed_out(limit))
-        })
+        let mut running = pin!(handler(task));
+        let mut time_left = limit;
+        let offered = Instant::now();
+
+        loop {
+            if let Some(result) = until(&mut running, self.client.runtime().sleep(time_left)).await
+            {
+                self.handler_ended.set(Instant::now());
+                return result;
+            }
+            if !state.is_spawned.load(Ordering::Relaxed) {
+                break;
+            }
+
+            if let Some(began) = state.began.get() {
+                time_left = limit.saturating_sub(began.elapsed());
+                if time_left.is_zero() {
+                    break;
+                }
+            } else if self.handler_ended.get().max(offered).elapsed() > limit + hung_patience(limit)
+            {
+                // The handlers that have the threads are past their limit too, and none has ended.
+                self.stop_as_hung("a job gets no thread, since handlers block them all");
+                return Err(Failure::stopped());
+            }
+        }
+
+        state.is_timed_out.store(true, Ordering::Relaxed);
+        self.overrunning.update(|count| count + 1);
+        Err(Failure::timed_out(limit))
     }
 
     /// Frees the slot of a job that has timed out, once its threads have ended. The worker's end
@@ -47,6 +77,8 @@ impl<R: Runtime> Worker<R> {
         while state.holds_concurrency_slot() && !self.long_polls.borrow().are_over {
             self.sleep(limits::CLIENT_PAUSE_MS).await;
         }
+
+        self.handler_ended.set(Instant::now());
         self.held
             .send_modify(|_| self.overrunning.update(|count| count - 1));
     }
@@ -57,7 +89,7 @@ impl<R: Runtime> Worker<R> {
             return pending().await;
         };
 
-        let patience = limit.saturating_mul(HUNG_LIMITS).min(HUNG_MAX);
+        let patience = hung_patience(limit);
         let are_all_overrunning = || self.overrunning.get() >= self.options.concurrency as usize;
         loop {
             // A handler that was dropped counts as overrunning until its job is settled.
@@ -72,11 +104,15 @@ impl<R: Runtime> Worker<R> {
             }
         }
 
-        let message =
-            "every slot is held by a handler that is past its time limit and cannot be stopped";
+        self.stop_as_hung(
+            "every slot is held by a handler that is past its time limit and cannot be stopped",
+        );
+    }
+
+    fn stop_as_hung(&self, message: &str) {
         let fault = WireFault::new(ErrorCode::Refused, message)
             .hint("restart the process, and give the handler's calls timeouts")
-            .detail("handlers_hung");
+            .detail(Subcode::HandlersHung);
         self.stop_with(fault);
     }
 }

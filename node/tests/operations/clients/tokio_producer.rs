@@ -1,0 +1,216 @@
+//! How `narad-client` produces: its addresses, its time to give up, dropped calls, and order.
+
+use super::tokio_worker::{queue, run};
+use crate::support::{Cluster, PATIENCE, started, wait_for};
+use crate::{described, ok, words};
+use futures::FutureExt;
+use futures::future::join_all;
+use narad_client::{Client, Credentials, FullRecord, Produced, Record, WireError};
+use std::io::ErrorKind;
+use std::time::Duration;
+
+const SHORT: Duration = Duration::from_millis(200);
+
+fn client_of(servers: &[&str]) -> std::io::Result<Client> {
+    let servers = servers.iter().map(ToString::to_string).collect();
+    Client::new(servers, Credentials::default())
+}
+
+/// The values of `t`, once a last record has followed everything that the client still had.
+async fn stored_values(client: &Client) -> Vec<String> {
+    client.produce("t", Record::new("last")).await.unwrap();
+
+    let mut values = Vec::new();
+    while values.last().is_none_or(|value| value != "last") {
+        for job in client.consume("t", 100, PATIENCE).await.unwrap() {
+            values.push(String::from_utf8(job.record.value).unwrap());
+        }
+    }
+    values
+}
+
+#[test]
+fn addresses_that_name_no_node_are_refused() {
+    for servers in [&[][..], &[""], &["localhost"], &["a:1,b"], &["http://a:1"]] {
+        let error = client_of(servers).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::InvalidInput, "{servers:?}");
+    }
+}
+
+#[test]
+fn an_address_may_be_a_list() {
+    let (cluster, _) = queue("producer-list", "");
+    let list = format!("127.0.0.1:1, {}", cluster.nodes[0].addr());
+
+    run(client_of(&[&list]).unwrap().produce("t", Record::new("a"))).unwrap();
+}
+
+#[test]
+fn a_call_that_reaches_no_node_says_so_when_it_gives_up() {
+    let client = client_of(&["127.0.0.1:1"]).unwrap().with_give_up(SHORT);
+
+    // The first call may end before its dial has.
+    let is_named = |error: WireError| matches!(error, WireError::Connect { .. }).then_some(());
+    wait_for("a produce names the cause", || {
+        is_named(run(client.produce("t", Record::new("a"))).unwrap_err())
+    });
+    wait_for("another call names it", || {
+        is_named(run(client.with(async |c| c.list_topics().await)).unwrap_err())
+    });
+}
+
+#[test]
+fn records_that_gave_up_or_were_dropped_unsent_are_never_stored() {
+    let (mut cluster, client) = queue("producer-outage", "");
+    run(client.produce("t", Record::new("first"))).unwrap();
+    assert!(cluster.nodes[0].stop().success());
+
+    let hurried = client.clone().with_give_up(SHORT);
+    wait_for("the client has seen the connection end", || {
+        let error = run(hurried.with(async |c| c.info().await)).unwrap_err();
+        matches!(error, WireError::Connect { .. }).then_some(())
+    });
+    run(async {
+        let give_up = |_| hurried.produce("t", Record::new("gave up"));
+        for result in join_all((0..100).map(give_up)).await {
+            assert!(!result.unwrap_err().outcome_unknown());
+        }
+
+        let dropped = |_| tokio::time::timeout(SHORT, client.produce("t", Record::new("dropped")));
+        assert!(
+            join_all((0..100).map(dropped))
+                .await
+                .iter()
+                .all(Result::is_err)
+        );
+        assert!(
+            client
+                .produce("t", Record::new("polled"))
+                .now_or_never()
+                .is_none()
+        );
+    });
+    cluster.nodes[0].start_ready();
+
+    assert_eq!(run(stored_values(&client)), ["first", "last"]);
+}
+
+#[test]
+fn a_record_that_was_sent_when_its_time_ended_is_in_doubt() {
+    let (cluster, client) = queue("producer-doubt", "");
+    run(client.produce("t", Record::new("first"))).unwrap();
+    cluster.nodes[0].signal(nix::sys::signal::Signal::SIGSTOP);
+
+    let hurried = client.with_give_up(Duration::from_secs(2));
+    let error = run(hurried.produce("t", Record::new("sent"))).unwrap_err();
+
+    assert!(error.outcome_unknown(), "{error}");
+}
+
+#[test]
+fn concurrent_calls_of_one_key_are_stored_in_order() {
+    let (_cluster, client) = queue("producer-order", "--ordered");
+    let produce = |_| client.produce("t", Record::new("").key("k"));
+
+    let places = run(join_all((0..20_000).map(produce)));
+
+    for (index, place) in (0..).zip(places) {
+        let place = place.unwrap();
+        assert!(
+            matches!(place, Produced::Committed { offset, .. } if offset.0 == index),
+            "call {index}: {place:?}"
+        );
+    }
+}
+
+/// A client of three nodes, of which n3 is killed, and a topic `t` with a partition on each.
+fn with_killed_owner(name: &str, create: &str, timings: &[&str]) -> (Cluster, Client) {
+    let mut cluster = started(name, 3, timings);
+    let server = cluster.nodes[0].addr();
+    ok(&server, &words("cluster pause"));
+    ok(&server, &words(create));
+    wait_for("each node serves a partition", || {
+        let topic = described(&server, "t");
+        let mut partitions = topic["partitions"].as_array()?.iter();
+        partitions
+            .all(|partition| partition["known"] == true)
+            .then_some(())
+    });
+
+    cluster.nodes[2].kill();
+    (cluster, client_of(&[&server]).unwrap())
+}
+
+#[test]
+fn automatic_ids_lead_to_living_owners() {
+    let (mut cluster, client) = with_killed_owner("producer-ids", "topic create t", &[]);
+    crate::wait_dead(&mut cluster, 0, "n3");
+    let with_ids = client.with_dedup_ids();
+
+    run(async {
+        for _ in 0..60 {
+            with_ids.produce("t", Record::new("a")).await.unwrap();
+        }
+
+        let mut received = 0;
+        while received < 60 {
+            let jobs = with_ids.consume_full("t", 60, PATIENCE).await.unwrap();
+            assert!(
+                jobs.iter()
+                    .all(|job| job.record.extras.dedup_id().is_some())
+            );
+            received += jobs.len();
+        }
+    });
+}
+
+#[test]
+fn automatic_ids_are_only_for_the_clone_that_asked() {
+    let (_cluster, client) = queue("producer-clones", "");
+    let with_ids = client.clone().with_dedup_ids();
+
+    run(async {
+        with_ids.produce("t", Record::new("a")).await.unwrap();
+        client.consume("t", 1, PATIENCE).await.unwrap();
+        client.produce("t", Record::new("b")).await.unwrap();
+
+        let jobs = client.consume_full("t", 1, PATIENCE).await.unwrap();
+        assert_eq!(jobs[0].record.extras.dedup_id(), None);
+    });
+}
+
+#[test]
+fn abandoned_records_of_a_dead_owner_leave_the_buffer_to_other_keys() {
+    // Once the owner is marked dead, its records are refused at once.
+    let timings = ["--dead-after-ms=600000", "--force-promote-after-ms=1200000"];
+    let (cluster, client) =
+        with_killed_owner("producer-buffer", "topic create t --ordered", &timings);
+    let topic = described(&cluster.nodes[0].addr(), "t");
+    let key_at = |is_dead: bool| {
+        let mut keys = (0..).map(|number: u32| number.to_string());
+        keys.find(|key| {
+            let partition = narad_core::routing::partition_for_key(key.as_bytes(), 3);
+            (topic["partitions"][partition.0 as usize]["owner"] == "n3") == is_dead
+        })
+        .unwrap()
+    };
+    let large = |key: String| FullRecord::new(vec![0; 1 << 19]).key(key);
+
+    run(async {
+        // This record keeps its partition's queue from moving, for longer than the test may take.
+        let patient = client.clone().with_give_up(Duration::MAX);
+        let mut first = Box::pin(patient.produce_full("t", large(key_at(true))));
+        assert!(tokio::time::timeout(SHORT, &mut first).await.is_err());
+
+        let hurried = client.clone().with_give_up(Duration::from_secs(2));
+        let abandoned = hurried
+            .produce_all("t", vec![large(key_at(true)); 200])
+            .await;
+        assert!(abandoned.iter().all(Result::is_err));
+
+        patient
+            .produce_full("t", large(key_at(false)))
+            .await
+            .unwrap();
+    });
+}
