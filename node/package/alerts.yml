@@ -195,6 +195,14 @@ groups:
           summary: A record of {{ $labels.topic }} has been due for {{ $value | humanizeDuration }}
           description: Its consumers are away or too slow, or its max-rate is too low.
 
+      - alert: NaradScheduleOverdue
+        # Only the leader reports it, so the alert must not name an instance.
+        expr: max by (job) (max_over_time(narad_schedule_overdue_seconds[1m])) > 5 * 60
+        labels: {severity: warning}
+        annotations:
+          summary: A schedule has owed a job for {{ $value | humanizeDuration }}
+          description: The leader's log names it, and narad schedule list says why.
+
       - alert: NaradTopicPaused
         expr: max by (job, topic) (narad_topic_paused) == 1
         for: 1h

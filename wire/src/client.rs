@@ -45,6 +45,7 @@ mod producer;
 mod queues;
 mod records;
 mod replayer;
+mod schedules;
 mod settings_check;
 mod settling;
 mod spreader;
@@ -62,8 +63,8 @@ pub use crate::view::{
     FullPlanView, FullTopicView, JobAction, JobSearch, JobState, JobView, JobsQuery, JobsView,
     LoadView, LocationView, LossView, LostCopyView, LostPartitionView, MemberView, MembersView,
     MoveView, MovesView, NodeOutlookView, NodeView, PartitionView, PauseView, PlanStepView,
-    PlanView, PurgeView, Settings, StopReasonView, TopicSettingsView, TopicView, TouchView,
-    Unreached,
+    PlanView, PurgeView, Schedule, ScheduleView, Settings, StopReasonView, TopicSettingsView,
+    TopicView, TouchView, Unreached,
 };
 pub use consumer::worker::{Failure, SlotGuard, Task, Topics, Worker, WorkerOptions, WorkerStats};
 pub use consumer::{Consumer, ConsumerOptions, Settled};

@@ -9,6 +9,7 @@ mod fault;
 mod fields;
 mod partition;
 mod record;
+mod schedules;
 mod settings;
 mod view;
 
@@ -23,5 +24,6 @@ pub use record::{
     FullRecord, FullRecordRef, Record, RecordRef, full_record_refs, read_full_record, read_record,
     read_records, record_ref, records_bytes, write_record, write_records,
 };
+pub use schedules::{read_schedule, write_schedule};
 pub use settings::*;
 pub use view::*;

@@ -20,6 +20,7 @@ mod load;
 pub(crate) mod older_sentences;
 mod queues;
 mod removal_impact;
+mod schedules;
 mod schemas;
 mod settings;
 mod warnings;
@@ -38,6 +39,7 @@ pub use queues::{
     PurgeView, Unreached,
 };
 pub use removal_impact::{Count, Relation, TouchView};
+pub use schedules::{Schedule, ScheduleView};
 pub use settings::{Settings, TopicSettingsView};
 
 pub use narad_core::leases::{Backlog, Block, JobState};

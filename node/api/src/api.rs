@@ -25,6 +25,7 @@ pub(crate) mod records;
 pub(crate) mod redrive;
 pub(crate) mod relocation;
 mod roster;
+pub(crate) mod schedules;
 pub(crate) mod topics;
 mod upgrades;
 mod upkeep;

@@ -1,7 +1,7 @@
 //! One shard executor: its data plane and the RPC and HTTP servers in front of it.
 
 use crate::api::relocation::{self, Arrivals, Hosts};
-use crate::api::{Frontend, redrive};
+use crate::api::{Frontend, redrive, schedules};
 use crate::{http, rpc};
 use futures::FutureExt;
 use futures::channel::oneshot;
@@ -93,14 +93,16 @@ async fn run_until_stopped(unstarted: UnstartedShard) -> Result<(), ShardError> 
     let frontend = Frontend { router, hosts };
     let _ = frontend_sender.send(frontend.clone());
 
-    // The first shard runs all of the node's redrives.
+    // The first shard runs all of the node's redrives, and on the leader the schedules.
+    let schedule_task =
+        (index.0 == 0).then(|| cold::spawn(schedules::run_schedules(shard.clone())));
     let redrive_task =
         (index.0 == 0).then(|| cold::spawn(redrive::run_active_redrives(frontend.clone())));
     let hosting_task = cold::spawn(relocation::host_connections(frontend.clone(), arrivals));
     let rpc_task = cold::spawn(rpc::accept_rpc_connections(frontend, listener));
 
     lifecycle::run_shard(shard.clone(), requests).await;
-    drop((redrive_task, hosting_task, announcer_task));
+    drop((schedule_task, redrive_task, hosting_task, announcer_task));
     rpc_task.cancel().await;
     lifecycle::close_shard(&shard).await;
     Ok(())

@@ -22,6 +22,7 @@ mod records;
 mod redrive;
 mod reply;
 mod routes;
+mod schedules;
 mod server;
 mod sqs;
 mod text_repair;

@@ -27,6 +27,26 @@ pub fn denial_error(
 }
 
 impl Caller {
+    /// The caller of work that a node does later in a user's name, or else in its own.
+    pub fn acting_for(ctx: &NodeContext, user: Option<&str>) -> Self {
+        let who = match user {
+            None => Principal::Node(ctx.id.clone()),
+            Some(name) => {
+                let state = ctx.applied_metadata();
+                Principal::User {
+                    name: name.into(),
+                    secret: state.access.users.get(name).map(|user| user.secret_changed),
+                }
+            }
+        };
+
+        Self {
+            from: SocketAddr::from((std::net::Ipv4Addr::LOCALHOST, 0)),
+            encrypted: true,
+            who,
+        }
+    }
+
     fn enforces(&self, ctx: &NodeContext, operation: Operation) -> bool {
         // Peers that use TLS have certificates, so their calls can be checked strictly.
         ctx.config.security.access == AccessControlMode::Required

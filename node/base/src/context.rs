@@ -204,6 +204,8 @@ pub struct NodeContext {
     /// Set after the first Raft read barrier since startup. Until then, no partition is opened for
     /// appending.
     pub confirmed: watch::Receiver<bool>,
+    /// Whether this node leads, and hears from a majority of the voters.
+    pub is_leading: watch::Sender<bool>,
     /// The lease from the leader that lets this node append to partitions while they move.
     pub lease: MoveLeaseExpiry,
     /// The moving partitions from which new records are diverted.

@@ -118,6 +118,8 @@ declare! {
         pub wal_cap_bytes: Family<ShardLabel, Gauge> = "wal_cap_bytes";
         /// The most records that each shard's ingress WALs have lost with missing segment files
         pub wal_lost_records: Family<ShardLabel, Gauge> = "wal_lost_records";
+        /// For how long the most overdue schedule has owed a job; only the leader reports it
+        pub schedule_overdue_seconds: Gauge = "schedule_overdue" in Seconds;
         /// Group commits
         pub commits: Counter = "commits";
         /// Time until an append is durable: its wait for the group commit, the write and the sync

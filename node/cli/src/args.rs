@@ -32,6 +32,9 @@ pub enum ClientCommand {
     Peek(PeekArgs),
     /// Print a topic's or a partition's records, without leases
     Replay(ReplayArgs),
+    /// Store a job periodically, by a cron expression or at an interval
+    #[command(subcommand)]
+    Schedule(crate::schedule::ScheduleCommand),
     /// Show and manage nodes and partition moves
     #[command(subcommand)]
     Cluster(ClusterCommand),
@@ -54,6 +57,7 @@ impl ClientCommand {
         match self {
             Self::Topic(command) => command.changes_cluster(),
             Self::Cluster(command) => command.changes_cluster(),
+            Self::Schedule(command) => command.changes_cluster(),
             Self::User(command) => !matches!(command, crate::user::UserCommand::List),
             Self::Produce(_) | Self::Consume(_) | Self::Work(_) | Self::Import(_) => true,
             Self::Peek(_) | Self::Replay(_) | Self::Cert(_) | Self::Context(_) => false,

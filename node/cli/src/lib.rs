@@ -30,6 +30,7 @@ mod ping;
 mod produce;
 mod replay;
 mod report;
+mod schedule;
 mod topic;
 mod user;
 mod work;
@@ -107,6 +108,11 @@ fn dispatch(global: &GlobalArgs, command: ClientCommand, line_names: LineNames) 
         ClientCommand::User(command) => in_session(global, async |session, interrupt| {
             interrupt
                 .run_abortable_command(user::run_user_command(session, command))
+                .await
+        }),
+        ClientCommand::Schedule(command) => in_session(global, async |session, interrupt| {
+            interrupt
+                .run_abortable_command(schedule::run_schedule_command(session, command))
                 .await
         }),
         ClientCommand::Import(args) => in_session(global, async |session, interrupt| {

@@ -33,7 +33,7 @@ pub(super) async fn run_reconcile_loop(core: &Rc<ControlCore>, term: u64) {
     let mut stuck_drains = StuckDrains::default();
 
     while is_leader() {
-        meta.mark_unchanged();
+        let mut seen = meta.borrow_and_update().clone();
         // Retry without waiting for a metadata change: none signals that a failed barrier would now
         // succeed.
         let Some((plan, mut pending_moves)) = pass(core).await else {
@@ -72,6 +72,14 @@ pub(super) async fn run_reconcile_loop(core: &Rc<ControlCore>, term: u64) {
             }
 
             let state = core.state();
+            let before = std::mem::replace(&mut seen, state.clone());
+            // A schedule may write two entries a second, and none of them concerns the plan.
+            if state.applied == before.applied || state.differs_only_in_schedules(&before) {
+                let mut beats = core.beats.borrow_mut();
+                beats.cache_rebalance_plan(state.applied, &plan);
+                continue;
+            }
+
             let Some(steps) = pending_moves
                 .as_mut()
                 .and_then(|queue| queue.take_startable_moves(state.clone()))

@@ -126,6 +126,9 @@ fn show(core: &ControlCore, status: &RaftStatus) {
         .set(i64::try_from(status.term).unwrap_or(i64::MAX));
     let heard = status.majority_answers(core.ctx.config.timings.election_max_ms);
     metrics.leader.set(i64::from(heard));
+    core.ctx
+        .is_leading
+        .send_if_modified(|is_leading| std::mem::replace(is_leading, heard) != heard);
 }
 
 /// Keeps the metric gauges that derive from the cluster metadata up to date.

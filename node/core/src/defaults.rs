@@ -222,3 +222,17 @@ const _: () = {
             && STALLED_COPY_PASSES_MAX > 0
     );
 };
+
+/// The schedules of a cluster. Each leaves a mark in its topic's partitions, and the leader looks
+/// at all of them every second.
+pub const SCHEDULES_MAX: u32 = 1_000;
+/// The size of a schedule's job. Every node holds all of them in memory and in its Raft snapshot.
+pub const SCHEDULED_JOB_MAX_BYTES: usize = 4 << 10;
+/// The shortest interval of a schedule, and its least `max_late`. A run takes two Raft entries and
+/// an append, which must fit.
+pub const SCHEDULE_INTERVAL_MIN_MS: u64 = 1_000;
+/// The longest interval of a schedule. A longer one is a mistake in its unit.
+pub const SCHEDULE_INTERVAL_MAX_MS: u64 = 366 * 24 * 3_600_000;
+/// A trusted clock that is set back by more than this is taken for a correction, and schedules go
+/// on from the new time. After a smaller step they wait for the clock, so that no run repeats.
+pub const SCHEDULE_REWIND_MS: u64 = 3 * 3_600_000;

@@ -72,11 +72,13 @@ pub enum Feature {
     Finalization,
     /// Owners report the bytes that their partitions write.
     WrittenBytes,
+    /// Periodic jobs: [`crate::meta::Schedule`].
+    Schedules,
 }
 
 impl Feature {
     /// Every feature, with the name that operators see and the first version that supports it.
-    const ALL: [(Self, &str, [u32; 3]); 25] = [
+    const ALL: [(Self, &str, [u32; 3]); 26] = [
         (Self::AckedRanges, "acked_ranges", [0, 2, 0]),
         (Self::StoredTimes, "stored_times", [0, 2, 0]),
         (Self::PlacementByRoom, "placement_by_room", [0, 2, 0]),
@@ -106,6 +108,7 @@ impl Feature {
         (Self::JointDrains, "joint_drains", [0, 19, 0]),
         (Self::Finalization, "finalization", [0, 20, 0]),
         (Self::WrittenBytes, "written_bytes", [0, 20, 0]),
+        (Self::Schedules, "schedules", [0, 20, 0]),
     ];
 
     /// Whether using the feature leaves something on a disk that earlier releases cannot read.
@@ -130,7 +133,8 @@ impl Feature {
             | Self::SalvagePoints
             | Self::LentVotes
             | Self::LoadSpreading
-            | Self::JointDrains => true,
+            | Self::JointDrains
+            | Self::Schedules => true,
             Self::RedriveOne | Self::JobSearch | Self::ShortProbes | Self::WrittenBytes => false,
             // It is stored, but cannot wait for itself.
             Self::Finalization => false,

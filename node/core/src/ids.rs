@@ -100,6 +100,10 @@ number!(
     Nonce(u64)
 );
 number!(
+    /// The number of a schedule, from 1. A later schedule takes it again once it is free.
+    ScheduleId(u32)
+);
+number!(
     /// Index of a shard executor inside a node, from 0.
     ShardIndex(u32)
 );

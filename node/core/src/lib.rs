@@ -47,6 +47,7 @@ pub mod restore;
 pub mod retention;
 pub mod routing;
 pub mod salvage;
+pub mod scheduler;
 pub mod search;
 pub mod senders;
 pub mod shard_table;

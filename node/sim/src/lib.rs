@@ -40,6 +40,7 @@ pub mod rewinding;
 pub mod rng;
 pub mod salvaging;
 pub mod scenarios;
+pub mod scheduling;
 pub mod search;
 pub mod senders;
 pub mod setup;

@@ -36,6 +36,7 @@ fn round() {
 
         let played = begin(&mut world, &options).and_then(|()| {
             world.add_waiting_jobs()?;
+            world.add_schedule()?;
             world.start(&[Job::Operate]);
             if options.upkeep {
                 world.start(&[Job::PurgeOrPause]);
@@ -468,6 +469,24 @@ mod long {
             let verdict = world.finish();
             eprint!("{}", report::figures(&verdict.counts));
             verdict.assert_clean();
+        });
+    }
+
+    #[test]
+    fn a_schedule_outlasts_moves_a_stalled_leader_and_a_blackout() {
+        sandboxed(|dir| {
+            let mut world = without_planner(dir, 3);
+            world.add_schedule().unwrap();
+            world.aim = Some(crate::setup::SCHEDULED);
+            play_all(
+                &mut world,
+                &[
+                    ("serve", 500, &[(Kill, Source)]),
+                    ("install", 3_000, &[(Pause, Leader)]),
+                    ("source_report", 0, &[(Blackout, Source)]),
+                ],
+            );
+            world.finish().assert_clean();
         });
     }
 

@@ -6,7 +6,7 @@ use crate::history::{Key, Span, Time, now, say};
 use crate::plan::{ANY_TIME, Episode, Fault, Nudge, ROLES, Role, detour, side};
 use crate::report::cell;
 use crate::sandbox::sleep_ms;
-use crate::setup::WAITING;
+use crate::setup::{SCHEDULED, WAITING};
 use crate::steps::PauseGuard;
 use crate::world::World;
 use narad_core::ids::PartitionIndex;
@@ -115,6 +115,9 @@ impl World {
         // A detour may append, which only the load's topics allow.
         if detour(step).is_empty() && !self.load.recorder.get().waiting.is_empty() {
             names.push(WAITING);
+        }
+        if detour(step).is_empty() && self.load.recorder.get().has_schedule {
+            names.push(SCHEDULED);
         }
         let any = names.choose(&mut self.rng)?;
         let name = self.aim.unwrap_or(any).to_owned();

@@ -134,6 +134,7 @@ pub(crate) struct History {
     /// Where logs with `delete_acked` were seen to begin.
     pub(crate) trims: Vec<(Time, Place)>,
     pub(crate) waiting: Vec<WaitingJob>,
+    pub(crate) has_schedule: bool,
     pub(crate) orders: Vec<Order>,
     /// The topic of the SQS queue. Only the values of its records are compared.
     pub(crate) sqs_topic: Option<u64>,

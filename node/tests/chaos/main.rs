@@ -33,6 +33,7 @@ mod report;
 mod retention;
 mod rewind;
 mod sandbox;
+mod schedule;
 mod setup;
 mod sqs;
 mod steps;

@@ -44,6 +44,8 @@ pub(crate) const ORDERED: &str = "steps";
 pub(crate) const PURGED: &str = "jobs";
 /// The topic of `job_control.rs`. The usual load leaves it alone.
 pub(crate) const WAITING: &str = "waiting";
+/// The topic of `schedule.rs`, which only its schedule writes to.
+pub(crate) const SCHEDULED: &str = "ticks";
 pub(crate) const SQS_QUEUE: &str = "letters";
 
 impl Options {

@@ -215,3 +215,18 @@ tests:
             exp_annotations:
               summary: Node a has lost up to 1234567 accepted records
               description: See "A WAL segment is missing" in recovery.md of the manual.
+  - name: an overdue schedule warns without a break over a change of the leader
+    interval: 1m
+    input_series:
+      - {series: 'narad_schedule_overdue_seconds{job="narad",instance="a"}', values: 0+60x9 0x20}
+      - {series: 'narad_schedule_overdue_seconds{job="narad",instance="b"}', values: 0x9 600+60x4 0x15}
+    alert_rule_test:
+      - {alertname: NaradScheduleOverdue, eval_time: 5m}
+      - alertname: NaradScheduleOverdue
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {job: narad, severity: warning}
+            exp_annotations:
+              summary: A schedule has owed a job for 10m 0s
+              description: The leader's log names it, and narad schedule list says why.
+      - {alertname: NaradScheduleOverdue, eval_time: 20m}

@@ -11,6 +11,7 @@ mod finalized;
 mod ingress_wal;
 pub(crate) mod jobs;
 mod rerouted;
+mod schedules;
 pub(crate) mod users;
 
 use crate::releases::{V0_3, V0_9, V0_12, V0_16, V0_17, V0_18, V0_19, printed};

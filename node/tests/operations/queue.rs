@@ -14,3 +14,4 @@ mod purge_and_pause;
 mod rate_setting;
 mod retention;
 mod retention_clocks;
+mod schedules;

@@ -11,6 +11,7 @@ mod logins;
 mod playbooks;
 mod private_topics;
 mod quotas;
+mod schedules;
 mod turning_on_and_off;
 
 use crate::on_tokio;

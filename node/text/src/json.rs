@@ -9,3 +9,4 @@ pub mod line;
 pub mod options;
 pub mod payload;
 pub mod scalar;
+pub mod schedule;

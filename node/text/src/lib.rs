@@ -7,6 +7,7 @@
 
 pub mod bare_numbers;
 pub mod certificates;
+pub mod cron;
 pub mod json;
 pub mod names;
 pub mod time_parsing;

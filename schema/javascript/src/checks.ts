@@ -14,6 +14,10 @@ const OTHER_QUEUES = new Map([
   ["removeOnComplete", "give deleteAcked to Queue.create"],
   ["limiter", "give maxRate to Queue.create"],
   ["priority", "use a topic for each priority, and give a worker all of them"],
+  ["repeat", "use Queue.setSchedule"],
+  ["pattern", "write cron"],
+  ["tz", "write zone"],
+  ["every", "write everyMs"],
   ["host", 'write servers: ["http://host:7422"]'],
 ]);
 
@@ -48,9 +52,13 @@ export function checkMs(name: string, ms: number | undefined): number | undefine
 }
 
 export function checkTopic(name: string): string {
+  return checkName("topic", name);
+}
+
+export function checkName(kind: string, name: string): string {
   // Anything else would change the path of a request.
   if (typeof name === "string" && /^[\w.-]+$/.test(name) && !/^\.\.?$/.test(name)) return name;
 
-  const rule = "a topic's name has letters, digits, '.', '_' and '-'";
+  const rule = `a ${kind}'s name has letters, digits, '.', '_' and '-'`;
   throw new TypeError(`${rule}, unlike ${JSON.stringify(name)}`);
 }

@@ -107,11 +107,14 @@ function encodeHeaders(headers: NonNullable<JobOptions["headers"]>, isBytes: boo
   return all.map(([name, value]) => [name, encodeText(`the header ${name}`, value)]);
 }
 
-export function decodeBytes(message: Message): Buffer {
+/** The fields of a record that make its data. */
+export type Payload = Pick<Message, "payload" | "payload_encoding" | "headers">;
+
+export function decodeBytes(message: Payload): Buffer {
   return Buffer.from(message.payload, message.payload_encoding ?? "utf8");
 }
 
-export function decodeData(message: Message): unknown {
+export function decodeData(message: Payload): unknown {
   const isBytes = message.payload_encoding || message.headers?.[TYPE_HEADER] === BYTES_TYPE;
   if (isBytes) return decodeBytes(message);
 

@@ -8,6 +8,8 @@ export type {
   Job,
   JobOptions,
   QueueOptions,
+  Schedule,
+  ScheduleOptions,
   TopicSettings,
   Topics,
   WorkerOptions,

@@ -1,11 +1,20 @@
 import { randomUUID } from "node:crypto";
-import { checkNames, checkTimer, checkTopic } from "./checks.js";
+import { checkName, checkNames, checkTimer, checkTopic } from "./checks.js";
 import { type Cluster, clusterOf } from "./cluster.js";
 import { checkDedupId, encodeJob } from "./codec.js";
 import type { Answer, Request } from "./endpoint.js";
 import { asValue, BulkError, NaradError } from "./errors.js";
 import { type NewJob, Outbox } from "./outbox.js";
-import type { Added, BulkJob, JobOptions, QueueOptions, TopicSettings } from "./types.js";
+import { decodeSchedule, encodeSchedule, type ScheduleLine } from "./schedules.js";
+import type {
+  Added,
+  BulkJob,
+  JobOptions,
+  QueueOptions,
+  Schedule,
+  ScheduleOptions,
+  TopicSettings,
+} from "./types.js";
 
 const JOB_OPTIONS = ["key", "headers", "delayMs", "at", "dedupId"];
 const ADD_OPTIONS = [...JOB_OPTIONS, "signal"];
@@ -105,6 +114,50 @@ export class Queue<Data = unknown> {
     if (!(answer instanceof NaradError)) return (answer.lines[0] as { outcome: "waiting" }).outcome;
     if (answer.code === "unknownJob") return undefined;
     throw answer;
+  }
+
+  /**
+   * Creates or replaces a schedule, which adds a job at each of its times. A program can call this
+   * at every start: a pause stays, and so does the next run.
+   */
+  async setSchedule(name: string, options: ScheduleOptions<Data>): Promise<Schedule<Data>> {
+    return this.#changeSchedule("PUT", name, "", encodeSchedule(options));
+  }
+
+  /** Resolves to the schedule as it was, or to undefined if there is none. Its jobs stay. */
+  async deleteSchedule(name: string): Promise<Schedule<Data> | undefined> {
+    return this.#changeSchedule("DELETE", name, "").catch((error) => {
+      if (error instanceof NaradError && error.code === "unknownSchedule") return undefined;
+      throw error;
+    });
+  }
+
+  /** With `false` it resumes the schedule, which catches nothing up. */
+  async pauseSchedule(name: string, paused = true): Promise<Schedule<Data>> {
+    if (typeof paused !== "boolean") throw new TypeError("paused must be true or false");
+    return this.#changeSchedule(paused ? "POST" : "DELETE", name, "/pause");
+  }
+
+  /** The topic's schedules with their next and last runs, by name. */
+  async listSchedules(): Promise<Schedule<Data>[]> {
+    const path = `${this.#path}/schedules`;
+    const answer = await this.#call({ method: "GET", path, expects: "schedules" });
+    if (answer instanceof NaradError) throw answer;
+
+    return (answer.lines[0] as { schedules: ScheduleLine[] }).schedules.map(decodeSchedule<Data>);
+  }
+
+  async #changeSchedule(
+    method: Request["method"],
+    name: string,
+    action: string,
+    body = "",
+  ): Promise<Schedule<Data>> {
+    const path = `${this.#path}/schedules/${checkName("schedule", name)}${action}`;
+    const answer = await this.#call({ method, path, expects: "schedule", body });
+    if (answer instanceof NaradError) throw answer;
+
+    return decodeSchedule(answer.lines[0] as ScheduleLine);
   }
 
   #call(request: Request): Promise<Answer | NaradError> {

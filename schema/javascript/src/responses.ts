@@ -22,6 +22,8 @@ const SHAPES = {
   topic: { statuses: [200], isBatch: false, fits: isTopic },
   created: { statuses: [201], isBatch: false, fits: isTopic },
   cancelled: { statuses: [200], isBatch: false, fits: (line) => typeof line.outcome === "string" },
+  schedule: { statuses: [200], isBatch: false, fits: (line) => Array.isArray(line.next_runs_ms) },
+  schedules: { statuses: [200], isBatch: false, fits: (line) => Array.isArray(line.schedules) },
   owners: { statuses: [200], isBatch: false, fits: (line) => Array.isArray(line.owners) },
   members: { statuses: [200], isBatch: false, fits: (line) => Array.isArray(line.members) },
 } satisfies Record<string, Shape>;

@@ -69,6 +69,44 @@ export interface BulkJob<Data> extends JobOptions {
   data: Data;
 }
 
+/** A schedule needs `cron` or `everyMs`. */
+export interface ScheduleOptions<Data> extends Pick<JobOptions, "key" | "headers"> {
+  /** The data of each job. */
+  data: Data;
+  /** Five fields, as in `30 2 * * *`. */
+  cron?: string | undefined;
+  /** The time zone of `cron`, as in `Europe/Berlin`. The default is UTC. */
+  zone?: string | undefined;
+  /** Runs at the multiples of this time since 1970. It is at least 1,000. */
+  everyMs?: number | undefined;
+  /** A run that would be later than this is skipped. */
+  maxLateMs?: number | undefined;
+  /** No run is stored while a job with this id is unfinished. The topic needs `dedupUntilDone`. */
+  dedupId?: string | undefined;
+}
+
+/** A schedule and its runs. */
+export interface Schedule<Data> {
+  name: string;
+  cron: string | undefined;
+  zone: string | undefined;
+  everyMs: number | undefined;
+  maxLateMs: number | undefined;
+  paused: boolean;
+  /** Undefined for a caller who may not consume the topic. */
+  data: Data | undefined;
+  /** The next three times; none while it is paused. */
+  nextRuns: Date[];
+  /** The time of a run that is due, and not stored yet. */
+  pendingRun: Date | undefined;
+  lastRun: Date | undefined;
+  runs: number;
+  /** The times that were missed, or whose run was given up. */
+  skipped: number;
+  /** Why a run was last refused, unless one was stored since. */
+  problem: string | undefined;
+}
+
 /** A job that is on disk. */
 export interface Added {
   /** Undefined while the job is on its way to its owner, as is `offset`. */

@@ -118,8 +118,8 @@ def recipes() -> str:
     [bare] = blocks_of(ROOT / "schema/README.md", "python")
     bare = "import sys\n" + bare.replace("7420", "int(sys.argv[1])")
     return f"""
-{periodic}{periodic.splitlines()[1]}
-comes_true 'has reports duplicates 1 && has reports ready 1'
+{periodic}narad schedule run reports nightly
+comes_true 'has reports ready 1'
 "$PYTHON" -Bc {shlex.quote(test)}
 "$PYTHON" -Bc {shlex.quote(bare)} "${{NARAD_SERVER#*:}}"
 comes_true 'has tea ready 1'

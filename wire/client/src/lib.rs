@@ -26,8 +26,8 @@ pub use typed::{
 pub use narad_wire as wire;
 pub use narad_wire::client::{
     CancelOutcome, Credentials, Extras, ExtrasRef, Failure, FullRecord, Lease, Nonce, Offset,
-    PartitionIndex, Produced, ProducerOptions, Record, SlotGuard, Stored, Task, TopicId, WallMs,
-    WorkerOptions, WorkerStats, random_dedup_id, set_consumer_name,
+    PartitionIndex, Produced, ProducerOptions, Record, Schedule, ScheduleView, SlotGuard, Stored,
+    Task, TopicId, WallMs, WorkerOptions, WorkerStats, random_dedup_id, set_consumer_name,
 };
 pub use narad_wire::error::{ErrorCode, Subcode, WireError, WireFault};
 pub use narad_wire::{credentials, view};

@@ -6,6 +6,7 @@ mod delivery;
 mod outcome;
 mod payload;
 mod queue;
+mod schedules;
 mod signal;
 mod topic_options;
 mod worker;

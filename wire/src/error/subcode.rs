@@ -80,6 +80,8 @@ subcodes! {
     NoDeadLetter = "no_dead_letter",
     /// The job that a command names is finished already.
     DoneAlready = "done_already",
+    /// The topic has no schedule of this name.
+    UnknownSchedule = "unknown_schedule",
 
     /// A worker has ended because none of its jobs could be started.
     NotStarted = "not_started",

@@ -19,6 +19,7 @@ pub(super) async fn file(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResu
         Some("overview.js") => (SCRIPT, include_str!("page/overview.js")),
         Some("parts.js") => (SCRIPT, include_str!("page/parts.js")),
         Some("redrive.js") => (SCRIPT, include_str!("page/redrive.js")),
+        Some("schedules.js") => (SCRIPT, include_str!("page/schedules.js")),
         Some("topic.js") => (SCRIPT, include_str!("page/topic.js")),
         Some("page.css") => ("text/css; charset=utf-8", include_str!("page/page.css")),
         _ => ("text/html; charset=utf-8", include_str!("page/index.html")),

@@ -176,6 +176,7 @@ impl From<WireFault> for Problem {
             Some(Subcode::MissingGrant) => (403, "missingGrant"),
             Some(Subcode::TlsRequired) => (403, "tlsRequired"),
             Some(Subcode::TooManyLogins) => (429, "tooManyLogins"),
+            Some(Subcode::UnknownSchedule) => (404, "unknownSchedule"),
             _ if matches!(refusal_of(&fault), Some(Refusal::UnknownUser)) => (404, "unknownUser"),
             _ => (status(fault.code), code_name(fault.code)),
         };

@@ -8,7 +8,7 @@ use super::query::RouteInputs;
 use super::reply::{HandlerResult, Problem, Reply};
 use super::{
     batches, children, cluster, go, go_batches, jobs, limits, openapi, page, queues, records,
-    redrive, sqs, topics, users,
+    redrive, schedules, sqs, topics, users,
 };
 use futures::future::LocalBoxFuture;
 use hyper::body::Incoming;
@@ -102,6 +102,11 @@ static ROUTES: &[Route] = routes! {
     POST "/v1/topics/{topic}/redrive" => redrive::start, "Start to send a topic's dead letters back; 409 if a redrive runs, or the topic is paused or is no dead-letter topic";
     GET "/v1/topics/{topic}/redrive" => redrive::latest, "How far the latest redrive has come";
     DELETE "/v1/topics/{topic}/redrive" => redrive::cancel, "Cancel the running redrive";
+    GET "/v1/topics/{topic}/schedules" => schedules::list, "List a topic's schedules with their next and last runs";
+    PUT "/v1/topics/{topic}/schedules/{name}" => schedules::set, "Create or replace a schedule; a pause stays, and with the same timing so does the next run";
+    DELETE "/v1/topics/{topic}/schedules/{name}" => schedules::delete, "Delete a schedule; 404 if there is none";
+    POST "/v1/topics/{topic}/schedules/{name}/pause" => schedules::pause, "Pause a schedule";
+    DELETE "/v1/topics/{topic}/schedules/{name}/pause" => schedules::pause, "Resume a schedule; nothing is caught up";
     GET "/v1/topics/{topic}/children" => children::list, "List a topic's children";
     POST "/v1/topics/{topic}/children" => children::attach, "Attach a child";
     DELETE "/v1/topics/{topic}/children/{child}" => children::detach, "Detach a child; the header Narad-Touches counts the records that it will not get";
@@ -140,6 +145,7 @@ static ROUTES: &[Route] = routes! {
     GET "/overview.js" => page::file, "A part of its script";
     GET "/parts.js" => page::file, "A part of its script";
     GET "/redrive.js" => page::file, "A part of its script";
+    GET "/schedules.js" => page::file, "A part of its script";
     GET "/topic.js" => page::file, "A part of its script";
     GET "/page.css" => page::file, "Its style";
 };

@@ -12,6 +12,7 @@ mod peer;
 mod queues;
 mod record_writer;
 mod records;
+mod schedules;
 mod topics;
 mod upkeep;
 mod users;

@@ -1,7 +1,7 @@
 //! The client interface: which handler answers which method.
 
 use super::peer::PeerServer;
-use super::{children, cluster, jobs, queues, records, topics, upkeep, users};
+use super::{children, cluster, jobs, queues, records, schedules, topics, upkeep, users};
 use crate::api::Api;
 use narad_base::methods;
 use narad_base::methods::RpcResult;
@@ -73,6 +73,10 @@ impl node::Server for Api {
         find_jobs => jobs::find,
         settle_job => queues::settle_job,
         redrive_job => queues::redrive_job,
+        set_schedule => schedules::set,
+        delete_schedule => schedules::delete,
+        pause_schedule => schedules::pause,
+        list_schedules => schedules::list,
         report => upkeep::report,
         backup => upkeep::backup,
     }

@@ -6,7 +6,7 @@
 use narad_core::ids::RaftIndex;
 use narad_core::meta::{Refusal, Reply};
 use narad_core::planner::HumanReadableBytes;
-use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::error::{ErrorCode, Subcode, WireFault};
 
 /// Returns the Raft index of a metadata command that took effect, or its refusal as an error for
 /// the client.
@@ -19,7 +19,10 @@ pub fn applied_index_or_fault(reply: Reply) -> Result<RaftIndex, WireFault> {
 
 /// Converts the refusal of a metadata command into an error for the client.
 pub fn refusal_to_wire_fault(refusal: &Refusal) -> WireFault {
-    let detail = serde_json::to_string(refusal).unwrap_or_default();
+    let detail = match refusal {
+        Refusal::UnknownSchedule => Subcode::UnknownSchedule.into(),
+        _ => serde_json::to_string(refusal).unwrap_or_default(),
+    };
     let code = match refusal {
         Refusal::UnknownTopic => ErrorCode::UnknownTopic,
         Refusal::TopicExists => ErrorCode::TopicExists,
@@ -44,6 +47,7 @@ pub fn refusal_of(fault: &WireFault) -> Option<Refusal> {
 fn words(refusal: &Refusal) -> (String, &'static str) {
     match refusal {
         Refusal::UnknownUser | Refusal::UserExists => (refusal.to_string(), "see narad user list"),
+        Refusal::UnknownSchedule => (refusal.to_string(), "see narad schedule list TOPIC"),
         Refusal::OverQuota { .. } => (
             refusal.to_string(),
             "delete a topic, or ask an administrator: narad user quota NAME --partitions N",

@@ -23,6 +23,11 @@ const TOPIC_FIELDS: [(&str, &str); 3] = [
 pub fn describe_command(command: &Command, state: &MetaState) -> Value {
     let mut details = serde_json::to_value(command).unwrap_or_default();
     add_topic_names(&mut details, state);
+
+    // Only consumers may see a schedule's job.
+    if let Some(Value::Object(definition)) = details.get_mut("definition") {
+        definition.remove("job");
+    }
     details
 }
 

@@ -51,11 +51,12 @@ operations! {
         "info", "login", "GET /healthz", "GET /readyz", "GET /metrics", "GET /v1/openapi.json",
         "GET /", "GET /page.js", "GET /page.css",
         "GET /cards.js", "GET /figures.js", "GET /jobs.js", "GET /orders.js", "GET /overview.js",
-        "GET /parts.js", "GET /redrive.js", "GET /topic.js",
+        "GET /parts.js", "GET /redrive.js", "GET /schedules.js", "GET /topic.js",
     ];
     /// Reads topics, members, moves and plans; never records.
     Look: RequiredPermission::Login, [
         "listTopics", "describeTopic", "members", "moves", "plan", "planEvenOut",
+        "listSchedules", "GET /v1/topics/{topic}/schedules",
         "GET /v1/topics", "GET /v1/topics/{topic}", "GET /v1/topics/{topic}/age", "GET /v1/topics/{topic}/children",
         "GET /v1/cluster/members", "GET /v1/cluster/moves", "GET /v1/cluster/plan", "GET /v1/cluster/pause", "GET /v1/cluster/throttle",
         "GET /v1/cluster/members/{id}/decommission", "GET /v1/cluster/members/{id}/forget",
@@ -82,7 +83,8 @@ operations! {
     /// Creates a topic.
     CreateTopic: RequiredPermission::Grant(Create), ["createTopic", "createChild", "POST /v1/topics"];
     /// Alters, pauses, purges or deletes a topic, or settles others' records. Attaching needs this
-    /// on both topics, and [`Self::Consume`] on the parent.
+    /// on both topics, and [`Self::Consume`] on the parent. Setting a schedule also needs
+    /// [`Self::Produce`].
     ChangeTopic: RequiredPermission::Creator, [
         "alterTopic", "deleteTopic", "PATCH /v1/topics/{topic}", "DELETE /v1/topics/{topic}",
         "trimTopic", "growTopic", "attachChild", "detachChild", "previewRemoval",
@@ -90,6 +92,8 @@ operations! {
         "purgeTopic", "purgeTopicAndIds", "pauseTopic", "settleJob",
         "POST /v1/topics/{topic}/purge", "POST /v1/topics/{topic}/pause", "DELETE /v1/topics/{topic}/pause",
         "POST /v1/topics/{topic}/give-back", "POST /v1/topics/{topic}/dead-letter", "POST /v1/topics/{topic}/discard",
+        "setSchedule", "deleteSchedule", "pauseSchedule", "PUT /v1/topics/{topic}/schedules/{name}", "DELETE /v1/topics/{topic}/schedules/{name}",
+        "POST /v1/topics/{topic}/schedules/{name}/pause", "DELETE /v1/topics/{topic}/schedules/{name}/pause",
     ];
     /// Runs an operator's command on the cluster. A dry run counts as [`Self::Look`].
     Order: RequiredPermission::Admin, [

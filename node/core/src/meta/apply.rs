@@ -59,6 +59,11 @@ impl MetaState {
             | Command::CancelHandoff { .. }
             | Command::CompleteMove { .. }
             | Command::ForcePromote { .. } => self.apply_move_command(index, command),
+            Command::SetSchedule { .. }
+            | Command::DeleteSchedule { .. }
+            | Command::PauseSchedule { .. }
+            | Command::ClaimRuns { .. }
+            | Command::CloseRuns { .. } => self.apply_schedule_command(index, command),
             Command::SetThrottle { bytes_per_s } => {
                 if *bytes_per_s == Some(0) {
                     return Err(bad_settings_refusal(

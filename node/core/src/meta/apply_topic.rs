@@ -112,6 +112,7 @@ impl MetaState {
                 self.at_quota.remove(topic);
                 let topic = self.topics.remove(topic).ok_or(Refusal::UnknownTopic)?;
                 self.names.remove(&topic.name);
+                self.delete_schedules_of(topic.id);
                 self.drop_salvage_points(|key| key.topic == topic.id);
                 Ok(index)
             }

@@ -30,6 +30,55 @@ impl MetaState {
         self.topics.keys_changed_since(&old.topics)
     }
 
+    /// Whether a schedule may have changed since `old`.
+    pub fn schedules_differ_from(&self, old: &Self) -> bool {
+        !self.schedules.is_shared_with(&old.schedules)
+    }
+
+    /// Whether schedules are all that has changed since `old`, so that a plan of moves still holds.
+    pub fn differs_only_in_schedules(&self, old: &Self) -> bool {
+        // Every field is named, so that a new one cannot be overlooked.
+        let Self {
+            applied: _,
+            members,
+            topics,
+            names: _,
+            removed,
+            forgotten,
+            salvage_points,
+            lent_votes,
+            throttle_bytes_per_s,
+            rebalance_paused,
+            cluster,
+            recoveries,
+            access,
+            at_quota,
+            allows_extras: _,
+            allows_compaction,
+            spreads_partitions,
+            oldest_release,
+            schedules: _,
+            index: _,
+        } = old;
+
+        self.schedules_differ_from(old)
+            && self.topics.is_shared_with(topics)
+            && self.members == *members
+            && self.removed == *removed
+            && self.forgotten == *forgotten
+            && self.salvage_points == *salvage_points
+            && self.lent_votes == *lent_votes
+            && self.throttle_bytes_per_s == *throttle_bytes_per_s
+            && self.rebalance_paused == *rebalance_paused
+            && self.cluster == *cluster
+            && self.recoveries == *recoveries
+            && self.access == *access
+            && self.at_quota == *at_quota
+            && self.allows_compaction == *allows_compaction
+            && self.spreads_partitions == *spreads_partitions
+            && self.oldest_release == *oldest_release
+    }
+
     /// Whether a member has joined, died, come back or left since `old`.
     pub fn living_members_differ_from(&self, old: &Self) -> bool {
         let mut ids = self.members.keys().chain(old.members.keys());

@@ -5,7 +5,7 @@
 
 use crate::ids::{
     AttachEpoch, ClusterId, DeathGeneration, Epoch, HandoffId, MoveId, NodeId, NodeIncarnation,
-    Offset, PartitionKey, RaftIndex, TopicId, TopicName,
+    Offset, PartitionKey, RaftIndex, TopicId, TopicName, WallMs,
 };
 use crate::meta::{ChildAttachmentSpec, QuorumRecovery, Setting, TopicSettings};
 use crate::plural::count_with_noun;
@@ -366,6 +366,45 @@ pub enum Command {
         /// The purged range of each partition.
         purged: Vec<super::PurgedDedupRange>,
     },
+    /// Create a schedule, or replace its definition.
+    SetSchedule {
+        /// The topic that gets its jobs.
+        topic: TopicId,
+        /// Its name within the topic.
+        name: String,
+        /// Its timing and its job.
+        definition: alloc::sync::Arc<super::ScheduleDefinition>,
+        /// The proposer's clock. A new timing begins after it.
+        now: WallMs,
+    },
+    /// Delete a schedule.
+    DeleteSchedule {
+        /// Its topic.
+        topic: TopicId,
+        /// Its name.
+        name: String,
+    },
+    /// Pause or resume a schedule.
+    PauseSchedule {
+        /// Its topic.
+        topic: TopicId,
+        /// Its name.
+        name: String,
+        /// Whether it is to be paused.
+        is_paused: bool,
+        /// The proposer's clock. A resumed schedule begins after it.
+        now: WallMs,
+    },
+    /// The leader claims due times of schedules. Each step has a guard of its own.
+    ClaimRuns {
+        /// At most one step for each schedule.
+        steps: Vec<super::ClaimStep>,
+    },
+    /// The leader reports what has become of claims.
+    CloseRuns {
+        /// At most one report for each schedule.
+        reports: Vec<super::RunReport>,
+    },
     /// Pause or resume automatic rebalancing.
     SetRebalancePaused {
         /// Whether automatic rebalancing is paused.
@@ -425,6 +464,8 @@ pub enum Refusal {
     UnknownUser,
     /// The name is taken by another user.
     UserExists,
+    /// The topic has no schedule of this name.
+    UnknownSchedule,
     /// No such member.
     UnknownMember,
     /// The member was removed from the cluster.
@@ -524,6 +565,7 @@ impl Refusal {
             Self::UnknownMember
             | Self::UnknownUser
             | Self::UserExists
+            | Self::UnknownSchedule
             | Self::OverQuota { .. }
             | Self::MemberRemoved
             | Self::OtherDisk
@@ -551,6 +593,7 @@ impl fmt::Display for Refusal {
         match self {
             Self::OverQuota { quota, partitions } => write!(f, "the user's topics would have {}, and the quota is {quota}", count_with_noun(partitions, "partition", "partitions")),
             Self::UnknownUser => f.write_str("there is no such user"),
+            Self::UnknownSchedule => f.write_str("the topic has no such schedule"),
             Self::UserExists => f.write_str("a user of this name exists"),
             Self::UnknownMember => f.write_str("no such member; see `narad cluster members`"),
             Self::MemberRemoved => f.write_str(

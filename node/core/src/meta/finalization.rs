@@ -125,6 +125,11 @@ impl Command {
                 named.filter_map(Setting::feature).collect()
             }
             Self::WithinQuota { change, .. } | Self::WithQueue { change, .. } => change.features(),
+            Self::SetSchedule { .. }
+            | Self::DeleteSchedule { .. }
+            | Self::PauseSchedule { .. }
+            | Self::ClaimRuns { .. }
+            | Self::CloseRuns { .. } => Vec::from([Feature::Schedules]),
             // Release 0.19.0 reads all of these, except the finalisation itself.
             Self::Register { .. }
             | Self::MarkDead { .. }

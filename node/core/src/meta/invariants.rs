@@ -42,6 +42,19 @@ impl MetaState {
             }
         }
 
+        for schedule in self.schedules.values() {
+            let name = &schedule.name;
+            let Some(topic) = self.topics.get(&schedule.topic) else {
+                return Err(format!("schedule {name} has no topic"));
+            };
+            if let Some(claim) = schedule.claim
+                && (schedule.is_paused
+                    || topic.partitions.get(claim.partition.0 as usize).is_none())
+            {
+                return Err(format!("schedule {name} has a claim that cannot be sent"));
+            }
+        }
+
         if let Some(id) = self
             .forgotten
             .iter()

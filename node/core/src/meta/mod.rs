@@ -9,6 +9,7 @@ mod apply_forget;
 mod apply_member;
 mod apply_move;
 mod apply_queue;
+mod apply_schedule;
 mod apply_topic;
 mod changes;
 mod children;
@@ -20,6 +21,7 @@ mod placement;
 mod provenance;
 mod queue;
 mod rate;
+mod schedules;
 mod settings;
 mod state;
 pub(crate) mod users;
@@ -32,6 +34,10 @@ pub use command::{Command, Refusal, Reply};
 pub use provenance::{MetadataProvenance, ProvenanceMismatch};
 pub use queue::{REDRIVE_HISTORY_MAX, Redrive, RedriveStatus, SqsQueueMetadata};
 pub use rate::{BadRate, Rate, RateUnit};
+pub use schedules::{
+    ClaimAction, ClaimStep, RUN_AT_HEADER, RunClaim, RunOutcome, RunReport, SCHEDULE_HEADER,
+    Schedule, ScheduleDefinition, ScheduledJob, Timing,
+};
 pub use settings::{Backoff, DedupScope, PurgedDedupRange, Setting, TopicSettings};
 pub use state::index::{TopicIndex, TopicKind};
 pub use state::{

@@ -13,7 +13,7 @@ use crate::features::Feature;
 use crate::ids::{
     AttachEpoch, ClusterId, CopyId, DeathGeneration, Epoch, HandoffId, MoveId, NodeId,
     NodeIncarnation, Offset, PartitionIndex, PartitionKey, RaftIndex, RaftTerm, RecoveryId,
-    TopicId, TopicName, WallMs,
+    ScheduleId, TopicId, TopicName, WallMs,
 };
 use crate::release::Release;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -268,6 +268,10 @@ pub struct MetaState {
     /// The release of the latest finalisation; see [`Self::oldest_allowed_release`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub oldest_release: Option<Release>,
+    /// The schedules of all topics. They are kept apart from the topics, so that a run changes no
+    /// topic.
+    #[serde(default, skip_serializing_if = "ChunkedMap::is_empty")]
+    pub schedules: ChunkedMap<ScheduleId, Arc<super::Schedule>>,
     /// Answers questions about all topics; see [`Self::update_index`].
     #[serde(skip)]
     pub index: super::TopicIndex,

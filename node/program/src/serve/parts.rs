@@ -157,6 +157,7 @@ impl NodeExecutors {
             pace,
             stop: stop_receiver,
             closing: false.into(),
+            is_leading: watch::Sender::new(false),
             close_connections: watch::Sender::new(false),
             pending_salvage: std::sync::OnceLock::new(),
         });

@@ -19,9 +19,16 @@ pub(super) fn check_topic_accepts_produce(
     topic: &Topic,
     options: ProduceCallOptions,
 ) -> Result<(), WireFault> {
+    if options.hops == 0 {
+        refuse_delay_child(state, topic)?;
+    }
+    check_named_partition(topic, options.named)
+}
+
+/// Refuses a new record for a delayed child topic.
+pub(super) fn refuse_delay_child(state: &MetaState, topic: &Topic) -> Result<(), WireFault> {
     if let Some((parent, child)) = state.attached_parent(topic)
         && child.delay_ms > 0
-        && options.hops == 0
     {
         let message = format!(
             "{} is a delay child: a record produced to it would not be delayed",
@@ -30,7 +37,7 @@ pub(super) fn check_topic_accepts_produce(
         return Err(WireFault::new(ErrorCode::Refused, message)
             .hint(format!("produce to its parent {}", parent.name)));
     }
-    check_named_partition(topic, options.named)
+    Ok(())
 }
 
 /// Refuses a partition that the topic does not have.

@@ -125,13 +125,18 @@ impl Shard {
     /// Reads the clock. If any record is delayed, first waits briefly for a starting node to verify
     /// its clock.
     pub(super) async fn read_clock_for_delays(&self, records: &[Record]) -> ClockSnapshot {
+        let is_delayed = |record: &Record| record.extras.as_ref().fields().delay_ms > 0;
+        match records.iter().any(is_delayed) {
+            true => self.read_verified_clock().await,
+            false => self.ctx.clock.time_for_lease_table(),
+        }
+    }
+
+    /// Reads the clock, after waiting briefly for a starting node to verify it.
+    pub async fn read_verified_clock(&self) -> ClockSnapshot {
         let clock = &self.ctx.clock;
         let until = mono_ms().plus_ms(CLOCK_VERIFICATION_WAIT_MS);
-        let is_delayed = |record: &Record| record.extras.as_ref().fields().delay_ms > 0;
-        while clock.trusted_boot_time() == BootTime::UNKNOWN
-            && mono_ms() < until
-            && records.iter().any(is_delayed)
-        {
+        while clock.trusted_boot_time() == BootTime::UNKNOWN && mono_ms() < until {
             sleep_ms(CLOCK_POLL_MS).await;
         }
         clock.time_for_lease_table()

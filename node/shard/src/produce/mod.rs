@@ -22,6 +22,7 @@ mod placement;
 mod relay;
 mod request;
 mod routing;
+pub mod scheduled;
 mod steps;
 mod timestamps;
 pub(super) mod wals;

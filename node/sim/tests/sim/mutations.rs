@@ -92,6 +92,24 @@ fn a_wal_that_went_back_in_time_loses_no_new_record() {
 }
 
 #[test]
+fn a_schedule_stores_one_job_for_each_time_or_counts_a_skip() {
+    use narad_sim::scheduling::{Mutation, check};
+    let mutations = [
+        (Mutation::ClaimIsUnguarded, "stored twice"),
+        (Mutation::ClaimIsRerouted, "stored twice"),
+        (Mutation::MarksAreForgotten, "stored twice"),
+        (Mutation::SequenceOmitsRecoveries, "job is lost"),
+        (Mutation::SequenceCountsRuns, "job is lost"),
+        (Mutation::RefusedRunIsClosed, "job is lost"),
+        (Mutation::MissesAreNotCounted, "without being counted"),
+        (Mutation::SetBeginsAnew, "without being counted"),
+        (Mutation::SetResumes, "paused"),
+        (Mutation::DoubtedClockCounts, "early"),
+    ];
+    holds_only_with_each_rule("scheduling", check, &mutations);
+}
+
+#[test]
 fn a_source_that_went_back_in_time_loses_no_staged_or_new_record() {
     use narad_sim::rewinding::{Mutation, check};
     let mutations = [

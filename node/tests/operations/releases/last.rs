@@ -18,6 +18,18 @@ fn its_nodes_are_upgraded_one_by_one_under_load() {
 }
 
 #[test]
+fn a_schedule_is_unsupported_while_one_of_its_nodes_is_a_member() {
+    let cluster = super::mixed_pair("mixed-schedule", LAST, "n1");
+    run(&cluster.nodes[1].addr(), "topic create t");
+
+    for node in &cluster.nodes {
+        let set = crate::words("schedule set t s --every 1s --json");
+        crate::says(&crate::fails(&node.addr(), &set), &["unsupported"]);
+    }
+    run(&cluster.nodes[0].addr(), "topic create still-works");
+}
+
+#[test]
 fn running_and_failed_jobs_and_a_rate_move_from_an_old_node_to_a_new_one() {
     move_jobs_and_details("n1");
 }

@@ -34,6 +34,7 @@ async fn rpc(node: &node::Client, method: &str) -> String {
         purgeTopic { p.set_name("x") } pauseTopic { p.set_name("x") } settleJob { p.set_topic("x") }
         postpone { p.set_topic("x") } reject { p.set_topic("x") } cancel { p.set_topic("x") } purgeTopicAndIds { p.set_name("x") }
         listConsumers { p.set_topic("x") } listJobs { p.set_topic("x") } findJobs { p.set_topic("x") } redriveJob { p.set_topic("x") }
+        setSchedule { p.set_topic("x") } deleteSchedule { p.set_topic("x") } pauseSchedule { p.set_topic("x") } listSchedules { p.set_topic("x") }
         createChild { p.set_name("x"); p.init_attach().set_parent("parent") }
         attachChild { p.set_name("x"); p.init_attach().set_parent("parent") }
         alterTopic { p.set_name("x"); p.init_change(1).set(0, Setting::MaxLeases) }
@@ -55,7 +56,7 @@ fn http(node: &crate::support::Node, way: &str, token: &str) -> &'static str {
         (_, "topics") => ("", r#"{"name":"x","partitions":99999999}"#),
         (_, "children") => ("", r#"{"child":"x"}"#),
         (_, "users") => ("", r#"{"username":"x","token":true}"#),
-        (_, "grants") => ("", "{}"),
+        (_, "grants" | "{name}") => ("", "{}"),
         (_, "quota") => ("", r#"{"partitions":1}"#),
         (_, "password") => ("", r#"{"new_password":"long enough"}"#),
         (_, "forget") => ("?accept_loss=true", ""),

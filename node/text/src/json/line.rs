@@ -99,7 +99,9 @@ pub struct NewRecord<'a> {
 }
 
 /// Deserializes JSON `null` as a present value, because it is a valid payload.
-fn even_null<'de, D: Deserializer<'de>>(from: D) -> Result<Option<&'de RawValue>, D::Error> {
+pub(super) fn even_null<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    from: D,
+) -> Result<Option<T>, D::Error> {
     Deserialize::deserialize(from).map(Some)
 }
 
@@ -125,7 +127,7 @@ impl DecodedJsonRecord<'_> {
 
 type Field<'a> = (&'static str, Option<Cow<'a, [u8]>>);
 
-fn from_json<'a>(
+pub(super) fn from_json<'a>(
     name: &'static str,
     json: Option<&'a RawValue>,
     encoding: Option<Encoding>,

@@ -194,7 +194,7 @@ const FOREIGN: &[(&[&str], &[&str], &str)] = &[
 const FOREIGN_IN_QUERY: &[(&[&str], &str)] = &[
     (
         &["cron", "repeat", "repeat_job_key"],
-        "a record is delivered once; have a scheduler produce it each time, or let the job produce its successor with a delay",
+        "a record is delivered once; PUT /v1/topics/{topic}/schedules/{name} stores one periodically",
     ),
     (
         &[
@@ -232,7 +232,10 @@ const COMMON: &[&str] = &[
     "adaptive",
     "ahead",
     "consumer",
+    "cron",
     "detail",
+    "every_ms",
+    "max_late_ms",
     "newest",
     "paused",
     "search",
@@ -246,6 +249,7 @@ const COMMON: &[&str] = &[
     "timestamp",
     "token",
     "username",
+    "zone",
 ];
 
 /// Names excluded from typo matching, because everyday words such as `order_id` and `site` are one

@@ -179,6 +179,25 @@ class Moves(View):
     finished: list[Move]
 
 
+class Schedule(View):
+    """Times are in ms since 1970, and 0 is none. `job` is None for a caller who may not consume the topic."""
+
+    name: str
+    cron: str
+    zone: str
+    everyMs: int
+    maxLateMs: int
+    paused: bool
+    user: str
+    job: Record | None
+    nextRunsMs: list[int]
+    pendingRunMs: int
+    lastRunMs: int
+    runs: int
+    skipped: int
+    problem: str
+
+
 _KINDS = {kind.__name__: kind for kind in View.__subclasses__()}
 
 

@@ -271,6 +271,37 @@ interface Node {
   finalizeUpgrade @55 () -> (oldestRelease :Text, error :Common.Error);
   # Ends the time in which nodes can go back to an earlier release, for good. Repeating it is harmless.
   # Refused until all members are alive and of the same release.
+
+  setSchedule @56 (topic :Text, name :Text, job :Common.Record, cron :Text, zone :Text, everyMs :UInt64, maxLateMs :UInt64)
+      -> (schedule :Schedule, error :Common.Error);
+  # Creates or replaces a schedule, which stores job at the times of cron (five fields) in zone (empty: UTC), or else at the
+  # multiples of everyMs (at least 1000). maxLateMs: a later run is skipped; 0: none is too late. The job has at most 4 KiB,
+  # and no times. Repeating the call is harmless: a pause stays, and with the same timing so does the next run. It needs the
+  # rights to alter the topic and to produce. This and the next two are unsupported until every member is of 0.20.0.
+  deleteSchedule @57 (topic :Text, name :Text) -> (schedule :Schedule, error :Common.Error);
+  # Answers the schedule as it was. Refused with the detail "unknown_schedule" if there is none.
+  pauseSchedule @58 (topic :Text, name :Text, paused :Bool = true) -> (schedule :Schedule, error :Common.Error);
+  # Pauses or resumes a schedule. Resuming catches nothing up. Refused as deleteSchedule.
+  listSchedules @59 (topic :Text) -> (schedules :List(Schedule), error :Common.Error);
+  # By name.
+}
+
+struct Schedule {
+  # Times are in ms since the Unix epoch, and 0 is none.
+  name @0 :Text;
+  cron @1 :Text;           # empty with everyMs, as is zone
+  zone @2 :Text;
+  everyMs @3 :UInt64;
+  maxLateMs @4 :UInt64;
+  paused @5 :Bool;
+  user @6 :Text;           # who has set it; each run needs this user's grant to produce
+  job @7 :Common.Record;   # null for a caller who may not consume the topic
+  nextRunsMs @8 :List(UInt64);  # the next three times; none while it is paused
+  pendingRunMs @9 :UInt64; # a run that is due, and not stored yet
+  lastRunMs @10 :UInt64;   # the latest run that was stored
+  runs @11 :UInt64;        # runs that were stored, or dropped by their dedup id
+  skipped @12 :UInt64;     # times that were missed, or whose run was given up
+  problem @13 :Text;       # for people: why a run was last refused, unless one was stored since
 }
 
 enum CancelOutcome {

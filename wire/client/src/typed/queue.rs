@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 /// A topic whose jobs are values of `T`, stored as JSON. It is cheap to clone.
 pub struct Queue<T> {
-    client: Client,
-    name: Arc<str>,
+    pub(super) client: Client,
+    pub(super) name: Arc<str>,
     data: PhantomData<fn(T) -> T>,
 }
 
@@ -99,7 +99,7 @@ impl<T> Queue<T> {
     }
 }
 
-fn encode(data: &impl Encode) -> Result<FullRecord, WireError> {
+pub(super) fn encode(data: &impl Encode) -> Result<FullRecord, WireError> {
     data.to_record().map_err(|error| {
         let message = format!("the job's data cannot be written as JSON: {error}");
         WireFault::new(ErrorCode::Invalid, message).into()

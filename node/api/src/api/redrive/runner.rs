@@ -27,7 +27,6 @@ use narad_base::context::NodeContext;
 use narad_base::faults;
 use narad_base::memory::ShardMemory;
 use narad_base::messages::{DeliveredRecord, LeaseRequest};
-use narad_core::access::Principal;
 use narad_core::ids::{MonoMs, Offset, PartitionIndex, TopicId};
 use narad_core::meta::{MetaState, Redrive, RedriveStatus, SqsQueueMetadata, Topic, TopicKind};
 use narad_shard::limits::RECONCILE_RETRY_MS;
@@ -36,7 +35,6 @@ use narad_shard::sleep_ms;
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::PartitionView;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
 
@@ -177,23 +175,7 @@ impl Runner {
         let redrive = own_redrive(ctx, &state, &topic)?.clone();
 
         // The redrive acts with the permissions of the user who started it.
-        let principal = redrive
-            .user
-            .clone()
-            .map_or(Principal::Node(ctx.id.clone()), |name| Principal::User {
-                secret: state
-                    .access
-                    .users
-                    .get(&name)
-                    .map(|user| user.secret_changed),
-                name,
-            });
-        let caller = Caller {
-            from: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
-            encrypted: true,
-            who: principal,
-        };
-
+        let caller = Caller::acting_for(ctx, redrive.user.as_deref());
         let api = Api::new(
             frontend.clone(),
             caller,

@@ -10,6 +10,7 @@ import {
   $, code, count, counted, dismiss, element, enable, gauge, getJson, note, pairs, show, sum, table, topicPath, unreachedNotes,
 } from "./parts.js";
 import { askRedrive, askRedriveMatches, destinationWarnings, redrivePath, redriveReport, sendable, stopRedrive } from "./redrive.js";
+import { schedulesReport } from "./schedules.js";
 
 // Partitions that the dialog shows and reads. Each read may bring 4 MiB.
 const PARTITIONS_MAX = 12;
@@ -83,6 +84,18 @@ async function readConsumers() {
   });
   asked.isAsking = false;
   if (asked === view) show("consumers", shown);
+}
+
+// --- Schedules
+
+async function readSchedules() {
+  const asked = view;
+  if (asked.isAskingSchedules) return;
+  asked.isAskingSchedules = true;
+  // The page says elsewhere if the node does not answer.
+  const answer = await getJson(`${topicPath(asked.name)}/schedules`).catch(() => null);
+  asked.isAskingSchedules = false;
+  if (answer && asked === view) show("schedules", schedulesReport(answer.schedules));
 }
 
 // --- Redrive
@@ -340,6 +353,7 @@ export function showTopic(listed) {
   showFigures();
   if (!opened()) return;
   readConsumers();
+  readSchedules();
   readRedrive();
 }
 
@@ -353,6 +367,7 @@ export function followAddress() {
   $("records-pager").hidden = true;
   for (const id of ["consumers", "records"]) show(id, note("Reading…"));
   show("redriven");
+  show("schedules");
   showTopic(topics);
   $("topic").showModal();
   $("topic").scrollTop = 0;

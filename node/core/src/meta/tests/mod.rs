@@ -9,6 +9,7 @@ mod members;
 mod moves;
 mod queues;
 mod random;
+mod schedules;
 mod topics;
 
 use super::*;

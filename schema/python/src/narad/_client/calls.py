@@ -44,7 +44,8 @@ from .._records import (
 from .._views import Consumers, FoundJobs, Jobs, Member, Moves, NodeInfo, Topic, Unreached, enumerant, view
 from .follow import PLAIN_WAIT_MAX_MS
 from .listing import JobState, read_found_jobs, read_jobs, schema_state
-from .sender import Sender, Unsettled
+from .schedules import ScheduleCalls
+from .sender import Unsettled
 from .settings import Rules, Setting, adopted, has_max_rate, setting_fields
 
 JobAction = Literal["giveBack", "deadLetter", "discard"]
@@ -61,7 +62,7 @@ _PURGE_S = 15.0
 _POLL_BYTES = 1 << 20
 
 
-class Calls(Sender):
+class Calls(ScheduleCalls):
     """The methods that `Client` has as they are, and `BlockingClient` without `await`."""
 
     async def produce(

@@ -1,0 +1,72 @@
+//! A data directory and a backup of release 0.20.0 with schedules.
+
+use super::ingress_wal::{back_up_and_stop, pack, unpack};
+use super::is_to_be_written;
+use crate::support::{founders, wait_for};
+use crate::{json, ok, run, with_topic, words};
+use serde_json::{Value, json};
+
+const ARCHIVE: &str = "schedules-0.20.0";
+
+fn listed(server: &str) -> Value {
+    json(server, &words("schedule list t"))["schedules"].take()
+}
+
+fn write_archive() {
+    let mut cluster = founders("saving-schedules", 1, &["--snapshot-entries=32"]);
+    let server = with_topic(&mut cluster);
+    let nightly =
+        words("schedule set t nightly --zone Europe/Berlin --max-late 10m --value sales --key k");
+    ok(&server, &[&nightly[..], &["--cron", "30 2 * * *"]].concat());
+    run(&server, "schedule pause t nightly");
+    run(
+        &server,
+        "schedule set t often --every 1s --header team=billing",
+    );
+    wait_for("a snapshot has some runs", || {
+        (listed(&server)[1]["runs"].as_u64()? > 20).then_some(())
+    });
+
+    back_up_and_stop(&mut cluster, "n1");
+    pack(&cluster, ARCHIVE);
+}
+
+#[test]
+fn both_open_with_their_schedules_and_go_on_without_a_repeat() {
+    if is_to_be_written(ARCHIVE) {
+        write_archive();
+    }
+
+    for from_backup in [false, true] {
+        let mut cluster = founders("saved-schedules", 1, &[]);
+        unpack(&mut cluster, ARCHIVE, from_backup);
+        cluster.start_ready();
+        let server = cluster.nodes[0].addr();
+        run(&server, "cluster confirm-clock n1");
+
+        // The node's clock is an hour later than the archive.
+        let schedules = wait_for("it has caught up", || {
+            Some(listed(&server)).filter(|all| {
+                all[1]["skipped"].as_u64() > Some(3_000) && all[1]["pending_run_ms"].is_null()
+            })
+        });
+        assert_eq!(
+            schedules[0]["job"],
+            json!({ "payload": "sales", "key": "k" })
+        );
+        assert_eq!(
+            (&schedules[0]["paused"], &schedules[0]["max_late_ms"]),
+            (&json!(true), &json!(600_000))
+        );
+
+        let jobs = run(&server, "replay t --json");
+        let time_of = |line| {
+            serde_json::from_str::<Value>(line).unwrap()["headers"]["narad-run-at-ms"].to_string()
+        };
+        let times = Vec::from_iter(jobs.lines().map(time_of));
+        assert!(
+            times.len() > 21 && times.is_sorted_by(|earlier, later| earlier < later),
+            "{times:?}"
+        );
+    }
+}

@@ -1,0 +1,306 @@
+//! The times of a schedule: a cron expression in a time zone, or an interval.
+//!
+//! Only the classic five fields are accepted. What is accepted once must keep its meaning in every
+//! later release, and the library's extensions mean different things in other schedulers.
+
+use croner::Cron;
+use croner::parser::{CronParser, FixedTimeRule};
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
+use narad_core::ids::WallMs;
+use narad_core::meta::Timing;
+use narad_core::scheduler::next_multiple;
+
+/// Longer than any sensible expression. Every node keeps it in memory.
+const EXPRESSION_MAX_BYTES: usize = 256;
+const FIELDS: [&str; 5] = ["minute", "hour", "day of the month", "month", "weekday"];
+const MONTHS: &str = "jan feb mar apr may jun jul aug sep oct nov dec";
+const WEEKDAYS: &str = "sun mon tue wed thu fri sat";
+const NICKNAMES: [(&str, &str); 7] = [
+    ("@yearly", "0 0 1 1 *"),
+    ("@annually", "0 0 1 1 *"),
+    ("@monthly", "0 0 1 * *"),
+    ("@weekly", "0 0 * * 0"),
+    ("@daily", "0 0 * * *"),
+    ("@midnight", "0 0 * * *"),
+    ("@hourly", "0 * * * *"),
+];
+/// The year 4960. The library searches until 5000, and forty years have every kind of day.
+const LAST_YEARS_BEGIN: WallMs = WallMs(94_355_366_400_000);
+
+/// A [`Timing`] that is ready to be evaluated.
+pub struct Timetable(Times);
+
+enum Times {
+    Cron(Box<Cron>, TimeZone),
+    Every(u64),
+}
+
+impl Timetable {
+    /// # Errors
+    /// A sentence for the user about the expression or the zone.
+    pub fn new(timing: &Timing) -> Result<Self, String> {
+        Ok(Self(match timing {
+            Timing::Every { interval_ms } => Times::Every(*interval_ms),
+            Timing::Cron { expression, zone } => {
+                Times::Cron(Box::new(parse_expression(expression)?), find_zone(zone)?)
+            }
+        }))
+    }
+
+    /// The first time that is later than `time`.
+    pub fn next_after(&self, time: WallMs) -> Option<WallMs> {
+        let (cron, zone) = match &self.0 {
+            Times::Every(interval_ms) => return next_multiple(*interval_ms, time),
+            Times::Cron(cron, zone) => (cron, zone),
+        };
+
+        let second = Timestamp::from_second(i64::try_from(time.0 / 1_000).ok()?).ok()?;
+        let is_inclusive = false;
+        let next = cron.find_next_occurrence(&second.to_zoned_datetime(zone.clone()), is_inclusive);
+        u64::try_from(next.ok()?.timestamp().as_millisecond())
+            .ok()
+            .map(WallMs)
+    }
+
+    /// The times after `time`, in order.
+    pub fn times_after(&self, time: WallMs) -> impl Iterator<Item = WallMs> {
+        std::iter::successors(self.next_after(time), |time| self.next_after(*time))
+    }
+}
+
+/// Checks an expression and a zone, and gives them one spelling, so that setting a schedule again
+/// is seen to change nothing. An empty zone is UTC.
+///
+/// # Errors
+/// A sentence for the user.
+pub fn cron_timing(expression: &str, zone: &str) -> Result<Timing, String> {
+    let cron = parse_expression(expression)?;
+    let expression = Vec::from_iter(expression.split_whitespace()).join(" ");
+    let in_utc = Timetable(Times::Cron(Box::new(cron), TimeZone::UTC));
+    if in_utc.next_after(LAST_YEARS_BEGIN).is_none() {
+        return Err(format!("{expression:?} names a day that does not exist"));
+    }
+
+    let zone = find_zone(if zone.is_empty() { "UTC" } else { zone })?;
+    Ok(Timing::Cron {
+        expression: expression.to_ascii_lowercase(),
+        zone: zone.iana_name().unwrap_or("UTC").into(),
+    })
+}
+
+/// A time as a clock in that zone shows it, as in `2027-03-28 03:00:00 CEST`. An unknown zone
+/// stands for UTC.
+pub fn format_in_zone(time: WallMs, zone: &str) -> String {
+    let zone = jiff::tz::db().get(zone).unwrap_or(TimeZone::UTC);
+    match Timestamp::from_millisecond(time.0.try_into().unwrap_or(i64::MAX)) {
+        Ok(time) => time
+            .to_zoned_datetime(zone)
+            .strftime("%F %T %Z")
+            .to_string(),
+        Err(_) => format!("{time} ms after 1970"),
+    }
+}
+
+fn find_zone(name: &str) -> Result<TimeZone, String> {
+    let zones = jiff::tz::db();
+    if let Some(zone) = zones.get(name).ok().filter(|zone| !zone.is_unknown()) {
+        return Ok(zone);
+    }
+
+    let given = String::from_iter(name.chars().take(64));
+    let is_near = |known: &String| {
+        let city = known.rsplit('/').next().unwrap_or(known);
+        city.eq_ignore_ascii_case(&given) || strsim::osa_distance(known, &given) == 1
+    };
+    let example = zones
+        .available()
+        .map(|known| known.to_string())
+        .find(is_near);
+    let example = example.as_deref().unwrap_or("Europe/Berlin");
+    Err(format!(
+        "there is no time zone {given:?}; write its name, as in {example}"
+    ))
+}
+
+fn parse_expression(expression: &str) -> Result<Cron, String> {
+    if expression.len() > EXPRESSION_MAX_BYTES {
+        return Err(format!(
+            "a cron expression has at most {EXPRESSION_MAX_BYTES} bytes"
+        ));
+    }
+    let trimmed = expression.trim();
+    if let Some((_, fields)) = NICKNAMES.iter().find(|(name, _)| *name == trimmed) {
+        return Err(format!("write {fields:?} for {trimmed}"));
+    }
+
+    let fields = Vec::from_iter(expression.split_whitespace());
+    let [_, _, days, _, weekdays] = fields[..] else {
+        return Err(format!(
+            "{expression:?} does not have the five fields of a cron expression: {}",
+            FIELDS.join(", ")
+        ));
+    };
+    for (at, field) in fields.iter().enumerate() {
+        if !is_classic(field, ["", "", "", MONTHS, WEEKDAYS][at]) {
+            return Err(format!(
+                "{field:?} is no {}; a field has numbers, *, lists, ranges and steps, and months and weekdays also names such as jan and mon",
+                FIELDS[at]
+            ));
+        }
+    }
+
+    // As in a crontab: a day must match both day fields, unless neither begins with a star.
+    let parser = CronParser::builder()
+        .dom_and_dow(days.starts_with('*') || weekdays.starts_with('*'))
+        .fixed_time_rule(FixedTimeRule::NoWildcard)
+        .build();
+    parser
+        .parse(expression)
+        .map_err(|error| format!("{expression:?} is no cron expression: {error}"))
+}
+
+/// Whether a field has nothing but numbers, stars and these names between its signs.
+fn is_classic(field: &str, names: &str) -> bool {
+    field.split([',', '-', '/']).all(|part| {
+        let is_number = !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
+        let is_name = names
+            .split_whitespace()
+            .any(|name| name.eq_ignore_ascii_case(part));
+        part == "*" || is_number || is_name
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn time(text: &str) -> WallMs {
+        WallMs(text.parse::<Timestamp>().unwrap().as_millisecond() as u64)
+    }
+
+    /// The times in Berlin after `from`, up to and including `to`.
+    fn times(expression: &str, from: &str, to: &str) -> Vec<WallMs> {
+        let timetable = Timetable::new(&cron_timing(expression, "Europe/Berlin").unwrap()).unwrap();
+        let times = timetable.times_after(time(from));
+        times.take_while(|at| *at <= time(to)).collect()
+    }
+
+    #[test]
+    fn a_time_that_spring_skips_runs_when_the_gap_ends() {
+        let runs = times("30 2 * * *", "2027-03-28T00:00+01", "2027-03-29T00:00+02");
+
+        assert_eq!(runs, [time("2027-03-28T03:00+02")]);
+        assert_eq!(
+            format_in_zone(runs[0], "Europe/Berlin"),
+            "2027-03-28 03:00:00 CEST"
+        );
+    }
+
+    #[test]
+    fn a_time_that_autumn_repeats_runs_once() {
+        let runs = times("30 2 * * *", "2027-10-31T00:00+02", "2027-11-01T00:00+01");
+
+        assert_eq!(runs, [time("2027-10-31T00:30Z")]);
+    }
+
+    #[test]
+    fn an_interval_runs_through_the_repeated_hour() {
+        let runs = times("*/15 * * * *", "2027-10-31T00:00+02", "2027-11-01T00:00+01");
+
+        assert_eq!(runs.len(), 100);
+    }
+
+    #[test]
+    fn the_next_time_does_not_depend_on_where_the_search_begins() {
+        for expression in [
+            "30 2 * * *",
+            "0,30 1-3 * * *",
+            "*/20 * * * *",
+            "15 */2 * * *",
+        ] {
+            let timing = cron_timing(expression, "Europe/Berlin").unwrap();
+            let timetable = Timetable::new(&timing).unwrap();
+
+            for night in ["2027-03-27T22:00Z", "2027-10-30T22:00Z"].map(time) {
+                let all = Vec::from_iter(timetable.times_after(night).take(40));
+                for start in (night.0..night.0 + 6 * 3_600_000)
+                    .step_by(299_999)
+                    .map(WallMs)
+                {
+                    let wanted = all.iter().copied().find(|at| *at > start);
+                    assert_eq!(
+                        timetable.next_after(start),
+                        wanted,
+                        "{expression} after {start}"
+                    );
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn the_two_day_fields_combine_as_in_a_crontab() {
+        let in_march = |expression| times(expression, "2027-03-01T00:00+01", "2027-03-31T23:00+02");
+
+        assert_eq!(
+            in_march("0 12 13 * fri").len(),
+            5,
+            "the 13th, and four Fridays"
+        );
+        assert_eq!(in_march("0 12 */2 * FRI").len(), 2, "the odd Fridays");
+        assert_eq!(in_march("0 12 * * 7"), in_march("0 12 * * sun"));
+    }
+
+    #[test]
+    fn a_day_that_never_comes_is_refused_and_a_rare_one_is_not() {
+        assert!(
+            cron_timing("0 0 31 4 *", "")
+                .unwrap_err()
+                .contains("does not exist")
+        );
+        assert!(cron_timing("0 0 29 2 */7", "").is_ok());
+    }
+
+    #[test]
+    fn extensions_and_mistakes_are_refused_with_their_cause() {
+        for (expression, cause) in [
+            ("", "five fields"),
+            ("0 30 2 * * *", "five fields"),
+            ("@daily", "0 0 * * *"),
+            ("@reboot", "five fields"),
+            ("0 0 L * *", "day of the month"),
+            ("0 0 ? * 1", "day of the month"),
+            ("0 0 * * 5#2", "weekday"),
+            ("0 0 * * +1", "weekday"),
+            ("0 0 * * monday", "weekday"),
+            ("1, 0 * * *", "minute"),
+            ("60 0 * * *", "no cron expression"),
+            ("*/0 * * * *", "no cron expression"),
+            ("99999999999 * * * *", "no cron expression"),
+        ] {
+            let why = cron_timing(expression, "").unwrap_err();
+            assert!(why.contains(cause), "{expression}: {why}");
+        }
+    }
+
+    #[test]
+    fn a_wrong_zone_is_refused_with_the_nearest_one() {
+        for (zone, example) in [("Asia/Tokio", "Asia/Tokyo"), ("paris", "Europe/Paris")] {
+            assert!(
+                cron_timing("0 0 * * *", zone)
+                    .unwrap_err()
+                    .contains(example)
+            );
+        }
+        assert!(cron_timing("0 0 * * *", "Etc/Unknown").is_err());
+    }
+
+    #[test]
+    fn spellings_of_one_timing_are_equal() {
+        assert_eq!(
+            cron_timing(" 0  0 * * MON\n", "europe/berlin"),
+            cron_timing("0 0 * * mon", "Europe/Berlin")
+        );
+    }
+}
