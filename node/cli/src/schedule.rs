@@ -4,16 +4,18 @@ use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
 use crate::records::parse_header;
 use crate::terminal::output::{print_result, render_rows};
+use humantime::format_duration;
 use narad_core::ids::WallMs;
 use narad_core::meta::ScheduledJob;
 use narad_core::record::{Extras, Fields};
 use narad_text::cron::format_in_zone;
 use narad_text::json::schedule::{ScheduleJson, SchedulesJson};
-use narad_text::units::{format_millis, parse_duration_requiring_unit};
+use narad_text::units::parse_duration_requiring_unit;
 use narad_text::wall_clock::wall_ms;
 use narad_wire::error::{ErrorCode, Subcode, WireError, WireFault};
 use narad_wire::view::{Schedule, ScheduleView};
 use serde_json::json;
+use std::time::Duration;
 
 /// How much of a value a row shows.
 const VALUE_MAX_CHARS: usize = 30;
@@ -133,7 +135,10 @@ fn time(view: &ScheduleView, ms: u64) -> String {
 fn timing(view: &ScheduleView) -> String {
     match view.every_ms {
         0 => format!("{} {}", view.cron, view.zone),
-        interval_ms => format!("every {}", format_millis(interval_ms)),
+        interval_ms => format!(
+            "every {}",
+            format_duration(Duration::from_millis(interval_ms))
+        ),
     }
 }
 
@@ -174,11 +179,16 @@ fn listing(topic: &str, views: &[ScheduleView]) -> String {
             None if view.paused => "paused".into(),
             next => time(view, next.copied().unwrap_or(0)),
         };
+        // A healthy run is on its way for a moment, and is not overdue.
+        let overdue_ms = match view.problem.is_empty() {
+            true => 0,
+            false => view.pending_run_ms,
+        };
         rows.push(vec![
             view.name.clone(),
             timing(view),
             next,
-            time(view, view.pending_run_ms),
+            time(view, overdue_ms),
             time(view, view.last_run_ms),
             view.runs.to_string(),
             view.skipped.to_string(),
@@ -186,7 +196,10 @@ fn listing(topic: &str, views: &[ScheduleView]) -> String {
         ]);
 
         if !view.problem.is_empty() {
-            problems += &format!("\n{} failed to store a run: {}", view.name, view.problem);
+            problems += &format!(
+                "\nschedule {} failed to store a run: {}",
+                view.name, view.problem
+            );
         }
     }
 
@@ -224,7 +237,7 @@ async fn run_now(session: &CliSession, named: &Named) -> CliResult {
 
     let text = match is_duplicate {
         true => {
-            format!("an earlier job of {name} is unfinished, so its dedup id has dropped this one")
+            format!("a job with the dedup id of {name} is unfinished, so this one was dropped")
         }
         false => format!("produced a job of {name}"),
     };

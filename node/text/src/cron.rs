@@ -14,6 +14,8 @@ use narad_core::scheduler::next_multiple;
 /// Longer than any sensible expression. Every node keeps it in memory.
 const EXPRESSION_MAX_BYTES: usize = 256;
 const FIELDS: [&str; 5] = ["minute", "hour", "day of the month", "month", "weekday"];
+/// The lowest and the highest number of each field.
+const RANGES: [(u32, u32); 5] = [(0, 59), (0, 23), (1, 31), (1, 12), (0, 7)];
 const MONTHS: &str = "jan feb mar apr may jun jul aug sep oct nov dec";
 const WEEKDAYS: &str = "sun mon tue wed thu fri sat";
 const NICKNAMES: [(&str, &str); 7] = [
@@ -110,8 +112,12 @@ fn find_zone(name: &str) -> Result<TimeZone, String> {
 
     let given = String::from_iter(name.chars().take(64));
     let is_near = |known: &String| {
-        let city = known.rsplit('/').next().unwrap_or(known);
-        city.eq_ignore_ascii_case(&given) || strsim::osa_distance(known, &given) == 1
+        // Only places are offered. EST is one letter from PST, and Etc/GMT+2 lies west of
+        // Greenwich.
+        let place = known.rsplit_once('/').filter(|(area, _)| *area != "Etc");
+        place.is_some_and(|(_, city)| {
+            city.eq_ignore_ascii_case(&given) || strsim::osa_distance(known, &given) == 1
+        })
     };
     let example = zones
         .available()
@@ -148,6 +154,7 @@ fn parse_expression(expression: &str) -> Result<Cron, String> {
                 FIELDS[at]
             ));
         }
+        check_numbers(field, at)?;
     }
 
     // As in a crontab: a day must match both day fields, unless neither begins with a star.
@@ -158,6 +165,31 @@ fn parse_expression(expression: &str) -> Result<Cron, String> {
     parser
         .parse(expression)
         .map_err(|error| format!("{expression:?} is no cron expression: {error}"))
+}
+
+/// Names the field at fault, which the library's errors do not.
+fn check_numbers(field: &str, at: usize) -> Result<(), String> {
+    let name = FIELDS[at];
+    let (low, high) = RANGES[at];
+
+    // A step begins again with each hour or day, so `*/90` would silently mean every 60 minutes.
+    let mut steps = field
+        .split(',')
+        .filter_map(|item| item.split_once('/')?.1.parse::<u32>().ok());
+    if let Some(step) = steps.find(|step| *step > high - low + 1) {
+        return Err(format!(
+            "the step {step} is longer than the {name}'s range of {low} to {high}; use an interval instead, as in --every 90m"
+        ));
+    }
+
+    let mut alone = ["*"; 5];
+    alone[at] = field;
+    match CronParser::new().parse(&alone.join(" ")) {
+        Ok(_) => Ok(()),
+        Err(_) => Err(format!(
+            "{field:?} is no {name}; its numbers are {low} to {high}, a range goes upwards, and a step follows * or a range"
+        )),
+    }
 }
 
 /// Whether a field has nothing but numbers, stars and these names between its signs.
@@ -275,9 +307,12 @@ mod tests {
             ("0 0 * * +1", "weekday"),
             ("0 0 * * monday", "weekday"),
             ("1, 0 * * *", "minute"),
-            ("60 0 * * *", "no cron expression"),
-            ("*/0 * * * *", "no cron expression"),
-            ("99999999999 * * * *", "no cron expression"),
+            ("60 0 * * *", "no minute; its numbers are 0 to 59"),
+            ("*/0 * * * *", "no minute"),
+            ("99999999999 * * * *", "no minute"),
+            ("0 22-2 * * *", "no hour"),
+            ("*/90 * * * *", "use an interval"),
+            ("0 */36 * * *", "use an interval"),
         ] {
             let why = cron_timing(expression, "").unwrap_err();
             assert!(why.contains(cause), "{expression}: {why}");
@@ -286,7 +321,12 @@ mod tests {
 
     #[test]
     fn a_wrong_zone_is_refused_with_the_nearest_one() {
-        for (zone, example) in [("Asia/Tokio", "Asia/Tokyo"), ("paris", "Europe/Paris")] {
+        for (zone, example) in [
+            ("Asia/Tokio", "Asia/Tokyo"),
+            ("paris", "Europe/Paris"),
+            ("PST", "Europe/Berlin"),
+            ("GMT+2", "Europe/Berlin"),
+        ] {
             assert!(
                 cron_timing("0 0 * * *", zone)
                     .unwrap_err()

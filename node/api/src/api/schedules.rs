@@ -26,6 +26,9 @@ use std::sync::Arc;
 
 /// Enough to see the rhythm of an expression, and so a mistake in it.
 const SHOWN_RUNS: usize = 3;
+/// A healthy cluster stores a run well within this time, an election included.
+const UNEXPLAINED_DELAY_MS: u64 = 5_000;
+const UNEXPLAINED_DELAY: &str = "no leader has stored it; narad cluster members shows whether there is one, and whether it doubts its clock";
 const NOTHING_SET: &str = "correct it; nothing was changed";
 
 fn read_timing(schedule: &Schedule) -> Result<Timing, String> {
@@ -232,7 +235,7 @@ impl Api {
 
         match Timetable::new(&definition.timing) {
             Err(why) => view.problem = why,
-            Ok(_) if schedule.is_paused => {}
+            Ok(_) if schedule.is_paused => view.problem.clear(),
             Ok(timetable) => {
                 let now = self.ctx().clock.time_for_lease_table().wall;
                 let upcoming = timetable.times_after(schedule.after.max(now));
@@ -244,6 +247,15 @@ impl Api {
                     .filter(|next| *next <= now)
                 {
                     view.pending_run_ms = due.0;
+                }
+
+                // Only a leader can record a problem, so its absence would go unexplained.
+                let delay_ms = now.0.saturating_sub(view.pending_run_ms);
+                if view.problem.is_empty()
+                    && view.pending_run_ms > 0
+                    && delay_ms > UNEXPLAINED_DELAY_MS
+                {
+                    view.problem = UNEXPLAINED_DELAY.into();
                 }
             }
         }

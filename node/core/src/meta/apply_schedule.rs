@@ -31,8 +31,7 @@ impl ScheduleDefinition {
         if let Timing::Every { interval_ms } = self.timing
             && !(SCHEDULE_INTERVAL_MIN_MS..=SCHEDULE_INTERVAL_MAX_MS).contains(&interval_ms)
         {
-            let why = format!("a schedule's interval is 1s to 366d, not {interval_ms}ms");
-            return Err(bad_settings_refusal(why));
+            return Err(bad_settings_refusal("a schedule's interval is 1s to 366d"));
         }
         if self
             .max_late_ms

@@ -106,7 +106,7 @@ async fn attempt(
     {
         let topic = &topic.name;
         return Err(format!(
-            "user {user}, who has set the schedule, may not produce to {topic}"
+            "user {user}, who has set the schedule, may not produce to {topic} or was deleted; grant that, or set the schedule as another user"
         ));
     }
 

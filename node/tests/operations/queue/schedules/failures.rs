@@ -191,3 +191,17 @@ fn runs_with_a_dedup_id_are_refused_once_the_topic_has_only_a_window() {
         problem.contains("dedup_until_done") && schedule["skipped"] != 0
     });
 }
+
+#[test]
+fn a_node_without_a_leader_says_why_nothing_runs() {
+    let mut site = Site::at("schedule-leaderless", 2, MONDAY_MS, &[]);
+    site.run("schedule set t s --every 1s");
+
+    site.cluster.nodes[1].kill();
+    site.avoid(Some(1));
+
+    site.wait(|schedule| {
+        let problem = schedule["problem"].as_str().unwrap_or_default();
+        problem.contains("no leader")
+    });
+}

@@ -8,6 +8,16 @@ use futures::StreamExt;
 use narad_wire::client::Schedule;
 use std::time::Instant;
 
+fn wait_for_runs(site: &Site, runs: u64) {
+    wait_for("all runs are closed", || {
+        let schedules = site.schedules();
+        schedules
+            .iter()
+            .all(|schedule| schedule["runs"] == runs)
+            .then_some(())
+    });
+}
+
 #[test]
 fn a_thousand_schedules_run_in_one_minute_without_the_planner_and_no_more_are_taken() {
     let mut site = Site::alone("schedule-thousand");
@@ -27,14 +37,8 @@ fn a_thousand_schedules_run_in_one_minute_without_the_planner_and_no_more_are_ta
         &["at most 1000"],
     );
     // The first record of a partition writes a Raft entry, which does concern the planner.
-    wait_for("the partitions are open", || {
-        let topic = crate::described(&site.servers, "t");
-        topic["partitions"]
-            .as_array()?
-            .iter()
-            .all(|partition| partition["known"] == true)
-            .then_some(())
-    });
+    site.set_clock(MONDAY_MS + HOUR_MS);
+    wait_for_runs(&site, 1);
 
     // The timer starts passes too. The two counters are read in one scrape.
     let prompted_passes = |site: &Site| {
@@ -48,7 +52,7 @@ fn a_thousand_schedules_run_in_one_minute_without_the_planner_and_no_more_are_ta
             - value("narad_controller_ticks_total ").unwrap()
     };
     let before = prompted_passes(&site);
-    site.set_clock(MONDAY_MS + HOUR_MS);
+    site.set_clock(MONDAY_MS + 25 * HOUR_MS);
     let began = Instant::now();
     wait_for("all jobs are stored", || {
         let topic = crate::described(&site.servers, "t");
@@ -56,19 +60,14 @@ fn a_thousand_schedules_run_in_one_minute_without_the_planner_and_no_more_are_ta
             .as_array()?
             .iter()
             .map(|partition| partition["hwm"].as_u64());
-        (ends.sum::<Option<u64>>()? == 1_000).then_some(())
+        (ends.sum::<Option<u64>>()? == 2_000).then_some(())
     });
     eprintln!("stored after {:?}", began.elapsed());
-    wait_for("all runs are closed", || {
-        site.schedules()
-            .iter()
-            .all(|schedule| schedule["runs"] == 1)
-            .then_some(())
-    });
+    wait_for_runs(&site, 2);
 
     // The first reading may lie between a tick and its pass.
     assert!(prompted_passes(&site) <= before + 1);
-    assert_eq!(site.times(), [MONDAY_MS + HOUR_MS; 1_000]);
+    assert_eq!(site.times()[1_000..], [MONDAY_MS + 25 * HOUR_MS; 1_000]);
 }
 
 #[test]
