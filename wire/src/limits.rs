@@ -381,6 +381,8 @@ pub const LEASE_EXTENSIONS_PER_TIMEOUT: u32 = 3;
 /// The longest interval between a worker's lease extensions, in ms: only an extension reveals a
 /// lost lease.
 pub const LEASE_EXTENSION_INTERVAL_MAX_MS: u64 = 10_000;
+/// The same for a worker that stops lost jobs, since this is how long a cancel takes.
+pub const STOPPING_EXTENSION_INTERVAL_MAX_MS: u64 = 2_000;
 /// After this long, a job with a pending ack or nack frees its concurrency slot, in ms, so that a
 /// dead owner does not stall other partitions.
 pub const WORKER_SLOW_SETTLE_MS: u64 = 500;

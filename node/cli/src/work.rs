@@ -75,16 +75,19 @@ pub struct WorkArgs {
     /// Stop a command after this time, as in 5m, and retry its record
     #[arg(long, value_name = "SECONDS", value_parser = parse_limit)]
     pub time_limit: Option<Duration>,
+    /// Stop a command whose job is cancelled, purged or leased again
+    #[arg(long)]
+    pub stop_lost_jobs: bool,
     /// Exit codes that mean "not now": the record is postponed, and its delivery does not count
     #[arg(long, value_name = "CODE", value_delimiter = ',', value_parser = whole::<u8>(1..))]
     pub postpone_on: Vec<u8>,
-    /// How long a postponed record waits, as in 30s; 12h at most
+    /// How long a postponed record waits, 12h at most
     #[arg(long, value_name = "TIME", default_value = "5s", requires = "postpone_on", value_parser = parse_delay)]
     pub postpone_for: Duration,
     /// Exit codes that mean "never": the record becomes a dead letter at once
     #[arg(long, value_name = "CODE", value_delimiter = ',', value_parser = whole::<u8>(1..))]
     pub reject_on: Vec<u8>,
-    /// How long commands may go on after SIGINT, SIGTERM or SIGHUP (default: 20s)
+    /// How long commands may go on after a stop signal (default: 20s)
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
     pub grace: Option<Duration>,
     /// Stop after this many records, failed and postponed ones included
@@ -200,6 +203,7 @@ impl Run<'_> {
         options.visibility_ms = args.visibility_ms.unwrap_or(0);
         options.grace = grace.saturating_add(ENDING);
         options.ahead = args.ahead;
+        options.stop_lost_jobs = args.stop_lost_jobs;
         options.count = args.count;
         options.until_empty = args.until_empty;
 

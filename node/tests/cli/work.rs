@@ -3,6 +3,7 @@
 
 mod failures;
 mod harmless;
+mod lost_jobs;
 mod outcomes;
 mod topics;
 

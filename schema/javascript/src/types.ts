@@ -42,6 +42,12 @@ export interface TopicSettings {
   maxRate?: string | undefined;
   /** Runs the jobs of a key one after another. */
   ordered?: boolean | undefined;
+  /** Lets a job replace the waiting job of its key. The topic is then ordered too. */
+  replaceWaiting?: boolean | undefined;
+  /** Lets the keys take turns, so that no key's backlog holds up the others. */
+  fair?: boolean | undefined;
+  /** The most running jobs of one key, up to 1,024. The keys then take turns. */
+  keyMaxLeases?: number | undefined;
   /** Keeps a dedup id until its job is done, so that the job can be cancelled. */
   dedupUntilDone?: boolean | undefined;
   dedupWindowMs?: number | undefined;
@@ -152,6 +158,8 @@ export interface WorkerOptions {
   concurrency?: number | undefined;
   /** A job that runs longer is retried. Its handler should end when `job.signal` aborts. */
   timeLimitMs?: number | undefined;
+  /** Aborts `job.signal` about 2 s after a cancel or a purge has ended the job's lease. */
+  stopLostJobs?: boolean | undefined;
   /** How long a lease lasts without an extension. Default: the topic's setting. */
   visibilityMs?: number | undefined;
   /** The most jobs that are fetched beyond the free slots while jobs are short. Default: 256. */

@@ -158,7 +158,8 @@ pub enum CancelOutcome {
     NotFound,
     /// The job was cancelled while it waited.
     Waiting,
-    /// The job was cancelled while a worker ran it. Its lease is lost; the worker is not stopped.
+    /// The job was cancelled while a worker ran it. Its lease is lost, which stops it only in a
+    /// worker with `stop_lost_jobs`.
     Running,
 }
 

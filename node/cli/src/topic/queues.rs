@@ -192,7 +192,7 @@ pub(super) async fn run_cancel_command(session: &CliSession, args: &CancelArgs) 
     let circumstance = match outcome {
         CancelOutcome::Waiting => "while no worker ran it",
         CancelOutcome::Running => {
-            "while it was running: its lease is lost, its worker is not stopped"
+            "while it was running: its lease is lost, and a worker with --stop-lost-jobs stops it"
         }
         CancelOutcome::NotFound => {
             let message = format!("job {id:?} is not found among the unfinished jobs of {name}");
@@ -302,7 +302,7 @@ pub(super) async fn run_settle_record_command(
         session.json,
         &result,
         format_args!(
-            "record {offset} of {name}/{partition} {new_state}; a worker that still runs it is not stopped"
+            "record {offset} of {name}/{partition} {new_state}; a worker that still runs it stops only with --stop-lost-jobs"
         ),
     )
 }

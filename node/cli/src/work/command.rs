@@ -192,6 +192,8 @@ impl RunningChildProcess {
         let (ended_sender, ended) = oneshot::channel();
         let watched_line = line.clone();
         let idle_supervisors = supervisors.clone();
+        // The processes of a job that has lost its lease may take seconds to end.
+        let slot = task.hold_slot();
         std::thread::Builder::new().spawn(move || {
             let Ok(supervisor) = supervisor_receiver.recv() else {
                 return;
@@ -205,6 +207,7 @@ impl RunningChildProcess {
 
             // The worker's end waits for the supervisors only if it has the last reference.
             drop(idle_supervisors);
+            drop(slot);
             let _ = ended_sender.send((output, last_report));
         })?;
 

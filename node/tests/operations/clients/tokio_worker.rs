@@ -2,6 +2,7 @@
 
 mod acks;
 mod closing;
+mod lost_jobs;
 mod threads;
 
 use crate::client::one_node;

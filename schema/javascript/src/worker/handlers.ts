@@ -6,7 +6,7 @@ import type { Handler } from "../types.js";
 import type { Acks } from "./acks.js";
 import type { Failures } from "./failures.js";
 import { LeasedJob } from "./job.js";
-import type { Leases } from "./leases.js";
+import { LeaseLost, type Leases } from "./leases.js";
 import type { Lease, Setup, State } from "./state.js";
 import { formatDuration } from "./text.js";
 
@@ -52,6 +52,8 @@ export class Handlers<Data> {
       await this.#handle(lease);
     } catch (error) {
       lease.interrupt = undefined;
+      // The worker has caused this error, so it is no failure.
+      if (lease.isLost && error instanceof LeaseLost) return state.release(lease);
       return await failures.settle(lease, error);
     }
 
@@ -85,12 +87,14 @@ export class Handlers<Data> {
   #handle(lease: Lease): Promise<unknown> {
     const job = new LeasedJob<Data>(lease);
     const { timeLimitMs } = this.#setup;
+    const beganMs = performance.now();
 
     return new Promise((resolve, reject) => {
       const interrupt = (why: Error): void => {
         clearTimeout(timer);
         reject(why);
         job.abort(why);
+        if (why instanceof LeaseLost) void this.#awaitInterrupted(lease, running, beganMs);
       };
       const timeOut = (limitMs: number): void => {
         interrupt(new Error(`ran longer than ${formatDuration(limitMs)}`));
@@ -106,6 +110,26 @@ export class Handlers<Data> {
       const running = new Promise((done) => done(call())).then(resolve, reject);
       if (timer) void running.then(() => clearTimeout(timer));
     });
+  }
+
+  /** Keeps the slot. Counting it as hung before the time limit would let a purge end the worker. */
+  async #awaitInterrupted(lease: Lease, running: Promise<void>, beganMs: number): Promise<void> {
+    const { state } = this.#parts;
+    const { timeLimitMs } = this.#setup;
+
+    let hasEnded = false;
+    state.interrupted += 1;
+    void running.then(() => {
+      hasEnded = true;
+      state.notify();
+    });
+
+    const leftMs = timeLimitMs && beganMs + timeLimitMs - performance.now();
+    await state.until(() => hasEnded || state.isStopping, leftMs);
+
+    state.interrupted -= 1;
+    if (timeLimitMs && !hasEnded) void this.#awaitOverrun(lease, running, timeLimitMs);
+    state.notify();
   }
 
   async #awaitOverrun(lease: Lease, running: Promise<void>, limitMs: number): Promise<void> {

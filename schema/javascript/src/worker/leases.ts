@@ -12,10 +12,15 @@ const PATIENCE_MS = 120_000;
 const STOP_PATIENCE_MS = 20_000;
 /** A lease is extended when a third of it has passed, and at least so often, to notice a cancel. */
 const EXTENSION_MAX_MS = 10_000;
+/** The same for a worker that stops lost jobs, since this is how long a cancel takes. */
+const STOPPING_EXTENSION_MAX_MS = 2_000;
 /** The most time between two looks for leases to extend. */
 const LOOK_MAX_MS = 250;
 /** What a lease is taken to last until its topic's settings have come. */
 const UNKNOWN_VISIBILITY_MS = 300;
+
+/** Interrupts a handler whose lease its owner has ended. */
+export class LeaseLost extends Error {}
 
 /** A route below the topic, with its query. */
 export type Route = string;
@@ -161,17 +166,15 @@ export class Leases {
 
   /** Extends the running jobs' leases, until the returned function is called. */
   keepAlive(): () => void {
-    const { sources, visibilityMs } = this.#setup;
+    const { sources, visibilityMs, stopLostJobs } = this.#setup;
+    const everyMaxMs = stopLostJobs ? STOPPING_EXTENSION_MAX_MS : EXTENSION_MAX_MS;
     let timer: NodeJS.Timeout;
 
     const look = (): void => {
       const nowMs = performance.now();
       const due = [...this.#state.held].filter((lease) => {
         lease.visibilityMs ||= lease.source.settings?.visibility_ms ?? 0;
-        const everyMs = Math.min(
-          (lease.visibilityMs || UNKNOWN_VISIBILITY_MS) / 3,
-          EXTENSION_MAX_MS,
-        );
+        const everyMs = Math.min((lease.visibilityMs || UNKNOWN_VISIBILITY_MS) / 3, everyMaxMs);
         return !lease.hasEnded && !lease.isLost && nowMs >= lease.renewedMs + everyMs;
       });
       for (const group of byPartition(due)) void this.#extend(group);
@@ -210,8 +213,11 @@ export class Leases {
       if (lease.hasEnded || failed.get(lease)?.code !== "staleLease") continue;
 
       const why = "it ran out, or an operator or a cancel has ended it";
-      this.#setup.log(`${lease} has lost its lease: ${why}`);
+      const interrupt = this.#setup.stopLostJobs ? lease.interrupt : undefined;
+      this.#setup.log(`${lease} has lost its lease${interrupt ? ", and is stopped" : ""}: ${why}`);
+
       lease.isLost = true;
+      interrupt?.(new LeaseLost(`the job has lost its lease: ${why}`));
       this.#state.notify();
     }
   }

@@ -14,6 +14,7 @@ export interface Setup {
   window: Window;
   concurrency: number;
   timeLimitMs: number | undefined;
+  stopLostJobs: boolean;
   visibilityMs: number | undefined;
   /** The worker's name in `narad topic consumers`. */
   consumer: string;
@@ -51,6 +52,8 @@ export class State {
   readonly held = new Set<Lease>();
   /** Handlers that are past the time limit and still run. */
   overrunning = 0;
+  /** Handlers that were aborted for a lost lease, still run, and are within the time limit. */
+  interrupted = 0;
   longPolls = 0;
   isStopping = false;
   isForced = false;
@@ -65,7 +68,7 @@ export class State {
 
   freeSlots(): number {
     if (this.#alone > 0 || this.held.size >= this.#concurrency + UNSETTLED_MAX) return 0;
-    return Math.max(this.#concurrency - this.#busy - this.overrunning, 0);
+    return Math.max(this.#concurrency - this.#busy - this.overrunning - this.interrupted, 0);
   }
 
   occupySlot(lease: Lease): void {

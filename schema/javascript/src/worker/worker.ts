@@ -16,7 +16,7 @@ import { Window } from "./window.js";
 
 const OPTIONS = [
   ...["connection", "concurrency", "timeLimitMs", "visibilityMs"],
-  ...["ahead", "signal", "log"],
+  ...["stopLostJobs", "ahead", "signal", "log"],
 ];
 /** The node's limits for one poll and one lease. */
 const CONCURRENCY_MAX = 10_000;
@@ -27,12 +27,13 @@ const FORCED_WAIT_MS = 3_000;
 
 function setUp(topics: Topics, options: WorkerOptions): Setup {
   checkNames("Worker", options, OPTIONS);
-  const { timeLimitMs, visibilityMs, log = logToStandardError } = options;
+  const { timeLimitMs, visibilityMs, stopLostJobs = false, log = logToStandardError } = options;
   const concurrency = checkWhole("concurrency", options.concurrency ?? 1, 1, CONCURRENCY_MAX);
   const ahead = checkWhole("ahead", options.ahead ?? AHEAD_MAX, 0, AHEAD_MAX);
 
   if (timeLimitMs !== undefined) checkTimer("timeLimitMs", timeLimitMs);
   if (visibilityMs !== undefined) checkWhole("visibilityMs", visibilityMs, 1, VISIBILITY_MAX_MS);
+  if (typeof stopLostJobs !== "boolean") throw new TypeError("stopLostJobs must be true or false");
   if (typeof log !== "function") throw new TypeError("log must be a function");
 
   const host = hostname().replace(/[^\w.-]/g, "");
@@ -42,6 +43,7 @@ function setUp(topics: Topics, options: WorkerOptions): Setup {
     window: new Window(concurrency, ahead),
     concurrency,
     timeLimitMs,
+    stopLostJobs,
     visibilityMs,
     consumer: `${host.slice(0, 40)}-${process.pid}`,
     log: (message, error) => {

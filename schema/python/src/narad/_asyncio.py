@@ -79,6 +79,7 @@ class Client(Calls):
         time_limit: timedelta | None = None,
         stop: asyncio.Event | None = None,
         ahead: int = AHEAD_MAX,
+        stop_lost_jobs: bool = False,
     ) -> None:
         """Calls `handler` for each record and extends the lease meanwhile. Acks when it returns, retries if it raises.
 
@@ -88,6 +89,7 @@ class Client(Calls):
         Leases last `visibility_ms`, whatever the topic's setting.
         Without `retry_delay_ms`, the topic's retry backoff decides when a record comes again, or else 1 s, doubling.
         A handler learns from `delivery.lease_lost` that the record may go to another worker.
+        With `stop_lost_jobs`, a handler is cancelled about 2 s after a cancel or a purge has ended its lease.
 
         `topic` can be a list in strict order, or a dict of weights; `delivery.topic` tells where a record is from.
         A handler can raise `Retry`, `Postpone` or `Reject`. After `time_limit` it is cancelled, and its record retried.
@@ -97,7 +99,7 @@ class Client(Calls):
         if stop is not None and not inspect.iscoroutinefunction(getattr(stop, "wait", None)):
             raise TypeError("stop must be an asyncio.Event; BlockingClient takes a threading.Event")
         runner = HandlerTasks(handler)
-        options = Options.checked(topic, concurrency, ahead, visibility_ms, retry_delay_ms, time_limit)
+        options = Options.checked(topic, concurrency, ahead, visibility_ms, retry_delay_ms, time_limit, stop_lost_jobs)
 
         loop = asyncio.get_running_loop()
         stopping = asyncio.Event() if stop is None else stop

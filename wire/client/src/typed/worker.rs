@@ -52,6 +52,19 @@ impl<T> Worker<T> {
         self
     }
 
+    /// Drops a handler whose job was cancelled, purged or given to another worker. That takes
+    /// about 2 s. By default a handler runs to its end.
+    ///
+    /// ```no_run
+    /// # async fn example(mails: narad_client::Queue<String>) -> anyhow::Result<()> {
+    /// let worker = mails.worker().stop_lost_jobs();
+    /// # Ok(()) }
+    /// ```
+    pub fn stop_lost_jobs(mut self) -> Self {
+        self.options.stop_lost_jobs = true;
+        self
+    }
+
     /// How long handlers may go on once a shutdown has begun. The default is 20 s.
     ///
     /// ```no_run

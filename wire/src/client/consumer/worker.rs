@@ -9,6 +9,7 @@ mod ahead;
 mod empty_check;
 mod failure;
 mod job;
+mod lease;
 mod owners;
 mod polls;
 mod start_failures;
@@ -65,6 +66,9 @@ pub struct WorkerOptions {
     /// The most records that the worker fetches beyond its slots, 0 to 256. It does so only while
     /// jobs are short, and holds about 10 ms of work.
     pub ahead: u32,
+    /// Drops a handler when its job's owner says that the lease has ended, as after a cancel or a
+    /// purge. That takes about 2 s. The job counts as unsettled.
+    pub stop_lost_jobs: bool,
 }
 
 impl WorkerOptions {
@@ -79,6 +83,7 @@ impl WorkerOptions {
             until_empty: false,
             time_limit: None,
             ahead: limits::WORKER_AHEAD_MAX,
+            stop_lost_jobs: false,
         }
     }
 
@@ -87,7 +92,7 @@ impl WorkerOptions {
         let message = if !(1..=most).contains(&(self.concurrency as usize)) {
             format!("a worker's concurrency can be 1 to {most}")
         } else if self.time_limit == Some(Duration::ZERO) {
-            "a worker's time limit cannot be zero; None is no limit".into()
+            "a worker's time limit cannot be zero; leave it out for no limit".into()
         } else if self.ahead > limits::WORKER_AHEAD_MAX {
             format!("a worker's ahead can be 0 to {}", limits::WORKER_AHEAD_MAX)
         } else {
@@ -197,6 +202,8 @@ pub struct Worker<R: Runtime> {
     worked: RefCell<WorkerStats>,
     /// Handlers that are past the time limit, and may still run.
     overrunning: Cell<usize>,
+    /// Handlers that were dropped for a lost lease within their time limit, and may still run.
+    interrupted: Cell<usize>,
     /// When a handler last ended; kept only with a time limit.
     handler_ended: Cell<Instant>,
     has_warned_of_postpone: Cell<bool>,
@@ -249,6 +256,7 @@ impl<R: Runtime> Client<R> {
             obstacle: RefCell::default(),
             worked: RefCell::default(),
             overrunning: Cell::new(0),
+            interrupted: Cell::new(0),
             handler_ended: Cell::new(Instant::now()),
             has_warned_of_postpone: Cell::new(false),
             has_warned_of_delay: Cell::new(false),
@@ -422,7 +430,8 @@ impl<R: Runtime> Worker<R> {
             .filter(|job| job.is_slow && !job.is_acking)
             .count();
         let busy = held.len() - acking - slow.min(limits::BACKGROUND_SETTLE_CALLS_MAX);
-        u64::from(self.options.concurrency).saturating_sub((busy + self.overrunning.get()) as u64)
+        let unstoppable = self.overrunning.get() + self.interrupted.get();
+        u64::from(self.options.concurrency).saturating_sub((busy + unstoppable) as u64)
     }
 
     fn warn_about_job(&self, id: JobId, what: &str) {

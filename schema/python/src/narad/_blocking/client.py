@@ -21,7 +21,7 @@ from .._errors import NaradError
 from .._numbers import Millis, Seconds, count, seconds
 from .._process.green import native_thread_id
 from .._process.signals import working
-from .._records import Delivery, Replayed, read_deliveries
+from .._records import Delivery, Record, Replayed, read_deliveries
 from .._worker.topics import Topics
 from .._worker.window import AHEAD_MAX
 from .._worker.worker import Options, Worker
@@ -91,7 +91,7 @@ class _Work:
 
 def _evaluated(value: Any) -> Any:
     """A caller's generator runs on the caller's thread: it may block, or use the client."""
-    is_whole = isinstance(value, (str, bytes, bytearray, memoryview, list, int))
+    is_whole = isinstance(value, (str, bytes, bytearray, memoryview, list, int, Record))
     return list(value) if not is_whole and isinstance(value, Iterable) else value
 
 
@@ -257,17 +257,19 @@ class BlockingClient:
         time_limit: timedelta | None = None,
         stop: threading.Event | None = None,
         ahead: int = AHEAD_MAX,
+        stop_lost_jobs: bool = False,
     ) -> None:
         """As `Client.work`. The handlers run on `concurrency` threads of their own.
 
         A thread cannot be stopped: after `time_limit` its record is retried, but it keeps its slot until it ends.
         If such threads keep all slots for ten limits, or a minute at most, this raises `NaradError`.
+        With `stop_lost_jobs`, `delivery.lease_lost` becomes true about 2 s after a cancel; the handler has to ask.
         """
         if stop is not None and not hasattr(stop, "is_set"):
             raise TypeError(f"stop must be a threading.Event, not {type(stop).__name__}")
         threads = HandlerThreads(handler)
         work = _Work(self._lender, threads, stop)
-        options = Options.checked(topic, concurrency, ahead, visibility_ms, retry_delay_ms, time_limit)
+        options = Options.checked(topic, concurrency, ahead, visibility_ms, retry_delay_ms, time_limit, stop_lost_jobs)
 
         thread = background()
         thread.check_caller()

@@ -18,6 +18,7 @@ from collections.abc import Callable
 from .._process import fork, green
 from .._records import Delivery
 from .._worker.handlers import NO_GENERATOR, NeverRan, Unread, WrongHandler, check_handler, check_result
+from .._worker.leases import Hold
 from .._worker.runner import Link
 
 _NOT_ASYNC = "the handler must be a plain function; Client takes async ones"
@@ -75,6 +76,9 @@ class HandlerThreads:
 
     async def interrupt(self, delivery: Delivery) -> None:
         """A thread cannot be stopped."""
+
+    def stop_lost(self, hold: Hold) -> None:
+        """The handler has to ask `lease_lost`."""
 
     def wind_down(self) -> None:
         """The threads ask before each job."""

@@ -11,6 +11,7 @@ import math
 import os
 import time
 from collections import defaultdict
+from collections.abc import Callable
 
 from .._client.calls import Calls
 from .._connection.waiting import spawn, within
@@ -22,6 +23,9 @@ from .._records import Delivery
 _EXTENSIONS_PER_LEASE = 3
 #: Only an extension shows that a record has gone to another consumer, so long leases are extended this often too.
 _INTERVAL_MAX_S = 10.0
+#: The same for a worker that stops lost jobs, since this is how long a cancel takes.
+_STOPPING_INTERVAL_MAX_S = 2.0
+_WHY_LOST = "it ran out, or an operator or a cancel has ended it"
 
 
 class Hold:
@@ -29,7 +33,7 @@ class Hold:
 
     __slots__ = (
         *("_logged", "_pid", "_warned", "began", "ended", "gone", "is_abandoned", "name"),
-        *("start_by", "timed_out", "told", "trouble", "until"),
+        *("is_interrupted", "start_by", "timed_out", "told", "trouble", "until"),
     )
 
     def __init__(self, name: tuple[str, int, int], until: float, pid: int) -> None:
@@ -52,6 +56,8 @@ class Hold:
         self.began = self.ended = 0.0
         #: The worker was cancelled, and the handler's thread goes on.
         self.is_abandoned = False
+        #: The worker has cancelled the handler, because the owner has ended the lease.
+        self.is_interrupted = False
 
     def lost(self) -> bool:
         # Reads the clock, because the event loop may not have run since a stall. A child sees no extensions.
@@ -64,7 +70,8 @@ class Hold:
 
     def lose(self, why: str) -> None:
         self.gone = True
-        self._report(f"has lost its lease: {why}")
+        fate = ", and is stopped" if self.is_interrupted else ""
+        self._report(f"has lost its lease{fate}: {why}")
 
     def leave_unsettled(self, why: object) -> None:
         self.gone = True
@@ -93,13 +100,17 @@ class Hold:
 
 
 class Keeper:
-    """Its client repeats a call until that is cancelled."""
+    """Its client repeats a call until that is cancelled. `stop_handler` is given if the worker stops lost jobs."""
 
-    def __init__(self, client: Calls, topic: str, visibility_ms: int) -> None:
+    def __init__(
+        self, client: Calls, topic: str, visibility_ms: int, stop_handler: Callable[[Hold], None] | None = None
+    ) -> None:
         self._client = client
         self._topic = topic
         self._visibility_ms = visibility_ms
-        self._interval_s = min(visibility_ms / 1000 / _EXTENSIONS_PER_LEASE, _INTERVAL_MAX_S)
+        self._stop_handler = stop_handler
+        interval_max_s = _STOPPING_INTERVAL_MAX_S if stop_handler else _INTERVAL_MAX_S
+        self._interval_s = min(visibility_ms / 1000 / _EXTENSIONS_PER_LEASE, interval_max_s)
         self._pid = os.getpid()
         #: By partition and offset.
         self._held: dict[tuple[int, int], tuple[Delivery, Hold]] = {}
@@ -107,11 +118,17 @@ class Keeper:
     def hold(self, delivery: Delivery) -> Hold:
         place = delivery.lease[:2]
         if former := self._held.get(place):
-            former[1].lose("this worker has received it again")
+            self._revoke(former[1], "this worker has received it again")
         until = time.monotonic() + self._visibility_ms / 1000
         hold = delivery._hold = Hold((self._topic, *place), until, self._pid)
         self._held[place] = delivery, hold
         return hold
+
+    def _revoke(self, hold: Hold, why: str) -> None:
+        """For a lease that its owner has certainly ended."""
+        if self._stop_handler and not hold.is_interrupted:
+            self._stop_handler(hold)
+        hold.lose(why)
 
     def release(self, delivery: Delivery) -> None:
         place = delivery.lease[:2]
@@ -165,7 +182,9 @@ class Keeper:
             if (error := errors.get(delivery.lease)) is None:
                 hold.until = max(hold.until, until)
                 hold.trouble = ""
+            elif isinstance(error, NaradError) and error.code == "staleLease":
+                self._revoke(hold, _WHY_LOST)
             elif isinstance(error, NaradError) and error.code in LEASE_GONE:
-                hold.lose("it ran out, or an operator or a cancel has ended it")
+                hold.lose(_WHY_LOST)
             else:
                 hold.trouble = str(error)

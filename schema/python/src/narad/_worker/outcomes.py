@@ -54,6 +54,8 @@ class Outcomes:
         """`error` is None if the handler has returned after the loss of its lease."""
         hold = delivery._hold
         was_cancelled = isinstance(error, asyncio.CancelledError)
+        if was_cancelled and hold.is_interrupted:  # the worker has caused this, so it is no failure
+            return self._keepers[delivery.topic].release(delivery)
         if was_cancelled:
             await asyncio.sleep(0)  # `asyncio.run` cancels all tasks at once, and the worker may hear of it later
 

@@ -48,6 +48,9 @@ class Runner(Protocol):
     async def interrupt(self, delivery: Delivery) -> BaseException | None:
         """Tries to stop a handler that is past the time limit. Returns how that has ended."""
 
+    def stop_lost(self, hold: Hold) -> None:
+        """Tries to stop a handler whose lease has ended, and does not wait for it."""
+
     def wind_down(self) -> None:
         """No further job starts."""
 
@@ -119,6 +122,13 @@ class HandlerTasks:
         task.cancel()
         await asyncio.wait([task], timeout=CLEANUP_S)
         return task.result() if task.done() and not task.cancelled() else None
+
+    def stop_lost(self, hold: Hold) -> None:
+        # One that is past the time limit has been cancelled already, and may be cleaning up.
+        if (task := self._tasks.get(hold)) and not hold.timed_out:
+            hold.is_interrupted = True
+            task.add_done_callback(partial(self._end_unbegun, hold))
+            task.cancel()
 
     def wind_down(self) -> None:
         # A task that is cancelled before it begins reports nothing, and the worker would wait for it.

@@ -16,7 +16,7 @@ from .._client.calls import Calls, Polled
 from .._client.follow import BRIEF_MS
 from .._connection.waiting import spawn, within
 from .._errors import TRANSIENT, NaradError
-from .._numbers import Millis, count, millis
+from .._numbers import Millis, WrongArgument, count, millis
 from .._process.green import log
 from .._records import Delivery
 from .acks import ACK_WAIT_S, Acks
@@ -60,6 +60,7 @@ class Options(NamedTuple):
     visibility_ms: int
     retry_delay_ms: int | None
     time_limit: TimeLimit | None
+    stop_lost_jobs: bool
 
     @classmethod
     def checked(
@@ -70,8 +71,12 @@ class Options(NamedTuple):
         visibility_ms: Millis,
         retry_delay_ms: Millis | None,
         time_limit: timedelta | None,
+        stop_lost_jobs: bool,
     ) -> Options:
         """From a user's arguments."""
+        if not isinstance(stop_lost_jobs, bool):
+            raise WrongArgument(f"stop_lost_jobs must be True or False, not {stop_lost_jobs!r}")
+
         limit = None if time_limit is None else TimeLimit(time_limit)
         retry_ms = None if retry_delay_ms is None else millis("retry_delay_ms", retry_delay_ms)
         concurrency = count("concurrency", concurrency, 1, CALL_MAX_ITEMS)
@@ -80,7 +85,7 @@ class Options(NamedTuple):
         ahead = count("ahead", ahead, 0, AHEAD_MAX)
         if visibility_ms < _AHEAD_VISIBILITY_MIN_MS:
             ahead = 0
-        return cls(Schedule(topic), concurrency, ahead, visibility_ms, retry_ms, limit)
+        return cls(Schedule(topic), concurrency, ahead, visibility_ms, retry_ms, limit, stop_lost_jobs)
 
 
 class Worker:
@@ -107,7 +112,8 @@ class Worker:
         topics = options.schedule.names
         self._rules = TopicRules(client)
         self._stop = Stop(is_stopped)
-        self._keepers = {topic: Keeper(patient, topic, options.visibility_ms) for topic in topics}
+        stop_handler = runner.stop_lost if options.stop_lost_jobs else None
+        self._keepers = {topic: Keeper(patient, topic, options.visibility_ms, stop_handler) for topic in topics}
         self._window = Window(options.concurrency, options.ahead)
         self._jobs = Jobs(options.concurrency, self._window, self._keepers, self._may_start)
         self._settling = Settling(client._give_up_s, self.look, self._end_with)

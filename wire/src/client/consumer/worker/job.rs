@@ -22,7 +22,7 @@ use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 pub(super) struct LeasedJob {
     pub(super) id: JobId,
@@ -50,10 +50,10 @@ impl<R: Runtime> Worker<R> {
 
         let verdict = {
             let handling = pin!(self.handle(id, task, handler));
-            let lease_renewal = self.keep_lease_alive(&job, &state.is_lost);
+            let lease_renewal = self.keep_lease_alive(&job, &state);
             until(handling, pin!(lease_renewal.then(|()| pending::<()>()))).await
         };
-        let verdict = verdict.expect("a lost lease does not end the handler");
+        let verdict = verdict.expect("the renewal never ends");
         let has_begun = verdict.is_some();
 
         let outcome = match state.is_lost.load(Ordering::Relaxed) {
@@ -82,6 +82,8 @@ impl<R: Runtime> Worker<R> {
         });
         if state.is_timed_out.load(Ordering::Relaxed) {
             self.free_slot(id, &state).await;
+        } else if let Some(began) = state.interrupted_run_began.get() {
+            self.free_interrupted_slot(id, &state, *began).await;
         }
     }
 
@@ -100,12 +102,22 @@ impl<R: Runtime> Worker<R> {
             return None;
         }
 
-        let began_s = self.created.elapsed().as_secs_f64();
+        let began = Instant::now();
+        let began_s = began.duration_since(self.created).as_secs_f64();
         let outcome = {
             let running = pin!(self.run_in_time(task, handler));
             let running = AssertUnwindSafe(running).catch_unwind();
-            until(running, self.reached(Phase::Over)).await
+            let running = pin!(until(running, self.reached(Phase::Over)));
+            until(running, state.interruption.notified()).await
         };
+        let Some(outcome) = outcome else {
+            let began = state.began.get().copied().unwrap_or(began);
+            state.interrupted_run_began.get_or_init(|| began);
+            self.interrupted.update(|count| count + 1);
+            // Nothing is sent for a lost lease, so the job counts as unsettled.
+            return Some(SettleAction::Unread);
+        };
+
         let failure = match outcome {
             Some(Ok(Ok(()))) => {
                 let ended_s = self.created.elapsed().as_secs_f64();
@@ -253,59 +265,6 @@ impl<R: Runtime> Worker<R> {
         backoff.wait_ms(deliveries) as u32
     }
 
-    /// Extends the lease periodically, until it is lost. While the partition's owner is unavailable
-    /// the lease is not lost, since no other consumer can get the record.
-    async fn keep_lease_alive(&self, job: &LeasedJob, lost: &AtomicBool) {
-        let interval_ms = u64::from(job.visibility_ms / limits::LEASE_EXTENSIONS_PER_TIMEOUT)
-            .clamp(1, limits::LEASE_EXTENSION_INTERVAL_MAX_MS);
-        let id = job.id;
-
-        let mut is_owner_away = false;
-        loop {
-            // Retry sooner while the owner is unavailable, because after a restart it keeps leases
-            // for only a few seconds.
-            let retry_ms = interval_ms.min(limits::CLIENT_PAUSE_MAX_MS);
-            self.sleep(if is_owner_away { retry_ms } else { interval_ms })
-                .await;
-
-            match self.extend_at_owner(job).await {
-                Settled::Done => is_owner_away = false,
-                Settled::Unknown if is_owner_away => {}
-                Settled::Unknown => {
-                    is_owner_away = true;
-                    self.warn_about_job(id, "cannot have its lease extended, still trying");
-                }
-                Settled::Stale => break,
-            }
-        }
-
-        lost.store(true, Ordering::Relaxed);
-        // An operator may have revoked the lease because the handler hangs, so stop blocking later
-        // records with its key.
-        self.change_held(id.number, |held| held.key = None);
-        self.warn_about_job(
-            id,
-            "has lost its lease: it ran out, or an operator or a cancel has ended it",
-        );
-    }
-
-    /// Asks the owner first. The node that handed the lease out may be cut off from it, and would
-    /// take seconds to say so.
-    async fn extend_at_owner(&self, job: &LeasedJob) -> Settled {
-        let source = &self.sources[job.id.source];
-        let owner = self.owner_address(source, job.id.lease.partition);
-        let extend = SettleAction::Settle(Settle::Extend {
-            visibility_ms: job.visibility_ms,
-        });
-        let patience = source.consumer.shared.patience();
-
-        let results = self
-            .client
-            .settle_with_timeout(&source.topic, &[job.id.lease], &extend, patience, owner)
-            .await;
-        results.map_or(Settled::Unknown, |mut results| settled(results.remove(0)))
-    }
-
     /// Stands in for a refused postpone by keeping the lease and the slot, until the delay is over
     /// or the worker stops. A nack with that delay would use up a delivery. Returns whether the
     /// lease is still held.
@@ -317,10 +276,12 @@ impl<R: Runtime> Worker<R> {
         }
         self.change_held(job.id.number, |held| held.is_slow = false);
         let waiting = until(self.sleep(delay_ms.into()), self.reached(Phase::Stopping));
-        let is_lost = AtomicBool::new(false);
-        until(waiting, self.keep_lease_alive(job, &is_lost))
-            .await
-            .is_some()
+        let is_held = until(waiting, self.extend_until_lost(job)).await.is_some();
+
+        if !is_held {
+            self.report_lost_lease(job.id, false);
+        }
+        is_held
     }
 
     /// Settles a job's lease, and returns the job's outcome. A refused reject becomes a nack.

@@ -7,7 +7,7 @@ use narad_core::ids::{Nonce, Offset, PartitionIndex};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 /// The state of one job that the worker shares with the job's handler, which may run on another
 /// thread.
@@ -16,6 +16,10 @@ pub(super) struct SharedJobState {
     topic: Arc<str>,
     pub(super) is_lost: AtomicBool,
     pub(super) is_timed_out: AtomicBool,
+    /// Notified when the handler is to be dropped, because the owner has ended the lease.
+    pub(super) interruption: Notify,
+    /// When a handler began that was dropped for that.
+    pub(super) interrupted_run_began: OnceLock<Instant>,
     slot_guards: AtomicUsize,
     phase: watch::Receiver<Phase>,
     /// Whether the handler is passed to another runtime, where it may have to wait for a thread.
@@ -30,6 +34,8 @@ impl SharedJobState {
             topic,
             is_lost: false.into(),
             is_timed_out: false.into(),
+            interruption: Notify::new(),
+            interrupted_run_began: OnceLock::new(),
             slot_guards: 0.into(),
             phase,
             is_spawned: false.into(),
@@ -117,8 +123,9 @@ impl Task {
             || self.state.is_timed_out.load(Ordering::Relaxed)
     }
 
-    /// A guard to move into a thread that the handler starts. The time limit cannot stop a thread,
-    /// so the job then counts towards the concurrency until the guard is dropped.
+    /// A guard to move into a thread that the handler starts. Neither the time limit nor a lost
+    /// lease can stop a thread, so the job then counts towards the concurrency until the guard is
+    /// dropped.
     #[must_use]
     pub fn hold_slot(&self) -> SlotGuard {
         self.state.slot_guards.fetch_add(1, Ordering::Relaxed);

@@ -74,13 +74,18 @@ impl<R: Runtime> Worker<R> {
         if state.holds_concurrency_slot() {
             self.warn_about_job(id, "is past its time limit, but its handler cannot be stopped, and keeps its slot until it ends");
         }
-        while state.holds_concurrency_slot() && !self.long_polls.borrow().are_over {
+        while self.awaits_threads(state) {
             self.sleep(limits::CLIENT_PAUSE_MS).await;
         }
 
         self.handler_ended.set(Instant::now());
         self.held
             .send_modify(|_| self.overrunning.update(|count| count - 1));
+    }
+
+    /// Whether a dropped handler still runs on some thread, and the worker still needs its slot.
+    pub(super) fn awaits_threads(&self, state: &SharedJobState) -> bool {
+        state.holds_concurrency_slot() && !self.long_polls.borrow().are_over
     }
 
     /// Ends the worker with an error, since only a new process gets rid of handlers that hang.
@@ -110,6 +115,11 @@ impl<R: Runtime> Worker<R> {
     }
 
     fn stop_as_hung(&self, message: &str) {
+        // The caller's runtime may wait for those threads, and so never show the error.
+        (self.warn)(&format!(
+            "the worker ends, and its process must exit: {message}"
+        ));
+
         let fault = WireFault::new(ErrorCode::Refused, message)
             .hint("restart the process, and give the handler's calls timeouts")
             .detail(Subcode::HandlersHung);
