@@ -302,8 +302,33 @@ pub(crate) async fn flow(
     let began = Instant::now();
     let slot = produce(&caller, calls, cluster, stop).await?;
 
+    let seconds = until_acked(&consumers, tasks, slot.records, began, stop).await?;
+    Ok((slot, seconds, consumers.times()))
+}
+
+/// Works off a backlog, and returns the records a second.
+pub(crate) async fn work_off(
+    cluster: &Measured,
+    records: u64,
+    stop: &Stop,
+) -> Result<f64, RigError> {
+    let began = Instant::now();
+    let (consumers, tasks) = consume(cluster.servers(), TOPIC).await?;
+
+    let seconds = until_acked(&consumers, tasks, records, began, stop).await?;
+    Ok(records as f64 / seconds)
+}
+
+/// Stops the consumers once they have acked so many records, and returns the seconds since `began`.
+async fn until_acked(
+    consumers: &Consumers,
+    tasks: Vec<tasks::Task<()>>,
+    records: u64,
+    began: Instant,
+    stop: &Stop,
+) -> Result<f64, RigError> {
     consumers.last.set(Instant::now());
-    while consumers.acked.get() < slot.records {
+    while consumers.acked.get() < records {
         stop.check()?;
         if let Some(error) = consumers.failure.take() {
             return call("consuming", Err(error));
@@ -312,7 +337,7 @@ pub(crate) async fn flow(
             return Err(RigError::Failed(format!(
                 "{} of {} records were acked, and no more came for {} s",
                 consumers.acked.get(),
-                slot.records,
+                records,
                 STALLED_AFTER.as_secs()
             )));
         }
@@ -324,7 +349,7 @@ pub(crate) async fn flow(
     for task in tasks {
         task.await;
     }
-    Ok((slot, seconds, consumers.times()))
+    Ok(seconds)
 }
 
 /// Starts the consumers.

@@ -129,7 +129,7 @@ pub struct FreezeArgs {
     pub waiting: u64,
     /// Further partitions, whose moves a producer and a worker time, in turns and on three nodes
     /// of their own; without a value, none
-    #[arg(long, default_value = "plain,ids,until-done,ordered,ordered-ids,scheduled-keys", value_delimiter = ',', num_args = 0.., value_name = "CASE,…", conflicts_with_all = ["server", "rtt"])]
+    #[arg(long, default_value = "plain,ids,until-done,ordered,ordered-ids,scheduled-keys,replacing,fair", value_delimiter = ',', num_args = 0.., value_name = "CASE,…", conflicts_with_all = ["server", "rtt"])]
     pub cases: Vec<Case>,
     /// The jobs in each of those partitions, and their size
     #[arg(long, default_value = "10000x50kB,1000000x16", value_delimiter = ',', value_name = "NxSIZE,…", conflicts_with_all = ["server", "rtt"])]

@@ -13,6 +13,7 @@ use narad_wire::rpc::{Link, call_on, connect_link};
 use narad_wire::runtime::Glommio;
 use std::cell::Cell;
 use std::future::Future;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 
 /// How long a connection may take.
@@ -101,6 +102,10 @@ pub(crate) enum Marks {
     Ids,
     /// So many keys are used in rotation.
     Keys(u64),
+    /// So many keys are used in no order.
+    ScatteredKeys(u64),
+    /// Each key has so many consecutive records.
+    KeyBlocks(u64),
 }
 
 /// The dedup id of this number, as long as those of our producers.
@@ -161,6 +166,13 @@ impl ProduceCaller {
             Marks::Keys(keys) => {
                 bytes.extend(numbers.flat_map(|number| (number % keys).to_le_bytes()))
             }
+            Marks::ScatteredKeys(keys) => {
+                let hash = |number| BuildHasherDefault::<DefaultHasher>::new().hash_one(number);
+                bytes.extend(numbers.flat_map(|number| (hash(number) % keys).to_le_bytes()))
+            }
+            Marks::KeyBlocks(records) => {
+                bytes.extend(numbers.flat_map(|number| (number / records).to_le_bytes()))
+            }
             Marks::Ids => {
                 for id in numbers.map(dedup_id) {
                     let fields = Fields {
@@ -186,7 +198,9 @@ impl Caller for ProduceCaller {
             match self.marks {
                 Marks::None => {}
                 Marks::Ids => record.extras = ExtrasRef(mark),
-                Marks::Keys(_) => record.key = Some(mark),
+                Marks::Keys(_) | Marks::ScatteredKeys(_) | Marks::KeyBlocks(_) => {
+                    record.key = Some(mark)
+                }
             }
             record
         });

@@ -83,6 +83,8 @@ declare! {
         pub redelivered_records: Counter = "redelivered_records";
         /// Leases that ran out without an ack, a nack or an extension
         pub expired_leases: Counter = "expired_leases";
+        /// Waiting jobs that a later record of their key has replaced
+        pub replaced_jobs: Counter = "replaced_jobs";
         /// Moves into this node that brought all leases, counts and delays along
         pub handovers_answered: Counter = "handovers_answered";
         /// Moves into this node after which records may be delivered again

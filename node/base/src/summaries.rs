@@ -5,7 +5,7 @@
 
 use narad_core::dedup::{DedupScope, IdSummaries, TimestampedIdHash};
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
-use narad_core::leases::{KeyHash, KeySummary, OffsetRange};
+use narad_core::leases::{Arrival, KeyHash, KeySummary, OffsetRange};
 use narad_core::meta::Topic;
 use narad_storage::{RecordRef, RecordVisitor};
 use siphasher::sip128::{Hasher128, SipHasher13};
@@ -42,10 +42,25 @@ pub fn hash_id(
     }
 }
 
-/// The hash by which an ordered partition tells keys apart.
-pub fn hash_key(key: &[u8]) -> KeyHash {
+/// The hash by which a partition tells keys apart.
+fn hash_key(key: &[u8]) -> KeyHash {
     let hash = SipHasher13::new_with_key(&HASH_KEY).hash(key);
     KeyHash([hash.h1, hash.h2])
+}
+
+/// What a lease table's key index needs to know of a record.
+pub fn summarize_key(offset: Offset, record: RecordRef<'_>, stored: Option<WallMs>) -> KeySummary {
+    let arrival = match record.extras.is_late() {
+        true => Arrival::Late,
+        false => Arrival::Stored(stored.unwrap_or(record.time)),
+    };
+
+    KeySummary {
+        offset,
+        key: record.key.map(hash_key),
+        due: record.extras.at(),
+        arrival,
+    }
 }
 
 /// What a partition's next owner needs to know of some copied records.
@@ -53,9 +68,9 @@ pub fn hash_key(key: &[u8]) -> KeyHash {
 pub struct RecordSummaries {
     /// The records' dedup ids.
     pub ids: IdSummaries,
-    /// The records' keys, if the topic is ordered.
+    /// The records' keys, if the topic is ordered or fair.
     pub keys: Vec<KeySummary>,
-    is_ordered: bool,
+    needs_keys: bool,
     has_decoded: bool,
 }
 
@@ -66,12 +81,12 @@ impl RecordSummaries {
         Self {
             ids: IdSummaries::new(rule, now, topic.settings.dedup_window_ms),
             keys: Vec::new(),
-            is_ordered: topic.settings.ordered,
+            needs_keys: topic.settings.ordered || topic.delivery_policy().takes_turns(),
             has_decoded: false,
         }
     }
 
-    /// Whether the topic is not ordered and the records have no ids, not even outdated ones.
+    /// Whether the topic needs no keys and the records have no ids, not even outdated ones.
     pub const fn is_plain(&self) -> bool {
         !self.has_decoded
     }
@@ -84,10 +99,10 @@ impl RecordSummaries {
 
 impl RecordVisitor for RecordSummaries {
     fn wants_frame(&self, has_ids: bool) -> bool {
-        has_ids || self.is_ordered
+        has_ids || self.needs_keys
     }
 
-    fn visit(&mut self, offset: Offset, record: RecordRef<'_>) {
+    fn visit(&mut self, offset: Offset, record: RecordRef<'_>, stored: Option<WallMs>) {
         self.has_decoded = true;
 
         if let Some((id, accepted)) = id_and_time_of(record)
@@ -97,12 +112,8 @@ impl RecordVisitor for RecordSummaries {
             self.ids.ids.push((offset, hash));
         }
 
-        if self.is_ordered {
-            self.keys.push(KeySummary {
-                offset,
-                key: record.key.map(hash_key),
-                due: record.extras.at(),
-            });
+        if self.needs_keys {
+            self.keys.push(summarize_key(offset, record, stored));
         }
     }
 

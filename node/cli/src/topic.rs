@@ -47,12 +47,12 @@ pub(crate) async fn run_topic_command(
     let mut out = BufferedStdout::new();
     match command {
         TopicCommand::Create(args) if args.if_not_exists => {
-            create_unless_it_exists(session, args, &mut out).await?;
+            create_unless_it_exists(session, *args, &mut out).await?;
         }
-        TopicCommand::Create(args) => create(session, args, &mut out).await?,
+        TopicCommand::Create(args) => create(session, *args, &mut out).await?,
         TopicCommand::List => list(session, &mut out).await?,
         TopicCommand::Describe { name } => describe_with_children(session, &name, &mut out).await?,
-        TopicCommand::Alter(args) => alter(session, args, &mut out).await?,
+        TopicCommand::Alter(args) => alter(session, *args, &mut out).await?,
         TopicCommand::Attach { name, parent, feed } => {
             let attached = session
                 .attach_child(&name, &feed.to_attach_request(parent))
@@ -140,6 +140,13 @@ async fn create(
     args: TopicCreateArgs,
     out: &mut BufferedStdout,
 ) -> CliResult {
+    if (args.settings.replace_waiting, args.settings.ordered) == (Some(true), Some(false)) {
+        return Err(CliError::usage(
+            "a topic with --replace-waiting is always ordered",
+            "leave --ordered=false out",
+        ));
+    }
+
     let given = args.settings.describe();
     let (settings, _) = args.settings.named();
     if let Some(parent) = args.parent {
@@ -191,6 +198,11 @@ fn created(topic: &TopicView, given: &[String], out: &mut BufferedStdout) -> Cli
     if topic.all_settings.ordered {
         stderr_line!("narad: it is ordered {ORDER_COST}; it cannot grow");
     }
+    if settings.key_max_leases > 0 {
+        stderr_line!(
+            "narad: its records with keys wait while their partition's owner is down; it cannot grow"
+        );
+    }
     if settings.dedup_until_done && !settings.feed_only {
         stderr_line!(
             "narad: its dedup ids count until their jobs are done, whatever the window; producers may cancel jobs; it cannot grow"
@@ -224,9 +236,10 @@ async fn alter(session: &CliSession, args: TopicAlterArgs, out: &mut BufferedStd
         );
     }
 
-    if new_settings.dedup_until_done && args.partitions.is_some() {
+    let stops_growth = new_settings.dedup_until_done || new_settings.key_max_leases > 0;
+    if stops_growth && args.partitions.is_some() {
         return Err(CliError::usage(
-            "a topic with --dedup-until-done cannot grow",
+            "a topic with --dedup-until-done or --key-max-leases cannot grow",
             "add the partitions first, in a command of its own",
         ));
     }
@@ -409,6 +422,18 @@ fn switches(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
         ),
         (settings.feed_only, feeds),
         (settings.ordered, &format!("ordered     {ORDER_COST}")),
+        (
+            settings.replace_waiting,
+            "replacing   a record replaces the waiting job of its key",
+        ),
+        (
+            settings.fair || settings.key_max_leases > 0,
+            "fair        the keys of a partition take turns",
+        ),
+        (
+            settings.key_max_leases > 0,
+            &format!("each key    at most {} in flight", settings.key_max_leases),
+        ),
         (
             settings.paused,
             "paused      nothing is delivered; narad topic resume ends that",

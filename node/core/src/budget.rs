@@ -28,8 +28,16 @@ pub const MEMORY_PER_DEDUP_ID_BYTES: u64 = 96;
 pub const KEY_BLOCKED_RECORD_BYTES: u64 = 64;
 /// Memory cost of a key of an ordered topic that has an unfinished record.
 pub const MEMORY_PER_ORDERED_KEY_BYTES: u64 = 176;
+/// What a key of a replacing topic costs beyond that.
+pub const MEMORY_PER_REPLACING_KEY_BYTES: u64 = 128;
+/// What an unfinished record of a replacing topic costs beyond that.
+pub const MEMORY_PER_VERSION_BYTES: u64 = 32;
+/// Memory cost of a key of a fair topic that has an unfinished record.
+pub const MEMORY_PER_FAIR_KEY_BYTES: u64 = 448;
+/// Memory cost of consecutive waiting records of one key, in a fair topic.
+pub const MEMORY_PER_FAIR_RANGE_BYTES: u64 = 32;
 /// Memory cost of a record whose key a move has brought, until the key is indexed.
-pub const MEMORY_PER_KEY_SUMMARY_BYTES: u64 = 48;
+pub const MEMORY_PER_KEY_SUMMARY_BYTES: u64 = 64;
 /// Memory cost of a leased record.
 pub const MEMORY_PER_LEASE_BYTES: u64 = 160;
 /// Memory cost of a long poll.

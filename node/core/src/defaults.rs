@@ -83,6 +83,8 @@ pub const RESTORED_LEASE_GRACE_MS: u64 = 5_000;
 pub const LEASE_HANDOVER_TIMEOUT_MS: u64 = 5_000;
 /// The maximum number of leases that a topic may allow a partition; it bounds their memory.
 pub const CONFIGURABLE_LEASES_MAX: u32 = 65_536;
+/// The highest `key_max_leases`. With the default `max_leases`, one key can have no more.
+pub const KEY_LEASES_MAX: u32 = LEASES_MAX as u32;
 /// The most uncopied bytes at which a move may freeze. Below this cap, the bound is what can be
 /// copied within the freeze budget.
 pub const LAG_AT_FREEZE_MAX_BYTES: u64 = 4 << 20;

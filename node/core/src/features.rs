@@ -74,11 +74,15 @@ pub enum Feature {
     WrittenBytes,
     /// Periodic jobs: [`crate::meta::Schedule`].
     Schedules,
+    /// Topics with `replace_waiting`.
+    ReplaceWaiting,
+    /// Topics with `fair` or `key_max_leases`.
+    FairKeys,
 }
 
 impl Feature {
     /// Every feature, with the name that operators see and the first version that supports it.
-    const ALL: [(Self, &str, [u32; 3]); 26] = [
+    const ALL: [(Self, &str, [u32; 3]); 28] = [
         (Self::AckedRanges, "acked_ranges", [0, 2, 0]),
         (Self::StoredTimes, "stored_times", [0, 2, 0]),
         (Self::PlacementByRoom, "placement_by_room", [0, 2, 0]),
@@ -109,6 +113,8 @@ impl Feature {
         (Self::Finalization, "finalization", [0, 20, 0]),
         (Self::WrittenBytes, "written_bytes", [0, 20, 0]),
         (Self::Schedules, "schedules", [0, 20, 0]),
+        (Self::ReplaceWaiting, "replace_waiting", [0, 20, 0]),
+        (Self::FairKeys, "fair_keys", [0, 20, 0]),
     ];
 
     /// Whether using the feature leaves something on a disk that earlier releases cannot read.
@@ -134,7 +140,9 @@ impl Feature {
             | Self::LentVotes
             | Self::LoadSpreading
             | Self::JointDrains
-            | Self::Schedules => true,
+            | Self::Schedules
+            | Self::ReplaceWaiting
+            | Self::FairKeys => true,
             Self::RedriveOne | Self::JobSearch | Self::ShortProbes | Self::WrittenBytes => false,
             // It is stored, but cannot wait for itself.
             Self::Finalization => false,

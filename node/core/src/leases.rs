@@ -36,10 +36,11 @@
 //! ```
 //!
 //! A record that comes back normally goes to `waiting`. It goes to `exhausted` if it was rejected
-//! or has used up its deliveries. `behind` is only for SQS FIFO queues, which deliver several
-//! records of one key together: a returned record stays there while an earlier record of its key is
-//! unfinished, unless it joins that record's next batch. The diagram omits the rarer transitions.
-//! For example, retention or a purge can finish a record in any state, and an ack can still succeed
+//! or has used up its deliveries. `behind` is for jobs that wait because of their key. An SQS
+//! FIFO queue delivers several records of one key together: a returned record stays there while an
+//! earlier record of its key is unfinished, unless it joins that record's next batch. In a fair
+//! topic, due jobs wait there for their key's turn. The diagram omits the rarer transitions. For
+//! example, retention or a purge can finish a record in any state, and an ack can still succeed
 //! after its lease has expired.
 //!
 //! A record is done when it is in none of the six collections, so acked records take no memory. The
@@ -76,11 +77,14 @@ mod ahead;
 mod backlog;
 mod details;
 mod exhausted;
+mod fair;
 mod first_delivery;
 mod follow;
 mod handover;
+mod indexing;
 mod job;
 mod keys;
+mod lines;
 mod newest;
 mod operator_commands;
 mod policy;
@@ -90,6 +94,7 @@ mod ranges;
 mod rate;
 mod readiness;
 mod reasons;
+mod replace;
 mod reserve;
 mod runs;
 mod schedule;
@@ -107,15 +112,17 @@ pub use handover::{LeaseHandoverSource, LeaseSyncCursor};
 use job::{Job, Standing};
 pub use keys::KeyHash;
 use keys::KeyOrderIndex;
+use lines::{KeyLines, Stage};
 pub use operator_commands::{GiveBackError, JobState, UnfinishedJob};
 pub use policy::DeliveryPolicy;
-pub use prepared_keys::{KeySummary, PreparedKeys};
+pub use prepared_keys::{Arrival, KeySummary, PreparedKeys};
 pub(crate) use ranges::OffsetRangeSet;
 pub use rate::RateShare;
 use rate::TokenBucket;
 pub use readiness::Readiness;
 pub use reasons::FailureReason;
 use reasons::ReasonTexts;
+use replace::VersionIndex;
 pub use schedule::ClockSnapshot;
 pub use settle::{Settle, StaleLease};
 use tracker::ChangeTracker;
@@ -207,7 +214,7 @@ pub struct LeaseTable {
     /// Records that wait for their next delivery.
     waiting: WaitingJobs,
     /// Records that were returned from a same-key batch, and wait for an earlier record of their
-    /// key.
+    /// key. In a fair topic, the due jobs that wait for their key's turn.
     behind: WaitingJobs,
     /// Records that have used up their deliveries, and wait for the dead-letter topic.
     exhausted: WaitingJobs,
@@ -222,6 +229,11 @@ pub struct LeaseTable {
     first_leases: BTreeMap<Offset, WallMs>,
     /// In an ordered topic, the key index that decides which undelivered records may go out next.
     keys: KeyOrderIndex,
+    /// In a replacing topic, what decides which jobs a later record ends.
+    versions: VersionIndex,
+    replaced_count: u64,
+    /// In a fair topic, the index that decides whose turn it is.
+    lines: Option<Box<KeyLines>>,
     policy: DeliveryPolicy,
     /// The token bucket, if the topic has a `max_rate`.
     bucket: Option<Box<TokenBucket>>,
@@ -234,6 +246,8 @@ pub struct LeaseTable {
     closed: bool,
     /// The node has no memory for further jobs of this table.
     out_of_memory: bool,
+    /// The node has no memory for indexing keys ahead of the consumers.
+    index_out_of_memory: bool,
 }
 
 impl LeaseTable {
@@ -259,6 +273,9 @@ impl LeaseTable {
             details: FailureDetails::default(),
             retries_in_row: 0,
             keys: KeyOrderIndex::default(),
+            versions: VersionIndex::default(),
+            replaced_count: 0,
+            lines: None,
             policy: DeliveryPolicy::default(),
             bucket: None,
             next_nonce: first_nonce.0,
@@ -266,6 +283,7 @@ impl LeaseTable {
             uncertain_below: None,
             closed: false,
             out_of_memory: false,
+            index_out_of_memory: false,
         }
     }
 
@@ -273,6 +291,7 @@ impl LeaseTable {
     /// deliveries until enough leases have ended.
     pub fn set_policy(&mut self, policy: DeliveryPolicy) {
         let before = core::mem::replace(&mut self.policy, policy);
+        self.follow_fairness(policy);
         if before.queue_delay_ms != policy.queue_delay_ms {
             self.restart_due_time_review();
         }
@@ -348,10 +367,9 @@ impl LeaseTable {
 
     /// About how much memory the table takes.
     pub fn memory_bytes(&self) -> u64 {
-        (self.tracked_job_count() - self.held.len() + self.later.len()) as u64
-            * MEMORY_PER_RETRY_BYTES
+        (self.tracked_job_count() - self.held.len()) as u64 * MEMORY_PER_RETRY_BYTES
             + self.held.len() as u64 * MEMORY_PER_LEASE_BYTES
-            + self.keys.memory_bytes()
+            + self.key_index_bytes()
             + self.first_leases.len() as u64 * MEMORY_PER_RETRY_BYTES
             + (self.exhausted_reasons.len() * NACK_REASON_MAX_BYTES) as u64
             + self.retry_reasons.memory_bytes()
@@ -408,8 +426,16 @@ impl LeaseTable {
         }
 
         self.next_due_job(now).is_some()
-            || self.next_fresh(hwm, 1).is_some()
-            || self.next_key_index_offset(hwm, 1).is_some()
+            || self.has_undelayed_record(hwm)
+            || self.has_keys_to_index(now, hwm)
+    }
+
+    /// Whether a record could be reserved that is not among the retries and the scheduled jobs.
+    fn has_undelayed_record(&self, hwm: Offset) -> bool {
+        match self.lines {
+            Some(_) => self.offset_in_turn(hwm).is_some(),
+            None => self.next_fresh(hwm, 1).is_some(),
+        }
     }
 
     /// Marks the records of `range` as done, whatever their state. This is for records that are
@@ -433,6 +459,9 @@ impl LeaseTable {
     /// Unblocks the keys of finished records, and drops their first-lease times.
     fn finish(&mut self, range: OffsetRange) {
         self.unblock_keys(range);
+        if let Some(lines) = &mut self.lines {
+            lines.remove(range);
+        }
         self.forget_first_lease_times(range);
     }
 
@@ -475,6 +504,11 @@ impl LeaseTable {
     fn requeue(&mut self, job: Job) {
         debug_assert!(self.is_done(job.offset), "a job is in two collections");
 
+        self.note_stage(job.offset, Stage::Resting);
+        if self.policy.replaces {
+            self.contest_key_of(job.offset);
+        }
+
         // Key order is checked first. From either of the other sets, the job could be retried or
         // dead-lettered before an earlier record of its key.
         if self.keys.is_batched_behind_head(job.offset) {
@@ -491,6 +525,7 @@ impl LeaseTable {
         debug_assert!(self.is_done(job.offset), "a job is in two collections");
 
         self.held.insert(job.offset, Held { job, since: None });
+        self.note_stage(job.offset, Stage::Held);
     }
 
     /// Stores a job that is in no collection as leased from `since` until `job.due`.
@@ -500,6 +535,7 @@ impl LeaseTable {
         let since = Some(since);
         self.expiry.insert((job.due, job.offset));
         self.held.insert(job.offset, Held { job, since });
+        self.note_stage(job.offset, Stage::Held);
     }
 
     /// The sets of the jobs that are neither reserved nor leased.
@@ -522,7 +558,8 @@ impl LeaseTable {
 
     /// Takes a job out of the collection that holds it. The job keeps its reference to a shared
     /// failure reason. The caller must reinsert the job or call [`Self::forget_failure`], or the
-    /// reason's text is never freed.
+    /// reason's text is never freed. Its line hears of the change when the job is reinserted or
+    /// finished.
     fn take_job(&mut self, offset: Offset) -> Option<Job> {
         let Some(held) = self.held.remove(&offset) else {
             self.exhausted_reasons.remove(&offset);

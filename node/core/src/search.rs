@@ -91,9 +91,9 @@ impl SearchText {
         })
     }
 
-    /// Whether the text is in the record's value, key or producer's headers, or in the `reason` of
-    /// its last failure or its death. Narad's other headers are left out: an order's number must
-    /// not match an offset or a time.
+    /// Whether the text is in the record's value, key, dedup id or producer's headers, or in the
+    /// `reason` of its last failure or its death. Narad's other headers are left out: an order's
+    /// number must not match an offset or a time.
     pub fn matches(&self, record: RecordRef<'_>, reason: Option<&str>) -> bool {
         let reasons = [
             reason.map(str::as_bytes),
@@ -102,7 +102,11 @@ impl SearchText {
         let headers = record.extras.producers_headers();
         let mut parts = reasons
             .into_iter()
-            .chain([record.key, Some(record.value)])
+            .chain([
+                record.key,
+                record.extras.fields().dedup_id,
+                Some(record.value),
+            ])
             .flatten()
             .chain(headers.flat_map(|(name, value)| [name, value]));
 
@@ -131,13 +135,14 @@ mod tests {
     fn a_text_is_found_in_any_case_and_in_each_part_that_users_wrote() {
         let mut record = Record::new(&b"\xff ACME \xce\x9f\xce\x94\xce\xa5\xce\xa3\xce\xa3"[..])
             .header("tenant", "north")
+            .dedup_id("id-9")
             .header(header::REASON, "no rate")
             .header(header::OFFSET, "4711")
             .header(header::DETAIL, "billing.py");
         record.key = Some(b"k-7".to_vec());
 
         for text in [
-            "acme", "ΟΔΥΣ", "K-7", "tenant", "NORTH", "No Rate", "timeout",
+            "acme", "ΟΔΥΣ", "K-7", "ID-9", "tenant", "NORTH", "No Rate", "timeout",
         ] {
             assert!(finds(text, &record), "{text}");
         }

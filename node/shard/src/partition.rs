@@ -9,6 +9,7 @@ pub(crate) mod deadlines;
 pub(crate) mod dedup;
 mod delivery;
 pub(crate) mod feeders;
+mod kept_records;
 mod memory;
 pub(crate) mod prepared;
 pub mod read_failures;
@@ -146,6 +147,7 @@ impl Partition {
                 partition.load_meter.borrow_mut().count_written(bytes);
                 partition.publish_durable_group();
                 partition.publish_readiness();
+                partition.follow_log();
             }
         });
 

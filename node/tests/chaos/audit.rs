@@ -109,6 +109,7 @@ impl World {
             self.order(Action::Resume)?;
         }
         self.audit_schedule()?;
+        self.audit_keyed_jobs()?;
         self.audit_waiting_jobs()?;
 
         if access::tls().is_some() {

@@ -37,6 +37,7 @@ fn round() {
         let played = begin(&mut world, &options).and_then(|()| {
             world.add_waiting_jobs()?;
             world.add_schedule()?;
+            world.add_keyed_jobs()?;
             world.start(&[Job::Operate]);
             if options.upkeep {
                 world.start(&[Job::PurgeOrPause]);
@@ -486,6 +487,25 @@ mod long {
                     ("source_report", 0, &[(Blackout, Source)]),
                 ],
             );
+            world.finish().assert_clean();
+        });
+    }
+
+    #[test]
+    fn replacing_and_a_bound_outlast_moves_a_crash_and_a_blackout() {
+        sandboxed(|dir| {
+            let mut world = without_planner(dir, 3);
+            world.add_keyed_jobs().unwrap();
+            for topic in [crate::setup::REPLACING, crate::setup::FAIR] {
+                world.aim = Some(topic);
+                play_all(
+                    &mut world,
+                    &[
+                        ("serve", 500, &[(Kill, Source)]),
+                        ("source_report", 0, &[(Blackout, Source)]),
+                    ],
+                );
+            }
             world.finish().assert_clean();
         });
     }

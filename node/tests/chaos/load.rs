@@ -87,13 +87,18 @@ pub(crate) enum Job {
     ChangeUsers,
     PurgeOrPause,
     TouchWaiting,
+    TouchKeys,
 }
 
 impl Job {
     fn is_admin(self) -> bool {
         matches!(
             self,
-            Self::Operate | Self::ChangeUsers | Self::PurgeOrPause | Self::TouchWaiting
+            Self::Operate
+                | Self::ChangeUsers
+                | Self::PurgeOrPause
+                | Self::TouchWaiting
+                | Self::TouchKeys
         )
     }
 }
@@ -197,6 +202,12 @@ impl Load {
                             .await
                             .is_ok(),
                         1_000,
+                    ),
+                    Job::TouchKeys => (
+                        crate::keys::touch(&client, &self.recorder, &mut rng)
+                            .await
+                            .is_ok(),
+                        100,
                     ),
                     Job::ChangeUsers => (
                         access::change_users(&client, &self.recorder).await.is_ok(),

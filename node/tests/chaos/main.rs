@@ -18,6 +18,7 @@ mod found;
 mod history;
 mod identity;
 mod job_control;
+mod keys;
 mod limits;
 mod load;
 mod machine;

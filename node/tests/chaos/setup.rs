@@ -46,6 +46,9 @@ pub(crate) const PURGED: &str = "jobs";
 pub(crate) const WAITING: &str = "waiting";
 /// The topic of `schedule.rs`, which only its schedule writes to.
 pub(crate) const SCHEDULED: &str = "ticks";
+/// The topics of `keys.rs`. The usual load leaves them alone.
+pub(crate) const REPLACING: &str = "latest";
+pub(crate) const FAIR: &str = "tenants";
 pub(crate) const SQS_QUEUE: &str = "letters";
 
 impl Options {

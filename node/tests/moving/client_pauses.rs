@@ -29,6 +29,8 @@ fn every_case_is_probed_beyond_its_move_and_keeps_its_ids() {
         ("ordered", 0),
         ("ordered-ids", 3),
         ("scheduled-keys", 0),
+        ("replacing", 0),
+        ("fair", 0),
     ];
     assert_eq!(cases.len(), wanted.len());
 

@@ -254,10 +254,38 @@ fn operators_see_when_the_new_owner_was_ready() {
 
     assert_eq!(stage.move_and_count(), 0);
 
+    // The columns are as wide as their times.
+    let history = run(&stage.server, "cluster moves --history");
     says(
-        &run(&stage.server, "cluster moves --history"),
-        &["other  ready"],
+        &Vec::from_iter(history.split_whitespace()).join(" "),
+        &["other ready"],
     );
     let target = stage.cluster.node(&stage.plan.to);
     assert_eq!(target.metric("narad_move_ready_seconds_count"), Some(1));
+}
+
+#[test]
+fn the_keys_of_a_fair_topic_move_without_a_read() {
+    let mut stage = Stage::new("takeover-fair", "--key-max-leases 1");
+    stage.fill_backlog("--key busy");
+    assert_eq!(stage.lease_keys("5s"), ["busy"]);
+    run(&stage.server, &format!("topic pause {TOPIC}"));
+    stage.fill(1, 20, "--key quiet");
+
+    assert_eq!(stage.move_and_count(), 0);
+
+    run(&stage.server, &format!("topic resume {TOPIC}"));
+    assert_eq!(stage.lease_keys("5s"), ["quiet"]);
+}
+
+#[test]
+fn the_keys_of_a_replacing_topic_move_without_a_read() {
+    let mut stage = Stage::new("takeover-replacing", "--replace-waiting");
+    stage.fill(1, 20, "--key later --delay 1h");
+    stage.fill_backlog("--key busy");
+
+    assert_eq!(stage.move_and_count(), 0);
+
+    stage.fill(1, 20, "--key later");
+    assert_eq!(stage.lease_keys("5s"), ["busy", "later"]);
 }

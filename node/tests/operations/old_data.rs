@@ -10,6 +10,7 @@ pub(crate) mod failures;
 mod finalized;
 mod ingress_wal;
 pub(crate) mod jobs;
+mod keys;
 mod rerouted;
 mod schedules;
 pub(crate) mod users;

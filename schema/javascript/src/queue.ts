@@ -23,6 +23,7 @@ const SETTINGS = [
   ...["partitions", "deleteAcked", "maxDeliveries", "deadLetter", "retryBackoff", "maxRate"],
   ...["ordered", "dedupUntilDone", "dedupWindowMs", "visibilityMs", "retentionMs"],
   ...["retentionBytes", "quotaBytes", "maxRecordBytes", "maxLeases"],
+  ...["replaceWaiting", "fair", "keyMaxLeases"],
 ];
 
 interface Abortable {
@@ -97,7 +98,7 @@ export class Queue<Data = unknown> {
 
   /**
    * Ends the unfinished job with this dedup id and key, in a topic with `dedupUntilDone`. Resolves
-   * to its state, or to undefined if there is none. A running job is not interrupted.
+   * to its state, or to undefined if there is none. A running job stops only with `stopLostJobs`.
    */
   async cancel(
     dedupId: string,

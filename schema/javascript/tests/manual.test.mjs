@@ -23,6 +23,8 @@ const GUIDE_STEPS = [
   ["the job was waiting"],
   ["urgent\nnormal\n"],
   ["ann open\nann pay\nann close\n"],
+  ["call ann now\n"],
+  ["ann 1\nbob 1\nann 2\nann 3\n"],
 ];
 
 for (const [page, lines] of Object.entries(PAGES)) {

@@ -11,7 +11,7 @@ use crate::format::frame::FrameHeader;
 use crate::format::record::{RecordRef, Records};
 use crate::format::sparse;
 use crate::limits::FRAME_HEADER_BYTES;
-use narad_core::ids::Offset;
+use narad_core::ids::{Offset, WallMs};
 use narad_core::leases::OffsetRange;
 use narad_core::manifest::SegmentId;
 
@@ -20,8 +20,9 @@ pub trait RecordVisitor {
     /// Whether to decode a frame, given whether any of its records has a dedup id.
     fn wants_frame(&self, has_ids: bool) -> bool;
 
-    /// Takes one record of a wanted frame.
-    fn visit(&mut self, offset: Offset, record: RecordRef<'_>);
+    /// Takes one record of a wanted frame, and when it was stored. That time may be missing unless
+    /// the record has a due time.
+    fn visit(&mut self, offset: Offset, record: RecordRef<'_>, stored: Option<WallMs>);
 
     /// Takes the offsets of a frame that was not wanted, or whose records were all visited.
     fn pass(&mut self, offsets: OffsetRange);
@@ -119,9 +120,12 @@ fn visit_records(header: &FrameHeader, payload: &[u8], visitor: &mut dyn RecordV
     }
 
     if header.sparse_end.is_none() {
+        let stamp = payload.last_chunk().filter(|_| header.has_due_stamp);
+        let stored = stamp.map(|stamp| WallMs(u64::from_le_bytes(*stamp)));
+
         let records = Records::new(payload, header.encoding(), header.record_count);
         for (index, record) in (0..).zip(records) {
-            visitor.visit(header.base.plus(index), record);
+            visitor.visit(header.base.plus(index), record, stored);
         }
         return true;
     }
@@ -130,7 +134,7 @@ fn visit_records(header: &FrameHeader, payload: &[u8], visitor: &mut dyn RecordV
         return false;
     };
     for (offset, record) in &records {
-        visitor.visit(*offset, record.get());
+        visitor.visit(*offset, record.get(), record.stored());
     }
     true
 }

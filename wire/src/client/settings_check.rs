@@ -14,6 +14,13 @@ pub(super) fn check_settings_applied(
         |settings: &Settings| matches!(parse_backoff(&settings.retry_backoff), Ok(Some(_)));
     let applied = &created.all_settings;
 
+    if wanted.replace_waiting && !applied.replace_waiting {
+        return Err(left_out(
+            "without replace_waiting: the node's release does not know that",
+            "delete the topic, upgrade every member to 0.20.0, and create it again",
+        ));
+    }
+
     let lacks_dedup_window =
         wanted.dedup_window_ms != 0 && wanted.dedup_window_ms != applied.dedup_window_ms;
     if (wanted.ordered && !applied.ordered) || lacks_dedup_window {
@@ -45,6 +52,13 @@ pub(super) fn check_settings_applied(
         return Err(left_out(
             "without its max_rate, so nothing limits its deliveries: the node's release does not know that",
             "upgrade every member to 0.16.0, then alter the topic",
+        ));
+    }
+
+    if (wanted.fair, wanted.key_max_leases) != (applied.fair, applied.key_max_leases) {
+        return Err(left_out(
+            "without fair or key_max_leases: the node's release does not know those",
+            "upgrade every member to 0.20.0, then alter the topic",
         ));
     }
     Ok(())

@@ -88,6 +88,7 @@ macro_rules! conversions {
             $(if view.$field != <$sent>::default() {
                 settings.$field = Stored::store(&view.$field)?;
             })*
+            settings.ordered |= settings.replace_waiting;
             Ok(settings)
         }
 

@@ -55,7 +55,7 @@ impl TopicView {
         ]
     }
 
-    fn other_rules(&self) -> [(bool, &'static str); 5] {
+    fn other_rules(&self) -> [(bool, &'static str); 6] {
         let settings = &self.all_settings;
         let backoff = crate::duration::parse_backoff(&settings.retry_backoff).unwrap_or(None);
         let partitions = self.partitions.len().max(1) as u64;
@@ -64,6 +64,10 @@ impl TopicView {
             (
                 settings.ordered && settings.feed_only,
                 "ordered has no effect with feed_only: children get the records in no order of keys",
+            ),
+            (
+                settings.key_max_leases > 0 && self.attached && partitions > 1,
+                "key_max_leases counts in each partition, and a parent may feed one key's records to several",
             ),
             (
                 backoff.is_some() && settings.max_deliveries == 1,
@@ -100,6 +104,9 @@ impl TopicView {
             (settings.max_deliveries > 0, "max_deliveries, dead_letter"),
             (!settings.retry_backoff.is_empty(), "retry_backoff"),
             (!settings.max_rate.is_empty(), "max_rate"),
+            (settings.replace_waiting, "replace_waiting"),
+            (settings.fair, "fair"),
+            (settings.key_max_leases > 0, "key_max_leases"),
             (settings.paused, "paused"),
         ];
 
@@ -169,6 +176,7 @@ mod tests {
             (window(), json!({"retention_ms": 1_000}), "outlive"),
             (feed_only(), json!({"ordered": true}), "no order"),
             (feed_only(), json!({"paused": true}), "no effect: paused"),
+            (feed_only(), json!({"fair": true}), "no effect: fair"),
             (feed_only(), sends(), "no effect: max_deliveries"),
             (
                 feed_only(),

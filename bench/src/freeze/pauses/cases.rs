@@ -34,6 +34,10 @@ pub enum Case {
     OrderedIds,
     /// An ordered topic with a scheduled job for each of many keys
     ScheduledKeys,
+    /// The same in a replacing topic
+    Replacing,
+    /// A fair topic whose jobs wait for their one key's bound
+    Fair,
 }
 
 /// How many jobs a partition holds, and how large they are.
@@ -81,6 +85,8 @@ impl Case {
             Self::Ordered => "ordered",
             Self::OrderedIds => "ordered-ids",
             Self::ScheduledKeys => "scheduled-keys",
+            Self::Replacing => "replacing",
+            Self::Fair => "fair",
         }
     }
 
@@ -94,8 +100,8 @@ impl Case {
         let record = match self {
             Self::Plain | Self::Ids => record,
             Self::UntilDone => record.delay(DELAY),
-            Self::Ordered | Self::OrderedIds => record.key("busy"),
-            Self::ScheduledKeys => record.key(dedup_id(number)).delay(DELAY),
+            Self::Ordered | Self::OrderedIds | Self::Fair => record.key("busy"),
+            Self::ScheduledKeys | Self::Replacing => record.key(dedup_id(number)).delay(DELAY),
         };
         match self.has_ids() {
             true => record.dedup_id(dedup_id(number)),
@@ -111,6 +117,8 @@ impl Case {
         settings.dedup_window_ms = DEDUP_WINDOW_MAX_MS;
         settings.dedup_until_done = self == Self::UntilDone;
         settings.ordered = matches!(self, Self::Ordered | Self::OrderedIds | Self::ScheduledKeys);
+        settings.replace_waiting = self == Self::Replacing;
+        settings.key_max_leases = (self == Self::Fair).into();
 
         let client = mover.servers.next();
         let created = client.create_topic_with(topic, 1, None, &settings);
@@ -133,8 +141,8 @@ impl Case {
             Self::Plain | Self::Ids => {
                 call("purging", stock.client.purge_topic(topic, false).await).map(drop)
             }
-            Self::Ordered | Self::OrderedIds => stock.take(1).await.map(drop),
-            Self::UntilDone | Self::ScheduledKeys => Ok(()),
+            Self::Ordered | Self::OrderedIds | Self::Fair => stock.take(1).await.map(drop),
+            Self::UntilDone | Self::ScheduledKeys | Self::Replacing => Ok(()),
         }
     }
 }

@@ -340,6 +340,13 @@ impl TopicRequest {
             ),
         ])?;
 
+        if (self.replace_waiting, self.ordered) == (Some(true), Some(false)) {
+            return Err(Problem::bad_request(
+                "a topic with replace_waiting is always ordered",
+                "leave ordered out",
+            ));
+        }
+
         let (mut view, named) = self.named();
         view.retry_backoff = narad_text::units::normalize_backoff_text(&view.retry_backoff)
             .map_err(|why| {
@@ -422,7 +429,7 @@ pub(super) async fn alter(
     }
 
     // Refuse early, or the setting would be changed and adding partitions would then fail.
-    if settings.dedup_until_done
+    if (settings.dedup_until_done || settings.key_max_leases.is_some())
         && let Some(partitions @ 1..) = request.partitions
         && api
             .get_up_to_date_topic(call.args[0])
@@ -432,7 +439,7 @@ pub(super) async fn alter(
             != partitions as usize
     {
         return Err(Problem::bad_request(
-            "a topic with dedup_until_done cannot grow",
+            "a topic with dedup_until_done or key_max_leases cannot grow",
             "add the partitions first, in a request of its own",
         ));
     }

@@ -22,5 +22,7 @@ declare! {
     } and {
         /// Memory used for delivery state, whose share of the budget is common to all shards.
         pub delivery_bytes: Gauge,
+        /// The part of that which fair and replacing topics use for their keys.
+        pub key_index_bytes: Gauge,
     }
 }

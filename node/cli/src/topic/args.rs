@@ -10,7 +10,7 @@ use clap::{Args, Subcommand};
 #[derive(Debug, Subcommand)]
 pub enum TopicCommand {
     /// Create a topic
-    Create(TopicCreateArgs),
+    Create(Box<TopicCreateArgs>),
     /// List the topics
     List,
     /// Show a topic's settings and where its partitions are
@@ -20,7 +20,7 @@ pub enum TopicCommand {
     },
     /// Change the given settings of a topic, and keep the others
     #[command(visible_alias = "set")]
-    Alter(TopicAlterArgs),
+    Alter(Box<TopicAlterArgs>),
     /// Make a topic a child, which receives every record of its parent
     Attach {
         /// The child

@@ -160,7 +160,7 @@ async fn store(
             (
                 to,
                 redriven.partition,
-                redriven.record,
+                redriven.record.late_for(to.all_settings.replace_waiting),
                 !redriven.needs_hand_over,
             )
         } else {
@@ -168,7 +168,8 @@ async fn store(
             // Drop the dedup id, or the copy would be discarded as a duplicate of the original,
             // which is acked next.
             let extras = record.extras.as_ref().without_dedup_id();
-            let record = Record { extras, ..record };
+            let record =
+                Record { extras, ..record }.late_for(plan.from.all_settings.replace_waiting);
             (
                 &plan.from,
                 Some(lease.partition),

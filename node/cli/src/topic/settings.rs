@@ -98,6 +98,8 @@ macro_rules! flags {
             mut_arg("delete_acked", switch),
             mut_arg("feed_only", switch),
             mut_arg("dedup_until_done", switch),
+            mut_arg("replace_waiting", switch),
+            mut_arg("fair", switch),
             // The paused setting is meant to be changed with `topic pause`.
             mut_arg("paused", |flag| switch(flag).hide(true)),
             // It has no effect, but scripts may still pass it.

@@ -23,6 +23,10 @@ impl LeaseTable {
             return;
         }
 
+        if self.lines.is_some() {
+            return runs.extend(self.reserve_ahead_by_turns(now, hwm, max));
+        }
+
         // Records that came back unread or were scheduled wait among the retries.
         let mut uncounted = Vec::new();
         while uncounted.len() < max
@@ -51,12 +55,12 @@ impl LeaseTable {
     }
 
     /// A rate's starts would bunch, a key's next record would wait for another key's job, and a
-    /// low `max_leases` is meant to count running jobs.
+    /// low `max_leases` or a key's bound is meant to count running jobs.
     fn room_ahead(&self) -> usize {
         let max_leases = self.policy.max_leases as usize;
         let has_few_deliveries = self.policy.max_deliveries.is_some_and(|max| max <= 2);
         let is_paced = self.bucket.is_some() || self.policy.ordered || max_leases < LEASES_MAX;
-        if has_few_deliveries || is_paced {
+        if has_few_deliveries || is_paced || self.policy.key_max_leases.is_some() {
             return 0;
         }
 

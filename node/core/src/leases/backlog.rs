@@ -30,7 +30,8 @@ pub struct Backlog {
     /// Why the blocked records are not delivered. `None` if there are none, or their owner runs a
     /// release before 0.10.0.
     pub blocked_by: Option<Block>,
-    /// The number of blocked records known to wait for an earlier record of their key.
+    /// The number of blocked records known to wait for an earlier record of their key, or for its
+    /// bound on leases.
     pub behind_key: u64,
     /// The number of records that have used up their deliveries, and are not in the dead-letter
     /// topic yet.
@@ -52,7 +53,7 @@ pub struct Backlog {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Block {
-    /// All blocked records wait for earlier records of their keys.
+    /// All blocked records wait for other records of their keys.
     Key,
     /// The topic is paused.
     Paused,
@@ -80,7 +81,7 @@ impl fmt::Display for Block {
             Self::Handover => "blocked for a moment, until their partition's new owner has its leases",
             Self::MaxLeases => "blocked behind those in flight: their partition is at --max-leases",
             Self::Retries => "blocked behind retries, which count as in flight under a low --max-leases",
-            Self::Memory => "blocked because their node's memory for delivery state is used up; finish the delayed records, or raise its --memory",
+            Self::Memory => "blocked because their node's memory for delivery state is used up; finish the delayed or waiting records of its topics, or raise its --memory",
             Self::WaitingLimit => return write!(f, "blocked because their partition has its limit of {WAITING_RECORDS_MAX} records that are delayed, spent or behind their key"),
             Self::Clock => "blocked because their node doubts its clock; set it right, or run narad cluster confirm-clock",
             Self::Rate => "blocked by the topic's --max-rate",
@@ -174,17 +175,16 @@ impl LeaseTable {
             [&self.waiting, &self.scheduled, &self.later].map(WaitingJobs::last_due_time);
         let last_due = last_dues.into_iter().flatten().max().unwrap_or(now);
 
-        let first_dues = [&self.waiting, &self.scheduled].map(WaitingJobs::first_due_time);
+        let lined_up = self.lines.as_ref().map(|_| &self.behind);
+        let first_dues = [&self.waiting, &self.scheduled].into_iter().chain(lined_up);
         let first_due = first_dues
-            .into_iter()
-            .flatten()
+            .filter_map(WaitingJobs::first_due_time)
             .filter(|due| *due != UNKNOWN_DUE_TIME)
             .min();
 
         let last_expiry = self.expiry.last().map_or(now, |(expiry, _)| *expiry);
         let oldest_grant = self.held.values().filter_map(|held| held.since).min();
-        let behind_key = self.keys.blocked_record_count() + self.behind.len() as u64
-            - self.later.count_not_due(now, self.keys.indexed_end());
+        let behind_key = self.behind_key_count(now);
 
         let mut backlog = Backlog {
             acked_ahead: self.done_count_above_frontier(),
@@ -230,6 +230,15 @@ impl LeaseTable {
         backlog
     }
 
+    fn behind_key_count(&self, now: MonoMs) -> u64 {
+        if let Some(lines) = &self.lines {
+            return self.bounded_job_count(lines);
+        }
+
+        let not_due = self.later.count_not_due(now, self.keys.indexed_end());
+        self.keys.blocked_record_count() + self.behind.len() as u64 - not_due
+    }
+
     /// Why these due records are not delivered, although no earlier record of their key blocks
     /// them.
     fn block(&self, records: u64, now: MonoMs) -> Block {
@@ -244,7 +253,7 @@ impl LeaseTable {
             Block::Retries
         } else if records == timed {
             Block::Clock
-        } else if self.out_of_memory {
+        } else if self.out_of_memory || (self.lines.is_some() && self.index_out_of_memory) {
             Block::Memory
         } else {
             Block::WaitingLimit

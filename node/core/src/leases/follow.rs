@@ -316,7 +316,7 @@ impl LeaseTable {
     /// A log can be shorter than its table, as after a forced promotion. New records then reuse the
     /// missing offsets. They would never be delivered if they inherited the old acks.
     pub fn truncate_to(&mut self, end: Offset) {
-        if self.keys.is_indexed(end) {
+        if self.keys.is_indexed(end) || self.lines.is_some() {
             self.forget_keys();
         }
 

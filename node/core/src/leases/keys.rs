@@ -15,6 +15,7 @@ use crate::budget::{KEY_BLOCKED_RECORD_BYTES, MEMORY_PER_ORDERED_KEY_BYTES};
 use crate::defaults::WAITING_RECORDS_MAX;
 use crate::ids::Offset;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
+use alloc::vec::Vec;
 
 /// The most records that scheduling one delayed record may force into the key index: a few reads,
 /// and less than 1 MiB.
@@ -40,6 +41,10 @@ pub(super) struct KeyOrderIndex {
     dropped: u64,
     /// Never-delivered records that nothing blocks: each is the first of its key, or has no key.
     free: BTreeSet<Offset>,
+    /// The places that free records have inherited from the jobs that they replaced, by record.
+    places: BTreeMap<Offset, Offset>,
+    /// The same, by place.
+    by_place: BTreeMap<Offset, Offset>,
     /// Records reserved in a batch behind their key's first record: the key of each, and its
     /// predecessor in that batch.
     followers: BTreeMap<Offset, (KeyHash, Option<Offset>)>,
@@ -77,6 +82,37 @@ impl KeyOrderIndex {
 
     pub(super) fn is_deliverable(&self, offset: Offset) -> bool {
         self.free.contains(&offset)
+    }
+
+    /// The offset at which a deliverable record takes its turn.
+    pub(super) fn place_of(&self, offset: Offset) -> Offset {
+        self.places.get(&offset).copied().unwrap_or(offset)
+    }
+
+    /// Gives a key's new head the place of a finished record.
+    pub(super) fn move_forward(&mut self, offset: Offset, place: Offset) {
+        self.places.insert(offset, place);
+        self.by_place.insert(place, offset);
+    }
+
+    /// Removes the finished records below `end` from a key's queue. Behind a job that runs for
+    /// hours, replaced records would otherwise fill the index.
+    pub(super) fn forget_finished(&mut self, key: KeyHash, end: Offset, unseen: &OffsetRangeSet) {
+        let Some(queue) = self.queues.get_mut(&key) else {
+            return;
+        };
+
+        let count = queue.partition_point(|offset| *offset < end);
+        let is_unfinished = |offset: &Offset| unseen.contains(*offset);
+        let unfinished: Vec<Offset> = queue.drain(..count).filter(is_unfinished).collect();
+        for offset in unfinished.iter().rev() {
+            queue.push_front(*offset);
+        }
+        queue.shrink_to(2 * queue.len());
+
+        let finished_count = (count - unfinished.len()) as u64;
+        self.behind -= finished_count;
+        self.dropped -= finished_count;
     }
 
     pub(super) fn deliverable_count(&self) -> usize {
@@ -136,12 +172,20 @@ impl KeyOrderIndex {
 
     pub(super) fn memory_bytes(&self) -> u64 {
         (self.heads.len() + self.followers.len()) as u64 * MEMORY_PER_ORDERED_KEY_BYTES
-            + self.behind * KEY_BLOCKED_RECORD_BYTES
+            + (self.behind + self.places.len() as u64) * KEY_BLOCKED_RECORD_BYTES
     }
 
     /// The first consecutive records that may be delivered, at most `max` and below `hwm`.
     pub(super) fn next_deliverable(&self, hwm: Offset, max: u64) -> Option<OffsetRange> {
-        let max = max.min(hwm.0.saturating_sub(self.free.first()?.0));
+        let first = self.free.first()?;
+        if let Some((place, heir)) = self.by_place.first_key_value()
+            && place < first
+            && *heir < hwm
+        {
+            return (max > 0).then_some(OffsetRange::single_offset(*heir));
+        }
+
+        let max = max.min(hwm.0.saturating_sub(first.0));
         let from = *self.free.first().filter(|_| max > 0)?;
         let consecutive = (0..max)
             .zip(&self.free)
@@ -153,25 +197,22 @@ impl KeyOrderIndex {
     pub(super) fn remove_from_deliverable(&mut self, run: OffsetRange) {
         while let Some(&offset) = self.free.range(run.from..run.to).next() {
             self.free.remove(&offset);
+            if let Some(place) = self.places.remove(&offset) {
+                self.by_place.remove(&place);
+            }
         }
     }
 }
 
 impl LeaseTable {
-    /// The offset from which the log is to be read and [indexed](Self::index_key), so that `wanted`
-    /// records can be taken.
-    pub fn next_key_index_offset(&self, hwm: Offset, wanted: usize) -> Option<Offset> {
-        if !self.policy.ordered || self.policy.paused || !self.is_authoritative() {
-            return None;
+    /// Whether an ordered topic needs more keys before `wanted` records can be taken.
+    pub(super) fn needs_ordered_keys(&self, wanted: usize) -> bool {
+        if !self.policy.ordered || self.policy.paused {
+            return false;
         }
+
         let is_short = self.keys.free.len() < wanted.min(self.fresh_room());
-        let next = self
-            .unfinished_entries_from(self.keys.end)
-            .next()?
-            .offset_range()
-            .from;
-        let is_needed = self.has_unindexed_job() || (is_short && self.has_room_for_keys());
-        (next < hwm && is_needed).then_some(next)
+        self.has_unindexed_job() || (is_short && self.has_room_for_keys())
     }
 
     pub(super) fn has_room_for_keys(&self) -> bool {
@@ -275,10 +316,12 @@ impl LeaseTable {
             };
             let Some(next) = queued_offsets.find(is_unfinished) else {
                 keys.queues.remove(&key);
+                self.versions.follow_head(key, None);
                 continue;
             };
 
             keys.heads.insert(next, key);
+            self.versions.follow_head(key, Some(next));
             // Give back the memory of a queue that has mostly drained.
             if queue.capacity() > 4 * queue.len() + 4 {
                 queue.shrink_to(2 * queue.len());

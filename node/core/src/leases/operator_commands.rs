@@ -222,6 +222,7 @@ impl LeaseTable {
             ..job.without_lease()
         });
         self.mark_changed(OffsetRange::single_offset(offset));
+        self.settle_contested_keys(now);
         Ok(())
     }
 }

@@ -20,6 +20,12 @@ pub struct DeliveryPolicy {
     /// In an ordered topic, a consumer may [take](super::LeaseTable::reserve_same_key_batches)
     /// several records of one key.
     pub runs: bool,
+    /// In an ordered topic, a record replaces the waiting jobs of its key.
+    pub replaces: bool,
+    /// The keys take turns.
+    pub fair: bool,
+    /// The most leases of one key. With a bound, the keys take turns too.
+    pub key_max_leases: Option<u32>,
     /// The topic is paused, so no record is delivered.
     pub paused: bool,
     /// In an SQS queue, a record whose last lease has run out is exhausted only when it would next
@@ -37,6 +43,9 @@ impl Default for DeliveryPolicy {
             backoff: None,
             ordered: false,
             runs: false,
+            replaces: false,
+            fair: false,
+            key_max_leases: None,
             paused: false,
             exhausted_on_receive: false,
             queue_delay_ms: None,
@@ -46,9 +55,20 @@ impl Default for DeliveryPolicy {
 
 impl DeliveryPolicy {
     /// Whether records that wait for a retry count toward the lease limit. A topic sets a low limit
-    /// to get ordered delivery, which a new record overtaking a retry would break.
+    /// to get ordered delivery, which a new record overtaking a retry would break. In a fair topic,
+    /// one key's retries would then hold up all other keys.
     pub(super) const fn counts_retries_as_leases(&self) -> bool {
-        (self.max_leases as usize) < LEASES_MAX
+        (self.max_leases as usize) < LEASES_MAX && !self.takes_turns()
+    }
+
+    /// Whether deliveries go by the turns of the keys, and not by the order of the log.
+    pub const fn takes_turns(&self) -> bool {
+        self.fair || self.key_max_leases.is_some()
+    }
+
+    /// Whether the owner reads the keys of all records, also when no consumer asks for them.
+    pub const fn indexes_whole_log(&self) -> bool {
+        self.replaces || self.takes_turns()
     }
 
     /// The due time of a record that carries `at`. For a message that was `sent` to a FIFO queue,
@@ -100,6 +120,9 @@ impl Topic {
             backoff: settings.retry_backoff,
             ordered: settings.ordered,
             runs: fifo.is_some(),
+            replaces: settings.replace_waiting,
+            fair: settings.fair,
+            key_max_leases: settings.key_max_leases,
             paused: settings.paused,
             exhausted_on_receive: self.sqs_queue().is_some(),
             queue_delay_ms: fifo.map(|queue| u64::from(queue.delay_s) * 1_000),

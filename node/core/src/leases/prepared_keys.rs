@@ -1,4 +1,4 @@
-//! The keys of an ordered topic that a move's target collects while it copies the log.
+//! The keys of an ordered or fair topic that a move's target collects while it copies the log.
 //!
 //! An ordered partition delivers nothing before it knows the keys of its running and scheduled
 //! jobs, and of every unfinished record before them. Reading those from the log would take seconds.
@@ -18,7 +18,8 @@
 //! ```
 //!
 //! Updates tell of a key's ack before its next lease, so only the runs of a FIFO queue normally
-//! reach the last row. Such a queue keeps its summaries, and indexes them after the handover.
+//! reach the last row. Such a queue keeps its summaries, and indexes them after the handover. So
+//! does a fair topic, which can deliver before it knows all its keys.
 //!
 //! # Invariants
 //!
@@ -27,10 +28,8 @@
 //! - Indexing on a standby drops no lease and no delivery count. So the index ends up as one that
 //!   was built after the handover, which `tests/prepared_keys.rs` and the simulator check.
 
-use super::{
-    ClockSnapshot, Job, JobSnapshot, KeyHash, KeyOrderIndex, LeaseTable, OffsetRange, WaitingJobs,
-};
-use crate::budget::{MEMORY_PER_KEY_SUMMARY_BYTES, MEMORY_PER_RETRY_BYTES};
+use super::{ClockSnapshot, Job, JobSnapshot, KeyHash, LeaseTable, OffsetRange, WaitingJobs};
+use crate::budget::MEMORY_PER_KEY_SUMMARY_BYTES;
 use crate::chunked_queue::ChunkedQueue;
 use crate::defaults::{LEASES_MAX, WAITING_RECORDS_MAX};
 use crate::ids::{MonoMs, Offset, WallMs};
@@ -41,6 +40,15 @@ const DELIVERABLE_WANTED: usize = 4 * LEASES_MAX;
 
 const _: () = assert!(size_of::<KeySummary>() as u64 <= MEMORY_PER_KEY_SUMMARY_BYTES);
 
+/// How a record has come into its log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Arrival {
+    /// A producer sent it, and the owner stored it at this time.
+    Stored(WallMs),
+    /// It is a dead letter, or was redriven or salvaged.
+    Late,
+}
+
 /// What the key index needs to know of one record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct KeySummary {
@@ -50,6 +58,8 @@ pub struct KeySummary {
     pub key: Option<KeyHash>,
     /// The due time that the record carries.
     pub due: Option<WallMs>,
+    /// How the record has come, which decides what it replaces.
+    pub arrival: Arrival,
 }
 
 /// The summaries that are not indexed yet, in offset order.
@@ -87,7 +97,7 @@ impl PreparedKeys {
         clock: ClockSnapshot,
         max: usize,
     ) -> bool {
-        if leases.policy.runs {
+        if leases.policy.runs || leases.policy.takes_turns() {
             let frontier = leases.ack_frontier();
             let is_done = |summary: &mut KeySummary| summary.offset < frontier;
             let done = core::iter::from_fn(|| self.summaries.pop_front_if(is_done));
@@ -129,7 +139,7 @@ impl PreparedKeys {
             let Some(summary) = self.summaries.pop_front_if(is_next) else {
                 break;
             };
-            leases.index_summary(summary, clock);
+            leases.index_record(summary, clock);
         }
         self.summaries.len() < count_before
     }
@@ -145,20 +155,10 @@ impl LeaseTable {
     /// summaries will be gone when those end.
     fn wants_key_summaries(&self) -> bool {
         let is_short = self.keys.deliverable_count() < DELIVERABLE_WANTED;
-        self.policy.ordered
-            && self.is_authoritative()
-            && (self.has_unindexed_job() || (is_short && self.has_room_for_keys()))
-    }
+        let is_needed_for_order = self.policy.ordered
+            && (self.has_unindexed_job() || (is_short && self.has_room_for_keys()));
 
-    /// Whether every unfinished record below this offset is indexed.
-    fn has_no_gap_before(&self, offset: Offset) -> bool {
-        let indexed_end = self.keys.indexed_end();
-        if offset <= indexed_end {
-            return true;
-        }
-
-        let next = self.unfinished_entries_from(indexed_end).next();
-        next.is_none_or(|entry| entry.offset_range().from >= offset)
+        self.is_authoritative() && (is_needed_for_order || self.indexes_to_end())
     }
 
     /// Whether [`Self::index_key`] would take this record's lease or delivery count away.
@@ -172,17 +172,6 @@ impl LeaseTable {
         let is_behind_head = |key| self.keys.has_unfinished_record_of(key);
         (self.held.contains_key(&offset) || self.waiting_sets().into_iter().any(was_delivered))
             && summary.key.is_some_and(is_behind_head)
-    }
-
-    fn index_summary(&mut self, summary: KeySummary, clock: ClockSnapshot) {
-        self.index_key(summary.offset, summary.key);
-
-        // In a FIFO queue, the queue's delay counts in place of the record's due time.
-        if let Some(due) = summary.due
-            && self.policy.queue_delay_ms.is_none()
-        {
-            self.schedule_delayed_record(summary.offset, due, clock);
-        }
     }
 
     /// Keeps the key index right before a job's snapshot takes its record out of `unseen`. Returns
@@ -203,19 +192,5 @@ impl LeaseTable {
             .remove_from_deliverable(OffsetRange::single_offset(offset));
         self.later.remove(offset);
         true
-    }
-
-    /// Drops the key index of a table that has delivered nothing yet. The keys are then read from
-    /// the log.
-    pub fn forget_keys(&mut self) {
-        debug_assert!(!self.keys.has_followers(), "a run would lose its order");
-
-        self.keys = KeyOrderIndex::default();
-        self.later = WaitingJobs::default();
-    }
-
-    /// The part of [`Self::memory_bytes`] that indexing has added.
-    pub fn key_index_bytes(&self) -> u64 {
-        self.keys.memory_bytes() + self.later.len() as u64 * MEMORY_PER_RETRY_BYTES
     }
 }

@@ -244,8 +244,8 @@ impl LeaseTable {
         result
     }
 
-    /// As [`Self::reserve_for_delivery`], for a caller that only moves the records. The rate and a
-    /// low bound of leases are meant for workers, so they do not hold for this call.
+    /// As [`Self::reserve_for_delivery`], for a caller that only moves the records. The rate and
+    /// the bounds on leases are meant for workers, so they do not hold for this call.
     pub fn reserve_for_redrive(
         &mut self,
         now: MonoMs,
@@ -253,11 +253,12 @@ impl LeaseTable {
         max: usize,
         batch_is_empty: bool,
     ) -> Vec<OffsetRange> {
-        let own = self.policy.max_leases;
-        self.policy.max_leases = own.max(LEASES_MAX as u32);
+        let own = self.policy;
+        self.policy.max_leases = own.max_leases.max(LEASES_MAX as u32);
+        self.policy.key_max_leases = None;
         let runs =
             self.without_rate(|table| table.reserve_for_delivery(now, hwm, max, batch_is_empty));
-        self.policy.max_leases = own;
+        self.policy = own;
         runs
     }
 

@@ -14,7 +14,7 @@ pub enum Readiness {
     Empty,
     /// Something holds records back. A consume may still get some, or an error.
     Blocked,
-    /// A record may be ready once more keys of an ordered topic are read.
+    /// A record may be ready once more keys are read.
     Unindexed,
     /// Any consume gets a record, unless it is damaged or turns out not to be due.
     Ready,
@@ -48,7 +48,8 @@ impl LeaseTable {
         if self.closed {
             return (Readiness::Empty, None);
         }
-        if self.next_fresh(hwm, 1).is_some() {
+        let awaits_replacements = self.awaits_replacements(hwm);
+        if self.has_undelayed_record(hwm) && !awaits_replacements {
             return (Readiness::Ready, None);
         }
 
@@ -67,9 +68,11 @@ impl LeaseTable {
             || self.review_from.is_some()
             || !self.is_authoritative();
 
-        let readiness = if self.next_due_job(now).is_some() {
+        // In a fair topic, a due job may turn out to wait for its key.
+        let goes_when_due = self.lines.is_none() && !awaits_replacements;
+        let readiness = if goes_when_due && self.next_due_job(now).is_some() {
             Readiness::Ready
-        } else if self.next_key_index_offset(hwm, 1).is_some() {
+        } else if self.has_keys_to_index(now, hwm) {
             Readiness::Unindexed
         } else if is_held_back {
             Readiness::Blocked

@@ -23,7 +23,8 @@ use crate::ids::{MonoMs, Nonce, Offset};
 use alloc::vec::Vec;
 
 impl LeaseTable {
-    /// Reserves up to `max` records for delivery, and returns their ranges in offset order.
+    /// Reserves up to `max` records for delivery, and returns their ranges. Those are in offset
+    /// order, unless the topic is fair.
     ///
     /// Due retries and scheduled records are chosen first, longest overdue first. Fresh records
     /// below `hwm` fill the rest. After too many retries in a row, a new record goes first.
@@ -41,6 +42,13 @@ impl LeaseTable {
         // hiding its record and counting towards `max_leases`.
         self.expire(now);
         let max = max.min(self.rate_allowance(now));
+
+        if self.lines.is_some() {
+            return self.reserve_by_turns(now, hwm, max, batch_is_empty);
+        }
+        if self.awaits_replacements(hwm) {
+            return Vec::new();
+        }
 
         let mut reserved = Vec::new();
         while reserved.len() < max

@@ -6,7 +6,7 @@
 //! Invariants: no delayed record is released while the wall clock is untrusted; when a trusted
 //! clock is adjusted, scheduled jobs shift with it.
 
-use super::{Held, Job, LeaseTable, OffsetRange};
+use super::{Held, Job, LeaseTable, OffsetRange, Stage};
 use crate::defaults::WAITING_RECORDS_MAX;
 use crate::ids::{BootTime, MonoMs, Offset, WallMs};
 
@@ -122,6 +122,7 @@ impl LeaseTable {
 
         self.set_clock(clock);
         self.scheduled.insert(job);
+        self.note_stage(job.offset, Stage::Resting);
         self.mark_changed(OffsetRange::single_offset(job.offset));
     }
 

@@ -161,6 +161,9 @@ impl LeaseTable {
             matches!(operation, Settle::Ack | Settle::AckInTime),
             "only an ack finishes a record"
         );
+
+        // A job that has come back gives way to its successor.
+        self.settle_contested_keys(now);
         Ok(())
     }
 
@@ -255,6 +258,8 @@ impl LeaseTable {
             self.mark_changed(OffsetRange::single_offset(offset));
             expired += 1;
         }
+
+        self.settle_contested_keys(now);
         expired
     }
 

@@ -46,6 +46,20 @@ impl MetaState {
             }
         };
 
+        let replaces = match change.without_quota() {
+            Command::CreateTopic { settings, .. }
+            | Command::CreateTopicAvoiding { settings, .. } => settings.replace_waiting,
+            _ => self
+                .topics
+                .get(&id)
+                .is_some_and(|topic| topic.settings.replace_waiting),
+        };
+        if replaces && !queue.only_redrives {
+            return Err(bad_settings_refusal(
+                "a topic with replace_waiting cannot be a FIFO queue of SQS, which delivers every message",
+            ));
+        }
+
         // The command holds only if the attributes are still at the version that its sender read.
         let changed = old_queue.map_or(RaftIndex(0), |old_queue| old_queue.changed);
         if changed != queue.changed {

@@ -9,8 +9,8 @@ use super::apply::{ApplyResult, bad_settings_refusal};
 use super::children::check_retention_covers_delay;
 use super::placement::{self, PlacementRules};
 use crate::defaults::{
-    ALL_PARTITIONS_MAX, CONFIGURABLE_LEASES_MAX, DEDUP_WINDOW_MAX_MS, PARTITIONS_MAX,
-    RECORD_MAX_BYTES, TOPICS_MAX, VISIBILITY_MAX_MS,
+    ALL_PARTITIONS_MAX, CONFIGURABLE_LEASES_MAX, DEDUP_WINDOW_MAX_MS, KEY_LEASES_MAX,
+    PARTITIONS_MAX, RECORD_MAX_BYTES, TOPICS_MAX, VISIBILITY_MAX_MS,
 };
 use crate::features::Feature;
 use crate::ids::{Epoch, NodeId, PartitionKey, RaftIndex, TopicId, TopicName};
@@ -215,6 +215,11 @@ impl MetaState {
                 "a topic with dedup_until_done cannot grow: its ids would change their partitions",
             ));
         }
+        if topic.settings.key_max_leases.is_some() {
+            return Err(bad_settings_refusal(
+                "a topic with key_max_leases cannot grow: its keys would change their partitions",
+            ));
+        }
 
         self.check_partitions(topic.partitions.len(), partitions)?;
         self.store_grown(index, topic, partitions, rules)
@@ -300,8 +305,12 @@ impl MetaState {
             paused: _,
             dedup_until_done: _,
             max_rate,
+            replace_waiting: _,
+            fair: _,
+            key_max_leases: _,
         } = settings;
 
+        check_key_settings(settings)?;
         if let Some(Err(error)) = max_rate.map(Rate::check_range) {
             return Err(bad_settings_refusal(format!("{error}")));
         }
@@ -410,8 +419,34 @@ impl MetaState {
     }
 }
 
+/// Refuses the combinations of order, replacing and fairness that cannot keep their promises.
+fn check_key_settings(settings: &TopicSettings) -> Result<(), Refusal> {
+    let bound = settings.key_max_leases;
+    if let Some(bound) = bound.filter(|bound| !(1..=KEY_LEASES_MAX).contains(bound)) {
+        return Err(bad_settings_refusal(format!(
+            "key_max_leases must be 1 to {KEY_LEASES_MAX}, not {bound}"
+        )));
+    }
+
+    let refusal = if settings.ordered && (settings.fair || bound.is_some()) {
+        "an ordered or replacing topic cannot have fair or key_max_leases: it already runs one job of a key at a time"
+    } else if settings.replace_waiting && !settings.ordered {
+        "replace_waiting is chosen when a topic is created, and makes it ordered"
+    } else if settings.replace_waiting && settings.dedup_until_done {
+        "a topic with replace_waiting cannot have dedup_until_done, which would drop the newer record"
+    } else {
+        return Ok(());
+    };
+    Err(bad_settings_refusal(refusal))
+}
+
 /// Refuses changes of settings that are not allowed on this existing topic.
 fn check_change(now: &Topic, new: &TopicSettings) -> Result<(), Refusal> {
+    if new.replace_waiting != now.settings.replace_waiting {
+        return Err(bad_settings_refusal(
+            "replace_waiting is chosen when a topic is created, and cannot be changed",
+        ));
+    }
     if new.ordered != now.settings.ordered {
         return Err(bad_settings_refusal(
             "ordered is chosen when a topic is created, and cannot be changed",

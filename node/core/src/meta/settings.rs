@@ -34,11 +34,9 @@ macro_rules! topic_settings {
             MaxLeases max_leases: u32 = LEASES_MAX as u32, u32, N;
             /// Has no effect
             MaxAckedAhead max_acked_ahead: u32 = ACKED_AHEAD_MAX as u32, u32, N;
-            /// Wait before a retry, doubling with each delivery, as in 1s..10m; "" for none (the
-            /// default)
+            /// Doubling wait before a retry, as in 1s..10m (default: "", none)
             RetryBackoff retry_backoff: Option<Backoff> = None, String, RANGE;
-            /// Refuse produce once the topic reaches this size, as in 50GiB; only for
-            /// administrators (default: no quota)
+            /// Refuse produce at this size, as in 50GiB; for administrators
             QuotaBytes quota_bytes: Option<u64> = None, u64, SIZE;
             /// How long a dedup id is remembered: ms, or as in 10m (default: 5m; at most 24h)
             DedupWindowMs dedup_window_ms: u64 = DEDUP_WINDOW_MS, u64, MS;
@@ -51,12 +49,17 @@ macro_rules! topic_settings {
             FeedOnly feed_only: bool = false, bool, BOOL;
             /// Deliver nothing; produce and acks go on
             Paused paused: bool = false, bool, BOOL;
-            /// Remember a dedup id until its job is done, and let producers cancel jobs by id. Such
-            /// a topic cannot grow
+            /// Keep a dedup id until its job is done, and allow cancels by id
             DedupUntilDone dedup_until_done: bool = false, bool, BOOL;
             /// Rate limit of deliveries, retries included, as in 100/s, 5/min or 1/h; each
             /// partition has an equal share (default: off)
             MaxRate max_rate: Option<Rate> = None, String, RATE;
+            /// A record replaces the waiting job of its key; only at creation
+            ReplaceWaiting replace_waiting: bool = false, bool, BOOL;
+            /// Let keys take turns, so that no backlog holds up the others
+            Fair fair: bool = false, bool, BOOL;
+            /// Jobs of one key in flight, up to 1024 (default: 0, no limit)
+            KeyMaxLeases key_max_leases: Option<u32> = None, u32, N;
         }
     };
 }
@@ -133,7 +136,16 @@ impl Setting {
             Self::DeleteAcked | Self::FeedOnly | Self::Paused => Some(Feature::QueueCommands),
             Self::DedupUntilDone => Some(Feature::JobControl),
             Self::MaxRate => Some(Feature::MaxRate),
+            Self::ReplaceWaiting => Some(Feature::ReplaceWaiting),
+            Self::Fair | Self::KeyMaxLeases => Some(Feature::FairKeys),
         }
+    }
+}
+
+impl TopicSettings {
+    /// Whether a record with a key must go to that key's partition, even if its owner is away.
+    pub const fn pins_keys(&self) -> bool {
+        self.ordered || self.key_max_leases.is_some()
     }
 }
 

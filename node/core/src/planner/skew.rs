@@ -226,6 +226,6 @@ fn blame_topic(
     (count < partitions && partitions <= PARTITIONS_MAX as usize).then(|| Cure::MorePartitions {
         topic: topic.name.clone(),
         partitions,
-        can_grow: !topic.settings.ordered && !topic.settings.dedup_until_done,
+        can_grow: !topic.settings.pins_keys() && !topic.settings.dedup_until_done,
     })
 }

@@ -42,6 +42,10 @@ pub mod header {
     ];
 }
 
+/// Marks a record that replaces nothing, with its value. It is an ordinary header, because released
+/// programs redrive with a plain produce, which takes no reserved one.
+pub(super) const LATE_HEADER: (&str, &str) = ("narad-late", "true");
+
 /// Pairs each header for the latest source with the header for the original source.
 const ORIGINS: [(&str, &str); 2] = [
     (header::TOPIC, header::FIRST_TOPIC),
@@ -62,6 +66,13 @@ pub struct DeadLetterHeaders<'a> {
 }
 
 impl ExtrasRef<'_> {
+    /// Whether the record is a dead letter, or was redriven or salvaged. Newer records of its key
+    /// may then have been stored before it.
+    pub fn is_late(self) -> bool {
+        let marks = [LATE_HEADER.0, header::TOPIC, header::SALVAGED].map(str::as_bytes);
+        self.raw_headers().any(|(name, _)| marks.contains(&name))
+    }
+
     /// When a dead letter died.
     pub fn dead_at(self) -> Option<WallMs> {
         let text = str::from_utf8(self.header(header::DEAD_AT_MS)?).ok()?;
@@ -116,6 +127,16 @@ impl Record {
     pub fn salvaged(self, is_ordered: bool) -> Self {
         match is_ordered {
             true => self.header(header::SALVAGED, "true"),
+            false => self,
+        }
+    }
+
+    /// Marks the record as [late](ExtrasRef::is_late), if it leaves or enters a topic that
+    /// `replaces` waiting jobs.
+    #[must_use]
+    pub fn late_for(self, replaces: bool) -> Self {
+        match replaces {
+            true => self.header(LATE_HEADER.0, LATE_HEADER.1),
             false => self,
         }
     }

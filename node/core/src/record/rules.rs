@@ -1,5 +1,6 @@
 //! Validates a record's headers, due time and dedup id on the node that accepts the record.
 
+use super::dead_letter::LATE_HEADER;
 use super::extras::{ExtrasRef, PER_HEADER_OVERHEAD_BYTES, RESERVED_HEADER_PREFIX};
 use crate::defaults::{CLOCK_JUMP_MS, DELAY_MAX_MS, NACK_DETAIL_MAX_BYTES, NACK_REASON_MAX_BYTES};
 use crate::ids::WallMs;
@@ -135,6 +136,31 @@ impl ExtrasRef<'_> {
             }
         }
 
+        Ok(())
+    }
+
+    /// Checks that a record of a replacing topic has room for the header that marks it as late, in
+    /// case it becomes a dead letter.
+    ///
+    /// # Errors
+    /// [`InvalidExtras::Count`] or [`InvalidExtras::Size`], with the limit that is left.
+    pub fn check_room_for_late_header(self) -> Result<(), InvalidExtras> {
+        let (late_name, late_value) = LATE_HEADER;
+        let others = self.producers_headers();
+        let others = others.filter(|(name, _)| *name != late_name.as_bytes());
+        let (count, bytes) = others.fold((0, 0), |(count, bytes), (name, value)| {
+            (count + 1, bytes + name.len() + value.len())
+        });
+
+        let limit = HEADERS_MAX.0 - 1;
+        if count > limit {
+            return Err(InvalidExtras::Count { limit });
+        }
+
+        let limit = HEADERS_MAX.1 - late_name.len() - late_value.len();
+        if bytes > limit {
+            return Err(InvalidExtras::Size { bytes, limit });
+        }
         Ok(())
     }
 

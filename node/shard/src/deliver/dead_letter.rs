@@ -250,7 +250,7 @@ WireFault::new(ErrorCode::Unavailable, message).hint("try again shortly")
             } else {
                 record
             };
-            Some((offset, letter))
+            Some((offset, letter.late_for(source.settings.replace_waiting)))
         });
         let (read_offsets, records): (Vec<Offset>, Vec<Record>) = letters.unzip();
 

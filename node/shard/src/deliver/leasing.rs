@@ -80,13 +80,13 @@ impl Partition {
         topic: &Topic,
         answer_by: MonoMs,
     ) -> Vec<DeliveredRecord> {
+        let hwm_at_start = self.log.hwm();
         let mut deadline = None;
         while self.may_consume() {
             let has_reviewed = self.recompute_due_times().await;
-            let has_indexed = self
-                .index_ordering_keys(self.log.hwm(), request.max_records)
-                .await;
-            let taken = self.take(request, topic, answer_by).await;
+            let has_indexed = self.index_keys(self.log.hwm(), request.max_records).await;
+            let end = self.delivery_end(request, hwm_at_start);
+            let taken = self.take(request, topic, end, answer_by).await;
 
             let has_advanced =
                 taken.has_deferred || taken.has_skipped || has_indexed || has_reviewed;
@@ -108,12 +108,27 @@ impl Partition {
         Vec::new()
     }
 
+    /// The offset below which a request gets its records.
+    fn delivery_end(&self, request: &LeaseRequest, hwm_at_start: Offset) -> Offset {
+        let table = self.leases.borrow();
+        let hwm = self.log.hwm();
+
+        // A replacing topic delivers only once it has indexed all records below this offset. With
+        // the present end, steady producers could keep it from ever getting there.
+        let end = match table.policy().replaces {
+            true => hwm_at_start.max(table.indexed_end()).min(hwm),
+            false => hwm,
+        };
+        request.below.map_or(end, |below| below.min(end))
+    }
+
     /// Reserves offsets in the lease table, reads their records, and leases them up to the
     /// request's limits. After `answer_by`, it begins no further read once it has a record.
     async fn take(
         self: &Rc<Self>,
         request: &LeaseRequest,
         topic: &Topic,
+        end: Offset,
         answer_by: MonoMs,
     ) -> Taken {
         let clock = self.ctx.clock.time_for_lease_table();
@@ -123,13 +138,10 @@ impl Partition {
         self.expire_leases(now);
         self.check_lease_table_limits();
 
-        let hwm = self
-            .log
-            .hwm()
-            .min(request.below.unwrap_or(Offset(u64::MAX)));
+        let takes_turns = self.leases.borrow().policy().takes_turns();
         let mut reserved = ReservedRuns {
             partition: self,
-            runs: self.reserve(request, now, hwm),
+            runs: self.reserve(request, now, end),
         };
         let mut taken = Taken::default();
         let mut bytes = 0usize;
@@ -143,7 +155,11 @@ impl Partition {
 
                 let count = usize::try_from(run.to.0 - run.from.0).unwrap_or(usize::MAX);
                 let bytes_left = request.max_bytes.saturating_sub(bytes).max(1);
-                match self.read_for_delivery(run.from, count, bytes_left).await {
+                let read = match takes_turns {
+                    true => Box::pin(self.read_for_turn(*run, bytes_left)).await,
+                    false => self.read_for_delivery(run.from, count, bytes_left).await,
+                };
+                match read {
                     // The read made no progress. Dropping `reserved` gives the rest of the run
                     // back.
                     Ok(batch) if batch.next <= run.from => break,

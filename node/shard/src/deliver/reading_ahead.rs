@@ -1,19 +1,22 @@
-//! Reads what a lease table has to learn from the log: the keys of an ordered topic, and the due
-//! times of a FIFO queue whose delay may have changed.
+//! Reads what a lease table has to learn from the log: the keys of an ordered or fair topic, and
+//! the due times of a FIFO queue whose delay may have changed.
 //!
 //! Consumers do this as they go. A task does it where they would otherwise wait long: after an
-//! opening, a handover or a change of the settings.
+//! opening, a handover or a change of the settings. A fair or replacing topic needs the keys of all
+//! records, so another task follows the end of its log.
 //!
 //! Invariants: the partition's lock for deliveries is held for each read, so keys are indexed
 //! without a gap.
 
 use crate::limits::{
-    DUE_SCAN_RECORDS, KEY_INDEXING_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES, SENT_TIMESTAMP_TOLERANCE_MS,
+    DUE_SCAN_RECORDS, KEY_INDEXING_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES,
+    SENT_TIMESTAMP_TOLERANCE_MS, TURN_READ_RECORDS,
 };
 use crate::partition::Partition;
 use crate::partition::scheduling::due_time_of_record;
 use crate::partition::takeover::TakeoverStep;
-use narad_base::summaries::hash_key;
+use narad_base::clock::mono_ms;
+use narad_base::summaries::summarize_key;
 use narad_base::task;
 use narad_core::defaults::LEASES_MAX;
 use narad_core::ids::{Offset, WallMs};
@@ -27,13 +30,51 @@ impl Partition {
     pub(crate) fn start_lease_table_indexing(self: &Rc<Self>) {
         let table = self.leases.borrow();
         // Otherwise the time until a new owner is ready would depend on when consumers come.
-        let has_moved_in = table.policy().ordered && self.takeover.follows_move();
-        let is_needed =
-            has_moved_in || table.due_time_review_offset().is_some() || table.has_unindexed_job();
+        let policy = table.policy();
+        let has_moved_in = (policy.ordered || policy.takes_turns()) && self.takeover.follows_move();
+        let is_needed = has_moved_in
+            || policy.replaces
+            || table.due_time_review_offset().is_some()
+            || table.has_unindexed_job();
         drop(table);
+
         if is_needed && self.delivery.begin_reading_ahead() {
             let work = Self::read_until_ready(Rc::downgrade(self), self.begin_takeover_step());
             task::spawn_unboxed("reading ahead of consumers", work);
+        }
+        self.follow_log();
+    }
+
+    /// Starts the task that indexes new records, if the topic is fair or replaces jobs.
+    pub(crate) fn follow_log(self: &Rc<Self>) {
+        let is_needed = self.leases.borrow().policy().indexes_whole_log();
+        if is_needed && self.delivery.begin_following_log() {
+            task::spawn(
+                "indexing new records",
+                Self::index_to_end(Rc::downgrade(self)),
+            );
+        }
+    }
+
+    async fn index_to_end(partition: Weak<Self>) {
+        // As in `read_until_ready`.
+        glommio::executor().yield_now().await;
+
+        while let Some(partition) = partition.upgrade() {
+            // After a start, thousands of partitions would otherwise read at once.
+            let permit = partition.signals.opens.acquire().await;
+            let guard = partition.delivery.lock().await;
+            partition.check_lease_table_limits();
+
+            let has_advanced =
+                partition.may_consume() && partition.index_keys(partition.log.hwm(), 0).await;
+            partition.on_lease_table_changed();
+            if !has_advanced {
+                return partition.delivery.end_following_log();
+            }
+
+            drop((guard, permit));
+            give_way().await;
         }
     }
 
@@ -59,7 +100,7 @@ impl Partition {
             };
             let has_advanced = partition.may_consume()
                 && (partition.recompute_due_times().await
-                    || partition.index_ordering_keys(end, wanted).await);
+                    || partition.index_keys(end, wanted).await);
             partition.on_lease_table_changed();
             if !has_advanced {
                 return partition.delivery.end_reading_ahead();
@@ -90,19 +131,29 @@ impl Partition {
         }
     }
 
-    /// In an ordered topic, indexes more of the keys that a move has brought. Without those, it
-    /// reads the keys of more records below `end`, if fewer than `wanted` are deliverable. Returns
-    /// whether it did either.
-    pub(super) async fn index_ordering_keys(&self, end: Offset, wanted: usize) -> bool {
-        if self.index_prepared_keys() {
-            return true;
+    /// Indexes more keys below `end`, if the lease table needs them to deliver `wanted` records,
+    /// and lets it act on them. Returns whether that made progress.
+    pub(super) async fn index_keys(&self, end: Offset, wanted: usize) -> bool {
+        let policy = self.leases.borrow().policy();
+        if !policy.ordered && !policy.takes_turns() {
+            return false;
         }
 
-        let Some(first) = self.leases.borrow().next_key_index_offset(end, wanted) else {
+        let has_indexed = self.index_prepared_keys() || Box::pin(self.read_keys(end, wanted)).await;
+        let has_caught_up = self.leases.borrow_mut().catch_up(mono_ms());
+        if policy.indexes_whole_log() && (has_indexed || has_caught_up) {
+            self.on_lease_table_changed();
+        }
+        has_indexed || has_caught_up
+    }
+
+    /// Reads the keys that the lease table needs next, and returns whether there were any.
+    async fn read_keys(&self, end: Offset, wanted: usize) -> bool {
+        let Some((first, count)) = self.next_keys_to_read(end, wanted) else {
             return false;
         };
         let read = self
-            .read_for_delivery(first, KEY_INDEXING_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES)
+            .read_for_delivery(first, count, LOG_SCAN_BATCH_BYTES)
             .await;
         let Ok(batch) = read.inspect_err(|error| self.set_consumer_read_error(first, error)) else {
             self.takeover.note_failure();
@@ -111,17 +162,35 @@ impl Partition {
         self.takeover.count_read(&batch);
 
         self.trim_leases_to_log_start();
+        self.check_lease_table_limits();
+        let clock = self.ctx.clock.time_for_lease_table();
         let mut at = first;
         for (offset, record) in &batch.records {
             self.skip_missing_offsets(&batch, at, *offset);
-            self.leases
-                .borrow_mut()
-                .index_key(*offset, record.get().key.map(hash_key));
+            let summary = summarize_key(*offset, record.get(), record.stored());
+            self.leases.borrow_mut().index_record(summary, clock);
             at = offset.plus(1);
         }
         self.skip_missing_offsets(&batch, at, batch.next);
+
         self.schedule_due_times_of(&batch);
         batch.next > first
+    }
+
+    /// The first offset and the number of the records whose keys are to be read. Leased records go
+    /// first. They may lie far ahead in the log, and a topic with a bound waits for them.
+    fn next_keys_to_read(&self, end: Offset, wanted: usize) -> Option<(Offset, usize)> {
+        let table = self.leases.borrow();
+        let mut leases = table.unindexed_leases();
+
+        let Some(first) = leases.next() else {
+            let first = table.next_key_index_offset(end, wanted)?;
+            return Some((first, KEY_INDEXING_BATCH_RECORDS));
+        };
+
+        let neighbours = leases.take_while(|next| next.0 - first.0 < TURN_READ_RECORDS as u64);
+        let last = neighbours.last().unwrap_or(first);
+        Some((first, (last.0 - first.0) as usize + 1))
     }
 
     /// Corrects the due times of further messages, if the queue's delay may have changed. Returns

@@ -22,7 +22,11 @@ impl Partition {
             self.log.set_frontier(table.ack_frontier());
             self.request_lease_table_save();
         }
+
+        self.delivery.kept.drop_unwanted(&table);
         self.charge_table_memory(table.memory_bytes());
+        self.charge_index_memory(&table);
+        self.count_replaced_jobs(table.replaced_count());
         self.publish_readiness();
     }
 

@@ -225,13 +225,18 @@ impl Shard {
     ) -> Result<usize, SalvageError> {
         let count = records.len();
         let is_ordered = self.is_ordered(key);
+        let state = self.applied_metadata();
+        let topic = state.topics.get(&key.topic);
+        let has_key_bound = topic.is_some_and(|topic| topic.settings.key_max_leases.is_some());
 
-        // In another partition, a record would leave its key's order, or its id would not be
-        // recognised. Any other record may be rerouted if the owner is away.
+        // In another partition, a record would leave its key's order or bound, or its id would not
+        // be recognised. Any other record may be rerouted if the owner is away.
         let entries = records.into_iter().map(|record| WalEntry {
             topic: key.topic,
             partition: key.partition,
-            pinned: is_ordered || record.extras.as_ref().has_dedup_id(),
+            pinned: is_ordered
+                || (has_key_bound && record.key.is_some())
+                || record.extras.as_ref().has_dedup_id(),
             record: record.salvaged(is_ordered),
         });
         if count > 0 {

@@ -1,8 +1,9 @@
 //! What a partition keeps for handing records out, beside its lease table. `deliver` drives it.
 //!
-//! Invariants: at most one task reads ahead, and one moves dead letters.
+//! Invariants: at most one task reads ahead, one follows the log, and one moves dead letters.
 
 use super::Partition;
+use super::kept_records::KeptRecords;
 use super::read_failures::LogReadFailures;
 use crate::limits::SPARE_RESERVATIONS;
 use narad_base::clock::mono_ms;
@@ -19,6 +20,10 @@ pub(crate) struct Delivery {
     dead_lettering: Rc<Mutex<()>>,
     is_moving_dead_letters: Cell<bool>,
     is_reading_ahead: Cell<bool>,
+    is_following_log: Cell<bool>,
+    pub(crate) kept: KeptRecords,
+    /// The replaced jobs that the metric has already.
+    counted_replaced: Cell<u64>,
     /// Due times were recomputed without a trusted clock, as just after a start, so their records
     /// count as due.
     was_reviewed_in_doubt: Cell<bool>,
@@ -35,6 +40,14 @@ impl Partition {
     pub(crate) fn count_failures(&self, count: u64) {
         for counter in [&self.delivery.failures, &self.signals.flow.failures] {
             counter.update(|sum| sum + count);
+        }
+    }
+
+    /// Brings the metric up to the lease table's count.
+    pub(crate) fn count_replaced_jobs(&self, total: u64) {
+        let count = total - self.delivery.counted_replaced.replace(total);
+        if count > 0 {
+            self.ctx.metrics.replaced_jobs.inc_by(count);
         }
     }
 }
@@ -92,6 +105,15 @@ impl Delivery {
 
     pub(crate) fn is_reading_ahead(&self) -> bool {
         self.is_reading_ahead.get()
+    }
+
+    /// Returns false if a task reads the keys of new records already.
+    pub(crate) fn begin_following_log(&self) -> bool {
+        !self.is_following_log.replace(true)
+    }
+
+    pub(crate) fn end_following_log(&self) {
+        self.is_following_log.set(false);
     }
 
     pub(crate) fn record_due_time_review(&self, is_clock_trusted: bool) {

@@ -153,6 +153,10 @@ pub(super) fn validate_and_resolve_extras(
 ) -> Result<Record, WireFault> {
     let extras = record.extras.as_ref();
     extras.check(sender).map_err(refuse)?;
+    if settings.replace_waiting {
+        extras.check_room_for_late_header().map_err(refuse)?;
+    }
+
     let due = extras
         .due(sender, clock.wall, settings.retention_ms)
         .map_err(refuse)?;

@@ -46,8 +46,8 @@ pub(super) fn route_records_to_partitions(
     let spreads_unkeyed = topic.spreads_unkeyed_records();
     let route_record = |record: RecordRef<'_>| {
         // Such a record cannot be rerouted: another partition would know neither its dedup id nor
-        // its key's earlier records.
-        let is_bound = topic.settings.ordered || record.extras.has_dedup_id();
+        // its key's other records.
+        let is_bound = topic.settings.pins_keys() || record.extras.has_dedup_id();
         let binding_key = is_bound.then(|| record.routing_key()).flatten();
         let home = binding_key.map(|key| partition_for_key(key, topic.partitions.len() as u32));
         match (home, record.key) {

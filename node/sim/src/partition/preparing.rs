@@ -34,6 +34,7 @@ impl Partition {
             offset: Offset(offset),
             key: Some(KeyHash([self.key(record), 0])),
             due: self.due_time(record),
+            arrival: narad_core::leases::Arrival::Stored(super::START),
         }
     }
 

@@ -110,6 +110,34 @@ fn a_schedule_stores_one_job_for_each_time_or_counts_a_skip() {
 }
 
 #[test]
+fn the_last_record_of_a_key_runs_and_replaces_only_waiting_jobs() {
+    use narad_sim::replacing::{Mutation, check};
+    let mutations = [
+        (Mutation::KeysCollide, "without a successor"),
+        (Mutation::LateIsNotMarked, "J16"),
+        (Mutation::SummaryOmitsLateness, "J16"),
+        (Mutation::SummaryOmitsStoreTime, "not spared"),
+        (Mutation::StandbyReplaces, "a leased job"),
+        (Mutation::IndexSkipsGap, "never runs"),
+        (Mutation::HiddenRecordIsIndexed, "without a successor"),
+        (Mutation::IndexStopsEarly, "an outdated job"),
+    ];
+    holds_only_with_each_rule("replacing", check, &mutations);
+}
+
+#[test]
+fn keys_take_turns_and_keep_their_bound() {
+    use narad_sim::fairness::{Mutation, check};
+    let mutations = [
+        (Mutation::KeysCollide, "passed twice"),
+        (Mutation::IndexStopsEarly, "passed twice"),
+        (Mutation::LeaseKeysAreNotAwaited, "its bound"),
+        (Mutation::BoundedTopicPrefetches, "its bound"),
+    ];
+    holds_only_with_each_rule("fairness", check, &mutations);
+}
+
+#[test]
 fn a_source_that_went_back_in_time_loses_no_staged_or_new_record() {
     use narad_sim::rewinding::{Mutation, check};
     let mutations = [

@@ -8,13 +8,13 @@ use nix::sys::signal::Signal;
 use serde_json::Value;
 
 /// A POST below the topic `t`.
-fn post(node: &Node, path: &str, body: &str) -> (u16, String) {
+pub(super) fn post(node: &Node, path: &str, body: &str) -> (u16, String) {
     node.send("POST", &format!("/v1/topics/t/{path}"), "", body)
         .unwrap()
 }
 
 /// Produces one record; its outcome.
-fn put(node: &Node, payload: &str, query: &str) -> Value {
+pub(super) fn put(node: &Node, payload: &str, query: &str) -> Value {
     let (status, body) = post(
         node,
         &format!("records?{query}"),
@@ -49,7 +49,7 @@ fn wait_dispatched(node: &Node) {
 
 /// Leases the next record, which must be this one; its handle.
 #[track_caller]
-fn take(node: &Node, payload: &str, deliveries: u32) -> String {
+pub(super) fn take(node: &Node, payload: &str, deliveries: u32) -> String {
     let job = wait_for(payload, || {
         node.get("/v1/topics/t/consume?wait=1s&visibility=1h")
     });
@@ -61,7 +61,7 @@ fn take(node: &Node, payload: &str, deliveries: u32) -> String {
 }
 
 #[track_caller]
-fn expect(node: &Node, path: &str, status: u16) -> String {
+pub(super) fn expect(node: &Node, path: &str, status: u16) -> String {
     let answer = wait_for(path, || {
         Some(post(node, path, "")).filter(|(status, _)| *status != 503)
     });
@@ -70,14 +70,14 @@ fn expect(node: &Node, path: &str, status: u16) -> String {
 }
 
 /// Nodes of two shards, with `t` at the first; its address.
-fn with_settings(name: &str, nodes: usize, settings: &str) -> (Cluster, String) {
+pub(super) fn with_settings(name: &str, nodes: usize, settings: &str) -> (Cluster, String) {
     let cluster = started(name, nodes, &["--shards=2"]);
     let server = cluster.nodes[0].addr();
     run(&server, "cluster pause");
     run(&server, "topic create dead --partitions 1");
     run(
         &server,
-        &format!("topic create t --partitions 1 {settings}"),
+        format!("topic create t --partitions 1 {settings}").trim_end(),
     );
     move_to(&server, "n1");
     (cluster, server)

@@ -30,6 +30,22 @@ fn a_schedule_is_unsupported_while_one_of_its_nodes_is_a_member() {
 }
 
 #[test]
+fn replacing_and_fairness_are_unsupported_while_one_of_its_nodes_is_a_member() {
+    let cluster = super::mixed_pair("mixed-keys", LAST, "n1");
+
+    for (at, node) in cluster.nodes.iter().enumerate() {
+        for flag in ["replace-waiting", "fair", "key-max-leases=2"] {
+            let name = flag.replace('=', "-");
+            let line = format!("topic create {name}-{at} --{flag} --json");
+            crate::says(
+                &crate::fails(&node.addr(), &crate::words(&line)),
+                &["unsupported"],
+            );
+        }
+    }
+}
+
+#[test]
 fn running_and_failed_jobs_and_a_rate_move_from_an_old_node_to_a_new_one() {
     move_jobs_and_details("n1");
 }

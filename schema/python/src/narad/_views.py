@@ -40,6 +40,9 @@ class TopicSettings(View):
     dedupUntilDone: bool
     paused: bool
     maxRate: str
+    replaceWaiting: bool
+    fair: bool
+    keyMaxLeases: int
 
 
 class Backlog(View):

@@ -307,7 +307,7 @@ struct Schedule {
 enum CancelOutcome {
   notFound @0;             # no unfinished record has the id
   waiting @1;              # cancelled while it waited
-  running @2;              # cancelled while a consumer held it: the lease is lost, the consumer is not stopped
+  running @2;              # cancelled while a consumer held it: the lease is lost, as its next extension tells
 }
 
 struct Unreached {
@@ -466,6 +466,10 @@ struct TopicSettings {
   dedupUntilDone @15 :Bool;      # a dedup id counts while its record is unfinished, whatever the window; see cancel. The topic cannot grow
   maxRate @16 :Text;             # most deliveries, as in "100/s", "5/min" or "2/h"; empty or "off": no limit. Each of N partitions has 1/N of it.
                                  # Nodes before 0.16.0 pass over it in createTopic and createChild: check the answer's settings
+  # Nodes before 0.20.0 pass over the following in the same way.
+  replaceWaiting @17 :Bool;      # a record replaces the waiting job of its key. Only at creation; it implies ordered
+  fair @18 :Bool;                # the keys of a partition take turns
+  keyMaxLeases @19 :UInt32;      # leases of one key, 1 to 1024; 0: no limit. Keys then take turns, and the topic cannot grow
 }
 
 enum Setting {
@@ -487,6 +491,9 @@ enum Setting {
   paused @14;
   dedupUntilDone @15;
   maxRate @16;
+  replaceWaiting @17;
+  fair @18;
+  keyMaxLeases @19;
 }
 
 struct Topic {

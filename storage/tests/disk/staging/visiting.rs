@@ -32,7 +32,7 @@ impl RecordVisitor for Seen {
         self.wants_all || has_ids
     }
 
-    fn visit(&mut self, offset: Offset, record: RecordRef<'_>) {
+    fn visit(&mut self, offset: Offset, record: RecordRef<'_>, _: Option<narad_core::ids::WallMs>) {
         self.records.push((offset.0, record.to_record()));
     }
 

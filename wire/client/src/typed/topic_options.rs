@@ -70,11 +70,12 @@ impl TopicOptions {
         self
     }
 
-    /// The topic for jobs that have failed for good. It must exist.
+    /// The topic for jobs that have failed for good. It must exist, and needs
+    /// [`Self::max_deliveries`] too.
     ///
     /// ```
     /// # use narad_client::TopicOptions;
-    /// let options = TopicOptions::new().dead_letter("failed");
+    /// let options = TopicOptions::new().dead_letter("failed").max_deliveries(5);
     /// ```
     pub fn dead_letter(mut self, topic: &str) -> Self {
         self.settings.dead_letter = topic.into();
@@ -115,6 +116,39 @@ impl TopicOptions {
     /// ```
     pub fn ordered(mut self) -> Self {
         self.settings.ordered = true;
+        self
+    }
+
+    /// Lets a job replace the waiting job of its key. The topic is then ordered too.
+    ///
+    /// ```
+    /// # use narad_client::TopicOptions;
+    /// let options = TopicOptions::new().replace_waiting();
+    /// ```
+    pub fn replace_waiting(mut self) -> Self {
+        self.settings.replace_waiting = true;
+        self
+    }
+
+    /// Lets the keys take turns, so that no key's backlog holds up the others.
+    ///
+    /// ```
+    /// # use narad_client::TopicOptions;
+    /// let options = TopicOptions::new().fair();
+    /// ```
+    pub fn fair(mut self) -> Self {
+        self.settings.fair = true;
+        self
+    }
+
+    /// Limits the running jobs of each key, from 1 to 1,024. The keys then take turns.
+    ///
+    /// ```
+    /// # use narad_client::TopicOptions;
+    /// let options = TopicOptions::new().key_max_leases(2);
+    /// ```
+    pub fn key_max_leases(mut self, leases: u32) -> Self {
+        self.settings.key_max_leases = leases;
         self
     }
 

@@ -58,6 +58,12 @@ pub(super) fn partitions_and_delay(state: &MetaState, from: &Topic, name: &str) 
     (to.map_or(0, |to| to.partitions.len()), skips_delay)
 }
 
+/// Whether a record that is redriven to this topic could replace a newer one.
+pub(super) fn replaces_jobs(state: &MetaState, name: &str) -> bool {
+    let to = state.names.get(name).and_then(|id| state.topics.get(id));
+    to.is_some_and(|to| to.settings.replace_waiting)
+}
+
 /// Turns leased dead letters into the records to produce, grouped so that each group takes one
 /// produce call.
 pub(super) fn group_by_destination<'a>(
@@ -96,11 +102,10 @@ pub(super) fn group_by_destination<'a>(
             partition: outgoing.partition,
             needs_hand_over: outgoing.needs_hand_over,
         };
-        groups
-            .going
-            .entry(destination)
-            .or_default()
-            .push((delivered, outgoing.record));
+        groups.going.entry(destination).or_default().push((
+            delivered,
+            outgoing.record.late_for(replaces_jobs(state, name)),
+        ));
     }
 
     groups

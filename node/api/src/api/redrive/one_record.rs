@@ -148,7 +148,8 @@ impl Api {
 
         let (partitions, skips_delay) = batch::partitions_and_delay(&state, from, to);
         let outgoing = RedriveRecord::new(letter, to, partitions, skips_delay);
-        let records = [outgoing.record.as_ref()].into_iter().collect();
+        let record = outgoing.record.late_for(batch::replaces_jobs(&state, to));
+        let records = [record.as_ref()].into_iter().collect();
         let request = ParsedProduceRequest::new(
             to.into(),
             records,

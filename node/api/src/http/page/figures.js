@@ -15,7 +15,7 @@ const PINNED_BYTES = 64 * 1024 ** 2;
 const SERIES = ["unfinished", "inFlight", "producedPerS", "finishedPerS", "failedPerS"];
 export const ALL_TOPICS = "all";
 const BLOCKS = {
-  key: "by earlier records of their keys",
+  key: "by other records of their keys",
   paused: "by the pause",
   rate: "by max-rate",
   handover: "until the new owner has the leases",

@@ -8,6 +8,8 @@ const PINNING_MAX = 3;
 export const marks = ({ settings, dead_letter_sources: sources, at_quota: isAtQuota }) => present([
   settings.paused && badge("paused", "warn"),
   settings.max_rate && badge(`max ${settings.max_rate}`, "muted"),
+  settings.replace_waiting && badge("replacing", "muted"),
+  settings.key_max_leases ? badge(`${settings.key_max_leases} for each key`, "muted") : settings.fair && badge("fair", "muted"),
   sources.length && badge("dead letters", "bad"),
   isAtQuota && badge("at its quota", "bad"),
 ]).map((mark) => [" ", mark]);

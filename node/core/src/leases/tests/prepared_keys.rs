@@ -29,6 +29,7 @@ fn summary(offset: u64, of: u64) -> KeySummary {
         offset: Offset(offset),
         key: key(of),
         due: None,
+        arrival: Arrival::Stored(WallMs(0)),
     }
 }
 

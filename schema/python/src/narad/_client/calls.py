@@ -210,8 +210,8 @@ class Calls(ScheduleCalls):
     ) -> Cancelled | None:
         """Ends the unfinished record with this id, and frees the id. The topic needs `dedup_until_done`.
 
-        `key` and `partition` are those of its produce. Returns "waiting", "running" (its lease is lost, but its handler
-        is not stopped), or None if there is no such record.
+        `key` and `partition` are those of its produce. Returns "waiting", "running" (its lease is lost, which stops
+        it only in a worker with `stop_lost_jobs`), or None if there is no such record.
         """
         fields = {"dedupId": id_bytes(dedup_id) or b"", "partition": count("partition", partition, -1, UINT32_MAX >> 1)}
         if key is not None:
@@ -321,7 +321,7 @@ class Calls(ScheduleCalls):
         """
         fields = setting_fields(settings, ("partitions",))
         if partitions is not None:
-            # First, since a topic with `dedup_until_done` cannot grow.
+            # First, since a topic with `dedup_until_done` or `key_max_leases` cannot grow.
             partitions = count("partitions", partitions, 1)
             grown = await self._call(lambda node: node.growTopic(topic, partitions), _read_topic)
             if not fields:

@@ -44,6 +44,8 @@ def _field_name(keyword: str, other_keywords: tuple[str, ...]) -> str:
 def setting_fields(settings: dict[str, Setting], other_keywords: tuple[str, ...] = ()) -> Fields:
     """`other_keywords` are those of the calling method, which a misspelt name may also have meant."""
     fields = {_field_name(name, other_keywords): value for name, value in settings.items()}
+    if fields.get("replaceWaiting") and not fields.get("ordered", True):
+        raise WrongArgument("a topic with replace_waiting is always ordered; leave ordered out")
     if "dedupWindow" in fields:
         fields["dedupWindowMs"] = span_ms("dedup_window", fields.pop("dedupWindow"), fields.get("dedupWindowMs"))
     for name, value in fields.items():
@@ -54,7 +56,7 @@ def setting_fields(settings: dict[str, Setting], other_keywords: tuple[str, ...]
                 raise WrongArgument(
                     f'max_rate must be text with a unit, as in "100/s", "5/min" or "off", not {value!r}'
                 )
-        elif name.endswith("Bytes") or name.startswith("max"):
+        elif name.endswith("Bytes") or name.startswith("max") or name == "keyMaxLeases":
             fields[name] = count(name, value, most=UINT64_MAX)
         elif name == "retryBackoff" and isinstance(value, timedelta):
             fields[name] = f"{millis(name, value)}ms"
@@ -82,6 +84,11 @@ def adopted(topic: Topic, settings: Fields, done: str) -> Topic:
     if has_max_rate(settings) and not topic.settings.maxRate:
         message = f"the topic is {done}, but without max_rate: the node's release is older than 0.16.0"
         raise NaradError("unsupported", message, "upgrade all nodes, and set it with alter_topic")
+
+    newest = {"replaceWaiting": "replace_waiting", "fair": "fair", "keyMaxLeases": "key_max_leases"}
+    if lost := [name for field, name in newest.items() if settings.get(field) and not getattr(topic.settings, field)]:
+        message = f"the topic is {done}, but without {' and '.join(lost)}: the node's release is older than 0.20.0"
+        raise NaradError("unsupported", message, "delete the topic, upgrade all nodes, and create it again")
 
     has_backoff = str(settings.get("retryBackoff", "")).strip() not in ("", "0", "none")
     if (has_backoff and not topic.settings.retryBackoff) or (

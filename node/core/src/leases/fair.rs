@@ -1,0 +1,265 @@
+//! Lets the keys of a partition take turns, in a topic with `fair` or `key_max_leases`.
+//!
+//! A plain topic delivers in the order of the log, so one key's backlog holds up all later keys.
+//! Here the owner reads the keys to the log's end, and puts each due job into its key's
+//! [line](super::lines). The next delivery goes to the key with the fewest leases, and among equals
+//! to the one that has waited longest. Simple rotation would let a key with slow jobs collect all
+//! workers.
+//!
+//! Retries and delayed jobs wait by due time, as in every topic. Once due they move to the table's
+//! `behind` set and join their line. Left where they were, the first due job of a key at its bound
+//! would hide the due jobs of all other keys.
+//!
+//! The lines are not saved or moved. An owner builds them from the log, or from the
+//! [summaries](super::prepared_keys) of a move. It can deliver as soon as it knows some keys. With
+//! a bound it first needs the keys of all leases, wherever in the log their records are.
+//!
+//! # Invariants
+//!
+//! - A key that is at its bound gets no reservation, except for a redrive.
+//! - The first job of a key without leases waits for at most one delivery of each other key.
+//! - The index has no gap, and goes on whenever no line has a job.
+//!
+//! `node/sim/src/fairness.rs` checks all three.
+
+use super::lines::{KeyLines, Stage};
+use super::{DeliveryPolicy, Job, KeySummary, LeaseTable, OffsetRange};
+use crate::defaults::{RETRIES_IN_ROW_MAX, WAITING_RECORDS_MAX};
+use crate::ids::{MonoMs, Offset};
+use alloc::vec::Vec;
+
+/// The due jobs that join their lines in one step: a few milliseconds of work.
+const STEP_JOBS: usize = 1_024;
+
+impl LeaseTable {
+    /// Starts or drops the lines, if the new policy asks for that.
+    pub(super) fn follow_fairness(&mut self, policy: DeliveryPolicy) {
+        if policy.takes_turns() {
+            self.lines.get_or_insert_default();
+        } else {
+            self.drop_lines();
+        }
+    }
+
+    /// Forgets the lines, and lets their due jobs wait as in a plain topic.
+    pub(super) fn drop_lines(&mut self) {
+        if self.lines.take().is_some() {
+            for job in self.behind.remove_matching(|_| true) {
+                self.requeue(job);
+            }
+        }
+    }
+
+    /// Tells the lines that an unfinished record has changed its state.
+    pub(super) fn note_stage(&mut self, offset: Offset, stage: Stage) {
+        if let Some(lines) = &mut self.lines {
+            lines.set_stage(offset, stage);
+        }
+    }
+
+    /// Whether the lines may take further records.
+    pub(super) fn has_room_in_lines(&self, lines: &KeyLines) -> bool {
+        if lines.record_count() >= WAITING_RECORDS_MAX {
+            return false;
+        }
+        if !self.index_out_of_memory {
+            return true;
+        }
+
+        // An index that is full of delayed jobs must not keep the ready ones behind them from their
+        // consumers. And finishing a retry frees memory, so its key is always worth a read.
+        let has_unindexed_retry = || self.behind.iter_from_offset(lines.end()).next().is_some();
+        !lines.has_waiting_job() && (!self.out_of_memory || has_unindexed_retry())
+    }
+
+    /// The leased records whose keys a topic with a bound must [index](Self::index_record) before
+    /// it delivers anything.
+    pub fn unindexed_leases(&self) -> impl Iterator<Item = Offset> {
+        let lines = self.lines.as_deref();
+        let lines = lines.filter(|lines| self.is_authoritative() && self.lacks_lease_keys(lines));
+
+        lines.into_iter().flat_map(|lines| {
+            let ahead = self.held.range(lines.end()..).map(|(offset, _)| *offset);
+            ahead.filter(|offset| !lines.contains(*offset))
+        })
+    }
+
+    fn lacks_lease_keys(&self, lines: &KeyLines) -> bool {
+        self.policy.key_max_leases.is_some() && lines.held_count() < self.held.len()
+    }
+
+    /// Puts a record into its key's line. Beyond a gap, only a lease is taken.
+    pub(super) fn add_to_line(&mut self, summary: KeySummary) {
+        let offset = summary.offset;
+        let is_next = self.has_no_gap_before(offset);
+        let stage = self.stage_of(offset);
+        let Some(lines) = &mut self.lines else {
+            return;
+        };
+
+        if is_next {
+            lines.advance_to(offset.plus(1));
+        }
+        if let Some(stage) = stage
+            && (is_next || stage == Stage::Held)
+            && !lines.contains(offset)
+        {
+            lines.insert(offset, summary.key, stage);
+        }
+    }
+
+    /// `None` for a record that is done.
+    fn stage_of(&self, offset: Offset) -> Option<Stage> {
+        if self.unseen.contains(offset) {
+            Some(Stage::Fresh)
+        } else if self.held.contains_key(&offset) {
+            Some(Stage::Held)
+        } else if self.behind.get(offset).is_some() {
+            Some(Stage::Due)
+        } else {
+            (!self.is_done(offset)).then_some(Stage::Resting)
+        }
+    }
+
+    /// Moves some due retries and delayed jobs into their lines, and returns whether there were
+    /// any.
+    pub(super) fn line_up_due_jobs(&mut self, now: MonoMs) -> bool {
+        let mut count = 0;
+        while self.lines.is_some()
+            && count < STEP_JOBS
+            && let Some(job) = self.next_due_job(now)
+        {
+            self.take_job(job.offset);
+            self.behind.insert(job);
+            self.note_stage(job.offset, Stage::Due);
+            count += 1;
+        }
+        count > 0
+    }
+
+    /// The record below `hwm` that is next, if the table's limits allow a delivery.
+    pub(super) fn offset_in_turn(&self, hwm: Offset) -> Option<Offset> {
+        let lines = self.lines.as_deref()?;
+        if self.room() == 0 || !self.is_authoritative() || self.lacks_lease_keys(lines) {
+            return None;
+        }
+
+        // As in `turns`, but within each key.
+        let due_in_row_max = match self.bucket {
+            Some(_) => 1,
+            None => RETRIES_IN_ROW_MAX,
+        };
+        lines.next_offset(self.policy.key_max_leases, due_in_row_max, hwm)
+    }
+
+    fn job_in_turn(&self, now: MonoMs, hwm: Offset) -> Option<Job> {
+        let offset = self.offset_in_turn(hwm)?;
+        let due = self.behind.get(offset).copied();
+        Some(due.unwrap_or(Job::fresh(offset, now)))
+    }
+
+    fn take_turn(&mut self, job: Job) {
+        if let Some(lines) = &mut self.lines {
+            lines.count_turn(job.offset);
+        }
+
+        if self.take_job(job.offset).is_none() {
+            self.unseen.remove(OffsetRange::single_offset(job.offset));
+        }
+        self.insert_reservation(job);
+    }
+
+    /// As [`Self::reserve_for_delivery`], by the turns of the keys.
+    pub(super) fn reserve_by_turns(
+        &mut self,
+        now: MonoMs,
+        hwm: Offset,
+        max: usize,
+        batch_is_empty: bool,
+    ) -> Vec<OffsetRange> {
+        self.line_up_due_jobs(now);
+
+        let mut reserved = Vec::new();
+        while reserved.len() < max
+            && let Some(job) = self.job_in_turn(now, hwm)
+        {
+            if self.policy.is_at_delivery_limit(&job) {
+                self.mark_exhausted(job);
+                continue;
+            }
+
+            let must_run_alone = self.policy.needs_isolated_delivery(&job);
+            if must_run_alone && !(batch_is_empty && reserved.is_empty()) {
+                break;
+            }
+
+            self.take_turn(job);
+            reserved.push(job.offset);
+            if must_run_alone {
+                break;
+            }
+        }
+
+        ranges_in_turn(reserved)
+    }
+
+    /// As [`Self::reserve_ahead`], by the turns of the keys. It stops at the first retry.
+    pub(super) fn reserve_ahead_by_turns(
+        &mut self,
+        now: MonoMs,
+        hwm: Offset,
+        max: usize,
+    ) -> Vec<OffsetRange> {
+        let mut reserved = Vec::new();
+        while reserved.len() < max
+            && let Some(job) = self.job_in_turn(now, hwm)
+            && job.deliveries == 0
+            && !self.policy.needs_isolated_delivery(&job)
+        {
+            self.take_turn(job);
+            reserved.push(job.offset);
+        }
+
+        ranges_in_turn(reserved)
+    }
+
+    /// Whether the owner has to [catch up](Self::catch_up) or read keys before it knows whose turn
+    /// it is.
+    pub(super) fn has_unlined_job(&self, now: MonoMs) -> bool {
+        self.lines.is_some()
+            && (self.next_due_job(now).is_some() || self.unindexed_leases().next().is_some())
+    }
+
+    /// The due jobs whose keys are at their bound.
+    pub(super) fn bounded_job_count(&self, lines: &KeyLines) -> u64 {
+        let bound = self.policy.key_max_leases;
+        bound.map_or(0, |bound| lines.waiting_count_at(bound))
+    }
+
+    /// Whether a record waits for its first delivery, and is not known to be delayed.
+    pub fn is_fresh(&self, offset: Offset) -> bool {
+        self.unseen.contains(offset)
+    }
+}
+
+/// Merges offsets into ranges, so that neighbours share a read. The ranges stay in the order of
+/// their first turns. A response that is cut short by its size would otherwise always lose the
+/// quiet key, whose record is the newest.
+fn ranges_in_turn(reserved: Vec<Offset>) -> Vec<OffsetRange> {
+    let mut by_offset: Vec<(Offset, usize)> = reserved.into_iter().zip(0..).collect();
+    by_offset.sort_unstable();
+
+    let mut ranges: Vec<(usize, OffsetRange)> = Vec::new();
+    for (offset, turn) in by_offset {
+        match ranges.last_mut() {
+            Some((first_turn, range)) if range.to == offset => {
+                *first_turn = turn.min(*first_turn);
+                range.to = offset.plus(1);
+            }
+            _ => ranges.push((turn, OffsetRange::single_offset(offset))),
+        }
+    }
+
+    ranges.sort_unstable();
+    ranges.into_iter().map(|(_, range)| range).collect()
+}

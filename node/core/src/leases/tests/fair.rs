@@ -1,0 +1,274 @@
+//! The turns of keys, and the bound on each key's leases.
+
+use super::keyed_log::{KeyedLog, NO_KEY};
+use super::*;
+use crate::defaults::RETRIES_IN_ROW_MAX;
+use crate::testing::Rng;
+
+const A: u64 = 0;
+const B: u64 = 1;
+const NOTHING: [u64; 0] = [];
+
+fn policy(key_max_leases: Option<u32>) -> DeliveryPolicy {
+    DeliveryPolicy {
+        fair: true,
+        key_max_leases,
+        ..DeliveryPolicy::default()
+    }
+}
+
+/// A fair topic with blocks of records: a key, and how many.
+fn fair(bound: Option<u32>, blocks: &[(u64, usize)]) -> KeyedLog {
+    let mut log = KeyedLog::new(policy(bound));
+    for (of, count) in blocks {
+        (0..*count).for_each(|_| _ = log.append(*of, None, false));
+    }
+    log
+}
+
+#[test]
+fn a_quiet_key_gets_one_of_the_next_two_deliveries() {
+    let mut log = fair(None, &[(A, 100_000)]);
+    log.index();
+    let quiet = log.add(B);
+
+    assert_eq!(log.take(1), [0]);
+    log.settle(0, Settle::Ack);
+    assert_eq!(log.take(1), [quiet]);
+}
+
+#[test]
+fn a_key_with_slow_jobs_does_not_collect_the_workers() {
+    let mut log = fair(None, &[(A, 5), (B, 5)]);
+    assert_eq!(log.take(2), [0, 5]);
+
+    for quick in 5..9 {
+        log.settle(quick, Settle::Ack);
+        assert_eq!(log.take(1), [quick + 1]);
+    }
+}
+
+#[test]
+fn a_response_begins_with_the_first_turn() {
+    let mut log = fair(None, &[(A, 9), (B, 1)]);
+    assert_eq!(log.take(1), [0]);
+
+    assert_eq!(log.take(3), [9, 1, 2]);
+}
+
+#[test]
+fn a_key_at_its_bound_blocks_no_other_and_borrows_no_slot() {
+    let mut log = fair(Some(2), &[(A, 5_002)]);
+    assert_eq!(log.take(100), [0, 1]);
+    assert_eq!(log.readiness(), Readiness::Blocked);
+
+    let quiet = log.add(B);
+    assert_eq!(log.take(100), [quiet]);
+
+    let backlog = log.backlog();
+    assert_eq!(backlog.behind_key, 5_000);
+    assert_eq!(backlog.blocked_by, Some(Block::Key));
+}
+
+#[test]
+fn a_due_retry_waits_for_its_bound_and_hides_no_other_retry() {
+    let mut log = fair(Some(2), &[(A, 3), (B, 1)]);
+    assert_eq!(log.take(3), [0, 1, 3]);
+    log.settle(0, nack(5));
+    log.settle(3, nack(9));
+    assert_eq!(log.take(9), [2]);
+
+    log.now_ms += 10;
+    assert_eq!(log.take(9), [3]);
+    log.settle(1, Settle::Ack);
+    assert_eq!(log.take(9), [0]);
+}
+
+#[test]
+fn an_expiry_or_a_removal_frees_a_slot() {
+    let mut log = fair(Some(1), &[(A, 3)]);
+    assert_eq!(log.take(9), [0]);
+
+    log.now_ms += VISIBLE;
+    assert_eq!(log.take(9), [0]);
+
+    log.table.mark_done(run(0, 1));
+    assert_eq!(log.readiness(), Readiness::Ready);
+    assert_eq!(log.take(9), [1]);
+}
+
+#[test]
+fn records_without_a_key_share_a_line_without_a_bound() {
+    let mut log = fair(Some(1), &[(NO_KEY, 3), (A, 3)]);
+
+    assert_eq!(log.take(9), [0, 1, 2, 3]);
+}
+
+#[test]
+fn after_a_restart_a_lease_far_ahead_is_read_first_and_counts() {
+    let mut log = fair(Some(1), &[(A, 500), (B, 2)]);
+    assert_eq!(log.take(9), [0, 500]);
+
+    log.restart();
+    assert_eq!(
+        Vec::from_iter(log.table.unindexed_leases()),
+        [0, 500].map(Offset)
+    );
+    assert_eq!(log.take(9), NOTHING);
+}
+
+#[test]
+fn retries_take_turns_with_the_new_jobs_of_their_key() {
+    let mut log = fair(None, &[(A, 2)]);
+
+    for _ in 0..=RETRIES_IN_ROW_MAX {
+        assert_eq!(log.take(1), [0]);
+        log.settle(0, nack(0));
+    }
+    assert_eq!(log.take(1), [1]);
+}
+
+#[test]
+fn under_a_low_max_leases_retries_hold_up_no_other_key() {
+    let mut log = fair(None, &[(A, 1), (B, 1)]);
+    log.table.set_policy(DeliveryPolicy {
+        max_leases: 1,
+        ..policy(None)
+    });
+
+    assert_eq!(log.take(9), [0]);
+    log.settle(0, nack(1_000));
+    assert_eq!(log.take(9), [1]);
+}
+
+#[test]
+fn a_job_that_turns_out_to_be_exhausted_at_its_turn_leaves_its_line() {
+    let mut log = fair(None, &[(A, 2)]);
+    log.table.set_policy(DeliveryPolicy {
+        max_deliveries: Some(1),
+        exhausted_on_receive: true,
+        ..policy(None)
+    });
+    assert_eq!(log.take(1), [0]);
+
+    log.now_ms += VISIBLE;
+
+    assert_eq!(log.take(9), [1]);
+    assert_eq!(log.backlog().spent, 1);
+}
+
+#[test]
+fn a_redrive_ignores_the_bound() {
+    let mut log = fair(Some(1), &[(A, 4)]);
+    log.index();
+
+    let reserved = log.table.reserve_for_redrive(MonoMs(1), Offset(3), 9, true);
+    assert_eq!(reserved, [run(0, 3)]);
+}
+
+#[test]
+fn a_full_index_delivers_what_it_has_and_names_the_memory() {
+    let mut log = fair(Some(1), &[(A, 2)]);
+    log.index();
+    log.table.set_index_out_of_memory(true);
+    log.add(B);
+
+    assert_eq!(log.take(9), [0]);
+    assert_eq!(log.backlog().blocked_by, Some(Block::Memory));
+    log.settle(0, Settle::Ack);
+    assert_eq!(log.work_off(), [1, 2]);
+}
+
+#[test]
+fn a_backlog_of_one_key_costs_ten_bytes_a_job_and_a_purge_frees_it() {
+    let mut log = fair(None, &[(A, 100_000)]);
+    log.index();
+    assert!(log.table.memory_bytes() < 1_001_000);
+
+    assert_eq!(log.table.purge(log.hwm()), Some(100_000));
+    assert_eq!(log.table.memory_bytes(), 0);
+}
+
+/// The leases of each key, as the table has them.
+fn lease_counts(log: &KeyedLog) -> BTreeMap<KeyHash, u32> {
+    let mut counts = BTreeMap::new();
+    for offset in log.table.held.keys() {
+        if let Some(of) = log.records[offset.0 as usize].key {
+            *counts.entry(of).or_default() += 1;
+        }
+    }
+    counts
+}
+
+/// Leases all that the table gives. Every job that is left must then wait for its bound.
+fn take_all_and_check(log: &mut KeyedLog, seed: u64) -> Vec<u64> {
+    log.table.expire(MonoMs(log.now_ms));
+    let before = lease_counts(log);
+    let taken = log.take(usize::MAX);
+    let after = lease_counts(log);
+
+    let bound = log.table.policy().key_max_leases.unwrap_or(u32::MAX);
+    for (of, count) in &after {
+        assert!(*count <= bound || before.get(of) == Some(count), "{seed}");
+    }
+
+    let all = run(0, log.hwm().0);
+    let waiting = Vec::from_iter(log.table.list_waiting_jobs(all, MonoMs(log.now_ms)));
+    for job in &waiting {
+        let of = log.records[job.offset.0 as usize].key.unwrap();
+        assert!(after[&of] >= bound, "{seed}: {job:?}");
+    }
+    assert_eq!(log.backlog().behind_key, waiting.len() as u64, "{seed}");
+    taken
+}
+
+#[test]
+fn random_histories_keep_the_bound_and_the_counts_and_leave_nothing() {
+    let operations = [
+        Settle::Ack,
+        nack(20),
+        nack(0),
+        Settle::Undeliver,
+        extend(50),
+    ];
+    let policies = [
+        policy(None),
+        policy(Some(1)),
+        policy(Some(3)),
+        DeliveryPolicy::default(),
+    ];
+
+    for seed in 0..200 {
+        let mut rng = Rng::new(seed);
+        let mut log = KeyedLog::new(policy(Some(1)));
+        let mut leased = Vec::new();
+
+        for _ in 0..300 {
+            match rng.below(14) {
+                0..=4 => {
+                    let due_ms = rng.chance(25).then(|| log.now_ms + rng.below(90) as u64);
+                    log.append(*rng.pick(&[A, A, A, B, 2, NO_KEY]), due_ms, false);
+                }
+                5 => leased.extend(log.lease(1 + rng.below(3))),
+                6 => leased.extend(take_all_and_check(&mut log, seed)),
+                7..=9 if !leased.is_empty() => {
+                    let offset = leased.swap_remove(rng.below(leased.len()));
+                    log.try_settle(offset, *rng.pick(&operations));
+                }
+                10 => {
+                    let from = rng.below(log.records.len() + 1) as u64;
+                    let to = from + *rng.pick(&[1, 1, 1, 3, 40]);
+                    log.table.mark_done(run(from, to.min(log.hwm().0)));
+                }
+                11 if rng.chance(20) => log.restart(),
+                12 if rng.chance(20) => log.table.set_policy(*rng.pick(&policies)),
+                _ => log.now_ms += rng.below(40) as u64,
+            }
+        }
+
+        log.now_ms += 60_000;
+        log.work_off();
+        assert_eq!(log.table.ack_frontier(), log.hwm(), "{seed}");
+        assert_eq!(log.table.memory_bytes(), 0, "{seed}");
+    }
+}

@@ -1,0 +1,93 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { Queue, Worker } from "narad";
+import { Nodes, until } from "./support.mjs";
+
+test("lost jobs and keys", async (t) => {
+  const { connection } = await Nodes.start(t, "1");
+
+  async function queueOf(name, settings, jobs) {
+    const queue = new Queue(name, { connection });
+    await queue.create({ partitions: 1, ...settings });
+    await queue.addBulk(jobs);
+    return queue;
+  }
+
+  /** Cancels the first of two jobs while `stuck` runs it. */
+  async function cancelFirst(name, stuck, options = {}) {
+    const jobs = ["stuck", "next"].map((data) => ({ data, dedupId: data }));
+    const queue = await queueOf(name, { dedupUntilDone: true, visibilityMs: 600 }, jobs);
+
+    const events = [];
+    const lines = [];
+    const handle = (job) => {
+      events.push(job.data);
+      return job.data === "stuck" && stuck(job, events);
+    };
+    const log = (...line) => lines.push(line);
+    const worker = new Worker(name, handle, { connection, stopLostJobs: true, log, ...options });
+
+    await until(() => events.length > 0);
+    await queue.cancel("stuck");
+    return { worker, events, lines };
+  }
+
+  await t.test("a cancel aborts the signal with one line, and the next job starts", async () => {
+    const stuck = ({ signal }) => sleep(600_000, undefined, { signal });
+    const { worker, events, lines } = await cancelFirst("aborted", stuck);
+
+    await until(() => events.includes("next"));
+    await worker.close();
+
+    assert.equal(lines.length, 1);
+    assert.match(lines[0][0], /has lost its lease, and is stopped/);
+    assert.equal(lines[0][1], undefined);
+  });
+
+  await t.test("a handler that reads its signal late keeps its slot until then", async () => {
+    const stuck = async (job, events) => {
+      await until(() => job.leaseLost);
+      await sleep(200);
+      events.push(job.signal.reason.message.split(":")[0]);
+    };
+    const { worker, events } = await cancelFirst("late", stuck);
+
+    await until(() => events.includes("next"));
+    await worker.close();
+
+    assert.deepEqual(events, ["stuck", "the job has lost its lease", "next"]);
+  });
+
+  await t.test("a handler that never ends hangs once its time limit has passed", async () => {
+    const stuck = () => new Promise(() => undefined);
+    const { worker, events } = await cancelFirst("hung", stuck, { timeLimitMs: 1_000 });
+
+    await assert.rejects(worker.done, { code: "handlersHung" });
+    assert.deepEqual(events, ["stuck"]);
+  });
+
+  async function firstJobs(name, count) {
+    const ran = [];
+    const handle = (job) => {
+      if (ran.push(job.data) === count) void worker.close();
+    };
+    const worker = new Worker(name, handle, { connection });
+    await worker.done;
+    return ran;
+  }
+
+  await t.test("a replacing topic runs the newest job of a key", async () => {
+    const jobs = ["old", "new"].map((data) => ({ data, key: "k" }));
+    await queueOf("latest", { replaceWaiting: true }, jobs);
+
+    assert.deepEqual(await firstJobs("latest", 1), ["new"]);
+  });
+
+  await t.test("the keys of a fair topic take turns", async () => {
+    const jobs = ["busy", "busy", "busy", "quiet"].map((key) => ({ data: key, key }));
+    await queueOf("tenants", { fair: true, keyMaxLeases: 1 }, jobs);
+
+    assert.deepEqual(await firstJobs("tenants", 2), ["busy", "quiet"]);
+  });
+});
