@@ -141,7 +141,12 @@ async fn at_size(
     cases.sort_unstable();
     cases.dedup();
     // One node may get all cases, and a target prepares ids and keys only in spare memory.
-    let memory = Measured::memory_for_ids(3 * size.records * cases.len() as u64);
+    // The large index of a replacing topic must also leave room for that of a fair one.
+    let shares = match cases.contains(&Case::Replacing) {
+        true => cases.len().max(8),
+        false => cases.len(),
+    };
+    let memory = Measured::memory_for_ids(3 * size.records * shares as u64);
 
     let mut programs = vec![place.narad.clone()];
     programs.extend(args.baseline.clone().map(Some));

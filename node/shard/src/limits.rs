@@ -266,13 +266,13 @@ pub(crate) const KEY_INDEX_MEMORY_PERCENT: u64 = 25;
 /// An index below this size may go on while the node uses less than twice that percentage. It holds
 /// 500 keys, or 25,000 jobs of a few keys.
 pub(crate) const SMALL_KEY_INDEX_BYTES: u64 = 256 << 10;
-/// A fair topic reads about this much beyond a job, for later turns. The disk takes little longer
+/// A fair topic reads about this much around a job, for later turns. The disk takes little longer
 /// than for the job alone.
-pub(crate) const TURN_READ_BYTES: usize = 16 << 10;
+pub(crate) const TURN_READ_BYTES: usize = 64 << 10;
 /// The most records in that read. Each one that is kept costs a copy.
-pub(crate) const TURN_READ_RECORDS: usize = 64;
-/// The most memory that a partition's records for later turns take: a read for each of 2,000 keys.
-pub(crate) const KEPT_RECORDS_MAX_BYTES: u64 = 64 << 20;
+pub(crate) const TURN_READ_RECORDS: usize = 128;
+/// The most memory that a partition's records for later turns take: a read for each of 1,500 keys.
+pub(crate) const KEPT_RECORDS_MAX_BYTES: u64 = 128 << 20;
 /// Summaries whose keys are indexed in one step: about a third of a millisecond.
 pub(crate) const KEY_STEP_SUMMARIES: usize = 256;
 /// Records that are read at a time to learn their keys.
