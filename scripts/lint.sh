@@ -23,6 +23,6 @@ step "clippy" cargo clippy --workspace --all-targets --features narad-client/rac
 step "documentation" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
 step "client's public API" python3 -B scripts/lib/rust_api.py "$TARGET_DIR/doc/narad_client" wire/client/api.txt
 step "client without glommio" cargo check --locked -p narad-client
-step "client's packages" cargo package --quiet --no-verify --allow-dirty -p narad-{core,hooks,schema,wire,client}
+step "client's packages" cargo package --quiet --no-verify --allow-dirty --package=narad-{core,hooks,schema,wire,client}
 step "client commands without glommio" cargo check --locked -p narad-cli
 step "dependencies" scripts/deny.sh
