@@ -27,11 +27,6 @@ fn whole_ms(time: Duration) -> u64 {
 
 impl Schedule {
     /// Runs at the times of a cron expression with five fields.
-    ///
-    /// ```
-    /// # use narad_wire::view::Schedule;
-    /// let schedule = Schedule::cron("30 2 * * *");
-    /// ```
     pub fn cron(expression: &str) -> Self {
         Self {
             cron: expression.into(),
@@ -40,12 +35,6 @@ impl Schedule {
     }
 
     /// Runs at the multiples of an interval since 1970. It is at least a second.
-    ///
-    /// ```
-    /// # use narad_wire::view::Schedule;
-    /// # use std::time::Duration;
-    /// let schedule = Schedule::every(Duration::from_secs(900));
-    /// ```
     pub fn every(interval: Duration) -> Self {
         Self {
             every_ms: whole_ms(interval),
@@ -54,67 +43,36 @@ impl Schedule {
     }
 
     /// Reads the cron expression in this time zone instead of in UTC.
-    ///
-    /// ```
-    /// # use narad_wire::view::Schedule;
-    /// let schedule = Schedule::cron("30 2 * * *").zone("Europe/Berlin");
-    /// ```
     pub fn zone(mut self, name: &str) -> Self {
         self.zone = name.into();
         self
     }
 
     /// Skips a run that would be later than this, which is at least a second.
-    ///
-    /// ```
-    /// # use narad_wire::view::Schedule;
-    /// # use std::time::Duration;
-    /// let schedule = Schedule::cron("0 9 * * *").max_late(Duration::from_secs(600));
-    /// ```
     pub fn max_late(mut self, late: Duration) -> Self {
         self.max_late_ms = whole_ms(late);
         self
     }
 
     /// Sets the job's value. A typed queue sets it from the job's data.
-    ///
-    /// ```
-    /// # use narad_wire::view::Schedule;
-    /// let schedule = Schedule::cron("30 2 * * *").value("nightly");
-    /// ```
     pub fn value(mut self, value: impl Into<Vec<u8>>) -> Self {
         self.job.value = value.into();
         self
     }
 
     /// Sets the job's key.
-    ///
-    /// ```
-    /// # use narad_wire::view::Schedule;
-    /// let schedule = Schedule::cron("30 2 * * *").key("ann");
-    /// ```
     pub fn key(mut self, key: impl AsRef<[u8]>) -> Self {
         self.job = self.job.key(key.as_ref());
         self
     }
 
     /// Sets a header of the job.
-    ///
-    /// ```
-    /// # use narad_wire::view::Schedule;
-    /// let schedule = Schedule::cron("30 2 * * *").header("team", "billing");
-    /// ```
     pub fn header(mut self, name: &str, value: impl AsRef<[u8]>) -> Self {
         self.job = self.job.header(name, value);
         self
     }
 
     /// Stores no run while a job with this id is unfinished. The topic needs `dedup_until_done`.
-    ///
-    /// ```
-    /// # use narad_wire::view::Schedule;
-    /// let schedule = Schedule::cron("* * * * *").dedup_id("sync");
-    /// ```
     pub fn dedup_id(mut self, id: impl AsRef<[u8]>) -> Self {
         self.job = self.job.dedup_id(id);
         self

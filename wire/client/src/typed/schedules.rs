@@ -13,6 +13,13 @@ impl<T> Queue<T> {
     /// # async fn example(reports: narad_client::Queue<String>) -> anyhow::Result<()> {
     /// let nightly = Schedule::cron("30 2 * * *").zone("Europe/Berlin");
     /// reports.set_schedule("nightly", nightly, &"sales".into()).await?;
+    ///
+    /// let often = Schedule::every(std::time::Duration::from_secs(900))
+    ///     .max_late(std::time::Duration::from_secs(60))
+    ///     .key("ann")
+    ///     .header("team", "billing")
+    ///     .dedup_id("sync");
+    /// reports.set_schedule("often", often, &"sync".into()).await?;
     /// # Ok(()) }
     /// ```
     ///
