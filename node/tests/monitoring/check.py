@@ -131,6 +131,7 @@ def node_dies() -> None:
     n1.ask("cluster throttle 16KiB/s")
     wait_for("a move", lambda: n1.attempt("cluster move slow/0 --to n3"))
     n1.ask("cluster decommission n1 --yes")
+    n1.ask("schedule set backlog tick --every 1s")
     n3.kill()
     with decaying.open("r+b") as segment:
         segment.seek(20_000)
@@ -143,6 +144,7 @@ def node_dies() -> None:
     clients_misbehave()
     fires("NodeDown", instance=n3.http)
     fires("MemberDead", job="narad")
+    fires("ScheduleOverdue", job="narad")
     fires("MoveStuck", instance=n1.http, reason="target_dead")
     fires("DrainStuck", node="n1", reason="paused")
     red = "Critical alerts", "Nodes down", "Dead members", "Stuck moves and drains"
