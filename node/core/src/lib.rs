@@ -8,57 +8,68 @@
 
 extern crate alloc;
 
-pub mod access;
-pub mod affinity;
+// Shared types, limits and utilities.
 pub mod backoff;
-pub mod backup;
-pub mod budget;
 mod chunked_queue;
-pub mod compaction;
-pub mod consumers;
-pub mod dedup;
 pub mod defaults;
-pub mod disk_hang;
+mod hash;
+pub mod ids;
+pub mod plural;
+pub mod record;
+
+// Producing: whether a record is admitted, and how it reaches its partition.
+pub mod dedup;
 pub mod dispatch;
 pub mod fanout;
-pub mod features;
-pub mod founding;
-mod hash;
-pub mod health;
-pub mod ids;
-pub mod leases;
-pub mod liveness;
-pub mod load;
-pub mod manifest;
-pub mod meta;
-pub mod moves;
 pub mod overload;
-pub mod peer_addresses;
-pub mod planner;
-pub mod plural;
-pub mod poll_line;
-pub mod quorum;
-pub mod raft_senders;
-pub mod reclaim;
-pub mod record;
-pub mod redrive;
-pub mod release;
-pub mod restore;
-pub mod retention;
 pub mod routing;
-pub mod salvage;
 pub mod scheduler;
-pub mod search;
 pub mod senders;
-pub mod shard_table;
-pub mod stopping;
 pub mod suspicion;
-pub mod throttle;
-pub mod voters;
-pub mod waiters;
 pub mod wal_cap;
 pub mod wal_compaction;
+
+// Consuming: who gets a record, and how long the record is kept.
+pub mod compaction;
+pub mod consumers;
+pub mod leases;
+pub mod poll_line;
+pub mod redrive;
+pub mod retention;
+pub mod search;
+pub mod waiters;
 pub mod watch;
+
+// The cluster: its metadata, its members and its Raft group.
+pub mod access;
+pub mod features;
+pub mod founding;
+pub mod health;
+pub mod liveness;
+pub mod meta;
+pub mod peer_addresses;
+pub mod quorum;
+pub mod raft_senders;
+pub mod release;
+pub mod stopping;
+pub mod voters;
+
+// Moving partitions, and recovering them from backups and old disks.
+pub mod backup;
+pub mod load;
+pub mod manifest;
+pub mod moves;
+pub mod planner;
+pub mod reclaim;
+pub mod restore;
+pub mod salvage;
+pub mod throttle;
+
+// One node's shards, memory and disk.
+pub mod affinity;
+pub mod budget;
+pub mod disk_hang;
+pub mod shard_table;
 
 #[cfg(test)]
 mod testing;
