@@ -159,11 +159,11 @@ pub(super) fn check_skew_against_leader(core: &ControlCore, sent: WallMs, leader
         .set(skew_ms as f64 / 1e3);
     if skew_ms.unsigned_abs() > CLOCK_SKEW_WARN_MS
         && core
-            .skew_warned
+            .skew_warned_at
             .get()
             .is_none_or(|at| at.elapsed() >= WARN_EVERY)
     {
-        core.skew_warned.set(Some(Instant::now()));
+        core.skew_warned_at.set(Some(Instant::now()));
         tracing::warn!(
             skew_ms,
             "this clock differs from the leader's: delayed records can be early or late by as much. Synchronize the clocks"
@@ -178,7 +178,9 @@ async fn ask_others(core: &ControlCore, own: BootTime) -> ClockVerdict {
         .values()
         .filter(|member| member.id != *core.id());
     let asked = others.map(async |member| {
-        let (id, time) = fetch_id_and_clock(&core.peers, &member.addr).await.ok()?;
+        let (id, time) = fetch_id_and_clock(&core.control_pool, &member.addr)
+            .await
+            .ok()?;
         (id == member.id).then_some(BootTime::from_clocks(time?, mono_ms()))
     });
     let told: Vec<BootTime> = cold::join_all(asked).await.into_iter().flatten().collect();

@@ -75,8 +75,8 @@ pub(super) async fn run_reconcile_loop(core: &Rc<ControlCore>, term: u64) {
             let before = std::mem::replace(&mut seen, state.clone());
             // A schedule may write two entries a second, and none of them concerns the plan.
             if state.applied == before.applied || state.differs_only_in_schedules(&before) {
-                let mut beats = core.beats.borrow_mut();
-                beats.cache_rebalance_plan(state.applied, &plan);
+                let mut reports = core.heartbeat_reports.borrow_mut();
+                reports.cache_rebalance_plan(state.applied, &plan);
                 continue;
             }
 
@@ -87,7 +87,7 @@ pub(super) async fn run_reconcile_loop(core: &Rc<ControlCore>, term: u64) {
                 break;
             };
 
-            core.beats
+            core.heartbeat_reports
                 .borrow_mut()
                 .cache_rebalance_plan(state.applied, &plan);
             if !set_targets(core, &steps).await {
@@ -124,8 +124,8 @@ async fn watch_quotas(core: Rc<ControlCore>) {
             return;
         }
 
-        let commands =
-            state.byte_quota_update_commands(|key| core.beats.borrow().bytes_for_quota(key));
+        let commands = state
+            .byte_quota_update_commands(|key| core.heartbeat_reports.borrow().bytes_for_quota(key));
         for command in commands {
             let result = try_propose(&core, command.clone()).await;
             if let Command::SetAtQuota {
@@ -176,7 +176,7 @@ async fn pass(core: &Rc<ControlCore>) -> Option<(Rc<RebalancePlan>, Option<Pendi
     core.watch_joins();
     let started_at = Instant::now();
     let plan = Rc::new(core.plan_aside(state.clone()).await);
-    core.beats
+    core.heartbeat_reports
         .borrow_mut()
         .cache_rebalance_plan(state.applied, &plan);
 
@@ -270,13 +270,13 @@ impl ControlCore {
 
     fn watch_joins(&self) {
         let heartbeat_ms = self.ctx.config.timings.heartbeat_ms;
-        let joins = &mut self.beats.borrow_mut().joins;
+        let joins = &mut self.heartbeat_reports.borrow_mut().joins;
 
         joins.observe(&self.state(), heartbeat_ms, mono_ms());
     }
 
     fn time_until_held_moves_start(&self) -> Duration {
-        let left_ms = self.beats.borrow().joins.left_ms(mono_ms());
+        let left_ms = self.heartbeat_reports.borrow().joins.left_ms(mono_ms());
 
         Duration::from_millis(left_ms.unwrap_or(0))
     }
@@ -313,7 +313,10 @@ impl ControlCore {
     /// [`ControlCore::plan_rebalance`] for frequent callers: returns the controller's cached plan
     /// if it was computed from `state`.
     pub(super) fn cached_or_new_plan(&self, state: &MetaState) -> Rc<RebalancePlan> {
-        let found = self.beats.borrow().cached_rebalance_plan(state.applied);
+        let found = self
+            .heartbeat_reports
+            .borrow()
+            .cached_rebalance_plan(state.applied);
         found.unwrap_or_else(|| Rc::new(self.plan_rebalance(state)))
     }
 
@@ -328,12 +331,12 @@ impl ControlCore {
     pub(super) fn update_disk_usage(&self, command: &Command) {
         if let Command::SetRebalancePaused { paused: false } = command {
             self.watch_joins();
-            self.beats.borrow_mut().joins.release();
+            self.heartbeat_reports.borrow_mut().joins.release();
             self.replan.notify_one();
         }
 
         let state = self.state();
-        let mut beats = self.beats.borrow_mut();
+        let mut reports = self.heartbeat_reports.borrow_mut();
         match command {
             Command::ClearTarget {
                 key,
@@ -343,7 +346,7 @@ impl ControlCore {
                 let assignment = state.assignment(*key);
                 let target = assignment.and_then(|assignment| assignment.target.as_ref());
                 if let Some(target) = target.filter(|target| target.move_id == *move_id) {
-                    beats.record_move_target_full(*key, target.node.clone());
+                    reports.record_move_target_full(*key, target.node.clone());
                 }
             }
             Command::MarkOpened { key, .. }
@@ -351,8 +354,8 @@ impl ControlCore {
                     .assignment(*key)
                     .is_some_and(|a| !partition_log_was_created(a)) =>
             {
-                beats.forget_deleted_partitions(&state);
-                beats.record_new_empty_partition(*key);
+                reports.forget_deleted_partitions(&state);
+                reports.record_new_empty_partition(*key);
             }
             _ => {}
         }

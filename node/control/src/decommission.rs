@@ -215,7 +215,7 @@ impl ControlCore {
     ) -> Vec<NodeRemovalObstacle> {
         let in_group = self.raft.membership().contains(id.as_str());
         let told = self
-            .beats
+            .heartbeat_reports
             .borrow_mut()
             .report_for_removal_check(id, state, in_group);
         let told = told.as_ref().map(|told| &told.drain);
@@ -344,13 +344,17 @@ impl ControlCore {
         let now = mono_ms();
         // Members are marked dead late, so require a recent heartbeat, allowing for one lost.
         let lately_ms = self.ctx.config.timings.heartbeat_ms * 2;
-        let clock = self.clock.borrow();
+        let detector = self.failure_detector.borrow();
         let voters = self.raft.membership().voters;
         voters
             .keys()
             .map(|id| NodeId(id.clone()))
             .filter(|id| id != self.id() && Some(id) != leaving && state.is_alive(id))
-            .filter(|id| clock.silent_ms(now, id).is_some_and(|ms| ms <= lately_ms))
+            .filter(|id| {
+                detector
+                    .silent_ms(now, id)
+                    .is_some_and(|ms| ms <= lately_ms)
+            })
             .min_by_key(|id| {
                 let lag = self.raft.lag(id.as_str()).unwrap_or(u64::MAX);
                 (

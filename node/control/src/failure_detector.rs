@@ -58,10 +58,10 @@ impl ControlCore {
     ) -> Result<HeartbeatResponse, ProposeError> {
         let (answer, receiver) = oneshot::channel();
         let id = {
-            let mut clock = self.clock.borrow_mut();
-            let id = HeartbeatId(clock.next_beat);
-            clock.next_beat += 1;
-            clock.waiting.insert(id, answer);
+            let mut detector = self.failure_detector.borrow_mut();
+            let id = HeartbeatId(detector.next_beat);
+            detector.next_beat += 1;
+            detector.waiting.insert(id, answer);
             id
         };
 
@@ -78,7 +78,7 @@ impl ControlCore {
 
         if answer.registered {
             let state = self.state();
-            let news = self.beats.borrow_mut().note(&beat, &state);
+            let news = self.heartbeat_reports.borrow_mut().note(&beat, &state);
             answer.wants_ends = news.lacks_ends;
 
             // This report may unblock the sender's removal, or a move.
@@ -91,7 +91,11 @@ impl ControlCore {
 
     /// Feeds an input to the liveness state machine and performs its effects.
     pub(super) fn step_failure_detector(self: &Rc<Self>, input: LivenessInput<'_>) {
-        let effects = self.clock.borrow_mut().machine.step(mono_ms(), input);
+        let effects = self
+            .failure_detector
+            .borrow_mut()
+            .machine
+            .step(mono_ms(), input);
         for effect in effects {
             match effect {
                 LivenessEffect::Answer {
@@ -140,7 +144,7 @@ impl ControlCore {
     }
 
     fn answer(&self, beat: HeartbeatId, answer: Result<HeartbeatResponse, ProposeError>) {
-        if let Some(waiting) = self.clock.borrow_mut().waiting.remove(&beat) {
+        if let Some(waiting) = self.failure_detector.borrow_mut().waiting.remove(&beat) {
             // The heartbeat's sender may have timed out.
             let _ = waiting.send(answer);
         }
@@ -213,7 +217,7 @@ impl ControlCore {
         };
         self.step_failure_detector(LivenessInput::Applied(&self.state()));
         let held = self
-            .clock
+            .failure_detector
             .borrow()
             .machine
             .check_forced_promotion(mono_ms(), owner, *deaths);

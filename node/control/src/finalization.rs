@@ -24,9 +24,12 @@ impl ControlCore {
         command: &Command,
     ) -> Result<(VersionsGuard<'_>, Option<Refusal>), ProposeError> {
         match command {
-            Command::Register { .. } => Ok((Some(Either::Left(self.versions.read().await)), None)),
+            Command::Register { .. } => Ok((
+                Some(Either::Left(self.finalization_lock.read().await)),
+                None,
+            )),
             Command::Finalize { release } => {
-                let guard = self.versions.write().await;
+                let guard = self.finalization_lock.write().await;
                 self.apply_whole_log().await?;
                 Ok((Some(Either::Right(guard)), self.refuse_finalizing(*release)))
             }

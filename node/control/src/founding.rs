@@ -115,7 +115,7 @@ impl ControlCore {
             .await
             .map_err(|error| FatalControlError::Refused(error.to_string()))?;
 
-        self.open.set(true);
+        self.accepts_raft_messages.set(true);
         tracing::info!(founders = founders.len(), "founding the cluster");
         Ok(BootstrapOutcome::Founded)
     }
@@ -198,7 +198,7 @@ impl ControlCore {
 
     /// What a founder has on its disk; `None` if it does not tell, or another node answers.
     async fn ask_founder(&self, id: &NodeId, addr: &str) -> Option<FounderRaftState> {
-        let answered = match crate::peers::fetch_id_and_clock(&self.peers, addr).await {
+        let answered = match crate::peers::fetch_id_and_clock(&self.control_pool, addr).await {
             Ok((answered, _)) => answered,
             Err(error) => {
                 tracing::debug!(%id, addr, %error, "this founder does not answer yet");

@@ -451,20 +451,20 @@ impl LeaderContact {
 /// The id and address of the node to which a heartbeat goes first, normally the leader.
 ///
 /// A node that was removed from Raft does not learn of new leaders, and would call a former leader
-/// for ever. While no leader responds, the other members are therefore tried in turn. They redirect
-/// the heartbeat to the current leader, which reports the removal.
+/// for ever. While no leader responds, the other members are therefore tried one by one. They
+/// redirect the heartbeat to the current leader, which reports the removal.
 fn first_recipient(core: &ControlCore) -> Option<(NodeId, String)> {
     let leader = core.leader();
     let mut contact = core.leader_contact.get();
     let fallback = contact.next_fallback(leader.is_some());
     core.leader_contact.set(contact);
-    let Some(turn) = fallback else {
+    let Some(position) = fallback else {
         return leader;
     };
 
     let state = core.state();
     let others = || state.members.values().filter(|m| m.id != *core.id());
-    match others().nth(turn % others().count().max(1)) {
+    match others().nth(position % others().count().max(1)) {
         Some(member) => Some((member.id.clone(), member.addr.clone())),
         None => leader,
     }
@@ -567,7 +567,10 @@ mod tests {
         let sent = fallbacks(&mut contact, true);
         assert_eq!(sent.iter().flatten().count(), 3, "{sent:?}");
         let others: Vec<usize> = sent.into_iter().flatten().collect();
-        assert!(others.windows(2).all(|two| two[1] == two[0] + 1), "in turn");
+        assert!(
+            others.windows(2).all(|two| two[1] == two[0] + 1),
+            "one by one"
+        );
         contact = contact.after_response(MonoMs(5));
         // The failure of an older heartbeat says nothing about a leader that has responded since.
         contact = contact.after_failure(MonoMs(4));

@@ -386,7 +386,7 @@ impl NoRoom {
 impl ControlCore {
     /// What this leader knows of the disks. Its own hang counts at once, as its views show it.
     pub(super) fn disk_usage(&self) -> DiskUsageSnapshot {
-        let mut disks = self.beats.borrow().disk_usage_snapshot();
+        let mut disks = self.heartbeat_reports.borrow().disk_usage_snapshot();
         if self.ctx.disk_watch.is_hung() {
             disks.hung.insert(self.id().clone());
         }
@@ -405,12 +405,12 @@ impl ControlCore {
         let timings = &self.ctx.config.timings;
         let fresh_ms = timings.heartbeat_ms * FRESH_HEARTBEATS;
         let now = mono_ms();
-        let mut beats = self.beats.borrow_mut();
-        let mut watch = std::mem::take(&mut beats.stuck_watch);
+        let mut reports = self.heartbeat_reports.borrow_mut();
+        let mut watch = std::mem::take(&mut reports.stuck_watch);
 
         let heard = |id: &NodeId| {
-            let report = beats.latest_report(id, state)?;
-            let silent_ms = self.clock.borrow().silent_ms(now, id);
+            let report = reports.latest_report(id, state)?;
+            let silent_ms = self.failure_detector.borrow().silent_ms(now, id);
             Some(HeardFromNode {
                 applied: report.applied,
                 is_fresh: silent_ms.is_some_and(|silent_ms| silent_ms <= fresh_ms),
@@ -421,7 +421,7 @@ impl ControlCore {
             })
         };
         let stuck = watch.observe(state, &heard, timings.dead_after_ms, now);
-        beats.stuck_watch = watch;
+        reports.stuck_watch = watch;
 
         // A target that is behind does not know of its moves, so the leader counts them.
         let reasons = stuck.moves.values().map(|stuck| stuck.report.reason);
@@ -429,10 +429,10 @@ impl ControlCore {
         let gauge = self.ctx.metrics.stuck_moves(StuckReason::TargetBehind);
         gauge.set(behind.count() as i64);
 
-        let has_changed = *beats.stuck != stuck;
+        let has_changed = *reports.stuck != stuck;
         if has_changed {
-            beats.stuck = Arc::new(stuck);
-            beats.found = None;
+            reports.stuck = Arc::new(stuck);
+            reports.found = None;
         }
         has_changed
     }
@@ -487,39 +487,42 @@ mod tests {
             waiting_for: Vec::new(),
         };
         let plan = Rc::new(RebalancePlan::default());
-        let mut beats = HeartbeatReports::default();
+        let mut reports = HeartbeatReports::default();
 
         let news: [fn(&mut HeartbeatReports); 3] = [
             HeartbeatReports::clear,
-            |beats| beats.record_new_empty_partition(key(1)),
-            |beats| beats.record_move_target_full(key(1), NodeId("n1".into())),
+            |reports| reports.record_new_empty_partition(key(1)),
+            |reports| reports.record_move_target_full(key(1), NodeId("n1".into())),
         ];
         for news in news {
-            beats.cache_rebalance_plan(RaftIndex(7), &plan);
-            assert!(beats.cached_rebalance_plan(RaftIndex(7)).is_some());
+            reports.cache_rebalance_plan(RaftIndex(7), &plan);
+            assert!(reports.cached_rebalance_plan(RaftIndex(7)).is_some());
             assert!(
-                beats.cached_rebalance_plan(RaftIndex(8)).is_none(),
+                reports.cached_rebalance_plan(RaftIndex(8)).is_none(),
                 "of newer metadata"
             );
-            news(&mut beats);
-            assert!(beats.cached_rebalance_plan(RaftIndex(7)).is_none());
+            news(&mut reports);
+            assert!(reports.cached_rebalance_plan(RaftIndex(7)).is_none());
         }
 
-        beats.cache_rebalance_plan(RaftIndex(7), &plan);
-        beats.note(&beat(1 << 30), &state);
+        reports.cache_rebalance_plan(RaftIndex(7), &plan);
+        reports.note(&beat(1 << 30), &state);
         let heard = "its room was not known";
         assert!(
-            beats.cached_rebalance_plan(RaftIndex(7)).is_none(),
+            reports.cached_rebalance_plan(RaftIndex(7)).is_none(),
             "{heard}"
         );
 
-        beats.cache_rebalance_plan(RaftIndex(7), &plan);
-        beats.note(&beat(3 << 28), &state);
+        reports.cache_rebalance_plan(RaftIndex(7), &plan);
+        reports.note(&beat(3 << 28), &state);
         assert!(
-            beats.cached_rebalance_plan(RaftIndex(7)).is_some(),
+            reports.cached_rebalance_plan(RaftIndex(7)).is_some(),
             "a pass at the latest"
         );
-        assert!(beats.note(&beat(1 << 20), &state).for_planner, "it is full");
+        assert!(
+            reports.note(&beat(1 << 20), &state).for_planner,
+            "it is full"
+        );
     }
 
     #[test]

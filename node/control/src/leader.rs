@@ -53,7 +53,7 @@ pub(super) fn spawn_leadership_watchers(core: Rc<ControlCore>, bulk: Arc<BulkSer
                             .metrics
                             .stuck_moves(StuckReason::TargetBehind)
                             .set(0);
-                        core.beats.borrow_mut().clear();
+                        core.heartbeat_reports.borrow_mut().clear();
                         core.step_failure_detector(LivenessInput::Following);
                     }
                 }
@@ -76,7 +76,7 @@ fn begin(core: &Rc<ControlCore>, term: u64) {
     tracing::info!(term, "this node leads");
     core.leading_since.set(narad_base::clock::mono_ms());
     core.steadiness.take();
-    core.beats.borrow_mut().clear();
+    core.heartbeat_reports.borrow_mut().clear();
     core.step_failure_detector(LivenessInput::Applied(&core.state()));
     core.step_failure_detector(LivenessInput::Leading {
         term: RaftTerm(term),

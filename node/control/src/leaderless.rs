@@ -72,7 +72,8 @@ impl ControlCore {
                 .map(|_| "is this node".into());
         }
 
-        let asked = async { other_leader::confirm_leader(&self.peers.peer(id, addr).await?).await };
+        let asked =
+            async { other_leader::confirm_leader(&self.control_pool.peer(id, addr).await?).await };
         Some(match asked.await.err()? {
             WireError::Fault(fault) if fault.code == ErrorCode::NotLeader => {
                 "runs, and does not lead".into()

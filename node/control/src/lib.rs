@@ -245,19 +245,19 @@ async fn run(ctx: Arc<NodeContext>, setup: ControlCoreChannels) -> Result<(), Fa
 
     let machine = MetadataStateMachine::new(meta).in_data_dir(ctx.config.data_dir.clone());
     let machine = Rc::new(RefCell::new(machine));
-    let pool = ctx.new_peer_pool(Endpoint::Shard);
-    let peers = ctx.new_peer_pool(Endpoint::Control);
-    let reach = Rc::<reach::PeerAddresses>::default();
+    let shard_pool = ctx.new_peer_pool(Endpoint::Shard);
+    let control_pool = ctx.new_peer_pool(Endpoint::Control);
+    let peer_addresses = Rc::<PeerAddresses>::default();
     let transport = Rc::new(RaftPeerTransport::new(
         ctx.clone(),
-        peers.clone(),
-        reach.clone(),
+        control_pool.clone(),
+        peer_addresses.clone(),
     ));
 
     // A restored node may wait here for the other members. Requests are refused meanwhile.
     let peer_contact = std::cell::Cell::default();
     let (participation, remembered_addrs) = futures::select_biased! {
-        startup = restore::prepare_raft_dir(&ctx, &peers, &peer_contact).fuse() => match startup? {
+        startup = restore::prepare_raft_dir(&ctx, &control_pool, &peer_contact).fuse() => match startup? {
             StartupMembership::Member(participation, addrs) => (participation, addrs),
             StartupMembership::Removed(why, servers) => {
                 let has_log = true;
@@ -278,7 +278,11 @@ async fn run(ctx: Arc<NodeContext>, setup: ControlCoreChannels) -> Result<(), Fa
         .await
         .map_err(|error| FatalControlError::Raft(error.to_string()))?;
 
-    let links = PeerLinks { pool, peers, reach };
+    let links = PeerLinks {
+        shard_pool,
+        control_pool,
+        peer_addresses,
+    };
     let (core, mut fatal) = ControlCore::new(
         ctx,
         raft,
@@ -370,9 +374,9 @@ fn raft_options(ctx: &NodeContext) -> RaftOptions {
 
 /// How a new [`ControlCore`] reaches other nodes. Its fields of the same names describe these.
 struct PeerLinks {
-    pool: PeerPool,
-    peers: PeerPool,
-    reach: Rc<PeerAddresses>,
+    shard_pool: PeerPool,
+    control_pool: PeerPool,
+    peer_addresses: Rc<PeerAddresses>,
 }
 
 /// The control core of this node.
@@ -381,18 +385,18 @@ struct ControlCore {
     raft: RaftNode,
     machine: Rc<RefCell<MetadataStateMachine>>,
     /// Connections to other nodes' shards, for cluster status requests.
-    pool: PeerPool,
+    shard_pool: PeerPool,
     /// Direct connections to other nodes' control cores, which bypass their shards.
-    peers: PeerPool,
+    control_pool: PeerPool,
     /// Each member's current address, and which process is active under its node id.
-    reach: Rc<PeerAddresses>,
+    peer_addresses: Rc<PeerAddresses>,
     /// The leader's failure detector for the members.
-    clock: RefCell<FailureDetector>,
+    failure_detector: RefCell<FailureDetector>,
     /// The members' latest heartbeat reports, while this node leads.
-    beats: RefCell<HeartbeatReports>,
+    heartbeat_reports: RefCell<HeartbeatReports>,
     /// Whether Raft messages are accepted. Set once it is certain that this data directory is the
     /// one that the cluster knows under this id (or that there is no cluster yet).
-    open: Cell<bool>,
+    accepts_raft_messages: Cell<bool>,
     /// The process of each member that was called back while one of the two had no cluster id.
     verified_senders: RefCell<BTreeMap<NodeId, NodeIncarnation>>,
     /// When this node last became the leader.
@@ -402,15 +406,15 @@ struct ControlCore {
     /// Held while a restored voter's loan is recorded and the voter is not out of Raft yet.
     lending_vote: tokio::sync::Mutex<()>,
     /// Registrations share this while they are proposed, and a finalisation holds it alone.
-    versions: tokio::sync::RwLock<()>,
+    finalization_lock: tokio::sync::RwLock<()>,
     /// Founding members that announced their exit with an empty disk, and have reported no other
     /// disk state since.
     ended_founders: RefCell<BTreeSet<NodeId>>,
     /// The extent to which this node participates in Raft: fully, except after a restore from
     /// backup.
-    part: Cell<RaftParticipation>,
+    participation: Cell<RaftParticipation>,
     /// The addresses at which this node looked for the leader after a restore from backup.
-    remembered: Vec<String>,
+    remembered_addrs: Vec<String>,
     /// Whether this process is registered with the leader, as far as this node knows.
     registered: watch::Sender<bool>,
     /// Whether a read barrier has succeeded since startup.
@@ -427,11 +431,11 @@ struct ControlCore {
     /// The Raft term and the number of open partitions at the last heartbeat.
     last_listed: Cell<(u64, usize)>,
     /// When the last warning about clock skew against the leader was logged.
-    skew_warned: Cell<Option<std::time::Instant>>,
+    skew_warned_at: Cell<Option<std::time::Instant>>,
     /// Whether heartbeats reach a leader.
     leader_contact: Cell<LeaderContact>,
     /// Limits the status requests that are forwarded to the leader at once.
-    forwarded: Semaphore,
+    forwarding_permits: Semaphore,
     copy_throttle: pacing::CopyThrottle,
     fatal: mpsc::Sender<FatalControlError>,
 }
@@ -443,31 +447,35 @@ impl ControlCore {
         raft: RaftNode,
         machine: Rc<RefCell<MetadataStateMachine>>,
         links: PeerLinks,
-        part: RaftParticipation,
-        remembered: Vec<String>,
+        participation: RaftParticipation,
+        remembered_addrs: Vec<String>,
         confirmed: watch::Sender<bool>,
     ) -> (Rc<Self>, mpsc::Receiver<FatalControlError>) {
-        let PeerLinks { pool, peers, reach } = links;
+        let PeerLinks {
+            shard_pool,
+            control_pool,
+            peer_addresses,
+        } = links;
         let (fatal, fatal_receiver) = mpsc::channel(1);
-        let clock = RefCell::new(FailureDetector::new(&ctx.config.timings));
+        let failure_detector = RefCell::new(FailureDetector::new(&ctx.config.timings));
         let core = Rc::new(Self {
             ctx,
             raft,
             machine,
-            pool,
-            peers,
-            reach,
-            clock,
-            beats: RefCell::default(),
-            open: Cell::new(false),
+            shard_pool,
+            control_pool,
+            peer_addresses,
+            failure_detector,
+            heartbeat_reports: RefCell::default(),
+            accepts_raft_messages: Cell::new(false),
             verified_senders: RefCell::default(),
             leading_since: Cell::default(),
             steadiness: RefCell::default(),
             lending_vote: Default::default(),
-            versions: Default::default(),
+            finalization_lock: Default::default(),
             ended_founders: RefCell::default(),
-            part: Cell::new(part),
-            remembered,
+            participation: Cell::new(participation),
+            remembered_addrs,
             registered: watch::Sender::new(false),
             confirmed,
             replan: Rc::new(tokio::sync::Notify::new()),
@@ -475,9 +483,9 @@ impl ControlCore {
             next_reported_partition: Cell::new(0),
             wanted_ends: Cell::new(0),
             last_listed: Cell::default(),
-            skew_warned: Cell::default(),
+            skew_warned_at: Cell::default(),
             leader_contact: Cell::default(),
-            forwarded: Semaphore::new(limits::FORWARDED_STATUS_QUERIES_MAX),
+            forwarding_permits: Semaphore::new(limits::FORWARDED_STATUS_QUERIES_MAX),
             copy_throttle: Default::default(),
             fatal,
         });
@@ -558,7 +566,8 @@ impl ControlCore {
 
     /// Where a member is reached now; `known` is the address that Raft has.
     fn addr_of(&self, id: &str, known: &str) -> String {
-        self.reach.current_address(&self.state(), id, known)
+        self.peer_addresses
+            .current_address(&self.state(), id, known)
     }
 
     /// The leader, if one is known, with its address.

@@ -85,7 +85,8 @@ pub(super) fn spawn_split_brain_probe(core: Rc<ControlCore>) {
         let config = &core.ctx.config;
         while core.is_sole_restored_voter() {
             // A voter that was added during the probe may be the legitimate leader.
-            if let Some(evidence) = probe_for_leader(&core.peers, &config.start.addresses()).await
+            if let Some(evidence) =
+                probe_for_leader(&core.control_pool, &config.start.addresses()).await
                 && core.is_sole_restored_voter()
             {
                 let dir = config.data_dir.clone();

@@ -78,7 +78,7 @@ pub(super) async fn connect_and_identify(
 impl ControlCore {
     /// Returns a connection to another node's control core.
     async fn peer(&self, node: &NodeId, addr: &str) -> Result<peer::Client, WireError> {
-        self.peers.peer(node, addr).await
+        self.control_pool.peer(node, addr).await
     }
 
     /// The timeout of a status query to the leader. It grows with the setting that a wide link
@@ -105,7 +105,7 @@ impl ControlCore {
                 .map_err(|message| WireError::Protocol { message })?;
             Ok((RaftIndex(results.get_index()), reply))
         });
-        noted(&self.peers, addr, answer.await)
+        noted(&self.control_pool, addr, answer.await)
     }
 
     /// Sends a heartbeat to the leader.
@@ -128,7 +128,7 @@ impl ControlCore {
                 wants_ends: results.get_wants_ends(),
             })
         });
-        noted(&self.peers, addr, answer.await)
+        noted(&self.control_pool, addr, answer.await)
     }
 
     /// Invites a peer to a probe of the copy rate, and returns whether it takes part.
@@ -142,7 +142,7 @@ impl ControlCore {
             convert::check(results.has_error(), results.get_error())?;
             Ok(results.get_joins())
         });
-        noted(&self.peers, addr, answer.await)
+        noted(&self.control_pool, addr, answer.await)
     }
 
     /// Registers this node through the node at `addr`. Returns the registration's log index and the
@@ -152,7 +152,7 @@ impl ControlCore {
         addr: &str,
         request: &JoinRequest,
     ) -> Result<(RaftIndex, Option<ClusterId>), WireError> {
-        let (_, peer) = connect_and_identify(&self.peers, addr).await?;
+        let (_, peer) = connect_and_identify(&self.control_pool, addr).await?;
         let mut call = peer.join_request();
         write_join(call.get().init_request(), request);
         // Joining is idempotent, so a request that times out is simply retried.
@@ -165,7 +165,7 @@ impl ControlCore {
                 Ok((RaftIndex(results.get_index()), cluster))
             })
         });
-        noted(&self.peers, addr, answer.await)
+        noted(&self.control_pool, addr, answer.await)
     }
 
     /// Fetches a founding member's disk state; see [`crate::founding`].
@@ -182,7 +182,7 @@ impl ControlCore {
             convert::check(results.has_error(), results.get_error())?;
             Ok(results.get_body()?.to_vec())
         });
-        noted(&self.peers, addr, answer.await)
+        noted(&self.control_pool, addr, answer.await)
     }
 
     /// Fetches the cluster's member list from the leader.
@@ -190,7 +190,11 @@ impl ControlCore {
         &self,
         (leader, addr): &(NodeId, String),
     ) -> Result<FullMembersView, WireError> {
-        let call = self.pool.member(leader, addr).await?.members_request();
+        let call = self
+            .shard_pool
+            .member(leader, addr)
+            .await?
+            .members_request();
         let limit = self.status_timeout();
         let answer = rpc::call(limit, call.send(), |results| {
             convert::check(results.has_error(), results.get_error())?;
@@ -198,7 +202,7 @@ impl ControlCore {
                 read_fields!(results, FullMembersView; members[full_member], leader, term, applied, local, oldest_release),
             )
         });
-        noted(&self.pool, addr, answer.await)
+        noted(&self.shard_pool, addr, answer.await)
     }
 
     /// Fetches from the leader the moves that would even out the load.
@@ -208,7 +212,7 @@ impl ControlCore {
         has_begun: bool,
     ) -> Result<EvenOutView, WireError> {
         let mut call = self
-            .pool
+            .shard_pool
             .member(leader, addr)
             .await?
             .plan_even_out_request();
@@ -218,7 +222,7 @@ impl ControlCore {
             convert::check(results.has_error(), results.get_error())?;
             convert::read_even_out(results.get_plan()?)
         });
-        noted(&self.pool, addr, answer.await)
+        noted(&self.shard_pool, addr, answer.await)
     }
 
     /// Fetches the rebalance plan from the leader, or a dry run of draining these nodes.
@@ -227,7 +231,7 @@ impl ControlCore {
         (leader, addr): &(NodeId, String),
         draining: &[NodeId],
     ) -> Result<FullPlanView, WireError> {
-        let node = self.pool.member(leader, addr).await?;
+        let node = self.shard_pool.member(leader, addr).await?;
         let timeout = self.status_timeout();
         let answer = match draining {
             [] => {
@@ -260,7 +264,7 @@ impl ControlCore {
                 .await
             }
         };
-        noted(&self.pool, addr, answer)
+        noted(&self.shard_pool, addr, answer)
     }
 
     /// Fetches from the leader a preview of the data that forgetting the node `id` would lose.
@@ -269,14 +273,14 @@ impl ControlCore {
         (leader, addr): &(NodeId, String),
         id: &NodeId,
     ) -> Result<LossView, WireError> {
-        let mut call = self.pool.member(leader, addr).await?.forget_request();
+        let mut call = self.shard_pool.member(leader, addr).await?.forget_request();
         call.get().set_node(id.as_str());
         let limit = self.status_timeout();
         let answer = rpc::call(limit, call.send(), |results| {
             convert::check(results.has_error(), results.get_error())?;
             convert::read_loss(results.get_loss()?)
         });
-        noted(&self.pool, addr, answer.await)
+        noted(&self.shard_pool, addr, answer.await)
     }
 }
 

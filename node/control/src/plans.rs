@@ -44,10 +44,10 @@ impl ControlCore {
         // In a dry run the nodes are not draining yet, so the obstacles are found as if they were.
         let state = with_draining(&self.state(), nodes);
         let plan = self.preview_drain(&state);
-        let beats = self.beats.borrow();
-        let mut view = move_plan_to_view(&state, &plan, beats.partition_sizes());
+        let reports = self.heartbeat_reports.borrow();
+        let mut view = move_plan_to_view(&state, &plan, reports.partition_sizes());
 
-        let totals = DrainTotals::new(&state, &plan, beats.partition_sizes());
+        let totals = DrainTotals::new(&state, &plan, reports.partition_sizes());
         view.plan.total_steps = totals.partitions as u64;
         view.plan.total_bytes = totals.bytes;
         // The planner does not look at the sizes of partitions that have nowhere to go, or whose
@@ -86,8 +86,10 @@ impl ControlCore {
         plan: &RebalancePlan,
         view: &mut FullPlanView,
     ) {
-        let beats = self.beats.borrow();
-        let report = beats.latest_report(node, state).map(|report| &report.drain);
+        let reports = self.heartbeat_reports.borrow();
+        let report = reports
+            .latest_report(node, state)
+            .map(|report| &report.drain);
         let group = self.raft_group_members();
         let mut obstacles =
             list_node_removal_obstacles(state, node, report, Some(plan), group.as_borrowed_view());

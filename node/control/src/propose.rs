@@ -267,10 +267,14 @@ impl ControlCore {
         let is_any_due = || {
             let state = self.state();
             state.members.keys().any(|id| {
-                let silent_ms = self.clock.borrow().silent_ms(mono_ms(), id);
+                let silent_ms = self.failure_detector.borrow().silent_ms(mono_ms(), id);
 
                 state.can_receive_partitions(id)
-                    && self.beats.borrow().latest_report(id, &state).is_none()
+                    && self
+                        .heartbeat_reports
+                        .borrow()
+                        .latest_report(id, &state)
+                        .is_none()
                     && silent_ms.is_some_and(|silent_ms| silent_ms < due_ms)
             })
         };

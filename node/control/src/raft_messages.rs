@@ -60,12 +60,12 @@ impl ControlCore {
         let is_allowed = match kind {
             RaftMessageKind::AppendEntries
             | RaftMessageKind::SnapshotChunk
-            | RaftMessageKind::ReadIndex => self.part.get().accepts_entries(),
+            | RaftMessageKind::ReadIndex => self.participation.get().accepts_entries(),
             RaftMessageKind::Vote | RaftMessageKind::PreVote | RaftMessageKind::TransferLeader => {
-                self.part.get().may_vote()
+                self.participation.get().may_vote()
             }
         };
-        is_allowed && self.open.get()
+        is_allowed && self.accepts_raft_messages.get()
     }
 
     fn refuse_duplicate_process(&self, sender: &Arc<PeerIdentity>) -> Result<(), WireFault> {
@@ -117,7 +117,7 @@ impl ControlCore {
         let timeout = Duration::from_millis(limits::PEER_CONTROL_CALL_TIMEOUT_MS);
         let answer = rpc::with_deadline(timeout, self.call_back(id, &addr, timeout)).await;
         let answer = answer.map_err(|error| {
-            self.reach
+            self.peer_addresses
                 .mark_unreachable(&self.state(), id.as_str(), &member.addr);
             refusal(error.to_string())
         })?;
@@ -136,7 +136,7 @@ impl ControlCore {
         addr: &str,
         limit: Duration,
     ) -> Result<CallBackAnswer, WireError> {
-        let (peer, incarnation) = self.peers.peer_and_process(id, addr).await?;
+        let (peer, incarnation) = self.control_pool.peer_and_process(id, addr).await?;
 
         let mut call = peer.raft_request();
         call.get().set_kind(DISKS_QUERY_MESSAGE_KIND);

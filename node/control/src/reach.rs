@@ -62,7 +62,7 @@ impl PeerAddresses {
 pub(super) fn spawn_peer_address_search(core: Rc<ControlCore>) {
     cold::spawn(async move {
         loop {
-            core.reach.wanted.notified().await;
+            core.peer_addresses.wanted.notified().await;
             core.search().await;
             glommio::timer::sleep(Duration::from_millis(core.ctx.config.timings.heartbeat_ms))
                 .await;
@@ -75,21 +75,21 @@ impl ControlCore {
     /// Asks who answers at each known address, to find the members that their registered address
     /// does not reach.
     async fn search(&self) {
-        let offered = self.reach.offered.borrow().clone();
+        let offered = self.peer_addresses.offered.borrow().clone();
         let mut addrs: BTreeSet<&str> = offered.values().map(String::as_str).collect();
         addrs.extend(self.ctx.config.start.addresses());
         addrs.remove(self.ctx.config.addr.as_str());
 
         let probes = addrs.into_iter().map(async |addr| {
-            let (id, _) = crate::peers::connect_and_identify(&self.peers, addr)
+            let (id, _) = crate::peers::connect_and_identify(&self.control_pool, addr)
                 .await
                 .ok()?;
             Some((id, addr))
         });
         let answers = cold::join_all(probes).await;
 
-        let mut detours = self.reach.detours.borrow_mut();
-        for (id, registered) in self.reach.missed.take() {
+        let mut detours = self.peer_addresses.detours.borrow_mut();
+        for (id, registered) in self.peer_addresses.missed.take() {
             let found_addrs = answers
                 .iter()
                 .flatten()
@@ -109,7 +109,7 @@ impl ControlCore {
             && request.addr.len() <= narad_core::defaults::MEMBER_FIELD_MAX_BYTES
             && self.raft.membership().contains(request.node.as_str())
         {
-            let mut offered = self.reach.offered.borrow_mut();
+            let mut offered = self.peer_addresses.offered.borrow_mut();
             let state = self.state();
             // A member that is registered at the offered address needs no alternative one.
             offered.retain(|id, addr| {
@@ -128,7 +128,7 @@ impl ControlCore {
         // A living process sends a heartbeat or asks for votes within this time.
         let silence_limit = Duration::from_millis(timings.election_max_ms + timings.heartbeat_ms);
 
-        let mut speakers = self.reach.speakers.borrow_mut();
+        let mut speakers = self.peer_addresses.speakers.borrow_mut();
         let speaker = speakers
             .get(&sender.node)
             .filter(|(_, heard_at)| heard_at.elapsed() < silence_limit);

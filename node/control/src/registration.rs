@@ -76,12 +76,12 @@ enum Entry {
 /// Bootstraps the cluster if necessary, and decides whether this node may accept Raft messages.
 async fn enter(core: &Rc<ControlCore>) -> Result<Entry, FatalControlError> {
     // A restored node never bootstraps a cluster, and accepts Raft messages once it is registered.
-    if !core.part.get().may_vote() {
+    if !core.participation.get().may_vote() {
         return Ok(Entry::Member);
     }
     let status = core.raft.status();
     if status.last_log.is_some() || status.snapshot.is_some() {
-        core.open.set(true);
+        core.accepts_raft_messages.set(true);
         return Ok(Entry::Member);
     }
     match &core.ctx.config.start {
@@ -125,7 +125,7 @@ async fn register(
             let request = request(core, is_late_founder);
             let error = match attempt(core, &request).await {
                 Ok(index) => {
-                    core.open.set(true);
+                    core.accepts_raft_messages.set(true);
                     return Ok(index);
                 }
                 Err(error) => error,
@@ -256,7 +256,7 @@ pub(super) fn leader_candidate_addresses(core: &ControlCore) -> Vec<String> {
         BootstrapMode::Join(addrs) => candidates.extend(addrs.iter().cloned()),
         BootstrapMode::Restart => {}
     }
-    candidates.extend(core.remembered.iter().cloned());
+    candidates.extend(core.remembered_addrs.iter().cloned());
 
     // Drop repeats, this node's own address and empty ones.
     let mut seen = BTreeSet::from([core.ctx.config.addr.clone(), String::new()]);

@@ -338,7 +338,7 @@ impl ControlCore {
 
         // If the original node is alive but silent for this long, its lease to append to moving
         // partitions has expired.
-        let silent_ms = self.clock.borrow().silent_ms(mono_ms(), id);
+        let silent_ms = self.failure_detector.borrow().silent_ms(mono_ms(), id);
         if silent_ms.is_some_and(|ms| ms <= self.ctx.config.timings.move_lease_ms) {
             return Err(original_running);
         }
@@ -359,7 +359,12 @@ impl ControlCore {
             return false;
         };
         let asked = async {
-            let info = self.peers.node(&member.addr).await?.info_request().send();
+            let info = self
+                .control_pool
+                .node(&member.addr)
+                .await?
+                .info_request()
+                .send();
             Ok::<_, WireError>(info.promise.await?.get()?.get_info()?.get_incarnation())
         };
         let answer = rpc::with_deadline(
@@ -373,7 +378,7 @@ impl ControlCore {
     /// Lets a restored node vote again. It has applied its own registration, and so every entry
     /// that the original node had acknowledged.
     pub(super) async fn finish_rejoin_after_restore(&self) {
-        if self.part.get() != RaftParticipation::Learning {
+        if self.participation.get() != RaftParticipation::Learning {
             return;
         }
         let root = self.ctx.config.data_dir.clone();
@@ -381,7 +386,7 @@ impl ControlCore {
         if let Err(error) = removed.await {
             return self.fail(FatalControlError::Raft(error.to_string()));
         }
-        self.part.set(RaftParticipation::Whole);
+        self.participation.set(RaftParticipation::Whole);
         self.raft.stand_for_election();
     }
 }

@@ -21,12 +21,20 @@ use std::time::Duration;
 pub(super) struct RaftPeerTransport {
     ctx: Arc<NodeContext>,
     pool: PeerPool,
-    reach: Rc<PeerAddresses>,
+    peer_addresses: Rc<PeerAddresses>,
 }
 
 impl RaftPeerTransport {
-    pub(super) fn new(ctx: Arc<NodeContext>, pool: PeerPool, reach: Rc<PeerAddresses>) -> Self {
-        Self { ctx, pool, reach }
+    pub(super) fn new(
+        ctx: Arc<NodeContext>,
+        pool: PeerPool,
+        peer_addresses: Rc<PeerAddresses>,
+    ) -> Self {
+        Self {
+            ctx,
+            pool,
+            peer_addresses,
+        }
     }
 
     async fn send(
@@ -70,7 +78,7 @@ struct Awaited<'a> {
 impl Drop for Awaited<'_> {
     fn drop(&mut self) {
         if !self.answered {
-            self.transport.reach.mark_unreachable(
+            self.transport.peer_addresses.mark_unreachable(
                 &self.transport.ctx.applied_metadata(),
                 self.target,
                 self.known,
@@ -87,9 +95,9 @@ impl RaftTransport for RaftPeerTransport {
         request: RaftMessage,
         deadline: Duration,
     ) -> LocalBoxFuture<'a, Result<Vec<u8>, TransportError>> {
-        let addr = self
-            .reach
-            .current_address(&self.ctx.applied_metadata(), target, known_addr);
+        let addr =
+            self.peer_addresses
+                .current_address(&self.ctx.applied_metadata(), target, known_addr);
         async move {
             let mut reach_guard = Awaited {
                 transport: self,

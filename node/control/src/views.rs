@@ -88,7 +88,7 @@ impl ControlCore {
         if leader == *self.id() {
             return None;
         }
-        Some(((leader, addr), self.forwarded.try_acquire().ok()?))
+        Some(((leader, addr), self.forwarding_permits.try_acquire().ok()?))
     }
 
     /// Lists the members from this node's metadata. `is_local` marks the list as unconfirmed by a
@@ -139,7 +139,7 @@ impl ControlCore {
                 view.disk_hung = self.has_hung_disk(&state, &member.id);
                 view.suspects = self.suspects_of(&state, &member.id);
                 view.load = self
-                    .beats
+                    .heartbeat_reports
                     .borrow()
                     .node_load(&member.id, &state)
                     .map(Into::into);
@@ -162,8 +162,8 @@ impl ControlCore {
         if node == self.id() {
             return self.ctx.disk_warning.clone();
         }
-        let beats = self.beats.borrow();
-        beats.latest_report(node, state)?.disk_warning.clone()
+        let reports = self.heartbeat_reports.borrow();
+        reports.latest_report(node, state)?.disk_warning.clone()
     }
 
     /// The peers that a living member routes around. Only the leader knows that of others.
@@ -172,8 +172,8 @@ impl ControlCore {
             return self.ctx.suspects.views();
         }
 
-        let beats = self.beats.borrow();
-        let report = beats
+        let reports = self.heartbeat_reports.borrow();
+        let report = reports
             .latest_report(node, state)
             .filter(|_| state.is_alive(node));
         report.map_or_else(Vec::new, |report| report.suspects.clone())
@@ -185,7 +185,7 @@ impl ControlCore {
             return self.ctx.disk_watch.is_hung();
         }
 
-        self.beats.borrow().is_disk_hung(node, state)
+        self.heartbeat_reports.borrow().is_disk_hung(node, state)
     }
 
     fn member_view(
@@ -195,7 +195,7 @@ impl ControlCore {
         obstacles: &[NodeRemovalObstacle],
     ) -> MemberView {
         let report = self
-            .beats
+            .heartbeat_reports
             .borrow()
             .latest_report(&member.id, state)
             .cloned();
@@ -234,8 +234,11 @@ impl ControlCore {
 
         let state = self.state();
         let plan = self.rebalance_plan_for_display(&state);
-        let mut view =
-            plans::move_plan_to_view(&state, &plan, self.beats.borrow().partition_sizes());
+        let mut view = plans::move_plan_to_view(
+            &state,
+            &plan,
+            self.heartbeat_reports.borrow().partition_sizes(),
+        );
         if plan.is_balanced() {
             for fact in self.skew_facts(state).await {
                 view.add(fact);
@@ -266,8 +269,8 @@ impl ControlCore {
 
         require_member(&self.ctx, &node, self.raft_read_barrier()).await?;
         let state = self.state();
-        let beats = self.beats.borrow();
-        let report = beats.latest_report(&node, &state);
+        let reports = self.heartbeat_reports.borrow();
+        let report = reports.latest_report(&node, &state);
         let to_u32 = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
 
         let partitions =
@@ -277,7 +280,7 @@ impl ControlCore {
                     topic: topic_name_of_partition(&state, key),
                     partition: key.partition.0,
                     epoch: assignment.epoch.0,
-                    bytes: beats.partition_sizes().get(&key).copied(),
+                    bytes: reports.partition_sizes().get(&key).copied(),
                     target: assignment
                         .target
                         .as_ref()

@@ -96,7 +96,7 @@ impl ControlCore {
 
         // A founder that died before it registered has no timer of its own.
         let now = mono_ms();
-        let silent_ms = self.clock.borrow().silent_ms(now, id);
+        let silent_ms = self.failure_detector.borrow().silent_ms(now, id);
         let silent_ms = silent_ms.unwrap_or_else(|| now.since(self.leading_since.get()));
 
         let is_long = silent_ms >= self.ctx.config.timings.force_promote_after_ms;
