@@ -10,8 +10,9 @@ use crate::ControlCore;
 use futures::future::{Either, select};
 use narad_base::clock::mono_ms;
 use narad_base::limits;
+use narad_base::messages::ProposeError;
 use narad_core::ids::ClusterId;
-use narad_core::meta::{Command, MetaState, Reply, TopicKind};
+use narad_core::meta::{Command, MetaState, Refusal, Reply, TopicKind};
 use narad_core::planner::{
     self, ConcurrentMoveLimits, DrainState, PendingMoveQueue, PlannedMove, RebalancePlan,
     StuckDrains,
@@ -244,17 +245,30 @@ async fn set_targets(core: &Rc<ControlCore>, steps: &[PlannedMove]) -> bool {
     cold::join_all(proposals).await.into_iter().sum::<usize>() == steps.len()
 }
 
+/// Why a command of the controller is not known to have taken effect.
+#[derive(Debug, thiserror::Error)]
+enum CommandError {
+    #[error("refused: {0}")]
+    Refused(Refusal),
+    #[error(transparent)]
+    Proposal(ProposeError),
+}
+
 /// Proposes a metadata command to Raft. The returned error is only for logging.
-async fn try_propose(core: &Rc<ControlCore>, command: Command) -> Result<(), String> {
+async fn try_propose(core: &Rc<ControlCore>, command: Command) -> Result<(), CommandError> {
     match core.propose_as_leader(&command).await {
         Ok((_, Reply::Done { .. })) => Ok(()),
-        Ok((_, Reply::Refused { refusal })) => Err(format!("refused: {refusal}")),
-        Err(error) => Err(error.to_string()),
+        Ok((_, Reply::Refused { refusal })) => Err(CommandError::Refused(refusal)),
+        Err(error) => Err(CommandError::Proposal(error)),
     }
 }
 
-fn outcome(proposed: &Result<(), String>) -> &str {
-    proposed.as_ref().err().map_or("done", String::as_str)
+/// The log's field for the result of a proposal.
+fn outcome(proposed: &Result<(), CommandError>) -> String {
+    match proposed {
+        Ok(()) => "done".to_owned(),
+        Err(error) => error.to_string(),
+    }
 }
 
 impl ControlCore {

@@ -113,7 +113,7 @@ impl ControlCore {
         self.raft
             .initialize(members)
             .await
-            .map_err(|error| FatalControlError::Refused(error.to_string()))?;
+            .map_err(FatalControlError::Founding)?;
 
         self.accepts_raft_messages.set(true);
         tracing::info!(founders = founders.len(), "founding the cluster");

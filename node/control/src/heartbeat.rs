@@ -25,7 +25,8 @@ use futures::future::{Either, select};
 use narad_base::clock::{mono_ms, wall_ms};
 use narad_base::limits;
 use narad_base::messages::{
-    HeartbeatResponse, NodeHeartbeat, PartitionSize, ShardAdminRequest, ShardHeartbeatSummary,
+    HeartbeatResponse, NodeHeartbeat, PartitionSize, ProposeError, ShardAdminRequest,
+    ShardHeartbeatSummary,
 };
 use narad_core::defaults::MEMBERS_MAX;
 use narad_core::ids::{MonoMs, NodeId, RaftIndex};
@@ -373,9 +374,26 @@ async fn run_heartbeat(core: &Rc<ControlCore>, lease: &Lease, summaries: &Summar
             core.leader_contact
                 .set(core.leader_contact.get().after_failure(sent));
             core.ctx.metrics.heartbeats_failed.inc();
-            tracing::debug!(reason, "no leader answered this heartbeat");
+            tracing::debug!(%reason, "no leader answered this heartbeat");
         }
     }
+}
+
+/// Why no leader responded to a heartbeat.
+#[derive(Debug, thiserror::Error)]
+enum HeartbeatError {
+    #[error("no leader is known")]
+    NoLeader,
+    #[error("leadership is changing")]
+    RedirectedTwice,
+    #[error("no majority confirms this leader")]
+    Unconfirmed,
+    /// The call to another node failed.
+    #[error(transparent)]
+    Remote(WireError),
+    /// This node failed to handle its own heartbeat as the leader.
+    #[error(transparent)]
+    Local(ProposeError),
 }
 
 /// Runs `call`, which sends a heartbeat, and renews the write lease if the response grants one.
@@ -383,8 +401,8 @@ async fn run_heartbeat(core: &Rc<ControlCore>, lease: &Lease, summaries: &Summar
 async fn renew_lease(
     lease: &Lease,
     clock: impl Fn() -> MonoMs,
-    call: impl Future<Output = Result<HeartbeatResponse, String>>,
-) -> (MonoMs, Result<HeartbeatResponse, String>) {
+    call: impl Future<Output = Result<HeartbeatResponse, HeartbeatError>>,
+) -> (MonoMs, Result<HeartbeatResponse, HeartbeatError>) {
     // The lease is counted from here, before the leader can have received the heartbeat. It
     // therefore expires before the leader has seen enough silence to mark this node dead.
     let sent = clock();
@@ -475,8 +493,8 @@ fn first_recipient(core: &ControlCore) -> Option<(NodeId, String)> {
 async fn send(
     core: &Rc<ControlCore>,
     heartbeat: NodeHeartbeat,
-) -> Result<HeartbeatResponse, String> {
-    let (mut leader, mut addr) = first_recipient(core).ok_or("no leader is known")?;
+) -> Result<HeartbeatResponse, HeartbeatError> {
+    let (mut leader, mut addr) = first_recipient(core).ok_or(HeartbeatError::NoLeader)?;
     for _ in 0..2 {
         if leader == *core.id() {
             return send_to_self(core, heartbeat).await;
@@ -490,19 +508,19 @@ async fn send(
             // This node was probably removed; registering again will confirm that.
             Err(WireError::Fault(fault)) if fault.code == ErrorCode::NotMember => {
                 core.registered.send_replace(false);
-                return Err(fault.to_string());
+                return Err(HeartbeatError::Remote(WireError::Fault(fault)));
             }
             // The recipient is not the leader, and has named the leader's address.
             Err(WireError::Fault(fault)) if !fault.node.is_empty() && fault.node != addr => {
                 let Some(redirect) = core.member_at_address(&fault.node) else {
-                    return Err(fault.to_string());
+                    return Err(HeartbeatError::Remote(WireError::Fault(fault)));
                 };
                 (leader, addr) = redirect;
             }
-            Err(error) => return Err(error.to_string()),
+            Err(error) => return Err(HeartbeatError::Remote(error)),
         }
     }
-    Err("leadership is changing".into())
+    Err(HeartbeatError::RedirectedTwice)
 }
 
 /// Handles this node's own heartbeat while it believes that it is the leader.
@@ -513,16 +531,16 @@ async fn send(
 async fn send_to_self(
     core: &Rc<ControlCore>,
     heartbeat: NodeHeartbeat,
-) -> Result<HeartbeatResponse, String> {
+) -> Result<HeartbeatResponse, HeartbeatError> {
     let limit = Duration::from_millis(limits::PEER_CONTROL_CALL_TIMEOUT_MS);
     let handling =
         glommio::timer::timeout(limit, async { Ok(core.handle_heartbeat(heartbeat).await) });
 
     match handling.await {
-        Ok(response) => response.map_err(|error| error.to_string()),
+        Ok(response) => response.map_err(HeartbeatError::Local),
         // A leader responds only after a majority has confirmed its leadership. The timeout thus
         // usually means that this node is cut off or, as described above, deposed.
-        Err(_) => Err("no majority confirms this leader".into()),
+        Err(_) => Err(HeartbeatError::Unconfirmed),
     }
 }
 

@@ -52,18 +52,20 @@ use heartbeat::LeaderContact;
 use heartbeat_reports::HeartbeatReports;
 use narad_base::context::SalvageScope;
 use narad_base::context::{NodeContext, PendingSalvage};
+use narad_base::data_dir::DataDirError;
 use narad_base::data_dir::restored::QUORUM_RECOVERED_MARKER_FILE;
 use narad_base::limits;
 use narad_base::messages::ControlPlaneRequest;
 use narad_core::ids::{ClusterId, MonoMs, NodeId, NodeIncarnation, RaftIndex, RaftTerm};
 use narad_core::meta::{MetaState, MetadataProvenance, ProvenanceMismatch, RaftLogPosition};
 use narad_core::restore::RaftParticipation;
-use narad_raft::{RaftNode, RaftOptions};
+use narad_raft::{InitError, RaftNode, RaftOptions, StartError};
+use narad_storage::StorageError;
 use narad_wire::bulk::BulkServer;
 use narad_wire::pool::PeerPool;
 use narad_wire::rpc::Endpoint;
 use reach::PeerAddresses;
-use restore::StartupMembership;
+use restore::{RaftDirError, StartupMembership};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -88,9 +90,21 @@ pub struct ControlCoreChannels {
 /// Why the control core cannot go on; the process ends with it.
 #[derive(Debug, thiserror::Error)]
 pub enum FatalControlError {
-    /// The Raft directory cannot be used.
-    #[error("the metadata log cannot be opened: {0}")]
-    Raft(String),
+    /// The probe that prepares the executor for direct I/O failed in the data directory.
+    #[error("failed to prepare the data directory for direct I/O: {0}")]
+    DataDisk(#[source] StorageError),
+    /// The Raft directory could not be prepared after a restore or a quorum recovery.
+    #[error("failed to prepare the metadata log after a restore or a quorum recovery: {0}")]
+    RaftDir(#[source] RaftDirError),
+    /// Raft cannot start from its directory.
+    #[error("failed to open the metadata log: {0}")]
+    RaftStart(#[source] StartError),
+    /// A restored node has rejoined, and must not vote while the backup's log could be put back.
+    #[error("failed to delete the metadata log that was restored from the backup: {0}")]
+    OldRaftDir(#[source] DataDirError),
+    /// Raft did not accept the founders as its first members.
+    #[error("failed to found the cluster: {0}")]
+    Founding(#[source] InitError),
     /// Raft stopped after an error of its storage.
     #[error("Raft has stopped: {0}; look at the disk and the node's log, then start it again")]
     Stopped(String),
@@ -241,7 +255,7 @@ async fn run(ctx: Arc<NodeContext>, setup: ControlCoreChannels) -> Result<(), Fa
     } = setup;
     narad_storage::prepare_executor(&ctx.config.data_dir)
         .await
-        .map_err(|error| FatalControlError::Raft(error.to_string()))?;
+        .map_err(FatalControlError::DataDisk)?;
 
     let machine = MetadataStateMachine::new(meta).in_data_dir(ctx.config.data_dir.clone());
     let machine = Rc::new(RefCell::new(machine));
@@ -276,7 +290,7 @@ async fn run(ctx: Arc<NodeContext>, setup: ControlCoreChannels) -> Result<(), Fa
     };
     let raft = RaftNode::start(options, machine.clone(), transport)
         .await
-        .map_err(|error| FatalControlError::Raft(error.to_string()))?;
+        .map_err(FatalControlError::RaftStart)?;
 
     let links = PeerLinks {
         shard_pool,

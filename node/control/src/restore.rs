@@ -9,6 +9,7 @@ use crate::peers::connect_and_identify;
 use crate::{ControlCore, FatalControlError, other_leader};
 use narad_base::clock::mono_ms;
 use narad_base::context::NodeContext;
+use narad_base::data_dir::DataDirError;
 use narad_base::data_dir::restored::{self, OLD_RAFT_DIR, delete_old_raft_dir};
 use narad_base::limits;
 use narad_base::messages::PeerIdentity;
@@ -40,8 +41,22 @@ pub(super) enum StartupMembership {
     Removed(FatalControlError, Vec<String>),
 }
 
-fn failed(error: impl ToString) -> FatalControlError {
-    FatalControlError::Raft(error.to_string())
+/// Why the Raft directory could not be prepared after a restore or a quorum recovery.
+#[derive(Debug, thiserror::Error)]
+pub enum RaftDirError {
+    /// The log could not be read or replaced.
+    #[error(transparent)]
+    Log(#[from] RescueError),
+    /// The marker of a quorum recovery could not be removed.
+    #[error(transparent)]
+    Marker(#[from] DataDirError),
+    /// The directory could not be set aside, or put back.
+    #[error(transparent)]
+    Rename(#[from] std::io::Error),
+}
+
+fn failed(error: impl Into<RaftDirError>) -> FatalControlError {
+    FatalControlError::RaftDir(error.into())
 }
 
 /// Prepares the Raft directory for this start. `peer_contact` records the senders of the Raft
@@ -384,7 +399,7 @@ impl ControlCore {
         let root = self.ctx.config.data_dir.clone();
         let removed = narad_wire::runtime::wakers::blocking(move || delete_old_raft_dir(&root));
         if let Err(error) = removed.await {
-            return self.fail(FatalControlError::Raft(error.to_string()));
+            return self.fail(FatalControlError::OldRaftDir(error));
         }
         self.participation.set(RaftParticipation::Whole);
         self.raft.stand_for_election();
