@@ -2,16 +2,16 @@
 //!
 //! Invariants: a checker only looks; the first promise that is broken ends the run.
 
-mod p1;
-mod p10;
-mod p2;
-mod p3;
-mod p4;
-mod p5;
-mod p6;
-mod p7;
-mod p8;
-mod p9;
+mod ack_frontier;
+mod child_topics;
+mod drained_node;
+mod faithful_copy;
+mod moves_end;
+mod no_lost_record;
+mod only_copy;
+mod produce_routes;
+mod single_appender;
+mod stable_plan;
 
 use super::World;
 use crate::check::{Check, Violation};
