@@ -51,6 +51,7 @@ fi
 ensure_build_tools
 ensure_packages c++=build-essential
 if ! cargo fuzz --version >/dev/null 2>&1; then
+  cargo info --quiet cargo-fuzz >/dev/null || skip "cargo-fuzz cannot be fetched"
   say "installing cargo-fuzz"
   cargo install --locked cargo-fuzz </dev/null >&2 ||
     die "cargo-fuzz could not be installed" "cargo install cargo-fuzz"

@@ -21,8 +21,7 @@ outside() {
   groups="$(findmnt -fn -t cgroup2 -o TARGET || true)"
   GROUP="$groups$(sed -n 's/^0:://p' /proc/self/cgroup)/narad-handbook-$$"
   if [[ -z "$groups" ]] || ! unshare --mount --net true 2>/dev/null || ! mkdir "$GROUP" 2>/dev/null; then
-    say "it needs root, namespaces and a cgroup2 that it may write"
-    exit "$SKIPPED"
+    skip "it needs root, namespaces and a cgroup2 that it may write"
   fi
   RUN="$(scratch_dir narad-handbook)"
   trap 'rm -rf --one-file-system -- "$RUN"; find "$GROUP" -depth -type d -delete' EXIT

@@ -6,9 +6,10 @@ set -Eeuo pipefail
 source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib/lib.sh"
 [[ "${1:-}" != -h && "${1:-}" != --help ]] || no_arguments "$@"
 exec </dev/null
-((EUID == 0)) || die "it needs root"
+((EUID == 0)) || skip "it needs root"
 ensure_build_tools
 ensure_packages mmdebstrap=mmdebstrap ip=iproute2
+skip_without_debian unstable "$@"
 RUN="$(scratch_dir narad-newest-libc)"
 trap 'rm -rf --one-file-system -- "$RUN"' EXIT
 

@@ -17,6 +17,7 @@ debian_tree() {
   release="$(sed -n 's/^VERSION_CODENAME=//p' /etc/os-release)"
   TREE="$TARGET_DIR/package-test/$release.tar"
   [[ ! -f "$TREE" ]] || return 0
+  skip_without_debian "$release"
   mirror="$(debian_mirror)"
   mkdir -p "${TREE%/*}"
   say "making a minimal Debian $release"
@@ -60,8 +61,7 @@ outside() {
   groups="$(findmnt -fn -t cgroup2 -o TARGET || true)"
   GROUP="$groups$(sed -n 's/^0:://p' /proc/self/cgroup)/narad-package-$$"
   if [[ -z "$groups" ]] || ! unshare --mount --net true 2>/dev/null || ! mkdir "$GROUP" 2>/dev/null; then
-    say "skipped: it needs root, namespaces and a cgroup2 that it may write"
-    exit "$SKIPPED"
+    skip "it needs root, namespaces and a cgroup2 that it may write"
   fi
   RUN="$(scratch_dir narad-package-test)"
   trap 'rm -rf --one-file-system -- "$RUN"; find "$GROUP" -depth -type d -delete' EXIT

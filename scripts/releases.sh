@@ -17,10 +17,7 @@ fi
 no_arguments "$@"
 cd "$ROOT"
 exec </dev/null
-if ! has_commit "${RELEASES[-1]}"; then
-  say "this clone has no history; git fetch --unshallow brings it"
-  exit "$SKIPPED"
-fi
+has_commit "${RELEASES[-1]}" || skip "this clone has no history; git fetch --unshallow brings it"
 source scripts/lib/clients-lib.sh
 MADE="$(realpath -m "$TARGET_DIR/releases")"
 

@@ -328,6 +328,21 @@ SKIPPED=77
 # The exit code of scripts/test.sh if the build or a cheap check has failed, so that .ci/run ends too.
 FAILED_EARLY=3
 
+# skip WHY: ends a check that this machine does not allow.
+skip() {
+  say "skipped: $1"
+  exit "$SKIPPED"
+}
+
+# skip_without_debian RELEASE [OPTIONS OF mmdebstrap]: skips if apt cannot get that release from this machine's mirror.
+# A trial tells that apart from a failure to install what was fetched.
+skip_without_debian() {
+  local mirror output
+  mirror="$(debian_mirror)"
+  output="$(mmdebstrap --simulate --variant=essential "${@:2}" "$1" /dev/null "$mirror" 2>&1)" ||
+    skip "Debian $1 cannot be fetched: $(grep -m 1 '^E: ' <<<"$output")"
+}
+
 # Only the end of a long log may be kept, so .ci/run collects the failures in this file and prints them last.
 export NARAD_FAILURES="${NARAD_FAILURES:-/dev/null}"
 

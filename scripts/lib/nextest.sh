@@ -21,13 +21,13 @@ if ! cargo nextest --version >/dev/null 2>&1; then
 fi
 
 allowed="(${ONLY_TESTS:-all()})"
-skip() {
+skip_tests() {
   say "skipping $1: $2"
   allowed+=" - ($1)"
 }
-may_mount || skip 'test(/_as_root$/)' "they need root, loop devices and namespaces"
-may_run_chaos || skip 'binary(chaos) & test(/^(cases|disk|found|limits|overload|power|releases)::/) | test(/_over_a_link$/)' "they need root, FUSE and TUN"
-grep -qw xfs /proc/filesystems || modprobe -qn xfs 2>/dev/null || skip 'test(/its_clones|_on_xfs$/)' "this kernel has no XFS"
+may_mount || skip_tests 'test(/_as_root$/)' "they need root, loop devices and namespaces"
+may_run_chaos || skip_tests 'binary(chaos) & test(/^(cases|disk|found|limits|overload|power|releases)::/) | test(/_over_a_link$/)' "they need root, FUSE and TUN"
+grep -qw xfs /proc/filesystems || modprobe -qn xfs 2>/dev/null || skip_tests 'test(/its_clones|_on_xfs$/)' "this kernel has no XFS"
 
 # A build leaves gigabytes unwritten, behind which the first nodes' syncs would wait for seconds.
 [[ ! -d "$TARGET_DIR" ]] || sync --file-system "$TARGET_DIR"
