@@ -15,6 +15,20 @@ scripts_parse() {
   done
 }
 
+# features PACKAGE...: lists the crates of a build, each with its features.
+features() {
+  cargo tree --locked --edges normal,build --prefix none --format '{p} {f}' "${@/#/--package=}" | sed 's/ (\*)$//' | sort -u
+}
+
+# A library that gains a feature is compiled again, and so is all that depends on it.
+benchmarks_reuse_the_node() {
+  local package changed
+  for package in narad-check narad-bench; do
+    changed="$(comm -23 <(features narad) <(features narad "$package"))"
+    [[ -z "$changed" ]] || die "$package changes the features of: $changed" "let the node ask for the same features"
+  done
+}
+
 ensure_build_tools fmt clippy
 ensure_packages python3=python3
 step "scripts" scripts_parse
@@ -25,4 +39,5 @@ step "client's public API" python3 -B scripts/lib/rust_api.py "$TARGET_DIR/doc/n
 step "client without glommio" cargo check --locked -p narad-client
 step "client's packages" cargo package --quiet --no-verify --allow-dirty --package=narad-{core,hooks,schema,wire,client}
 step "client commands without glommio" cargo check --locked -p narad-cli
+step "benchmarks reuse the node" benchmarks_reuse_the_node
 step "dependencies" scripts/deny.sh

@@ -4,11 +4,12 @@
 //! damaged. Both CRCs are seeded with the segment's identity.
 
 use super::record::Encoding;
-use super::{put, u16_at, u32_at, u64_at};
 use crate::limits::{
     FRAME_ALIGN_BYTES, FRAME_HEADER_BYTES, MAX_FRAME_PAYLOAD_BYTES, MAX_FRAME_RECORDS, MAX_OFFSET,
 };
 use narad_core::ids::{Offset, Origin, WalId, WalSeq, WallMs};
+use zerocopy::little_endian::{U16, U32, U64};
+use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 /// First four bytes of a frame.
 pub const FRAME_MAGIC: u32 = u32::from_le_bytes(*b"NRF1");
@@ -19,6 +20,45 @@ const FLAG_DUE_STAMP: u16 = 4;
 const FLAG_IDS: u16 = 8;
 const FLAG_SPARSE: u16 = 16;
 const KNOWN_FLAGS: u16 = FLAG_ORIGIN | FLAG_EXTRAS | FLAG_DUE_STAMP | FLAG_IDS | FLAG_SPARSE;
+
+/// The header as it lies on the disk.
+#[derive(FromBytes, IntoBytes, Immutable)]
+#[repr(C)]
+struct StoredHeader {
+    magic: U32,
+    crc: U32,
+    payload_len: U32,
+    payload_crc: U32,
+    record_count: U32,
+    flags: U16,
+    reserved: U16,
+    base: U64,
+    durable_end: U64,
+    first_time: U64,
+    last_time: U64,
+    /// The end of a sparse frame takes the place of the origin; a frame never has both.
+    wal_or_sparse_end: U64,
+    wal_seq: U64,
+}
+
+impl StoredHeader {
+    /// The header with which `bytes` begin, if it is intact and belongs to the segment with this
+    /// seed.
+    fn read_intact(bytes: &[u8], seed: u32) -> Option<Self> {
+        let (header, _) = Self::read_from_prefix(bytes).ok()?;
+        let is_intact = header.magic == FRAME_MAGIC && header.crc == header.expected_crc(seed);
+        is_intact.then_some(header)
+    }
+
+    fn expected_crc(&self, seed: u32) -> u32 {
+        let covered = &self.as_bytes()[core::mem::offset_of!(Self, payload_len)..];
+        crc32c::crc32c_append(seed, covered)
+    }
+
+    const fn has_unknown_flags(&self) -> bool {
+        self.flags.get() & !KNOWN_FLAGS != 0
+    }
+}
 
 /// Header of a frame.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -73,67 +113,66 @@ impl FrameHeader {
 
     /// The header's bytes.
     pub fn encode(&self, seed: u32) -> [u8; FRAME_HEADER_BYTES] {
-        let mut bytes = [0; FRAME_HEADER_BYTES];
-        put(&mut bytes, 0, &FRAME_MAGIC.to_le_bytes());
-        put(&mut bytes, 8, &self.payload_len.to_le_bytes());
-        put(&mut bytes, 12, &self.payload_crc.to_le_bytes());
-        put(&mut bytes, 16, &self.record_count.to_le_bytes());
-        put(&mut bytes, 24, &self.base.0.to_le_bytes());
-        put(&mut bytes, 32, &self.durable_end.0.to_le_bytes());
-        put(&mut bytes, 40, &self.first_time.0.to_le_bytes());
-        put(&mut bytes, 48, &self.last_time.0.to_le_bytes());
-
         let flags = u16::from(self.origin.is_some()) * FLAG_ORIGIN
             + u16::from(self.has_extras) * FLAG_EXTRAS
             + u16::from(self.has_due_stamp) * FLAG_DUE_STAMP
             + u16::from(self.has_ids) * FLAG_IDS
             + u16::from(self.sparse_end.is_some()) * FLAG_SPARSE;
-        put(&mut bytes, 20, &flags.to_le_bytes());
-        // The end of a sparse frame takes the place of the origin; a frame never has both.
-        if let Some(end) = self.sparse_end {
-            put(&mut bytes, 56, &end.0.to_le_bytes());
-        } else if let Some(origin) = self.origin {
-            put(&mut bytes, 56, &origin.wal.0.to_le_bytes());
-            put(&mut bytes, 64, &origin.seq.0.to_le_bytes());
-        }
+        let (wal_or_sparse_end, wal_seq) = match (self.sparse_end, self.origin) {
+            (Some(end), _) => (end.0, 0),
+            (None, Some(origin)) => (origin.wal.0, origin.seq.0),
+            (None, None) => (0, 0),
+        };
 
-        let crc = crc32c::crc32c_append(seed, &bytes[8..]);
-        put(&mut bytes, 4, &crc.to_le_bytes());
-        bytes
-    }
+        let mut stored = StoredHeader {
+            magic: FRAME_MAGIC.into(),
+            crc: U32::ZERO,
+            payload_len: self.payload_len.into(),
+            payload_crc: self.payload_crc.into(),
+            record_count: self.record_count.into(),
+            flags: flags.into(),
+            reserved: U16::ZERO,
+            base: self.base.0.into(),
+            durable_end: self.durable_end.0.into(),
+            first_time: self.first_time.0.into(),
+            last_time: self.last_time.0.into(),
+            wal_or_sparse_end: wal_or_sparse_end.into(),
+            wal_seq: wal_seq.into(),
+        };
+        stored.crc = stored.expected_crc(seed).into();
 
-    /// The flags of a header that is intact and belongs to the segment with this seed.
-    fn flags(bytes: &[u8], seed: u32) -> Option<u16> {
-        let bytes = bytes.get(..FRAME_HEADER_BYTES)?;
-        let is_intact = u32_at(bytes, 0) == FRAME_MAGIC
-            && crc32c::crc32c_append(seed, &bytes[8..]) == u32_at(bytes, 4);
-        is_intact.then(|| u16_at(bytes, 20))
+        zerocopy::transmute!(stored)
     }
 
     /// Whether a header is intact, and has a flag of a later release.
     pub(crate) fn is_newer(bytes: &[u8], seed: u32) -> bool {
-        Self::flags(bytes, seed).is_some_and(|flags| flags & !KNOWN_FLAGS != 0)
+        StoredHeader::read_intact(bytes, seed).is_some_and(|stored| stored.has_unknown_flags())
     }
 
     /// Reads a header; `None` unless it is intact, belongs to the segment with this seed, and has
     /// only known flags.
     pub fn decode(bytes: &[u8], seed: u32) -> Option<Self> {
-        let flags = Self::flags(bytes, seed).filter(|flags| flags & !KNOWN_FLAGS == 0)?;
+        let stored = StoredHeader::read_intact(bytes, seed)?;
+        if stored.has_unknown_flags() {
+            return None;
+        }
+
+        let flags = stored.flags.get();
         let header = Self {
-            payload_len: u32_at(bytes, 8),
-            payload_crc: u32_at(bytes, 12),
-            record_count: u32_at(bytes, 16),
-            base: Offset(u64_at(bytes, 24)),
-            durable_end: Offset(u64_at(bytes, 32)),
-            first_time: WallMs(u64_at(bytes, 40)),
-            last_time: WallMs(u64_at(bytes, 48)),
+            payload_len: stored.payload_len.get(),
+            payload_crc: stored.payload_crc.get(),
+            record_count: stored.record_count.get(),
+            base: Offset(stored.base.get()),
+            durable_end: Offset(stored.durable_end.get()),
+            first_time: WallMs(stored.first_time.get()),
+            last_time: WallMs(stored.last_time.get()),
             has_extras: flags & FLAG_EXTRAS != 0,
             has_ids: flags & FLAG_IDS != 0,
-            sparse_end: (flags & FLAG_SPARSE != 0).then(|| Offset(u64_at(bytes, 56))),
+            sparse_end: (flags & FLAG_SPARSE != 0).then(|| Offset(stored.wal_or_sparse_end.get())),
             has_due_stamp: flags & FLAG_DUE_STAMP != 0,
             origin: (flags & FLAG_ORIGIN != 0).then(|| Origin {
-                wal: WalId(u64_at(bytes, 56)),
-                seq: WalSeq(u64_at(bytes, 64)),
+                wal: WalId(stored.wal_or_sparse_end.get()),
+                seq: WalSeq(stored.wal_seq.get()),
             }),
         };
 

@@ -20,10 +20,6 @@ pub mod update;
 use crate::limits::{COMPACTED_VERSION, EXTRAS_VERSION, FORMAT_VERSION, PLAIN_VERSION};
 use narad_core::manifest::SegmentId;
 
-pub(crate) fn u16_at(bytes: &[u8], at: usize) -> u16 {
-    u16::from_le_bytes(array(bytes, at))
-}
-
 pub(crate) fn u32_at(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes(array(bytes, at))
 }
