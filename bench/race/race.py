@@ -77,6 +77,10 @@ def all_runs(options: argparse.Namespace) -> dict[str, Run]:
         old = options.baseline
         runs |= narad_runs(", before", old / "schema/python/src", old / "target/release/examples/race_before")
 
+    in_rust = runs["drain: Rust"]
+    typed = replace(in_rust.contender, variables={"TYPED": "1"})
+    runs["drain: Rust, typed"] = replace(in_rust, contender=typed)
+
     ours = runs["drain: Python"]
     in_node = replace(ours, contender=on_node("Node.js", options.project / "narad.mjs", speaks_http=True))
     runs["three nodes: Node.js"] = replace(in_node, server=server("THREE_NODES", is_narad=True))
@@ -114,6 +118,7 @@ def bars() -> list[Bar]:
         Bar("drain, 1 ms: asyncio", peers("drain, 1 ms"), 3),
         Bar("drain, 1 ms: Rust", peers("drain, 1 ms"), 10),
         Bar("drain, 1 ms: Python, one slot", peers("drain, 1 ms"), 2),
+        Bar("drain: Rust, typed", ["drain: Rust"], 0.95),
         Bar("three nodes: Python", ["drain: Python"], 0.8),
         Bar("three nodes: Rust", ["drain: Rust"], 0.8),
         Bar("two topics: Python", ["drain: Python"], 0.85),

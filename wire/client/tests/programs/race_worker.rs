@@ -43,6 +43,19 @@ fn main() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
+
+    // An earlier release builds this file without the feature, and may have no typed layer.
+    #[cfg(feature = "race")]
+    if var("TYPED").is_ok() {
+        use narad_client::{Delivery, RawBytes};
+
+        let handler = async move |job: Delivery<RawBytes>| count(job.task(), jobs, step);
+        let worker = client.queue(&topics).worker();
+        let working = worker.concurrency(options.concurrency).run(handler, stop);
+        runtime.block_on(working).unwrap();
+        return;
+    }
+
     let handler = move |task| async move { count(&task, jobs, step) };
     let working = client.work(&topics, options, stop, handler);
     runtime.block_on(working).unwrap();
