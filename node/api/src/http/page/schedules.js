@@ -25,8 +25,8 @@ function jobValue(job) {
 function row(schedule) {
   const { name, cron, zone, paused, problem } = schedule;
   return [
-    [name, paused && badge("paused", "warn"), small(problem, "warn")],
-    cron ? [code(cron), small(zone)] : `every ${duration(schedule.every_ms)}`,
+    [name, paused && [" ", badge("paused", "warn")], small(problem, "warn")],
+    element("div", { class: "timing" }, cron ? [code(cron), small(zone)] : `every ${duration(schedule.every_ms)}`),
     jobValue(schedule.job),
     clockTime(schedule.next_runs_ms[0], zone),
     clockTime(schedule.last_run_ms, zone),
