@@ -132,6 +132,8 @@ impl Model {
         }
 
         // The last read may pass the limit, and so may one read for each of the three owners.
+        // Three partitions hold too few records for that, so `small_records_stop_at_the_limit`
+        // uses many.
         let queued = self.s.d.queued;
         assert!(queued.records <= QUEUED_MAX.records + 4 * RECORDS_PER_WAL_READ as u64);
         assert!(queued.bytes <= QUEUED_MAX.bytes + 4 * BYTES_PER_WAL_READ as u64);
@@ -445,6 +447,44 @@ fn random_histories_with_records_that_fill_the_memory_deliver_everything() {
         }
         model.finish();
     }
+}
+
+/// The records are so small, and are spread over so many partitions, that only the limit on the
+/// number of all queued records keeps some of them out of memory.
+#[test]
+fn small_records_stop_at_the_limit() {
+    const OWNERS: u32 = 3;
+    const PARTITIONS: u32 = 32 * OWNERS;
+    const READ_RECORDS: u32 = RECORDS_PER_WAL_READ as u32;
+
+    let mut model = Model::new(1);
+    model.record_max_bytes = 10;
+    model.s = wide(PARTITIONS);
+    let topic = model.s.world.state.topics.get_mut(&model.s.topic).unwrap();
+    for index in 0..PARTITIONS {
+        Arc::make_mut(topic).partitions[index as usize].owner = node(u64::from(1 + index % OWNERS));
+    }
+    model.s.d = WalDispatchMachine::new(node(3), Arc::new(model.s.world.state.clone()), WalSeq(1));
+
+    // Fill the memory. Then give each owner two more reads of records, of which it may take one.
+    for number in 0..QUEUED_MAX.records as u32 {
+        model.produce(number % PARTITIONS, false);
+    }
+    for owner in 0..OWNERS {
+        for number in 0..2 * READ_RECORDS {
+            model.produce((owner + number * OWNERS) % PARTITIONS, false);
+        }
+    }
+
+    // No send is answered, so no record leaves its queue.
+    model.feed(DispatchInput::Arrived);
+    while let Some((entries, exhausted)) = model.reading.take() {
+        model.feed(DispatchInput::Read { entries, exhausted });
+    }
+
+    let expected = QUEUED_MAX.records + u64::from(OWNERS * READ_RECORDS);
+    assert_eq!(model.s.d.queued_record_count(), expected);
+    model.finish();
 }
 
 #[test]
