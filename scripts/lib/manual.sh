@@ -26,6 +26,7 @@ declare -A NAMES=(
 for file in README.md LICENSE node/docs/{,*/}*.* node/package/alerts.yml schema/*.capnp; do
   NAMES[$file]="${file##*/}"
 done
+NAMES[node/docs/README.md]=index.md # README.md is taken
 
 # page FILE: prints it with its links changed to the names in the manual.
 page() {
