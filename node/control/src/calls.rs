@@ -86,8 +86,9 @@ pub(crate) fn wrong_cluster_error(
     // that. They never stop calling, so it is said once.
     LOGGED.call_once(|| {
         tracing::error!(
-            "a node is refused: {stranger}. Correct the address that leads it here; if this node is that \
-             cluster's member on a new disk, stop it and see \"Replacing a dead disk\" in the handbook"
+            "a node is refused: {stranger}. Its calls will fail until you correct the address that \
+             leads it here. If this node replaces a member of that cluster on a new disk, stop it \
+             and see \"Replacing a dead disk\" in the handbook"
         );
     });
 

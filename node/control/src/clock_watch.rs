@@ -113,8 +113,9 @@ async fn watch(core: &ControlCore) {
         } else if warned_at.is_none_or(|time| time.elapsed() >= WARN_EVERY) {
             warned_at = Some(Instant::now());
             tracing::warn!(
-                "the clock has leapt by more than a minute, or most members do not confirm it: nothing is deleted for its \
-                 age, and no delayed record is released. Set it right, or if it is right, run narad cluster confirm-clock {}",
+                "the clock has leapt by more than a minute, or most members do not confirm it; \
+                 retention by age and the release of delayed records are paused. Correct the \
+                 clock, or if it is right, run narad cluster confirm-clock {}",
                 core.id()
             );
         }
@@ -166,7 +167,8 @@ pub(super) fn check_skew_against_leader(core: &ControlCore, sent: WallMs, leader
         core.skew_warned_at.set(Some(Instant::now()));
         tracing::warn!(
             skew_ms,
-            "this clock differs from the leader's: delayed records can be early or late by as much. Synchronize the clocks"
+            "this node's clock differs from the leader's; delayed records may be early or late by \
+             as much. Synchronize the clocks"
         );
     }
 }

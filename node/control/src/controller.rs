@@ -142,7 +142,8 @@ async fn watch_quotas(core: Rc<ControlCore>) {
                         topic,
                         quota_bytes,
                         outcome,
-                        "a topic has reached its quota, and refuses produce"
+                        "a topic has reached its quota; producing to it will fail until it is \
+                         below the quota again"
                     ),
                     false => tracing::info!(
                         topic,

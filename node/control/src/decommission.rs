@@ -164,7 +164,11 @@ impl ControlCore {
                 self.raft
                     .replace_voter(dead.as_str(), learner.as_str())
                     .await?;
-                tracing::warn!(%dead, %learner, "a voter stays dead, so a learner has its vote now");
+                tracing::warn!(
+                    %dead,
+                    %learner,
+                    "a voter has been dead for too long; gave its vote to a learner"
+                );
                 Ok(())
             }
             Change::Voters(VoterChange::Return { holder, lender }) => {
@@ -268,7 +272,12 @@ impl ControlCore {
         if self.raft.membership().contains(id.as_str())
             && let Err(error) = self.remove_from_raft(id).await
         {
-            tracing::warn!(%id, %error, "the drained node is not out of Raft's membership yet");
+            tracing::warn!(
+                %id,
+                %error,
+                "removing the drained node from Raft failed or had an unknown outcome; checking \
+                 again"
+            );
             return false;
         }
 
@@ -297,7 +306,11 @@ impl ControlCore {
                 true
             }
             Err(error) => {
-                tracing::warn!(%id, %error, "whether the drained node has left is seen in the next pass");
+                tracing::warn!(
+                    %id,
+                    %error,
+                    "removing the drained node failed or had an unknown outcome; checking again"
+                );
                 true
             }
         }
@@ -331,7 +344,12 @@ impl ControlCore {
                 true
             }
             Err(error) => {
-                tracing::warn!(%leaving, %to, %error, "leadership has not moved yet");
+                tracing::warn!(
+                    %leaving,
+                    %to,
+                    %error,
+                    "failed to transfer leadership; retrying if this node still leads"
+                );
                 false
             }
         }

@@ -196,7 +196,8 @@ impl ControlCore {
                         // only sign that nothing can be committed.
                         tracing::warn!(
                             %node,
-                            "this member's status is not committed; a majority of the voters must run on working disks"
+                            "marking this member dead or alive had an unknown outcome; check that \
+                             a majority of the voters run and that their disks work"
                         );
                         ProposalResult::Unknown
                     }

@@ -72,8 +72,9 @@ impl ControlCore {
                 BootstrapDecision::Found => break,
                 BootstrapDecision::Exists { at } | BootstrapDecision::Lost { at, .. } => {
                     tracing::warn!(
-                        "this node's disk is empty, but {at} has the metadata of a cluster: nothing is founded, \
-                         and this node waits until that cluster has a leader and decides about it"
+                        "not founding a cluster: this node's disk is empty, but {at} already has a \
+                         cluster's metadata; waiting for that cluster's leader to admit or refuse \
+                         this node"
                     );
                     return Ok(BootstrapOutcome::Exists);
                 }
@@ -83,9 +84,10 @@ impl ControlCore {
                 BootstrapDecision::Voted { at } => {
                     if round.is_multiple_of(limits::BOOTSTRAP_LOG_EVERY_ROUNDS) {
                         tracing::warn!(
-                            "{at} has voted in some cluster and has no metadata log any more, so nothing is founded. \
-                             Bring its raft directory back from where it went; if there never was a cluster, stop all \
-                             founders, empty their --data-dir and start them again"
+                            "failed to found the cluster: {at} has voted in some cluster, but its \
+                             metadata log is missing; retrying. Put its raft directory back. If \
+                             there never was a cluster, stop all founders, empty their --data-dir \
+                             and start them again"
                         );
                     }
                 }
@@ -206,7 +208,13 @@ impl ControlCore {
             }
         };
         if answered != *id {
-            tracing::warn!(%id, addr, %answered, "another node answers at a founder's address; check --peers");
+            tracing::warn!(
+                %id,
+                addr,
+                %answered,
+                "failed to reach a founder: another node answers at its address; retrying. Check \
+                 --peers"
+            );
             return None;
         }
 
@@ -224,7 +232,12 @@ impl ControlCore {
             Ok(Answer::Founding) => Some(FounderRaftState::Founding),
             Ok(Answer::Empty) => Some(FounderRaftState::Empty),
             Err(error) => {
-                tracing::warn!(%id, addr, %error, "this founder's answer cannot be read");
+                tracing::warn!(
+                    %id,
+                    addr,
+                    %error,
+                    "failed to parse a founder's answer; retrying"
+                );
                 None
             }
         }

@@ -139,7 +139,7 @@ impl ControlCore {
         };
 
         let text = format!("{} is refused: {mismatch}", request.node);
-        tracing::warn!(addr = request.addr, "{text}");
+        tracing::warn!(addr = request.addr, "registration failed: {text}");
         Err(WireFault::new(ErrorCode::Refused, text)
             .hint(hint)
             .detail(detail))

@@ -51,8 +51,9 @@ impl ControlCore {
         };
 
         tracing::warn!(
-            "no leader for {} s; {} of the {} voters must run and reach each other: {}. If too \
-             many are gone for good, see \"A lost quorum\" in the handbook",
+            "no leader for {} s, so changes to the cluster fail; {} of the {} voters must run and \
+             reach each other: {}. If too many are gone for good, see \"A lost quorum\" in the \
+             handbook",
             leaderless_ms / 1_000,
             majority_of(voters.len()),
             voters.len(),

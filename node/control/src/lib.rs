@@ -270,8 +270,9 @@ async fn run(ctx: Arc<NodeContext>, setup: ControlCoreChannels) -> Result<(), Fa
 
     // A restored node may wait here for the other members. Requests are refused meanwhile.
     let peer_contact = std::cell::Cell::default();
+    let preparation = restore::prepare_raft_dir(&ctx, &control_pool, &peer_contact);
     let (participation, remembered_addrs) = futures::select_biased! {
-        startup = restore::prepare_raft_dir(&ctx, &control_pool, &peer_contact).fuse() => match startup? {
+        startup = preparation.fuse() => match startup? {
             StartupMembership::Member(participation, addrs) => (participation, addrs),
             StartupMembership::Removed(why, servers) => {
                 let has_log = true;
@@ -568,7 +569,10 @@ impl ControlCore {
             }
             // The write is retried at the next metadata change. Until then the id is read from the
             // metadata.
-            Err(error) => tracing::warn!(%error, "the cluster's identity could not be noted"),
+            Err(error) => tracing::warn!(
+                %error,
+                "failed to save the cluster id; retrying at the next change of the metadata"
+            ),
         }
     }
 

@@ -60,7 +60,7 @@ async fn keep_registered(core: &Rc<ControlCore>) -> Result<(), FatalControlError
         {
             return Ok(());
         }
-        tracing::warn!("the leader does not know this process; registering again");
+        tracing::warn!("the leader has no registration of this process; registering again");
     }
 }
 
@@ -142,8 +142,8 @@ async fn register(
             } else if is_wrong_cluster(&error) {
                 tracing::error!(
                     error = text,
-                    "an address leads to another cluster, which refuses this node; nothing was changed, and this \
-                     node goes on to look for its own"
+                    "failed to register: an address leads to another cluster; nothing was changed, \
+                     and this node keeps looking for its own cluster. Check --peers or --join"
                 );
                 last_logged = text;
             } else {

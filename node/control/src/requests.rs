@@ -212,7 +212,12 @@ async fn hand_over(core: &Rc<ControlCore>) {
         None => tracing::info!("stopping as the leader: there is no other voter to lead"),
         Some(to) => match transfer(core, &to).await {
             Ok(()) => tracing::info!(%to, "stopping: leadership has been handed over"),
-            Err(error) => tracing::warn!(%to, %error, "stopping as the leader"),
+            Err(error) => tracing::warn!(
+                %to,
+                %error,
+                "failed to hand over leadership; stopping anyway, and the other voters will hold \
+                 an election"
+            ),
         },
     }
 }

@@ -276,7 +276,7 @@ async fn request_removal_from_raft(
                         fault.message
                     ));
                     if !std::mem::replace(&mut has_warned, true) {
-                        tracing::warn!("{why}");
+                        tracing::warn!("failed to rejoin after a restore, retrying: {why}");
                     }
                 }
                 Err(fault) if fault.code == ErrorCode::Refused => refusal = Some(fault.to_string()),
@@ -364,7 +364,11 @@ impl ControlCore {
             .await
             .map_err(|error| membership_change_fault(&error))?;
 
-        tracing::warn!(%id, "a node on a restored copy is taken out of Raft; it comes back as a learner");
+        tracing::warn!(
+            %id,
+            "removed a node from Raft because it was restored from a backup; it will rejoin as a \
+             learner"
+        );
         self.raft.confirm_leadership().await.map_err(barrier_fault)
     }
 
