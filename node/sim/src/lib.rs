@@ -1,8 +1,14 @@
 //! Deterministic simulator and model checks of Narad: the real decision code of `narad-core` in a
-//! world of modelled disks, networks and clocks, with the promises P1 to P10 and J1 to J6 checked.
+//! world of modelled disks, networks and clocks.
 //!
-//! Invariants: no randomness, clock or thread decides anything inside the world;
-//! a run is a setup and a list of actions.
+//! [`world`] is a whole cluster, in which the properties of a move, P1 to P10, are checked. Smaller
+//! models each try every order of events for one feature. Together they check the promises about
+//! jobs (J1 to J17, except J7, which needs real files) and about lost or restored disks (K1 to K4).
+//! `node/docs/internals/testing.md` lists the promises, and [`mutation`] has the rules that are
+//! switched off to show that the checks can fail.
+//!
+//! Invariants: no randomness, clock or thread decides anything inside the world; a run is a setup
+//! and a list of actions.
 
 pub mod action;
 pub mod backups;

@@ -1,30 +1,48 @@
-//! P4: the frontier never passes an unacked record, and moves along.
+//! P4: the ack frontier never passes a record that no consumer has acked, and it moves with its
+//! partition.
 //!
-//! Invariants: every record below the frontier of an owner, or in a saved range, was acked by a
-//! consumer (or taken by retention); a new owner starts at the frontier that was captured or told;
-//! no lease has another's proof; at rest every record that nobody acked is delivered again.
+//! An owner never again delivers a record below its *frontier*, or in one of the acked ranges above
+//! it. A frontier that is too high therefore loses jobs, although their records are still on the
+//! disk. There are three checks:
+//!
+//! - After every step, each record that an owner counts as acked, in memory or on its disk, was
+//!   acked by a consumer or deleted by retention.
+//! - At a flip, the new copy has the frontier and the ranges from one of the source's answers to
+//!   the freeze.
+//! - At rest, the owner would deliver each record that nobody has acked, once the leases run out.
+//!
+//! `consumers.rs` also checks under this label that a granted offset exists, and that no two leases
+//! have the same proof.
+//!
+//! A violation reads "p0, with frontier 2, passes record 1 at 1, unacked", or "record 1 of p0 is
+//! never delivered again".
 
-use crate::check::Check;
+use crate::check::{Check, Violation, broken};
+use crate::disk::{self, Copy, Record};
 use crate::world::World;
-use std::collections::BTreeSet;
+use narad_core::ids::HandoffId;
 
 impl World {
-    /// A flip was just applied: acks that the source took after the capture are all that may be
-    /// missing in the frontier.
-    pub(crate) fn check_moved_frontier(
-        &mut self,
+    /// At a flip: the new copy has the acks that the source captured. Consumers go on during a
+    /// freeze, so a repeated freeze can capture other acks, and either answer may be installed.
+    pub(super) fn judge_moved_acks(
+        &self,
         p: usize,
-        captured: &BTreeSet<Vec<u64>>,
-        installed: &[u64],
-    ) {
-        if !captured.contains(installed) {
+        new: &Copy,
+        handoff: HandoffId,
+    ) -> Result<(), Violation> {
+        let installed = disk::acks(new.frontier, &new.acked);
+        if let Some(captured) = self.ghost.captured_frontiers.get(&handoff)
+            && !captured.contains(&installed)
+        {
             let message =
                 format!("p{p} moves with acks {captured:?} and arrives with {installed:?}");
-            self.violate(Check::P4, message);
+            return broken(Check::P4, message);
         }
+        Ok(())
     }
 
-    /// At rest.
+    /// At rest: each record that nobody has acked can be delivered.
     pub(crate) fn check_deliverable(&mut self) {
         for p in 0..self.keys.len() {
             let Some(view) = self.view(p) else { continue };
@@ -37,7 +55,7 @@ impl World {
         }
     }
 
-    /// At every moment.
+    /// After every step: no owner counts an unfinished record as acked.
     pub(crate) fn check_frontiers(&mut self) {
         if !self.setup.allow.consume {
             return;
@@ -50,25 +68,16 @@ impl World {
                 continue;
             };
 
-            let memory = part
+            let frontier_in_memory = part
                 .source
                 .as_ref()
                 .filter(|source| source.side.partition_copy_id().epoch == view.epoch)
                 .map_or(copy.frontier, |source| source.table.leases.ack_frontier().0);
-            let frontier = memory.max(copy.frontier);
+            let frontier = frontier_in_memory.max(copy.frontier);
 
             let passed = copy.segments.iter().find(|(at, record)| {
-                let saved = copy
-                    .acked
-                    .iter()
-                    .any(|run| (run.from.0..run.to.0).contains(at));
-                (*at < frontier || saved)
-                    && *at >= copy.start
-                    && !self.ghost.consumed.contains(record)
-                    // The handover tells of what the old owner's retention took after the capture.
-                    && !self.ghost.retained.contains(record)
+                counts_as_acked(copy, frontier, *at) && !self.is_consumed_or_expired(*record)
             });
-
             if let Some((at, record)) = passed {
                 let message = format!(
                     "p{p}, with frontier {frontier}, passes record {record} at {at}, unacked"
@@ -78,4 +87,19 @@ impl World {
             }
         }
     }
+
+    /// A new owner may still have a record that the old owner's retention deleted after the
+    /// capture. The handover then moves the frontier past it.
+    fn is_consumed_or_expired(&self, record: Record) -> bool {
+        self.ghost.consumed.contains(&record) || self.ghost.retained.contains(&record)
+    }
+}
+
+/// Whether the copy still has this offset, and its owner will not deliver it again.
+fn counts_as_acked(copy: &Copy, frontier: u64, offset: u64) -> bool {
+    let is_in_acked_range = copy
+        .acked
+        .iter()
+        .any(|run| (run.from.0..run.to.0).contains(&offset));
+    offset >= copy.start && (offset < frontier || is_in_acked_range)
 }

@@ -1,8 +1,17 @@
-//! P1: no acked record is lost.
+//! P1: no record is lost once it was confirmed to its producer.
 //!
-//! Invariants: at every moment each acked record is where it can still come back from: at the
-//! owner, in a WAL, in an ended copy at or above its salvage point, or on the disk of a node that
-//! was given up; at rest it is readable at the owner.
+//! After every step, each such record must be in a place from which it can still reach a consumer:
+//!
+//! - in the ingress WAL of any node;
+//! - in the copy of its partition's owner;
+//! - in the copy of an earlier owner, at or above the offset where a salvage would begin;
+//! - on the disk of a node that was given up, at or above that copy's ack frontier.
+//!
+//! Being recoverable is not enough in the end. At rest, each record must be below the
+//! high-watermark of an owner's copy, where consumers can read it.
+//!
+//! A violation reads "acked record 3 is lost" or "acked record 3 cannot be read at rest". The first
+//! would follow, for example, if a source deleted its copy without salvaging what the target lacks.
 
 use crate::check::Check;
 use crate::disk::Record;
@@ -11,80 +20,78 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 impl World {
-    fn held(&self) -> Vec<Record> {
-        let mut held = Vec::with_capacity(self.ghost.next_record as usize);
-        for node in &self.nodes {
-            held.extend(node.wal.iter().map(|entry| entry.record));
-        }
-
-        for p in 0..self.keys.len() {
-            let Some(view) = self.view(p) else { continue };
-            let owner = &self.nodes[self.index_of(&view.owner)].parts[p];
-            if let Some(copy) = owner.copies.get(&view.epoch) {
-                held.extend(copy.shown_from(copy.start));
-            }
-
-            for ended in &view.ended {
-                let part = &self.nodes[self.index_of(&ended.owner)].parts[p];
-                if let Some(copy) = part.copies.get(&ended.epoch) {
-                    held.extend(copy.shown_from(Self::salvage_from(ended.end, copy)));
-                }
-            }
-
-            let disks = self
-                .given_up()
-                .flat_map(|node| node.parts[p].copies.values());
-            for copy in disks {
-                held.extend(copy.shown_from(copy.frontier.max(copy.start)));
-            }
-        }
-
-        held
-    }
-
-    /// Nodes that were given up: what their disks hold may still come.
-    fn given_up(&self) -> impl Iterator<Item = &Rc<Node>> {
-        let gone = |node: &&Rc<Node>| self.last().forgotten.contains(&node.id);
-        self.nodes.iter().filter(gone)
-    }
-
-    /// Records of a topic that is gone are nobody's, and so are those that a consumer has had once
-    /// their log was given up.
-    fn wanted(&self) -> impl Iterator<Item = &Record> {
-        self.ghost.acked.iter().filter(|record| {
-            let home = self.ghost.home.get(record);
-            let had = self.ghost.given_up && self.ghost.consumed.contains(record);
-            !had && home.is_none_or(|p| self.view(*p).is_some())
-        })
-    }
-
-    /// At every moment.
+    /// After every step: each record can still reach a consumer.
     pub(crate) fn check_kept(&mut self) {
-        let held = self.held();
-        let lost = self.wanted().find(|record| !held.contains(record)).copied();
+        let recoverable = self.recoverable_records();
+        let lost = self
+            .owed_records()
+            .find(|record| !recoverable.contains(record));
         if let Some(record) = lost {
             self.violate(Check::P1, format!("acked record {record} is lost"));
         }
     }
 
-    /// At rest.
+    /// At rest: each record can be read at an owner.
     pub(crate) fn check_readable(&mut self) {
         let mut readable = BTreeSet::new();
-        for p in 0..self.keys.len() {
-            let Some(view) = self.view(p) else { continue };
-            let owner = &self.nodes[self.index_of(&view.owner)].parts[p];
-            if let Some(copy) = owner.copies.get(&view.epoch) {
-                let shown = copy.segments.iter().filter(|(at, _)| *at < copy.hwm);
-                readable.extend(shown.map(|(_, record)| record));
-            }
+        for copy in (0..self.keys.len()).filter_map(|p| self.owners_copy(p)) {
+            let shown = copy.segments.iter().filter(|(at, _)| *at < copy.hwm);
+            readable.extend(shown.map(|(_, record)| record));
         }
+
         let lost = self
-            .wanted()
-            .find(|record| !readable.contains(record))
-            .copied();
+            .owed_records()
+            .find(|record| !readable.contains(record));
         if let Some(record) = lost {
             let message = format!("acked record {record} cannot be read at rest");
             self.violate(Check::P1, message);
         }
+    }
+
+    /// The confirmed records that must not be lost. Those of a deleted topic may be, and so may
+    /// those that a consumer has acked, once a node was given up with its logs.
+    fn owed_records(&self) -> impl Iterator<Item = Record> {
+        self.ghost.acked.iter().copied().filter(|record| {
+            let home = self.ghost.home.get(record);
+            let is_excused = self.ghost.given_up && self.ghost.consumed.contains(record);
+            !is_excused && home.is_none_or(|p| self.view(*p).is_some())
+        })
+    }
+
+    /// The records in all the places that the module's comment lists.
+    fn recoverable_records(&self) -> Vec<Record> {
+        let mut records = Vec::with_capacity(self.ghost.next_record as usize);
+        for node in &self.nodes {
+            records.extend(node.wal.iter().map(|entry| entry.record));
+        }
+
+        for p in 0..self.keys.len() {
+            let Some(view) = self.view(p) else { continue };
+            if let Some(copy) = self.copy_on_disk(&view.owner, p, view.epoch) {
+                records.extend(copy.shown_from(copy.start));
+            }
+
+            for ended in &view.ended {
+                if let Some(copy) = self.copy_on_disk(&ended.owner, p, ended.epoch) {
+                    records.extend(copy.shown_from(Self::salvage_from(ended.end, copy)));
+                }
+            }
+
+            for node in self.forgotten_nodes() {
+                for copy in node.parts[p].copies.values() {
+                    records.extend(copy.shown_from(copy.frontier.max(copy.start)));
+                }
+            }
+        }
+
+        records
+    }
+
+    /// The nodes that were given up. What their disks hold can still be salvaged.
+    fn forgotten_nodes(&self) -> impl Iterator<Item = &Rc<Node>> {
+        let forgotten = &self.last().forgotten;
+        self.nodes
+            .iter()
+            .filter(move |node| forgotten.contains(&node.id))
     }
 }

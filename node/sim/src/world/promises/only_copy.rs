@@ -1,7 +1,19 @@
-//! P9: nothing is deleted while it is the only copy.
+//! P9: the only copy of a partition is never deleted.
 //!
-//! Invariants: a copy that the newest version of the metadata gives to its node is
-//! never deleted, nor one whose acked records are nowhere else.
+//! A node deletes a copy when it reclaims an ended epoch, and when a move's worker rolls back an
+//! install whose flip it believes to have failed. Both act on the node's own metadata, which may be
+//! old. So each deletion is first compared with the newest metadata: it must not hit the copy that
+//! the node owns there. A worker must not even ask to roll back a copy that has been served.
+//!
+//! The exception is an *heir*, which gets the partition of a node that was given up, and begins a
+//! new log. It may delete what an unfinished move has installed under the same epoch.
+//!
+//! Under this label, `faithful_copy.rs` also checks that a flip finds a copy at the new owner, and
+//! `copying.rs` that nothing is installed beside a real copy. Records that are lost with any other
+//! copy are found by P1.
+//!
+//! A violation reads "the owner's own copy of p0 is deleted at node 1", as when a worker takes a
+//! flip without an answer for a refused one.
 
 use crate::check::Check;
 use crate::world::World;
@@ -27,6 +39,7 @@ impl World {
             .copies
             .get(&epoch)
             .and_then(|copy| copy.mark);
+
         // An heir's epoch begins empty, unless it finds a whole copy when it learns of its
         // inheritance.
         let has_learnt = self.view_of(n, p).is_some_and(|own| own.epoch >= epoch);

@@ -1,7 +1,13 @@
-//! P2: one appender a partition and epoch.
+//! P2: in each epoch of a partition only one node confirms records, and none does after the epoch
+//! has ended.
 //!
-//! Invariants: it is counted at the last check before an ack: whoever acks owns the
-//! partition in the newest version of the metadata, and nobody else has acked under that epoch.
+//! An old owner that confirmed a record after a flip would put it into a log that nobody reads any
+//! more. So the check runs just before each confirmation. It compares the node and its epoch with
+//! the newest metadata, which that node may not have applied yet. The ghost also remembers the
+//! first node that confirmed under each epoch, and no other may follow.
+//!
+//! A violation reads "n1 acks record 3 under epoch 1, which has ended", as when a source that is
+//! cut off ignores its write lease, or "nodes 0 and 1 both ack under epoch 2 of p0".
 
 use crate::check::Check;
 use crate::disk::Record;
@@ -20,6 +26,7 @@ impl World {
             self.violate(Check::P2, message);
             return;
         }
+
         let first = *self.ghost().appenders.entry((p, epoch)).or_insert(n);
         if first != n {
             let message = format!("nodes {first} and {n} both ack under epoch {epoch} of p{p}");

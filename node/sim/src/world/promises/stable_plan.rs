@@ -1,8 +1,17 @@
-//! P6: a plan never undoes or repeats a running one, and reaches a fixpoint.
+//! P6: the planner neither undoes nor repeats a running move, and comes to rest with a balanced
+//! cluster.
 //!
-//! Invariants: a plan takes back the moves of a cancelled drain. Otherwise it touches only a move
-//! whose target cannot receive, or whose owner is dead. At rest nothing is planned and the counts
-//! are within one. Stuck moves have a model of their own, `stalling`.
+//! A planner that changed its mind during a move could copy partitions back and forth for ever. So
+//! whenever the members or the topics change, the checker asks the real planner for a plan. That
+//! plan may touch a running move only if the move's owner is dead, or its target cannot receive
+//! partitions. The exception is a cancelled drain: the plan *must* take back the moves that are
+//! still copying for it. At rest, the nodes that can receive partitions own equally many, give or
+//! take one.
+//!
+//! Stuck moves have a model of their own, [`crate::stalling`].
+//!
+//! A violation reads "a running move is touched" or "a cancelled drain goes on", with the command
+//! in question, or "balanced, they say", with each node's number of partitions.
 
 use crate::check::Check;
 use crate::world::World;
@@ -29,7 +38,8 @@ fn due_cancellations(state: &MetaState) -> Vec<Command> {
     due.collect()
 }
 
-fn undone(state: &MetaState) -> Option<String> {
+/// Describes what is wrong with the plan for this metadata, if anything.
+fn fault_of_plan(state: &MetaState) -> Option<String> {
     let plan = compute_rebalance_plan(state, None, ConcurrentMoveLimits::default());
     let commands = plan.cancels.iter().map(|cancel| cancel.to_raft_command());
     let mut due = due_cancellations(state);
@@ -50,8 +60,9 @@ fn undone(state: &MetaState) -> Option<String> {
         let Some(target) = &assignment.target else {
             continue;
         };
-        let well = state.can_receive_partitions(&target.node) && state.is_alive(&assignment.owner);
-        if well {
+        let can_go_on =
+            state.can_receive_partitions(&target.node) && state.is_alive(&assignment.owner);
+        if can_go_on {
             return Some(format!("a running move is touched: {command:?}"));
         }
     }
@@ -64,16 +75,16 @@ impl World {
     /// After every command that changes what a plan sees.
     pub(crate) fn check_plan(&mut self, before: &MetaState) {
         let last = self.last();
-        let same = before.members == last.members && before.topics == last.topics;
-        if !self.setup.allow.plan || same {
+        let is_unchanged = before.members == last.members && before.topics == last.topics;
+        if !self.setup.allow.plan || is_unchanged {
             return;
         }
-        if let Some(message) = undone(self.last()) {
+        if let Some(message) = fault_of_plan(self.last()) {
             self.violate(Check::P6, message);
         }
     }
 
-    /// At rest.
+    /// At rest: the numbers of partitions differ by one at most.
     pub(crate) fn check_plan_rests(&mut self) {
         let state = self.last();
         let mut owned: BTreeMap<_, usize> = state
@@ -87,6 +98,7 @@ impl World {
                 *count += 1;
             }
         }
+
         let most = owned.values().max().copied().unwrap_or(0);
         let least = owned.values().min().copied().unwrap_or(0);
         if most > least + 1 {
