@@ -53,7 +53,7 @@ pub enum Mutation {
 const ID: ScheduleId = ScheduleId(1);
 const INTERVAL_MS: u64 = 2_000;
 const MAX_LATE_MS: u64 = 1_000;
-/// What the clock shows in turn. At the second of them, the first run is too late.
+/// The clock's successive readings. At the second of them, the first run is too late.
 const TIMES_MS: [u64; 5] = [0, 2_000, 3_500, 4_000, 6_000];
 const PARTITIONS: u32 = 2;
 const FAULTS: u8 = 3;

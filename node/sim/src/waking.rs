@@ -31,9 +31,9 @@ pub const SUITE: Suite = Suite {
         ("watches", &[(Produces, 2), (Consumes, 3), (Mishaps, 1), (Ticks, 1)], watch::explore),
     ],
     rules: &[
-        (Mutation::ParksWithoutLooking, "arrivals", Check::WakeUp, "nobody has a turn"),
-        (Mutation::LeaverKeepsTurn, "arrivals", Check::WakeUp, "nobody has a turn"),
-        (Mutation::ServedConsumerKeepsTurn, "arrivals", Check::WakeUp, "nobody has a turn"),
+        (Mutation::ParksWithoutLooking, "arrivals", Check::WakeUp, "nobody may poll"),
+        (Mutation::LeaverKeepsTurn, "arrivals", Check::WakeUp, "nobody may poll"),
+        (Mutation::ServedConsumerKeepsTurn, "arrivals", Check::WakeUp, "nobody may poll"),
         (Mutation::WakeIgnoresPartition, "arrivals", Check::WakeUp, "cannot take"),
         (Mutation::LeaseClearsFlag, "arrivals", Check::J11, "flag is clear"),
         (Mutation::SettleIsNotPublished, "retries", Check::J11, "flag is clear"),
@@ -110,7 +110,7 @@ fn explore(bounds: Bounds, off: Option<Mutation>) -> Found {
     search(&firsts, bounds)
 }
 
-fn turn_at(at: usize) -> Turn {
+fn poll_right_at(at: usize) -> Turn {
     Turn {
         partition: PartitionIndex(at as u32),
         owner: ShardIndex(at as u32),
@@ -144,23 +144,23 @@ impl Node {
         let before = std::mem::replace(&mut self.partitions[at].published, readiness);
         match (before == Readiness::Ready, readiness == Readiness::Ready) {
             (false, true) => {
-                let woken = self.waiters.set_ready(turn_at(at));
-                self.give(turn_at(at), woken);
+                let woken = self.waiters.set_ready(poll_right_at(at));
+                self.give(poll_right_at(at), woken);
             }
-            (true, false) => self.waiters.clear_ready(turn_at(at).partition),
+            (true, false) => self.waiters.clear_ready(poll_right_at(at).partition),
             _ => {}
         }
     }
 
-    fn give(&mut self, turn: Turn, woken: Option<Woken<usize>>) {
+    fn give(&mut self, right: Turn, woken: Option<Woken<usize>>) {
         if let Some(woken) = woken {
-            self.consumers[woken.waker] = Consumer::Woken(turn);
+            self.consumers[woken.waker] = Consumer::Woken(right);
         }
     }
 
-    fn pass_on(&mut self, turn: Turn) {
-        let woken = self.waiters.pass_on(turn);
-        self.give(turn, woken);
+    fn pass_on(&mut self, right: Turn) {
+        let woken = self.waiters.pass_on(right);
+        self.give(right, woken);
     }
 
     /// A consumer always asks its own shard, and others only if they are flagged.
@@ -201,7 +201,7 @@ impl Node {
             shard: ShardIndex(shard),
         };
         match self.waiters.turn_for(waiter) {
-            Some(turn) if !self.is_off(Mutation::ParksWithoutLooking) => Consumer::Woken(turn),
+            Some(right) if !self.is_off(Mutation::ParksWithoutLooking) => Consumer::Woken(right),
             _ => Consumer::Parked(self.waiters.park(waiter, consumer)),
         }
     }
@@ -216,8 +216,8 @@ impl Node {
                     Consumer::Asking(left)
                 }
             },
-            Consumer::Woken(turn) => {
-                let at = turn.partition.0 as usize;
+            Consumer::Woken(right) => {
+                let at = right.partition.0 as usize;
                 let mut left = self.read_flags(consumer);
                 if !can_take(consumer, at) {
                     broken(
@@ -227,12 +227,12 @@ impl Node {
                 }
 
                 if !self.lease(at) {
-                    self.pass_on(turn);
+                    self.pass_on(right);
                     left[at] = false;
                     return Ok(Consumer::Asking(left));
                 }
                 if !self.is_off(Mutation::ServedConsumerKeepsTurn) {
-                    (0..2).for_each(|_| self.pass_on(turn));
+                    (0..2).for_each(|_| self.pass_on(right));
                 }
                 Consumer::Away
             }
@@ -285,8 +285,8 @@ impl Feature for Node {
                 Consumer::Parked(ticket) => {
                     self.waiters.remove(ticket);
                 }
-                Consumer::Woken(turn) if !self.is_off(Mutation::LeaverKeepsTurn) => {
-                    self.pass_on(turn)
+                Consumer::Woken(right) if !self.is_off(Mutation::LeaverKeepsTurn) => {
+                    self.pass_on(right)
                 }
                 _ => {}
             },
@@ -331,10 +331,10 @@ impl Feature for Node {
                 );
             } else if has_record
                 && self.consumers.iter().enumerate().any(idles)
-                && !self.consumers.contains(&Consumer::Woken(turn_at(at)))
+                && !self.consumers.contains(&Consumer::Woken(poll_right_at(at)))
             {
                 let message = format!(
-                    "a consumer waits beside a record of partition {at}, and nobody has a turn"
+                    "a consumer waits beside a record of partition {at}, and nobody may poll"
                 );
                 return broken(Check::WakeUp, message);
             }

@@ -267,7 +267,7 @@ fn a_restarted_owner_stays_frozen_until_the_flip_is_applied() {
 }
 
 #[test]
-fn a_draining_target_and_the_controller_do_not_take_turns() {
+fn a_draining_target_and_the_controller_do_not_undo_each_other() {
     let mut play = Play::new(setup(1, 1_000));
     play.until(1, At::Begin)
         .act(Action::Drain(1))
