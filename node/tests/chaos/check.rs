@@ -1,70 +1,92 @@
-//! The checker of a finished history. A violation begins with its kind and a colon.
+//! The checker of a finished chaos run: did the cluster keep its promises to its clients?
+//!
+//! During a run, the clients note in a [`History`] what they sent, what they were told, and when.
+//! The test adds the faults that it caused, and what the logs hold in the end. The checker reads
+//! only that history. A record is *acknowledged* when its produce has succeeded, and *acked* when a
+//! consumer has finished it. A *place* is a partition and an offset.
+//!
+//! Delivery is at least once, so some faults excuse what would otherwise be a violation. An excuse
+//! must fit the case: a forced promotion, for example, counts only for its own partition, and only
+//! for the time that the promoted copy may lack. Excused cases are counted by their reason.
+//!
+//! [`check`] runs all checks. These four are in this file:
+//!
+//! - [`losses`]: each acknowledged record was acked, and is still in a log, both in its topic and
+//!   in that topic's child. Violations are "lost" and "lost from the log".
+//! - [`copies`]: a record has one place in a topic, unless a retry or a fault explains more. The
+//!   violation is "stored twice".
+//! - [`places`]: a place holds one record. The violation is "offset used twice".
+//! - [`only_past_acks`]: neither an ack frontier nor the deletion of acked records passes an offset
+//!   before its ack was sent. Violations are "frontier ahead of acks" and "deleted before its ack".
+//!
+//! A violation begins with its kind and a colon, and goes on with the evidence, as in "offset used
+//! twice: ((1, 0), 7) for [12, 15]": records 12 and 15 were both seen at offset 7 of partition 0 of
+//! topic 1. `check/tests.rs` alters a correct history to show that the checks can fail.
 
 use crate::dedup::{duplicates, stored_again};
 use crate::extras::{due_times, refusals};
-use crate::history::{History, Id, Key, PROMOTION, Place, Span, Time};
+use crate::history::{Ack, History, Id, Key, PROMOTION, Place, Span, Time};
 use crate::order::{marks, one_at_a_time, order};
 use crate::redeliveries::{held_across, redeliveries};
 use crate::retention::{ages, deleted_by, expired};
 use crate::upkeep::{ENDED, may_be_purged, pauses, purges};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A thing to count, or a violation.
+/// The name of a counter to raise, such as that of an excuse, or else a violation.
 pub(crate) type Finding = Result<String, String>;
 
 pub(crate) const TRIMMED: &str = "records: deleted after their ack";
 
+const CHECKS: &[fn(&History) -> Vec<Finding>] = &[
+    losses,
+    redeliveries,
+    held_across,
+    copies,
+    places,
+    frontiers_past_acks,
+    trims_past_acks,
+    purges,
+    pauses,
+    due_times,
+    refusals,
+    ages,
+    duplicates,
+    order,
+    one_at_a_time,
+    marks,
+];
+
+/// Runs every check, and adds the violations and the counts to the history.
 pub(crate) fn check(history: &mut History) {
-    for finding in [
-        losses,
-        redeliveries,
-        held_across,
-        copies,
-        places,
-        |history: &History| only_past_acks(history, &history.frontiers, "frontier ahead of acks"),
-        |history: &History| only_past_acks(history, &history.trims, "deleted before its ack"),
-        purges,
-        pauses,
-        due_times,
-        refusals,
-        ages,
-        duplicates,
-        order,
-        one_at_a_time,
-        marks,
-    ]
-    .map(|check| check(history))
-    .concat()
-    {
+    let findings: Vec<Finding> = CHECKS.iter().flat_map(|check| check(history)).collect();
+    for finding in findings {
         match finding {
             Ok(counter) => history.count(counter, 1),
             Err(violation) => history.violations.push(violation),
         }
     }
 
+    count_totals(history);
+}
+
+fn count_totals(history: &mut History) {
     let lost = history
         .violations
         .iter()
         .filter(|violation| violation.starts_with("lost"))
         .count();
-    for (counter, count) in [
-        ("records: lost", lost),
-        (
-            "records: acknowledged",
-            history
-                .sent
-                .iter()
-                .filter(|sent| sent.acknowledged.is_some())
-                .count(),
-        ),
-        ("records: deliveries", history.deliveries.len()),
-        (
-            "records: confirmed acks",
-            history.acks.iter().filter(|ack| ack.confirmed).count(),
-        ),
-    ] {
-        history.count(counter, count as u64);
-    }
+    let acknowledged = history
+        .sent
+        .iter()
+        .filter(|sent| sent.acknowledged.is_some())
+        .count();
+    let deliveries = history.deliveries.len();
+    let confirmed_acks = history.acks.iter().filter(|ack| ack.confirmed).count();
+
+    history.count("records: lost", lost as u64);
+    history.count("records: acknowledged", acknowledged as u64);
+    history.count("records: deliveries", deliveries as u64);
+    history.count("records: confirmed acks", confirmed_acks as u64);
 }
 
 pub(crate) fn grouped<K: Ord, V>(pairs: impl Iterator<Item = (K, V)>) -> BTreeMap<K, Vec<V>> {
@@ -88,76 +110,127 @@ pub(crate) fn promoted(history: &History, key: Key, then: Span) -> bool {
 /// In its topic and in that one's child, every acknowledged record was delivered until a consumer
 /// acked it, and is still in a log.
 fn losses(history: &History) -> Vec<Finding> {
-    let acks = grouped(
-        history
-            .acks
-            .iter()
-            .map(|ack| ((topic_of(ack.place), ack.id), ack)),
-    );
-    let stored = history.stored.iter();
-    let stored: BTreeSet<_> = stored.map(|(place, id)| (topic_of(*place), *id)).collect();
-    let expired = expired(history);
-    let trims: BTreeSet<_> = history.trims.iter().map(|(_, start)| *start).collect();
-    let is_trimmed = |(key, offset): Place| {
-        trims
-            .range((key, offset + 1)..=(key, u64::MAX))
-            .next()
-            .is_some()
-    };
+    let fates = Fates::of(history);
 
-    let acknowledged = history
-        .sent
-        .iter()
-        .enumerate()
-        .filter(|(_, sent)| sent.acknowledged.is_some());
-    acknowledged
-        .flat_map(|(id, sent)| history.topics_of(sent).map(move |topic| (topic, id, sent)))
-        .filter_map(|(topic, id, sent)| {
-            let whose = if topic == sent.topic {
-                ""
-            } else {
-                " by the child"
-            };
-            Some(
-                match (acks.get(&(topic, id)), stored.contains(&(topic, id))) {
-                    (Some(_), true) if topic == sent.topic => return None,
-                    (Some(_), true) => Ok("records: consumed at the child".into()),
-                    (Some(_), false) if history.is_destroyed(topic, id) => {
-                        Ok("records: destroyed by a flipped bit, after their ack".into())
-                    }
-                    (None, false) if history.is_destroyed(topic, id) => {
-                        Ok("records: destroyed by a flipped bit, before their ack".into())
-                    }
-                    (Some(_), false) if expired.contains(&id) => {
-                        Ok("records: expired after their ack".into())
-                    }
-                    (None, false) if expired.contains(&id) => {
-                        Ok("records: expired before their ack".into())
-                    }
-                    (Some(acks), false) if acks.iter().any(|ack| is_trimmed(ack.place)) => {
-                        Ok(TRIMMED.into())
-                    }
-                    (None, _) if may_be_purged(history, topic, Some(id), Time::MAX) => {
-                        Ok(ENDED.into())
-                    }
-                    // An old owner hands over only what nobody has acked.
-                    (Some(acks), false)
-                        if acks
-                            .iter()
-                            .any(|ack| promoted(history, ack.place.0, ack.call)) =>
-                    {
-                        Ok("records: consumed at a replaced owner".into())
-                    }
-                    (Some(acks), false) => {
-                        Err(format!("lost from the log{whose}: {id} {sent:?} {acks:?}"))
-                    }
-                    (None, stored) => {
-                        Err(format!("lost{whose}: {id} {sent:?}, in a log: {stored}"))
-                    }
-                },
-            )
-        })
-        .collect()
+    let mut findings = Vec::new();
+    for (id, sent) in history.sent.iter().enumerate() {
+        if sent.acknowledged.is_some() {
+            for topic in history.topics_of(sent) {
+                findings.extend(fates.judge(RecordInTopic { topic, id }));
+            }
+        }
+    }
+    findings
+}
+
+/// A record in the topic that it was sent to, or in that topic's child.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct RecordInTopic {
+    topic: u64,
+    id: Id,
+}
+
+impl RecordInTopic {
+    fn at(place: Place, id: Id) -> Self {
+        let topic = topic_of(place);
+        Self { topic, id }
+    }
+}
+
+/// What became of the records of a history.
+struct Fates<'a> {
+    history: &'a History,
+    /// The acks that consumers sent, whether or not they were confirmed.
+    acks: BTreeMap<RecordInTopic, Vec<&'a Ack>>,
+    /// The records that are in a log in the end.
+    stored: BTreeSet<RecordInTopic>,
+    /// The records that retention has deleted.
+    expired: BTreeSet<Id>,
+    /// Where logs that delete their acked records were seen to begin.
+    trims: BTreeSet<Place>,
+}
+
+impl<'a> Fates<'a> {
+    fn of(history: &'a History) -> Self {
+        let acks = history.acks.iter();
+        let stored = history.stored.iter();
+        Self {
+            history,
+            acks: grouped(acks.map(|ack| (RecordInTopic::at(ack.place, ack.id), ack))),
+            stored: stored
+                .map(|(place, id)| RecordInTopic::at(*place, *id))
+                .collect(),
+            expired: expired(history),
+            trims: history.trims.iter().map(|(_, start)| *start).collect(),
+        }
+    }
+
+    /// Returns `None` in the normal case: the record is acked and stored in its own topic.
+    fn judge(&self, record: RecordInTopic) -> Option<Finding> {
+        let id = record.id;
+        let sent = &self.history.sent[id];
+        let is_in_child = record.topic != sent.topic;
+        let whose = if is_in_child { " by the child" } else { "" };
+        let is_stored = self.stored.contains(&record);
+
+        let finding = match self.acks.get(&record) {
+            Some(_) if is_stored && !is_in_child => return None,
+            Some(_) if is_stored => Ok("records: consumed at the child"),
+            Some(acks) => self
+                .excuse_for_missing_record(record, acks)
+                .ok_or_else(|| format!("lost from the log{whose}: {id} {sent:?} {acks:?}")),
+            None => self
+                .excuse_for_missing_ack(record, is_stored)
+                .ok_or_else(|| format!("lost{whose}: {id} {sent:?}, in a log: {is_stored}")),
+        };
+        Some(finding.map(String::from))
+    }
+
+    /// Why a record that a consumer has acked may be in no log.
+    fn excuse_for_missing_record(
+        &self,
+        record: RecordInTopic,
+        acks: &[&Ack],
+    ) -> Option<&'static str> {
+        if self.history.is_destroyed(record.topic, record.id) {
+            Some("records: destroyed by a flipped bit, after their ack")
+        } else if self.expired.contains(&record.id) {
+            Some("records: expired after their ack")
+        } else if acks.iter().any(|ack| self.is_trimmed(ack.place)) {
+            Some(TRIMMED)
+        } else if acks
+            .iter()
+            .any(|ack| promoted(self.history, ack.place.0, ack.call))
+        {
+            // An old owner hands over only what nobody has acked.
+            Some("records: consumed at a replaced owner")
+        } else {
+            None
+        }
+    }
+
+    /// Why no consumer may have acked a record. Only a purge excuses one that is still in a log.
+    fn excuse_for_missing_ack(
+        &self,
+        record: RecordInTopic,
+        is_stored: bool,
+    ) -> Option<&'static str> {
+        if !is_stored && self.history.is_destroyed(record.topic, record.id) {
+            Some("records: destroyed by a flipped bit, before their ack")
+        } else if !is_stored && self.expired.contains(&record.id) {
+            Some("records: expired before their ack")
+        } else if may_be_purged(self.history, record.topic, Some(record.id), Time::MAX) {
+            Some(ENDED)
+        } else {
+            None
+        }
+    }
+
+    /// Whether the partition's log was seen to begin after this place.
+    fn is_trimmed(&self, (key, offset): Place) -> bool {
+        let mut later_starts = self.trims.range((key, offset + 1)..=(key, u64::MAX));
+        later_starts.next().is_some()
+    }
 }
 
 /// From a record's sending until it was first seen at each of its places.
@@ -177,6 +250,7 @@ pub(crate) fn journeys(history: &History) -> BTreeMap<(Place, Id), Span> {
         .stored
         .iter()
         .map(|(place, id)| (*place, *id, Time::MAX));
+
     let mut journeys = BTreeMap::new();
     for (place, id, seen) in committed.chain(answered).chain(delivered).chain(stored) {
         journeys
@@ -240,30 +314,41 @@ fn places(history: &History) -> Vec<Finding> {
         .collect()
 }
 
-/// Below each of these places, an ack had been sent for each offset that neither retention nor a
-/// purge has ended.
+fn frontiers_past_acks(history: &History) -> Vec<Finding> {
+    only_past_acks(history, &history.frontiers, "frontier ahead of acks")
+}
+
+fn trims_past_acks(history: &History) -> Vec<Finding> {
+    only_past_acks(history, &history.trims, "deleted before its ack")
+}
+
+/// Each entry of `shown` is a bound that a node showed at some time. By then, an ack had been sent
+/// for each offset below it, unless a flipped bit, retention or a purge has ended that record.
 fn only_past_acks(history: &History, shown: &[(Time, Place)], kind: &str) -> Vec<Finding> {
     // Of the records that have had one place, the oldest counts.
     let records: BTreeMap<_, _> = journeys(history).into_keys().rev().collect();
-    let acks = grouped(history.acks.iter().map(|ack| (ack.place, ack.call.0)));
-    let mut checked = BTreeMap::new();
-    let mut found = Vec::new();
-    for &(at, (key, frontier)) in shown {
-        let from = checked.entry(key).or_insert(0);
-        for place in (*from..frontier).map(|offset| (key, offset)) {
-            if !history.holes.contains(&place)
-                && deleted_by(history, place).is_none()
-                && !may_be_purged(history, key.0, records.get(&place).copied(), at)
-                && !acks
-                    .get(&place)
-                    .is_some_and(|sent| sent.iter().any(|sent| *sent <= at))
-            {
-                found.push(Err(format!("{kind}: past {place:?} at {at}")));
+    let ack_times = grouped(history.acks.iter().map(|ack| (ack.place, ack.call.0)));
+
+    let mut checked_below = BTreeMap::new();
+    let mut findings = Vec::new();
+    for &(at, (key, bound)) in shown {
+        let from = checked_below.entry(key).or_insert(0);
+        for offset in *from..bound {
+            let place = (key, offset);
+            let was_acked = ack_times
+                .get(&place)
+                .is_some_and(|times| times.iter().any(|sent| *sent <= at));
+            let is_finished = was_acked
+                || history.holes.contains(&place)
+                || deleted_by(history, place).is_some()
+                || may_be_purged(history, topic_of(place), records.get(&place).copied(), at);
+            if !is_finished {
+                findings.push(Err(format!("{kind}: past {place:?} at {at}")));
             }
         }
-        *from = frontier.max(*from);
+        *from = bound.max(*from);
     }
-    found
+    findings
 }
 
 mod tests;
