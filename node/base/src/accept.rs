@@ -99,7 +99,7 @@ pub async fn accept_loop<F: Future<Output = ()> + 'static>(
         let stream = match narad_wire::runtime::wakers::bounded(listener.accept()).await {
             Ok(stream) => stream,
             Err(error) => {
-                tracing::warn!(%error, "a connection could not be accepted");
+                tracing::warn!(%error, "failed to accept a connection; retrying");
                 glommio::timer::sleep(PAUSE).await;
                 continue;
             }
@@ -122,7 +122,8 @@ pub async fn accept_loop<F: Future<Output = ()> + 'static>(
             if reserve_connections.is_power_of_two() {
                 tracing::warn!(
                     connections = reserve_connections,
-                    "only members and probes are served on new connections near the limit of open files; raise LimitNOFILE (ulimit -n)"
+                    "the node is near its limit of open files, so new connections serve only \
+                     members and probes; raise LimitNOFILE (ulimit -n)"
                 );
             }
             sleep(RESERVE_PAUSE).await;

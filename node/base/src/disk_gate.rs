@@ -148,7 +148,8 @@ impl DiskGate {
         }
 
         tracing::warn!(
-            "the disk is overloaded: produces wait, and get busy when their time is up. Add a node, or use a faster disk"
+            "the disk is overloaded: produces wait, and fail with busy when their time is up. Add \
+             a node, or use a faster disk"
         );
         crate::task::spawn("watching an overload", self.clone().wait_for_calm());
     }

@@ -108,7 +108,7 @@ impl DiskWatch {
         *self.space.lock().unwrap_or_else(PoisonError::into_inner) = space.ok();
         match space {
             Ok(space) => self.log_if_full(space.free_bytes),
-            Err(error) => tracing::warn!(%error, "the disk cannot be asked for its free space"),
+            Err(error) => tracing::warn!(%error, "failed to read the disk's free space; retrying"),
         }
     }
 

@@ -325,7 +325,8 @@ impl ShardMemory {
             used_bytes,
             limit_bytes,
             holder,
-            "a share of the memory is short: its largest holders wait or are answered busy"
+            "a share of the memory is short: the connections that hold most of it wait, or their \
+             calls fail with busy"
         );
     }
 
@@ -371,7 +372,7 @@ impl ShardMemory {
                     holder = memory_slot.describe(),
                     ?share,
                     held_bytes,
-                    "a connection is closed: it has stalled, and others wait for its memory"
+                    "closing a stalled connection, because others wait for its memory"
                 );
                 ctx.metrics.memory.closed_connections.inc();
                 memory_slot.closing.notify_one();

@@ -93,7 +93,10 @@ impl TlsAndLoginState {
                 }
                 // The same error is logged only once in a row.
                 Err(error) if logged_error.as_ref() != Some(error) => {
-                    tracing::warn!(%error, "the earlier certificates stay in use")
+                    tracing::warn!(
+                        %error,
+                        "failed to reload the certificates; the earlier ones stay in use"
+                    )
                 }
                 _ => {}
             }
@@ -117,7 +120,11 @@ fn load_tls(dir: &Path, config: &Config) -> Result<Arc<Tls>, TlsError> {
     };
     match tls.check(Certificates::check_client_auth) {
         Err(error) if has_peers => return Err(error),
-        Err(error) => tracing::warn!(%error, "this node can only work without other nodes"),
+        Err(error) => tracing::warn!(
+            %error,
+            "the certificate failed the check for connections to other nodes; this node can only \
+             run alone"
+        ),
         Ok(()) => {}
     }
     warn_of_other_clients(&tls);
@@ -126,7 +133,11 @@ fn load_tls(dir: &Path, config: &Config) -> Result<Arc<Tls>, TlsError> {
 
 fn warn_of_other_clients(tls: &Tls) {
     if let Err(error) = tls.check(suits_other_clients) {
-        tracing::warn!(%error, "clients on OpenSSL or Go, such as Python and curl, refuse this node");
+        tracing::warn!(
+            %error,
+            "clients on OpenSSL or Go, such as Python and curl, will fail to verify this node's \
+             certificate"
+        );
     }
 }
 

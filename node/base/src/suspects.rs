@@ -38,7 +38,10 @@ impl SuspectList {
 
         match (was_suspect, cause) {
             (false, Some(cause)) => {
-                tracing::warn!(%peer, reason = cause.reason(), "new records go around a peer")
+                tracing::warn!(
+                    %peer, reason = cause.reason(),
+                    "a peer may have failed; routing new records to other nodes where possible"
+                )
             }
             (true, None) => {
                 tracing::info!(%peer, "a peer is no suspect any more: it is well, or marked dead")

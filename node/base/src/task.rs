@@ -32,7 +32,7 @@ pub fn spawn_unboxed(what: &'static str, work: impl Future<Output = ()> + 'stati
 }
 
 fn log_panic(what: &str, panic: &(dyn std::any::Any + Send)) {
-    tracing::error!(what, reason = %text(panic), "a task panicked; this is a bug");
+    tracing::error!(what, reason = %text(panic), "a task panicked and failed; this is a bug");
 }
 
 /// Runs `work` in a detached task and waits for it; `None` when it panicked.

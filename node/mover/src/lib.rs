@@ -237,7 +237,10 @@ async fn lead(
 /// Deleting a large copy takes minutes, so no move waits for this.
 async fn finish_deletions(root: PathBuf) {
     if let Err(error) = layout::finish_deletions(&root).await {
-        tracing::warn!(%error, "an old copy is not deleted; tried again at the next start");
+        tracing::warn!(
+            %error,
+            "failed to delete an old partition copy; retrying at the next start"
+        );
     }
 }
 

@@ -65,7 +65,11 @@ pub async fn rescue_ended_move(
     let saved = report_file::load_move_report(root, key, move_id).await;
     let Some(report) = saved.report else {
         let kept = layout::keep_for_operator(root, staging).await?;
-        tracing::error!(%key, kept = %kept.display(), "copied records were not compared with their source, and are not salvaged; narad dump shows them");
+        tracing::error!(
+            %key, kept = %kept.display(),
+            "failed to salvage the records of an unfinished move, because they were never compared \
+             with their source; their files are kept, and narad dump shows them"
+        );
         return Ok(None);
     };
 
@@ -85,7 +89,10 @@ impl PartitionMover {
             let mut failures: u64 = 0;
             while let Err(why) = self.salvage_rescued_copies().await {
                 if failures.is_multiple_of(attempts_per_warning) {
-                    tracing::warn!(%why, "copied records are not salvaged yet; trying again");
+                    tracing::warn!(
+                        %why,
+                        "failed to salvage the records of an unfinished move; retrying"
+                    );
                 }
                 failures += 1;
                 glommio::timer::sleep(Duration::from_millis(RESCUE_RETRY_MS)).await;

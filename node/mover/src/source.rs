@@ -161,7 +161,11 @@ impl MoveSourceClient {
             .as_ref()
             .is_err_and(|error| error.code() == Some(ErrorCode::Unsupported))
         {
-            tracing::warn!(key = %self.key, source = %self.owner, "a segment arrives damaged; if that goes on, upgrade its source, which cannot declare damage");
+            tracing::warn!(
+                key = %self.key, source = %self.owner,
+                "a copied segment failed its integrity check, and its source is too old to report \
+                 damage; retrying. If this repeats, upgrade the source"
+            );
             return Ok(SegmentDamageReport::default());
         }
         self.classify(&addr, result)

@@ -173,7 +173,8 @@ impl StagedCopy {
         for kept in self.staging.keep_for_operator(root, decayed).await? {
             tracing::error!(
                 key = %self.key(), kept = %kept.display(),
-                "the source holds a segment otherwise than it was when it was copied; the copied one is kept"
+                "a segment has changed on the source since it was copied; the earlier copy is \
+                 kept. Check the source's disk"
             );
         }
         Ok(())
@@ -201,7 +202,11 @@ impl StagedCopy {
         let key = self.key();
         let move_id = self.move_id();
         let aside = self.staging.set_aside(root).await?;
-        tracing::warn!(%key, aside = %aside.display(), "staged bytes that are not the source's are kept aside");
+        tracing::warn!(
+            %key, aside = %aside.display(),
+            "the copy of a move does not match its source; setting it aside and copying from the \
+             start"
+        );
 
         let staging = Staging::open_or_create(root, key, move_id, options).await?;
         Ok(Self::new(staging, self.reports))

@@ -374,7 +374,10 @@ impl EventLog {
         if repeated {
             return;
         }
-        tracing::warn!(key = %machine.partition_key(), move_id = %machine.move_id(), why, "move held up; trying again");
+        tracing::warn!(
+            key = %machine.partition_key(), move_id = %machine.move_id(), why,
+            "move held up: a step failed; retrying"
+        );
         self.last = Some((why, Instant::now()));
     }
 }
@@ -402,7 +405,11 @@ fn log(machine: &InboundMoveMachine, event: &MoveLoggingEvent) {
             tracing::info!(%key, %move_id, tail, ?why, "the tail does not shrink: asking the source to steer records away");
         }
         MoveLoggingEvent::NotConverged { tail, why } => {
-            tracing::warn!(%key, %move_id, tail, ?why, "not converged: the tail is drained in the freeze");
+            tracing::warn!(
+                %key, %move_id, tail, ?why,
+                "not converged: the copy failed to catch up with the writes, so the rest is copied \
+                 while the partition is frozen"
+            );
         }
         MoveLoggingEvent::Retrying { .. } => {
             unreachable!("logged by its caller, which remembers it")
@@ -412,7 +419,11 @@ fn log(machine: &InboundMoveMachine, event: &MoveLoggingEvent) {
             staged_end,
             told_hwm,
         } => {
-            tracing::warn!(%key, %move_id, %deaths, %staged_end, %told_hwm, "the owner stays dead: promoting the staged copy");
+            tracing::warn!(
+                %key, %move_id, %deaths, %staged_end, %told_hwm,
+                "the owner is still dead; promoting the staged copy, which may lack the newest \
+                 records"
+            );
         }
     }
 }

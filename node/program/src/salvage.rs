@@ -266,7 +266,11 @@ impl Salvage<'_> {
             // stay. The rest is still read, for the counts in the report.
             reader.advance_to(batch.next);
             if is_all_done && let Err(error) = reader.save_progress().await {
-                tracing::warn!(%key, %error, "another salvage would hand these records over again");
+                tracing::warn!(
+                    %key, %error,
+                    "failed to save the salvage's progress; another salvage would send these \
+                     records again"
+                );
             }
         }
         Ok(())

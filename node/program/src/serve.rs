@@ -98,7 +98,8 @@ fn prepare(mut config: Config) -> Result<(Config, TlsAndLoginState, MemlockBudge
         tracing::warn!(
             wanted,
             movers,
-            "fewer movers run: each needs 1 MiB more of locked memory (ulimit -l)"
+            "running fewer movers than configured: each needs 1 MiB more of locked memory; raise \
+             the limit (ulimit -l)"
         );
         config.movers = movers;
     }

@@ -312,7 +312,10 @@ impl RaftNode {
             && members.voters.contains_key(self.id())
             && let Err(error) = self.inner.raft.trigger().elect(false).await
         {
-            tracing::warn!(%error, "the only voter could not elect itself at once; it will after its timeout");
+            tracing::warn!(
+                %error,
+                "the only voter failed to elect itself; retrying after the election timeout"
+            );
         }
     }
 
@@ -544,10 +547,13 @@ impl RaftNode {
     /// transfer leadership first to spare them the wait.
     pub async fn shutdown(&self) {
         if let Err(error) = self.inner.raft.shutdown().await {
-            tracing::warn!(%error, "Raft did not end cleanly");
+            tracing::warn!(%error, "failed to stop Raft cleanly; the shutdown continues");
         }
         if let Err(error) = self.inner.log.close().await {
-            tracing::warn!(%error, "the Raft log was not flushed at shutdown; what was confirmed is durable");
+            tracing::warn!(
+                %error,
+                "failed to flush the Raft log at shutdown; all confirmed entries are durable"
+            );
         }
     }
 }

@@ -155,7 +155,7 @@ impl RaftNode {
         let mut slot = self.inner.unfit.borrow_mut();
         if slot.is_none() {
             tracing::error!(
-                "{unfit}; nothing of the leader's log is taken, and nothing is deleted here"
+                "{unfit}; refusing the leader's log entries, and deleting nothing here"
             );
         }
         slot.get_or_insert(unfit).clone()

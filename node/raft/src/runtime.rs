@@ -146,7 +146,10 @@ impl AsyncRuntime for GlommioRuntime {
                 .await
                 .map_err(|payload| {
                     let text = panic_text(&*payload);
-                    tracing::error!(panic = %text, "a task of the Raft part panicked");
+                    tracing::error!(
+                        panic = %text,
+                        "a Raft task panicked and failed; this is a bug"
+                    );
                     JoinError::Panicked(text)
                 })
         };

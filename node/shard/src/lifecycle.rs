@@ -111,7 +111,10 @@ pub fn close_shard(shard: &Rc<Shard>) -> LocalBoxFuture<'_, ()> {
         };
         let grace = Duration::from_millis(SHARD_SHUTDOWN_TIMEOUT_MS);
         if glommio::timer::timeout(grace, closing).await.is_err() {
-            tracing::warn!(shard = %shard.index, "not everything closed in time; it is recovered at the next start");
+            tracing::warn!(
+                shard = %shard.index,
+                "failed to close all logs before the shutdown timeout; the next start recovers them"
+            );
         }
         tracing::info!(shard = %shard.index, "shard stopped");
     })

@@ -182,7 +182,11 @@ impl Shard {
                     .last_open_error()
                     .is_none_or(|last_fault| last_fault != fault)
                 {
-                    tracing::error!(%copy, %fault, path = %layout::partition_dir(&self.root, copy).display(), "an owned partition cannot be served");
+                    tracing::error!(
+                        %copy, %fault, path = %layout::partition_dir(&self.root, copy).display(),
+                        "failed to open a partition of this node; it is unavailable until a retry \
+                         succeeds"
+                    );
                 }
 
                 slot.failed_at.set(mono_ms());
@@ -283,7 +287,11 @@ impl Shard {
             return Err(faults::log_missing(&self.ctx.label(copy.key)));
         } else {
             if partition_log_was_created(assignment) {
-                tracing::error!(%copy, "the restored copy does not have this partition: any records that it has had are lost, it begins anew");
+                tracing::error!(
+                    %copy,
+                    "this partition is missing from the restored data directory; it starts empty, \
+                     and any records that it had are lost"
+                );
             }
             let log = Log::create(&self.root, copy, &self.options)
                 .await
@@ -343,7 +351,11 @@ impl Shard {
         let log = log.clone();
         cold::spawn(async move {
             if let Err(error) = log.clear_install_mark().await {
-                tracing::warn!(copy = %log.copy(), %error, "the install mark stays until the next open");
+                tracing::warn!(
+                    copy = %log.copy(), %error,
+                    "failed to clear the install mark of a moved partition; retrying when it is \
+                     next opened"
+                );
             }
         })
         .detach();
@@ -368,7 +380,11 @@ impl Shard {
                 Ok(())
             }
             Ok((_, Reply::Refused { refusal })) => {
-                tracing::warn!(%copy, ?refusal, "a new log is not wanted any more");
+                tracing::warn!(
+                    %copy, ?refusal,
+                    "the leader refused to record a new partition log, because the partition has \
+                     moved or was deleted; it is not served here"
+                );
                 self.upkeep.reconcile_queue.add(copy.key);
                 let state = self.ctx.applied_metadata();
                 Err(match state.assignment(slot.key) {
@@ -377,7 +393,11 @@ impl Shard {
                 })
             }
             Err(error) => {
-                tracing::warn!(%copy, %error, "a new log is not confirmed yet");
+                tracing::warn!(
+                    %copy, %error,
+                    "failed to record a new partition log with the leader; it takes no records \
+                     until a retry succeeds"
+                );
                 Err(faults::log_still_opening(&self.ctx.label(slot.key)))
             }
         }
@@ -446,7 +466,10 @@ impl Shard {
         if let Some(partition) = slot.partition_if_open()
             && let Some(reason) = partition.log.failed()
         {
-            tracing::warn!(%copy, %reason, "a stopped log is closed and recovered");
+            tracing::warn!(
+                %copy, %reason,
+                "a partition's log has failed; closing it and recovering it from the disk"
+            );
             self.close_partition(&slot, copy).await;
         }
         let partition = self.open_partition_in_slot(&slot).await?;
@@ -505,10 +528,17 @@ impl Shard {
         if partition.log.failed().is_none()
             && let Err(error) = self.save_leases(&partition, usize::MAX).await
         {
-            tracing::warn!(%copy, %error, "the latest delivery state is not written; some records may be delivered again");
+            tracing::warn!(
+                %copy, %error,
+                "failed to write the delivery state while closing a partition; some records may be \
+                 delivered again"
+            );
         }
         if let Err(error) = partition.log.clone().close().await {
-            tracing::warn!(%copy, %error, "the log did not close cleanly; it is recovered when it is opened again");
+            tracing::warn!(
+                %copy, %error,
+                "failed to close a partition's log cleanly; it is recovered when it is next opened"
+            );
         }
     }
 

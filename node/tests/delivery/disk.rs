@@ -285,7 +285,11 @@ fn records_go_elsewhere_while_a_partition_that_an_error_has_stopped_is_recovered
         }
     });
 
-    let recovered = || cluster.nodes[0].log().contains("a stopped log is closed");
+    let recovered = || {
+        cluster.nodes[0]
+            .log()
+            .contains("a partition's log has failed")
+    };
     wait_for("it is recovered without a restart", || {
         recovered().then_some(())
     });

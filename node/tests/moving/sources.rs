@@ -320,7 +320,7 @@ fn a_partition_that_is_written_faster_than_it_is_copied_moves_all_the_same() {
 
     let log = cluster.node(&plan.to).log();
     assert!(
-        log.contains("not converged: the tail is drained in the freeze"),
+        log.contains("not converged: the copy failed to catch up"),
         "{log}"
     );
     let passes = logged(&log, "pass copied", "pass").len();

@@ -243,7 +243,7 @@ fn a_target_that_is_short_of_memory_reads_the_rest_and_says_so() {
     assert!(stage.move_and_count() > 0);
 
     let log = stage.cluster.node(&stage.plan.to).log();
-    says(&log, &["memory is too short to prepare"]);
+    says(&log, &["failed to preload the dedup ids"]);
     assert!(!stage.stores("last"));
 }
 

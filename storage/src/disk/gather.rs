@@ -90,7 +90,11 @@ fn executor_ring() -> Option<Rc<GatherRing>> {
             return ring.clone();
         }
         let made = GatherRing::new()
-            .inspect_err(|error| tracing::warn!(%error, "groups are written piece by piece"))
+            .inspect_err(|error| tracing::warn!(
+                %error,
+                "failed to set up io_uring for vectored writes; writing buffer by buffer, which is \
+                 slower"
+            ))
             .ok();
         *gather = Some((id, made.clone()));
         made
@@ -177,7 +181,11 @@ impl GatherRing {
             return Some(receiver);
         }
 
-        tracing::warn!(?submitted, "groups are written piece by piece");
+        tracing::warn!(
+            ?submitted,
+            "failed to submit a vectored write; writing buffer by buffer from now on, which is \
+             slower"
+        );
         self.disabled.set(true);
         in_flight[slot] = None;
         None
@@ -217,7 +225,11 @@ async fn reap(gather: Weak<GatherRing>, events: BufferedFile) {
         let Err(error) = read else {
             continue;
         };
-        tracing::error!(%error, "groups are written piece by piece: nothing tells of completions");
+        tracing::error!(
+            %error,
+            "failed to wait for vectored writes to complete; writing buffer by buffer from now on, \
+             which is slower"
+        );
         gather.disabled.set(true);
         while !gather.is_idle() {
             glommio::timer::sleep(POLL_INTERVAL).await;
@@ -240,7 +252,10 @@ impl Drop for GatherRing {
             std::thread::sleep(POLL_INTERVAL);
         }
         // The disk hangs. Leak the buffers, because the kernel may still read them.
-        tracing::error!("a write has not ended with its executor");
+        tracing::error!(
+            "a disk write failed to finish before shutdown; abandoning it. Check whether the disk \
+             hangs"
+        );
         std::mem::forget(self.in_flight.take());
     }
 }

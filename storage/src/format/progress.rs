@@ -126,7 +126,10 @@ impl Progress {
         let mut saved: Self = match serde_json::from_slice(bytes) {
             Ok(saved) => saved,
             Err(error) => {
-                tracing::warn!(path = %path.display(), %error, "staged manifest unreadable");
+                tracing::warn!(
+                    path = %path.display(), %error,
+                    "failed to read the saved progress of a move; copying from the start"
+                );
                 return Ok(Self::default());
             }
         };

@@ -135,7 +135,11 @@ impl WriteGate {
         let flusher = match flush_file(dir).await {
             Ok(file) => Some(Arc::new(file)),
             Err(error) => {
-                tracing::warn!(%error, "calls wait for what copies leave in the disk's cache");
+                tracing::warn!(
+                    %error,
+                    "failed to create the file for flushing the disk's cache; produces may be \
+                     slower while a partition moves here"
+                );
                 None
             }
         };

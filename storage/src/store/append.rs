@@ -444,7 +444,10 @@ impl Store {
     /// Stops the log until it is reopened, and fails `group` and all queued appends. The outcome of
     /// `group` is unknown: recovery keeps its frames if they reached the disk intact.
     pub(super) fn stop(&self, reason: String, group: Vec<QueuedAppend>) {
-        tracing::error!(dir = %self.dir.display(), %reason, "log stopped");
+        tracing::error!(
+            dir = %self.dir.display(), %reason,
+            "log stopped after a storage failure; appends fail until it is reopened"
+        );
 
         let mut state = self.state.borrow_mut();
         let waiting = state.queue.take_all();

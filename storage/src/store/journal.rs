@@ -276,7 +276,11 @@ impl Store {
     }
 
     fn warn_of_journal(&self, report: &mut RecoveryReport, cause: &str) {
-        tracing::warn!(dir = %self.dir.display(), cause, "delivery state is lost: no record is, but some may be delivered again, early or with a lower count");
+        tracing::warn!(
+            dir = %self.dir.display(), cause,
+            "failed to recover the delivery state; no record is lost, but some may be delivered \
+             again, early or with a lower delivery count"
+        );
         report.note(format!("delivery state: {cause}"));
     }
 

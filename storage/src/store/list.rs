@@ -95,7 +95,11 @@ impl Store {
                 store.write_footers().await;
                 if let Err(error) = store.persist_list().await {
                     // Recovery does the work that the list would have saved.
-                    tracing::warn!(%error, "segment list not written");
+                    tracing::warn!(
+                        %error,
+                        "failed to save a log's metadata (segment list not written); the next \
+                         start may have to scan its segments"
+                    );
                 }
             }
             store.waiters.wake_all();
@@ -125,7 +129,11 @@ impl Store {
                 Err(error) => Err(error),
             };
             if let Err(error) = result {
-                tracing::warn!(%error, "footer not written");
+                tracing::warn!(
+                    %error,
+                    "failed to write a segment's index footer; reads may have to scan the segment \
+                     after a restart"
+                );
                 continue;
             }
 

@@ -227,7 +227,11 @@ impl Recovery<'_> {
         for missing in losses {
             // A full disk must not keep the WAL's other records from their owners.
             let is_lost = missing.save(self.dir).await.unwrap_or_else(|error| {
-                tracing::warn!(%error, "noting a missing WAL segment failed, so only this log will tell of it");
+                tracing::warn!(
+                    %error,
+                    "failed to save the note of a missing WAL segment; only this log reports the \
+                     loss"
+                );
                 true
             });
             if is_lost {

@@ -116,7 +116,11 @@ impl Store {
         if !report.changed.is_empty()
             && let Err(error) = self.persist_list().await
         {
-            tracing::warn!(%error, "segment list not written");
+            tracing::warn!(
+                %error,
+                "failed to save a log's metadata (segment list not written); the next start may \
+                 have to scan its segments"
+            );
         }
         Ok(report)
     }
@@ -232,7 +236,10 @@ impl Store {
     fn replace_totals(&self, id: SegmentId, known: Totals, found: Totals) {
         let ident = self.ident(id);
         let missing = known.lost_records(&found);
-        tracing::error!(segment = %ident, missing, "segment has decayed");
+        tracing::error!(
+            segment = %ident, missing,
+            "a segment failed its integrity check: its bytes have changed on disk; run narad verify"
+        );
         let mut state = self.state.borrow_mut();
         if let Some(i) = state.position_of(id) {
             // Offsets, times and the length do not change.

@@ -22,7 +22,11 @@ impl Wal {
     pub async fn positions(&self, pin: &BackupPin) -> Result<Vec<BackupFile>, StorageError> {
         // A full disk must not prevent a backup.
         if let Err(error) = self.0.save_done().await {
-            tracing::warn!(%error, "the latest deliveries are not saved; a restore may store their records twice");
+            tracing::warn!(
+                %error,
+                "failed to save the WAL's latest deliveries for a backup; restoring it may store \
+                 their records twice"
+            );
         }
         pin.positions().await
     }

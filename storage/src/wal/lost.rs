@@ -88,7 +88,8 @@ impl Inner {
         if let Some(kept) = self.store.set_sealed_aside(id, &dir).await? {
             tracing::error!(
                 path = %kept.display(), missing,
-                "accepted records in the ingress WAL are damaged; the segment that held them is kept"
+                "failed to read accepted records in the ingress WAL: they are damaged and will not \
+                 be delivered; their segment is kept"
             );
         }
         Ok(())

@@ -336,7 +336,10 @@ impl Wal {
             let inner = self.0.clone();
             cold::spawn(async move {
                 if let Err(error) = inner.clean().await {
-                    tracing::warn!(%error, "WAL not cleaned up");
+                    tracing::warn!(
+                        %error,
+                        "failed to delete finished WAL segments; retrying at the next checkpoint"
+                    );
                 }
                 inner.is_cleaning.set(false);
             })

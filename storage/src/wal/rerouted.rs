@@ -37,7 +37,10 @@ impl Wal {
             Ok((WalSeq(last), u64_at(header, SENDER_AT), body.to_vec()))
         });
         let Some((last, sender, body)) = slots.ok().and_then(|slots| slots.newest) else {
-            tracing::warn!(path = %path.display(), "this file cannot be read, so records that took a detour may be stored twice");
+            tracing::warn!(
+                path = %path.display(),
+                "failed to read the WAL's list of rerouted records; they may be stored twice"
+            );
             return;
         };
         if last >= self.end() || self.sender_of(last).0 != sender {

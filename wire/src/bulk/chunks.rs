@@ -176,7 +176,11 @@ impl<'a> ChunkSender<'a> {
 
             let sent_now = self.send_chunk(chunk, should_yield, times).map_err(|error| {
                 if matches!(error, RangeSendError::Read(_)) {
-                    tracing::warn!(%error, path = %grant.path.display(), at = chunk.from, "a range broke off");
+                    tracing::warn!(
+                        %error, path = %grant.path.display(), at = chunk.from,
+                        "failed to read a segment while sending it for a move; closing the bulk \
+                         stream"
+                    );
                 }
                 BulkStreamEndReason::Interrupted { sent, len, error }
             })? as u64;

@@ -253,9 +253,9 @@ fn choose(options: &BulkOptions, pipes: &SplicePipePool) -> CopyPath {
         Ok(()) => CopyPath::Splice,
         Err(error) => {
             tracing::warn!(
-                %error,
-                dir = %options.dir.display(),
-                "splice does not work here: ranges are read and sent instead"
+                %error, dir = %options.dir.display(),
+                "splice failed in the data directory; moves use read and send instead, which takes \
+                 more CPU"
             );
             CopyPath::PreadSend
         }
@@ -279,7 +279,11 @@ fn accept_loop(
             || shared.is_stopping(),
             start,
         ) {
-            tracing::error!(%error, "the bulk port takes no connections; restart the node");
+            tracing::error!(
+                %error,
+                "failed to accept connections on the bulk port; no partition can move off this \
+                 node until you restart it"
+            );
         }
         return;
     }
@@ -293,7 +297,7 @@ fn accept_loop(
             Ok((stream, _)) => start_stream(shared, BulkConnection::plaintext(stream)),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => {
-                tracing::warn!(%error, "cannot accept a bulk stream");
+                tracing::warn!(%error, "failed to accept a connection on the bulk port; retrying");
                 std::thread::sleep(Duration::from_millis(limits::BULK_ACCEPT_PAUSE_MS));
             }
         }
@@ -343,7 +347,10 @@ fn start_stream(shared: &Arc<BulkServerState>, stream: BulkConnection) {
         }
         Err(error) => {
             streams.open.remove(&id);
-            tracing::warn!(%error, "cannot start a bulk thread");
+            tracing::warn!(
+                %error,
+                "failed to start a thread for a bulk stream; closing the connection"
+            );
         }
     }
 }

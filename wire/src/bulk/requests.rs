@@ -333,7 +333,10 @@ impl ServedStream<'_> {
         }
         let grant = self.shared.sessions.authorize_range(range)?;
         self.chunks.open(&grant.path).map_err(|error| {
-            tracing::warn!(%error, path = %grant.path.display(), "cannot serve a segment");
+            tracing::warn!(
+                %error, path = %grant.path.display(),
+                "failed to open a segment for a move; refusing the target's request"
+            );
             (BulkStatus::Io, grant.durable_len)
         })?;
         Ok(grant)

@@ -93,8 +93,8 @@ impl SplicePipePool {
             tracing::warn!(
                 capacity_bytes = capacity,
                 wanted_bytes = limits::BULK_CHUNK_BYTES,
-                "the user's limit for pipes is reached: copies out of this node run slower; raise \
-                 fs.pipe-user-pages-soft or fs.pipe-max-size"
+                "failed to enlarge a pipe beyond the user's limit; moves off this node are slower. \
+                 Raise fs.pipe-user-pages-soft or fs.pipe-max-size"
             );
         }
 

@@ -81,7 +81,7 @@ impl Link {
 
         let system = CatchCapnpRpcPanic::new(system).map(|outcome| {
             outcome.map_err(|_| {
-                tracing::error!("a connection was ended because its peer's answer panicked")
+                tracing::error!("a connection failed: handling a response panicked; closing it")
             })
         });
 

@@ -162,7 +162,7 @@ fn serve_network(
             Ok(Err(error)) if error.kind == capnp::ErrorKind::Disconnected => Ok(()),
             Ok(Err(error)) => Err(error.into()),
             Err(_) => {
-                tracing::error!("a connection was ended because serving it panicked");
+                tracing::error!("a connection failed: serving it panicked; closing it");
                 Err(WireError::Protocol {
                     message: "serving the connection panicked".into(),
                 })

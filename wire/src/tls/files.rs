@@ -144,7 +144,10 @@ impl Tls {
     pub fn current(&self) -> Arc<Certificates> {
         let stale = self.lock().0.elapsed() > FRESH;
         if stale && let Err(error) = self.reload() {
-            tracing::warn!(%error, "the earlier certificates stay in use");
+            tracing::warn!(
+                %error,
+                "failed to reload the certificates; the earlier ones stay in use"
+            );
         }
         self.lock().1.clone()
     }

@@ -213,7 +213,10 @@ pub(super) fn report_ignored_names(
         return;
     };
     for parameter in ignored.not_yet_reported(route) {
-        tracing::warn!(route, parameter, %from, "a request has a parameter that is ignored; each name is logged once");
+        tracing::warn!(
+            route, parameter, %from,
+            "ignoring an unknown parameter of a request; each name is logged once"
+        );
     }
     let value = list.parse().expect("escaped names are printable");
     reply.headers_mut().insert("narad-ignored-parameter", value);

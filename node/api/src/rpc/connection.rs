@@ -27,7 +27,7 @@ async fn hand_on(shard: &Rc<Shard>, stream: &TcpStream) {
             let _ = shard.ctx.control.send(request).await;
         }
         Err(error) => {
-            tracing::warn!(%error, "a connection could not be handed to the control core")
+            tracing::warn!(%error, "failed to hand a connection to the control core; closing it")
         }
     }
 }

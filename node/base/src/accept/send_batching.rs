@@ -33,7 +33,10 @@ thread_local! {
 }
 
 fn warn(error: &io::Error) {
-    tracing::warn!(%error, "answers are sent one by one");
+    tracing::warn!(
+        %error,
+        "failed to use io_uring for batched sends; sending responses one by one, which is slower"
+    );
 }
 
 /// A connection's buffered output. Its socket stays open while the buffer is not empty.

@@ -160,7 +160,11 @@ pub async fn claim_and_join<T, F: Future<Output = Result<T, WireError>>>(
     if fault.is_some_and(|fault| rules_registration_out(fault, was_unclaimed)) {
         let path = dir.to_owned();
         if let Err(error) = blocking(move || release(&path)).await {
-            tracing::warn!(%error, "empty the data directory before you restore into it or change the node's id");
+            tracing::warn!(
+                %error,
+                "failed to release the data directory after a refused join; empty it before you \
+                 restore into it or change the node's id"
+            );
         }
     }
 

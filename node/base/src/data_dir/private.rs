@@ -40,7 +40,11 @@ pub fn restrict_to_owner(dir: &Path) {
     // it are the node's own.
     let mut entries = fs::read_dir(dir).into_iter().flatten().flatten();
     if !entries.all(|entry| entry.file_name() == "lost+found" || close(&entry.path()).is_ok()) {
-        tracing::warn!(dir = %dir.display(), %error, "other accounts may read the data directory: run chmod o-rwx on it");
+        tracing::warn!(
+            dir = %dir.display(), %error,
+            "failed to make the data directory private, so other accounts may read it; run chmod \
+             o-rwx on it"
+        );
     }
 }
 

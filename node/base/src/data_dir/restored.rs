@@ -66,13 +66,17 @@ pub(super) fn detect_copy(
 
     match set_restored(dir, restored) {
         // The disk may be full. The existing file records the same state, so the start continues.
-        Err(error) if restored == copy => tracing::warn!(%error, "this start is not noted"),
+        Err(error) if restored == copy => tracing::warn!(
+            %error,
+            "failed to update the data directory's restore mark; starting with the existing one"
+        ),
         outcome => outcome?,
     }
 
     if restored {
         tracing::warn!(
-            "the data directory is a restored copy: what was stored on this node since it was made is lost"
+            "the data directory is a restored copy; whatever this node stored after that copy was \
+             made is lost"
         );
     }
     Ok(restored)

@@ -77,6 +77,9 @@ pub fn raise_open_file_limit() {
     if soft < wanted
         && let Err(error) = setrlimit(Resource::RLIMIT_NOFILE, wanted, hard)
     {
-        tracing::warn!(%error, soft, hard, "the limit of open files stays as it is");
+        tracing::warn!(
+            %error, soft, hard,
+            "failed to raise the limit of open files; continuing with the current limit"
+        );
     }
 }

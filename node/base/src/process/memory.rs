@@ -28,7 +28,8 @@ pub(crate) fn warn_if_budget_too_large(memory_bytes: u64) {
         tracing::warn!(
             memory_bytes,
             available_bytes,
-            "the setting memory is more than the {holder} has: the kernel may throttle or end the node under load"
+            "the setting `memory` exceeds what the {holder} has; the kernel may throttle or kill \
+             the node under load. Lower the setting"
         );
     }
 }

@@ -68,6 +68,9 @@ pub fn send_state_to_systemd(state: SystemdServiceState, status: &str) {
         sender.send_to_addr(format!("{state}\nSTATUS={status}\n").as_bytes(), &addr)
     });
     if let Err(error) = outcome {
-        tracing::warn!(%error, "cannot report the node's state to the service manager");
+        tracing::warn!(
+            %error,
+            "failed to report the node's state to the service manager; continuing"
+        );
     }
 }

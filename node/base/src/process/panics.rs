@@ -32,7 +32,7 @@ pub fn abort_on_panic() {
 
         tracing::error!(
             thread = name,
-            "{message}{place}; an invariant of this node is broken, so it ends now"
+            "{message}{place}; an internal check failed, so the node exits now"
         );
         eprintln!("narad: thread {name} panicked{place}: {message}");
         eprintln!(

@@ -57,7 +57,10 @@ pub fn spawn_stop_signal_thread(
             // This thread runs until the process exits.
             while let Some(signal) = wait_for_stop(set) {
                 if first.elapsed() >= SIGNAL_DEBOUNCE {
-                    tracing::warn!(%signal, "the second signal: ending at once");
+                    tracing::warn!(
+                        %signal,
+                        "received a second signal; exiting without a clean shutdown"
+                    );
                     std::process::exit(128 + signal as i32);
                 }
             }

@@ -95,7 +95,10 @@ impl InboundMoveDriver {
     async fn copy_failed(&self, mut staging: StagedCopy, failure: CopyFailure) -> InboundMoveInput {
         let synced = staging.sync().await;
         if let Err(error) = &synced {
-            tracing::warn!(key = %self.key, %error, "staged bytes not synced");
+            tracing::warn!(
+                key = %self.key, %error,
+                "failed to sync the copy of a move; continuing from what is on the disk"
+            );
         }
 
         // Reopening reads the last segment again, which would slow the move that this one gives way

@@ -159,7 +159,8 @@ impl InboundMoveDriver {
             if let Some(damage) = report.describe_damage(*segment) {
                 tracing::error!(
                     key = %self.key, records = report.lost_records(), damage,
-                    "the source's disk has damaged a segment; it is taken as it is"
+                    "a segment on the source's disk failed its integrity check; it is copied with \
+                     its damage. Check that disk"
                 );
             }
 

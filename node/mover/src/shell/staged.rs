@@ -105,7 +105,10 @@ impl InboundMoveDriver {
         };
 
         if let Err(error) = staging.sync().await {
-            tracing::warn!(key = %self.key, %error, "staged bytes not synced");
+            tracing::warn!(
+                key = %self.key, %error,
+                "failed to sync the copy of a move before closing it; its latest bytes may be lost"
+            );
         }
         staging.close().await;
     }
@@ -145,7 +148,11 @@ impl InboundMoveDriver {
             None => self.reports.save().await.map_err(StagedCopyError::from),
         };
         if let Err(error) = synced {
-            tracing::warn!(key = %self.key, %error, "staged bytes not synced");
+            tracing::warn!(
+                key = %self.key, %error,
+                "failed to sync the copy of a move before a pause; a restart may lose its latest \
+                 progress"
+            );
         }
     }
 
@@ -230,7 +237,11 @@ impl InboundMoveDriver {
             ) => {
                 self.put_back_staging(staging);
                 if let Err(error) = self.reports.forget().await {
-                    tracing::warn!(key = %self.key, %error, "the source's report is not deleted");
+                    tracing::warn!(
+                        key = %self.key, %error,
+                        "failed to delete the source's report for a copy that does not match it; \
+                         the copy is not installed"
+                    );
                 }
                 InboundMoveInput::Mismatch {
                     why: error.to_string(),

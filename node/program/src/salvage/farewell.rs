@@ -155,7 +155,12 @@ async fn read_metadata(dir: &DataDir) -> Option<MetaState> {
     let contents = contents.map_err(|error| error.to_string());
     contents
         .and_then(|found| narad_control::rebuild_metadata_from_log(&found))
-        .inspect_err(|error| tracing::warn!(error, "the metadata on this disk cannot be read"))
+        .inspect_err(|error| {
+            tracing::warn!(
+                error,
+                "failed to read the metadata on this disk; continuing without it"
+            )
+        })
         .ok()
 }
 

@@ -58,7 +58,8 @@ impl Patience {
                 let error = error.to_string().replace("\n ", "");
                 tracing::warn!(
                     error,
-                    "listening failed, perhaps because the network is not up yet; the node tries again for {minutes} minutes"
+                    "failed to listen, perhaps because the network is not up yet; retrying for \
+                     {minutes} minutes"
                 );
                 is_logged = true;
             }

@@ -243,7 +243,7 @@ impl NodeExecutors {
                         tracing::error!(
                             part = part.to_string(),
                             message,
-                            "ended badly while stopping"
+                            "a part of the node failed while stopping; the shutdown continues"
                         );
                     }
                     self.mark_executor_ended(part);
@@ -467,7 +467,10 @@ fn announce_ready(ctx: Arc<NodeContext>, when_ready: fn(&Config)) {
                     && let Err(error) =
                         narad_base::data_dir::restored::set_restored(&ctx.config.data_dir, false)
                 {
-                    tracing::warn!(%error, "the next start counts as a restore again");
+                    tracing::warn!(
+                        %error,
+                        "failed to clear the restore mark; the next start counts as a restore again"
+                    );
                 }
                 tracing::info!(node = %ctx.id, listen = %ctx.config.addr, "ready");
                 notify::send_state_to_systemd(notify::SystemdServiceState::Ready, "serving");
@@ -477,6 +480,9 @@ fn announce_ready(ctx: Arc<NodeContext>, when_ready: fn(&Config)) {
         });
 
     if let Err(error) = spawned {
-        tracing::warn!(%error, "cannot announce readiness; /readyz shows it");
+        tracing::warn!(
+            %error,
+            "failed to start the thread that announces readiness; check /readyz instead"
+        );
     }
 }

@@ -31,7 +31,11 @@ where
         match operation().await {
             Err(error) if disk_is_full(&error) && !closing.get() => {
                 if attempt % 20 == 0 {
-                    tracing::error!(%error, "the disk is full: Raft waits for room; free some space");
+                    tracing::error!(
+                        %error,
+                        "failed to write Raft's files because the disk is full; retrying. Free \
+                         some disk space"
+                    );
                 }
                 glommio::timer::sleep(FULL_DISK_PAUSE).await;
             }

@@ -192,7 +192,11 @@ impl LogStore {
 
     /// Nothing is written from now on, and everything that waits fails.
     fn stop(&self, why: &str) {
-        tracing::error!(why, dir = %self.dir.display(), "the Raft log stops: a write or sync failed");
+        tracing::error!(
+            why, dir = %self.dir.display(),
+            "failed to write or sync the Raft log; it takes no more writes. Restart the node once \
+             the disk works"
+        );
         let waiting = {
             let mut memory = self.memory.borrow_mut();
             memory.stopped.get_or_insert_with(|| why.to_owned());

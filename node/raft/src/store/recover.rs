@@ -113,7 +113,7 @@ pub(super) fn recover(dir: &Path, node_id: &str) -> Result<Recovered, StoreError
     let vote = slots::read::<Vote>(&dir.join("vote"))?;
     let purged = slots::read::<LogId>(&dir.join("purged"))?;
     let committed = slots::read::<LogId>(&dir.join("committed")).unwrap_or_else(|error| {
-        tracing::warn!(%error, "the commit mark is unreadable; it is a hint only and starts anew");
+        tracing::warn!(%error, "failed to read the Raft commit hint; ignoring it");
         None
     });
 
@@ -275,7 +275,11 @@ fn nothing_behind_header(bytes: &[u8]) -> bool {
 }
 
 fn cut(path: &Path, end: u64, next_index: u64) -> Result<(), StoreError> {
-    tracing::warn!(file = %path.display(), at = end, next_index, "cutting a torn tail: a write that was never confirmed");
+    tracing::warn!(
+        file = %path.display(), at = end, next_index,
+        "truncating an incomplete write at the end of the Raft log; it was never confirmed, so \
+         nothing is lost"
+    );
     let file = fs::OpenOptions::new()
         .write(true)
         .open(path)

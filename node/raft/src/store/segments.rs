@@ -132,7 +132,11 @@ impl Segments {
             if number == last && capacity < SEGMENT_BYTES {
                 // Allocating only speeds appends up, so a full disk does not stop the start.
                 if let Err(error) = file.pre_allocate(SEGMENT_BYTES, false).await {
-                    tracing::warn!(%error, file = %path.display(), "the last log segment could not be allocated");
+                    tracing::warn!(
+                        %error, file = %path.display(),
+                        "failed to preallocate the last Raft log segment; continuing, but appends \
+                         may be slower"
+                    );
                 }
             }
 
@@ -161,7 +165,11 @@ impl Segments {
     async fn provide(&self) {
         self.tell_room();
         if let Err(error) = self.room.make_spare().await {
-            tracing::warn!(%error, "no spare segment: entries are refused when the last one is full");
+            tracing::warn!(
+                %error,
+                "failed to create a spare Raft log segment; entries are refused once the current \
+                 one is full"
+            );
         }
     }
 

@@ -53,7 +53,10 @@ pub(super) fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<Slot<T>>, 
     match (slots.newest, slots.damaged.pop()) {
         (Some((sequence, json)), damage) => {
             if let Some((number, what)) = damage {
-                tracing::warn!(file = %path.display(), slot = number, what, "one of two slots is damaged, the other one is used");
+                tracing::warn!(
+                    file = %path.display(), slot = number, what,
+                    "failed to read one of the two slots of a Raft state file; using the other"
+                );
             }
             let value = serde_json::from_slice(json).map_err(|error| {
                 StoreError::corrupt(path, 0, format!("the saved value does not parse: {error}"))

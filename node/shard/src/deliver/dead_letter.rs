@@ -98,7 +98,10 @@ impl Shard {
                 Ok(true) => give_way().await,
                 Err(obstacle) => {
                     if logged.as_ref() != Some(&obstacle) {
-                        tracing::warn!(copy = %partition.copy, %obstacle, "exhausted records wait: they cannot go to the dead-letter topic yet");
+                        tracing::warn!(
+                            copy = %partition.copy, %obstacle,
+                            "failed to move exhausted records to the dead-letter topic; retrying"
+                        );
                     }
                     logged = Some(obstacle);
                     drop(partition);

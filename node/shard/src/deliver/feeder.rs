@@ -326,7 +326,11 @@ impl Feeder {
             self.progress.dropped.set(dropped_before + dropped);
             // Only the first loss is logged.
             if dropped_before == 0 {
-                tracing::warn!(copy = %self.partition.copy, ?child, dropped, "a child loses records: retention took them on a full disk, or they are damaged. narad topic children counts further ones");
+                tracing::warn!(
+                    copy = %self.partition.copy, ?child, dropped,
+                    "a child loses records: retention deleted them on a full disk, or they are \
+                     damaged. This is logged once; narad topic children counts further losses"
+                );
             }
         }
 

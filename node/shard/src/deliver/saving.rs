@@ -97,7 +97,10 @@ impl Shard {
             }
             Err(error) => {
                 if partition.saving.record_failure() {
-                    tracing::warn!(copy = %partition.copy, %error, "the delivery state is not written; tried again");
+                    tracing::warn!(
+                        copy = %partition.copy, %error,
+                        "failed to write the delivery state; retrying"
+                    );
                 }
                 return self.deliver.saves.add(partition.key());
             }

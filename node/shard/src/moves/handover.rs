@@ -195,7 +195,11 @@ impl Shard {
                 }
                 response => {
                     let cause = response.err().map(|fault| fault.message);
-                    tracing::warn!(copy = %partition.copy, from = %previous_owner.node, cause, "the handover is not answered: some records may be delivered again");
+                    tracing::warn!(
+                        copy = %partition.copy, from = %previous_owner.node, cause,
+                        "failed to get the old owner's leases: the handover is not answered, so \
+                         some jobs may run twice"
+                    );
                     partition.leases.borrow_mut().give_up_handover(now);
                     self.ctx.metrics.handovers_unanswered.inc();
                 }

@@ -191,7 +191,11 @@ async fn check_local(shard: &Shard, key: PartitionKey) -> LocalPartitionCopyStat
     let copies_on_disk = match layout::copies_of(&shard.root, key).await {
         Ok(copies_on_disk) => copies_on_disk,
         Err(error) => {
-            tracing::error!(%key, %error, "the data directory cannot be read");
+            tracing::error!(
+                %key, %error,
+                "failed to read the data directory; no move can bring this partition here until it \
+                 is readable"
+            );
             // The state of the disk is unknown, so no move may copy this partition here or install
             // a copy.
             let listed_copies = shard.logs.copies.borrow();

@@ -99,7 +99,10 @@ impl Shard {
             .await?
         {
             if batch.damaged > 0 {
-                tracing::error!(%copy, skipped = batch.damaged, "records above the salvage point are corrupt and could not be saved");
+                tracing::error!(
+                    %copy, skipped = batch.damaged,
+                    "failed to salvage corrupt records; skipping them and keeping the copy"
+                );
                 self.moves.damaged.borrow_mut().insert(copy);
             }
 
@@ -143,12 +146,19 @@ impl Shard {
             close(log).await;
 
             let records = outcome?;
-            tracing::warn!(%key, records, "records that a move had copied before its source lost them are salvaged");
+            tracing::warn!(
+                %key, records,
+                "salvaged records that a move had copied before its source lost them"
+            );
 
             failpoint::crash_or_pause_before_end_of_rescue();
             if has_damage? {
                 let kept = layout::keep_for_operator(&self.root, rescued).await?;
-                tracing::error!(%key, kept = %kept.display(), "some copied records could not be read; narad verify shows which");
+                tracing::error!(
+                    %key, kept = %kept.display(),
+                    "failed to salvage damaged records of an unfinished move; their files are \
+                     kept, and narad verify lists the damage"
+                );
                 return Ok(());
             }
         }
@@ -250,6 +260,6 @@ impl Shard {
 async fn close(log: Log) {
     let key = log.copy().key;
     if let Err(error) = log.close().await {
-        tracing::warn!(%key, %error, "a salvaged copy did not close cleanly");
+        tracing::warn!(%key, %error, "failed to close a salvaged copy cleanly; continuing");
     }
 }

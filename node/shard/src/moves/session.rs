@@ -248,7 +248,10 @@ impl Partition {
     /// Asks Raft to cancel a handoff, in the background. The partition is reconciled whatever the
     /// outcome.
     fn propose_cancel(self: &Rc<Self>, handoff_id: HandoffId) {
-        tracing::warn!(copy = %self.copy, handoff = %handoff_id, "the freeze made no progress: asking to cancel its handoff");
+        tracing::warn!(
+            copy = %self.copy, handoff = %handoff_id,
+            "a frozen partition's handoff failed to make progress; asking the leader to cancel it"
+        );
 
         let ctx = self.ctx.clone();
         let key = self.key();
@@ -266,7 +269,11 @@ impl Partition {
                     tracing::info!(%key, ?refusal, "the handoff was over already");
                 }
                 Err(error) => {
-                    tracing::warn!(%key, %error, "cancel of a handoff is not confirmed yet")
+                    tracing::warn!(
+                        %key, %error,
+                        "failed to confirm that a handoff is cancelled; checking the partition \
+                         again"
+                    )
                 }
             }
             reconcile_queue.add(key);
@@ -358,7 +365,11 @@ impl Partition {
             let log = self.log.clone();
             narad_base::task::spawn("forgetting a reopening", async move {
                 if let Err(error) = log.forget_reopening().await {
-                    tracing::warn!(copy = %log.copy(), %error, "a forced promotion would repeat more records");
+                    tracing::warn!(
+                        copy = %log.copy(), %error,
+                        "failed to clear a log's reopening mark; a forced promotion would repeat \
+                         more records"
+                    );
                 }
             });
         }
@@ -429,7 +440,11 @@ impl Partition {
             .decayed_segments
             .inc_by(damage_report.changed.into());
         if let Some(damage) = damage_report.describe_damage(segment) {
-            tracing::error!(copy = %self.copy, records = damage_report.lost_records(), damage, "this disk has damaged a segment; it moves as it is");
+            tracing::error!(
+                copy = %self.copy, records = damage_report.lost_records(), damage,
+                "a segment on this disk failed its integrity check; it moves with its damage. \
+                 Check the disk"
+            );
         }
         Ok(damage_report)
     }

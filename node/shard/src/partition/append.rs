@@ -168,7 +168,11 @@ impl Partition {
         if let Err(fault) = self.check_may_confirm_append() {
             // Only appends that were already in flight can fail here, so this cannot flood the
             // node's log.
-            tracing::warn!(copy = %self.copy, from = %appended.base, to = %appended.end, "the lease or the partition was lost before these records were confirmed; they may be stored twice");
+            tracing::warn!(
+                copy = %self.copy, from = %appended.base, to = %appended.end,
+                "failed to confirm written records, because this node lost the partition or its \
+                 write lease; they may be stored twice"
+            );
             return Err(AppendFailure {
                 fault: Box::new(fault),
                 records: reroutable_records,

@@ -114,7 +114,12 @@ impl Partition {
         table.set_index_out_of_memory(!has_memory);
 
         if table.is_index_full(self.log.hwm()) && !self.memory.was_index_full.replace(true) {
-            tracing::warn!(copy = %self.copy, for_memory = !has_memory, "the index of keys is full: later records replace nothing and take no turns until earlier jobs are done; add workers, or raise --memory if for_memory is true");
+            tracing::warn!(
+                copy = %self.copy, for_memory = !has_memory,
+                "the index of keys is full: new records neither replace waiting ones nor get fair \
+                 scheduling until earlier jobs are done; add workers, or raise --memory if \
+                 for_memory is true"
+            );
         }
     }
 
@@ -150,7 +155,11 @@ impl Partition {
         if table.is_at_waiting_limit() && !self.memory.was_full.replace(true) {
             let records = table.tracked_job_count();
             let for_memory = is_crowded;
-            tracing::warn!(copy = %self.copy, records, for_memory, "too many records wait for a retry, for their time or for the dead-letter topic: fresh ones are kept, and delivered as those become fewer");
+            tracing::warn!(
+                copy = %self.copy, records, for_memory,
+                "too many records wait for a retry, a delay or the dead-letter topic; new records \
+                 are stored, but not delivered until fewer wait"
+            );
         }
     }
 }

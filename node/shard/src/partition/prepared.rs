@@ -112,7 +112,11 @@ impl Prepared {
 
     fn warn_of_memory(&mut self) {
         if !std::mem::replace(&mut self.has_warned, true) {
-            tracing::warn!(key = %self.source.key, "memory is too short to prepare the dedup ids and keys of an incoming partition: its clients will wait while they are read after the move");
+            tracing::warn!(
+                key = %self.source.key,
+                "failed to preload the dedup ids and keys of an incoming partition: not enough \
+                 memory; its clients will wait while they load after the move"
+            );
         }
     }
 }

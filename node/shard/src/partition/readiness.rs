@@ -72,7 +72,10 @@ impl Partition {
         self.mark.sweep();
         if is_behind && !is_changing {
             self.ctx.metrics.work.missed_wakeups.inc_by(1);
-            tracing::warn!(copy = %self.copy, "records were ready and woke no consumer; this is a bug");
+            tracing::warn!(
+                copy = %self.copy,
+                "failed to wake a consumer for ready records; waking it now; this is a bug"
+            );
         }
         self.publish_readiness();
     }

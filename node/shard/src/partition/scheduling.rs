@@ -113,7 +113,10 @@ impl Partition {
             return;
         }
         let records = self.leases.borrow().tracked_job_count();
-        tracing::warn!(copy = %self.copy, records, "so many records wait that new delayed ones are refused");
+        tracing::warn!(
+            copy = %self.copy, records,
+            "too many records are waiting; new delayed records are refused until fewer wait"
+        );
         let ctx = self.ctx.clone();
         let key = self.key();
         let partition = Rc::downgrade(self);

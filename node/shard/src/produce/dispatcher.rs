@@ -294,7 +294,10 @@ impl IngressWalDispatcher {
             DispatchEffect::Done { seqs } => self.mark_done(&seqs),
             DispatchEffect::Evict { seqs } => self.cache.borrow_mut().remove(&seqs),
             DispatchEffect::Discard { topic, seqs } => {
-                tracing::warn!(%topic, records = seqs.len(), "records for a deleted topic are dropped");
+                tracing::warn!(
+                    %topic, records = seqs.len(),
+                    "dropping records from the ingress WAL, because their topic was deleted"
+                );
                 self.mark_done(&seqs);
             }
             DispatchEffect::Barrier => {
@@ -342,7 +345,7 @@ impl IngressWalDispatcher {
         let wal_entries = match read {
             Ok(wal_entries) => wal_entries,
             Err(error) => {
-                tracing::error!(%error, "the ingress WAL cannot be read; tried again");
+                tracing::error!(%error, "failed to read the ingress WAL; retrying");
                 return DispatchInput::ReadFailed;
             }
         };
@@ -431,7 +434,7 @@ impl IngressWalDispatcher {
         let records = match self.read_records(seqs).await {
             Ok(records) => records,
             Err(error) => {
-                tracing::error!(%error, "the ingress WAL cannot be read; tried again");
+                tracing::error!(%error, "failed to read the ingress WAL; retrying");
                 return false;
             }
         };
@@ -459,7 +462,11 @@ impl IngressWalDispatcher {
         // dead owner could never be emptied.
         let count = entries.len();
         if let Err(error) = shard.wal().append_rerouted(entries).await {
-            tracing::warn!(%key, %error, "records wait for an owner that is away");
+            tracing::warn!(
+                %key, %error,
+                "failed to reroute the records of an unavailable owner; they stay in the ingress \
+                 WAL for a retry"
+            );
             return false;
         }
         tracing::info!(%key, records = count, "records of an owner that is away go to other partitions");
@@ -469,7 +476,11 @@ impl IngressWalDispatcher {
         // The reroute has succeeded even if this write fails. Reporting a failure would make the
         // machine copy the records again. The next checkpoint retries the write.
         if let Err(error) = self.wal.end_rerouted(seqs).await {
-            tracing::warn!(%key, %error, "a detour is not saved yet; a crash now would store its records twice");
+            tracing::warn!(
+                %key, %error,
+                "failed to save a reroute; retrying at the next checkpoint. A crash before then \
+                 would store its records twice"
+            );
         }
         true
     }

@@ -165,7 +165,11 @@ impl Shard {
             match dispatcher.wal.checkpoint().await {
                 // A purge is a way to free a full disk, so it goes on.
                 Err(error) if error.is_full() => {
-                    tracing::warn!(%error, "the latest deliveries are not saved; a crash now could bring purged records back");
+                    tracing::warn!(
+                        %error,
+                        "failed to write the WAL checkpoint on a full disk; continuing, but a \
+                         crash now could bring purged records back"
+                    );
                 }
                 saved => saved.map_err(|error| faults::wal_recovering(&error.to_string()))?,
             }

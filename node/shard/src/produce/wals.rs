@@ -47,18 +47,22 @@ fn wal_dir(root: &Path, index: u32) -> PathBuf {
 
 /// The size cap of one WAL: the node's cap divided among its shards.
 fn cap_bytes(ctx: &NodeContext) -> u64 {
-    let whole = ctx.config.storage.wal_cap_bytes.unwrap_or_else(|| {
-        match nix::sys::statvfs::statvfs(&ctx.config.data_dir) {
-            Ok(disk) => {
-                let bytes = disk.blocks() * disk.fragment_size();
-                bytes / 100 * WAL_DISK_MAX_PERCENT
+    let whole =
+        ctx.config.storage.wal_cap_bytes.unwrap_or_else(|| {
+            match nix::sys::statvfs::statvfs(&ctx.config.data_dir) {
+                Ok(disk) => {
+                    let bytes = disk.blocks() * disk.fragment_size();
+                    bytes / 100 * WAL_DISK_MAX_PERCENT
+                }
+                Err(error) => {
+                    tracing::warn!(
+                        %error,
+                        "failed to read the disk's size; the ingress WAL gets the default cap"
+                    );
+                    WalOptions::default().cap_bytes
+                }
             }
-            Err(error) => {
-                tracing::warn!(%error, "the size of the disk is not known; the ingress WAL gets the default cap");
-                WalOptions::default().cap_bytes
-            }
-        }
-    });
+        });
     whole / u64::from(ctx.config.shards.max(1))
 }
 
@@ -154,7 +158,10 @@ impl IngressWalDispatchers {
 
             // Each cause is logged as an error once, not at every attempt.
             if logged_reason != reason {
-                tracing::error!(dir = %dispatcher.wal.dir().display(), reason, "an ingress WAL has stopped; it is recovered from the disk");
+                tracing::error!(
+                    dir = %dispatcher.wal.dir().display(), reason,
+                    "an ingress WAL has stopped after a failure; recovering it from the disk"
+                );
             }
 
             match self.reopen(wal_index, shard, &dispatcher).await {
@@ -169,7 +176,8 @@ impl IngressWalDispatchers {
                     } else {
                         tracing::error!(
                             error,
-                            "the ingress WAL cannot be recovered yet: free the disk or replace it; tried again"
+                            "failed to recover the ingress WAL; retrying. Free disk space, or \
+                             replace the disk"
                         );
                     }
                     logged_reason = reason;
@@ -218,7 +226,10 @@ impl IngressWalDispatchers {
             }
 
             if let Err(error) = close_wal(running).await {
-                tracing::warn!(%error, "an ingress WAL did not close cleanly; it is recovered at the next start");
+                tracing::warn!(
+                    %error,
+                    "failed to close an ingress WAL cleanly; the next start recovers it"
+                );
             }
         }
     }
@@ -371,7 +382,11 @@ async fn open_wal(dir: &Path, options: &WalOptions) -> Result<Wal, StorageError>
         );
     }
     if !recovery.report.damage.is_empty() {
-        tracing::error!(dir = %dir.display(), ?recovery, "the ingress WAL is damaged; narad verify lists what is lost");
+        tracing::error!(
+            dir = %dir.display(), ?recovery,
+            "the ingress WAL failed its integrity check; continuing with its intact records. narad \
+             verify lists what is lost"
+        );
     }
     if wal.cap_bytes() > options.cap_bytes {
         tracing::warn!(dir = %dir.display(), bytes = wal.used_bytes(), cap_bytes = options.cap_bytes, "the ingress WAL is full, and may exceed its cap until its backlog is delivered");

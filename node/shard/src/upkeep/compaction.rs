@@ -391,7 +391,10 @@ pub(crate) async fn run_compaction_loop(shard: Rc<Shard>) {
                         Ok(()) | Err(StorageError::Closed { .. }) => {}
                         Err(error) => {
                             compactor.retry_at = mono_ms().plus_ms(COMPACTION_RETRY_MS);
-                            tracing::warn!(copy = %partition.copy, %error, "a segment is not compacted; tried again");
+                            tracing::warn!(
+                                copy = %partition.copy, %error,
+                                "failed to compact a segment; retrying"
+                            );
                         }
                     }
                 });

@@ -33,7 +33,10 @@ pub(crate) async fn release_idle_log_resources(shard: Rc<Shard>) {
                 && log.failed().is_none()
                 && partition.source.is_idle();
             if idle && let Err(error) = log.trim().await {
-                tracing::warn!(copy = %partition.copy, %error, "an idle log keeps what it has reserved; tried again");
+                tracing::warn!(
+                    copy = %partition.copy, %error,
+                    "failed to release an idle log's reserved resources; retrying"
+                );
             }
         }
         before = now;

@@ -139,7 +139,10 @@ async fn find_copies(shard: &Rc<Shard>) {
                 // Every shard scans the same directory, so only the first one warns.
                 if shard.index.0 == 0 {
                     for path in &scan.unknown {
-                        tracing::warn!(path = %path.display(), "not a partition of this program; left alone");
+                        tracing::warn!(
+                            path = %path.display(),
+                            "ignoring an unknown entry among the partitions in the data directory"
+                        );
                     }
                 }
 
@@ -153,7 +156,7 @@ async fn find_copies(shard: &Rc<Shard>) {
                 return;
             }
             Err(error) => {
-                tracing::error!(%error, "the data directory cannot be read");
+                tracing::error!(%error, "failed to read the data directory; retrying");
                 glommio::timer::sleep(Duration::from_millis(RECONCILE_RETRY_MS)).await;
             }
         }

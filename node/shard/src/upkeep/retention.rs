@@ -114,7 +114,7 @@ impl Partition {
                 tracing::debug!(copy = %self.copy, reason, "no retention of a closed log");
             }
             Err(error) => {
-                tracing::warn!(copy = %self.copy, %error, "retention failed; tried again")
+                tracing::warn!(copy = %self.copy, %error, "failed to apply retention; retrying")
             }
         }
         retained.unwrap_or(false)
@@ -136,7 +136,11 @@ impl Shard {
         let barrier = match read_barrier_with_timeout(&self.ctx).await {
             Ok(barrier) => barrier,
             Err(why) => {
-                return tracing::warn!(why, "retention deletes nothing until a leader confirms it");
+                return tracing::warn!(
+                    why,
+                    "failed to confirm the metadata with a leader; retention deletes nothing until \
+                     that succeeds"
+                );
             }
         };
         for (hwm, partition) in due {

@@ -134,7 +134,10 @@ impl Scrubber {
             let text = io::read_to_string(file).unwrap_or_default();
             let place = serde_json::from_str(&text);
             if let Err(error) = &place {
-                tracing::warn!(file = %path.display(), %error, "the scrub's place is unreadable; it begins a new round");
+                tracing::warn!(
+                    file = %path.display(), %error,
+                    "failed to read the scrub's saved position; starting a new round"
+                );
             }
             place.ok()
         })
@@ -173,17 +176,29 @@ impl Partition {
                         0 => "no record is lost",
                         _ => "the disk has lost records",
                     };
-                    tracing::error!(copy = %self.copy, first_offset = %segment.base, records = report.lost_records, "a sealed segment is not what was written: {loss}; run narad verify");
+                    tracing::error!(
+                        copy = %self.copy,
+                        first_offset = %segment.base,
+                        records = report.lost_records,
+                        "a sealed segment failed its integrity check: {loss}; run narad verify"
+                    );
                 }
             }
             // The log has stopped or was closed, so its files may be gone.
             Err(_) if self.is_closed() || self.log.failed().is_some() => {}
             Err(error) if is_shortage(&error) => {
-                tracing::warn!(copy = %self.copy, %error, "a segment is left to the next round of the scrub");
+                tracing::warn!(
+                    copy = %self.copy, %error,
+                    "failed to scrub a segment for lack of memory or file descriptors; retrying in \
+                     the next round"
+                );
             }
             Err(error) => {
                 metrics.decayed_segments.inc();
-                tracing::error!(copy = %self.copy, %error, "a sealed segment cannot be read; run narad verify");
+                tracing::error!(
+                    copy = %self.copy, %error,
+                    "failed to read a sealed segment during the scrub; run narad verify"
+                );
             }
         }
     }

@@ -193,7 +193,10 @@ pub(crate) async fn run_delete_acked_loop(shard: Rc<Shard>) {
                 match partition.reclaim_acked(barrier, hwm, should_delete).await {
                     Ok(()) | Err(StorageError::Closed { .. }) => {}
                     Err(error) => {
-                        tracing::warn!(copy = %partition.copy, %error, "acked records are not deleted; tried again")
+                        tracing::warn!(
+                            copy = %partition.copy, %error,
+                            "failed to delete acked records; retrying"
+                        )
                     }
                 }
             });

@@ -30,7 +30,11 @@ fn three_founders_elect_a_leader_register_and_come_back() {
     let before = incarnations(&cluster);
     for node in &mut cluster.nodes {
         assert!(node.stop().success(), "{}", node.log());
-        assert!(!node.log().contains("ended badly"), "{}", node.log());
+        assert!(
+            !node.log().contains("failed while stopping"),
+            "{}",
+            node.log()
+        );
     }
     cluster.start_ready();
     let after = incarnations(&cluster);

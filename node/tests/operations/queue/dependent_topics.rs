@@ -125,7 +125,7 @@ fn spent_records_wait_for_a_deleted_dead_letter_topic_and_block_nothing() {
         cluster
             .node("n2")
             .log()
-            .matches("exhausted records wait")
+            .matches("failed to move exhausted records")
             .count(),
         1
     );

@@ -12,7 +12,7 @@ use std::os::unix::net::UnixListener;
 fn wait_salvaged(node: &Node) {
     wait_for("the rescued copy is salvaged and gone", || {
         let is_gone = std::fs::read_dir(node.dir.join("rescued")).ok()?.count() == 0;
-        (is_gone && node.log().contains("lost them are salvaged")).then_some(())
+        (is_gone && node.log().contains("before its source lost them")).then_some(())
     });
 }
 

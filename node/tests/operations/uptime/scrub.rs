@@ -22,7 +22,7 @@ fn with_late_damage(name: &str) -> Cluster {
 }
 
 fn has_found_damage(node: &Node) -> bool {
-    node.log().contains("segment has decayed")
+    node.log().contains("its bytes have changed on disk")
 }
 
 fn wait_scrubbed(node: &Node, bytes: u64) -> u64 {

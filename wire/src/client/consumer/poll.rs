@@ -194,7 +194,7 @@ async fn poll<R: Runtime>(shared: &Shared<R>, node: &Rc<str>, stop_flag: &Cell<b
                 failures = failures.saturating_add(1);
                 if failures == limits::CONSUMER_UNREACHABLE_FAILURES {
                     let topic = shared.locator.topic();
-                    tracing::warn!("cannot consume {topic} at {node}, still trying: {error}");
+                    tracing::warn!("failed to consume {topic} at {node}; retrying: {error}");
                 }
 
                 if failures >= limits::CONSUMER_UNREACHABLE_FAILURES && **node != *ANY_NODE {

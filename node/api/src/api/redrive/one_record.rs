@@ -69,7 +69,11 @@ impl Api {
             let outcome = api.store_and_ack(request, &from, place, &to).await;
             // The caller may have stopped waiting.
             if let Err(fault) = &outcome {
-                tracing::warn!(record = record_name(&from, place), to, %fault, "a dead letter has not gone back");
+                tracing::warn!(
+                    record = record_name(&from, place), to, %fault,
+                    "failed to complete the redrive of a dead letter; it may still be in the \
+                     dead-letter topic"
+                );
             }
             outcome.map(|()| to)
         })

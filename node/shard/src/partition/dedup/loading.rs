@@ -217,7 +217,11 @@ impl Partition {
         let has_all_ids = table.has_all_ids_since(since);
         self.dedup.gave_up.set((!has_all_ids).then_some(since));
         if !has_all_ids {
-            tracing::warn!(copy = %self.copy, "memory is too short for the dedup ids of records that have waited long in an ingress WAL: those may be stored twice");
+            tracing::warn!(
+                copy = %self.copy,
+                "failed to load all dedup ids: not enough memory; records that have waited long in \
+                 an ingress WAL may be stored twice"
+            );
         }
         Ok(loading.0.take())
     }

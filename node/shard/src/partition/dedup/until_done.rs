@@ -92,7 +92,11 @@ impl Partition {
 
     async fn give_up_reading(&self) {
         if !self.dedup.is_too_large.replace(true) {
-            tracing::warn!(copy = %self.copy, "memory is too short for the dedup ids of the unfinished records: records with ids and cancels are refused until more are done");
+            tracing::warn!(
+                copy = %self.copy,
+                "failed to load the dedup ids of the unfinished records: not enough memory; \
+                 records with ids and cancels are refused until more jobs are done"
+            );
         }
         self.dedup.loading.set(Some(0));
         self.on_lease_table_changed();

@@ -38,7 +38,7 @@ pub(crate) async fn send_batch_to_owner(
     let records = match dispatcher.read_records(&batch.seqs).await {
         Ok(records) => records,
         Err(error) => {
-            tracing::error!(%error, "the ingress WAL cannot be read; tried again");
+            tracing::error!(%error, "failed to read the ingress WAL; retrying");
             return SendOutcome::Again {
                 retry_after_ms: 0,
                 may_be_stored: false,

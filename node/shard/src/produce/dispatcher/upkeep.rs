@@ -33,7 +33,7 @@ impl IngressWalDispatcher {
             }
 
             is_compacting = self.wal.compact(mono_ms()).await.unwrap_or_else(|error| {
-                tracing::warn!(%error, "a part of the ingress WAL is not compacted");
+                tracing::warn!(%error, "failed to compact the ingress WAL; retrying later");
                 false
             });
         }
@@ -50,7 +50,7 @@ impl IngressWalDispatcher {
         }
 
         if let Err(error) = self.wal.checkpoint_lazily().await {
-            tracing::warn!(%error, "the checkpoint of the ingress WAL is not written; tried again");
+            tracing::warn!(%error, "failed to write the WAL checkpoint; retrying");
             self.needs_checkpoint.set(true);
         }
     }
