@@ -116,7 +116,7 @@ pub(super) fn run_cert_command(command: CertCommand, global: &GlobalArgs) -> Cli
                 .find(|host| !narad_text::user_input::is_valid_host(host.trim_start_matches("*.")))
             {
                 return Err(CliError::usage(
-                    format!("{invalid_host:?} is no host"),
+                    format!("{invalid_host:?} is not a valid host"),
                     "name it without scheme and port",
                 ));
             }

@@ -51,7 +51,7 @@ pub struct ReplayArgs {
 pub(crate) fn validate_range_args(args: &ReplayArgs) -> CliResult {
     if args.to.is_some_and(|to| Some(to) < args.from) {
         return Err(CliError::usage(
-            "--to lies before --from",
+            "--to is before --from",
             "offsets count upwards",
         ));
     }

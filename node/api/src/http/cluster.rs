@@ -379,7 +379,7 @@ pub(super) async fn set_throttle(
         (None | Some(0), true) => limit(call, Some((0, true))).await,
         (Some(rate), false) => limit(call, Some((rate, false))).await,
         _ => Err(Problem::bad_request(
-            "a throttle is a rate or adaptive",
+            "a throttle must be either a fixed rate or adaptive",
             "send either bytes_per_s, 0 for unlimited, or adaptive: true",
         )),
     }

@@ -147,7 +147,7 @@ pub(super) async fn throttle(
     let limit = (params.get_bytes_per_s(), params.get_adaptive());
     if params.get_set() && matches!(limit, (1.., true)) {
         return Err(faults::invalid(
-            "a throttle is a rate or adaptive",
+            "a throttle must be either a fixed rate or adaptive",
             "with adaptive, set bytesPerS to 0",
         ));
     }

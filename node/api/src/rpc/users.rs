@@ -38,7 +38,7 @@ fn read_secret(password: String, token: bool) -> Result<NewSecret, WireFault> {
         (true, false) => Ok(NewSecret::None),
         (false, false) => Ok(NewSecret::Password(Secret(password))),
         (false, true) => Err(narad_base::faults::invalid(
-            "a password and a token",
+            "both a password and a token were given",
             "choose one",
         )),
     }
@@ -112,7 +112,7 @@ pub(super) async fn set_access_key(
     let grants = read_grants(params.get_grants()?)?;
     if !params.get_add() && !grants.is_empty() {
         return Err(narad_base::faults::invalid(
-            "grants go only with add",
+            "grants can be given only with add",
             "use changeGrants",
         ));
     }

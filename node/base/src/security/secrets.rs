@@ -192,7 +192,7 @@ impl PasswordHashThread {
         if !PASSWORD_LENGTH_RANGE.contains(&password.0.len()) || token_user(&password.0).is_some() {
             let (least, most) = PASSWORD_LENGTH_RANGE.into_inner();
             return Err(faults::invalid(
-                format!("a password has {least} to {most} bytes, and is no token"),
+                format!("a password must have {least} to {most} bytes, and not be a token"),
                 "choose another one",
             ));
         }

@@ -210,19 +210,19 @@ impl InvalidExtras {
     /// Advice to the user on how to fix the record.
     pub const fn hint(&self) -> &'static str {
         match self {
-            Self::Count { .. } | Self::Size { .. } => "put what is large into the value",
+            Self::Count { .. } | Self::Size { .. } => {
+                "move large data from the headers into the value"
+            }
             Self::Name(_) => "a name is 1 to 256 bytes of UTF-8, without control characters",
             Self::Reserved(_) => {
                 "choose another name; narad topic redrive sends dead letters back without them"
             }
             Self::Twice(_) => "give each name once",
             Self::DedupId(0) => "give an id, or leave the option out",
-            Self::DedupId(_) => "send a hash of a longer one",
+            Self::DedupId(_) => "use a shorter id, such as a hash of this one",
             Self::DelayAndTime => "give one of them",
             Self::TooEarly => "count ms since 1970 in UTC, or give a delay",
-            Self::TooFar(_) => {
-                "check the unit; a job for a later day has to be produced nearer to it"
-            }
+            Self::TooFar(_) => "check the unit, or produce the job when it is due within 365 days",
             Self::BeyondRetention { .. } => {
                 "choose an earlier time, or raise it with narad topic alter --retention-ms"
             }
@@ -238,10 +238,10 @@ impl fmt::Display for InvalidExtras {
                 f,
                 "the names and values of a record's headers have at least {bytes} bytes; the limit is {limit}"
             ),
-            Self::Name(name) => write!(f, "{name:?} is no name for a header"),
+            Self::Name(name) => write!(f, "{name:?} is not a valid header name"),
             Self::Reserved(name) => write!(
                 f,
-                "the header {name:?} begins with {RESERVED_HEADER_PREFIX}, as only those that Narad writes do"
+                "the header {name:?} begins with {RESERVED_HEADER_PREFIX}, which is reserved"
             ),
             Self::Twice(name) => write!(f, "a record has the header {name:?} twice"),
             Self::DedupId(bytes) => write!(
@@ -249,7 +249,7 @@ impl fmt::Display for InvalidExtras {
                 "a dedup id has 1 to {DEDUP_ID_MAX_BYTES} bytes, not {bytes}"
             ),
             Self::DelayAndTime => write!(f, "a record has both a delay and a time to run at"),
-            Self::TooEarly => write!(f, "a record is to run at a time before 2001"),
+            Self::TooEarly => write!(f, "a record's time to run at is before 2001"),
             Self::TooFar(wait_ms) => write!(
                 f,
                 "a record is due in {wait_ms} ms; the limit is {DELAY_MAX_MS} (365 days)"

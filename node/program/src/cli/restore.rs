@@ -127,7 +127,7 @@ pub(super) fn run_restore_command(args: &RestoreArgs, as_json: bool) -> CliResul
     let to = &std::path::absolute(&args.data_dir)?;
     if !from.join("node.json").is_file() || from.extension().is_some_and(|end| end == "partial") {
         return Err(CliError::usage(
-            format!("{} is no finished backup of a node", from.display()),
+            format!("{} is not a finished backup of a node", from.display()),
             "name DIR/ID of narad backup DIR",
         ));
     }

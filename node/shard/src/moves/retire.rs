@@ -34,7 +34,7 @@ enum RetireError {
     Owner(#[from] WireError),
     #[error("its new owner does not serve yet")]
     NotServed,
-    #[error("the leader's view is another one: {0:?}")]
+    #[error("the leader's metadata differs: {0:?}")]
     Changed(PartitionCopyStatus),
     #[error("{}", steps::INJECTED_FAILURE_MESSAGE)]
     Failpoint,
@@ -65,7 +65,11 @@ impl Shard {
                 PartitionCopyStatus::Unknown => self.forget_moved_away(copy),
                 PartitionCopyStatus::Stray => {
                     if self.moves.strays.borrow_mut().insert(copy) {
-                        tracing::error!(%copy, "this copy is not accounted for by the metadata; it is kept and not served");
+                        tracing::error!(
+                            %copy,
+                            "found a partition copy that the metadata does not list; it is kept on \
+                             disk and not served"
+                        );
                     }
                 }
             }
@@ -97,24 +101,40 @@ impl Shard {
             if let Some(epoch) = returned_epoch.filter(is_free) {
                 match layout::adopt_copy(&self.root, copy, epoch).await {
                     Ok(adopted) => {
-                        tracing::warn!(%adopted, "this partition has moved away and back since the restored copy was made; it is served as it was then");
+                        tracing::warn!(
+                            %adopted,
+                            "this partition has moved away and back since the backup; it is served \
+                             as it was then"
+                        );
                         self.forget_copy(copy);
                         self.logs.copies.borrow_mut().insert(adopted, None);
                         continue;
                     }
                     Err(error) => {
-                        tracing::error!(%copy, %error, "the restored records cannot be served")
+                        tracing::error!(
+                            %copy, %error,
+                            "failed to adopt a restored partition copy; setting it aside, so its \
+                             records are not served"
+                        )
                     }
                 }
             }
 
             match layout::set_copy_aside(&self.root, copy).await {
                 Ok(path) => {
-                    tracing::warn!(%copy, kept = %path.display(), "this partition has moved away since the restored copy was made; its old files may be deleted if its owner has the records");
+                    tracing::warn!(
+                        %copy, kept = %path.display(),
+                        "this partition has moved away since the backup, so its restored files are \
+                         set aside; delete them once you know that its owner has the records"
+                    );
                     self.forget_copy(copy);
                 }
                 Err(error) => {
-                    tracing::error!(%copy, %error, "an outdated copy stays; start with --restored to try again")
+                    tracing::error!(
+                        %copy, %error,
+                        "failed to set an outdated partition copy aside; start with --restored to \
+                         retry"
+                    )
                 }
             }
         }
@@ -276,7 +296,11 @@ impl Shard {
     async fn set_aside(&self, copy: CopyId) -> Result<(), RetireError> {
         match layout::set_copy_aside(&self.root, copy).await {
             Ok(path) => {
-                tracing::error!(%copy, kept = %path.display(), "records that only this copy held are damaged; it is kept, narad verify shows what is damaged");
+                tracing::error!(
+                    %copy, kept = %path.display(),
+                    "failed to salvage damaged records that only this copy held; the copy is kept, \
+                     and narad verify lists the damage"
+                );
             }
             // An interrupted attempt has already moved the partition's directory aside.
             Err(narad_storage::StorageError::NoSuchCopy { .. }) => {}
