@@ -5,6 +5,7 @@
 
 pub mod quota;
 pub mod refusal;
+mod size;
 
 use crate::disk_watch::DiskSpace;
 use crate::names::PartitionLabel;
@@ -17,11 +18,35 @@ use narad_text::names::NAME_MAX_BYTES;
 pub use narad_text::names::truncated_and_redacted;
 use narad_text::units;
 use narad_wire::error::{ErrorCode, Subcode, WireError, WireFault};
+pub use size::{Quantity, check_size_limit, too_large};
 use std::path::Path;
 
 /// Trimming frees nothing behind an unfinished job, and retention deletes unfinished jobs too.
+/// Nodes of 0.19.0 compare this text, so it must not change.
 pub const FULL_DISK_HINT: &str = "free disk space or add a node; narad topic alter TOPIC --delete-acked \
                                   frees all finished jobs, also those behind an unfinished one";
+
+/// The detail of a full disk's error, until the node has added its own advice to the hint. It is
+/// no [`Subcode`], because clients cannot rely on seeing it.
+const AWAITS_DISK_ADVICE: &str = "awaits_disk_advice";
+
+/// Whether the error is that of a full disk, and no node has said yet what fills it.
+pub fn awaits_disk_advice(fault: &WireFault) -> bool {
+    fault.detail == AWAITS_DISK_ADVICE
+}
+
+/// Adds advice to the error of a full disk. A node that has forwarded the records then adds none,
+/// since its own disk is not the full one.
+pub fn add_disk_advice(fault: &mut WireFault, advice: &str) {
+    fault.hint.push_str(advice);
+    fault.detail.clear();
+}
+
+fn disk_full(message: String) -> WireFault {
+    WireFault::new(ErrorCode::DiskFull, message)
+        .hint(FULL_DISK_HINT)
+        .detail(AWAITS_DISK_ADVICE)
+}
 
 /// Fails if a name in a request exceeds the length limit.
 pub fn check_name_length(name: &str) -> Result<(), WireFault> {
@@ -97,29 +122,6 @@ pub fn unknown_partition(topic: &str, partition: PartitionIndex, count: usize) -
 /// A malformed request.
 pub fn invalid(message: impl Into<String>, hint: impl Into<String>) -> WireFault {
     WireFault::new(ErrorCode::Invalid, message).hint(hint)
-}
-
-/// A record or batch over its limit. Programs read `what` from the detail, so it keeps its form,
-/// as in `bytes of a record`, and the message is made from it.
-pub fn too_large(what: &str, size: usize, limit: usize) -> WireFault {
-    let message = match what.split_once(" of a ").or(what.split_once(" in a ")) {
-        Some((parts, whole)) => format!("the {whole} has {size} {parts}; the limit is {limit}"),
-        None => format!("{what} is {size}; the limit is {limit}"),
-    };
-
-    WireFault::new(ErrorCode::TooLarge, message)
-        .hint("send less at once")
-        .detail(format!(
-            r#"{{"what":"{what}","size":{size},"limit":{limit}}}"#
-        ))
-}
-
-/// Refuses a size over its limit.
-pub fn check_size_limit(what: &str, size: usize, limit: usize) -> Result<(), WireFault> {
-    if size > limit {
-        return Err(too_large(what, size, limit));
-    }
-    Ok(())
 }
 
 /// Parses and validates a node id from a request.
@@ -268,11 +270,9 @@ pub fn append_failed(partition: &PartitionLabel, error: &AppendError) -> WireFau
         )
         .hint("it is recovered and opened again by itself; see the node's log for the cause")
         .retry_after_ms(500),
-        AppendError::Full { .. } => WireFault::new(
-            ErrorCode::DiskFull,
-            format!("no room for partition {partition}: its owner's disk is full"),
-        )
-        .hint(FULL_DISK_HINT)
+        AppendError::Full { .. } => disk_full(format!(
+            "no room for partition {partition}: its owner's disk is full"
+        ))
         .retry_after_ms(1_000),
         AppendError::Busy { .. } => WireFault::new(
             ErrorCode::Busy,
@@ -335,20 +335,15 @@ pub fn wal_append_failed(error: &AppendError, data_dir: &Path) -> WireFault {
             "send them again at another node; see this node's log for the cause",
         ),
         AppendError::Full { .. } => {
-            match DiskSpace::of(data_dir).ok().and_then(warning_if_disk_full) {
-                Some(warning) => {
-                    cause = warning;
-                    (ErrorCode::DiskFull, FULL_DISK_HINT)
-                }
-                None => {
-                    cause = "it is at its cap, with records that their owners have not taken yet"
-                        .into();
-                    (
-                        ErrorCode::DiskFull,
-                        "narad cluster members shows who is away or full; wait, or raise --wal-cap-bytes",
-                    )
-                }
+            if let Some(warning) = DiskSpace::of(data_dir).ok().and_then(warning_if_disk_full) {
+                return disk_full(format!("the ingress WAL: {warning}")).retry_after_ms(100);
             }
+
+            cause = "it is at its cap, with records that their owners have not taken yet".into();
+            (
+                ErrorCode::DiskFull,
+                "narad cluster members shows who is away or full; wait, or raise --wal-cap-bytes",
+            )
         }
         AppendError::Busy { .. } => (ErrorCode::Busy, "try again shortly"),
         AppendError::TooLarge { .. } => (ErrorCode::TooLarge, "send less at once"),
@@ -480,9 +475,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_exceeded_limit_is_a_sentence_and_keeps_its_detail() {
-        let fault = too_large("bytes of a record", 13, 8);
-        assert_eq!(fault.message, "the record has 13 bytes; the limit is 8");
-        assert!(fault.detail.contains(r#""what":"bytes of a record""#));
+    fn a_full_disk_gets_advice_once() {
+        let mut fault = disk_full("no room".into());
+        assert!(awaits_disk_advice(&fault));
+
+        add_disk_advice(&mut fault, "; orders is largest");
+        assert_eq!(fault.hint, format!("{FULL_DISK_HINT}; orders is largest"));
+        assert!(!awaits_disk_advice(&fault));
     }
 }

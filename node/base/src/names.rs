@@ -26,18 +26,8 @@ impl fmt::Display for PartitionLabel {
     }
 }
 
-/// Finds the first partition id such as `t5/0` in a log line's fields, and returns its topic's id.
-pub(crate) fn topic_in_log_line(line: &str) -> Option<TopicId> {
-    // In coloured terminal logs, an ANSI reset code stands between the `=` and the field's value.
-    let mut values = line.split("=t").skip(1).chain(line.split("[0mt").skip(1));
-    values.find_map(topic_before_slash)
-}
-
 /// The topic's id, if a log field's value is a partition id such as `t5/0`.
 pub(crate) fn topic_in_log_field(value: &str) -> Option<TopicId> {
-    topic_before_slash(value.strip_prefix('t')?)
-}
-
-fn topic_before_slash(text: &str) -> Option<TopicId> {
-    text.split_once('/')?.0.parse().ok().map(TopicId)
+    let (topic, _) = value.strip_prefix('t')?.split_once('/')?;
+    topic.parse().ok().map(TopicId)
 }

@@ -8,6 +8,7 @@ pub mod executors;
 pub mod files;
 mod journal;
 pub mod log;
+mod log_topics;
 pub mod memlock;
 pub mod memory;
 pub mod notify;

@@ -36,10 +36,10 @@ fn failed_at(member: &MemberView, error: WireError) -> CliError {
     let down = error.fault().is_none();
     let mut error = prefix_error_with_node(id, error);
     if down {
-        error.hint = format!(
+        error.set_hint(format!(
             "{id} does not answer, and a backup of the cluster needs every node: start it, or back up each of the \
              others with --node ID"
-        );
+        ));
     }
     error
 }

@@ -76,7 +76,7 @@ impl CliSession {
             );
         }
         if let Some(hint) = other_family(&client, &servers[0]).await {
-            error.hint = hint;
+            error.set_hint(hint);
         }
         Err(error)
     }

@@ -8,8 +8,7 @@ use std::io;
 use std::process::ExitCode;
 
 /// How every hint about an unknown outcome begins.
-pub(crate) const MAY_HAVE_CHANGED: &str =
-    "the change may have been made: check before you repeat it";
+const MAY_HAVE_CHANGED: &str = "the change may have been made: check before you repeat it";
 
 /// The error of a failed CLI command.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -27,6 +26,9 @@ pub struct CliError {
     pub transient: bool,
     /// Whether to exit silently, because the reader of standard output has closed it.
     pub quiet: bool,
+    /// If the hint warns that a change may have been made: the advice that follows that warning,
+    /// which also holds for a request that changes nothing.
+    pub advice_in_doubt: Option<&'static str>,
 }
 
 /// The result of a CLI command.
@@ -42,7 +44,22 @@ impl CliError {
             usage: false,
             transient: false,
             quiet: false,
+            advice_in_doubt: None,
         }
+    }
+
+    /// The error for a request whose outcome is unknown. `advice` continues the hint's sentence.
+    pub(crate) fn in_doubt(code: &str, message: impl Into<String>, advice: &'static str) -> Self {
+        Self {
+            advice_in_doubt: Some(advice),
+            ..Self::new(code, message, format!("{MAY_HAVE_CHANGED}{advice}"))
+        }
+    }
+
+    /// Replaces the hint with one that holds whether or not the request changes anything.
+    pub(crate) fn set_hint(&mut self, hint: String) {
+        self.hint = hint;
+        self.advice_in_doubt = None;
     }
 
     /// A usage error: the arguments are invalid.
@@ -83,7 +100,7 @@ impl CliError {
     pub(crate) fn with_nothing_changed(mut self) -> Self {
         const TRY_AGAIN: &str = "nothing was changed: run it again";
 
-        if let Some(advice) = self.hint.strip_prefix(MAY_HAVE_CHANGED) {
+        if let Some(advice) = self.advice_in_doubt.take() {
             self.hint = format!("{TRY_AGAIN}{advice}");
         } else if self.code == code_name(ErrorCode::UnknownOutcome) {
             self.hint = TRY_AGAIN.into();
@@ -150,6 +167,8 @@ impl From<narad_wire::tls::TlsError> for CliError {
 
 impl From<WireFault> for CliError {
     fn from(fault: WireFault) -> Self {
+        let is_in_doubt = fault.hint.is_empty()
+            && matches!(fault.code, ErrorCode::UnknownOutcome | ErrorCode::Timeout);
         let hint = if fault.hint.is_empty() {
             default_hint(fault.code).to_owned()
         } else {
@@ -157,6 +176,7 @@ impl From<WireFault> for CliError {
         };
         Self {
             transient: code_is_transient(fault.code),
+            advice_in_doubt: is_in_doubt.then_some(""),
             ..Self::new(code_name(fault.code), fault.message, hint)
         }
     }
@@ -173,16 +193,12 @@ impl From<WireError> for CliError {
                 format!("cannot connect to {addr}: {message}"),
                 "check that the node runs, and name the right one: --server HOST:PORT or NARAD_SERVER",
             ),
-            WireError::Timeout { .. } => Self::new(
-                "timeout",
-                message,
-                format!("{MAY_HAVE_CHANGED}; --timeout allows more time"),
-            ),
-            WireError::Disconnected { .. } => Self::new(
-                "disconnected",
-                message,
-                format!("{MAY_HAVE_CHANGED}, at this node or another"),
-            ),
+            WireError::Timeout { .. } => {
+                Self::in_doubt("timeout", message, "; --timeout allows more time")
+            }
+            WireError::Disconnected { .. } => {
+                Self::in_doubt("disconnected", message, ", at this node or another")
+            }
             WireError::Protocol { .. } => Self::new(
                 "protocol",
                 message,
@@ -282,5 +298,13 @@ mod tests {
 
         let other = CliError::new("timeout", "moves still run", "see them");
         assert_eq!(other.with_nothing_changed().hint, "see them");
+    }
+
+    #[test]
+    fn a_replaced_hint_stays() {
+        let mut error = CliError::from(WireError::timeout(std::time::Duration::from_secs(1)));
+        error.set_hint("start n2".into());
+
+        assert_eq!(error.with_nothing_changed().hint, "start n2");
     }
 }

@@ -3,6 +3,7 @@
 //! Invariants: a crate depends only on the crates that `ARROWS` lists for it.
 
 mod layering;
+mod sentences;
 mod tidy;
 
 use std::collections::{BTreeMap, BTreeSet};

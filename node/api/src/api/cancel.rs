@@ -8,7 +8,7 @@ use super::Api;
 use super::queues::UnreachedNodes;
 use crate::limits::WAL_DISPATCH_WAIT_MS;
 use narad_base::clock::mono_ms;
-use narad_base::faults;
+use narad_base::faults::{self, Quantity};
 use narad_base::lookup::{resolve_topic, resolve_topic_with_partition};
 use narad_base::messages::commands::QueueCommand;
 use narad_core::access::Operation;
@@ -27,7 +27,7 @@ use serde_json::json;
 /// Refuses a key or an id that no record can have.
 fn check_bounds(key: Option<&[u8]>, dedup_id: &[u8]) -> Result<(), WireFault> {
     faults::check_size_limit(
-        "bytes of a key",
+        Quantity::Of("bytes", "key"),
         key.map_or(0, <[u8]>::len),
         RECORD_MAX_BYTES as usize,
     )?;

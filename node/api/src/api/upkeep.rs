@@ -2,7 +2,7 @@
 //! report.
 
 use super::Api;
-use narad_base::faults::FULL_DISK_HINT;
+use narad_base::faults;
 use narad_base::lookup::{read_barrier_before_delete, resolve_topic};
 use narad_base::messages::ShardAdminRequest;
 use narad_core::access::Operation;
@@ -50,7 +50,7 @@ impl Api {
         let mut disk_full_faults = outcomes
             .iter_mut()
             .filter_map(|outcome| match outcome {
-                ProducedRecordOutcome::Refused(fault) if fault.hint == FULL_DISK_HINT => {
+                ProducedRecordOutcome::Refused(fault) if faults::awaits_disk_advice(fault) => {
                     Some(fault)
                 }
                 _ => None,
@@ -61,7 +61,7 @@ impl Api {
         }
 
         let advice = self.advice_for_full_disk().await;
-        disk_full_faults.for_each(|fault| fault.hint.push_str(&advice));
+        disk_full_faults.for_each(|fault| faults::add_disk_advice(fault, &advice));
     }
 
     /// Names this node's largest topics, and the unfinished record that keeps most acked bytes from

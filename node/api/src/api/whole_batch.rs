@@ -3,7 +3,7 @@
 use super::Api;
 use super::disk_wait::Patience;
 use super::records::ParsedProduceRequest;
-use narad_base::faults;
+use narad_base::faults::{self, Quantity};
 use narad_core::access::Operation;
 use narad_core::ids::PartitionIndex;
 use narad_core::meta::Topic;
@@ -102,7 +102,7 @@ impl Api {
             highest_partition = highest_partition.max(message.partition);
             total_bytes += message.record().bytes();
         }
-        faults::check_size_limit("bytes in a batch", total_bytes, BATCH_MAX_BYTES)?;
+        faults::check_size_limit(Quantity::BATCH_BYTES, total_bytes, BATCH_MAX_BYTES)?;
 
         let topic = self.shard().resolve_topic(topic, highest_partition).await?;
         for (index, message) in messages.iter_mut().enumerate() {

@@ -9,7 +9,7 @@ use crate::api::disk_wait::ClientSocket;
 use crate::api::records::{ConsumeCallParams, ParsedProduceRequest};
 use futures::future::Either;
 use hyper::body::Bytes;
-use narad_base::faults;
+use narad_base::faults::{self, Quantity};
 use narad_base::messages::{DeliveredRecord, LeaseRef, LeaseRequest, ReplayBatch, ReplayRange};
 use narad_base::metrics::Call as Counted;
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
@@ -178,7 +178,7 @@ impl Destination {
             true => Vec::new(),
             false => {
                 let bytes = records.len() * shared_extras.as_ref().cost_bytes();
-                faults::check_size_limit("bytes in a batch", bytes, BATCH_MAX_BYTES)?;
+                faults::check_size_limit(Quantity::BATCH_BYTES, bytes, BATCH_MAX_BYTES)?;
                 records
                     .iter()
                     .map(|record| {

@@ -8,7 +8,7 @@ mod watch;
 
 use crate::api::gate::CallLimiter;
 use crate::api::moves;
-use narad_base::faults::check_size_limit;
+use narad_base::faults::{Quantity, check_size_limit};
 use narad_base::messages::{
     MoveStepRequest, PartitionStat, PeerIdentity, ShardAppendRequest, WalSequencedBatch,
 };
@@ -115,7 +115,11 @@ fn read_append(params: &peer::AppendParams) -> Result<Batch, WireFault> {
     let seqs = params.get_seqs()?;
     let list = params.get_records()?;
 
-    check_size_limit("records in a batch", list.len() as usize, BATCH_MAX_RECORDS)?;
+    check_size_limit(
+        Quantity::BATCH_RECORDS,
+        list.len() as usize,
+        BATCH_MAX_RECORDS,
+    )?;
     if seqs.len() != list.len() {
         return Err(faults::invalid(
             format!(
@@ -141,7 +145,7 @@ fn read_append(params: &peer::AppendParams) -> Result<Batch, WireFault> {
         }
         last_seq = WalSeq(seq);
         batch_bytes = batch_bytes.saturating_add(record.bytes());
-        check_size_limit("bytes in a batch", batch_bytes, BATCH_MAX_BYTES)?;
+        check_size_limit(Quantity::BATCH_BYTES, batch_bytes, BATCH_MAX_BYTES)?;
         records.push((last_seq, record));
     }
 
@@ -235,10 +239,14 @@ fn read_relay(
     let key = read_partition_key(params.get()?.get_partition()?);
     let list = params.get()?.get_records()?;
     let mut extras = Vec::new();
-    check_size_limit("records in a batch", list.len() as usize, BATCH_MAX_RECORDS)?;
+    check_size_limit(
+        Quantity::BATCH_RECORDS,
+        list.len() as usize,
+        BATCH_MAX_RECORDS,
+    )?;
     let records = full_record_refs(list, &mut extras).map_err(WireFault::malformed)?;
     let bytes = records.iter().map(|record| record.bytes()).sum();
-    check_size_limit("bytes in a batch", bytes, BATCH_MAX_BYTES)?;
+    check_size_limit(Quantity::BATCH_BYTES, bytes, BATCH_MAX_BYTES)?;
     Ok((key, records.into_iter().collect()))
 }
 

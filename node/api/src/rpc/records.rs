@@ -6,7 +6,7 @@ use super::record_writer::RecordWriter;
 use crate::api::Api;
 use crate::api::disk_wait::Patience;
 use crate::api::records::{ConsumeCallParams, ParsedProduceRequest};
-use narad_base::faults;
+use narad_base::faults::{self, Quantity};
 use narad_base::messages::{
     LeaseRef, LeaseRequest, ReplayBatch, ReplayRange, Settle, SettleAction,
 };
@@ -70,7 +70,11 @@ fn read_produce(
     let partition = parse_optional_partition(params.get_partition())?;
     let list = params.get_records()?;
     let mut extras = Vec::new();
-    faults::check_size_limit("records in a batch", list.len() as usize, BATCH_MAX_RECORDS)?;
+    faults::check_size_limit(
+        Quantity::BATCH_RECORDS,
+        list.len() as usize,
+        BATCH_MAX_RECORDS,
+    )?;
     let records = full_record_refs(list, &mut extras).map_err(WireFault::malformed)?;
     let request = ParsedProduceRequest::new(
         params.get_topic()?.to_string()?,
@@ -199,7 +203,7 @@ pub(super) async fn nack(
     let how = match (is_unread, delay_ms) {
         (false, _) if is_unconfirmed => {
             return Err(faults::invalid(
-                "unconfirmed goes only with unread",
+                "unconfirmed requires unread",
                 "set both or neither",
             ));
         }
@@ -333,7 +337,7 @@ fn read_leases(
     let count = list.len() as usize;
     if count > BATCH_MAX_RECORDS {
         return Err(faults::too_large(
-            "leases in a call",
+            Quantity::In("leases", "call"),
             count,
             BATCH_MAX_RECORDS,
         ));

@@ -1,8 +1,8 @@
 //! The log goes to standard error, and its latest lines are kept for bug reports.
 
 use super::journal;
+use super::log_topics::TopicNames;
 use crate::names;
-use narad_core::ids::TopicId;
 use narad_core::meta::MetaState;
 use serde_json::{Map, Value};
 use std::borrow::Cow;
@@ -61,8 +61,9 @@ pub fn start(metadata: watch::Receiver<Arc<MetaState>>) {
 
     // The check of the settings reports a wrong format.
     let format = LogFormat::from_env().unwrap_or(LogFormat::Text);
+    let topics = TopicNames::new(metadata);
     let writer = StderrLogWriter {
-        metadata,
+        topics: topics.clone(),
         format,
         level: Level::INFO,
     };
@@ -72,7 +73,10 @@ pub fn start(metadata: watch::Receiver<Arc<MetaState>>) {
 
     // This fails only if a tracing subscriber is installed already, and that one should stay.
     let _ = match format {
-        LogFormat::Text => builder.with_ansi(io::stderr().is_terminal()).try_init(),
+        LogFormat::Text => builder
+            .with_ansi(io::stderr().is_terminal())
+            .fmt_fields(topics)
+            .try_init(),
         LogFormat::Json => builder.json().try_init(),
     };
 }
@@ -123,11 +127,10 @@ fn with_public_target(line: Cow<'_, str>) -> Cow<'_, str> {
     renamed.map_or(line, Cow::Owned)
 }
 
-/// The log writer. It expects one line per write, and adds the topic's name to lines that contain a
-/// topic id.
+/// The log writer. It expects one line per write.
 #[derive(Clone)]
 struct StderrLogWriter {
-    metadata: watch::Receiver<Arc<MetaState>>,
+    topics: TopicNames,
     format: LogFormat,
     level: Level,
 }
@@ -148,22 +151,6 @@ impl MakeWriter<'_> for StderrLogWriter {
 }
 
 impl StderrLogWriter {
-    fn topic_name(&self, id: TopicId) -> Option<String> {
-        let state = self.metadata.borrow().clone();
-        Some(state.topics.get(&id)?.name.to_string())
-    }
-
-    fn edit_text(&self, bytes: &[u8]) -> String {
-        let text = with_public_target(String::from_utf8_lossy(bytes));
-        // Append no topic name to an audit log line, which must end with its JSON.
-        let topic = names::topic_in_log_line(&text).filter(|_| !text.ends_with("}\n"));
-
-        match topic.and_then(|id| self.topic_name(id)) {
-            Some(name) => format!("{} topic={name}\n", text.trim_end()),
-            None => text.into_owned(),
-        }
-    }
-
     /// Edits the parsed line, since changes to its text could corrupt it. An event's own fields
     /// stay nested, because some are called `target` too.
     fn edit_json(&self, bytes: &[u8]) -> Option<String> {
@@ -174,7 +161,7 @@ impl StderrLogWriter {
         let message = fields.remove("message").unwrap_or_default();
         let mut values = fields.values().filter_map(Value::as_str);
         let topic = values.find_map(names::topic_in_log_field);
-        if let Some(name) = topic.and_then(|id| self.topic_name(id)) {
+        if let Some(name) = topic.and_then(|id| self.topics.name_of(id)) {
             fields.insert("topic".into(), name.into());
         }
 
@@ -187,7 +174,7 @@ impl StderrLogWriter {
 impl Write for StderrLogWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let line = match self.format {
-            LogFormat::Text => self.edit_text(bytes),
+            LogFormat::Text => with_public_target(String::from_utf8_lossy(bytes)).into_owned(),
             LogFormat::Json => self
                 .edit_json(bytes)
                 .unwrap_or_else(|| String::from_utf8_lossy(bytes).into_owned()),

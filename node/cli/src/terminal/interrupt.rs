@@ -153,10 +153,8 @@ pub(crate) async fn run_until_cancelled<T>(
 }
 
 fn unanswered() -> CliError {
-    CliError::interrupted(
-        "a call was still in progress",
-        crate::error::MAY_HAVE_CHANGED,
-    )
+    let message = "interrupted; a call was still in progress";
+    CliError::in_doubt("interrupted", message, "")
 }
 
 fn end_at_last(as_json: bool) {

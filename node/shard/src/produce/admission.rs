@@ -5,7 +5,7 @@ use super::call::{PendingProduce, ValidatedRecords};
 use super::request::{ParsedProduceRequest, ProduceCallOptions, ProduceRecords};
 use super::{extras, timestamps};
 use crate::Shard;
-use narad_base::faults;
+use narad_base::faults::{self, Quantity};
 use narad_core::ids::{PartitionIndex, WallMs};
 use narad_core::leases::ClockSnapshot;
 use narad_core::meta::{MetaState, Topic};
@@ -62,7 +62,7 @@ pub fn check_record_size(topic: &Topic, key: Option<&[u8]>, value: &[u8]) -> Res
 
     let hint = "split it, or keep it elsewhere and send its name; narad topic alter \
                 --max-record-bytes raises a topic's limit, up to 1MiB";
-    Err(faults::too_large("bytes of a record", size_bytes, limit_bytes).hint(hint))
+    Err(faults::too_large(Quantity::Of("bytes", "record"), size_bytes, limit_bytes).hint(hint))
 }
 
 /// The times and permissions against which a produce call's records are validated.

@@ -3,7 +3,7 @@
 use super::append::disk_bytes;
 use crate::limits::RECORD_MEMORY_OVERHEAD_BYTES;
 use narad_base::clock::wall_ms;
-use narad_base::faults::check_size_limit;
+use narad_base::faults::{Quantity, check_size_limit};
 use narad_core::ids::{PartitionIndex, WallMs};
 use narad_core::record::{Fields, Sender};
 use narad_core::routing::stable_hash;
@@ -75,7 +75,7 @@ impl ParsedProduceRequest {
         let mut is_encodable = true;
         for record in &mut records {
             bytes = bytes.saturating_add(record.bytes());
-            check_size_limit("bytes in a batch", bytes, BATCH_MAX_BYTES)?;
+            check_size_limit(Quantity::BATCH_BYTES, bytes, BATCH_MAX_BYTES)?;
             has_keys |= record.key.is_some();
             if record.time == WallMs(0) {
                 record.time = arrived;

@@ -2,7 +2,7 @@
 
 use super::PeerServer;
 use futures::future::{Either, select};
-use narad_base::faults::{self, check_size_limit};
+use narad_base::faults::{self, Quantity, check_size_limit};
 use narad_base::methods::RpcResult;
 use narad_core::watch::{CallId, Subject, WATCH_SUBJECTS_MAX};
 use narad_schema::peer_capnp::peer;
@@ -37,7 +37,7 @@ fn read_call(params: peer::WatchParams) -> Result<(CallId, Vec<Subject>), WireFa
     let params = params.get()?;
     let subjects = params.get_add()?;
     check_size_limit(
-        "subjects of a watch",
+        Quantity::Of("subjects", "watch"),
         subjects.len() as usize,
         WATCH_SUBJECTS_MAX,
     )?;
