@@ -6,7 +6,7 @@
 use narad_base::accept;
 use narad_base::caller::Caller;
 use narad_base::context::NodeContext;
-use narad_base::faults::{self, check_size_limit, parse_node_id};
+use narad_base::faults::{self, Quantity, check_size_limit, parse_node_id};
 use narad_base::messages::{ControlPlaneRequest, JoinRequest, NodeHeartbeat, PeerIdentity};
 use narad_base::methods;
 use narad_base::methods::RpcResult;
@@ -223,7 +223,11 @@ impl ControlCalls {
     ) -> RpcResult {
         let params = params.get()?;
         let body = params.get_body()?;
-        check_size_limit("bytes of a Raft message", body.len(), RAFT_BODY_MAX_BYTES)?;
+        check_size_limit(
+            Quantity::Of("bytes", "Raft message"),
+            body.len(),
+            RAFT_BODY_MAX_BYTES,
+        )?;
         // A node with a certificate may not send Raft messages in another node's name.
         if self.sender.certified.is_some()
             && let Some(claimed_id) = narad_raft::RaftMessageKind::from_number(params.get_kind())
@@ -251,7 +255,11 @@ impl ControlCalls {
     ) -> RpcResult {
         self.check_cluster()?;
         let bytes = params.get()?.get_command()?;
-        check_size_limit("bytes of a command", bytes.len(), RAFT_BODY_MAX_BYTES)?;
+        check_size_limit(
+            Quantity::Of("bytes", "command"),
+            bytes.len(),
+            RAFT_BODY_MAX_BYTES,
+        )?;
         let command: Command = serde_json::from_slice(bytes).map_err(|error| {
             faults::invalid(
                 format!("a command that cannot be read: {error}"),
@@ -393,7 +401,7 @@ fn read_beat(params: &peer::HeartbeatParams) -> Result<NodeHeartbeat, WireFault>
 
     let backlogs = beat.get_waiting_for()?;
     check_size_limit(
-        "nodes in a heartbeat",
+        Quantity::In("nodes", "heartbeat"),
         backlogs.len() as usize,
         narad_core::defaults::MEMBERS_MAX,
     )?;
@@ -433,7 +441,7 @@ fn read_partitions(
 ) -> Result<Vec<narad_base::messages::PartitionSize>, WireFault> {
     let partitions = beat.get_partition_bytes()?;
     check_size_limit(
-        "partitions in a heartbeat",
+        Quantity::In("partitions", "heartbeat"),
         partitions.len() as usize,
         narad_base::limits::HEARTBEAT_PARTITIONS_MAX,
     )?;

@@ -315,10 +315,16 @@ impl Machine {
     /// Tells the recorder which handovers the node has given up. The metric names no partition and
     /// ends with its process.
     pub(crate) fn note_unanswered(&self) {
+        // The second text is that of earlier releases.
+        const TEXTS: [&str; 2] = [
+            "failed to get the old owner's leases",
+            "the handover is not answered",
+        ];
+
         let log = self.log();
         for line in log
             .lines()
-            .filter(|line| line.contains("the handover is not answered"))
+            .filter(|line| TEXTS.iter().any(|text| line.contains(text)))
         {
             let read = || {
                 let (topic, rest) = line.split_once(" copy=t")?.1.split_once('/')?;

@@ -66,7 +66,7 @@ impl Partition {
         let unfinished = self.leases.borrow().unfinished_count_within(run);
         let damaged = read.stored_within(run).min(unfinished);
         if damaged > 0 {
-            tracing::error!(copy = %self.copy, %from, %to, "corrupt records are passed over; narad verify lists them");
+            tracing::error!(copy = %self.copy, %from, %to, "failed to read corrupt records; skipping them. narad verify lists them");
             self.ctx.metrics.skipped_records.inc_by(damaged);
         }
         self.leases.borrow_mut().mark_done(run);
@@ -357,7 +357,7 @@ impl Partition {
         let cause = error.to_string();
         // Log each cause once, not each retry.
         if self.delivery.record_read_failure(at, &cause) {
-            tracing::error!(copy = %self.copy, %error, "records cannot be read; the others are delivered, these are tried every second for a minute and then passed over");
+            tracing::error!(copy = %self.copy, %error, "failed to read records; delivering the others, and retrying these every second for a minute before skipping them");
         }
     }
 }

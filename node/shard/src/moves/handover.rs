@@ -197,8 +197,7 @@ impl Shard {
                     let cause = response.err().map(|fault| fault.message);
                     tracing::warn!(
                         copy = %partition.copy, from = %previous_owner.node, cause,
-                        "failed to get the old owner's leases: the handover is not answered, so \
-                         some jobs may run twice"
+                        "failed to get the old owner's leases; some jobs may run twice"
                     );
                     partition.leases.borrow_mut().give_up_handover(now);
                     self.ctx.metrics.handovers_unanswered.inc();

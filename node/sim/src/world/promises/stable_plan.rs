@@ -56,7 +56,9 @@ fn fault_of_plan(state: &MetaState) -> Option<String> {
             | Command::CancelHandoff { key, .. } => *key,
             _ => continue,
         };
-        let assignment = state.assignment(key)?;
+        let Some(assignment) = state.assignment(key) else {
+            return Some(format!("a plan names an unknown partition: {command:?}"));
+        };
         let Some(target) = &assignment.target else {
             continue;
         };
