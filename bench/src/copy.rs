@@ -1,7 +1,7 @@
 //! `narad-bench copy`: how fast a partition is copied and what that costs at each side, beside what
 //! the disk, the wire and a copy without the product give.
 //!
-//! Invariants: everything was measured in turns, in one run, on the same disk; every copy
+//! Invariants: everything was measured in rounds, in one run, on the same disk; every copy
 //! is a whole move with its syncs, and its content is looked up at the end; the nodes are ended and
 //! all data is removed, whatever happens.
 

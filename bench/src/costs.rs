@@ -16,7 +16,7 @@ use crate::report::bars::{Bar, BarReport, Pairs};
 use crate::report::machine::Machine;
 use crate::report::{render, table};
 use crate::rig::bench_cluster::ClusterArgs;
-use crate::rig::turns::ratios;
+use crate::rig::rounds::ratios;
 use crate::stop::Stop;
 use cases::{Case, Rule, Work};
 use scale::ScaleCase;
@@ -27,7 +27,7 @@ use std::path::PathBuf;
 /// Figures with their names. One that an older node lacks is not a number.
 type Figures = Vec<(&'static str, f64)>;
 
-/// The turns of each case, in the order of the cases.
+/// The rounds of each case, in the order of the cases.
 struct Runs(Vec<(String, Vec<Figures>)>);
 
 /// Arguments.
@@ -87,11 +87,11 @@ impl CostsArgs {
 }
 
 impl Runs {
-    /// A figure's value in each turn of a case.
+    /// A figure's value in each round of a case.
     fn values(&self, case: &str, figure: &str) -> Option<Vec<f64>> {
-        let (_, turns) = self.0.iter().find(|(name, _)| name == case)?;
-        let value = |turn: &Figures| Some(turn.iter().find(|(name, _)| *name == figure)?.1);
-        turns.iter().map(value).collect()
+        let (_, rounds) = self.0.iter().find(|(name, _)| name == case)?;
+        let value = |round: &Figures| Some(round.iter().find(|(name, _)| *name == figure)?.1);
+        rounds.iter().map(value).collect()
     }
 
     /// The bar of a rule whose cases were measured.
@@ -111,8 +111,8 @@ impl Runs {
     /// By figure and case.
     fn json(&self) -> Value {
         let mut figures = BTreeMap::<&str, Map<String, Value>>::new();
-        for (case, turns) in &self.0 {
-            for (figure, _) in &turns[0] {
+        for (case, rounds) in &self.0 {
+            for (figure, _) in &rounds[0] {
                 let pairs = Pairs::of(&self.values(case, figure).unwrap_or_default());
                 let by_case = figures.entry(figure).or_default();
                 by_case.insert(case.clone(), json!(pairs));
@@ -153,8 +153,8 @@ impl Runs {
     }
 }
 
-/// Measures the cases that start new nodes for each turn.
-async fn take_turns(args: &CostsArgs, stop: &Stop) -> Result<Runs, RigError> {
+/// Measures the cases that start new nodes for each round.
+async fn measure_rounds(args: &CostsArgs, stop: &Stop) -> Result<Runs, RigError> {
     let cases = args.cases()?;
     if cases.is_empty() {
         return Ok(Runs(Vec::new()));
@@ -167,11 +167,11 @@ async fn take_turns(args: &CostsArgs, stop: &Stop) -> Result<Runs, RigError> {
             .collect(),
     );
     let mut peaks = measure::Peaks::default();
-    for turn in 0..usize::from(args.turns) {
-        eprintln!("costs: turn {} of {}", turn + 1, args.turns);
+    for round in 0..usize::from(args.turns) {
+        eprintln!("costs: turn {} of {}", round + 1, args.turns);
         // Cases that are compared stand next to each other, and take turns in going first.
         for at in 0..cases.len() {
-            let at = [at, cases.len() - 1 - at][turn % 2];
+            let at = [at, cases.len() - 1 - at][round % 2];
             let case = &cases[at];
             let cluster = ClusterArgs {
                 narad: [&args.cluster.narad, &args.baseline][usize::from(case.is_baseline)].clone(),
@@ -191,7 +191,7 @@ pub async fn run(args: &CostsArgs, stop: &Stop) -> Result<(String, BarReport), R
     args.cluster.own_only()?;
     let machine = Machine::of(&args.cluster.dir);
 
-    let mut runs = take_turns(args, stop).await?;
+    let mut runs = measure_rounds(args, stop).await?;
     let rules = cases::rules().into_iter();
     let mut bars: Vec<_> = rules.filter_map(|rule| runs.bar(rule)).collect();
 

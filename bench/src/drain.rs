@@ -15,7 +15,7 @@ use crate::rig::bench_cluster::{ClusterArgs, Measured};
 use crate::rig::callers::ProduceCaller;
 use crate::rig::drive;
 use crate::rig::memory::MemoryDisk;
-use crate::rig::turns::{Turns, ratios};
+use crate::rig::rounds::{Rounds, ratios};
 use crate::stop::Stop;
 use crate::units::parse_bytes;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -234,7 +234,7 @@ async fn against_baseline(
         ));
     };
     let baseline = args.baseline_cluster();
-    let seconds = Turns::cold(PAIRS_MIN).of_two("against the baseline", async |side| {
+    let seconds = Rounds::cold(PAIRS_MIN).of_two("against the baseline", async |side| {
         let cluster = [&args.cluster, &baseline][side];
         Ok(once(link, cluster, count, args.per_topic, stop)
             .await?

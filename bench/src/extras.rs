@@ -9,8 +9,8 @@ use crate::report::bars::{Bar, BarReport, Bound};
 use crate::report::machine::Machine;
 use crate::rig::bench_cluster::{ClusterArgs, Measured};
 use crate::rig::drive::{self, Slot, Until};
+use crate::rig::rounds::{Rounds, compare, each};
 use crate::rig::stock::{self, Stock};
-use crate::rig::turns::{Turns, compare, each};
 use crate::stop::Stop;
 use crate::units::parse_bytes;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -101,7 +101,7 @@ async fn produce(
 
 async fn headers(args: &ExtrasArgs, bars: &mut Vec<Bar>, stop: &Stop) -> Result<Value, RigError> {
     let cluster = Measured::start(&args.cluster, 1).await?;
-    let sides = Turns::USUAL.of_two("headers", async |side| {
+    let sides = Rounds::USUAL.of_two("headers", async |side| {
         let (stock, slot) = produce(args, &cluster, [&HEADERS[..], &[]][side], stop).await?;
         let began = Instant::now();
         stream::iter(0..slot.calls)
@@ -134,7 +134,7 @@ async fn baseline(
     stop: &Stop,
 ) -> Result<Value, RigError> {
     let (_dir, clusters) = Measured::start_beside(&args.cluster, program).await?;
-    let used_us = Turns::USUAL.of_two("against the baseline", async |side| {
+    let used_us = Rounds::USUAL.of_two("against the baseline", async |side| {
         let (stock, slot) = produce(args, &clusters[side], &[], stop).await?;
         stock.delete().await?;
         Ok(slot.cpu_s_per_million().unwrap_or(f64::NAN))

@@ -16,7 +16,7 @@ use crate::report::{histogram, record_since};
 use crate::rig::bench_cluster::{ClusterArgs, Measured};
 use crate::rig::callers::{CONSUME_ROUND, Marks, ProduceCaller};
 use crate::rig::drive::{self, Slot, Until, slots};
-use crate::rig::turns::{Turns, each, ratios};
+use crate::rig::rounds::{Rounds, each, ratios};
 use crate::sqs;
 use crate::stop::Stop;
 use crate::units::parse_bytes;
@@ -158,7 +158,7 @@ impl Consumers {
 
 /// Runs everything.
 pub async fn run(args: &FlowArgs, stop: &Stop) -> Result<BarReport, RigError> {
-    Turns::check("--pairs", args.pairs)?;
+    Rounds::check("--pairs", args.pairs)?;
     let machine = Machine::of(&args.cluster.dir);
     let mut bars = Vec::new();
     let mut figures = Map::new();
@@ -197,11 +197,11 @@ async fn over_rpc(
     };
 
     let mut bars = Vec::new();
-    for (turn, nodes) in sizes.into_iter().enumerate() {
+    for (index, nodes) in sizes.into_iter().enumerate() {
         let cluster = Measured::start(&args.cluster, nodes).await?;
         let (ratios, told) = pairs(args, &cluster, nodes, stop).await?;
         figures.insert(format!("nodes_{nodes}"), told);
-        if turn == 0 {
+        if index == 0 {
             let name = "batched flow: share of batched produce alone";
             bars.push(Bar::paired(name, &ratios, Bound::AtLeast(SHARE)));
         }
@@ -257,7 +257,9 @@ async fn pairs(
     };
 
     let label = format!("flow on {nodes} nodes");
-    let (alones, flows) = Turns::warm(args.pairs).of_pair(&label, alone, flow).await?;
+    let (alones, flows) = Rounds::warm(args.pairs)
+        .of_pair(&label, alone, flow)
+        .await?;
     let (rates, flows): (Vec<_>, Vec<_>) = flows.into_iter().unzip();
     let ratios = ratios(&rates, &each(&alones, Slot::records_per_s));
 

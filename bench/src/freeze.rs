@@ -1,7 +1,7 @@
 //! `narad-bench freeze`: how long a moving partition takes no appends, against W/B and size, and
 //! how long its clients wait.
 //!
-//! Invariants: what is compared was measured in turns, in one run; a move is ordered and
+//! Invariants: what is compared was measured in rounds, in one run; a move is ordered and
 //! waited for through the client interface; every acknowledged record is looked up afterwards, by
 //! content; the nodes are ended and their data is removed, whatever happens.
 

@@ -9,8 +9,8 @@ use crate::report::bars::{Bar, BarReport, Bound, Pairs};
 use crate::report::machine::Machine;
 use crate::rig::bench_cluster::{ClusterArgs, Measured};
 use crate::rig::moves::Mover;
+use crate::rig::rounds::{Rounds, ratios};
 use crate::rig::stock::{self, PUT_OFF, SMALL_BYTES, Stock};
-use crate::rig::turns::{Turns, ratios};
 use crate::stop::Stop;
 use narad_wire::client::TopicSettingsView;
 use narad_wire::client::calls::Settle;
@@ -193,7 +193,7 @@ pub(crate) fn ms_since(began: Instant) -> f64 {
 
 async fn dead_letters(args: &JobsArgs, stop: &Stop) -> Result<(Bar, Value), RigError> {
     let cluster = Measured::start(&args.cluster, 1).await?;
-    let took_ms = Turns::USUAL.of_two("dead letters", async |side| {
+    let took_ms = Rounds::USUAL.of_two("dead letters", async |side| {
         move_letters(&cluster, args.dead_letters, side == 0, stop).await
     });
     let [owner_ms, client_ms] = took_ms.await?;

@@ -11,7 +11,7 @@ use crate::report::machine::Machine;
 use crate::rig::bench_cluster::ClusterArgs;
 use crate::rig::callers::{Caller, value};
 use crate::rig::drive::{self, Slot, Until};
-use crate::rig::turns::{Turns, compare, each};
+use crate::rig::rounds::{Rounds, compare, each};
 use crate::stop::Stop;
 use narad_core::access::Principal;
 use narad_wire::client::{Client, ClientOptions, Credentials, Record, TopicSettingsView};
@@ -150,7 +150,7 @@ pub async fn run(args: &NeighboursArgs, stop: &Stop) -> Result<BarReport, RigErr
 
     let mut bars = Vec::new();
     if let Some(baseline) = &args.baseline {
-        let rates = Turns::USUAL.of_two("the loud user alone", async |side| {
+        let rates = Rounds::USUAL.of_two("the loud user alone", async |side| {
             loud_alone(&start([&narad, baseline][side])?, &certs, args, stop).await
         });
         compare(
@@ -163,18 +163,18 @@ pub async fn run(args: &NeighboursArgs, stop: &Stop) -> Result<BarReport, RigErr
 
     let mut cluster = start(&narad)?;
     cluster.keep = args.cluster.keep;
-    let turns = side_by_side(&cluster, certs.clone(), args, stop).await?;
+    let rounds = side_by_side(&cluster, certs.clone(), args, stop).await?;
 
     let over_bound =
         |[alone, beside, ..]: &[f64; 4]| beside / P99_MAX_US.max(P99_MAX_SLOWDOWN * alone);
-    let shares = each(&turns, over_bound);
+    let shares = each(&rounds, over_bound);
     bars.push(Bar::paired(
         "the quiet user's p99 / 50 ms, or 10 times alone",
         &shares,
         Bound::AtMost(1.0),
     ));
 
-    let of = |at: usize| Pairs::of(&each(&turns, |turn| turn[at]));
+    let of = |at: usize| Pairs::of(&each(&rounds, |round| round[at]));
     let figures = json!({"p99_alone_us": of(0), "p99_beside_us": of(1), "beside_over_alone": of(2), "loud_bytes_per_s": of(3)});
     Ok(BarReport {
         command: "neighbours",
@@ -206,7 +206,7 @@ async fn loud_alone(
         .bytes_per_s())
 }
 
-/// For each turn: the quiet user's p99 alone and beside the loud one, their ratio, and the loud
+/// For each round: the quiet user's p99 alone and beside the loud one, their ratio, and the loud
 /// user's bytes a second.
 async fn side_by_side(
     cluster: &Cluster,
@@ -235,7 +235,7 @@ async fn side_by_side(
     };
 
     // One side only, because the loud user always begins after the quiet one was measured alone.
-    let turns = Turns::USUAL.of_many("neighbours", 1, async |_| {
+    let rounds = Rounds::USUAL.of_many("neighbours", 1, async |_| {
         create("loud").await?;
         let alone = p99_us().await?;
         let own = (server.clone(), certs.clone(), stop.clone());
@@ -252,5 +252,5 @@ async fn side_by_side(
         glommio::timer::sleep(time).await;
         Ok([alone, beside, beside / alone, loud.bytes_per_s()])
     });
-    Ok(turns.await?.remove(0))
+    Ok(rounds.await?.remove(0))
 }

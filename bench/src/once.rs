@@ -11,7 +11,7 @@ use crate::report::bars::{Bar, BarReport, Bound, Pairs};
 use crate::report::machine::Machine;
 use crate::rig::bench_cluster::{ClusterArgs, Measured};
 use crate::rig::callers::Marks;
-use crate::rig::turns::{Turns, compare, ratios};
+use crate::rig::rounds::{Rounds, compare, ratios};
 use crate::stop::Stop;
 use crate::units::parse_bytes;
 use narad_wire::client::Settings;
@@ -91,7 +91,7 @@ async fn check_stored(cluster: &Measured, topic: &str, records: u64) -> Result<(
 async fn ids(args: &OnceArgs, bars: &mut Vec<Bar>, stop: &Stop) -> Result<Value, RigError> {
     let cluster = args.start(1, args.calls() * BATCH as u64).await?;
     let rates = async |label, partitions| {
-        Turns::USUAL
+        Rounds::USUAL
             .of_two(label, async |side| {
                 cluster.fresh(TOPIC, partitions).await?;
                 let caller = flow::producer(&cluster, [Marks::Ids, Marks::None][side]).await?;
@@ -111,7 +111,7 @@ async fn ids(args: &OnceArgs, bars: &mut Vec<Bar>, stop: &Stop) -> Result<Value,
 
 async fn ordered(args: &OnceArgs, bars: &mut Vec<Bar>, stop: &Stop) -> Result<Value, RigError> {
     let cluster = args.start(1, 0).await?;
-    let rates = Turns::USUAL.of_two("ordered keys", async |side| {
+    let rates = Rounds::USUAL.of_two("ordered keys", async |side| {
         let mut settings = Settings::default();
         settings.ordered = side == 0;
         cluster.fresh_with(TOPIC, PARTITIONS, &settings).await?;
@@ -134,7 +134,7 @@ async fn fair(args: &OnceArgs, bars: &mut Vec<Bar>, stop: &Stop) -> Result<Value
         ("scattered", Marks::ScatteredKeys(FAIR_KEYS), 0.5),
         ("in blocks", Marks::KeyBlocks(block_records), 0.25),
     ] {
-        let rates = Turns::USUAL.of_two(layout, async |side| {
+        let rates = Rounds::USUAL.of_two(layout, async |side| {
             let mut settings = Settings::default();
             settings.fair = side == 0;
             cluster.fresh_with(TOPIC, 1, &settings).await?;

@@ -1,4 +1,4 @@
-//! `narad-bench peers`: the same work on Narad and other queues, in turns on one disk; and Narad's
+//! `narad-bench peers`: the same work on Narad and other queues, in rounds on one disk; and Narad's
 //! moves.
 
 pub(crate) mod jobs;
@@ -16,7 +16,7 @@ use crate::rig::bench_cluster::{ClusterArgs, Measured};
 use crate::rig::callers::{Caller, SharedCaller};
 use crate::rig::disk;
 use crate::rig::drive::{self, Slot, Until};
-use crate::rig::turns::{Turns, ratios};
+use crate::rig::rounds::{Rounds, ratios};
 use crate::stop::Stop;
 use line::PeerCaller;
 use serde_json::json;
@@ -151,9 +151,9 @@ async fn produce_and_moves(
 
     let mut rows = table(&[&["records of 1 KiB, median (quartiles)"], &servers[..]].concat());
 
-    // One turn has all kinds of work, because bars compare one kind with another.
+    // One round has all kinds of work, because bars compare one kind with another.
     let all = WORK.len() * sides.len();
-    let rates = Turns::cold(PAIRS_MIN).of_many("produce", all, async |at| {
+    let rates = Rounds::cold(PAIRS_MIN).of_many("produce", all, async |at| {
         let (peer, narad) = sides[at % sides.len()];
         let (_, shape) = WORK[at / sides.len()];
         let slot = measure(args, peer, narad, port, shape, stop).await?;
@@ -178,7 +178,7 @@ async fn produce_and_moves(
     let clients = works[2];
     let [narad, redis, nats, at_baseline, everysec] = [0, 1, 2, 3, sides.len() - 1];
     let mut bar = |name, ours: &[f64], theirs: &[&Vec<f64>], bound| {
-        let best = |turn: usize| theirs.iter().map(|rates| rates[turn]).fold(0.0, f64::max);
+        let best = |round: usize| theirs.iter().map(|rates| rates[round]).fold(0.0, f64::max);
         let best = Vec::from_iter((0..ours.len()).map(best));
         bars.push(Bar::paired(name, &ratios(ours, &best), bound));
     };

@@ -16,7 +16,7 @@ use crate::report::machine::Machine;
 use crate::rig::bench_cluster::{ClusterArgs, Measured};
 use crate::rig::echo::{EchoKind, EchoProcess};
 use crate::rig::place::temp_dir_in;
-use crate::rig::turns::Turns;
+use crate::rig::rounds::Rounds;
 use crate::sqs;
 use crate::stop::Stop;
 use crate::units::parse_bytes;
@@ -100,14 +100,14 @@ pub struct Bench<'a> {
 }
 
 impl Bench<'_> {
-    fn turns(&self) -> Turns {
-        Turns::warm(self.args.pairs)
+    fn rounds(&self) -> Rounds {
+        Rounds::warm(self.args.pairs)
     }
 }
 
 /// Runs everything.
 pub async fn run(args: &ProduceArgs, stop: &Stop) -> Result<Outcome, RigError> {
-    Turns::check("--pairs", args.pairs)?;
+    Rounds::check("--pairs", args.pairs)?;
     let place = temp_dir_in(&args.cluster.dir)?;
     let machine = Machine::of(place.path());
 
@@ -125,7 +125,7 @@ pub async fn run(args: &ProduceArgs, stop: &Stop) -> Result<Outcome, RigError> {
     let mut rows: Vec<Row> = Vec::new();
     let mut figures = Map::new();
 
-    for (turn, nodes) in sizes.into_iter().enumerate() {
+    for (index, nodes) in sizes.into_iter().enumerate() {
         let cluster = Measured::start(&args.cluster, nodes).await?;
         let bench = Bench {
             args,
@@ -135,7 +135,7 @@ pub async fn run(args: &ProduceArgs, stop: &Stop) -> Result<Outcome, RigError> {
             place: &place,
             stop,
         };
-        if turn == 0 {
+        if index == 0 {
             bars.extend(bars::all(&bench, &mut figures).await?);
             bars.extend(http::bars(&bench, &mut figures).await?);
             bars.extend(placement::keyed(&bench, &mut figures).await?);

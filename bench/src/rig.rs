@@ -1,4 +1,4 @@
-//! What the benchmarks are made of: a cluster, ways to send calls and to move partitions, turns,
+//! What the benchmarks are made of: a cluster, ways to send calls and to move partitions, rounds,
 //! and the two measures, the bare echo and the bare disk.
 //!
 //! Invariants: both sides of a comparison are driven by the same code, over as many
@@ -13,5 +13,5 @@ pub(crate) mod memory;
 pub(crate) mod moves;
 pub mod place;
 pub(crate) mod ring;
+pub(crate) mod rounds;
 pub(crate) mod stock;
-pub(crate) mod turns;

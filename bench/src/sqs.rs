@@ -14,7 +14,7 @@ use crate::report::bars::{Bar, Bound};
 use crate::rig::bench_cluster::{ClusterArgs, Measured};
 use crate::rig::callers::Caller;
 use crate::rig::drive::{self, Slot, Until, slots};
-use crate::rig::turns::{Turns, compare, each};
+use crate::rig::rounds::{Rounds, compare, each};
 use crate::stop::Stop;
 use narad_wire::client::NewSecret;
 use narad_wire::error::WireError;
@@ -230,7 +230,7 @@ pub(crate) async fn bars(
     for row in rows {
         let signed = Rc::new(Worker(Signed::new(http().await?, &key, row.batch), *row));
         let ours = Rc::new(Worker(Ours::new(http().await?, &token, row.batch), *row));
-        let sides = Turns::warm(pairs).of_pair(row.name, || run.slot(&signed), || run.slot(&ours));
+        let sides = Rounds::warm(pairs).of_pair(row.name, || run.slot(&signed), || run.slot(&ours));
         let (signed, ours) = &sides.await?;
 
         let rates = [signed, ours].map(|side| each(side, Slot::records_per_s));

@@ -12,7 +12,7 @@ mod sample;
 use crate::error::RigError;
 use crate::report::bars::{Bar, BarReport};
 use crate::report::machine::Machine;
-use crate::rig::turns::Turns;
+use crate::rig::rounds::Rounds;
 use crate::stop::Stop;
 use crate::units::parse_bytes;
 use place::Place;
@@ -47,7 +47,7 @@ type Figures = Map<String, Value>;
 
 /// Runs all bars.
 pub async fn run(args: &StorageArgs, stop: &Stop) -> Result<BarReport, RigError> {
-    Turns::check("--pairs", args.pairs)?;
+    Rounds::check("--pairs", args.pairs)?;
     let place = Place::new(&args.dir)?;
     narad_storage::prepare_executor(place.dir()).await?;
     let machine = Machine::of(place.dir());

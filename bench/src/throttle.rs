@@ -2,7 +2,7 @@
 //! the moves.
 //!
 //! Invariants: no moves, adaptive moves and unthrottled moves take turns within one run, under one
-//! load that goes on all the time; a ratio is of slots of one turn; a record that does not come is
+//! load that goes on all the time; a ratio is of slots of one round; a record that does not come is
 //! a failed run.
 
 mod foreground;
@@ -14,7 +14,7 @@ use crate::report::machine::Machine;
 use crate::rig::bench_cluster::{ClusterArgs, Measured};
 use crate::rig::drive::{self, Until};
 use crate::rig::moves::Mover;
-use crate::rig::turns::{Turns, each};
+use crate::rig::rounds::{Rounds, each};
 use crate::stop::Stop;
 use crate::units::parse_bytes;
 use foreground::{Running, Times};
@@ -91,7 +91,7 @@ type Round = [Measure; 3];
 
 /// Runs everything.
 pub async fn run(args: &ThrottleArgs, stop: &Stop) -> Result<BarReport, RigError> {
-    Turns::check("--turns", args.turns)?;
+    Rounds::check("--turns", args.turns)?;
     if !(args.rate >= 50.0 && args.quiet >= 1.0) {
         return Err(RigError::Failed(
             "a p99 needs --rate 50 and --quiet 1 at least".into(),
@@ -103,15 +103,15 @@ pub async fn run(args: &ThrottleArgs, stop: &Stop) -> Result<BarReport, RigError
     // to be here. Not before the nodes are started, which would inherit it.
     narad_wire::runtime::request_short_time_slices();
     let mover = Mover::new(cluster.servers(), stop).await?;
-    let turns = mover.borrow(all(args, &cluster, &mover)).await?;
+    let rounds = mover.borrow(all(args, &cluster, &mover)).await?;
     for topic in [MOVING, FOREGROUND] {
         cluster.delete(topic).await?;
     }
     Ok(BarReport {
         command: "throttle",
         machine,
-        bars: bars(&turns),
-        figures: figures(args, &turns),
+        bars: bars(&rounds),
+        figures: figures(args, &rounds),
     })
 }
 
@@ -130,15 +130,15 @@ async fn all(
     drive::closed(&filler, 8, Until::Calls(calls), cluster.cpu(), &mover.stop).await?;
 
     let load = Running::start(cluster, args.rate).await?;
-    let kinds = Turns::warm(args.turns).of_many("moves beside a load", KINDS.len(), async |at| {
+    let kinds = Rounds::warm(args.turns).of_many("moves beside a load", KINDS.len(), async |at| {
         let measure = slot(args, cluster, &load, KINDS[at], mover).await?;
         eprintln!("{:?}: {}", KINDS[at], told(&measure));
         Ok(measure)
     });
     let mut kinds = kinds.await?;
     load.end().await;
-    let turn = |_| std::array::from_fn(|at| kinds[at].remove(0));
-    Ok((0..args.turns).map(turn).collect())
+    let round = |_| std::array::from_fn(|at| kinds[at].remove(0));
+    Ok((0..args.turns).map(round).collect())
 }
 
 async fn slot(
@@ -210,18 +210,18 @@ fn told(slot: &Measure) -> String {
     )
 }
 
-fn bars(turns: &[Round]) -> Vec<Bar> {
-    let produce = each(turns, |[quiet, adaptive, _]| {
+fn bars(rounds: &[Round]) -> Vec<Bar> {
+    let produce = each(rounds, |[quiet, adaptive, _]| {
         adaptive.times.produce_p99_us() / quiet.times.produce_p99_us()
     });
-    let delivery = each(turns, |[quiet, adaptive, _]| {
+    let delivery = each(rounds, |[quiet, adaptive, _]| {
         adaptive.times.delivery_p99_us() / quiet.times.delivery_p99_us()
     });
-    let share = each(turns, |[_, adaptive, unthrottled]| {
+    let share = each(rounds, |[_, adaptive, unthrottled]| {
         adaptive.bytes_per_s / unthrottled.bytes_per_s
     });
     let p99_ms = |of, p99_us: fn(&Times) -> f64| {
-        let values = each(turns, |[_, adaptive, _]| p99_us(&adaptive.times) / 1e3);
+        let values = each(rounds, |[_, adaptive, _]| p99_us(&adaptive.times) / 1e3);
         let name = format!("p99 of {of}, 8 partitions moving");
         Bar::median(name, "ms", &values, Bound::AtMost(P99_MAX_MS))
     };
@@ -247,10 +247,10 @@ fn bars(turns: &[Round]) -> Vec<Bar> {
     ]
 }
 
-fn figures(args: &ThrottleArgs, turns: &[Round]) -> Value {
+fn figures(args: &ThrottleArgs, rounds: &[Round]) -> Value {
     let of = |at: usize| {
         let values =
-            |figure: &dyn Fn(&Measure) -> f64| Pairs::of(&each(turns, |turn| figure(&turn[at])));
+            |figure: &dyn Fn(&Measure) -> f64| Pairs::of(&each(rounds, |round| figure(&round[at])));
         json!({
             "produce_p50_us": values(&|slot| slot.times.produce.us(0.5) as f64),
             "produce_p99_us": values(&|slot| slot.times.produce_p99_us()),
@@ -259,10 +259,10 @@ fn figures(args: &ThrottleArgs, turns: &[Round]) -> Value {
             "calls_per_s": values(&|slot| slot.times.produce.calls_per_s()),
             "moved_bytes_per_s": values(&|slot| slot.bytes_per_s),
             "stolen_percent": values(&|slot| slot.stolen_percent),
-            "orders_that_waited": turns.iter().map(|turn| turn[at].waited).sum::<usize>(),
+            "orders_that_waited": rounds.iter().map(|round| round[at].waited).sum::<usize>(),
         })
     };
-    let unthrottled = each(turns, |[quiet, _, unthrottled]| {
+    let unthrottled = each(rounds, |[quiet, _, unthrottled]| {
         unthrottled.times.produce_p99_us() / quiet.times.produce_p99_us()
     });
     json!({
@@ -304,9 +304,9 @@ mod tests {
     }
 
     #[test]
-    fn bars_compare_slots_of_one_turn() {
-        // The machine is slower in every turn, for all kinds alike.
-        let turns: Vec<Round> = (1..=9)
+    fn bars_compare_slots_of_one_round() {
+        // The machine is slower in every round, for all kinds alike.
+        let rounds: Vec<Round> = (1..=9)
             .map(|n| {
                 [
                     measure(n * 1_000, 0.0),
@@ -316,7 +316,7 @@ mod tests {
             })
             .collect();
 
-        let values: Vec<_> = bars(&turns)
+        let values: Vec<_> = bars(&rounds)
             .iter()
             .map(|b| (b.value.unwrap(), b.ok))
             .collect();
@@ -334,6 +334,6 @@ mod tests {
             })
             .collect();
         assert!(bars(&bad)[3..].iter().all(|bar| !bar.ok));
-        assert!(bars(&turns[..8]).iter().all(|bar| !bar.ok), "too few");
+        assert!(bars(&rounds[..8]).iter().all(|bar| !bar.ok), "too few");
     }
 }

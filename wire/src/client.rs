@@ -39,6 +39,7 @@ mod maintenance;
 mod members;
 mod model;
 mod name;
+mod owner_rotation;
 mod previews;
 mod probes;
 mod producer;
@@ -50,7 +51,6 @@ mod settings_check;
 mod settling;
 mod spreader;
 mod suspects;
-mod turns;
 mod upgrades;
 mod users;
 

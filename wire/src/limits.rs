@@ -287,14 +287,14 @@ pub const LOCATE_MAX_AGE_MS: u64 = 30_000;
 /// The maximum age of cached owners while keyless records are spread, in ms. It is shorter, because
 /// no produce response reveals a new owner.
 pub const KEYLESS_OWNER_REFRESH_MS: u64 = 1_000;
-/// An owner's turn for keyless records ends once its calls have waited for so many ms in all, since
-/// a MiB of small records can take many minutes.
-pub(crate) const TURN_WAIT_MS: u64 = 1_000;
+/// An owner's stint for keyless records ends once its calls have waited for so many ms in all,
+/// since a MiB of small records can take many minutes.
+pub(crate) const STINT_WAIT_MS: u64 = 1_000;
 /// The calls of healthy owners differ by less than this factor.
 pub(crate) const SLOW_OWNER_FACTOR: u32 = 5;
 /// Calls within so many ms never count as slow: distance alone can make them differ many times.
 pub(crate) const SLOW_CALL_MIN_MS: u64 = 20;
-/// A slow owner is skipped for so many times its turn's wait, so it costs a tenth of the time.
+/// A slow owner is skipped for so many times its stint's wait, so it costs a tenth of the time.
 pub(crate) const OWNER_SKIP_FACTOR: u32 = 10;
 /// The shortest skip, in ms. A refusal can come without any wait, and its cause needs time to pass.
 pub(crate) const OWNER_SKIP_MIN_MS: u64 = 1_000;

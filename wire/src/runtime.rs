@@ -97,7 +97,7 @@ pub trait Runtime: Clone + 'static {
     /// Completes after `time`.
     fn sleep(&self, time: Duration) -> LocalBoxFuture<'static, ()>;
 
-    /// The clock that times leases, queued acks and records, and owners' turns; tests override it.
+    /// The clock that times leases, queued acks and records, and owners' stints; tests override it.
     fn now(&self) -> Instant {
         Instant::now()
     }

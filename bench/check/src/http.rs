@@ -21,7 +21,7 @@ pub struct Http {
     addresses: Vec<String>,
     credentials: Credentials,
     idle: RefCell<VecDeque<SendRequest<Full<Bytes>>>>,
-    turn: Cell<usize>,
+    next_index: Cell<usize>,
 }
 
 fn lost(error: impl ToString) -> WireError {
@@ -128,12 +128,13 @@ impl Http {
             addresses,
             credentials,
             idle: RefCell::default(),
-            turn: Cell::new(0),
+            next_index: Cell::new(0),
         })
     }
 
     async fn connect(&self) -> Result<SendRequest<Full<Bytes>>, WireError> {
-        let addr = &self.addresses[self.turn.replace(self.turn.get() + 1) % self.addresses.len()];
+        let index = self.next_index.replace(self.next_index.get() + 1);
+        let addr = &self.addresses[index % self.addresses.len()];
         let socket = Glommio.connect(addr, CALL_DEADLINE).await.map_err(lost)?;
         let stream = match &self.credentials.tls {
             Some(tls) => Stream::dial(tls, socket).await.map_err(lost)?,

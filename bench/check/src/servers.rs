@@ -17,7 +17,7 @@ pub struct Servers {
     /// One a server, that begins with its own server and goes on with the others.
     clients: Vec<Client>,
     addresses: Vec<String>,
-    turn: Cell<usize>,
+    next_index: Cell<usize>,
     http: Option<crate::http::Http>,
     preferred: Cell<Option<usize>>,
 }
@@ -65,7 +65,7 @@ impl Servers {
         Self {
             clients: clients.collect(),
             addresses: addresses.to_vec(),
-            turn: Cell::new(0),
+            next_index: Cell::new(0),
             http: None,
             preferred: Cell::new(None),
         }
@@ -86,9 +86,9 @@ impl Servers {
         if let Some(preferred) = self.preferred.get() {
             return &self.clients[preferred];
         }
-        let turn = self.turn.get();
-        self.turn.set(turn.wrapping_add(1));
-        &self.clients[turn % self.clients.len()]
+        let index = self.next_index.get();
+        self.next_index.set(index.wrapping_add(1));
+        &self.clients[index % self.clients.len()]
     }
 
     /// Produces a batch at the next node.

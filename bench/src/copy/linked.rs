@@ -9,7 +9,7 @@ use crate::plot::Chart;
 use crate::report::bars::{Bar, BarReport, Bound};
 use crate::report::{self, machine::Machine};
 use crate::rig::place::program;
-use crate::rig::turns::ratios;
+use crate::rig::rounds::ratios;
 use crate::stop::Stop;
 use serde_json::json;
 use std::path::Path;

@@ -1,7 +1,7 @@
 //! The cases of `costs` that show whether one event visits everything of a kind, such as topics.
 //!
 //! Invariants: the sides of a case run at the same time, each on nodes of its own. Processor time
-//! is measured in turns. A count is taken once over a long time, since a median would hide what
+//! is measured in rounds. A count is taken once over a long time, since a median would hide what
 //! happens only now and then.
 
 mod calls;
@@ -29,7 +29,7 @@ pub(super) enum ScaleCase {
 
 /// What a case came to.
 pub(super) struct Findings {
-    /// The turns of each side, under its name.
+    /// The rounds of each side, under its name.
     pub(super) sides: Vec<(String, Vec<Figures>)>,
     pub(super) bars: Vec<Bar>,
 }

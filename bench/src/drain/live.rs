@@ -1,5 +1,5 @@
 //! `narad-bench drain --live`: a whole drain as an operator runs it, with default settings, TLS and
-//! producers on every node, in turns with the same drain unthrottled.
+//! producers on every node, in rounds with the same drain unthrottled.
 //!
 //! Invariants: each drain has a fresh cluster, whose throttles know nothing yet. It is timed from
 //! the start of the command to its exit. A confirmed record that the other nodes do not count
@@ -14,7 +14,7 @@ use crate::rig::bench_cluster::{ClusterArgs, Measured};
 use crate::rig::callers::Caller;
 use crate::rig::drive;
 use crate::rig::place::program;
-use crate::rig::turns::{Turns, each, ratios};
+use crate::rig::rounds::{Rounds, each, ratios};
 use crate::stop::Stop;
 use narad_core::ids::PartitionIndex;
 use narad_wire::client::{Client, ClientOptions, Record};
@@ -95,7 +95,7 @@ pub(super) async fn run(
     let programs = [&args.cluster, &baseline];
     let sides = if args.baseline.is_some() { 4 } else { 2 };
 
-    let drains = Turns::cold(args.rounds as usize).of_many("live drains", sides, async |side| {
+    let drains = Rounds::cold(args.rounds as usize).of_many("live drains", sides, async |side| {
         let is_adaptive = side % 2 == 0;
         once(programs[side / 2], bytes, is_adaptive, stop).await
     });

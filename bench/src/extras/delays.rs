@@ -11,8 +11,8 @@ use crate::ledger::wall_ms;
 use crate::report::bars::{Bar, Bound, Pairs};
 use crate::rig::bench_cluster::Measured;
 use crate::rig::callers::value;
+use crate::rig::rounds::{Rounds, compare};
 use crate::rig::stock::{self, SMALL_BYTES, Stock};
-use crate::rig::turns::{Turns, compare};
 use crate::stop::Stop;
 use glommio::timer::sleep;
 use narad_wire::client::calls::Settle;
@@ -147,7 +147,7 @@ pub(super) async fn not_due(
     let first_ready_ms = ready_ms(&stock, 1).await?;
     let (bytes, cpu_ms) = at_rest().await?;
 
-    let sides = Turns::USUAL.of_two("ready records", async |side| {
+    let sides = Rounds::USUAL.of_two("ready records", async |side| {
         ready_ms([&stock, &empty][side], READY_RECORDS).await
     });
     let name = "time of a ready record: behind those not due / on an empty topic";

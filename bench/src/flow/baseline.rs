@@ -1,7 +1,7 @@
 //! The server's processor time for a record that is produced, consumed and acked, against another
 //! program's.
 //!
-//! Invariants: both programs run side by side and get the same flows in turns; the time counts
+//! Invariants: both programs run side by side and get the same flows in rounds; the time counts
 //! until the last ack.
 
 use super::{FlowArgs, PARTITIONS, TOPIC, flow};
@@ -9,7 +9,7 @@ use crate::error::RigError;
 use crate::report::bars::{Bar, Bound, Pairs};
 use crate::rig::bench_cluster::Measured;
 use crate::rig::callers::Marks;
-use crate::rig::turns::{Turns, ratios};
+use crate::rig::rounds::{Rounds, ratios};
 use crate::stop::Stop;
 use serde_json::{Value, json};
 use std::path::Path;
@@ -20,7 +20,7 @@ pub(super) async fn measure(
     stop: &Stop,
 ) -> Result<(Bar, Value), RigError> {
     let (_dir, clusters) = Measured::start_beside(&args.cluster, program).await?;
-    let used_us = Turns::warm(args.pairs).of_two("against the baseline", async |side| {
+    let used_us = Rounds::warm(args.pairs).of_two("against the baseline", async |side| {
         let cluster = &clusters[side];
         cluster.fresh(TOPIC, PARTITIONS).await?;
         let seconds = || cluster.cpu().seconds().unwrap_or(f64::NAN);

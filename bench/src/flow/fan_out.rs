@@ -10,7 +10,7 @@ use crate::children;
 use crate::error::{RigError, call};
 use crate::report::bars::{Bar, Bound, Pairs};
 use crate::rig::bench_cluster::Measured;
-use crate::rig::turns::{Turns, ratios};
+use crate::rig::rounds::{Rounds, ratios};
 use crate::stop::Stop;
 use crate::storage::{place::Place, reading};
 use narad_wire::client::{Attach, TopicSettingsView};
@@ -35,9 +35,9 @@ pub(super) async fn measure(args: &FlowArgs, stop: &Stop) -> Result<([Bar; 2], V
         cluster: Measured::start(&args.cluster, 1).await?,
         stop,
     };
-    let turns = Turns::cold(args.pairs);
+    let rounds = Rounds::cold(args.pairs);
     let label = "produce with a child";
-    let produced = turns
+    let produced = rounds
         .of_pair(label, || run.with_child(), || run.twice())
         .await?;
 
@@ -59,7 +59,7 @@ pub(super) async fn measure(args: &FlowArgs, stop: &Stop) -> Result<([Bar; 2], V
         run.caught_up(backlog.bytes, began).await
     };
     let log = || reading::with_appending(&place);
-    let drained = turns.of_pair("a child's backlog", drain, log).await?;
+    let drained = rounds.of_pair("a child's backlog", drain, log).await?;
 
     let bars = [
         Bar::paired(

@@ -1,4 +1,4 @@
-//! Moves of a partition with leases and waiting records, in turns with one that has none.
+//! Moves of a partition with leases and waiting records, in rounds with one that has none.
 //!
 //! Invariants: both partitions have the same log and the same worker; a lease that a move has
 //! lost fails the run, and so does a record that comes twice.
@@ -8,8 +8,8 @@ use crate::error::RigError;
 use crate::report::bars::{Bar, Bound};
 use crate::report::{Spread, render, spread_ms, table};
 use crate::rig::moves::{Mover, Route, check_flipped};
+use crate::rig::rounds::Rounds;
 use crate::rig::stock::{self, PUT_OFF, SMALL_BYTES, Stock};
-use crate::rig::turns::Turns;
 use crate::stop::Stop;
 use futures::StreamExt;
 use futures::channel::mpsc;
@@ -120,7 +120,7 @@ pub(super) async fn measure(
 
     let mut stocks = [with, without];
     let mut next_offsets = [waiting + leases; 2];
-    let flips = Turns::cold(args.moves as usize).of_two("freezes with jobs", async |side| {
+    let flips = Rounds::cold(args.moves as usize).of_two("freezes with jobs", async |side| {
         one_move(mover, &mut stocks[side], &mut next_offsets[side]).await
     });
     let [with, without] = flips.await?;

@@ -2,11 +2,11 @@
 //!
 //! The freeze that a move reports ends when the new owner serves. Clients wait longer if that owner
 //! must first learn the partition's dedup ids or keys, so a [`probe`] measures from outside.
-//! Each size has new nodes. Their partitions are filled once, and then moved in turns between the
+//! Each size has new nodes. Their partitions are filled once, and then moved in rounds between the
 //! two nodes that do not lead.
 //!
 //! Invariants: a new owner that stores a repeat of an old id fails the run; the baseline's moves
-//! are in the same turns as ours.
+//! are in the same rounds as ours.
 
 mod cases;
 mod probe;
@@ -20,7 +20,7 @@ use crate::report::{render, table};
 use crate::rig::bench_cluster::{ClusterArgs, Measured};
 use crate::rig::moves::Mover;
 use crate::rig::place::temp_dir_in;
-use crate::rig::turns::{Turns, each, ratios};
+use crate::rig::rounds::{Rounds, each, ratios};
 use crate::stop::Stop;
 use probe::Pause;
 
@@ -33,7 +33,7 @@ const PLAIN_COPY_RATIO_MIN: f64 = 0.9;
 /// A source, a target, and the node that clients call.
 const NODES: usize = 3;
 
-/// The moves of one case at one size, by turn.
+/// The moves of one case at one size, by round.
 #[derive(Debug, serde::Serialize)]
 pub(super) struct Pauses {
     case: Case,
@@ -173,8 +173,8 @@ async fn at_size(
     }
 
     let label = format!("pauses at {size}");
-    let turns = Turns::cold(args.moves as usize);
-    let sides = turns.of_many(&label, cases.len() * movers.len(), async |side| {
+    let rounds = Rounds::cold(args.moves as usize);
+    let sides = rounds.of_many(&label, cases.len() * movers.len(), async |side| {
         // Removing the copy that the last move has left behind is no part of this one.
         for mover in &movers {
             mover.reclaimed().await;

@@ -1,4 +1,4 @@
-//! Moves of a partition with dedup ids in its window, in turns with one that has none.
+//! Moves of a partition with dedup ids in its window, in rounds with one that has none.
 //!
 //! Invariants: both logs have as many records and about as many bytes; a new owner that stores a
 //! repeat fails the run.
@@ -9,8 +9,8 @@ use crate::report::bars::{Bar, Bound, Pairs};
 use crate::rig::bench_cluster::Measured;
 use crate::rig::callers::{dedup_id, value};
 use crate::rig::moves::Mover;
+use crate::rig::rounds::{Rounds, compare, each};
 use crate::rig::stock::{BATCH, SMALL_BYTES, Stock};
-use crate::rig::turns::{Turns, compare, each};
 use crate::stop::Stop;
 use narad_core::defaults::DEDUP_WINDOW_MAX_MS;
 use narad_wire::client::{Client, ClientOptions, FullRecord, Settings};
@@ -39,7 +39,7 @@ pub(super) async fn measure(
     mover.take_over().await?;
     let stocks = fill(&cluster, ids, stop).await?;
 
-    let sides = Turns::USUAL.of_two("moves", async |side| {
+    let sides = Rounds::USUAL.of_two("moves", async |side| {
         mover.reclaimed().await;
         glommio::timer::sleep(REST).await;
         let done = mover.all(TOPICS[side]).await?;

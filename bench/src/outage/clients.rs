@@ -69,10 +69,10 @@ impl Client {
     }
 
     /// Does what is due so long after the fault began. Before the fault, `fault_age` is zero.
-    pub(super) fn take_turn(&self, fault_age: Duration) {
+    pub(super) fn act(&self, fault_age: Duration) {
         if let Some(newcomer) = &self.newcomer
             && fault_age >= FIRST_PRODUCE_FROM
-            && self.is_newcomers_turn()
+            && self.is_next_job_for_newcomer()
         {
             newcomer.produce(self.add_job(Workload::First));
         } else if self.workload != Workload::Idle || fault_age >= NEW_FROM {
@@ -81,7 +81,7 @@ impl Client {
     }
 
     /// It gets the hardest job: one whose key leads to the victim, as its first address does.
-    fn is_newcomers_turn(&self) -> bool {
+    fn is_next_job_for_newcomer(&self) -> bool {
         let jobs = self.jobs();
         let is_unused = jobs.iter().all(|job| job.workload != Workload::First);
         is_unused && jobs.len() as u32 % PARTITIONS == self.victims_partition

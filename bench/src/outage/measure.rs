@@ -152,7 +152,7 @@ fn produce_steadily(
     let interval = Duration::from_secs(1) / jobs_per_s;
     let mut due = Instant::now();
     for client in clients.iter().cycle() {
-        client.take_turn(fault_start.get().map_or(Duration::ZERO, Instant::elapsed));
+        client.act(fault_start.get().map_or(Duration::ZERO, Instant::elapsed));
 
         due += interval;
         let pause = due.saturating_duration_since(Instant::now());

@@ -2,7 +2,7 @@
 //! one job at a time.
 //!
 //! Invariants: a job counts only if it has come back with its body; all sides run under one driver,
-//! in turns, with no round trip for an ack. All but the Rust client encode their requests once.
+//! in rounds, with no round trip for an ack. All but the Rust client encode their requests once.
 
 mod amqp;
 mod bare;
@@ -25,7 +25,7 @@ use crate::rig::bench_cluster::Measured;
 use crate::rig::callers::Caller;
 use crate::rig::disk::{self, Scattered};
 use crate::rig::drive::{Slot, slots};
-use crate::rig::turns::{Turns, compare, each};
+use crate::rig::rounds::{Rounds, compare, each};
 use crate::stop::Stop;
 use futures::io::BufReader;
 use narad_wire::error::WireError;
@@ -316,19 +316,20 @@ pub(super) async fn run(
     stop: &Stop,
 ) -> Result<(String, Value), RigError> {
     let servers = servers(args);
-    let all = Turns::cold(PAIRS_MIN).of_many("whole jobs", servers.len(), |side: usize| {
+    let all = Rounds::cold(PAIRS_MIN).of_many("whole jobs", servers.len(), |side: usize| {
         measure(args, servers[side].1, port, stop)
     });
     let all = all.await?;
     let of_row = |row: usize| {
-        let turns = |turns: &Vec<Vec<Slot>>| turns.iter().map(|rows| rows[row].clone()).collect();
-        all.iter().map(turns).collect()
+        let rounds =
+            |rounds: &Vec<Vec<Slot>>| rounds.iter().map(|rows| rows[row].clone()).collect();
+        all.iter().map(rounds).collect()
     };
     let all: [_; ROWS.len()] = from_fn(of_row);
     Ok(report(&servers, &all, bars))
 }
 
-/// `all` has the turns of each row and server.
+/// `all` has the rounds of each row and server.
 fn report(
     servers: &[(&str, Side)],
     all: &[Vec<Vec<Slot>>],
@@ -348,14 +349,15 @@ fn report(
 
     let mut figures = Vec::new();
     for ((workers, name, leads), sides) in ROWS.into_iter().zip(all) {
-        let rate = |side: usize, turn: usize| sides[side][turn].records_per_s();
-        let best = |turn| {
+        let rate = |side: usize, round: usize| sides[side][round].records_per_s();
+        let best = |round| {
             (0..servers.len())
                 .filter(|side| servers[*side].1.is_synced_peer())
-                .map(|side| rate(side, turn))
+                .map(|side| rate(side, round))
                 .fold(0.0, f64::max)
         };
-        let ratios = |side| -> [f64; PAIRS_MIN] { from_fn(|turn| rate(side, turn) / best(turn)) };
+        let ratios =
+            |side| -> [f64; PAIRS_MIN] { from_fn(|round| rate(side, round) / best(round)) };
 
         for (side, lead) in leads.into_iter().enumerate() {
             let by = ["by RPC, ", ""][side];

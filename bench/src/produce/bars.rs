@@ -12,7 +12,7 @@ use crate::rig::callers::{EchoCaller, ProduceCaller, SharedCaller};
 use crate::rig::disk;
 use crate::rig::drive::{self, Slot, Until, slots};
 use crate::rig::ring::Aligned;
-use crate::rig::turns::{compare, each, ratios};
+use crate::rig::rounds::{compare, each, ratios};
 use serde_json::{Map, Value, json};
 use std::rc::Rc;
 use std::time::Duration;
@@ -114,7 +114,7 @@ impl Small {
         };
         let produce = || drive::closed(&self.produce, CLIENTS, until, bench.cluster.cpu(), stop);
         let label = "64 clients, one record a call";
-        let (echoes, produces) = bench.turns().of_pair(label, echoes, produce).await?;
+        let (echoes, produces) = bench.rounds().of_pair(label, echoes, produce).await?;
         let (owns, echoes): (Vec<_>, Vec<_>) = echoes.into_iter().unzip();
 
         let rates = [&produces, &echoes].map(|side| each(side, Slot::calls_per_s));
@@ -154,7 +154,7 @@ impl Small {
         let cpu = bench.cluster.cpu();
         let gathered = || drive::open(&shared, CLIENTS, rate, time, cpu, bench.stop);
         let own = || drive::open(&self.produce, CLIENTS, rate, time, cpu, bench.stop);
-        let (gathered, own) = bench.turns().of_pair(GATHERED, gathered, own).await?;
+        let (gathered, own) = bench.rounds().of_pair(GATHERED, gathered, own).await?;
         figures.insert("gathered".into(), json!([slots(&gathered), slots(&own)]));
         let [gathered, own] = [gathered, own].map(|side| each(&side, |slot| slot.us(0.99) as f64));
         Ok(Bar::paired(GATHERED, &ratios(&gathered, &own), Bound::None))
@@ -186,7 +186,7 @@ impl Small {
             )
         };
         let label = format!("times of calls at {rate:.0} calls/s");
-        let (bares, produces) = bench.turns().of_pair(&label, bare, produce).await?;
+        let (bares, produces) = bench.rounds().of_pair(&label, bare, produce).await?;
         let mut ratios = Vec::new();
         let mut told = Vec::new();
         for ((echo, raw), produce) in bares.iter().zip(produces) {
@@ -242,7 +242,7 @@ async fn against_disk(
     let all = calls * (records * bytes) as u64;
     let raw = async || Ok(disk::bandwidth(None, Some(&path), all, Aligned::new)?);
 
-    let (raws, produces) = bench.turns().of_pair(name, raw, produce).await?;
+    let (raws, produces) = bench.rounds().of_pair(name, raw, produce).await?;
     let (bares, produces): (Vec<_>, Vec<_>) = produces.into_iter().unzip();
 
     let [carried, stored] = [&bares, &produces].map(|side| each(side, Slot::bytes_per_s));

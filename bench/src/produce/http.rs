@@ -8,7 +8,7 @@ use crate::limits::RECORD_BYTES;
 use crate::report::bars::{Bar, Bound};
 use crate::rig::callers::Caller;
 use crate::rig::drive::{self, Slot, Until, slots};
-use crate::rig::turns::{compare, each};
+use crate::rig::rounds::{compare, each};
 use hyper::body::Bytes;
 use narad_wire::error::WireError;
 use serde_json::{Map, Value, json};
@@ -93,7 +93,7 @@ pub(super) async fn bars(
                 .await?,
         );
 
-        let sides = bench.turns().of_two(name, async |side| {
+        let sides = bench.rounds().of_two(name, async |side| {
             cluster.fresh(TOPIC, PARTITIONS).await?;
             match side {
                 0 => drive::closed(&http, connections, until, cluster.cpu(), bench.stop).await,

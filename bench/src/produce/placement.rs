@@ -9,7 +9,7 @@ use crate::report::bars::{Bar, Bound, Pairs};
 use crate::rig::callers::{Marks, SharedCaller};
 use crate::rig::disk::scattered_seconds;
 use crate::rig::drive::{self, Slot, Until, slots};
-use crate::rig::turns::{Turns, compare, each, ratios};
+use crate::rig::rounds::{Rounds, compare, each, ratios};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -46,7 +46,7 @@ pub(super) async fn keyed(
         // This machine's disk says nothing about that of other nodes.
         let has_bare = records == 1 && bench.args.cluster.server.is_empty();
         let mut bare = Vec::new();
-        let sides = Turns::USUAL
+        let sides = Rounds::USUAL
             .of_two(name, async |side| {
                 if has_bare && side == 0 {
                     bare.push(bare_files(bench).await?);
@@ -76,7 +76,7 @@ pub(super) async fn keyed(
         let name =
             format!("keys over {partitions} partitions, one record a call: share of one partition");
         if bench.args.wants(&name) {
-            let rates = Turns::USUAL.of_two(&name, async |side| {
+            let rates = Rounds::USUAL.of_two(&name, async |side| {
                 let slot = produce_slot(bench, [partitions, 1][side], 1, Marks::Keys(u64::MAX));
                 Ok(slot.await?.records_per_s())
             });
@@ -129,7 +129,7 @@ async fn bare_files(bench: &Bench<'_>) -> Result<Slot, RigError> {
 /// partition, and not to one.
 async fn bare_share(bench: &Bench<'_>, round_bytes: usize) -> Result<Option<Pairs>, RigError> {
     const ROUNDS: u64 = 20;
-    let [many, single] = Turns::USUAL
+    let [many, single] = Rounds::USUAL
         .of_two("the bare disk with many files", async |side| {
             let files = [KEYED_PARTITIONS as usize, 1][side];
             Ok(scattered_seconds(

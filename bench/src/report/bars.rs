@@ -1,7 +1,7 @@
 //! Bars: a figure, the bound that it has to keep, and whether it does; and the document around them
 //! that every benchmark prints.
 //!
-//! Invariants: a ratio is the median of pairs that were measured in turns, with its spread
+//! Invariants: a ratio is the median of pairs that were measured in rounds, with its spread
 //! beside it; too few pairs, or a figure that is no number, is a bar that is not kept.
 
 use super::machine::Machine;

@@ -8,7 +8,7 @@ use crate::cpu::{Cpu, Ticks};
 use crate::error::RigError;
 use crate::report::bars::Pairs;
 use crate::report::{histogram, record_since};
-use crate::rig::turns::each;
+use crate::rig::rounds::each;
 use crate::stop::Stop;
 use hdrhistogram::Histogram;
 use narad_wire::error::WireError;

@@ -12,7 +12,7 @@ use crate::error::RigError;
 use crate::report::bars::{Bar, Bound, Pairs, median};
 use crate::rig::disk::{self, Space};
 use crate::rig::ring::{Aligned, Ring};
-use crate::rig::turns::{Turns, each, ratios};
+use crate::rig::rounds::{Rounds, each, ratios};
 use futures::future::try_join_all;
 use narad_storage::{AppendError, Batch, Log, Options, Record};
 use serde_json::json;
@@ -24,13 +24,13 @@ use std::time::{Duration, Instant};
 pub(super) const RECORD_BYTES: usize = 1024;
 /// What runs behind an append (zeros, the list) ends before the other side's turn.
 const REST: Duration = Duration::from_millis(25);
-/// Appends of one turn of the latency.
+/// Appends of one round of the latency.
 const SINGLE_APPENDS: usize = 40;
 /// Space of the raw loop for small writes; it goes round in it.
 const SINGLE_SPACE_BYTES: u64 = 64 << 20;
 /// Appenders that wait together.
 const APPENDERS: usize = 64;
-/// Appends of each in one turn.
+/// Appends of each in one round.
 const APPENDS_EACH: usize = 20;
 
 /// A bandwidth that is measured.
@@ -42,8 +42,8 @@ pub(super) struct Shape {
     pub(super) batch: usize,
     /// Batches that wait together.
     pub(super) depth: usize,
-    /// Bytes of one turn.
-    pub(super) turn_bytes: usize,
+    /// Bytes of one round.
+    pub(super) round_bytes: usize,
 }
 
 /// 64 KiB and 1 MiB batches, one at a time: each is one write and one sync for the raw loop.
@@ -52,13 +52,13 @@ pub(super) const BARS: [Shape; 2] = [
         name: "append 64 KiB",
         batch: 64 << 10,
         depth: 1,
-        turn_bytes: 2 << 20,
+        round_bytes: 2 << 20,
     },
     Shape {
         name: "append 1 MiB",
         batch: 1 << 20,
         depth: 1,
-        turn_bytes: 16 << 20,
+        round_bytes: 16 << 20,
     },
 ];
 
@@ -68,13 +68,13 @@ pub(super) const FIGURES: [Shape; 2] = [
         name: "append 64 KiB x 4",
         batch: 64 << 10,
         depth: 4,
-        turn_bytes: 8 << 20,
+        round_bytes: 8 << 20,
     },
     Shape {
         name: "append 1 MiB x 4",
         batch: 1 << 20,
         depth: 4,
-        turn_bytes: 32 << 20,
+        round_bytes: 32 << 20,
     },
 ];
 
@@ -94,7 +94,7 @@ pub(super) async fn bandwidth(
 ) -> Result<Bar, RigError> {
     let log = place.log(&Options::default()).await?;
     let path = place.dir().join("raw");
-    let len = (pairs + 1) * shape.turn_bytes;
+    let len = (pairs + 1) * shape.round_bytes;
     let file = disk::create(&path, Space::Preallocated, len as u64)?;
     let mut ring = Ring::new()?;
     let buffers: Vec<_> = (0..shape.depth)
@@ -106,19 +106,19 @@ pub(super) async fn bandwidth(
     let before = log.stats();
     let raw = async || {
         let watch = Watch::start();
-        for _ in 0..shape.turn_bytes / (shape.batch * shape.depth) {
+        for _ in 0..shape.round_bytes / (shape.batch * shape.depth) {
             let pieces = buffers.iter().zip(&mut positions);
             ring.write(pieces.map(|(buffer, at)| (&file, &**buffer, at)))?;
             ring.sync([&file])?;
         }
-        Ok(watch.stop(shape.turn_bytes as u64))
+        Ok(watch.stop(shape.round_bytes as u64))
     };
 
     let append = async || {
         seed += 1;
         append_all(log.clone(), *shape, seed).await
     };
-    let (raw, ours) = Turns::warm(pairs).of_pair(shape.name, raw, append).await?;
+    let (raw, ours) = Rounds::warm(pairs).of_pair(shape.name, raw, append).await?;
 
     let stats = log.stats();
     let with_making = |(log, making): &(Sample, Sample)| Sample {
@@ -156,9 +156,9 @@ pub(super) async fn bandwidth(
     Ok(Bar::paired(name, &shares(&ours, &raw), bound))
 }
 
-/// The appends of one turn, and the making of their batches.
+/// The appends of one round, and the making of their batches.
 async fn append_all(log: Log, shape: Shape, seed: u64) -> Result<(Sample, Sample), RigError> {
-    let batches = shape.turn_bytes / shape.batch;
+    let batches = shape.round_bytes / shape.batch;
     let made: Vec<Vec<Record>> = (0..batches as u64)
         .map(|n| records(seed << 16 | n, shape.batch / RECORD_BYTES, RECORD_BYTES))
         .collect();
@@ -167,7 +167,7 @@ async fn append_all(log: Log, shape: Shape, seed: u64) -> Result<(Sample, Sample
         .iter()
         .map(|records| records.iter().map(Record::as_ref).collect())
         .collect();
-    let making = making.stop(shape.turn_bytes as u64);
+    let making = making.stop(shape.round_bytes as u64);
     drop(made);
     let watch = Watch::start();
     let mut waiting = ready.into_iter();
@@ -175,7 +175,7 @@ async fn append_all(log: Log, shape: Shape, seed: u64) -> Result<(Sample, Sample
         .map(|_| waiting.by_ref().take(batches / shape.depth).collect())
         .collect();
     try_join_all(lanes.into_iter().map(|lane| appender(log.clone(), lane))).await?;
-    let sample = watch.stop(shape.turn_bytes as u64);
+    let sample = watch.stop(shape.round_bytes as u64);
     glommio::timer::sleep(REST).await;
     Ok((sample, making))
 }
@@ -231,7 +231,7 @@ pub(super) async fn single(
         sample
     };
 
-    let (raw, ours) = Turns::warm(pairs)
+    let (raw, ours) = Rounds::warm(pairs)
         .of_pair("one 1 KiB append", raw, append)
         .await?;
 
@@ -285,10 +285,10 @@ pub(super) async fn shared(
     let done = Rc::new(Cell::new(0_u64));
     let mut rates = Vec::with_capacity(pairs);
 
-    for turn in 0..pairs as u64 {
+    for round in 0..pairs as u64 {
         // Records are generated before the clock starts.
         let ready: Vec<Vec<Record>> = (0..APPENDERS as u64)
-            .map(|appender| records(turn << 32 | appender, APPENDS_EACH, RECORD_BYTES))
+            .map(|appender| records(round << 32 | appender, APPENDS_EACH, RECORD_BYTES))
             .collect();
 
         let before = log.stats();

@@ -11,7 +11,7 @@ use crate::error::RigError;
 use crate::report::bars::{Bar, Bound};
 use crate::rig::disk;
 use crate::rig::ring::{Aligned, Ring, chunks};
-use crate::rig::turns::Turns;
+use crate::rig::rounds::Rounds;
 use narad_core::ids::Offset;
 use narad_storage::{Batch, Log, Options};
 use serde_json::json;
@@ -59,7 +59,7 @@ pub(super) async fn sequential(
 
     let name = "sequential read";
     let read = async || read_all(log.clone()).await;
-    let (raw, ours) = Turns::warm(pairs).of_pair(name, raw, read).await?;
+    let (raw, ours) = Rounds::warm(pairs).of_pair(name, raw, read).await?;
 
     figures.insert(name.into(), json!({"sides": sides(&ours, &raw)}));
     place.remove(log).await?;

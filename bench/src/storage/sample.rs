@@ -1,8 +1,8 @@
-//! One turn of the log or of the raw loop, and what the turns of both come to.
+//! One round of the log or of the raw loop, and what the rounds of both come to.
 
 use crate::cpu;
 use crate::report::bars::median;
-use crate::rig::turns::{each, ratios};
+use crate::rig::rounds::{each, ratios};
 use serde_json::{Value, json};
 use std::time::Instant;
 
@@ -45,7 +45,7 @@ impl Watch {
     }
 }
 
-/// The log's bandwidth over the raw loop's, turn by turn.
+/// The log's bandwidth over the raw loop's, round by round.
 pub(crate) fn shares(log: &[Sample], raw: &[Sample]) -> Vec<f64> {
     ratios(&each(log, Sample::mib_per_s), &each(raw, Sample::mib_per_s))
 }

@@ -2,11 +2,11 @@
 //! consumers wait.
 //!
 //! Each open partition has a [`ReadinessMark`] on its topic's [`TopicBoard`]. A consume asks only
-//! flagged shards, and then waits for a [`Turn`]. [`narad_core::waiters`] chooses who gets it.
+//! flagged shards, and then waits for a [`PollRight`]. [`narad_core::waiters`] chooses who gets it.
 //!
 //! Invariants: a shard's flag may be set in vain, but is never clear while a consume could get a
-//! record or an error there; only a partition's shard changes its mark; a dropped turn goes to the
-//! next consumer.
+//! record or an error there; only a partition's shard changes its mark; a dropped poll right goes
+//! to the next consumer.
 
 pub mod lines;
 pub(crate) mod unreadable;
@@ -69,7 +69,7 @@ struct ShardCounts {
 /// One topic's state that all shards of a node share.
 pub struct TopicBoard {
     shards: Box<[ShardCounts]>,
-    waiters: Mutex<Waiters<oneshot::Sender<Turn>>>,
+    waiters: Mutex<Waiters<oneshot::Sender<PollRight>>>,
     lines: lines::PollLines,
     pub remote_errors: unreadable::RemoteReadErrors,
     messages: CallCounter,
@@ -99,7 +99,7 @@ impl TopicBoard {
     }
 
     /// Waits until a partition has records for the consumer. `None` means that the topic is gone.
-    pub async fn wait_for_turn(self: &Arc<Self>, waiter: Waiter) -> Option<Turn> {
+    pub async fn wait_for_poll_right(self: &Arc<Self>, waiter: Waiter) -> Option<PollRight> {
         struct Parked<'a>(&'a TopicBoard, Option<Ticket>);
         impl Drop for Parked<'_> {
             fn drop(&mut self) {
@@ -111,14 +111,14 @@ impl TopicBoard {
         let (waker, woken) = oneshot::channel();
         let mut parked = {
             let mut waiters = lock(&self.waiters);
-            if let Some(at) = waiters.turn_for(waiter) {
-                return Some(self.turn(at, waiter.shard));
+            if let Some(at) = waiters.poll_right_for(waiter) {
+                return Some(self.poll_right(at, waiter.shard));
             }
             Parked(self, Some(waiters.park(waiter, waker)))
         };
-        let turn = woken.await.ok();
+        let right = woken.await.ok();
         parked.1 = None;
-        turn
+        right
     }
 
     /// Ends the waits for a deleted topic.
@@ -126,8 +126,8 @@ impl TopicBoard {
         lock(&self.waiters).remove_all();
     }
 
-    fn turn(self: &Arc<Self>, at: waiters::Turn, holder: ShardIndex) -> Turn {
-        Turn {
+    fn poll_right(self: &Arc<Self>, at: waiters::PollRight, holder: ShardIndex) -> PollRight {
+        PollRight {
             board: self.clone(),
             at,
             holder,
@@ -138,42 +138,44 @@ impl TopicBoard {
     /// Wakes the consumer that `choose` takes from the waiters, in the name of the calling shard.
     fn wake(
         self: &Arc<Self>,
-        at: waiters::Turn,
+        at: waiters::PollRight,
         caller: ShardIndex,
-        choose: impl FnOnce(&mut Waiters<oneshot::Sender<Turn>>) -> Option<Woken<oneshot::Sender<Turn>>>,
+        choose: impl FnOnce(
+            &mut Waiters<oneshot::Sender<PollRight>>,
+        ) -> Option<Woken<oneshot::Sender<PollRight>>>,
     ) {
-        // Release the lock first: a turn that nobody receives is dropped, and so passed on.
+        // Release the lock first: a right that nobody receives is dropped, and so passed on.
         let woken = choose(&mut lock(&self.waiters));
         if let Some(Woken { waker, shard }) = woken {
             self.messages.inc_by(u64::from(shard != caller));
-            drop(waker.send(self.turn(at, shard)));
+            drop(waker.send(self.poll_right(at, shard)));
         }
     }
 }
 
-/// A consumer's turn at a partition that has records. Dropping it wakes the next consumer if
+/// A consumer's right to poll a partition that has records. Dropping it wakes the next consumer if
 /// records are left.
-pub struct Turn {
+pub struct PollRight {
     board: Arc<TopicBoard>,
-    at: waiters::Turn,
+    at: waiters::PollRight,
     holder: ShardIndex,
     successors: u8,
 }
 
-impl Turn {
+impl PollRight {
     /// The shard to ask.
     pub const fn owner(&self) -> ShardIndex {
         self.at.owner
     }
 
-    /// Passes the turn on. A consumer that was served wakes two, so that a burst reaches all in a
+    /// Passes the right on. A consumer that was served wakes two, so that a burst reaches all in a
     /// few steps.
     pub fn pass_on(mut self, was_served: bool) {
         self.successors += u8::from(was_served);
     }
 }
 
-impl Drop for Turn {
+impl Drop for PollRight {
     fn drop(&mut self) {
         for _ in 0..self.successors {
             let at = self.at;
@@ -186,7 +188,7 @@ impl Drop for Turn {
 /// A partition's entry on its topic's board, until it is dropped.
 pub struct ReadinessMark {
     board: Arc<TopicBoard>,
-    at: waiters::Turn,
+    at: waiters::PollRight,
     published: Cell<Readiness>,
     /// The partition has had records ever since the last sweep.
     was_swept: Cell<bool>,
@@ -201,7 +203,7 @@ impl ReadinessMark {
         board.shards[owner.0 as usize].marked.fetch_add(1, SeqCst);
         Self {
             board,
-            at: waiters::Turn { partition, owner },
+            at: waiters::PollRight { partition, owner },
             published: Cell::default(),
             was_swept: Cell::default(),
         }
@@ -268,7 +270,7 @@ mod tests {
     fn a_sweep_wakes_a_consumer_only_for_records_that_the_one_before_has_seen() {
         let board = TopicBoards::default().get_or_create(TopicId(0), 1, &CallCounter::default());
         let mark = ReadinessMark::new(board.clone(), PartitionIndex(0), ShardIndex(0));
-        let mut waiting = Box::pin(board.wait_for_turn(Waiter {
+        let mut waiting = Box::pin(board.wait_for_poll_right(Waiter {
             is_local_only: false,
             partition: None,
             shard: ShardIndex(0),

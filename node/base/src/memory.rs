@@ -154,29 +154,32 @@ impl ShardMemory {
     /// A user's connections share an account. Any other connection has its own, so that a node's
     /// moves do not wait for the calls that it forwards.
     fn account_of(&self, ctx: &NodeContext, who: &Principal) -> Account {
-        let (account, turns) = self.find_or_create_account(who);
+        let (account, scheduling) = self.find_or_create_account(who);
         let is_operator = ctx
             .applied_metadata()
             .authorize(who, Operation::Order, "")
             .is_ok();
         account.is_privileged.set(is_operator);
-        (account, turns)
+        (account, scheduling)
     }
 
     fn find_or_create_account(&self, who: &Principal) -> Account {
         let mut users = self.users.borrow_mut();
-        if let Some((account, turns)) = who.user().and_then(|name| users.get(name))
+        if let Some((account, scheduling)) = who.user().and_then(|name| users.get(name))
             && let Some(account) = account.upgrade()
         {
-            return (account, turns.clone());
+            return (account, scheduling.clone());
         }
         let account = MemoryAccount::new(&self.pool);
-        let turns = PerUserSchedulingState::new(matches!(who, Principal::Node(_)));
+        let scheduling = PerUserSchedulingState::new(matches!(who, Principal::Node(_)));
         if let Some(name) = who.user() {
             users.retain(|_, (account, _)| account.strong_count() > 0);
-            users.insert(name.to_owned(), (Rc::downgrade(&account), turns.clone()));
+            users.insert(
+                name.to_owned(),
+                (Rc::downgrade(&account), scheduling.clone()),
+            );
         }
-        (account, turns)
+        (account, scheduling)
     }
 
     /// Charges a connection to its caller, which lifts the bounds for unauthenticated clients.
@@ -426,11 +429,11 @@ impl ConnectionMemorySlot {
         Some(self.admitted.borrow().as_ref()?.0.clone())
     }
 
-    fn admit(&self, (account, turns): Account, who: Principal, from: SocketAddr) {
+    fn admit(&self, (account, scheduling): Account, who: Principal, from: SocketAddr) {
         let charge = account.charge(MemoryShare::Connections, MEMORY_PER_CONNECTION_BYTES);
         self.admitted.replace(Some((who, from, charge)));
         self.connection.charge_to(account);
-        self.credit.assign_user(turns);
+        self.credit.assign_user(scheduling);
         self.connection.set_unauthenticated_byte_limit(None);
     }
 

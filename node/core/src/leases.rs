@@ -96,11 +96,11 @@ mod readiness;
 mod reasons;
 mod replace;
 mod reserve;
+mod retry_priority;
 mod runs;
 mod schedule;
 mod settle;
 mod tracker;
-mod turns;
 mod update;
 mod waiting;
 

@@ -194,7 +194,7 @@ impl<W> DiskAdmission<W> {
         self.line.leave(place, now);
     }
 
-    /// Admits the call whose turn it is. After any other change, call this until it returns `None`.
+    /// Admits the next call in line. After any other change, call this until it returns `None`.
     pub fn admit_next(&mut self, now: MonoMs) -> Option<(W, Grant)> {
         let (place, (call, _)) = self.line.peek(now)?;
         if !self.has_time(*call, now) {

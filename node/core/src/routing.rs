@@ -74,7 +74,7 @@ pub enum RecordDestination {
 pub const STICKY_PARTITION_MAX_BYTES: u64 = 1 << 20;
 
 /// A shard counts as having no producer after this many rounds of partition rotation in which it
-/// took no turn.
+/// chose no partition.
 const IDLE_ROUNDS: u64 = 4;
 
 /// The partition that records without a key stick to. Each shard has one for each topic.
@@ -91,7 +91,7 @@ impl StickyPartition {
         self.bytes += bytes;
     }
 
-    /// Begins a turn of this partition.
+    /// Sends the next unkeyed records to this partition.
     pub const fn stick_to(&mut self, partition: PartitionIndex) {
         self.at = Some(partition);
         self.bytes = 0;
@@ -114,7 +114,7 @@ impl Topic {
 /// An open partition of this node, and its shard.
 pub type OpenLocalPartition = (PartitionIndex, ShardIndex);
 
-/// Round-robin state for a topic's unkeyed records: when each shard and partition last had a turn.
+/// Round-robin state for a topic's unkeyed records: when each shard and partition was last chosen.
 /// A node's shards share it.
 #[derive(Debug, Default)]
 pub struct PartitionRotation {
@@ -153,7 +153,7 @@ impl PartitionRotation {
         chosen
     }
 
-    /// Counts a shard as having no producer until its next turn, because one has moved away.
+    /// Counts a shard as having no producer until its next choice, because one has moved away.
     pub fn note_producer_left(&mut self, shard: ShardIndex) {
         self.by_shard.insert(shard, None);
     }
@@ -177,7 +177,7 @@ pub struct RouteContext<'a> {
     /// the owner's lease if it needs one.
     pub open: &'a dyn Fn(PartitionIndex) -> bool,
     /// Calls [`PartitionRotation::next_partition`] with these partitions, under the node's lock.
-    pub take_turn: &'a dyn Fn(&[OpenLocalPartition]) -> PartitionIndex,
+    pub next_partition: &'a dyn Fn(&[OpenLocalPartition]) -> PartitionIndex,
     /// May be shared by decisions whose other inputs are the same.
     pub siblings: &'a SiblingCache,
 }
@@ -195,7 +195,7 @@ impl RouteContext<'_> {
             PartitionAffinity::Pinned(partition) => self.pinned(partition),
             PartitionAffinity::Keyed(key) => self.keyed(key),
             PartitionAffinity::Any => self
-                .in_turn(sticky)
+                .spread(sticky)
                 .unwrap_or_else(|| self.any(bytes, sticky)),
         }
     }
@@ -310,7 +310,7 @@ impl RouteContext<'_> {
 
     /// The next partition on any node, if the topic [spreads its
     /// records](Topic::spreads_unkeyed_records).
-    fn in_turn(&self, sticky: &mut StickyPartition) -> Option<RecordDestination> {
+    fn spread(&self, sticky: &mut StickyPartition) -> Option<RecordDestination> {
         if !self.topic.spreads_unkeyed_records() {
             return None;
         }
@@ -357,7 +357,7 @@ impl RouteContext<'_> {
         let open = open
             .into_iter()
             .map(|candidate| (candidate, (self.shard_of)(self.key(candidate))));
-        let partition = (self.take_turn)(&open.collect::<Vec<_>>());
+        let partition = (self.next_partition)(&open.collect::<Vec<_>>());
 
         *sticky = StickyPartition {
             at: Some(partition),

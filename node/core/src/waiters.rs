@@ -1,12 +1,12 @@
 //! Chooses which waiting consumer of a topic a record wakes. A node's shards share one [`Waiters`]
 //! for each topic.
 //!
-//! A woken consumer has a *turn* at a partition. It asks that partition's shard for records, and
-//! then passes the turn on, also if it has left or got nothing. So one record wakes one consumer,
-//! however many wait.
+//! A woken consumer has a *poll right* at a partition. It asks that partition's shard for records,
+//! and then passes the right on, also if it has left or got nothing. So one record wakes one
+//! consumer, however many wait.
 //!
 //! Invariants: while a partition is ready and a consumer that could take its records is parked,
-//! some consumer has a turn at it.
+//! some consumer has a poll right at it.
 
 use crate::ids::{PartitionIndex, ShardIndex};
 use alloc::collections::BTreeMap;
@@ -32,14 +32,14 @@ pub struct Ticket(Class, u64);
 
 /// The right and the duty to ask a partition's shard for records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Turn {
+pub struct PollRight {
     /// The partition that has records.
     pub partition: PartitionIndex,
     /// The shard that owns it.
     pub owner: ShardIndex,
 }
 
-/// A consumer that is no longer parked, and must be given its turn.
+/// A consumer that is no longer parked, and must be given its poll right.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Woken<W> {
     /// What the consumer has parked with.
@@ -69,9 +69,9 @@ impl<W> Default for Waiters<W> {
 impl<W> Waiters<W> {
     /// Notes that a partition has a record for any consumer, and wakes one.
     #[must_use]
-    pub fn set_ready(&mut self, turn: Turn) -> Option<Woken<W>> {
-        self.ready.insert(turn.partition, turn.owner);
-        self.wake(turn)
+    pub fn set_ready(&mut self, right: PollRight) -> Option<Woken<W>> {
+        self.ready.insert(right.partition, right.owner);
+        self.wake(right)
     }
 
     /// Notes that a partition has no such record any more.
@@ -79,17 +79,17 @@ impl<W> Waiters<W> {
         self.ready.remove(&partition);
     }
 
-    /// The turn that a consumer takes instead of parking, because records have arrived since it
-    /// last looked.
-    pub fn turn_for(&self, waiter: Waiter) -> Option<Turn> {
+    /// The poll right that a consumer takes instead of parking, because records have arrived since
+    /// it last looked.
+    pub fn poll_right_for(&self, waiter: Waiter) -> Option<PollRight> {
         let (&partition, &owner) = match waiter.partition {
             Some(only) => self.ready.get_key_value(&only),
             None => self.ready.first_key_value(),
         }?;
-        Some(Turn { partition, owner })
+        Some(PollRight { partition, owner })
     }
 
-    /// Parks a consumer for which there is no [turn](Self::turn_for).
+    /// Parks a consumer for which there is no [poll right](Self::poll_right_for).
     pub fn park(&mut self, waiter: Waiter, waker: W) -> Ticket {
         self.parks += 1;
         let ticket = Ticket((waiter.is_local_only, waiter.partition), self.parks);
@@ -98,22 +98,22 @@ impl<W> Waiters<W> {
         ticket
     }
 
-    /// Removes a parked consumer. `None` means that it was woken, so it has a turn to pass on.
+    /// Removes a parked consumer. `None` means that it was woken, so it has a right to pass on.
     pub fn remove(&mut self, ticket: Ticket) -> Option<Woken<W>> {
         self.by_age.remove(&ticket)
     }
 
     /// Wakes the next consumer if the partition is still ready.
     #[must_use]
-    pub fn pass_on(&mut self, turn: Turn) -> Option<Woken<W>> {
-        let is_ready = self.ready.contains_key(&turn.partition);
-        is_ready.then(|| self.wake(turn))?
+    pub fn pass_on(&mut self, right: PollRight) -> Option<Woken<W>> {
+        let is_ready = self.ready.contains_key(&right.partition);
+        is_ready.then(|| self.wake(right))?
     }
 
     /// Wakes the consumer that has waited longest for such records. Preferring the partition's own
     /// shard would save two messages, but give one worker nearly all jobs of a quiet topic.
     #[must_use]
-    pub fn wake(&mut self, turn: Turn) -> Option<Woken<W>> {
+    pub fn wake(&mut self, right: PollRight) -> Option<Woken<W>> {
         let first = |class| {
             let mut of_class = self
                 .by_age
@@ -121,7 +121,7 @@ impl<W> Waiters<W> {
             of_class.next().map(|(ticket, _)| *ticket)
         };
         let ticket = [false, true].into_iter().find_map(|is_local_only| {
-            let firsts = [None, Some(turn.partition)].map(|only| first((is_local_only, only)));
+            let firsts = [None, Some(right.partition)].map(|only| first((is_local_only, only)));
             firsts.into_iter().flatten().min_by_key(|ticket| ticket.1)
         })?;
         self.remove(ticket)
@@ -143,7 +143,7 @@ mod tests {
     use super::*;
     use alloc::vec::Vec;
 
-    const TURN: Turn = Turn {
+    const RIGHT: PollRight = PollRight {
         partition: PartitionIndex(1),
         owner: ShardIndex(0),
     };
@@ -164,9 +164,9 @@ mod tests {
         waiters.park(waiter(false, None, 3), "far");
         waiters.park(waiter(false, Some(1), 0), "near");
         waiters.park(waiter(false, None, 0), "near and later");
-        assert!(waiters.pass_on(TURN).is_none());
-        let first = waiters.set_ready(TURN);
-        let order = core::iter::successors(first, |_| waiters.pass_on(TURN));
+        assert!(waiters.pass_on(RIGHT).is_none());
+        let first = waiters.set_ready(RIGHT);
+        let order = core::iter::successors(first, |_| waiters.pass_on(RIGHT));
         let order: Vec<_> = order.map(|woken| woken.waker).collect();
         assert_eq!(order, ["far", "near", "near and later", "another node"]);
     }

@@ -59,7 +59,7 @@ fn next_slice() -> LocalBoxFuture<'static, ()> {
 /// Returns when the pause began.
 async fn pause_in_turn() -> Instant {
     let queue = queue();
-    let _turn = queue.lock().await;
+    let _guard = queue.lock().await;
     // The previous chore was woken together with this task. Its slice must not use up the pause.
     glommio::executor().yield_now().await;
 

@@ -105,7 +105,7 @@ struct Lanes {
     is_short: bool,
     /// The stream of each request that is not fully read, oldest first.
     asked: VecDeque<usize>,
-    turn: usize,
+    next_stream: usize,
     /// Why no more requests are made. It is returned after the answers to the earlier ones, which a
     /// source that has died may still have sent.
     request_error: Option<BulkError>,
@@ -121,8 +121,8 @@ impl Lanes {
         if is_one_enough {
             return 0;
         }
-        self.turn += 1;
-        (self.turn - 1) % STREAMS_PER_MOVE
+        self.next_stream += 1;
+        (self.next_stream - 1) % STREAMS_PER_MOVE
     }
 
     /// Sends requests until the pipeline is full or none is left.
@@ -238,7 +238,7 @@ impl Download {
                 streams,
                 is_short: range_bytes(ranges) <= COPY_REQUEST_MAX_BYTES,
                 asked: VecDeque::new(),
-                turn: 0,
+                next_stream: 0,
                 request_error: None,
             })),
         }

@@ -204,7 +204,7 @@ pub(super) struct Inner {
     applied: watch::Receiver<Option<u64>>,
     pub(super) answers: Rc<PeerAnswers>,
     /// Held by an append until it has room in the log, so that later ones do not overtake it.
-    pub(super) append_turn: Mutex<()>,
+    pub(super) append_order: Mutex<()>,
     arriving: RefCell<Option<Arriving>>,
     /// Why nothing is taken from the leader any more.
     pub(super) unfit: RefCell<Option<Unfit>>,
@@ -274,7 +274,7 @@ impl RaftNode {
                 machine,
                 applied,
                 answers,
-                append_turn: Mutex::default(),
+                append_order: Mutex::default(),
                 arriving: RefCell::default(),
                 unfit: RefCell::default(),
             }),

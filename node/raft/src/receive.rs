@@ -63,7 +63,7 @@ impl RaftNode {
                     request.prev_log_id.into_iter().chain(entries),
                 )?;
 
-                let turn = self.inner.append_turn.lock().await;
+                let guard = self.inner.append_order.lock().await;
                 // A heartbeat writes no entries, so it needs no room in the log.
                 let room = match request.entries.is_empty() {
                     true => None,
@@ -75,7 +75,7 @@ impl RaftNode {
 
                 // The next append runs only after this one has entered Raft's queue: nothing waits
                 // in between.
-                drop(turn);
+                drop(guard);
                 let answer = raft.append_entries(request).await.map_err(stopped)?;
                 Ok(to_bytes(&answer))
             }

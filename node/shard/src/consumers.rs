@@ -1,5 +1,5 @@
 //! Routes consumers to records: first this node's shards (`local`), then other owners (`remote`),
-//! then a long poll of both. While this node has a backlog, the other owners get turns to go first.
+//! then a long poll of both. While this node has a backlog, the other owners sometimes go first.
 //!
 //! Invariants: a [`LeaseGuard`] holds every lease until its consumer has the answer, and gives it
 //! back on drop.
@@ -11,7 +11,7 @@ pub mod owners;
 mod polls;
 pub mod receipts;
 mod remote;
-mod turns;
+mod remote_schedule;
 pub mod watched;
 mod watcher;
 
@@ -20,7 +20,7 @@ pub use remote::announce_owner_changes;
 use crate::Shard;
 use crate::consumers::guard::LeaseGuard;
 use crate::consumers::remote::RemotePolls;
-use crate::consumers::turns::RemotePollSchedule;
+use crate::consumers::remote_schedule::RemotePollSchedule;
 use crate::limits::{LATE_POLLS_MAX, RENEW_PREFETCHED_LEASES_AFTER_MS};
 use crate::partition::read_failures::is_unreadable_partition_error;
 use futures::future::{Either, pending, select};
@@ -43,7 +43,7 @@ pub struct ConsumeRouter {
     polls: Rc<RemotePolls>,
     /// Bounds the polls that stay open after their consumers have given up.
     late_polls: Rc<Semaphore>,
-    turns: Rc<RefCell<RemotePollSchedule>>,
+    remote_schedule: Rc<RefCell<RemotePollSchedule>>,
 }
 
 impl ConsumeRouter {
@@ -52,7 +52,7 @@ impl ConsumeRouter {
             shard,
             polls: Rc::default(),
             late_polls: Rc::new(Semaphore::new(LATE_POLLS_MAX)),
-            turns: Rc::default(),
+            remote_schedule: Rc::default(),
         }
     }
 

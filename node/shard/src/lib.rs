@@ -94,7 +94,7 @@ pub(crate) struct PartitionSlot {
     /// Notified when a task that opens the log ends.
     open_finished: Notify,
     /// Makes the callers that wait for the log to open resume in arrival order.
-    turn: Mutex<()>,
+    resume_order: Mutex<()>,
 }
 
 impl PartitionSlot {
@@ -115,7 +115,7 @@ impl PartitionSlot {
     /// its log, so that calls keep their order.
     pub(crate) fn partition_if_no_waiters(&self) -> Option<Rc<Partition>> {
         self.partition_if_ready()
-            .filter(|_| self.turn.try_lock().is_ok())
+            .filter(|_| self.resume_order.try_lock().is_ok())
     }
 
     /// The error of the last attempt to open the partition's log, if it failed.
@@ -266,7 +266,7 @@ impl Shard {
                     opening_since: Cell::default(),
                     open_error: RefCell::default(),
                     open_finished: Notify::new(),
-                    turn: Mutex::default(),
+                    resume_order: Mutex::default(),
                 })
             })
             .clone()

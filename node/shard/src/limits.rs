@@ -160,7 +160,7 @@ pub(crate) const WAL_DISPATCH_IDLE_MS: u64 = 10_000;
 /// After so long, a consume answers with the records that it has. Scattered retries take a read
 /// each, and a node that has forwarded the call would give a late answer's records back.
 pub(crate) const DELIVERY_BUDGET_MS: u64 = 1_000;
-/// A long poll pauses after this many turns that brought nothing, so that a record which is ready
+/// A long poll pauses after this many tries that brought nothing, so that a record which is ready
 /// but undeliverable does not make it spin.
 pub(crate) const LONG_POLL_TRIES_PER_PAUSE: u32 = 8;
 /// The length of that pause.

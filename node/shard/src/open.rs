@@ -68,7 +68,7 @@ impl Shard {
 
         let wait = glommio::timer::timeout(Duration::from_millis(PARTITION_OPEN_WAIT_MS), async {
             // The lock makes the callers resume in the order in which they came.
-            let _turn = slot.turn.lock().await;
+            let _guard = slot.resume_order.lock().await;
             if must_wait {
                 open_finished.await;
             }

@@ -215,7 +215,7 @@ impl World {
             shard: ShardIndex(0),
             shard_of: &|_| ShardIndex(0),
             open: &|_| true,
-            take_turn: &|open| open[0].0,
+            next_partition: &|open| open[0].0,
         };
 
         match context.route_record(affinity, 1, &mut self.sticky) {

@@ -13,7 +13,7 @@ use crate::search::{Feature, Found, Offers, Suite, search};
 use narad_core::ids::{MonoMs, Nonce, Offset, PartitionIndex, ShardIndex};
 use narad_core::leases::{DeliveryPolicy, LeaseTable, Readiness, Settle};
 use narad_core::poll_line::{Place, PollLine};
-use narad_core::waiters::{Ticket, Turn, Waiter, Waiters, Woken};
+use narad_core::waiters::{PollRight, Ticket, Waiter, Waiters, Woken};
 
 /// A nack's delay and a tick. A lease lasts two.
 const TICK_MS: u64 = 1_000;
@@ -59,7 +59,7 @@ enum Consumer {
     /// It has read the flags, and has yet to ask these partitions.
     Asking([bool; 2]),
     Parked(Ticket),
-    Woken(Turn),
+    Woken(PollRight),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -110,8 +110,8 @@ fn explore(bounds: Bounds, off: Option<Mutation>) -> Found {
     search(&firsts, bounds)
 }
 
-fn poll_right_at(at: usize) -> Turn {
-    Turn {
+fn poll_right_at(at: usize) -> PollRight {
+    PollRight {
         partition: PartitionIndex(at as u32),
         owner: ShardIndex(at as u32),
     }
@@ -152,13 +152,13 @@ impl Node {
         }
     }
 
-    fn give(&mut self, right: Turn, woken: Option<Woken<usize>>) {
+    fn give(&mut self, right: PollRight, woken: Option<Woken<usize>>) {
         if let Some(woken) = woken {
             self.consumers[woken.waker] = Consumer::Woken(right);
         }
     }
 
-    fn pass_on(&mut self, right: Turn) {
+    fn pass_on(&mut self, right: PollRight) {
         let woken = self.waiters.pass_on(right);
         self.give(right, woken);
     }
@@ -200,7 +200,7 @@ impl Node {
             partition: only.map(PartitionIndex),
             shard: ShardIndex(shard),
         };
-        match self.waiters.turn_for(waiter) {
+        match self.waiters.poll_right_for(waiter) {
             Some(right) if !self.is_off(Mutation::ParksWithoutLooking) => Consumer::Woken(right),
             _ => Consumer::Parked(self.waiters.park(waiter, consumer)),
         }

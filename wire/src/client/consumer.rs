@@ -98,9 +98,9 @@ struct Shared<R: Runtime> {
     /// Wakes the pollers to recheck whether they may poll.
     changed: Notify,
     /// A fair lock that lets sequential polls ask one node at a time.
-    turn: Semaphore,
+    sequential_lock: Semaphore,
     /// The number of consecutive sequential polls that returned no records.
-    empty_turns: Cell<usize>,
+    empty_sequential_polls: Cell<usize>,
     /// The stop flag of each node's poller.
     pollers: RefCell<HashMap<Rc<str>, Rc<Cell<bool>>>>,
     /// Owners that were recently unreachable; their records are polled through another node.
@@ -218,8 +218,8 @@ impl<R: Runtime> Client<R> {
             wanted: Cell::new(false),
             came: Notify::new(),
             changed: Notify::new(),
-            turn: Semaphore::new(1),
-            empty_turns: Cell::new(0),
+            sequential_lock: Semaphore::new(1),
+            empty_sequential_polls: Cell::new(0),
             pollers: RefCell::default(),
             unreachable: RefCell::default(),
             closing: Cell::new(false),

@@ -62,7 +62,7 @@ pub(super) struct Route {
     pub(super) kind: CallKind,
     /// The node for the next attempt, such as an owner. Otherwise that is the preferred node.
     pub(super) first: Option<Rc<str>>,
-    /// The nodes that have had their turn in this round.
+    /// The nodes that have been tried in this round.
     pub(super) tried: Vec<Rc<str>>,
 }
 
@@ -133,17 +133,17 @@ impl WatchedNodes {
     /// The nodes that are left in this round, the best first.
     pub(super) fn candidates(self: &Rc<Self>, route: &Route) -> Vec<Rc<str>> {
         let roster = self.roster.borrow();
-        let mut in_turn = Vec::from_iter(route.first.clone());
+        let mut candidates = Vec::from_iter(route.first.clone());
         for places in 0..roster.addresses().len() {
             let addr = roster.nth_failover_address(places);
             if addr != route.first {
-                in_turn.extend(addr.filter(|addr| !route.tried.contains(addr)));
+                candidates.extend(addr.filter(|addr| !route.tried.contains(addr)));
             }
         }
         drop(roster);
 
         let mut ranks: [Vec<Rc<str>>; 4] = Default::default();
-        for addr in in_turn {
+        for addr in candidates {
             let hindrance = self.hindrance(&addr, route.kind);
             if hindrance.is_some() {
                 self.probe(&addr);

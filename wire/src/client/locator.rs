@@ -4,7 +4,7 @@
 //! callers find the cache stale. A stale cache costs an extra hop, never a record.
 
 use super::handle::Client;
-use super::turns::{Turn, Turns};
+use super::owner_rotation::{OwnerRotation, Stint};
 use crate::duration::parse_backoff;
 use crate::error::WireError;
 use crate::limits;
@@ -70,7 +70,7 @@ struct State {
     /// When the partition owners were last looked up.
     asked: Option<Instant>,
     stale: bool,
-    turns: Turns,
+    rotation: OwnerRotation,
 }
 
 /// Caches the partition owners of one topic. Clones share the cache.
@@ -103,7 +103,7 @@ impl<R: Runtime> PartitionOwnerCache<R> {
                 stale: true,
                 // Start at a random partition, so that low-volume producers do not all use the same
                 // owner.
-                turns: Turns::starting_at(rand::random::<u16>().into()),
+                rotation: OwnerRotation::starting_at(rand::random::<u16>().into()),
             })),
             asking: Rc::default(),
         }
@@ -128,24 +128,26 @@ impl<R: Runtime> PartitionOwnerCache<R> {
         self.state.borrow_mut().stale = true;
     }
 
-    /// Picks the turn for `bytes` of keyless records; the caller charges what it sends. A turn has
-    /// `turn_bytes` at most, so healthy nodes' shares are proportional to their partitions.
-    pub(super) fn turn_for_unkeyed(&self, bytes: usize, turn_bytes: usize) -> Option<Rc<Turn>> {
+    /// Picks the stint for `bytes` of keyless records; the caller charges what it sends. A stint
+    /// has `stint_bytes` at most, so healthy nodes' shares are proportional to their partitions.
+    pub(super) fn stint_for_unkeyed(&self, bytes: usize, stint_bytes: usize) -> Option<Rc<Stint>> {
         let state = &mut *self.state.borrow_mut();
         let owners = &state.placement.owners;
-        let turn = state.turns.next(owners, bytes, turn_bytes, self.now())?;
+        let stint = state
+            .rotation
+            .next(owners, bytes, stint_bytes, self.now())?;
 
-        if turn.is_unused() {
+        if stint.is_unused() {
             let max_age = Duration::from_millis(limits::KEYLESS_OWNER_REFRESH_MS);
             state.stale |= state.asked.is_some_and(|asked| asked.elapsed() >= max_age);
         }
-        Some(turn)
+        Some(stint)
     }
 
-    /// A wait for the owner of `turn` has just ended.
-    pub(super) fn note_wait(&self, turn: &Turn, began: Instant, has_failed: bool) {
-        let turns = &mut self.state.borrow_mut().turns;
-        turns.note(turn, began, self.now(), has_failed);
+    /// A wait for the owner of `stint` has just ended.
+    pub(super) fn note_wait(&self, stint: &Stint, began: Instant, has_failed: bool) {
+        let rotation = &mut self.state.borrow_mut().rotation;
+        rotation.note(stint, began, self.now(), has_failed);
     }
 
     pub(super) fn now(&self) -> Instant {

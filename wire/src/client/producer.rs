@@ -73,8 +73,8 @@ impl Default for ProducerOptions {
 }
 
 impl ProducerOptions {
-    /// What so many keyless records count in an owner's turn, which lasts for one full batch.
-    fn turn_share_bytes(&self, count: usize, bytes: usize) -> usize {
+    /// What so many keyless records count in an owner's stint, which lasts for one full batch.
+    fn stint_share_bytes(&self, count: usize, bytes: usize) -> usize {
         bytes
             .max(count.saturating_mul(self.batch_bytes / self.batch_records))
             .max(1)
@@ -113,8 +113,8 @@ struct Route {
     /// Whether each batch waits until the previous one is stored or has failed, which keeps records
     /// in order.
     is_serial: bool,
-    /// Whether each batch goes to the owner whose turn it is.
-    takes_turns: bool,
+    /// Whether each batch goes to the owner of the current stint.
+    rotates_owners: bool,
 }
 
 /// The destination under which keyed records are queued until the producer knows whether the topic
@@ -123,7 +123,7 @@ const BLIND: Route = Route {
     owner: None,
     partition: None,
     is_serial: true,
-    takes_turns: false,
+    rotates_owners: false,
 };
 
 /// Keyless records get their owner only when they are sent, so no backlog is bound to a slow one.
@@ -131,7 +131,7 @@ const UNKEYED: Route = Route {
     owner: None,
     partition: None,
     is_serial: false,
-    takes_turns: true,
+    rotates_owners: true,
 };
 
 #[derive(Default)]
@@ -332,7 +332,7 @@ impl<R: Runtime> Producer<R> {
             owner,
             partition,
             is_serial: false,
-            takes_turns: false,
+            rotates_owners: false,
         };
         let route = match (partition.or(key_partition), key) {
             // The owner is looked up per batch, so that a partition's records stay in one send

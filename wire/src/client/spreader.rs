@@ -9,9 +9,9 @@ use super::failover::{CallKind, Route};
 use super::handle::Client;
 use super::locator::PartitionOwnerCache;
 use super::model::{Produced, Stored};
+use super::owner_rotation::Stint;
 use super::probes::WatchedNodes;
 use super::records::{ProduceResults, has_transient_failure};
-use super::turns::Turn;
 use crate::convert::FullRecord;
 use crate::error::{ErrorCode, WireFault};
 use crate::limits::PRODUCER_BATCH_BYTES;
@@ -71,15 +71,15 @@ impl<R: Runtime> RoundRobinProducer<R> {
     /// # Errors
     /// As [`Client::produce_once`].
     pub async fn produce_once(&self, records: &[FullRecord]) -> ProduceResults<Stored> {
-        let turn = self.turn_for(records).await;
-        let mut route = Route::new(SENT_ONCE, turn.as_ref().map(|turn| turn.owner.clone()));
+        let stint = self.stint_for(records).await;
+        let mut route = Route::new(SENT_ONCE, stint.as_ref().map(|stint| stint.owner.clone()));
         let began = self.locator.now();
         let response = self.send(&mut route, records, None).await;
 
         // The owner has also failed if another node had to take the batch.
-        if let Some(turn) = turn {
-            let has_failed = has_transient_failure(&response) || route.tried.contains(&turn.owner);
-            self.locator.note_wait(&turn, began, has_failed);
+        if let Some(stint) = stint {
+            let has_failed = has_transient_failure(&response) || route.tried.contains(&stint.owner);
+            self.locator.note_wait(&stint, began, has_failed);
         }
         response
     }
@@ -208,7 +208,7 @@ impl<R: Runtime> RoundRobinProducer<R> {
         (is_sole && nodes.is_ready(owner, SENT_ONCE)).then(|| owner.clone())
     }
 
-    async fn turn_for(&self, records: &[FullRecord]) -> Option<Rc<Turn>> {
+    async fn stint_for(&self, records: &[FullRecord]) -> Option<Rc<Stint>> {
         if records
             .iter()
             .any(|record| record.as_ref().routing_key().is_some())
@@ -222,12 +222,14 @@ impl<R: Runtime> RoundRobinProducer<R> {
             .await
             .unwrap_or_else(|_| self.locator.cached_routing_table());
         let bytes = records.iter().map(FullRecord::bytes).sum();
-        let turn = self.locator.turn_for_unkeyed(bytes, PRODUCER_BATCH_BYTES)?;
-        turn.charge(bytes);
+        let stint = self
+            .locator
+            .stint_for_unkeyed(bytes, PRODUCER_BATCH_BYTES)?;
+        stint.charge(bytes);
 
         // With one owner there is nothing to spread, and a change of route would let records
         // overtake others.
-        (placement.distinct_owner_addresses().len() > 1).then_some(turn)
+        (placement.distinct_owner_addresses().len() > 1).then_some(stint)
     }
 }
 

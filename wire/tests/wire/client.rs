@@ -142,8 +142,8 @@ fn an_idle_client_leaves_its_dead_node_and_sends_nothing_to_that_owner() {
                 let stored = producer.send(Record::new(value(0)), Some(partition)).await;
                 stored.unwrap().await.unwrap();
 
-                let whole_turn = Record::new(vec![0; 1 << 20]);
-                spreader.produce_once(&[whole_turn.into()]).await.unwrap();
+                let whole_stint = Record::new(vec![0; 1 << 20]);
+                spreader.produce_once(&[whole_stint.into()]).await.unwrap();
             }
         };
         produce().await;

@@ -9,8 +9,8 @@ use crate::ledger::wall_ms;
 use crate::limits::TOPIC;
 use crate::report::bars::{Bar, Bound};
 use crate::rig::bench_cluster::ClusterArgs;
+use crate::rig::rounds::{Rounds, each, ratios};
 use crate::rig::stock::{self, Stock};
-use crate::rig::turns::{Turns, each, ratios};
 use crate::stop::Stop;
 use narad_core::defaults::VISIBILITY_MAX_MS;
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
@@ -28,7 +28,7 @@ const CONSUMERS: usize = 2_000;
 const SCHEDULED_JOBS: u64 = 1_000_000;
 /// Beyond the end of any run.
 const DUE_IN_MS: u64 = 24 * 3_600_000;
-/// Calls of one kind in a turn: milliseconds of work, beside which the node's timers are little.
+/// Calls of one kind in a round: milliseconds of work, beside which the node's timers are little.
 const CALLS: usize = 256;
 /// Enough that waking the node and syncing its log do not hide a call's own work.
 const AT_ONCE: usize = 16;
@@ -96,7 +96,7 @@ impl Subject {
         })
     }
 
-    async fn turn(&mut self) -> Result<Figures, RigError> {
+    async fn round(&mut self) -> Result<Figures, RigError> {
         let Self { stock, side, .. } = &*self;
         let topic = call(
             "describing a topic",
@@ -185,7 +185,7 @@ impl Subject {
         let ack = async |nth| stock.settle(&[leases[nth]], Settle::Ack).await;
         let (ack_us, acked) = side.cpu_us(leases.len(), AT_ONCE, ack).await?;
 
-        // A slow node has not got through all, and the next turn must find the same as this one.
+        // A slow node has not got through all, and the next round must find the same as this one.
         stock.settle(&leases[acked.len()..], Settle::Ack).await?;
         stock
             .work_off((ready - leases.len()) as u64, &[Settle::Ack])
@@ -216,18 +216,18 @@ pub(super) async fn measure(args: &CostsArgs, stop: &Stop) -> Result<Findings, R
         subjects.push(Subject::start(&args.cluster, beside, stop).await?);
     }
 
-    let turns = Turns::warm(args.turns.into()).of_many("calls", subjects.len(), async |side| {
-        subjects[side].turn().await
+    let rounds = Rounds::warm(args.turns.into()).of_many("calls", subjects.len(), async |side| {
+        subjects[side].round().await
     });
     let names = Beside::ALL.map(Beside::name);
-    let sides: Vec<_> = names.into_iter().zip(turns.await?).collect();
+    let sides: Vec<_> = names.into_iter().zip(rounds.await?).collect();
 
     let mut bars = Vec::new();
-    let (little, little_turns) = &sides[0];
-    for (much, turns) in &sides[1..] {
-        for (nth, (figure, _)) in turns[0].iter().enumerate() {
-            let values = |turns: &[Figures]| each(turns, |turn| turn[nth].1);
-            let ratios = ratios(&values(turns), &values(little_turns));
+    let (little, little_rounds) = &sides[0];
+    for (much, rounds) in &sides[1..] {
+        for (nth, (figure, _)) in rounds[0].iter().enumerate() {
+            let values = |rounds: &[Figures]| each(rounds, |round| round[nth].1);
+            let ratios = ratios(&values(rounds), &values(little_rounds));
             let name = format!("{figure}: {much} / {little}");
             bars.push(Bar::paired(name, &ratios, Bound::AtMost(2.0)));
         }

@@ -6,8 +6,8 @@ use crate::costs::CostsArgs;
 use crate::error::RigError;
 use crate::report::bars::{Bar, Bound};
 use crate::rig::bench_cluster::ClusterArgs;
+use crate::rig::rounds::{Rounds, ratios};
 use crate::rig::stock::all_stored;
-use crate::rig::turns::{Turns, ratios};
 use crate::stop::Stop;
 use futures::future::try_join_all;
 use narad_core::ids::PartitionIndex;
@@ -105,11 +105,11 @@ pub(super) async fn measure(args: &CostsArgs, stop: &Stop) -> Result<Findings, R
         .await?;
     }
 
-    let turns = Turns::warm(args.turns.into()).of_two("healthy produces", async |side| {
+    let rounds = Rounds::warm(args.turns.into()).of_two("healthy produces", async |side| {
         stop.check()?;
         outages[side].healthy_produce_cpu_us().await
     });
-    let sides_us = turns.await?;
+    let sides_us = rounds.await?;
 
     let [few, many] = WAITING_PARTITIONS;
     let name = format!("{PRODUCE_CPU}: {many} partitions wait for a dead owner / {few}");
@@ -122,9 +122,9 @@ pub(super) async fn measure(args: &CostsArgs, stop: &Stop) -> Result<Findings, R
     let sides = WAITING_PARTITIONS
         .iter()
         .zip(sides_us)
-        .map(|(waiting, turns_us)| {
-            let turns = turns_us.into_iter().map(|us| vec![(PRODUCE_CPU, us)]);
-            (format!("{waiting} partitions wait"), turns.collect())
+        .map(|(waiting, rounds_us)| {
+            let rounds = rounds_us.into_iter().map(|us| vec![(PRODUCE_CPU, us)]);
+            (format!("{waiting} partitions wait"), rounds.collect())
         });
     Ok(Findings {
         sides: sides.collect(),

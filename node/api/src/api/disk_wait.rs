@@ -1,8 +1,8 @@
-//! Lets a produce wait for its turn at the disk, before it has stored or been routed anywhere.
+//! Lets a produce wait in line for the disk, before it has stored or been routed anywhere.
 //!
 //! The waiting calls of one connection to one topic form a *lane*, and only the first of them is
 //! in the node's line. That keeps their order, whichever thread admits them, and gives each
-//! connection the same number of turns.
+//! connection the same number of places in that line.
 //!
 //! Invariants: a waiting call holds none of its connection's call permits.
 
@@ -103,7 +103,7 @@ impl<'a> LaneEntry<'a> {
     }
 
     /// Returns `None` if the call would overtake a refused record.
-    async fn take_turn(&self, call: Applicant) -> Option<DiskPermit> {
+    async fn wait_for_permit(&self, call: Applicant) -> Option<DiskPermit> {
         let _front = self.lane.front.lock().await;
         if self
             .lane
@@ -168,7 +168,7 @@ impl Api {
         gate.try_admit(patience.applicant(topic, bytes, now), now)
     }
 
-    /// Waits for a produce's turn, and notes in the request how long that took.
+    /// Waits until a produce is admitted, and notes in the request how long that took.
     pub(super) async fn wait_for_disk(
         &self,
         topic: TopicId,
@@ -196,8 +196,8 @@ impl Api {
         let mut entry = LaneEntry::new(self, topic.id, keys);
 
         let call = patience.applicant(topic.id, request.disk_bytes(), began);
-        let turn = self.while_caller_waits(entry.take_turn(call), patience, began);
-        let Some(permit) = turn.await? else {
+        let admitted = self.while_caller_waits(entry.wait_for_permit(call), patience, began);
+        let Some(permit) = admitted.await? else {
             return Err(self.refuse_as_overloaded(&topic, patience, began));
         };
         entry.is_admitted = true;
@@ -219,22 +219,22 @@ impl Api {
         })
     }
 
-    /// Awaits a turn. Returns `None` if the caller has gone, or would be before the write ends.
+    /// Awaits a permit. Returns `None` if the caller has gone, or would be before the write ends.
     async fn while_caller_waits(
         &self,
-        turn: impl Future<Output = Option<DiskPermit>>,
+        admitted: impl Future<Output = Option<DiskPermit>>,
         patience: Patience<'_>,
         began: MonoMs,
     ) -> Result<Option<DiskPermit>, WireFault> {
         let gate = &self.ctx().disk_gate;
         let longest_wait_ms = gate.read(|admission| admission.longest_wait_ms(patience.timeout));
 
-        let mut turn = pin!(turn);
+        let mut admitted = pin!(admitted);
         let mut waited_ms = 0;
         while waited_ms < longest_wait_ms {
             let pause_ms = DISK_WAIT_CHECK_INTERVAL_MS.min(longest_wait_ms - waited_ms);
             let pause = pin!(sleep(Duration::from_millis(pause_ms)));
-            let first = select(turn.as_mut(), pause).await;
+            let first = select(admitted.as_mut(), pause).await;
 
             waited_ms = mono_ms().since(began);
             if waited_ms >= OVERLOADED_AFTER_MS {

@@ -52,7 +52,7 @@ impl LeaseTable {
 
         let mut reserved = Vec::new();
         while reserved.len() < max
-            && let Some(job) = self.next_in_turn(now, hwm)
+            && let Some(job) = self.next_retry_or_new_job(now, hwm)
         {
             // In an SQS queue, a job whose last lease has expired waits like a retry. It becomes
             // exhausted only here, when it would be delivered once too often.
@@ -68,7 +68,7 @@ impl LeaseTable {
                 break;
             }
 
-            self.reserve_in_turn(job, now, hwm);
+            self.reserve_chosen_job(job, now, hwm);
             reserved.push(job.offset);
             if must_run_alone {
                 return OffsetRange::from_sorted_offsets(reserved);

@@ -19,8 +19,8 @@ mod rate;
 mod reasons;
 mod replace;
 mod retries;
+mod retry_priority;
 mod runs;
-mod turns;
 
 const VISIBLE: u64 = 100;
 

@@ -1,7 +1,7 @@
-//! The calls that wait for the disk. The next turn goes to the flow that has had the fewest bytes.
+//! The calls that wait for the disk. The flow that has had the fewest bytes goes next.
 //!
 //! A flow that begins to wait starts level with the one that was served last. So it goes ahead of
-//! a flood, but cannot save up turns while it is quiet.
+//! a flood, but cannot save up credit while it is quiet.
 //!
 //! Within a flow the oldest call goes first, with one exception. Callers that name no timeout often
 //! have one, and in a long line the oldest is the one about to hang up. Its records would be stored
@@ -25,7 +25,7 @@ enum TimeoutClass {
 }
 
 /// The calls to one topic that have similar timeouts. Behind more patient calls, a call would run
-/// out of time before every turn.
+/// out of time before it is served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Flow(TopicId, TimeoutClass);
 
@@ -70,7 +70,7 @@ pub(super) struct Line<T> {
     next_number: u64,
     histories: BTreeMap<Flow, History>,
     /// The flows that have calls, by their served bytes.
-    turns: BTreeSet<(u64, Flow)>,
+    waiting_flows: BTreeSet<(u64, Flow)>,
     level_bytes: u64,
     /// When the line was last empty; `None` while it is.
     occupied_since: Option<MonoMs>,
@@ -83,7 +83,7 @@ impl<T> Line<T> {
             bytes: 0,
             next_number: 0,
             histories: BTreeMap::new(),
-            turns: BTreeSet::new(),
+            waiting_flows: BTreeSet::new(),
             level_bytes: 0,
             occupied_since: None,
         }
@@ -101,7 +101,7 @@ impl<T> Line<T> {
     pub(super) fn bytes_until_served(&self, flow: Flow) -> u64 {
         let history = self.histories.get(&flow);
         let own_bytes = history.map_or(0, |history| history.waiting_bytes);
-        let flow_count = self.turns.len() as u64;
+        let flow_count = self.waiting_flows.len() as u64;
         own_bytes.saturating_mul(flow_count).min(self.bytes)
     }
 
@@ -119,7 +119,7 @@ impl<T> Line<T> {
         let history = self.histories.entry(flow).or_default();
         history.served_bytes = self.level_bytes.max(history.served_bytes);
         history.waiting_bytes += bytes;
-        self.turns.insert((history.served_bytes, flow));
+        self.waiting_flows.insert((history.served_bytes, flow));
         self.occupied_since.get_or_insert(joined);
 
         let number = self.next_number;
@@ -137,9 +137,9 @@ impl<T> Line<T> {
         place
     }
 
-    /// The call whose turn it is.
+    /// The call that goes next.
     pub(super) fn peek(&self, now: MonoMs) -> Option<(Place, &T)> {
-        let (_, flow) = self.turns.first()?;
+        let (_, flow) = self.waiting_flows.first()?;
         let (mut place, mut entry) = self.entries_of(*flow).next()?;
 
         if let Some(hung_up_after_ms) = self.histories[flow].hung_up_after_ms
@@ -153,16 +153,18 @@ impl<T> Line<T> {
     /// Takes out the call that [`Self::peek`] has named.
     pub(super) fn serve(&mut self, place: Place) -> Option<T> {
         let history = self.histories.get_mut(&place.flow)?;
-        self.turns.remove(&(history.served_bytes, place.flow));
+        self.waiting_flows
+            .remove(&(history.served_bytes, place.flow));
 
         self.level_bytes = history.served_bytes;
         history.served_bytes += self.entries[&place].bytes;
-        self.turns.insert((history.served_bytes, place.flow));
+        self.waiting_flows
+            .insert((history.served_bytes, place.flow));
 
         self.remove(place)
     }
 
-    /// Takes out a call that has not had its turn.
+    /// Takes out a call that has not been served.
     pub(super) fn leave(&mut self, place: Place, now: MonoMs) -> Option<T> {
         let waited_ms = now.since(self.entries.get(&place)?.joined);
         if place.flow.1 == TimeoutClass::Unlimited {
@@ -177,7 +179,7 @@ impl<T> Line<T> {
         self.histories.get_mut(&place.flow)?.waiting_bytes -= entry.bytes;
 
         if !self.has(place.flow) {
-            self.turns
+            self.waiting_flows
                 .remove(&(self.histories[&place.flow].served_bytes, place.flow));
         }
         if self.is_empty() {

@@ -110,7 +110,7 @@ impl Fixture {
             shard: ShardIndex(0),
             shard_of: &|_| ShardIndex(0),
             open: &open,
-            take_turn: &|open| open[0].0,
+            next_partition: &|open| open[0].0,
         };
         context.route_avoiding_steered(
             |p| self.steer.filter(|_| p.0 == 0),
@@ -282,7 +282,7 @@ fn an_own_shards_partition_is_preferred() {
             shard: ShardIndex(shard),
             shard_of: &|key| preferred_shard(key, 4),
             open: &|_| true,
-            take_turn: &|open| {
+            next_partition: &|open| {
                 PartitionRotation::default().next_partition(ShardIndex(shard), 4, open)
             },
         };
@@ -297,20 +297,20 @@ fn an_own_shards_partition_is_preferred() {
 }
 
 #[test]
-fn partitions_of_idle_shards_get_turns_and_those_of_busy_ones_cost_no_hop() {
+fn partitions_of_idle_shards_are_chosen_and_those_of_busy_ones_cost_no_hop() {
     let open: Vec<_> = (0..12)
         .map(|p| (PartitionIndex(p), ShardIndex(p % 4)))
         .collect();
     for busy in 1..=4 {
-        let mut turns = PartitionRotation::default();
+        let mut rotation = PartitionRotation::default();
         let mut counts = [0; 12];
-        for turn in 0..1_200 {
-            let shard = turn % busy;
-            let chosen = turns.next_partition(ShardIndex(shard), 4, &open).0;
+        for choice in 0..1_200 {
+            let shard = choice % busy;
+            let chosen = rotation.next_partition(ShardIndex(shard), 4, &open).0;
             counts[chosen as usize] += 1;
             assert!(
                 chosen % 4 == shard || chosen % 4 >= busy,
-                "{busy} busy, turn {turn}"
+                "{busy} busy, choice {choice}"
             );
         }
         assert!(

@@ -37,7 +37,7 @@ impl PartitionMover {
         let is_due = self.is_comparison_due(key, move_id);
         if is_due {
             // A search that is under way would publish a result without this partition.
-            let _turn = self.inbound.orphans.lock().await;
+            let _guard = self.inbound.orphans.lock().await;
             self.announce_rescue(key);
         }
         is_due

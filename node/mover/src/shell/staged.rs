@@ -53,12 +53,12 @@ impl InboundMoveDriver {
             staging.close().await;
         }
 
-        let _turn = match self
+        let _guard = match self
             .mover
             .rescue_before_adoption(self.key, self.move_id)
             .await
         {
-            Ok(turn) => turn,
+            Ok(guard) => guard,
             Err(error) => return failed(error),
         };
 
@@ -78,7 +78,7 @@ impl InboundMoveDriver {
 
     pub(super) async fn rescue_staged_copy(&self, divergence: Divergence) -> InboundMoveInput {
         self.close_staging().await;
-        let _turn = self.mover.inbound.orphans.lock().await;
+        let _guard = self.mover.inbound.orphans.lock().await;
 
         let opened = async {
             let report = self

@@ -4,12 +4,12 @@
 //! end, and its records are given back if their consumer has left.
 
 use super::{LeasedRecords, found_nothing};
-use crate::consumers::turns::CONSUMES_PER_REMOTE_POLL;
+use crate::consumers::remote_schedule::CONSUMES_PER_REMOTE_POLL;
 use crate::limits::{LONG_POLL_PAUSE_MS, LONG_POLL_TRIES_PER_PAUSE, REDRIVE_POLL_MS};
 use crate::{Shard, sleep_ms};
 use futures::FutureExt;
 use futures::future::OptionFuture;
-use narad_base::boards::Turn;
+use narad_base::boards::PollRight;
 use narad_base::messages::{LeaseRequest, ShardConsumerRequest};
 use narad_base::task;
 use narad_core::ids::{PartitionKey, ShardIndex};
@@ -25,7 +25,7 @@ use std::time::Instant;
 pub async fn lease(
     shard: &Rc<Shard>,
     request: LeaseRequest,
-    turn: Option<Turn>,
+    poll_right: Option<PollRight>,
     memory: impl Sized + 'static,
 ) -> Result<LeasedRecords, WireFault> {
     let shard = shard.clone();
@@ -33,7 +33,7 @@ pub async fn lease(
     let caller = Arc::downgrade(&is_waiting);
     task::finish_even_if_cancelled("a consume", async move {
         let _memory = memory;
-        lease_from_shards(&shard, request, turn, caller).await
+        lease_from_shards(&shard, request, poll_right, caller).await
     })
     .await
 }
@@ -63,7 +63,7 @@ fn flagged_shards(shard: &Shard, request: &LeaseRequest) -> Vec<ShardIndex> {
 async fn lease_from_shards(
     shard: &Rc<Shard>,
     mut request: LeaseRequest,
-    mut turn: Option<Turn>,
+    mut poll_right: Option<PollRight>,
     caller: Weak<()>,
 ) -> Result<LeasedRecords, WireFault> {
     let other_shards = flagged_shards(shard, &request);
@@ -74,9 +74,9 @@ async fn lease_from_shards(
             .copied()
             .filter(|_| rand::random_ratio(1, CONSUMES_PER_REMOTE_POLL))
     };
-    let first = turn
+    let first = poll_right
         .as_ref()
-        .map(Turn::owner)
+        .map(PollRight::owner)
         .or_else(occasional_other_shard);
     let rest = std::iter::once(shard.index)
         .chain(other_shards.iter().copied())
@@ -86,10 +86,10 @@ async fn lease_from_shards(
     let mut last_fault = None;
     for shard_index in first.into_iter().chain(rest) {
         let result = lease_from_shard(shard, shard_index, request, &caller).await;
-        // The turn is passed on after the first shard, so the next waiter need not wait longer.
-        if let Some(turn) = turn.take() {
+        // The right is passed on after the first shard, so the next waiter need not wait longer.
+        if let Some(poll_right) = poll_right.take() {
             let was_served = result.as_ref().is_ok_and(|batch| !batch.records.is_empty());
-            turn.pass_on(was_served);
+            poll_right.pass_on(was_served);
         }
 
         match result {
@@ -152,13 +152,13 @@ pub(super) async fn long_poll(
         // other consumers.
         let redrive_timer =
             OptionFuture::from(request.redrive.then(|| sleep_ms(REDRIVE_POLL_MS).fuse()));
-        let turn = futures::select_biased! {
+        let poll_right = futures::select_biased! {
             () = timeout => return lease(shard, request, None, ()).await,
-            turn = signals.board.wait_for_turn(waiter).fuse() => turn,
+            poll_right = signals.board.wait_for_poll_right(waiter).fuse() => poll_right,
             _ = pin!(redrive_timer) => None,
         };
 
-        let leased = lease(shard, request, turn, ()).await;
+        let leased = lease(shard, request, poll_right, ()).await;
         if !found_nothing(&leased) {
             return leased;
         }

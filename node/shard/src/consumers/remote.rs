@@ -140,7 +140,7 @@ impl ConsumeRouter {
         let shard = self.shard.clone();
         let request = *request;
         let late_polls = self.late_polls.clone();
-        let turns = self.turns.clone();
+        let remote_schedule = self.remote_schedule.clone();
         task::spawn_unboxed("a poll of another node", async move {
             let topic = shard.applied_metadata().topics.get(&request.topic).cloned();
             let Some(topic) = topic.filter(|_| !shard.pool.suspects().is_silent(&member.id)) else {
@@ -155,7 +155,9 @@ impl ConsumeRouter {
                         .await?;
                 if wait_ms == 0 {
                     let elapsed_ms = began.elapsed().as_millis() as u64;
-                    turns.borrow_mut().note_round_trip(&member.id, elapsed_ms);
+                    remote_schedule
+                        .borrow_mut()
+                        .note_round_trip(&member.id, elapsed_ms);
                 }
 
                 Ok::<_, WireError>(LeasedRecords {
@@ -231,14 +233,16 @@ impl ConsumeRouter {
             .collect()
     }
 
-    /// Polls the other owners before the local shards if it is their turn, so their records are not
+    /// Polls the other owners before the local shards if that is due, so their records are not
     /// starved.
     pub async fn poll_others_if_due(&self, request: &LeaseRequest) -> Option<LeasedRecords> {
         let other_owner_count = || living_owners(&self.shard, request).len();
         let is_due = || {
-            self.turns
-                .borrow_mut()
-                .count_and_check_due(request.topic, mono_ms(), other_owner_count)
+            self.remote_schedule.borrow_mut().count_and_check_due(
+                request.topic,
+                mono_ms(),
+                other_owner_count,
+            )
         };
         if request.local_only || request.partition.is_some() || !is_due() {
             return None;
@@ -246,9 +250,9 @@ impl ConsumeRouter {
 
         let began = mono_ms();
         let got = Box::pin(self.short_poll(request, true, |_| false)).await;
-        self.turns
+        self.remote_schedule
             .borrow_mut()
-            .end_turn(request.topic, began, mono_ms());
+            .end_remote_first_poll(request.topic, began, mono_ms());
 
         if got.is_none() {
             let state = self.shard.applied_metadata();
@@ -256,9 +260,11 @@ impl ConsumeRouter {
                 .topics
                 .get(&request.topic)
                 .is_some_and(|topic| topic.settings.max_rate.is_some());
-            self.turns
-                .borrow_mut()
-                .pause_remote_first_polls(request.topic, has_rate, mono_ms());
+            self.remote_schedule.borrow_mut().pause_remote_first_polls(
+                request.topic,
+                has_rate,
+                mono_ms(),
+            );
         }
         got
     }
@@ -290,7 +296,7 @@ impl ConsumeRouter {
         will_long_poll: bool,
         is_idle: impl Fn(&Member) -> bool,
     ) -> Option<LeasedRecords> {
-        self.turns.borrow_mut().reset(request.topic);
+        self.remote_schedule.borrow_mut().reset(request.topic);
         let mut owners = living_owners(&self.shard, request);
 
         // A late answer goes to the next equal request, so windows are rounded to a few sizes.
@@ -311,7 +317,8 @@ impl ConsumeRouter {
         owners.retain(|owner| !suspects.is_silent(&owner.id) && !is_idle(owner));
 
         let mut timeout_ms = REMOTE_SHORT_POLL_TIMEOUT_MS;
-        let round_trip_ms = |owner: &Arc<Member>| self.turns.borrow().round_trip_ms(&owner.id);
+        let round_trip_ms =
+            |owner: &Arc<Member>| self.remote_schedule.borrow().round_trip_ms(&owner.id);
         if will_long_poll {
             owners.retain(|owner| {
                 !self

@@ -1,7 +1,7 @@
 //! Serves another node's watch of this node's topics.
 //!
 //! Invariants: each subject waits on its topic's board as a forwarded poll does, in a task of its
-//! own, so that its turn passes on at once, whether or not a call is waiting.
+//! own, so that its poll right passes on at once, whether or not a call is waiting.
 
 use crate::Shard;
 use futures::FutureExt;
@@ -63,7 +63,8 @@ async fn wake_when_ready(watch: Weak<PeerWatch>, shard: Rc<Shard>, subject: Subj
         partition,
         shard: shard.index,
     };
-    drop(shard.topic_signals(topic).board.wait_for_turn(waiter).await);
+    let signals = shard.topic_signals(topic);
+    drop(signals.board.wait_for_poll_right(waiter).await);
 
     if let Some(watch) = watch.upgrade() {
         watch.subjects.borrow_mut().wake(subject);

@@ -69,7 +69,7 @@ pub(super) struct PendingLogFrame {
     pub(super) callers: FrameProduceCalls,
     /// A fair lock that is held during the append, and shared with the frames that must not
     /// overtake it.
-    pub(super) turn: Option<Rc<Mutex<()>>>,
+    pub(super) order_lock: Option<Rc<Mutex<()>>>,
 }
 
 #[derive(Default)]
@@ -81,7 +81,7 @@ struct Draft<'a> {
     records: Vec<RecordRef<'a>>,
     bytes: usize,
     has_ids: bool,
-    turn: Option<Rc<Mutex<()>>>,
+    order_lock: Option<Rc<Mutex<()>>>,
 }
 
 #[derive(Default)]
@@ -131,11 +131,11 @@ impl<'a> LogFrameBuilder<'a> {
             // the later cannot overtake.
             let previous = self.drafts.get_mut(*open_index);
             let previous = previous.filter(|draft| has_ids && draft.callers.ends_with(call));
-            let turn = previous.map(|draft| draft.turn.get_or_insert_default().clone());
+            let order_lock = previous.map(|draft| draft.order_lock.get_or_insert_default().clone());
             *open_index = self.drafts.len();
             self.drafts.push(Draft {
                 partition,
-                turn,
+                order_lock,
                 has_ids,
                 ..Draft::default()
             });
@@ -154,7 +154,7 @@ impl<'a> LogFrameBuilder<'a> {
                 .whole
                 .unwrap_or_else(|| Batch::from_iter(draft.records)),
             callers: draft.callers,
-            turn: draft.turn,
+            order_lock: draft.order_lock,
         })
     }
 }

@@ -225,7 +225,7 @@ async fn push(
     let key = PartitionKey { topic, partition };
 
     // Frames that must keep their order share this lock.
-    let _turn = OptionFuture::from(frame.turn.as_ref().map(|turn| turn.lock())).await;
+    let _guard = OptionFuture::from(frame.order_lock.as_ref().map(|mutex| mutex.lock())).await;
     let append = pin!(append_to_local_partition(&shard, key, frame.batch, kind));
     match steps(&shard, key.topic).track_in_flight(append).await {
         Ok(appended) => {

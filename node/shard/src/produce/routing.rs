@@ -163,9 +163,9 @@ impl Shard {
             shard: self.index,
             siblings,
             shard_of: &|key| self.shard_of(key),
-            take_turn: &|open| {
-                let mut turns = self.ctx.lock_keyless_rotations();
-                turns
+            next_partition: &|open| {
+                let mut rotations = self.ctx.lock_keyless_rotations();
+                rotations
                     .entry(topic.id)
                     .or_default()
                     .next_partition(self.index, shard_count, open)

@@ -30,9 +30,9 @@ use std::pin::pin;
 use std::rc::Rc;
 use tokio::sync::Mutex;
 
-/// At the default rate the shards take turns, a segment each. With an equal part of the rate
-/// instead, a shard that holds most of the node's bytes would hardly advance.
-static NODE_TURN: Mutex<()> = Mutex::const_new(());
+/// At the default rate the shards scrub one at a time, a segment each. With an equal part of the
+/// rate instead, a shard that holds most of the node's bytes would hardly advance.
+static NODE_SCRUB_LOCK: Mutex<()> = Mutex::const_new(());
 
 /// What a round has still to read of a partition: the segments that begin in `from..to`.
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -161,9 +161,9 @@ impl Scrubber {
 impl Partition {
     /// Reads one sealed segment, and reports its damage.
     async fn scrub_segment(&self, segment: SegmentId) {
-        let (rate, _turn) = match self.ctx.config.storage.scrub_bytes_per_s {
+        let (rate, _guard) = match self.ctx.config.storage.scrub_bytes_per_s {
             Some(shard_rate) => (shard_rate, None),
-            None => (SCRUB_BYTES_PER_S, Some(NODE_TURN.lock().await)),
+            None => (SCRUB_BYTES_PER_S, Some(NODE_SCRUB_LOCK.lock().await)),
         };
 
         let metrics = &self.ctx.metrics;

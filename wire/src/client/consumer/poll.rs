@@ -106,7 +106,7 @@ struct PollPermit<'a> {
     records: u32,
     /// The long-poll timeout, in ms.
     wait_ms: u32,
-    turn: Option<SemaphorePermit<'a>>,
+    guard: Option<SemaphorePermit<'a>>,
 }
 
 /// Waits until it makes sense to poll this node; `None` when there will be no more polls.
@@ -119,7 +119,7 @@ async fn wait_for_permit<'a, R: Runtime>(
     let long_poll = |records| PollPermit {
         records,
         wait_ms: shared.options.wait_ms,
-        turn: None,
+        guard: None,
     };
 
     loop {
@@ -135,23 +135,23 @@ async fn wait_for_permit<'a, R: Runtime>(
         let is_starved = shared.is_short();
         // After an empty round over all nodes, every poller long-polls, so the first record on any
         // node arrives at once.
-        let is_idle = shared.empty_turns.get() >= shared.pollers.borrow().len();
+        let is_idle = shared.empty_sequential_polls.get() >= shared.pollers.borrow().len();
 
         match shared.ask() {
             _ if has_prefetched || shared.is_isolating() => shared.changed.notified().await,
             PollSize::Concurrent(records) => return Some(long_poll(records)),
             PollSize::Sequential(_) if !is_starved => shared.changed.notified().await,
-            // A failing node is polled without waiting for its turn, so that it cannot block the
+            // A failing node is polled without waiting for the lock, so that it cannot block the
             // polls of other nodes.
             PollSize::Sequential(_) if is_idle || is_failing => return Some(long_poll(1)),
             PollSize::Sequential(records) => {
-                let turn = shared.turn.acquire().await.ok()?;
-                // Another node may have delivered records during the wait for the turn.
+                let guard = shared.sequential_lock.acquire().await.ok()?;
+                // Another node may have delivered records during the wait for the lock.
                 if shared.is_short() && !stop_flag.get() {
                     return Some(PollPermit {
                         records,
                         wait_ms: 0,
-                        turn: Some(turn),
+                        guard: Some(guard),
                     });
                 }
             }
@@ -166,15 +166,15 @@ async fn poll<R: Runtime>(shared: &Shared<R>, node: &Rc<str>, stop_flag: &Cell<b
     let mut failures = 0u32;
     while let Some(permit) = wait_for_permit(shared, node, stop_flag, failures > 0).await {
         let began = Instant::now();
-        let is_sequential = permit.turn.is_some();
+        let is_sequential = permit.guard.is_some();
         let response = fetch(shared, node, permit.records, permit.wait_ms).await;
         match response {
             Ok(batch) if batch.records.is_empty() => {
                 failures = 0;
                 reached(shared, node);
                 shared
-                    .empty_turns
-                    .set(shared.empty_turns.get() + usize::from(is_sequential));
+                    .empty_sequential_polls
+                    .set(shared.empty_sequential_polls.get() + usize::from(is_sequential));
                 drop(permit);
 
                 // A node that answers an empty poll at once must not be asked in a tight loop.
@@ -186,7 +186,7 @@ async fn poll<R: Runtime>(shared: &Shared<R>, node: &Rc<str>, stop_flag: &Cell<b
             Ok(batch) => {
                 failures = 0;
                 reached(shared, node);
-                shared.empty_turns.set(0);
+                shared.empty_sequential_polls.set(0);
                 keep(shared, node, batch).await;
             }
             Err(error) if error.is_transient() || error.outcome_unknown() => {

@@ -14,8 +14,8 @@ use crate::client::failover::{CallKind, Route, not_sent};
 use crate::client::handle::Client;
 use crate::client::locator::PartitionOwnerCache;
 use crate::client::model::{Produced, Stored};
+use crate::client::owner_rotation::Stint;
 use crate::client::records::has_transient_failure;
-use crate::client::turns::Turn;
 use crate::convert::FullRecord;
 use crate::error::{ErrorCode, Subcode, WireError};
 use crate::limits;
@@ -81,16 +81,16 @@ impl PendingRecord {
 pub(in crate::client) struct ProduceBatch {
     pub(in crate::client) records: Vec<PendingRecord>,
     pub(in crate::client) owner: Option<Rc<str>>,
-    /// The turn that chose the owner, if the records may go to any.
-    pub(in crate::client) turn: Option<Rc<Turn>>,
+    /// The stint that chose the owner, if the records may go to any.
+    pub(in crate::client) stint: Option<Rc<Stint>>,
     pub(in crate::client) partition: Option<PartitionIndex>,
 }
 
 impl ProduceBatch {
-    pub(super) fn charge_turn(&self, options: &ProducerOptions) {
-        if let Some(turn) = &self.turn {
+    pub(super) fn charge_stint(&self, options: &ProducerOptions) {
+        if let Some(stint) = &self.stint {
             let sizes = self.records.iter().map(|pending| pending.record.bytes());
-            turn.charge(options.turn_share_bytes(sizes.len(), sizes.sum()));
+            stint.charge(options.stint_share_bytes(sizes.len(), sizes.sum()));
         }
     }
 }
@@ -109,7 +109,7 @@ pub(in crate::client) async fn send_batch_with_retries<R: Runtime>(
         .allows_early_repeat(options.attempt)
         && batch.records.iter().all(has_id);
     let mut route = Route::new(CallKind::Produce { is_repeatable }, batch.owner.take());
-    let takes_turns = batch.turn.is_some();
+    let rotates_owners = batch.stint.is_some();
     let mut retries = 0usize;
 
     while let Some(error) = attempt(locator, options, &mut route, &mut batch, &report).await {
@@ -153,10 +153,10 @@ pub(in crate::client) async fn send_batch_with_retries<R: Runtime>(
         if retries == 1 || is_overloaded {
             route.first = relocate(locator, left, batch.partition).await;
         }
-        if takes_turns && is_overloaded {
-            batch.turn = locator.turn_for_unkeyed(1, options.batch_bytes);
-            batch.charge_turn(options);
-            route.first = batch.turn.as_ref().map(|turn| turn.owner.clone());
+        if rotates_owners && is_overloaded {
+            batch.stint = locator.stint_for_unkeyed(1, options.batch_bytes);
+            batch.charge_stint(options);
+            route.first = batch.stint.as_ref().map(|stint| stint.owner.clone());
         }
     }
 
@@ -174,8 +174,8 @@ async fn attempt<R: Runtime>(
 ) -> Option<Rc<WireError>> {
     let began = locator.now();
     let response = send(locator, options, route, batch, &report).await;
-    if let Some(turn) = batch.turn.take() {
-        locator.note_wait(&turn, began, has_transient_failure(&response));
+    if let Some(stint) = batch.stint.take() {
+        locator.note_wait(&stint, began, has_transient_failure(&response));
     }
 
     let error = match response {

@@ -3,7 +3,7 @@
 
 use super::deliver::{PendingRecord, ProduceBatch, send_batch_with_retries};
 use super::{Route, Shared};
-use crate::client::turns::{TURN_WAIT, Turn};
+use crate::client::owner_rotation::{STINT_WAIT, Stint};
 use crate::error::{ErrorCode, WireFault};
 use crate::runtime::{Runtime, others_first};
 use futures::future::{Either, FutureExt, select};
@@ -63,9 +63,9 @@ async fn next_batch<R: Runtime>(
     shared: &Shared<R>,
     route: &Route,
 ) -> Option<(ProduceBatch, OwnedSemaphorePermit)> {
-    let turn = next_turn(shared, route);
-    let owner = match (&turn, route.partition) {
-        (Some(turn), _) => Some(turn.owner.clone()),
+    let stint = next_stint(shared, route);
+    let owner = match (&stint, route.partition) {
+        (Some(stint), _) => Some(stint.owner.clone()),
         (None, Some(index)) if route.is_serial => {
             let table = shared.locator.cached_routing_table();
             table.owner_of_partition(index).cloned()
@@ -73,8 +73,8 @@ async fn next_batch<R: Runtime>(
         (None, _) => route.owner.clone(),
     };
 
-    let flight_permit = match (&turn, &route.owner) {
-        (Some(turn), _) => permit_in_turn(shared, turn).await,
+    let flight_permit = match (&stint, &route.owner) {
+        (Some(stint), _) => permit_within_stint(shared, stint).await,
         (None, Some(addr)) => Some(shared.permit_or_detour(addr).await),
         (None, None) => Some(shared.permit(owner.clone()).await),
     };
@@ -84,40 +84,40 @@ async fn next_batch<R: Runtime>(
     let batch = ProduceBatch {
         records: take_batch(shared, route),
         owner,
-        turn,
+        stint,
         partition: route.partition,
     };
-    batch.charge_turn(&shared.options);
+    batch.charge_stint(&shared.options);
     (!batch.records.is_empty()).then_some((batch, flight_permit))
 }
 
-fn next_turn<R: Runtime>(shared: &Shared<R>, route: &Route) -> Option<Rc<Turn>> {
-    if !route.takes_turns {
+fn next_stint<R: Runtime>(shared: &Shared<R>, route: &Route) -> Option<Rc<Stint>> {
+    if !route.rotates_owners {
         return None;
     }
 
     let options = &shared.options;
     let queues = shared.queues.borrow();
     let queue = queues.get(route)?;
-    let bytes = options.turn_share_bytes(queue.waiting.len(), queue.bytes);
-    shared.locator.turn_for_unkeyed(bytes, options.batch_bytes)
+    let bytes = options.stint_share_bytes(queue.waiting.len(), queue.bytes);
+    shared.locator.stint_for_unkeyed(bytes, options.batch_bytes)
 }
 
-/// `None` if the wait has used up the turn. An overloaded owner holds all its calls for seconds,
+/// `None` if the wait has used up the stint. An overloaded owner holds all its calls for seconds,
 /// and the other owners must not stay idle until it answers one.
-async fn permit_in_turn<R: Runtime>(
+async fn permit_within_stint<R: Runtime>(
     shared: &Shared<R>,
-    turn: &Turn,
+    stint: &Stint,
 ) -> Option<OwnedSemaphorePermit> {
     let locator = &shared.locator;
     // This block runs only if no permit is free, so other batches need no timer.
-    let turn_end = async {
+    let stint_end = async {
         let began = locator.now();
-        locator.client().runtime().sleep(TURN_WAIT).await;
-        locator.note_wait(turn, began, false);
+        locator.client().runtime().sleep(STINT_WAIT).await;
+        locator.note_wait(stint, began, false);
     };
 
-    match select(pin!(shared.permit_or_detour(&turn.owner)), pin!(turn_end)).await {
+    match select(pin!(shared.permit_or_detour(&stint.owner)), pin!(stint_end)).await {
         Either::Left((permit, _)) => Some(permit),
         Either::Right(_) => None,
     }

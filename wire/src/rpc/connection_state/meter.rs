@@ -21,7 +21,7 @@ pub(in crate::rpc) struct ConnectionMemoryMeter {
     /// The size of the request that the peer is sending.
     arriving_bytes: Cell<u64>,
     progress_bytes: Cell<u64>,
-    turn: Mutex<()>,
+    wait_order: Mutex<()>,
 }
 
 impl ConnectionState {
@@ -76,8 +76,8 @@ impl ConnectionState {
         Box::pin(async {
             // The socket reader does not queue behind waiting calls, because a message that it
             // reads may free the memory they need.
-            let _turn = match share {
-                MemoryShare::Answers => Some(self.memory_meter().turn.lock().await),
+            let _guard = match share {
+                MemoryShare::Answers => Some(self.memory_meter().wait_order.lock().await),
                 _ => None,
             };
             while let Some(account) = self.account().filter(|_| !self.admits(share, bytes)) {

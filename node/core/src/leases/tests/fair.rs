@@ -118,7 +118,7 @@ fn after_a_restart_a_lease_far_ahead_is_read_first_and_counts() {
 }
 
 #[test]
-fn retries_take_turns_with_the_new_jobs_of_their_key() {
+fn retries_give_way_to_the_new_jobs_of_their_key() {
     let mut log = fair(None, &[(A, 2)]);
 
     for _ in 0..=RETRIES_IN_ROW_MAX {

@@ -65,7 +65,7 @@ impl World {
             shard: ShardIndex(0),
             shard_of: &|_| ShardIndex(0),
             open: &is_open,
-            take_turn: &|open| open[0].0,
+            next_partition: &|open| open[0].0,
         };
 
         let pinned =

@@ -97,7 +97,7 @@ impl<R: Runtime> Worker<R> {
         let number = id.number;
         let deliveries = task.deliveries;
         let state = task.state.clone();
-        until(self.turn(number), self.reached(Phase::Stopping)).await;
+        until(self.wait_for_earlier(number), self.reached(Phase::Stopping)).await;
         if self.is_stopping() || task.lease_lost() {
             return None;
         }
@@ -221,7 +221,7 @@ impl<R: Runtime> Worker<R> {
     /// Waits for earlier jobs with the same key, or for all if this one must run alone. The owner
     /// delivers one record per key at a time, but a handler may still run after the owner has lost
     /// its lease.
-    async fn turn(&self, number: u64) {
+    async fn wait_for_earlier(&self, number: u64) {
         self.when_held(|held| {
             let own = &held[&number];
             if !own.alone && own.key.is_none() {

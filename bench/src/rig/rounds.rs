@@ -1,6 +1,6 @@
-//! Sides that are measured in turns, and the bar of their ratio.
+//! Sides that are measured in rounds, and the bar of their ratio.
 //!
-//! Invariants: whatever else the machine does meets all sides alike, because each turn has another
+//! Invariants: whatever else the machine does meets all sides alike, because each round has another
 //! side go first.
 
 use crate::error::RigError;
@@ -9,13 +9,13 @@ use crate::report::bars::{Bar, Bound, Pairs};
 
 /// How often each side is measured.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Turns {
+pub(crate) struct Rounds {
     counted: usize,
-    /// The turns before those, which warm up and are left out.
+    /// The rounds before those, which warm up and are left out.
     warm_ups: usize,
 }
 
-impl Turns {
+impl Rounds {
     /// The fewest that make a bar.
     pub(crate) const USUAL: Self = Self::warm(PAIRS_MIN);
 
@@ -44,7 +44,7 @@ impl Turns {
         }
     }
 
-    /// The results of so many sides, by side and turn.
+    /// The results of so many sides, by side and round.
     pub(crate) async fn of_many<T>(
         self,
         label: &str,
@@ -52,12 +52,12 @@ impl Turns {
         mut measure: impl AsyncFnMut(usize) -> Result<T, RigError>,
     ) -> Result<Vec<Vec<T>>, RigError> {
         let mut results: Vec<_> = (0..sides).map(|_| Vec::new()).collect();
-        for turn in 0..self.warm_ups + self.counted {
-            let number = turn + 1 - self.warm_ups;
+        for round in 0..self.warm_ups + self.counted {
+            let number = round + 1 - self.warm_ups;
             eprintln!("measuring: {label}, turn {number} of {}", self.counted);
-            for side in (turn..turn + sides).map(|at| at % sides) {
+            for side in (round..round + sides).map(|at| at % sides) {
                 let result = measure(side).await?;
-                results[side].extend((turn >= self.warm_ups).then_some(result));
+                results[side].extend((round >= self.warm_ups).then_some(result));
             }
         }
         Ok(results)
@@ -94,12 +94,12 @@ impl Turns {
     }
 }
 
-/// One side's figures over the other's, turn by turn.
+/// One side's figures over the other's, round by round.
 pub(crate) fn ratios(one: &[f64], other: &[f64]) -> Vec<f64> {
     one.iter().zip(other).map(|(a, b)| a / b).collect()
 }
 
-/// One figure of each turn.
+/// One figure of each round.
 pub(crate) fn each<T>(results: &[T], figure: impl Fn(&T) -> f64) -> Vec<f64> {
     results.iter().map(figure).collect()
 }
@@ -117,7 +117,7 @@ pub(crate) fn compare(
 
 #[cfg(test)]
 mod tests {
-    use super::Turns;
+    use super::Rounds;
     use futures::FutureExt as _;
     use std::cell::Cell;
 
@@ -125,11 +125,11 @@ mod tests {
     fn each_side_goes_first_in_turn_and_a_warm_up_is_not_counted() {
         let calls = Cell::new(0);
         let number = async || Ok(calls.replace(calls.get() + 1));
-        let three = Turns::cold(3).of_many("three", 3, async |_| number().await);
+        let three = Rounds::cold(3).of_many("three", 3, async |_| number().await);
         let three = three.now_or_never().unwrap().unwrap();
         assert_eq!(three, [[0, 5, 7], [1, 3, 8], [2, 4, 6]]);
         calls.set(0);
-        let two = Turns::warm(2).of_pair("two", number, number);
+        let two = Rounds::warm(2).of_pair("two", number, number);
         assert_eq!(
             two.now_or_never().unwrap().unwrap(),
             (vec![3, 4], vec![2, 5])

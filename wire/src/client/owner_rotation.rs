@@ -1,8 +1,10 @@
 //! Decides which owner takes the next records without key and id. It reads no clock.
 //!
-//! If turns went by bytes alone, one slow disk would set a producer's pace. So owners are compared
-//! by their latest turns, at the moment when a new turn begins. The quickest is never skipped, and
-//! none is skipped any longer once the others have become as slow.
+//! Each owner takes them for a while, which is its [`Stint`].
+//!
+//! If stints went by bytes alone, one slow disk would set a producer's pace. So owners are compared
+//! by their latest stints, at the moment when a new stint begins. The quickest is never skipped,
+//! and none is skipped any longer once the others have become as slow.
 
 use crate::limits;
 use std::cell::Cell;
@@ -10,11 +12,11 @@ use std::collections::HashMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-pub(super) const TURN_WAIT: Duration = Duration::from_millis(limits::TURN_WAIT_MS);
+pub(super) const STINT_WAIT: Duration = Duration::from_millis(limits::STINT_WAIT_MS);
 
 /// What an owner gets for one of its partitions in one round. Its open calls share it.
 #[derive(Default)]
-pub(super) struct Turn {
+pub(super) struct Stint {
     pub(super) owner: Rc<str>,
     taken_bytes: Cell<usize>,
     calls: Cell<u32>,
@@ -22,7 +24,7 @@ pub(super) struct Turn {
     has_failed: Cell<bool>,
 }
 
-impl Turn {
+impl Stint {
     pub(super) fn charge(&self, bytes: usize) {
         self.taken_bytes.update(|taken| taken + bytes);
     }
@@ -31,27 +33,27 @@ impl Turn {
         self.taken_bytes.get() == 0
     }
 
-    fn is_over(&self, next_bytes: usize, turn_bytes: usize) -> bool {
-        let is_full = !self.is_unused() && self.taken_bytes.get() + next_bytes > turn_bytes;
-        is_full || self.waited.get() >= TURN_WAIT || self.has_failed.get()
+    fn is_over(&self, next_bytes: usize, stint_bytes: usize) -> bool {
+        let is_full = !self.is_unused() && self.taken_bytes.get() + next_bytes > stint_bytes;
+        is_full || self.waited.get() >= STINT_WAIT || self.has_failed.get()
     }
 }
 
-/// How an owner did in the turn of its last answer.
+/// How an owner did in the stint of its last answer.
 struct Pace {
     mean_call: Duration,
-    /// After this, the owner gets another turn, however slow it was.
+    /// After this, the owner gets another stint, however slow it was.
     valid_until: Instant,
 }
 
-pub(super) struct Turns {
-    /// The partition whose owner has the turn.
+pub(super) struct OwnerRotation {
+    /// The partition whose owner has the stint.
     at: usize,
-    current: Rc<Turn>,
+    current: Rc<Stint>,
     paces: HashMap<Rc<str>, Pace>,
 }
 
-impl Turns {
+impl OwnerRotation {
     pub(super) fn starting_at(at: usize) -> Self {
         Self {
             at,
@@ -60,15 +62,15 @@ impl Turns {
         }
     }
 
-    /// The turn for a call of `bytes`. `owners` has an entry for each partition.
+    /// The stint for a call of `bytes`. `owners` has an entry for each partition.
     pub(super) fn next(
         &mut self,
         owners: &[Option<Rc<str>>],
         bytes: usize,
-        turn_bytes: usize,
+        stint_bytes: usize,
         now: Instant,
-    ) -> Option<Rc<Turn>> {
-        let is_over = self.current.is_over(bytes, turn_bytes);
+    ) -> Option<Rc<Stint>> {
+        let is_over = self.current.is_over(bytes, stint_bytes);
         let first = (self.at + usize::from(is_over)).checked_rem(owners.len())?;
         if !is_over && owners[first].as_ref() == Some(&self.current.owner) {
             return Some(self.current.clone());
@@ -84,9 +86,9 @@ impl Turns {
 
         let mut round = (first..owners.len()).chain(0..first);
         self.at = round.find(|at| owners[*at].as_ref().is_some_and(is_fit))?;
-        self.current = Rc::new(Turn {
+        self.current = Rc::new(Stint {
             owner: owners[self.at].clone()?,
-            ..Turn::default()
+            ..Stint::default()
         });
         Some(self.current.clone())
     }
@@ -97,7 +99,7 @@ impl Turns {
         let mean_call = |owner: &Rc<str>| {
             self.paces
                 .get(owner)
-                .map_or(TURN_WAIT, |pace| pace.mean_call)
+                .map_or(STINT_WAIT, |pace| pace.mean_call)
         };
         let quickest = owners.iter().flatten().map(mean_call).min()?;
 
@@ -109,18 +111,19 @@ impl Turns {
         )
     }
 
-    /// A call has ended, possibly after its turn.
-    pub(super) fn note(&mut self, turn: &Turn, began: Instant, now: Instant, has_failed: bool) {
-        turn.calls.update(|calls| calls.saturating_add(1));
-        turn.waited.update(|waited| waited + (now - began));
-        turn.has_failed
+    /// A call has ended, possibly after its stint.
+    pub(super) fn note(&mut self, stint: &Stint, began: Instant, now: Instant, has_failed: bool) {
+        stint.calls.update(|calls| calls.saturating_add(1));
+        stint.waited.update(|waited| waited + (now - began));
+        stint
+            .has_failed
             .update(|had_failed| had_failed || has_failed);
 
-        let mean_call = match turn.has_failed.get() {
+        let mean_call = match stint.has_failed.get() {
             true => Duration::MAX,
-            false => turn.waited.get() / turn.calls.get(),
+            false => stint.waited.get() / stint.calls.get(),
         };
-        let skip = (turn.waited.get() * limits::OWNER_SKIP_FACTOR).clamp(
+        let skip = (stint.waited.get() * limits::OWNER_SKIP_FACTOR).clamp(
             Duration::from_millis(limits::OWNER_SKIP_MIN_MS),
             Duration::from_millis(limits::OWNER_SKIP_MAX_MS),
         );
@@ -128,7 +131,7 @@ impl Turns {
             mean_call,
             valid_until: now + skip,
         };
-        self.paces.insert(turn.owner.clone(), pace);
+        self.paces.insert(stint.owner.clone(), pace);
     }
 }
 
@@ -139,19 +142,19 @@ mod tests {
     /// How many of 30,000 calls each owner gets, if its calls take so long. One of 0 ms fails.
     fn shares(call_ms: [u64; 3]) -> [u64; 3] {
         let owners = ["0", "1", "2"].map(|owner| Some(Rc::from(owner)));
-        let mut turns = Turns::starting_at(7);
+        let mut rotation = OwnerRotation::starting_at(7);
         let mut now = Instant::now();
         let mut counts = [0; 3];
 
         for _ in 0..30_000 {
-            let turn = turns.next(&owners, 1, 100, now).unwrap();
-            let index: usize = turn.owner.parse().unwrap();
-            turn.charge(1);
+            let stint = rotation.next(&owners, 1, 100, now).unwrap();
+            let index: usize = stint.owner.parse().unwrap();
+            stint.charge(1);
             counts[index] += 1;
 
             let began = now;
             now += Duration::from_millis(call_ms[index]);
-            turns.note(&turn, began, now, call_ms[index] == 0);
+            rotation.note(&stint, began, now, call_ms[index] == 0);
         }
         counts
     }

@@ -33,7 +33,7 @@ fn limited() -> LeaseTable {
 }
 
 #[test]
-fn retries_and_new_jobs_take_turns_at_a_rate() {
+fn retries_and_new_jobs_alternate_at_a_rate() {
     assert_eq!(served(&mut limited(), 1, 7), [0, 0, 1, 0, 2, 0, 3]);
     assert_eq!(served(&mut limited(), 2, 8), [0, 0, 1, 0, 2, 1, 3, 0]);
 }
@@ -50,7 +50,7 @@ fn without_a_rate_retries_go_first_but_not_for_ever() {
 }
 
 #[test]
-fn a_job_whose_time_has_come_has_its_turn_before_older_retries() {
+fn a_job_whose_time_has_come_goes_before_older_retries() {
     let mut t = limited();
     for now in [1_000, 2_000] {
         let (offset, grant) = deliver(&mut t, now, 2, 1)[0];

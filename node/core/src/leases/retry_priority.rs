@@ -6,10 +6,10 @@
 //! first. In a topic with a `max_rate`, each of those retries would cost the new job a wait for
 //! another token, so retries and new jobs alternate.
 //!
-//! A *new job* is a fresh record, or a scheduled record whose due time has come. It gets its turn
-//! only if the table's limits allow its delivery, so taking turns never breaks a topic's order.
+//! A *new job* is a fresh record, or a scheduled record whose due time has come. It goes first
+//! only if the table's limits allow its delivery, so this choice never breaks a topic's order.
 //!
-//! `tests/turns.rs` checks both limits and the order.
+//! `tests/retry_priority.rs` checks both limits and the order.
 
 use super::{Job, LeaseTable, OffsetRange};
 use crate::defaults::RETRIES_IN_ROW_MAX;
@@ -18,7 +18,7 @@ use crate::ids::{MonoMs, Offset};
 impl LeaseTable {
     /// The job to reserve next. Returns `None` if no retry or scheduled job is due. There is
     /// nothing to choose then, and the caller reserves fresh records in whole ranges.
-    pub(super) fn next_in_turn(&self, now: MonoMs, hwm: Offset) -> Option<Job> {
+    pub(super) fn next_retry_or_new_job(&self, now: MonoMs, hwm: Offset) -> Option<Job> {
         let due = self.next_due_job(now)?;
         let in_row_max = if self.bucket.is_some() {
             1
@@ -35,8 +35,8 @@ impl LeaseTable {
         self.next_new_job(now, hwm).or(Some(due))
     }
 
-    /// Reserves the job that [`Self::next_in_turn`] has chosen.
-    pub(super) fn reserve_in_turn(&mut self, job: Job, now: MonoMs, hwm: Offset) {
+    /// Reserves the job that [`Self::next_retry_or_new_job`] has chosen.
+    pub(super) fn reserve_chosen_job(&mut self, job: Job, now: MonoMs, hwm: Offset) {
         // A fresh record has no job to take. It must leave `unseen` and the key index instead, or
         // it would be reserved a second time.
         if self.take_job(job.offset).is_none() {

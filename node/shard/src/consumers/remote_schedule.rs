@@ -21,26 +21,26 @@ const ENTRIES_MAX: usize = 4_096;
 /// A consume that comes this long after the last one is from a distant or slow consumer. Eight of
 /// those would take seconds, and an extra hop hardly counts, so each owner gets an equal share.
 const SPARSE_GAP_MS: u64 = 100;
-/// After a slow turn, quick consumers have this many times as long for the local records.
-const LOCAL_TIME_PER_TURN_TIME: u64 = 7;
+/// After a slow remote poll, quick consumers have this many times as long for the local records.
+const LOCAL_TIME_PER_REMOTE_TIME: u64 = 7;
 
 #[derive(Default)]
-struct Turns {
+struct TopicSchedule {
     /// The consumes since the other owners were last polled.
     count: u32,
-    /// When the latest consume began, or its turn ended.
+    /// When the latest consume began, or its remote-first poll ended.
     latest: Option<MonoMs>,
-    /// The turns since a consume last began with the local records.
+    /// The remote-first polls since a consume last began with the local records.
     in_a_row: usize,
     rest_until: MonoMs,
-    /// Until then, only sparse consumes give the other owners a turn.
+    /// Until then, only sparse consumes try the other owners first.
     sparse_only_until: MonoMs,
 }
 
 /// When each topic's other owners go first, and how long they take to answer.
 #[derive(Default)]
 pub(super) struct RemotePollSchedule {
-    topics: BTreeMap<TopicId, Turns>,
+    topics: BTreeMap<TopicId, TopicSchedule>,
     /// Measured by polls that did not wait for records, since a healthy owner is never probed.
     round_trips: BTreeMap<NodeId, RoundTrip>,
 }
@@ -57,28 +57,28 @@ impl RemotePollSchedule {
             *self = Self::default();
         }
 
-        let turns = self.topics.entry(topic).or_default();
-        let previous = turns.latest.replace(now);
+        let schedule = self.topics.entry(topic).or_default();
+        let previous = schedule.latest.replace(now);
         let is_sparse = previous.is_some_and(|previous| now.since(previous) >= SPARSE_GAP_MS);
-        turns.count = (turns.count + 1) % CONSUMES_PER_REMOTE_POLL;
+        schedule.count = (schedule.count + 1) % CONSUMES_PER_REMOTE_POLL;
 
-        let is_due = now >= turns.rest_until
+        let is_due = now >= schedule.rest_until
             && match is_sparse {
-                true => turns.in_a_row < other_owner_count(),
-                false => turns.count == 0 && now >= turns.sparse_only_until,
+                true => schedule.in_a_row < other_owner_count(),
+                false => schedule.count == 0 && now >= schedule.sparse_only_until,
             };
-        turns.in_a_row = if is_due { turns.in_a_row + 1 } else { 0 };
+        schedule.in_a_row = if is_due { schedule.in_a_row + 1 } else { 0 };
         is_due
     }
 
-    /// Ends a turn of the other owners. A slow one must not set the pace of a local backlog.
-    pub(super) fn end_turn(&mut self, topic: TopicId, began: MonoMs, now: MonoMs) {
-        let turns = self.topics.entry(topic).or_default();
-        turns.latest = Some(now);
+    /// Ends a remote-first poll. A slow one must not set the pace of a local backlog.
+    pub(super) fn end_remote_first_poll(&mut self, topic: TopicId, began: MonoMs, now: MonoMs) {
+        let schedule = self.topics.entry(topic).or_default();
+        schedule.latest = Some(now);
 
-        let turn_ms = now.since(began).min(ROUND_TRIP_MAX_MS);
-        if turn_ms >= REMOTE_POLL_HEDGE_MS {
-            turns.sparse_only_until = now.plus_ms(LOCAL_TIME_PER_TURN_TIME * turn_ms);
+        let poll_ms = now.since(began).min(ROUND_TRIP_MAX_MS);
+        if poll_ms >= REMOTE_POLL_HEDGE_MS {
+            schedule.sparse_only_until = now.plus_ms(LOCAL_TIME_PER_REMOTE_TIME * poll_ms);
         }
     }
 
@@ -89,12 +89,12 @@ impl RemotePollSchedule {
     }
 
     /// Resets the topic's count, because the other owners are being polled now. So the polls of an
-    /// idle worker, which all get this far, never begin a turn.
+    /// idle worker, which all get this far, never begin a remote-first poll.
     pub(super) fn reset(&mut self, topic: TopicId) {
-        if let Some(turns) = self.topics.get_mut(&topic) {
-            turns.count = 0;
-            turns.latest = None;
-            turns.rest_until = MonoMs::default();
+        if let Some(schedule) = self.topics.get_mut(&topic) {
+            schedule.count = 0;
+            schedule.latest = None;
+            schedule.rest_until = MonoMs::default();
         }
     }
 
@@ -115,12 +115,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_topic_has_its_own_turns_and_rests() {
-        let mut turns = RemotePollSchedule::default();
-        let count = |turns: &mut RemotePollSchedule, now| {
+    fn each_topic_has_its_own_schedule_and_rests() {
+        let mut schedule = RemotePollSchedule::default();
+        let count = |schedule: &mut RemotePollSchedule, now| {
             let mut due = [0; 2];
             for call in 0..6 * CONSUMES_PER_REMOTE_POLL as usize {
-                due[call % 2] += u32::from(turns.count_and_check_due(
+                due[call % 2] += u32::from(schedule.count_and_check_due(
                     TopicId(call as u64 % 2),
                     MonoMs(now),
                     || 2,
@@ -128,16 +128,16 @@ mod tests {
             }
             due
         };
-        assert_eq!(count(&mut turns, 0), [3, 3]);
-        turns.pause_remote_first_polls(TopicId(0), false, MonoMs(0));
-        turns.pause_remote_first_polls(TopicId(1), true, MonoMs(0));
-        // The first consume after the gap is sparse, and so is a turn too.
-        assert_eq!(count(&mut turns, REST_MS - 1), [0, 4]);
-        assert_eq!(count(&mut turns, REST_MS), [3, 3]);
+        assert_eq!(count(&mut schedule, 0), [3, 3]);
+        schedule.pause_remote_first_polls(TopicId(0), false, MonoMs(0));
+        schedule.pause_remote_first_polls(TopicId(1), true, MonoMs(0));
+        // The first consume after the gap is sparse, and so polls the others first too.
+        assert_eq!(count(&mut schedule, REST_MS - 1), [0, 4]);
+        assert_eq!(count(&mut schedule, REST_MS), [3, 3]);
     }
 
     #[test]
-    fn an_idle_worker_begins_no_turn() {
+    fn an_idle_worker_begins_no_remote_first_poll() {
         let mut schedule = RemotePollSchedule::default();
         for second in 0..20 {
             assert!(!schedule.count_and_check_due(TopicId(0), MonoMs(1_000 * second), || 2));
@@ -147,23 +147,23 @@ mod tests {
 
     #[test]
     fn slow_owners_get_their_share_of_sparse_consumes_but_few_of_the_quick_ones() {
-        let turns_among_800 = |gap_ms| {
+        let polls_among_800 = |gap_ms| {
             let mut schedule = RemotePollSchedule::default();
             let mut now = MonoMs(0);
-            let mut turns = 0;
+            let mut polls = 0;
 
             for _ in 0..=800 {
                 now = now.plus_ms(gap_ms);
                 if schedule.count_and_check_due(TopicId(0), now, || 3) {
-                    schedule.end_turn(TopicId(0), now, now.plus_ms(150));
+                    schedule.end_remote_first_poll(TopicId(0), now, now.plus_ms(150));
                     now = now.plus_ms(150);
-                    turns += 1;
+                    polls += 1;
                 }
             }
-            turns
+            polls
         };
 
-        assert_eq!(turns_among_800(150), 600);
-        assert_eq!(turns_among_800(2), 2);
+        assert_eq!(polls_among_800(150), 600);
+        assert_eq!(polls_among_800(2), 2);
     }
 }
