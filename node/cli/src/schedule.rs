@@ -195,11 +195,11 @@ fn listing(topic: &str, views: &[ScheduleView]) -> String {
             short_value(view),
         ]);
 
-        if !view.problem.is_empty() {
-            problems += &format!(
-                "\nschedule {} failed to store a run: {}",
-                view.name, view.problem
-            );
+        let ScheduleView { name, problem, .. } = view;
+        if overdue_ms > 0 {
+            problems += &format!("\nschedule {name} failed to store a run: {problem}");
+        } else if !problem.is_empty() {
+            problems += &format!("\nschedule {name}: {problem}");
         }
     }
 

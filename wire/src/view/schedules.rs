@@ -109,6 +109,6 @@ pub struct ScheduleView {
     pub runs: u64,
     /// The times that were missed, or whose run was given up.
     pub skipped: u64,
-    /// Why a run was last refused, unless one was stored since.
+    /// Why a run was last refused, unless one was stored since, or why the next will be.
     pub problem: String,
 }

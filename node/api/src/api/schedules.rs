@@ -236,29 +236,59 @@ impl Api {
         match Timetable::new(&definition.timing) {
             Err(why) => view.problem = why,
             Ok(_) if schedule.is_paused => view.problem.clear(),
-            Ok(timetable) => {
-                let now = self.ctx().clock.time_for_lease_table().wall;
-                let upcoming = timetable.times_after(schedule.after.max(now));
-                view.next_runs_ms = upcoming.take(SHOWN_RUNS).map(|time| time.0).collect();
-
-                // No leader has claimed this time yet.
-                if let Some(due) = timetable
-                    .next_after(schedule.after)
-                    .filter(|next| *next <= now)
-                {
-                    view.pending_run_ms = due.0;
-                }
-
-                // Only a leader can record a problem, so its absence would go unexplained.
-                let delay_ms = now.0.saturating_sub(view.pending_run_ms);
-                if view.problem.is_empty()
-                    && view.pending_run_ms > 0
-                    && delay_ms > UNEXPLAINED_DELAY_MS
-                {
-                    view.problem = UNEXPLAINED_DELAY.into();
-                }
-            }
+            Ok(timetable) => self.add_outlook(&mut view, topic, schedule, &timetable),
         }
         view
+    }
+
+    /// Adds the next runs of an active schedule, and the problems that no leader has recorded.
+    fn add_outlook(
+        &self,
+        view: &mut ScheduleView,
+        topic: &Topic,
+        schedule: &meta::Schedule,
+        timetable: &Timetable,
+    ) {
+        let clock = self.ctx().clock.time_for_lease_table();
+        let now = clock.wall;
+        let upcoming = timetable.times_after(schedule.after.max(now));
+        view.next_runs_ms = upcoming.take(SHOWN_RUNS).map(|time| time.0).collect();
+
+        // No leader has claimed this time yet.
+        if let Some(due) = timetable.next_after(schedule.after)
+            && due <= now
+        {
+            view.pending_run_ms = due.0;
+        }
+        if !view.problem.is_empty() {
+            return;
+        }
+
+        // Only a leader can record a problem, so its absence would go unexplained. And a change
+        // that breaks a nightly schedule should show before the night.
+        let delay_ms = now.0.saturating_sub(view.pending_run_ms);
+        if view.pending_run_ms > 0 && delay_ms > UNEXPLAINED_DELAY_MS {
+            view.problem = UNEXPLAINED_DELAY.into();
+        } else if view.pending_run_ms == 0
+            && let Err(why) = self.check_next_run(topic, schedule, clock)
+        {
+            view.problem = self.redact_text(&format!("its next run will be refused: {why}"));
+        }
+    }
+
+    fn check_next_run(
+        &self,
+        topic: &Topic,
+        schedule: &meta::Schedule,
+        clock: ClockSnapshot,
+    ) -> Result<(), String> {
+        run::check_author(self.shard(), schedule)?;
+
+        let job = &schedule.definition.job;
+        let record = job.record_for_run(&schedule.name, clock.wall);
+        match admit_run(&self.ctx().applied_metadata(), topic, record, clock) {
+            Ok(_) => Ok(()),
+            Err(fault) => Err(fault.message),
+        }
     }
 }

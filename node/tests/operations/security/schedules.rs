@@ -47,11 +47,25 @@ fn only_consumers_see_the_job_and_the_audit_log_does_not() {
 fn runs_end_with_the_grant_of_their_user_and_go_on_with_it() {
     let (secure, token) = with_own_topic("schedule-revoked", "create:t produce:t");
     done(&mut secure.user(&token, "schedule set t s --every 1s"));
-    let is_refused = || secure.root("schedule list t").contains("may not produce");
+    let is_refused = || {
+        let listed = secure.root("schedule list t");
+        listed.contains("may not produce") && !listed.contains("will be refused")
+    };
 
     secure.root("user revoke app produce:t");
     wait_for("runs are refused", || is_refused().then_some(()));
 
     secure.root("user grant app produce:t");
     wait_for("a run is stored", || (!is_refused()).then_some(()));
+}
+
+#[test]
+fn a_revoked_grant_shows_before_the_next_run() {
+    let (secure, token) = with_own_topic("schedule-foreseen", "create:t produce:t");
+    done(&mut secure.user(&token, "schedule set t s --every 365d"));
+
+    secure.root("user revoke app produce:t");
+
+    let listed = secure.root("schedule list t");
+    says(&listed, &["next run will be refused", "may not produce"]);
 }

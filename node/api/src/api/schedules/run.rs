@@ -95,6 +95,14 @@ async fn attempt(
     schedule: &Schedule,
     claim: RunClaim,
 ) -> Result<(), String> {
+    check_author(shard, schedule)?;
+
+    let stored = shard.store_run(id, schedule, claim).await;
+    stored.map_err(|fault| fault.message)
+}
+
+/// Refuses the runs of a schedule whose author may no longer produce.
+pub(super) fn check_author(shard: &Shard, schedule: &Schedule) -> Result<(), String> {
     let ctx = &shard.ctx;
     if let Some(user) = &schedule.definition.author
         && let Some(topic) = ctx.applied_metadata().topics.get(&schedule.topic)
@@ -110,6 +118,5 @@ async fn attempt(
         ));
     }
 
-    let stored = shard.store_run(id, schedule, claim).await;
-    stored.map_err(|fault| fault.message)
+    Ok(())
 }

@@ -193,6 +193,18 @@ fn runs_with_a_dedup_id_are_refused_once_the_topic_has_only_a_window() {
 }
 
 #[test]
+fn a_change_of_the_topic_that_breaks_a_schedule_shows_before_its_next_run() {
+    let site = Site::alone("schedule-foreseen");
+    site.run("topic alter t --dedup-until-done");
+    site.set("0 1 * * *", "--dedup-id a");
+
+    site.run("topic alter t --dedup-until-done=false");
+
+    let listed = site.run("schedule list t");
+    says(&listed, &["next run will be refused", "dedup_until_done"]);
+}
+
+#[test]
 fn a_node_without_a_leader_says_why_nothing_runs() {
     let mut site = Site::at("schedule-leaderless", 2, MONDAY_MS, &[]);
     site.run("schedule set t s --every 1s");
