@@ -75,6 +75,7 @@ use serde::{Deserialize, Serialize};
 
 mod ahead;
 mod backlog;
+mod collections;
 mod details;
 mod exhausted;
 mod fair;
@@ -493,102 +494,6 @@ impl LeaseTable {
     /// closed, or while the previous owner may still be granting and settling leases.
     const fn is_authoritative(&self) -> bool {
         !self.closed && self.uncertain_below.is_none()
-    }
-
-    /// The number of records that are being read for a delivery.
-    fn reserved_count(&self) -> usize {
-        self.held.len() - self.expiry.len()
-    }
-
-    /// Puts a job that is in no collection into the set in which it has to wait.
-    fn requeue(&mut self, job: Job) {
-        debug_assert!(self.is_done(job.offset), "a job is in two collections");
-
-        self.note_stage(job.offset, Stage::Resting);
-        if self.policy.replaces {
-            self.contest_key_of(job.offset);
-        }
-
-        // Key order is checked first. From either of the other sets, the job could be retried or
-        // dead-lettered before an earlier record of its key.
-        if self.keys.is_batched_behind_head(job.offset) {
-            self.behind.insert(job);
-        } else if self.policy.is_exhausted(&job) {
-            self.exhausted.insert(job);
-        } else {
-            self.waiting.insert(job);
-        }
-    }
-
-    /// Stores a job that is in no collection as reserved.
-    fn insert_reservation(&mut self, job: Job) {
-        debug_assert!(self.is_done(job.offset), "a job is in two collections");
-
-        self.held.insert(job.offset, Held { job, since: None });
-        self.note_stage(job.offset, Stage::Held);
-    }
-
-    /// Stores a job that is in no collection as leased from `since` until `job.due`.
-    fn insert_lease(&mut self, job: Job, since: MonoMs) {
-        debug_assert!(self.is_done(job.offset), "a job is in two collections");
-
-        let since = Some(since);
-        self.expiry.insert((job.due, job.offset));
-        self.held.insert(job.offset, Held { job, since });
-        self.note_stage(job.offset, Stage::Held);
-    }
-
-    /// The sets of the jobs that are neither reserved nor leased.
-    const fn waiting_sets(&self) -> [&WaitingJobs; 4] {
-        [
-            &self.scheduled,
-            &self.waiting,
-            &self.behind,
-            &self.exhausted,
-        ]
-    }
-
-    /// Removes a record's job, and drops its reason. The record counts as done unless the caller
-    /// reinserts the job.
-    fn remove_job(&mut self, offset: Offset) -> Option<Job> {
-        let mut job = self.take_job(offset)?;
-        self.forget_failure(&mut job);
-        Some(job)
-    }
-
-    /// Takes a job out of the collection that holds it. The job keeps its reference to a shared
-    /// failure reason. The caller must reinsert the job or call [`Self::forget_failure`], or the
-    /// reason's text is never freed. Its line hears of the change when the job is reinserted or
-    /// finished.
-    fn take_job(&mut self, offset: Offset) -> Option<Job> {
-        let Some(held) = self.held.remove(&offset) else {
-            self.exhausted_reasons.remove(&offset);
-            let sets = [
-                &mut self.waiting,
-                &mut self.scheduled,
-                &mut self.behind,
-                &mut self.exhausted,
-            ];
-            return sets.into_iter().find_map(|set| set.remove(offset));
-        };
-
-        self.expiry.remove(&(held.job.due, offset));
-        Some(held.job)
-    }
-
-    /// Removes all jobs of a range, with their failure reasons and cached due times.
-    fn remove_jobs(&mut self, range: OffsetRange) {
-        while let Some((&offset, _)) = self.held.range(range.from..range.to).next() {
-            self.remove_job(offset);
-        }
-
-        // The reasons are found through their jobs, so they are released before the jobs go.
-        self.release_reasons(range);
-        self.scheduled.remove_range(range);
-        self.later.remove_range(range);
-        self.waiting.remove_range(range);
-        self.behind.remove_range(range);
-        self.exhausted.remove_range(range);
     }
 }
 

@@ -26,7 +26,7 @@ fn format_stored(load: LoadView) -> String {
 }
 
 fn format_writes(load: LoadView) -> String {
-    format!("{}/s", units::format_size(load.written_bytes_per_s))
+    units::format_rate(load.written_bytes_per_s)
 }
 
 /// A paragraph with each member's bytes and rates; nothing while no member is known to store any.

@@ -104,13 +104,15 @@ impl Partition {
         max_bytes: usize,
     ) -> Result<ReadBatch, StorageError> {
         let kept = &self.delivery.kept;
-        if kept.first_from(range.from) != Some(range.from)
-            && let Some(window) = self.window_around(range)
-        {
-            self.keep_window(window).await;
-        }
         if let Some(batch) = kept.take_front(range, max_bytes) {
             return Ok(batch);
+        }
+
+        if let Some(window) = self.window_around(range) {
+            self.keep_window(window).await;
+            if let Some(batch) = kept.take_front(range, max_bytes) {
+                return Ok(batch);
+            }
         }
 
         let next_kept = kept.first_from(range.from);
