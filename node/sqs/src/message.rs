@@ -168,10 +168,11 @@ pub fn read_id<'a>(params: Params<'a>, name: &str) -> Result<Option<&'a str>> {
     }
 }
 
-/// Refuses a message to a FIFO queue that lacks an id. In a batch, that fails the whole call.
+/// Refuses a message to a FIFO queue that lacks an id, or that a later one would replace. In a
+/// batch, that fails the whole call.
 ///
 /// # Errors
-/// What is lacking.
+/// What is wrong.
 pub fn check_fifo(params: Params<'_>, topic: &Topic) -> Result<()> {
     let by_content = topic
         .queue
@@ -179,6 +180,8 @@ pub fn check_fifo(params: Params<'_>, topic: &Topic) -> Result<()> {
         .is_some_and(|queue| queue.dedup_by_content);
     if !topic.settings.ordered {
         Ok(())
+    } else if topic.settings.replace_waiting {
+        Err(Kind::InvalidParameterValue.says("This topic has replace_waiting, so it would drop messages that a FIFO queue must deliver."))
     } else if params.text("MessageGroupId")?.is_none() {
         Err(Error::missing("MessageGroupId"))
     } else if params.text("MessageDeduplicationId")?.is_none() && !by_content {

@@ -26,3 +26,11 @@ def test_a_replacing_topic_does_not_become_a_fifo_queue(node: Node, sqs: Any, na
 
     with pytest.raises(ClientError, match="replace_waiting"):
         Queue(sqs, f"{name}.fifo").set(DelaySeconds=1)
+
+
+def test_a_replacing_topic_takes_no_message(node: Node, sqs: Any, name: str) -> None:
+    node.narad("topic", "create", f"{name}.fifo", "--replace-waiting")
+    url = sqs.get_queue_url(QueueName=f"{name}.fifo")["QueueUrl"]
+
+    with pytest.raises(ClientError, match="replace_waiting"):
+        sqs.send_message(QueueUrl=url, MessageBody="a", MessageGroupId="g", MessageDeduplicationId="a")

@@ -137,14 +137,14 @@ impl LeaseTable {
         count > 0
     }
 
-    /// The record below `hwm` that is next, if the table's limits allow a delivery.
+    /// The due job or the fresh record below `hwm` that is next, if the table's limits allow one.
     pub(super) fn offset_in_turn(&self, hwm: Offset) -> Option<Offset> {
         let lines = self.lines.as_deref()?;
         if self.room() == 0 || !self.is_authoritative() || self.lacks_lease_keys(lines) {
             return None;
         }
 
-        // As in `turns`, but within each key.
+        // As in `retry_priority`, but within each key.
         let due_in_row_max = match self.bucket {
             Some(_) => 1,
             None => RETRIES_IN_ROW_MAX,

@@ -81,9 +81,8 @@ struct Queue {
 }
 
 impl Queue {
-    fn first_below(&self, end: Offset) -> Option<Offset> {
-        let first = self.ranges.front()?.from;
-        (first < end).then_some(first)
+    fn first(&self) -> Option<Offset> {
+        Some(self.ranges.front()?.from)
     }
 
     fn push(&mut self, offset: Offset) {
@@ -151,8 +150,9 @@ impl Line {
     }
 
     fn next_offset(&self, due_in_row_max: u8, end: Offset) -> Option<Offset> {
-        let fresh = self.fresh.first_below(end);
-        let due = self.due.first_below(end);
+        // Due jobs are not in offset order, so one beyond `end` would hide those below it.
+        let fresh = self.fresh.first().filter(|first| *first < end);
+        let due = self.due.first();
 
         match self.due_in_row < due_in_row_max {
             true => due.or(fresh),
@@ -218,7 +218,7 @@ impl KeyLines {
         keyed.map(|line| line.waiting_count() as u64).sum()
     }
 
-    /// The next record below `end` of the first line that is below the bound.
+    /// The next record of the first line that is below the bound. A fresh one lies below `end`.
     pub(super) fn next_offset(
         &self,
         bound: Option<u32>,

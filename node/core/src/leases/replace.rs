@@ -172,9 +172,11 @@ impl LeaseTable {
     /// Whether the index may go on to the log's end. If not, the topic is merely ordered until
     /// enough jobs are done.
     pub(super) fn has_room_for_versions(&self) -> bool {
+        // Dead letters may have no key. They are no versions, but the index holds them too.
         self.policy.replaces
             && !self.index_out_of_memory
             && self.versions.version_count < WAITING_RECORDS_MAX
+            && self.keys.deliverable_count() < WAITING_RECORDS_MAX
     }
 
     /// Whether some waiting job may still turn out to be replaced by a record below `hwm`.

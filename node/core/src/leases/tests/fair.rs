@@ -167,6 +167,20 @@ fn a_redrive_ignores_the_bound() {
 }
 
 #[test]
+fn a_retry_beyond_a_redrives_end_hides_no_earlier_one() {
+    let mut log = fair(None, &[(A, 3)]);
+    assert_eq!(log.take(3), [0, 1, 2]);
+    for offset in [2, 0] {
+        log.settle(offset, nack(0));
+        log.index();
+    }
+
+    let reserved = log.table.reserve_for_redrive(MonoMs(1), Offset(2), 9, true);
+
+    assert!(reserved.contains(&run(0, 1)), "{reserved:?}");
+}
+
+#[test]
 fn a_full_index_delivers_what_it_has_and_names_the_memory() {
     let mut log = fair(Some(1), &[(A, 2)]);
     log.index();

@@ -1,6 +1,6 @@
 //! Replacing the waiting jobs of a key.
 
-use super::keyed_log::KeyedLog;
+use super::keyed_log::{KeyedLog, NO_KEY};
 use super::*;
 use crate::testing::Rng;
 
@@ -191,6 +191,18 @@ fn a_full_index_delivers_in_order() {
 
     assert!(log.table.is_index_full(log.hwm()));
     assert_eq!(log.work_off(), [0, 1]);
+}
+
+#[test]
+fn records_without_a_key_fill_the_index_too() {
+    let mut log = replacing(None);
+    for _ in 0..=crate::defaults::WAITING_RECORDS_MAX {
+        log.append(NO_KEY, None, false);
+    }
+
+    log.index();
+
+    assert!(log.table.is_index_full(log.hwm()));
 }
 
 #[test]
