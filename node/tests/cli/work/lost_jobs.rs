@@ -1,6 +1,7 @@
 //! `narad work --stop-lost-jobs`.
 
 use super::{GATED, Queue, STUCK, wait_for};
+use crate::support::commands::fails;
 use narad_launch::process::signal;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
@@ -12,6 +13,13 @@ fn stuck_or_noted() -> String {
 
 fn job(value: &str, id: &str) -> Value {
     json!({"value": value, "dedup_id": id})
+}
+
+fn wait_partition(queue: &Queue, field: &str, value: u64) {
+    wait_for(field, || {
+        let topic: Value = serde_json::from_str(&queue.ok("topic describe t --json")).unwrap();
+        topic["partitions"][0][field] == value
+    });
 }
 
 #[test]
@@ -31,6 +39,57 @@ fn a_cancel_ends_all_processes_of_a_job_for_good_and_the_next_job_starts() {
     );
     assert_eq!(queue.text("errors").matches("t/0@0").count(), 1);
     assert_eq!(queue.ok("consume dead"), "");
+}
+
+#[test]
+fn a_job_that_loses_its_lease_behind_its_key_never_starts() {
+    let queue = Queue::new("--ordered");
+    let produce = |value| queue.produce_json(&[json!({"value": value, "key": "k"})]);
+    let _worker = queue.work("--concurrency 3 --visibility-ms 3s", GATED);
+    produce("a");
+    queue.wait_lines("began", 1);
+
+    // The first job goes on without its lease, so the second waits in the worker.
+    queue.ok("topic purge t");
+    produce("b");
+    wait_partition(&queue, "in_flight", 1);
+    queue.ok("topic purge t");
+    queue.wait_told("t/0@1");
+
+    produce("c");
+    queue.go();
+    queue.wait_lines("began", 2);
+    assert_eq!(queue.sorted("began"), ["a1", "c1"]);
+}
+
+#[test]
+fn a_cancel_after_the_ack_leaves_the_next_job_of_that_slot_alone() {
+    let queue = Queue::new("--dedup-until-done");
+    queue.produce_json(&[job("a", "a"), job("b", "b")]);
+    let script = format!("[ $NARAD_OFFSET = 0 ] || {{ {GATED}; }}");
+    let worker = queue.work("--stop-lost-jobs --count 2", &script);
+    queue.wait_lines("began", 1);
+    wait_partition(&queue, "frontier", 1);
+
+    let refusal = fails(&queue.server, &["topic", "cancel", "t", "--dedup-id", "a"]);
+    assert!(refusal.contains("not found"), "{refusal}");
+    queue.go();
+
+    assert_eq!((worker.code(), queue.totals()), (Some(0), [2, 0, 0]));
+}
+
+#[test]
+fn a_job_that_returns_just_after_its_cancel_stays_cancelled() {
+    let queue = Queue::new("--dedup-until-done");
+    queue.produce_json(&[job("a", "a")]);
+    let worker = queue.work("--stop-lost-jobs --until-empty", GATED);
+    queue.wait_lines("began", 1);
+
+    queue.ok("topic cancel t --dedup-id a");
+    queue.go();
+
+    assert_eq!(worker.code(), Some(0));
+    assert_eq!(queue.sorted("began"), ["a1"]);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use super::job_control::{expect, post, put, take, with_settings};
 use crate::support::commands::producing;
 use crate::support::{Node, started, wait_for};
-use crate::{described, fails, move_to, partition, run, says, wait_appended, words};
+use crate::{described, fails, json, move_to, partition, run, says, wait_appended, words};
 use narad_core::routing::partition_for_key;
 use serde_json::Value;
 
@@ -59,7 +59,7 @@ fn a_key_at_its_bound_blocks_no_other_and_causes_no_reads() {
     wait_behind_key(&server, 5_000);
     says(
         &run(&server, "topic describe t"),
-        &["at most 2 in flight", "same key"],
+        &["at most 2 in flight", "their key is at --key-max-leases"],
     );
 
     let bytes_before = read_bytes(node);
@@ -235,4 +235,17 @@ fn a_full_index_refuses_no_delayed_record_and_leaves_a_small_topic_fair() {
     put(node, "job", "key=quiet");
     assert_eq!(lease_keys(node, 1), ["busy"]);
     take(node, "job", 1);
+}
+
+#[test]
+fn the_first_use_of_each_setting_of_keys_finalises_the_upgrade() {
+    for setting in ["--fair", "--key-max-leases 2", "--replace-waiting"] {
+        let (_cluster, server) = with_settings("keys-finalise", 1, "");
+        let oldest_release = || json(&server, &words("cluster members"))["oldest_release"].take();
+        assert_eq!(oldest_release(), "0.19.0");
+
+        run(&server, &format!("topic create keyed {setting}"));
+
+        assert_eq!(oldest_release(), "0.20.0", "{setting}");
+    }
 }
