@@ -219,9 +219,10 @@ interface Node {
   listJobs @44 (topic :Text, state :JobState, partition :UInt32, from :UInt64, onePartition :Bool = false,
                 maxRecords :UInt32 = 100)
       -> (jobs :List(Job), more :Bool, nextPartition :UInt32, nextOffset :UInt64, unreached :List(Unreached),
-          error :Common.Error);
+          error :Common.Error, skipped :UInt64);
   # The unfinished records in that state, by partition and offset, beginning with `from` in `partition`. At most 1000, and
   # about 4 MiB. With `more`, the next call goes on at nextPartition and nextOffset.
+  # skipped: the jobs that this page leaves out because their records are damaged. Since 0.20.0.
 
   settleJob @45 (topic :Text, partition :UInt32, offset :UInt64, action :JobAction) -> (error :Common.Error);
   # An operator's command about one record, whoever holds it.
@@ -255,7 +256,8 @@ interface Node {
 
   findJobs @52 (topic :Text, search :Text, newest :Bool = false, state :JobState, anyState :Bool = true,
                 partition :Int32 = -1, pageToken :Text, maxRecords :UInt32 = 100)
-      -> (jobs :List(Job), nextPageToken :Text, scanned :UInt64, unreached :List(Unreached), error :Common.Error);
+      -> (jobs :List(Job), nextPageToken :Text, scanned :UInt64, unreached :List(Unreached), error :Common.Error,
+          skipped :UInt64);
   # As listJobs, of all states unless anyState is false. search: only jobs with this text (at most 1024 bytes, in any letter
   # case) in their value, key, reason or producer's headers; empty: all. newest: by falling time, of a dead letter's death or else
   # of the record, and within a partition by falling offset. A call looks at a bounded number of jobs, which is `scanned`, so a

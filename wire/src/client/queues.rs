@@ -202,7 +202,7 @@ impl<R: Runtime> Client<R> {
                     next: r
                         .get_more()
                         .then(|| (r.get_next_partition(), r.get_next_offset())),
-                    ..read_fields!(r, FullJobsView<FullRecord>; unreached[unreached])
+                    ..read_fields!(r, FullJobsView<FullRecord>; skipped, unreached[unreached])
                 })
             })
         })
@@ -238,7 +238,7 @@ impl<R: Runtime> Client<R> {
                 Ok(FoundJobs {
                     jobs: jobs.collect::<Result<_, _>>()?,
                     next_page_token: Some(token).filter(|token| !token.is_empty()),
-                    ..read_fields!(r, FoundJobs<FullRecord>; scanned, unreached[unreached])
+                    ..read_fields!(r, FoundJobs<FullRecord>; scanned, skipped, unreached[unreached])
                 })
             })
         })

@@ -51,6 +51,9 @@ pub struct FullJobsView<R> {
     pub next: Option<(u32, u64)>,
     /// Nodes that were not reached, so that their records are not listed.
     pub unreached: Vec<Unreached>,
+    /// How many jobs this page leaves out, because their records are damaged. A node before release
+    /// 0.20.0 reports none.
+    pub skipped: u64,
 }
 
 impl<R> FullJobsView<R> {
@@ -64,6 +67,7 @@ impl<R> FullJobsView<R> {
             jobs,
             next,
             unreached,
+            skipped: 0,
         }
     }
 }

@@ -44,6 +44,9 @@ pub struct FoundJobs<R> {
     pub next_page_token: Option<String>,
     /// How many jobs this call has looked at.
     pub scanned: u64,
+    /// How many jobs this call could not search, because their records are damaged. A node before
+    /// release 0.20.0 reports none.
+    pub skipped: u64,
     /// Nodes that were not reached, so that their jobs were not searched.
     pub unreached: Vec<Unreached>,
 }
@@ -54,6 +57,7 @@ impl<R> Default for FoundJobs<R> {
             jobs: Vec::new(),
             next_page_token: None,
             scanned: 0,
+            skipped: 0,
             unreached: Vec::new(),
         }
     }

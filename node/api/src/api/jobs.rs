@@ -27,7 +27,7 @@ use narad_storage::StoredRecord;
 use narad_wire::error::WireFault;
 use narad_wire::view::{FoundJobs, JobSearch};
 use page::{ListedJob, PAGE_MAX_BYTES, Page};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The most details that are asked for at once. Escaped as JSON, they stay far below a message's
@@ -43,6 +43,8 @@ struct Listing<'a> {
     state: Option<JobState>,
     page: Page,
     missing: UnreachedNodes,
+    /// The jobs whose records are damaged. It is a set, because a call may read a record twice.
+    damaged: BTreeSet<RecordPosition>,
 }
 
 impl Api {
@@ -77,6 +79,7 @@ impl Api {
             state: search.state,
             page: Page::new(text, search.max_records),
             missing: UnreachedNodes::default(),
+            damaged: BTreeSet::new(),
         };
         match &mut cursor {
             Cursor::Oldest { next, last } => listing.scan_oldest_first(next, *last).await?,
@@ -85,7 +88,11 @@ impl Api {
         listing.add_details(&mut cursor).await;
         let holders = listing.lease_holders().await;
 
+        // Damage that the next page will meet again is counted there.
+        listing.damaged.retain(|place| !cursor.is_ahead(*place));
+
         let mut response = FoundJobs::default();
+        response.skipped = listing.damaged.len() as u64;
         response.scanned = listing.page.scanned;
         response.next_page_token = cursor.to_token();
         response.unreached = listing.missing.into_views();

@@ -84,6 +84,8 @@ pub(super) struct Jobs {
     next_page_token: String,
     /// How many jobs this call has looked at.
     scanned: u64,
+    /// How many jobs this call has left out, because their records are damaged.
+    skipped: u64,
     unreached: Vec<Unreached>,
 }
 
@@ -123,6 +125,7 @@ pub(super) async fn list(
         jobs: jobs.collect(),
         next_page_token: found.next_page_token.unwrap_or_default(),
         scanned: found.scanned,
+        skipped: found.skipped,
         unreached: found.unreached,
     }))
 }

@@ -30,7 +30,7 @@ pub(super) async fn list(
     let page = api.find_jobs(params.get_topic()?.to_str()?, search).await?;
 
     let mut answer = with_message_capacity(message_bytes(&page.jobs), || results.get());
-    write_fields!(answer.reborrow(), page; unreached[unreached]);
+    write_fields!(answer.reborrow(), page; skipped, unreached[unreached]);
     if let Some((partition, offset)) = page.next_page_token.as_deref().and_then(parse_position) {
         answer.set_more(true);
         answer.set_next_partition(partition.0);
@@ -60,7 +60,7 @@ pub(super) async fn find(
     let page = api.find_jobs(params.get_topic()?.to_str()?, search).await?;
 
     let mut answer = with_message_capacity(message_bytes(&page.jobs), || results.get());
-    write_fields!(answer.reborrow(), page; scanned, unreached[unreached]);
+    write_fields!(answer.reborrow(), page; scanned, skipped, unreached[unreached]);
     if let Some(token) = &page.next_page_token {
         answer.set_next_page_token(token);
     }

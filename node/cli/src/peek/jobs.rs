@@ -5,7 +5,7 @@ use super::table::{detail_block, jobs_table};
 use super::{BATCH, PeekArgs, none_failed};
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
-use crate::replay::record_json;
+use crate::replay::{fail_if_records_skipped, record_json};
 use crate::terminal::output::{BufferedStdout, ProgressDisplay};
 use crate::topic::queues::unreached_node_messages;
 use narad_core::plural::count_with_noun;
@@ -18,6 +18,7 @@ use std::collections::BTreeSet;
 struct Totals {
     shown: u64,
     scanned: u64,
+    skipped: u64,
     with_detail: u64,
     left_out: BTreeSet<String>,
 }
@@ -68,6 +69,7 @@ impl NextPage {
                 let page = session.full_jobs(topic, query).await?;
                 results.jobs = page.jobs;
                 results.unreached = page.unreached;
+                results.skipped = page.skipped;
 
                 if let Some((partition, offset)) = page.next {
                     query.partition = partition;
@@ -122,6 +124,7 @@ pub(super) async fn show_jobs(session: &CliSession, args: &PeekArgs) -> CliResul
 
     drop(progress);
     totals.print(args, session.json);
+    fail_if_records_skipped(totals.skipped)?;
     if totals.left_out.is_empty() {
         return Ok(());
     }
@@ -188,6 +191,7 @@ impl Totals {
     fn add(&mut self, page: &FoundJobs<FullRecord>) {
         self.shown += page.jobs.len() as u64;
         self.scanned += page.scanned;
+        self.skipped += page.skipped;
         self.with_detail += page.jobs.iter().filter(|job| job.detail.is_some()).count() as u64;
         self.left_out
             .extend(unreached_node_messages(&page.unreached));
@@ -195,8 +199,11 @@ impl Totals {
 
     fn print(&self, args: &PeekArgs, as_json: bool) {
         if as_json {
-            let mut totals =
-                serde_json::json!({ "records": self.shown, "left_out": self.left_out });
+            let mut totals = serde_json::json!({
+                "records": self.shown,
+                "skipped": self.skipped,
+                "left_out": self.left_out,
+            });
             if args.search.is_some() {
                 totals["scanned"] = self.scanned.into();
             }

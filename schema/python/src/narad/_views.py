@@ -136,6 +136,7 @@ class Jobs(View):
     nextPartition: int
     nextOffset: int
     unreached: list[Unreached]
+    skipped: int
 
 
 class FoundJobs(View):
@@ -143,6 +144,7 @@ class FoundJobs(View):
     nextPageToken: str
     scanned: int
     unreached: list[Unreached]
+    skipped: int
 
 
 class Member(View):

@@ -108,6 +108,14 @@ impl Cursor {
             }
         }
     }
+
+    /// Whether a later page will come to this place.
+    pub(super) fn is_ahead(&self, place: RecordPosition) -> bool {
+        match self {
+            Self::Oldest { next, .. } => next.is_some_and(|next| next <= place),
+            Self::Newest { below } => below.get(&place.0).is_some_and(|end| place.1 < *end),
+        }
+    }
 }
 
 fn parse_newest(token: &str) -> Option<BTreeMap<PartitionIndex, Offset>> {

@@ -3,8 +3,8 @@
 use super::Listing;
 use super::page::ListedJob;
 use crate::api::move_retry::read_records_at_owner;
-use narad_base::messages::ReplayRange;
-use narad_base::messages::commands::QueueCommandOutcome;
+use narad_base::messages::commands::{QueueCommandOutcome, RecordPosition};
+use narad_base::messages::{ReplayBatch, ReplayRange};
 use narad_core::ids::{PartitionIndex, WallMs};
 use narad_core::leases::UnfinishedJob;
 use narad_wire::error::WireFault;
@@ -17,9 +17,10 @@ pub(super) type PlacedJob = (PartitionIndex, UnfinishedJob);
 
 impl Listing<'_> {
     /// Reads the first of these jobs, at least one, and returns them with the number that were
-    /// covered. That includes records which were acked and deleted meanwhile.
+    /// covered. That includes records which were acked and deleted meanwhile, and damaged ones,
+    /// which are noted.
     pub(super) async fn read_jobs(
-        &self,
+        &mut self,
         jobs: &[PlacedJob],
         listing: &QueueCommandOutcome,
         max_bytes: usize,
@@ -49,6 +50,9 @@ impl Listing<'_> {
 
             let covered_in_run = run.partition_point(|(_, job)| job.offset < batch.next);
             covered_count += covered_in_run.max(1);
+            self.damaged
+                .extend(damaged_places(&run[..covered_in_run], &batch));
+
             for (offset, record) in batch.records {
                 bytes_read += record.bytes();
                 let job = run.get(offset.0.wrapping_sub(first_job.offset.0) as usize);
@@ -69,4 +73,20 @@ impl Listing<'_> {
 
         Ok((loaded_jobs, covered_count))
     }
+}
+
+/// The places of the jobs that a read has passed because their records are damaged. The batch has
+/// only their number, which leaves out the records that were deleted or removed by compaction.
+fn damaged_places(covered: &[PlacedJob], batch: &ReplayBatch) -> Vec<RecordPosition> {
+    let is_absent = |offset| {
+        let found = batch.records.binary_search_by_key(&offset, |read| read.0);
+        found.is_err()
+    };
+
+    covered
+        .iter()
+        .map(|(partition, job)| (*partition, job.offset))
+        .filter(|(_, offset)| *offset >= batch.start && is_absent(*offset))
+        .take(batch.skipped as usize)
+        .collect()
 }

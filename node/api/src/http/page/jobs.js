@@ -21,7 +21,7 @@ export async function jobs(name, list, query) {
   }
   const listOf = ({ state = list }) => (state === "ready" ? "waiting" : state);
   const records = page.jobs.map((job) => ({ ...job, state: listOf(job) }));
-  return { records, unreached: page.unreached, next: page.next_page_token, scanned: page.scanned };
+  return { records, unreached: page.unreached, next: page.next_page_token, scanned: page.scanned, skipped: page.skipped ?? 0 };
 }
 
 // The unfinished ones of at most RECORDS_MAX offsets. The plain lists serve in every cluster.

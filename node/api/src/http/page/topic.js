@@ -141,6 +141,9 @@ const failureNotes = (failure) => [
   failure.code === "unsupported" && (view.text || view.list === "any" || $("newest").checked) && action("plain", "Show the plain list"),
 ];
 
+const damageNote = (skipped, consequence) =>
+  skipped > 0 && note(`${counted(skipped, "record is", "records are")} damaged, ${consequence}.`, "warn");
+
 const listQuery = () => ({ partition: $("partition").value, newest: $("newest").checked || "" });
 
 async function listPage({ name, list, tokens }) {
@@ -183,6 +186,7 @@ async function readRecords() {
     notes = [
       note(page.records.length ? `As of ${new Date().toLocaleTimeString()}. Reading them here takes no lease. ${page.remark ?? ""}` : page.none),
       unreachedNotes(page.unreached, "so its records are missing"),
+      damageNote(page.skipped, "and not listed"),
     ];
   } catch (failure) {
     notes = !isOutdated() && failureNotes(failure);
@@ -246,12 +250,12 @@ function searchProgress(search) {
   ];
 }
 
-function nothingFound({ list, query, isAtEnd, unreached }) {
+function nothingFound({ list, query, isAtEnd, unreached, skipped }) {
   if (!isAtEnd) return note("Nothing is found so far. Records that it has not looked at may match.");
   const which = `No ${anyOf.format(Object.values(statesOf(list)))} record${query.partition && ` of partition ${query.partition}`}`;
   const deadLetter = view.read.settings.dead_letter;
   return note([
-    `${which}${unreached.size ? " that was reached" : ""} has this text in its value, key, producer's headers or reason. `,
+    `${which}${unreached.size ? " that was reached" : skipped ? " that could be read" : ""} has this text in its value, key, producer's headers or reason. `,
     "Finished records and details are not searched. ",
     deadLetter && ["Dead letters are in ", element("a", { href: `#/${deadLetter}` }, deadLetter), "."],
   ]);
@@ -267,7 +271,8 @@ function showSearch() {
 
   const lastPage = Math.max(0, Math.ceil(matches.length / RECORDS_MAX) - 1);
   search.page = Math.min(search.page, lastPage);
-  show("searched", searchProgress(search), failure && failureNotes(failure), unreachedNotes([...search.unreached.values()], "so matches may be missing"));
+  show("searched", searchProgress(search), failure && failureNotes(failure),
+    unreachedNotes([...search.unreached.values()], "so matches may be missing"), damageNote(search.skipped, "so matches may be missing"));
   showRecords(!search.found && nothingFound(search), matches.slice(search.page * RECORDS_MAX, (search.page + 1) * RECORDS_MAX));
   showPager(search.page > 0, search.page < lastPage);
 }
@@ -279,7 +284,7 @@ function startSearch(topic) {
   const expected = sum(Object.keys(statesOf(list)), (state) => figures[state]);
 
   view.read = topic;
-  view.search = { text, list, query, expected, token: "", scanned: 0, found: 0, matches: [], heldChars: 0, unreached: new Map(), page: 0 };
+  view.search = { text, list, query, expected, token: "", scanned: 0, skipped: 0, found: 0, matches: [], heldChars: 0, unreached: new Map(), page: 0 };
   continueSearch();
 }
 
@@ -296,7 +301,7 @@ async function continueSearch() {
   while (!isStopped()) {
     const query = { ...search.query, page_token: search.token, max: MATCHES_MAX - search.matches.length };
     searchCall = jobs(name, search.list, query).catch((failure) => ({ failure }));
-    const { failure, records, unreached, next, scanned } = await searchCall;
+    const { failure, records, unreached, next, scanned, skipped } = await searchCall;
     if (isStopped()) return;
 
     if (!failure) {
@@ -304,6 +309,7 @@ async function continueSearch() {
       search.found += records.length;
       search.heldChars += JSON.stringify(records).length;
       search.scanned += scanned;
+      search.skipped += skipped;
       for (const missed of unreached) search.unreached.set(missed.node, missed);
       Object.assign(search, { token: next, isAtEnd: !next, atMs: Date.now() });
     }
