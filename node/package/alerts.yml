@@ -145,7 +145,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Node {{ $labels.instance }} has met damaged records
-          description: Its log names them. See "Leaving a bad disk" in the handbook.
+          description: Its log names them. Damage moves with its partition, so an earlier owner's disk may be at fault. See "Leaving a bad disk" in the handbook.
 
       - alert: NaradWalRecordsLost
         # The last value bridges a restart, which would otherwise end the alert and page again.

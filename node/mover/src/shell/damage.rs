@@ -159,8 +159,8 @@ impl InboundMoveDriver {
             if let Some(damage) = report.describe_damage(*segment) {
                 tracing::error!(
                     key = %self.key, records = report.lost_records(), damage,
-                    "a segment on the source's disk failed its integrity check; it is copied with \
-                     its damage. Check that disk"
+                    "a segment of the source failed its integrity check; it is copied with its \
+                     damage. Check the source's disk, unless the damage came with an earlier move"
                 );
             }
 

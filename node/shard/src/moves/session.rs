@@ -442,8 +442,8 @@ impl Partition {
         if let Some(damage) = damage_report.describe_damage(segment) {
             tracing::error!(
                 copy = %self.copy, records = damage_report.lost_records(), damage,
-                "a segment on this disk failed its integrity check; it moves with its damage. \
-                 Check the disk"
+                "a segment failed its integrity check; it moves with its damage. Check this \
+                 node's disk, unless the damage came with an earlier move"
             );
         }
         Ok(damage_report)

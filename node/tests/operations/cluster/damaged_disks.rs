@@ -3,8 +3,8 @@
 use crate::cluster::disk_kinds::{on_small_disk, segments};
 use crate::support::{Cluster, founders, wait_for};
 use crate::{
-    json, load, move_to, numbered, ok, partition, produce, producing, run, says, wait_appended,
-    wait_consumed, wait_metric, with_topic, words,
+    fails, json, load, move_to, numbered, ok, partition, produce, producing, run, says,
+    wait_appended, wait_consumed, wait_metric, with_topic, words,
 };
 use std::fs::{self, File};
 use std::io::Write;
@@ -110,6 +110,31 @@ fn a_node_with_damaged_segments_leaves_under_load_and_the_report_names_them() {
     owner.restart();
     move_to(&server, if owner.id == "n2" { "n3" } else { "n2" });
     wait_consumed(&server, "t", &lines);
+    says(
+        &owner.log(),
+        &["unless the damage came with an earlier move"],
+    );
+}
+
+#[test]
+fn a_search_or_a_list_that_passes_damaged_jobs_counts_each_once_and_fails() {
+    let (mut cluster, server, _) = filled(founders("damaged-search", 2, &[]));
+    assert!(cluster.nodes[0].stop().success());
+    let (_, files) = segments(&cluster.nodes[0]);
+    let lost = damage(&files[0], 50, 100);
+    cluster.nodes[0].start();
+    cluster.wait_ready();
+
+    wait_for("the owner answers", || {
+        let page = cluster.nodes[1].get("/v1/topics/t/jobs?search=absent")?;
+        (page["skipped"].as_u64()? > 0).then_some(())
+    });
+
+    let counted = format!("\"skipped\":{}", lost.len());
+    for options in ["--search absent", "--newest", "--ready"] {
+        let told = fails(&server, &words(&format!("peek t {options} --json")));
+        says(&told, &[&counted, "could not be read (checksum)"]);
+    }
 }
 
 #[test]
