@@ -8,6 +8,7 @@ use crate::error::{CliError, CliResult};
 use narad_core::plural::count_with_noun;
 use narad_text::units;
 use narad_wire::client::TopicView;
+use narad_wire::view::Block;
 use serde::Serialize;
 use std::time::{Duration, SystemTime};
 
@@ -28,10 +29,14 @@ pub(super) struct RemainingRecordCounts {
     delayed_for_ms: u64,
     scheduled: u64,
     blocked: u64,
-    blocked_by: std::collections::BTreeMap<narad_wire::view::Block, u64>,
+    blocked_by: std::collections::BTreeMap<Block, u64>,
     behind_key: u64,
     spent: u64,
     paused: bool,
+    /// Whether the topic has `key_max_leases`. It is then not ordered, so [`Block::Key`] means that
+    /// bound.
+    #[serde(skip)]
+    has_key_bound: bool,
     failed: Vec<Absent>,
     unreachable: Vec<Absent>,
 }
@@ -66,6 +71,7 @@ impl RemainingRecordCounts {
     pub(super) fn of_topic(topic: &TopicView) -> Self {
         let mut sum = Self {
             paused: topic.all_settings.paused,
+            has_key_bound: topic.all_settings.key_max_leases > 0,
             blocked_by: topic.blocked_by(),
             ..Self::default()
         };
@@ -139,10 +145,17 @@ impl RemainingRecordCounts {
             .collect();
         let blocks = self.blocked_by.iter();
         lines.extend(
-            blocks.filter_map(|(cause, count)| describe_records(*count, &cause.to_string())),
+            blocks.filter_map(|(cause, count)| describe_records(*count, &self.explain(*cause))),
         );
         lines.extend(named(&self.failed, "has failed, and its records wait: "));
         lines
+    }
+
+    fn explain(&self, cause: Block) -> String {
+        if cause == Block::Key && self.has_key_bound {
+            return "blocked because their key is at --key-max-leases".into();
+        }
+        cause.to_string()
     }
 
     /// The error of a command that has found no more records, where partitions have failed.

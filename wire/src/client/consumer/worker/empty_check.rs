@@ -54,6 +54,9 @@ fn obstacle(
             Passes::WithOthersJobs,
             "they wait for records that other consumers hold",
         ),
+        (_, _, 1..) if topic.all_settings.key_max_leases > 0 => {
+            (Passes::Perhaps, "their key is at key_max_leases")
+        }
         (_, _, 1..) => (
             Passes::Perhaps,
             "they wait for an earlier record of their key",
@@ -231,5 +234,28 @@ impl<R: Runtime> Worker<R> {
             (self.warn)(&format!("waiting for {name}: {why}"));
         }
         Ok(false)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn records_behind_their_key_wait_for_its_bound_if_the_topic_has_one() {
+        let mut partition = PartitionView {
+            known: true,
+            ..PartitionView::default()
+        };
+        partition.backlog.blocked = 1;
+        partition.backlog.behind_key = 1;
+
+        for (bound, cause) in [(0, "an earlier record"), (2, "is at key_max_leases")] {
+            let mut topic = TopicView::default();
+            topic.all_settings.key_max_leases = bound;
+
+            let (_, why) = obstacle(&topic, &partition, true).unwrap();
+            assert!(why.contains(cause), "{why}");
+        }
     }
 }
