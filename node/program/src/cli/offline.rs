@@ -184,6 +184,11 @@ fn text(report: &Report, dir: &Path) -> String {
             text.push_str(&format!("\nnote: {}: {note}", relative_path(log)));
         }
     }
+
+    // The problems' own words stay as they are, because scripts read them in the JSON.
+    if !report.is_clean() {
+        text.push_str("\nA range of offsets excludes its end: \"5 to 8\" means 5, 6 and 7.");
+    }
     text
 }
 
@@ -224,5 +229,18 @@ mod tests {
             "{text}"
         );
         assert!(text.contains("1,200"), "{text}");
+    }
+
+    #[test]
+    fn a_report_of_damage_says_that_ranges_exclude_their_ends() {
+        let mut report = Report {
+            logs: vec![LogReport::default()],
+        };
+        let explains = |report: &Report| text(report, Path::new("/")).contains("excludes its end");
+        assert!(!explains(&report));
+
+        let problem = "offsets 10 to 12 are missing at the end";
+        report.logs[0].problems.push(problem.into());
+        assert!(explains(&report));
     }
 }
