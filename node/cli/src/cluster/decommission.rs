@@ -50,8 +50,15 @@ pub(super) async fn run_decommission_command(
 
         let (limit, since_move_id) = session.copy_limit_since().await?;
         let moves = session.full_moves().await?;
-        let (estimate, estimated_ms) =
-            estimate::estimate(&args.nodes, &preview, &moves, limit, since_move_id);
+        let members = session.full_members().await?.members;
+        let (estimate, estimated_ms) = estimate::estimate(
+            &args.nodes,
+            &preview,
+            &moves,
+            &members,
+            limit,
+            since_move_id,
+        );
         if args.dry_run {
             let gone = named.iter().filter(|node| !args.nodes.contains(node));
             for node in gone {

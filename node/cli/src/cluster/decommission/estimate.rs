@@ -2,10 +2,13 @@
 
 use super::time_left::scale;
 use crate::cluster::plan::{format_totals, totals};
+use narad_core::health::Health;
 use narad_core::planner::ConcurrentMoveLimits;
 use narad_text::units;
-use narad_wire::client::{FactKind, FullMovesView, FullPlanView, PlanStepView};
-use std::collections::BTreeMap;
+use narad_wire::client::{FactKind, FullMemberView, FullMovesView, FullPlanView, PlanStepView};
+use std::collections::{BTreeMap, BTreeSet};
+
+const UNKNOWN: &str = "the time that this takes is not known yet";
 
 /// How much has to move off `nodes`, and how long that takes, as text and in ms. The pace is that
 /// of the moves after `since_move_id`, which ran under the present `limit` of a node (0: none).
@@ -13,6 +16,7 @@ pub(super) fn estimate(
     nodes: &[String],
     plan: &FullPlanView,
     moves: &FullMovesView,
+    members: &[FullMemberView],
     limit: u64,
     since_move_id: u64,
 ) -> (String, Option<u64>) {
@@ -22,6 +26,10 @@ pub(super) fn estimate(
         return (text, Some(0));
     }
 
+    if let Some(trouble) = describe_sick_node(nodes, plan, moves, members) {
+        return (format!("{text}; {UNKNOWN}, because {trouble}"), None);
+    }
+
     let pace = median_pace(moves, since_move_id);
     let running = moves
         .moves
@@ -29,7 +37,7 @@ pub(super) fn estimate(
         .filter(|view| nodes.contains(&view.source));
     let is_held_up = running.clone().any(|view| !view.last_error.is_empty());
     if !is_whole || is_held_up || (pace.is_none() && limit == 0) {
-        return (text + "; the time that this takes is not known yet", None);
+        return (format!("{text}; {UNKNOWN}"), None);
     }
 
     // The plan's totals include the running moves, and its steps do not.
@@ -62,6 +70,31 @@ pub(super) fn estimate(
         text += &format!(", or up to {serial} if parallel moves have to share that rate");
     }
     (text, Some(ms))
+}
+
+/// Names a source or target of the drain that may not copy at any known pace, with its condition.
+fn describe_sick_node(
+    nodes: &[String],
+    plan: &FullPlanView,
+    moves: &FullMovesView,
+    members: &[FullMemberView],
+) -> Option<String> {
+    let planned = plan.steps.iter().chain(&plan.later).map(|step| &step.to);
+    let running = moves
+        .moves
+        .iter()
+        .filter(|view| nodes.contains(&view.source));
+    let targets: BTreeSet<_> = planned.chain(running.map(|view| &view.target)).collect();
+
+    // While no move can be planned, any member may be the target that the drain waits for.
+    let takes_part = |id: &String| targets.is_empty() || targets.contains(id) || nodes.contains(id);
+    let mut involved = members.iter().filter(|member| takes_part(&member.id));
+
+    involved.find_map(|member| {
+        let health = Health::from_name(&member.health);
+        let can_copy = matches!(health, Health::Well | Health::Degraded);
+        (!can_copy).then(|| format!("{} is {}", member.id, health.name()))
+    })
 }
 
 /// The pace at which the middle byte was copied. Tiny partitions are many, and say nothing about
@@ -133,7 +166,38 @@ impl Shape {
 mod tests {
     use super::*;
     use narad_core::planner::PlanNote;
-    use narad_wire::client::{MoveView, PlanView};
+    use narad_wire::client::{MemberView, MoveView, PlanView};
+
+    #[test]
+    fn a_dead_or_suspected_target_is_named_instead_of_a_time() {
+        let step = PlanStepView {
+            to: "n2".into(),
+            bytes: 1_000,
+            ..PlanStepView::default()
+        };
+        let plan = FullPlanView::from(PlanView {
+            steps: vec![step],
+            ..PlanView::default()
+        });
+        let moves = FullMovesView::new(Vec::new(), Vec::new());
+
+        for (id, health, words) in [
+            ("n2", "dead", "not known yet, because n2 is dead"),
+            ("n2", "suspect", "not known yet, because n2 is suspect"),
+            ("n2", "well", "about"),
+            ("n3", "dead", "about"),
+        ] {
+            let mut member = FullMemberView::from(MemberView {
+                id: id.into(),
+                ..MemberView::default()
+            });
+            member.health = health.into();
+
+            let (text, ms) = estimate(&[], &plan, &moves, &[member], 1_000, 0);
+            assert!(text.contains(words), "{text}");
+            assert_eq!(ms.is_some(), words == "about", "{text}");
+        }
+    }
 
     #[test]
     fn moves_run_side_by_side_as_far_as_the_limits_and_the_largest_partition_allow() {
@@ -154,7 +218,7 @@ mod tests {
         };
         let moves = FullMovesView::new(Vec::new(), vec![earlier.into()]);
         let seconds = |plan: &PlanView, limit| {
-            estimate(&[], &plan.clone().into(), &moves, limit, 0)
+            estimate(&[], &plan.clone().into(), &moves, &[], limit, 0)
                 .1
                 .unwrap()
                 / 1_000
@@ -187,7 +251,7 @@ mod tests {
             };
             let moves = FullMovesView::new(vec![running.into(); 3], Vec::new());
             assert_eq!(
-                estimate(&["n4".into()], &plan.clone().into(), &moves, 0, 0).1,
+                estimate(&["n4".into()], &plan.clone().into(), &moves, &[], 0, 0).1,
                 expected_ms
             );
         }
@@ -195,7 +259,6 @@ mod tests {
 
     #[test]
     fn the_estimate_goes_by_the_median_pace_and_says_what_it_does_not_know() {
-        const UNKNOWN: &str = "the time that this takes is not known yet";
         let plan = PlanView {
             total_steps: 5_000,
             total_bytes: 1_000 << 20,
@@ -210,7 +273,7 @@ mod tests {
         let moves = FullMovesView::new(Vec::new(), finished.map(Into::into).collect());
 
         let says = |plan: &PlanView, limit, since_move_id, words: &str| {
-            let (text, ms) = estimate(&[], &plan.clone().into(), &moves, limit, since_move_id);
+            let (text, ms) = estimate(&[], &plan.clone().into(), &moves, &[], limit, since_move_id);
             assert_eq!(ms.is_some(), text.contains("about"), "{text}");
             assert!(text.contains(words), "{text}");
         };
