@@ -89,7 +89,7 @@ pub fn should_drop_reply(command: &Command) -> bool {
     let name = matches!(command, Command::CompleteMove { .. }).then_some("flip");
     let lost = wanted("NARAD_LOSE_REPLY", name) && !LOST.swap(true, Ordering::SeqCst);
     if lost {
-        tracing::warn!("this answer is thrown away on purpose");
+        tracing::warn!("this answer is thrown away on purpose, as NARAD_LOSE_REPLY asks");
     }
     lost
 }
@@ -121,7 +121,7 @@ pub async fn hold_read<F: Future + Unpin>(mut read: F) -> F::Output {
             return output;
         }
 
-        tracing::warn!("a read is held on purpose");
+        tracing::warn!("a read is held on purpose, because a test has set NARAD_HOLD_READS");
         while are_reads_held() {
             glommio::timer::sleep(std::time::Duration::from_millis(10)).await;
         }

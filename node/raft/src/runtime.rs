@@ -148,7 +148,8 @@ impl AsyncRuntime for GlommioRuntime {
                     let text = panic_text(&*payload);
                     tracing::error!(
                         panic = %text,
-                        "a Raft task panicked and failed; this is a bug"
+                        "a part of Raft failed an internal check; this is a bug. Restart the node \
+                         if it stays unwell, and attach narad report to a bug report"
                     );
                     JoinError::Panicked(text)
                 })

@@ -137,8 +137,8 @@ impl WriteGate {
             Err(error) => {
                 tracing::warn!(
                     %error,
-                    "failed to create the file for flushing the disk's cache; produces may be \
-                     slower while a partition moves here"
+                    "failed to create a scratch file for a move; the move continues, but may slow \
+                     produces down"
                 );
                 None
             }

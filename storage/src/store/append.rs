@@ -446,7 +446,8 @@ impl Store {
     pub(super) fn stop(&self, reason: String, group: Vec<QueuedAppend>) {
         tracing::error!(
             dir = %self.dir.display(), %reason,
-            "log stopped after a storage failure; appends fail until it is reopened"
+            "log stopped after a storage failure; appends fail until the node has reopened it, \
+             which it retries. Check the disk"
         );
 
         let mut state = self.state.borrow_mut();

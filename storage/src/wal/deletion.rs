@@ -24,8 +24,8 @@ impl Wal {
         if let Err(error) = self.0.save_done().await {
             tracing::warn!(
                 %error,
-                "failed to save the WAL's latest deliveries for a backup; restoring it may store \
-                 their records twice"
+                "failed to note for a backup which records the ingress WAL has dispatched; the \
+                 backup continues, but restoring it may store some records twice"
             );
         }
         pin.positions().await

@@ -254,8 +254,7 @@ fn choose(options: &BulkOptions, pipes: &SplicePipePool) -> CopyPath {
         Err(error) => {
             tracing::warn!(
                 %error, dir = %options.dir.display(),
-                "splice failed in the data directory; moves use read and send instead, which takes \
-                 more CPU"
+                "splice failed in the data directory; moves use read and send instead"
             );
             CopyPath::PreadSend
         }
@@ -349,7 +348,8 @@ fn start_stream(shared: &Arc<BulkServerState>, stream: BulkConnection) {
             streams.open.remove(&id);
             tracing::warn!(
                 %error,
-                "failed to start a thread for a bulk stream; closing the connection"
+                "failed to start a thread for sending a partition; refusing the move's target, \
+                 which retries"
             );
         }
     }

@@ -469,7 +469,8 @@ fn announce_ready(ctx: Arc<NodeContext>, when_ready: fn(&Config)) {
                 {
                     tracing::warn!(
                         %error,
-                        "failed to clear the restore mark; the next start counts as a restore again"
+                        "failed to note that the restore is complete; the next start repeats it. \
+                         Check that the data directory can be written"
                     );
                 }
                 tracing::info!(node = %ctx.id, listen = %ctx.config.addr, "ready");

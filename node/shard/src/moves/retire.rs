@@ -67,8 +67,8 @@ impl Shard {
                     if self.moves.strays.borrow_mut().insert(copy) {
                         tracing::error!(
                             %copy,
-                            "found a partition copy that the metadata does not list; it is kept on \
-                             disk and not served"
+                            "found files of a partition that the cluster does not know; they are \
+                             kept, and their jobs are not delivered. narad dump shows them"
                         );
                     }
                 }
@@ -113,8 +113,9 @@ impl Shard {
                     Err(error) => {
                         tracing::error!(
                             %copy, %error,
-                            "failed to adopt a restored partition copy; setting it aside, so its \
-                             records are not served"
+                            "failed to use a partition from the restored backup; its files are \
+                             set aside, and its jobs are not delivered. Fix the error, and \
+                             restore again"
                         )
                     }
                 }

@@ -156,8 +156,9 @@ impl Shard {
                 let kept = layout::keep_for_operator(&self.root, rescued).await?;
                 tracing::error!(
                     %key, kept = %kept.display(),
-                    "failed to salvage damaged records of an unfinished move; their files are \
-                     kept, and narad verify lists the damage"
+                    "failed to salvage damaged records of an unfinished move; they are lost \
+                     unless producers send them again. Their files are kept; check this node's \
+                     disk"
                 );
                 return Ok(());
             }
@@ -260,6 +261,6 @@ impl Shard {
 async fn close(log: Log) {
     let key = log.copy().key;
     if let Err(error) = log.close().await {
-        tracing::warn!(%key, %error, "failed to close a salvaged copy cleanly; continuing");
+        tracing::warn!(%key, %error, "failed to close a log after its salvage; no action is needed");
     }
 }

@@ -367,8 +367,8 @@ impl Partition {
                 if let Err(error) = log.forget_reopening().await {
                     tracing::warn!(
                         copy = %log.copy(), %error,
-                        "failed to clear a log's reopening mark; a forced promotion would repeat \
-                         more records"
+                        "failed to update a moving partition's files; the move continues, but \
+                         more jobs may run twice if this node dies before it ends"
                     );
                 }
             });

@@ -115,7 +115,8 @@ impl Partition {
         let records = self.leases.borrow().tracked_job_count();
         tracing::warn!(
             copy = %self.copy, records,
-            "too many records are waiting; new delayed records are refused until fewer wait"
+            "a partition has too many delayed records and retries; it refuses new delayed records \
+             until it has fewer"
         );
         let ctx = self.ctx.clone();
         let key = self.key();
