@@ -34,6 +34,8 @@ ensure_packages python3=python3
 step "scripts" scripts_parse
 step "format" cargo fmt --all --check
 step "clippy" cargo clippy --workspace --all-targets --features narad-client/race --locked -- -D warnings
+# rustdoc links only to crates whose directory exists, and the check of the client's API reads those links.
+mkdir -p "$TARGET_DIR"/doc/narad_{core,schema}
 step "documentation" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
 step "client's public API" python3 -B scripts/lib/rust_api.py "$TARGET_DIR/doc/narad_client" wire/client/api.txt
 step "client without glommio" cargo check --locked -p narad-client

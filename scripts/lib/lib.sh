@@ -285,7 +285,7 @@ step() {
   printf '\n=== %s\n' "$1"
 
   # shellcheck disable=SC2064
-  trap "say 'FAILED in step: $1'" ERR
+  trap "say $(printf %q "FAILED in step: $1")" ERR
   "${@:2}"
   trap - ERR
 

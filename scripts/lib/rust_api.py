@@ -58,9 +58,9 @@ def read_pages(directory: Path) -> tuple[Names, set[str]]:
             continue
 
         names["::".join([*path.relative_to(directory).parts[:-1], name])] = members(kind, page)
-        # The crate exports all of narad_wire as `wire`.
+        # The crate exports all of narad_wire as `wire`, and that exports narad_core::record.
         for signature in re.findall(r'class="(?:code-header|rust item-decl)">.*?</(?:h\d|pre)>', own_part(page), re.S):
-            unnamed.update(re.findall(r'href="[./]*(narad_(?:core|schema)/[^"#]+)', signature))
+            unnamed.update(re.findall(r'href="[./]*(narad_(?:core(?!/record/)|schema)/[^"#]+)', signature))
     return names, unnamed
 
 
