@@ -1,12 +1,13 @@
 //! Only a cause that an operator chose deletes an unfinished job, and sparing it stops no producer.
 
+use crate::client::with_client;
 use crate::cluster::disk_kinds::on_small_disk;
 use crate::queue::retention_clocks::wait_retention;
 use crate::support::{Cluster, founders, sweeping_founders, wait_for};
 use crate::{
-    move_to, narad, ok, partition, produce, producing, run, text, wait_appended, wait_metric,
-    with_topic, words,
+    move_to, narad, ok, partition, produce, run, wait_appended, wait_metric, with_topic, words,
 };
+use narad_wire::client::FullRecord;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
@@ -92,6 +93,28 @@ fn a_disk_that_is_full_just_above_the_limit_takes_records_again_as_root() {
     assert_eq!(kept, 301 - start);
 }
 
+/// Returns false if the records are refused. Of several calls, a later one could overtake one that
+/// waits in an ingress WAL.
+fn produce_in_one_call(server: &str, topic: &str, records: &[FullRecord]) -> bool {
+    let servers = server.split(',').map(String::from).collect();
+    let topic = topic.to_owned();
+    let records = records.to_vec();
+
+    with_client(servers, async move |client| {
+        match client.produce_once_full(&topic, &records, None).await {
+            Ok(results) if results.iter().all(Result::is_ok) => true,
+            Ok(results) => {
+                assert!(results.iter().all(Result::is_err), "{results:?}");
+                false
+            }
+            Err(error) => {
+                assert!(!error.outcome_unknown(), "{error}");
+                false
+            }
+        }
+    })
+}
+
 /// A record that was produced.
 struct Job {
     /// No record takes more of the disk, with its share of padding and of segment headers.
@@ -161,22 +184,25 @@ impl Topic {
 
     /// Each value begins with its offset.
     fn produce(&mut self, server: &str, count: usize, bytes: usize, is_delayed: bool) {
-        let lines = (self.jobs.len()..).take(count).map(|n| {
-            let mut line = serde_json::json!({"key": n.to_string(), "value": format!("{n} {}", ".".repeat(bytes))});
+        let records = (self.jobs.len()..).take(count).map(|n| {
+            let value = format!("{n} {}", ".".repeat(bytes));
+            let mut record = FullRecord::new(value).key(n.to_string());
             if self.has_ids {
-                line["dedup_id"] = n.to_string().into();
+                record = record.dedup_id(n.to_string());
             }
             // A delay must be shorter than the retention.
             if is_delayed && self.age.is_none_or(|age| age.as_secs() > 1_800) {
-                line["delay_ms"] = 1_800_000.into();
+                record = record.delay(Duration::from_secs(1_800));
             }
-            line.to_string()
+            record
         });
-        let lines: Vec<_> = lines.collect();
+        let records: Vec<_> = records.collect();
+
         let sent = Instant::now();
-        let child = producing(server, &["produce", &self.name, "--from-json"], &lines);
-        let output = child.wait_with_output().unwrap();
-        assert!(output.status.success(), "{}", text(&output));
+        wait_for("they are accepted", || {
+            produce_in_one_call(server, &self.name, &records).then_some(())
+        });
+
         let job = |_| Job {
             most_bytes: bytes as u64 + (8 << 10),
             sent,
