@@ -59,6 +59,40 @@ test("lost jobs and keys", async (t) => {
     assert.deepEqual(events, ["stuck", "the job has lost its lease", "next"]);
   });
 
+  /** The jobs that start, or nothing if the second was not waiting in the worker at its cancel. */
+  async function cancelBehindKey(name) {
+    const settings = { ordered: true, dedupUntilDone: true };
+    const queue = await queueOf(name, settings, [{ data: "a", key: "k", dedupId: "a" }]);
+    const started = [];
+    const lines = [];
+    const handle = ({ data, signal }) => {
+      started.push(data);
+      return data === "a" && sleep(600_000, undefined, { signal });
+    };
+    const log = (line) => lines.push(line);
+    const options = { connection, stopLostJobs: true, concurrency: 3, log };
+    const worker = new Worker(name, handle, options);
+    await until(() => started.length > 0);
+
+    await queue.cancel("a", { key: "k" });
+    await queue.add("b", { key: "k", dedupId: "b" });
+    await sleep(300);
+    const wasWaiting = (await queue.cancel("b", { key: "k" })) === "running" && lines.length === 0;
+
+    await queue.add("c", { key: "k" });
+    await until(() => started.includes("c"));
+    await worker.close();
+    return wasWaiting ? started : undefined;
+  }
+
+  await t.test("a job that is cancelled behind its key never starts", async () => {
+    let started;
+    let tries = 0;
+    await until(async () => (started = await cancelBehindKey(`behind-${tries++}`)));
+
+    assert.deepEqual(started, ["a", "c"]);
+  });
+
   await t.test("a handler that never ends hangs once its time limit has passed", async () => {
     const stuck = () => new Promise(() => undefined);
     const { worker, events } = await cancelFirst("hung", stuck, { timeLimitMs: 1_000 });

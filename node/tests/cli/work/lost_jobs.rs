@@ -1,6 +1,6 @@
 //! `narad work --stop-lost-jobs`.
 
-use super::{GATED, Queue, STUCK, wait_for};
+use super::{GATED, Queue, STUCK, Worker, wait_for};
 use crate::support::commands::fails;
 use narad_launch::process::signal;
 use nix::sys::signal::Signal;
@@ -41,22 +41,36 @@ fn a_cancel_ends_all_processes_of_a_job_for_good_and_the_next_job_starts() {
     assert_eq!(queue.ok("consume dead"), "");
 }
 
-#[test]
-fn a_job_that_loses_its_lease_behind_its_key_never_starts() {
+/// A paused worker in which the job `b` waits behind `a`, whose lease has ended. `None` if the
+/// worker has noticed that loss already, so that `b` waits no more.
+fn paused_with_a_job_behind_its_key() -> Option<(Queue, Worker)> {
     let queue = Queue::new("--ordered");
-    let produce = |value| queue.produce_json(&[json!({"value": value, "key": "k"})]);
-    let _worker = queue.work("--concurrency 3 --visibility-ms 3s", GATED);
-    produce("a");
+    let worker = queue.work("--stop-lost-jobs --concurrency 3", GATED);
+    queue.produce_json(&[json!({"value": "a", "key": "k"})]);
     queue.wait_lines("began", 1);
 
-    // The first job goes on without its lease, so the second waits in the worker.
     queue.ok("topic purge t");
-    produce("b");
+    queue.produce_json(&[json!({"value": "b", "key": "k"})]);
     wait_partition(&queue, "in_flight", 1);
+    signal(&worker.0, Signal::SIGSTOP);
+
+    if queue.text("errors").contains("t/0@0") {
+        // Its commands would outlive it.
+        queue.go();
+        return None;
+    }
+    Some((queue, worker))
+}
+
+#[test]
+fn a_job_that_loses_its_lease_behind_its_key_never_starts() {
+    let (queue, worker) = crate::support::wait_for("a job waits", paused_with_a_job_behind_its_key);
+
     queue.ok("topic purge t");
+    signal(&worker.0, Signal::SIGCONT);
     queue.wait_told("t/0@1");
 
-    produce("c");
+    queue.produce_json(&[json!({"value": "c", "key": "k"})]);
     queue.go();
     queue.wait_lines("began", 2);
     assert_eq!(queue.sorted("began"), ["a1", "c1"]);

@@ -42,7 +42,13 @@ export class Handlers<Data> {
     state.occupySlot(lease);
 
     if (lease.message.alone || lease.source.isOrdered) {
+      const isBehindKey = !lease.message.alone && !this.#isTurnOf(lease);
       await state.until(() => state.isStopping || this.#isTurnOf(lease));
+
+      // The earlier job's extension ends the wait, so this one's would show a cancel too late.
+      const needsCheck = isBehindKey && this.#setup.stopLostJobs;
+      if (needsCheck && !lease.isLost && !state.isStopping) await leases.extend([lease]);
+
       if (lease.isLost) return state.release(lease);
       if (state.isStopping) return await leases.giveBack([lease]);
     }

@@ -177,7 +177,7 @@ export class Leases {
         const everyMs = Math.min((lease.visibilityMs || UNKNOWN_VISIBILITY_MS) / 3, everyMaxMs);
         return !lease.hasEnded && !lease.isLost && nowMs >= lease.renewedMs + everyMs;
       });
-      for (const group of byPartition(due)) void this.#extend(group);
+      for (const group of byPartition(due)) void this.extend(group);
 
       const lengths = sources.map(
         (source) => visibilityMs ?? source.settings?.visibility_ms ?? UNKNOWN_VISIBILITY_MS,
@@ -189,7 +189,8 @@ export class Leases {
     return () => clearTimeout(timer);
   }
 
-  async #extend(leases: Lease[]): Promise<void> {
+  /** Extends leases of one partition, and marks those that are lost. */
+  async extend(leases: Lease[]): Promise<void> {
     const [first] = leases as [Lease];
     const route = `extends?${leaseQuery(first.visibilityMs, this.#setup)}`;
     const beganMs = performance.now();

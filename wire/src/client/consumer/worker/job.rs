@@ -6,7 +6,7 @@
 
 use super::failure::JobFailureKind;
 use super::task::SharedJobState;
-use super::{Failure, JobId, Phase, Task, Worker, until};
+use super::{Failure, Held, JobId, Phase, Task, Worker, until};
 use crate::client::calls::Settle;
 use crate::client::consumer::{Settled, settled};
 use crate::client::model::{Delivery, Explanation};
@@ -18,6 +18,7 @@ use crate::runtime::Runtime;
 use futures::FutureExt;
 use futures::future::pending;
 use narad_core::backoff::Doubling;
+use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::sync::Arc;
@@ -28,6 +29,12 @@ pub(super) struct LeasedJob {
     pub(super) id: JobId,
     pub(super) delivery: Delivery<FullRecord>,
     pub(super) visibility_ms: u32,
+}
+
+fn has_earlier_of_key(held: &BTreeMap<u64, Held>, number: u64) -> bool {
+    let key = &held[&number].key;
+    let mut earlier = held.range(..number).map(|(_, other)| other);
+    key.is_some() && earlier.any(|other| !other.is_on_trial && other.key == *key)
 }
 
 impl<R: Runtime> Worker<R> {
@@ -49,7 +56,7 @@ impl<R: Runtime> Worker<R> {
         };
 
         let verdict = {
-            let handling = pin!(self.handle(id, task, handler));
+            let handling = pin!(self.handle(&job, task, handler));
             let lease_renewal = self.keep_lease_alive(&job, &state);
             until(handling, pin!(lease_renewal.then(|()| pending::<()>()))).await
         };
@@ -90,14 +97,22 @@ impl<R: Runtime> Worker<R> {
     /// Runs the handler and decides how to settle the lease; `None` if the job never started.
     async fn handle(
         &self,
-        id: JobId,
+        job: &LeasedJob,
         task: Task,
         handler: &impl AsyncFn(Task) -> Result<(), Failure>,
     ) -> Option<SettleAction> {
+        let id = job.id;
         let number = id.number;
         let deliveries = task.deliveries;
         let state = task.state.clone();
+
+        let needs_check =
+            self.options.stop_lost_jobs && has_earlier_of_key(&self.held.borrow(), number);
         until(self.wait_for_earlier(number), self.reached(Phase::Stopping)).await;
+        if needs_check {
+            let check = Box::pin(self.check_lease(job, &state));
+            until(check, self.reached(Phase::Stopping)).await;
+        }
         if self.is_stopping() || task.lease_lost() {
             return None;
         }
@@ -222,14 +237,9 @@ impl<R: Runtime> Worker<R> {
     /// delivers one record per key at a time, but a handler may still run after the owner has lost
     /// its lease.
     async fn wait_for_earlier(&self, number: u64) {
-        self.when_held(|held| {
-            let own = &held[&number];
-            if !own.alone && own.key.is_none() {
-                return true;
-            }
-
-            let mut earlier = held.range(..number).filter(|(_, other)| !other.is_on_trial);
-            !earlier.any(|(_, other)| own.alone || (own.key.is_some() && own.key == other.key))
+        self.when_held(|held| match held[&number].alone {
+            true => held.range(..number).all(|(_, other)| other.is_on_trial),
+            false => !has_earlier_of_key(held, number),
         })
         .await;
         if self.held.borrow()[&number].alone {

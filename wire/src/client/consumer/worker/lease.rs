@@ -28,6 +28,17 @@ impl<R: Runtime> Worker<R> {
         self.report_lost_lease(job.id, stops_handler);
     }
 
+    /// Asks for the lease of a job that has waited behind its key. The earlier job's extension is
+    /// due first and ends that wait, so the job's own would show a cancel only after it has begun.
+    pub(super) async fn check_lease(&self, job: &LeasedJob, state: &SharedJobState) {
+        if let Some(Err(fault)) = self.extend_at_owner(job).await
+            && fault.code == ErrorCode::StaleLease
+            && !state.is_lost.swap(true, Ordering::Relaxed)
+        {
+            self.report_lost_lease(job.id, false);
+        }
+    }
+
     pub(super) fn report_lost_lease(&self, id: JobId, is_stopped: bool) {
         // An operator may have revoked the lease because the handler hangs, so stop blocking later
         // records with its key.
