@@ -34,10 +34,10 @@ pub mod text;
 pub mod tls;
 pub mod view;
 
-#[cfg(feature = "glommio")]
 /// The types that the methods of [`client::FullRecord`] and its extras take and return.
 #[doc(no_inline)]
 pub use narad_core::record as full_record;
+#[cfg(feature = "glommio")]
 pub use narad_hooks::runtime_hooks;
 
 /// The magic bytes at the start of a bulk channel response.
