@@ -228,7 +228,9 @@ mod tests {
         let far = network.try_round_trip(0, 1).unwrap();
         assert!(far >= rtt && near < far / 2, "{near:?} {far:?}");
         network.shape(Shape::with_rtt(rtt * 2));
-        let farther = network.try_round_trip(0, 1).unwrap();
+        // The quickest of several, since the load may have risen after `far` was measured.
+        let trips = (0..5).map(|_| network.try_round_trip(0, 1).unwrap());
+        let farther = trips.min().unwrap();
         assert!(farther >= rtt * 2 && farther < far * 3, "{farther:?}");
 
         let reached = |rate: u64| {

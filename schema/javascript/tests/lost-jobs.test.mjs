@@ -88,7 +88,10 @@ test("lost jobs and keys", async (t) => {
   await t.test("a job that is cancelled behind its key never starts", async () => {
     let started;
     let tries = 0;
-    await until(async () => (started = await cancelBehindKey(`behind-${tries++}`)));
+    await until(async () => {
+      started = await cancelBehindKey(`behind-${tries++}`);
+      return started;
+    });
 
     assert.deepEqual(started, ["a", "c"]);
   });
