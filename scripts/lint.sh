@@ -22,9 +22,11 @@ features() {
 
 # A library that gains a feature is compiled again, and so is all that depends on it.
 benchmarks_reuse_the_node() {
-  local package changed
+  local package alone together changed
+  alone="$(features narad)"
   for package in narad-check narad-bench; do
-    changed="$(comm -23 <(features narad) <(features narad "$package"))"
+    together="$(features narad "$package")"
+    changed="$(comm -23 <(echo "$alone") <(echo "$together"))"
     [[ -z "$changed" ]] || die "$package changes the features of: $changed" "let the node ask for the same features"
   done
 }
