@@ -61,7 +61,8 @@ fn wait_readiness(node: &Node, status: u16) -> String {
     })
 }
 
-/// Restarts would never reach n3: without lag, a stopping leader picks the first other voter.
+/// Ending leaders until this node wins may never succeed. A stopping leader picks the first other
+/// voter, and after a kill, a voter that drew a long election timeout loses every time.
 pub(super) fn hand_lead_to(cluster: &mut Cluster, id: &'static str) {
     wait_for("it leads", || {
         let leader = cluster.leader();

@@ -1,5 +1,6 @@
 //! A voter that stays dead lends its vote to a learner.
 
+use super::full_and_hung_disks::hand_lead_to;
 use crate::support::{Cluster, started, votes, wait_for};
 use crate::{ok, produce_everywhere, wait_consumed};
 
@@ -71,22 +72,7 @@ fn a_voter_gets_its_vote_back_from_a_second_stand_in_that_leads_and_after_a_rest
     wait_voters(&mut cluster, ["n2", "n3", "n5"]);
 
     cluster.node("n4").start_ready();
-    wait_for("the stand-in leads", || {
-        let view = cluster.node("n5").get("/v1/cluster/members")?;
-        match view["leader"].as_str()? {
-            "n5" => return Some(()),
-            leader @ ("n2" | "n3") => {
-                cluster.node(leader).kill();
-                wait_for("another voter leads", || {
-                    let view = cluster.node("n5").get("/v1/cluster/members")?;
-                    (!["", leader].contains(&view["leader"].as_str()?)).then_some(())
-                });
-                cluster.node(leader).start_ready();
-            }
-            _ => {}
-        }
-        None
-    });
+    hand_lead_to(&mut cluster, "n5");
     cluster.node("n1").start_ready();
     wait_voters(&mut cluster, ["n1", "n2", "n3"]);
 
