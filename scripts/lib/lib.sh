@@ -308,7 +308,11 @@ stage() {
 
   STAGE_EXIT_CODE=0
   "${@:2}" || STAGE_EXIT_CODE=$?
-  ((STAGE_EXIT_CODE == 0)) || result=FAILED
+  case "$STAGE_EXIT_CODE" in
+  0) ;;
+  "$SKIPPED") result=SKIPPED ;;
+  *) result=FAILED ;;
+  esac
 
   STAGE_RESULTS+=("$(step_result "$1: $result" "$began" "$busy_before")")
   printf '%s\n' "${STAGE_RESULTS[-1]}"
