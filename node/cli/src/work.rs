@@ -510,7 +510,7 @@ fn report(
     }
     if stats.unsettled > 0 {
         text.push_str(&format!(
-            "; {} not settled, and may be delivered again",
+            "; {} not settled, and may be delivered again unless cancelled",
             count_with_noun(unsettled, "was", "were")
         ));
     }

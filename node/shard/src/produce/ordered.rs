@@ -54,8 +54,8 @@ pub fn ordered_partition(
     match (home, named) {
         (Some(home), Some(named)) if named != home => Err(faults::invalid(
             format!(
-                "{} is ordered, and this key belongs to partition {home}, not {named}",
-                topic.name
+                "{}, and this key belongs to partition {home}, not {named}",
+                describe_order(topic)
             ),
             "name no partition",
         )),
@@ -64,8 +64,8 @@ pub fn ordered_partition(
         (None, Some(named)) if sender == Sender::Forwarder => Ok(named),
         (None, _) => Err(faults::invalid(
             format!(
-                "{} is ordered, so a record needs a key: order holds among the records of one key",
-                topic.name
+                "{}, so a record needs a key: order holds among the records of one key",
+                describe_order(topic)
             ),
             "give it one, such as its customer's id",
         )),
@@ -265,10 +265,20 @@ async fn forward(
     }
 }
 
+/// Whoever created a replacing topic has not asked for order, so its errors say where that is from.
+fn describe_order(topic: &Topic) -> String {
+    if topic.settings.replace_waiting {
+        return format!("{} is ordered because it has replace_waiting", topic.name);
+    }
+    format!("{} is ordered", topic.name)
+}
+
 fn owner_is_dead(topic: &Topic, key: PartitionKey, owner: &Member) -> WireFault {
     let message = format!(
-        "{} is ordered, and {}, the owner of its partition {}, is dead",
-        topic.name, owner.id, key.partition
+        "{}, and {}, the owner of its partition {}, is dead",
+        describe_order(topic),
+        owner.id,
+        key.partition
     );
     WireFault {
         message,

@@ -54,7 +54,10 @@ pub async fn run_on_all_shards(
 fn not_given_back(why: GiveBackError, partition: &Partition, offset: Offset) -> WireFault {
     let (problem, hint) = match why {
         GiveBackError::Done => ("is done already", "narad peek shows the unfinished records"),
-        GiveBackError::Due => ("waits for a consumer already", "nothing needs to be done"),
+        GiveBackError::Due => (
+            "is due already, and not leased",
+            "it waits for a consumer or is blocked; narad topic describe says what blocks records",
+        ),
         GiveBackError::Scheduled if partition.leases.borrow().policy().queue_delay_ms > Some(0) => {
             (
                 "waits for its queue's DelaySeconds",

@@ -142,6 +142,26 @@ fn a_redriven_job_runs_after_the_newer_one_also_after_a_move() {
 }
 
 #[test]
+fn a_redrive_warns_that_its_records_wait_behind_newer_jobs() {
+    let (cluster, server) = with_settings("replace-warning", 1, WITH_DEAD_LETTERS);
+    put(&cluster.nodes[0], "old", "key=k");
+    make_dead_letter(&cluster.nodes[0], "old");
+
+    let plan = json(&server, &words("topic redrive dead --dry-run"));
+
+    says(&plan["touches"].to_string(), &["replace nothing"]);
+}
+
+#[test]
+fn the_refusal_of_a_record_without_a_key_names_the_setting() {
+    let (_cluster, server) = with_settings("replace-keyless", 1, REPLACING);
+
+    let refusal = fails(&server, &words("produce t --count 1 --size 1"));
+
+    says(&refusal, &["replace_waiting", "needs a key"]);
+}
+
+#[test]
 fn a_dead_letter_of_another_topic_replaces_nothing() {
     let (cluster, server) = with_settings(
         "replace-foreign",

@@ -453,6 +453,13 @@ impl<'a> RedrivePlan<'a> {
         let from = &self.from.name;
         let to = &topic.name;
         let mut touches = Vec::new();
+        if topic.all_settings.replace_waiting {
+            let note = format!(
+                "in {to}, redriven records replace nothing: each runs after its key's newer jobs, also after a delayed one"
+            );
+            touches.push(TouchView::new(to, Relation::Itself, count, note));
+        }
+
         for child in &topic.children {
             let delay_note = if child.delay_ms > 0 {
                 " after its delay"
