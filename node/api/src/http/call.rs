@@ -12,6 +12,7 @@ use hyper::HeaderMap;
 use hyper::body::{Body, Bytes, Incoming};
 use hyper::header::{CONTENT_ENCODING, TRANSFER_ENCODING};
 use hyper::http::request::Parts;
+use narad_base::faults::{Quantity, check_size_limit};
 use narad_core::access::Operation;
 use narad_core::overload::CallTimeout;
 use narad_text::json::ignored::IgnoredNames;
@@ -173,8 +174,8 @@ pub(super) async fn read_body(
     mut body: Incoming,
     max_bytes: usize,
 ) -> HandlerResult<(Bytes, MemoryReservation)> {
-    let check_length =
-        |bytes| narad_base::faults::check_size_limit("the length of the body", bytes, max_bytes);
+    let length = Quantity::Named("the length of the body");
+    let check_length = |bytes| check_size_limit(length, bytes, max_bytes);
     check_length(body.size_hint().lower() as usize)?;
 
     // Reserve memory for the whole body at once. Uploads with partial reservations could deadlock.

@@ -6,6 +6,7 @@ use super::limits::CARRIED_ACKS_MAX;
 use super::outcomes::{BatchOutcomesResponse, Outcome, build_batch_response};
 use super::query::parse_lease_ms;
 use super::reply::{HandlerResult, Problem};
+use narad_base::faults::{Quantity, check_size_limit};
 use narad_base::messages::{self, LeaseRef, Settle};
 use narad_base::metrics::Call as Counted;
 use narad_core::ids::{Nonce, Offset, PartitionIndex};
@@ -448,7 +449,11 @@ pub(super) async fn ack_before_consume(
 /// done, `g` if its lease is gone, and `r` if it must be repeated.
 pub(super) async fn ack_before_leases(call: &HttpCall<'_>, handles: &str) -> HandlerResult<String> {
     let count = handles.split(',').count();
-    narad_base::faults::check_size_limit("the number of acks", count, CARRIED_ACKS_MAX)?;
+    check_size_limit(
+        Quantity::Named("the number of acks"),
+        count,
+        CARRIED_ACKS_MAX,
+    )?;
     let leases = handles.split(',').map(lease);
     let leases = leases.collect::<HandlerResult<Vec<_>>>()?;
 

@@ -21,12 +21,6 @@ impl Quantity {
     pub const BATCH_RECORDS: Self = Self::In("records", "batch");
 }
 
-impl From<&'static str> for Quantity {
-    fn from(name: &'static str) -> Self {
-        Self::Named(name)
-    }
-}
-
 impl fmt::Display for Quantity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -54,13 +48,9 @@ pub fn too_large(what: Quantity, size: usize, limit: usize) -> WireFault {
 }
 
 /// Refuses a size over its limit.
-pub fn check_size_limit(
-    what: impl Into<Quantity>,
-    size: usize,
-    limit: usize,
-) -> Result<(), WireFault> {
+pub fn check_size_limit(what: Quantity, size: usize, limit: usize) -> Result<(), WireFault> {
     if size > limit {
-        return Err(too_large(what.into(), size, limit));
+        return Err(too_large(what, size, limit));
     }
     Ok(())
 }
