@@ -139,7 +139,11 @@ impl ControlCore {
         };
 
         let text = format!("{} is refused: {mismatch}", request.node);
-        tracing::warn!(addr = request.addr, "registration failed: {text}");
+        tracing::warn!(
+            addr = request.addr,
+            "another node failed to join, and stays out until its settings or data are corrected: \
+             {text}"
+        );
         Err(WireFault::new(ErrorCode::Refused, text)
             .hint(hint)
             .detail(detail))

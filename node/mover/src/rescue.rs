@@ -68,7 +68,8 @@ pub async fn rescue_ended_move(
         tracing::error!(
             %key, kept = %kept.display(),
             "failed to salvage the records of an unfinished move, because they were never compared \
-             with their source; their files are kept, and narad dump shows them"
+             with their source; they are lost unless they are produced again. Their files are kept, \
+             and narad dump shows them"
         );
         return Ok(None);
     };

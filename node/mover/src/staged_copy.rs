@@ -204,8 +204,8 @@ impl StagedCopy {
         let aside = self.staging.set_aside(root).await?;
         tracing::warn!(
             %key, aside = %aside.display(),
-            "the copy of a move does not match its source; setting it aside and copying from the \
-             start"
+            "the copy of a move does not match its source; copying from the start. The old copy is \
+             set aside, and the node deletes it when it is no longer needed"
         );
 
         let staging = Staging::open_or_create(root, key, move_id, options).await?;

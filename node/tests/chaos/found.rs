@@ -162,7 +162,7 @@ fn a_list_that_cannot_be_replaced_leaves_no_temporary_file() {
             world.append(0, key, 500_000).ok()?;
             world.machines[0]
                 .log()
-                .contains("segment list not written")
+                .contains("failed to save a log's list of segments")
                 .then_some(())
         });
         world.until(|world| world.files()).unwrap();

@@ -97,8 +97,8 @@ impl Store {
                     // Recovery does the work that the list would have saved.
                     tracing::warn!(
                         %error,
-                        "failed to save a log's metadata (segment list not written); the next \
-                         start may have to scan its segments"
+                        "failed to save a log's list of segments; the next start may have to scan \
+                         them"
                     );
                 }
             }

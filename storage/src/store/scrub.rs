@@ -118,8 +118,7 @@ impl Store {
         {
             tracing::warn!(
                 %error,
-                "failed to save a log's metadata (segment list not written); the next start may \
-                 have to scan its segments"
+                "failed to save a log's list of segments; the next start may have to scan them"
             );
         }
         Ok(report)
