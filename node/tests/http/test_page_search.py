@@ -280,3 +280,20 @@ def test_the_plain_list_works_beside_older_members(browser: Browser, node: Node,
         page.route(SEARCHES, lambda route: route.fulfill(json=unfiltered))
         search(page, "nowhere")
         expect(page.locator("#records")).to_contain_text("The node that answered cannot do this yet")
+
+
+def test_a_list_and_a_search_warn_of_damaged_records(browser: Browser, node: Node, name: str, topic: str) -> None:
+    """The test adds to the node's answers what it says after passing over damage."""
+    node.fill(topic, [{"payload": "whole"}])
+
+    def add_damage(route: Route) -> None:
+        answered = node.get(route.request.url.removeprefix(node.url))
+        route.fulfill(json=answered | {"skipped": 2})
+
+    with tab(browser, node) as page:
+        page.route(re.compile(r"/jobs\?"), add_damage)
+        page.goto(f"/#/{name}")
+        expect(page.locator("#topic")).to_contain_text("2 records are damaged, and not listed.")
+
+        search(page, "whole")
+        expect(page.locator("#searched")).to_contain_text("2 records are damaged, so matches may be missing.")
