@@ -265,7 +265,8 @@ async fn forward(
     }
 }
 
-/// Whoever created a replacing topic has not asked for order, so its errors say where that is from.
+/// The opening of an error about order. A replacing topic is ordered without its creator asking for
+/// that, so its errors name the setting.
 fn describe_order(topic: &Topic) -> String {
     if topic.settings.replace_waiting {
         return format!("{} is ordered because it has replace_waiting", topic.name);

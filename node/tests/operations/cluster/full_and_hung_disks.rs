@@ -62,7 +62,7 @@ fn wait_readiness(node: &Node, status: u16) -> String {
 }
 
 /// Ending leaders until this node wins may never succeed. A stopping leader picks the first other
-/// voter, and after a kill, a voter that drew a long election timeout loses every time.
+/// voter, and after a kill, a voter that drew a long election timeout can lose every time.
 pub(super) fn hand_lead_to(cluster: &mut Cluster, id: &'static str) {
     wait_for("it leads", || {
         let leader = cluster.leader();
