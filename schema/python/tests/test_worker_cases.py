@@ -223,9 +223,14 @@ class Trial:
         assert code in (codes if isinstance(codes, list) else [codes]), f"exit code {code}"
 
     async def take(self, wanted):
-        topic, offset, deliveries = self._named(wanted).split()
-        got = await self._client.consume(topic, 1, wait_ms=PATIENCE_S * 1000)
-        assert [(one.lease.offset, one.deliveries) for one in got] == [(int(offset), int(deliveries))], got
+        runs = [self._named(one) for one in (wanted if isinstance(wanted, list) else [wanted])]
+
+        taken = []
+        for topic, _, _ in map(str.split, runs):
+            got = await self._client.consume(topic, 1, wait_ms=PATIENCE_S * 1000)
+            taken += [f"{topic} {one.lease.offset} {one.deliveries}" for one in got]
+
+        assert sorted(taken) == sorted(runs), taken
 
     async def dead(self, wanted):
         (letter,) = await self._client.consume(self._named("%dead"), 1, wait_ms=PATIENCE_S * 1000)

@@ -84,7 +84,11 @@ fn main() -> ExitCode {
         .unwrap();
     let mut code = ExitCode::SUCCESS;
     for topics in std::env::args().skip(1) {
-        let stop = async { drop(stop.clone().wait_for(|is_set| *is_set).await) };
+        let stop = async {
+            drop(stop.clone().wait_for(|is_set| *is_set).await);
+            // The other workers take the signal themselves, and log this.
+            eprintln!("stopping");
+        };
         if let Err(error) = runtime.block_on(client.work(&topics, options, stop, handle)) {
             eprintln!("{error}");
             code = ExitCode::FAILURE;
