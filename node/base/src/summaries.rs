@@ -81,7 +81,7 @@ impl RecordSummaries {
         Self {
             ids: IdSummaries::new(rule, now, topic.settings.dedup_window_ms),
             keys: Vec::new(),
-            needs_keys: topic.settings.ordered || topic.delivery_policy().takes_turns(),
+            needs_keys: topic.delivery_policy().needs_keys(),
             has_decoded: false,
         }
     }

@@ -66,6 +66,11 @@ impl DeliveryPolicy {
         self.fair || self.key_max_leases.is_some()
     }
 
+    /// Whether the next delivery depends on the keys of the waiting records.
+    pub const fn needs_keys(&self) -> bool {
+        self.ordered || self.takes_turns()
+    }
+
     /// Whether the owner reads the keys of all records, also when no consumer asks for them.
     pub const fn indexes_whole_log(&self) -> bool {
         self.replaces || self.takes_turns()

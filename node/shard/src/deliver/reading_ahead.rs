@@ -31,7 +31,7 @@ impl Partition {
         let table = self.leases.borrow();
         // Otherwise the time until a new owner is ready would depend on when consumers come.
         let policy = table.policy();
-        let has_moved_in = (policy.ordered || policy.takes_turns()) && self.takeover.follows_move();
+        let has_moved_in = policy.needs_keys() && self.takeover.follows_move();
         let is_needed = has_moved_in
             || policy.replaces
             || table.due_time_review_offset().is_some()
@@ -135,7 +135,7 @@ impl Partition {
     /// and lets it act on them. Returns whether that made progress.
     pub(super) async fn index_keys(&self, end: Offset, wanted: usize) -> bool {
         let policy = self.leases.borrow().policy();
-        if !policy.ordered && !policy.takes_turns() {
+        if !policy.needs_keys() {
             return false;
         }
 
