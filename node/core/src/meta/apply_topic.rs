@@ -205,6 +205,12 @@ impl MetaState {
             return Ok(index);
         }
 
+        // Such a topic is ordered too, but its user has not asked for that.
+        if topic.settings.replace_waiting {
+            return Err(bad_settings_refusal(
+                "a topic with replace_waiting cannot grow: its keys would change their partitions",
+            ));
+        }
         if topic.settings.ordered {
             return Err(bad_settings_refusal(
                 "an ordered topic cannot grow: its keys would change their partitions",

@@ -235,6 +235,7 @@ fn settings_that_replacing_excludes_are_refused() {
         ),
         ("create u --replace-waiting --fair", "cannot have fair"),
         ("alter t --dedup-until-done", "would drop the newer record"),
+        ("alter t --partitions 9", "replace_waiting cannot grow"),
         ("alter t --replace-waiting=false", "when a topic is created"),
         ("alter dead --replace-waiting", "when a topic is created"),
     ] {
