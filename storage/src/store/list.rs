@@ -79,6 +79,16 @@ impl Store {
         disk::replace_file(&self.dir.join(LIST_FILE), bytes).await
     }
 
+    /// For a list that only saves work: recovery does that work if the write fails.
+    pub(super) async fn persist_list_or_warn(&self) {
+        if let Err(error) = self.persist_list().await {
+            tracing::warn!(
+                %error,
+                "failed to save a log's list of segments; the next start may have to scan them"
+            );
+        }
+    }
+
     /// Writes footers and the list in the background. The caller must not hold a borrow of the
     /// state.
     pub(crate) fn schedule_list_write(self: &Rc<Self>) {
@@ -93,14 +103,7 @@ impl Store {
         cold::spawn(async move {
             while store.state.borrow_mut().list_writer.next_write() {
                 store.write_footers().await;
-                if let Err(error) = store.persist_list().await {
-                    // Recovery does the work that the list would have saved.
-                    tracing::warn!(
-                        %error,
-                        "failed to save a log's list of segments; the next start may have to scan \
-                         them"
-                    );
-                }
+                store.persist_list_or_warn().await;
             }
             store.waiters.wake_all();
         })

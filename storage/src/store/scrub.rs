@@ -113,13 +113,8 @@ impl Store {
 
         self.ensure_open()?;
         // A bad disk may refuse this too; the damage is then found again after a restart.
-        if !report.changed.is_empty()
-            && let Err(error) = self.persist_list().await
-        {
-            tracing::warn!(
-                %error,
-                "failed to save a log's list of segments; the next start may have to scan them"
-            );
+        if !report.changed.is_empty() {
+            self.persist_list_or_warn().await;
         }
         Ok(report)
     }
