@@ -114,8 +114,11 @@ impl Cluster {
         })
     }
 
-    /// Restarts leaders until this node leads.
+    /// Restarts leaders until this node leads. A stopping leader picks the first other voter, so
+    /// this is for n1 and n2 only.
     pub fn lead(&mut self, id: &str) {
+        assert!(matches!(id, "n1" | "n2"), "{id} might never lead");
+
         wait_for("it leads", || {
             let leader = self.leader();
             if leader != id {

@@ -11,6 +11,7 @@ mod founding;
 mod full_and_hung_disks;
 mod identity;
 mod late_network;
+pub(crate) mod leaders;
 mod logs;
 mod long_outages;
 mod lost_nodes;

@@ -1,17 +1,15 @@
 //! Nodes that live but cannot store, because their disks are full or hang.
 
-use crate::client::with_client;
 use crate::cluster::disk_kinds::on_small_disk;
+use crate::cluster::leaders::hand_lead_to;
 use crate::small_disk::Mount;
 use crate::support::{Cluster, Node, PATIENCE, founders, wait_for};
 use crate::{
     fails, json, numbered, on_tokio, produce, run, says, wait_consumed, wait_dead, wait_metric,
     with_topic, words,
 };
-use narad_core::ids::{NodeId, NodeIncarnation};
 use narad_wire::client::{Client, ClientOptions, Record, calls};
 use narad_wire::error::ErrorCode;
-use narad_wire::pool::PeerPool;
 use narad_wire::runtime::Tokio;
 use nix::sys::signal::Signal;
 use std::process::Command;
@@ -59,27 +57,6 @@ fn wait_readiness(node: &Node, status: u16) -> String {
         let (now, body) = node.http("GET", "/readyz")?;
         (now == status).then_some(body)
     })
-}
-
-/// Ending leaders until this node wins may never succeed. A stopping leader picks the first other
-/// voter, and after a kill, a voter that drew a long election timeout can lose every time.
-pub(super) fn hand_lead_to(cluster: &mut Cluster, id: &'static str) {
-    wait_for("it leads", || {
-        let leader = cluster.leader();
-        if leader == id {
-            return Some(());
-        }
-
-        let addr = cluster.node(&leader).addr();
-        with_client(Vec::new(), move |_| async move {
-            let pool = PeerPool::for_control_plane(NodeId("test".into()), NodeIncarnation(1));
-            let peer = pool.peer(&NodeId(leader), &addr).await.unwrap();
-            let mut call = peer.transfer_leader_request();
-            call.get().set_to(id);
-            call.send().promise.await.unwrap();
-        });
-        None
-    });
 }
 
 /// Gives partitions to the cluster by every road, of which n3 must get none. It ends with n1 and n2

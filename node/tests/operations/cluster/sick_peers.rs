@@ -4,7 +4,8 @@ mod clients;
 mod jobs;
 
 use super::disk_kinds::on_small_disk;
-use super::full_and_hung_disks::{Frozen, ROOMY_BYTES, hand_lead_to};
+use super::full_and_hung_disks::{Frozen, ROOMY_BYTES};
+use super::leaders::hand_lead_to;
 use crate::client::with_client;
 use crate::support::{Cluster, PATIENCE, founders, no_nodes, wait_for};
 use crate::{run, says};

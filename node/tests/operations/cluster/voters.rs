@@ -1,6 +1,6 @@
 //! A voter that stays dead lends its vote to a learner.
 
-use super::full_and_hung_disks::hand_lead_to;
+use super::leaders::hand_lead_to;
 use crate::support::{Cluster, started, votes, wait_for};
 use crate::{ok, produce_everywhere, wait_consumed};
 

@@ -1,5 +1,6 @@
 //! Drains at awkward moments: of a node that is dead, of one while another joins, of two at once.
 
+use crate::cluster::leaders::hand_lead_to;
 use crate::support::{founders, started, votes, wait_for};
 use crate::{fails, ok, produce_everywhere, wait_consumed, wait_dead};
 use std::io::{BufRead, BufReader};
@@ -155,7 +156,7 @@ fn a_node_leaves_although_the_leader_dies_in_the_middle_of_its_removal() {
     for node in cluster.nodes.iter_mut().filter(|node| node.id != leader) {
         node.restart();
     }
-    cluster.lead(&leader);
+    hand_lead_to(&mut cluster, &leader);
     let mut others = cluster.nodes.iter().filter(|node| node.id != leader);
     let goes = others.next().expect("four nodes").id.clone();
     let server = others.next().expect("four nodes").addr();
