@@ -240,7 +240,8 @@ fn salvage_before_exit(
             records = report.records,
             unwanted = report.unwanted,
             damaged = report.damaged,
-            "records that only this disk held were handed to the cluster"
+            "records that only this disk held were handed to the cluster, except the unwanted \
+             ones, whose topics are deleted, and the damaged ones"
         );
     }
 

@@ -155,7 +155,7 @@ impl RaftNode {
         let mut slot = self.inner.unfit.borrow_mut();
         if slot.is_none() {
             tracing::error!(
-                "{unfit}; refusing the leader's log entries, and deleting nothing here"
+                "failed to follow the leader: {unfit}; the node stops, and deletes nothing"
             );
         }
         slot.get_or_insert(unfit).clone()

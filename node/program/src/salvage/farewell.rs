@@ -158,7 +158,8 @@ async fn read_metadata(dir: &DataDir) -> Option<MetaState> {
         .inspect_err(|error| {
             tracing::warn!(
                 error,
-                "failed to read the metadata on this disk; continuing without it"
+                "failed to read the metadata on this disk; the salvage continues, but shows a \
+                 topic that the cluster has lost by its id"
             )
         })
         .ok()

@@ -113,7 +113,10 @@ pub(super) fn recover(dir: &Path, node_id: &str) -> Result<Recovered, StoreError
     let vote = slots::read::<Vote>(&dir.join("vote"))?;
     let purged = slots::read::<LogId>(&dir.join("purged"))?;
     let committed = slots::read::<LogId>(&dir.join("committed")).unwrap_or_else(|error| {
-        tracing::warn!(%error, "failed to read the Raft commit hint; ignoring it");
+        tracing::warn!(
+            %error,
+            "failed to read the Raft commit hint; ignoring it, which loses no metadata"
+        );
         None
     });
 

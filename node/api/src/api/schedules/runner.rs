@@ -67,7 +67,8 @@ impl Tracked {
             tracing::error!(
                 schedule = schedule.name,
                 why,
-                "failed to read a schedule's timing; it does not run while this node leads"
+                "failed to read a schedule's timing; it does not run while this node leads. \
+                 Upgrade this node to the release of the others"
             );
         });
 
