@@ -520,7 +520,7 @@ fn a_copy_that_is_stopped_or_cut_off_goes_on_where_it_was() {
 }
 
 #[test]
-fn a_limit_slows_a_copy_down_and_a_drain_ignores_it() {
+fn a_limit_slows_a_copy_down() {
     with_source(30_000, |source, root| async move {
         let manifest = source.manifest();
         let ranges = ranges_of(&manifest, &[]);
@@ -540,14 +540,6 @@ fn a_limit_slows_a_copy_down_and_a_drain_ignores_it() {
             .expect("copied");
         let throttled = began.elapsed();
 
-        staging.reset(&root, &[]).await.expect("reset");
-        let began = Instant::now();
-        target
-            .copy(&source.addr, &mut staging, &ranges, None)
-            .await
-            .expect("copied");
-
-        assert!(throttled > began.elapsed(), "the limit is felt");
         assert!(throttled.as_secs_f64() * rate as f64 > manifest.total_bytes() as f64 * 0.5);
         source.server.stop();
     });

@@ -220,42 +220,63 @@ fn stopping_ends_streams_and_threads() {
 }
 
 #[test]
-fn a_rate_limit_slows_and_lifting_it_speeds_up_again() {
+fn a_copy_is_no_faster_than_its_rate_limit() {
     let source = Source::start("rate", |_| {});
     let len = 8u64 << 20;
     source.offer(0, &bytes(usize::try_from(len).unwrap(), 12));
-    let time = |source: &Source| {
-        let start = std::time::Instant::now();
-        run(copy(&source.addr, 0, len, len));
-        start.elapsed()
-    };
-
-    let free = time(&source);
-
-    // Eight chunks of 1 MiB at eight times the free run's time for all of them: the first goes at
-    // once, seven wait their turn.
-    let rate = (len as f64 / (8.0 * free.as_secs_f64().max(0.005))) as u64;
-    source.server.set_rate_bytes_per_s(rate);
-    let limited = time(&source);
-    assert!(limited > free * 4, "{limited:?} against {free:?}");
+    source.server.set_rate_bytes_per_s(len);
 
     let start = std::time::Instant::now();
-    let addr = source.addr.clone();
-    run(async move {
-        let mut stream = BulkStream::connect(&addr).await.unwrap();
-        let drained = RangeRequest {
-            drain: true,
-            ..range(0, 0, len)
-        };
-        stream.request(drained).await.unwrap();
-        let mut buf = vec![0; usize::try_from(len).unwrap()];
-        assert_eq!(stream.read_into(&mut buf).await.unwrap(), buf.len());
-    });
-    let drain = start.elapsed();
-    assert!(drain < limited / 2, "{drain:?} against {limited:?}");
+    run(copy(&source.addr, 0, len, len));
 
-    source.server.set_rate_bytes_per_s(0);
-    let again = time(&source);
-    assert!(again < limited / 2, "{again:?} against {limited:?}");
+    // A slow machine only adds to this.
+    let took = start.elapsed();
+    assert!(took >= Duration::from_secs(1), "{took:?}");
+    source.end();
+}
+
+/// A source whose rate limit would spread its one segment over days; that segment.
+fn crawling_source(name: &str) -> (Source, Vec<u8>) {
+    let source = Source::start(name, |_| {});
+    let segment = bytes(1 << 20, 12);
+    source.offer(0, &segment);
+    source.server.set_rate_bytes_per_s(1);
+    (source, segment)
+}
+
+#[test]
+fn the_rate_limit_does_not_hold_a_drain() {
+    let (source, segment) = crawling_source("rate-drain");
+    let drained = RangeRequest {
+        drain: true,
+        ..range(0, 0, segment.len() as u64)
+    };
+
+    let mut received = vec![0; segment.len()];
+    run(async {
+        let mut stream = BulkStream::connect(&source.addr).await.unwrap();
+        stream.request(drained).await.unwrap();
+        stream.read_into(&mut received).await.unwrap();
+    });
+
+    assert!(received == segment);
+    source.end();
+}
+
+#[test]
+fn lifting_the_rate_limit_releases_a_waiting_copy() {
+    let (source, segment) = crawling_source("rate-lifted");
+    let len = segment.len() as u64;
+
+    let (received, ()) = run(futures::future::join(
+        copy(&source.addr, 0, len, len),
+        async {
+            // If the copy does not wait yet by then, the test only proves less.
+            glommio::timer::sleep(Duration::from_millis(200)).await;
+            source.server.set_rate_bytes_per_s(0);
+        },
+    ));
+
+    assert!(received == segment);
     source.end();
 }
