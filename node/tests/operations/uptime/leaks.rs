@@ -23,6 +23,9 @@ const SPARE_BYTES: u64 = 256 << 10;
 const SPARE_DESCRIPTORS: usize = 8;
 /// A source keeps a thread for each idle connection of a mover.
 const SPARE_THREADS: usize = 4;
+/// The kernel picks a shard for each connection, and a shard opens its WAL at its first job. With
+/// so many clients, both shards have done that before the first count.
+const CLIENTS: u64 = 10;
 
 #[derive(Clone, Copy, Debug)]
 struct Held {
@@ -106,11 +109,13 @@ fn assert_calls_level(
 ) {
     let cluster = two_nodes(name);
     assert_level(&cluster, count, |times| {
-        with_client(vec![cluster.nodes[1].addr()], async move |client| {
-            for _ in 0..times {
-                operation(&client).await;
-            }
-        });
+        for _ in 0..CLIENTS {
+            with_client(vec![cluster.nodes[1].addr()], async move |client| {
+                for _ in 0..times / CLIENTS {
+                    operation(&client).await;
+                }
+            });
+        }
     });
 }
 
