@@ -81,7 +81,13 @@ test("no job is lost through a killed worker, a restart and a drain", async (t) 
   }
 
   await add(10);
-  await until(() => new Set(runs()).size === added, worker);
+
+  // The patience of one wait need not be enough for the whole backlog.
+  const doneCount = () => new Set(runs()).size;
+  for (let goal = 5_000; goal < added; goal += 5_000) {
+    await until(() => doneCount() >= goal, worker);
+  }
+  await until(() => doneCount() === added, worker);
   t.diagnostic(`jobs: ${added}, lost: 0, repeated: ${runs().length - added}`);
 
   worker.child.kill("SIGTERM");

@@ -55,6 +55,7 @@ class Calls(Lone):
         self.assertEqual((hops.call_count, await self.frontier()), (0, 6))
 
     async def test_an_async_call_has_no_task_and_no_timer(self):
+        self.patch("narad._connection.connection.PROBE_AFTER_S", 60)  # a late answer would start a probe
         client, loop = self.connect(self.servers), type(asyncio.get_running_loop())
         await client.produce(self.topic, numbered(1))
         with counting(loop, "create_task") as tasks, counting(loop, "call_at") as timers:
