@@ -5,7 +5,6 @@ mod client;
 #[path = "../support/mod.rs"]
 mod support;
 
-mod client_pauses;
 mod deaths;
 mod end_to_end;
 mod following;

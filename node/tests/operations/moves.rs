@@ -3,6 +3,7 @@
 
 mod bad_links;
 mod cancelled_drains;
+mod client_pauses;
 pub(crate) mod drain_confirmation;
 mod drains;
 mod leaving_nodes;

@@ -2,13 +2,10 @@
 
 use crate::support::program;
 use serde_json::Value;
-use std::path::Path;
-use std::process::Command;
 
 /// The report of one turn with small partitions.
 fn measure(more: &[&str]) -> Value {
-    let bench = Path::new(env!("CARGO_BIN_EXE_narad")).with_file_name("narad-bench");
-    let output = Command::new(bench)
+    let output = crate::bench()
         .args("--json freeze --only cases --case-sizes 300x1kB --moves 1".split(' '))
         .args(["--narad", program(), "--dir", env!("CARGO_TARGET_TMPDIR")])
         .args(more)
