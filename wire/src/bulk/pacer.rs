@@ -166,6 +166,23 @@ mod tests {
     }
 
     #[test]
+    fn lifting_the_limit_wakes_a_sender_that_waits() {
+        let pacer = SendRateLimiter::default();
+        pacer.set_rate(1);
+        let (tell_waiting, is_waiting) = std::sync::mpsc::channel();
+
+        std::thread::scope(|scope| {
+            // The sender asks this under the lock, and gives the lock up only by waiting. Without
+            // a wake-up it would wait for twelve days.
+            let is_released = move || tell_waiting.send(()).is_err();
+            scope.spawn(|| pacer.wait_for_rate_limit(1 << 20, true, is_released));
+
+            is_waiting.recv().unwrap();
+            pacer.set_rate(0);
+        });
+    }
+
+    #[test]
     fn a_released_sender_waits_for_nothing() {
         let pacer = SendRateLimiter::default();
         pacer.set_rate(1);

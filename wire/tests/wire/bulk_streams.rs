@@ -264,18 +264,17 @@ fn the_rate_limit_does_not_hold_a_drain() {
 }
 
 #[test]
-fn lifting_the_rate_limit_releases_a_waiting_copy() {
+fn lifting_the_rate_limit_frees_a_copy_that_was_requested_under_it() {
     let (source, segment) = crawling_source("rate-lifted");
-    let len = segment.len() as u64;
+    let whole = range(0, 0, segment.len() as u64);
 
-    let (received, ()) = run(futures::future::join(
-        copy(&source.addr, 0, len, len),
-        async {
-            // If the copy does not wait yet by then, the test only proves less.
-            glommio::timer::sleep(Duration::from_millis(200)).await;
-            source.server.set_rate_bytes_per_s(0);
-        },
-    ));
+    let mut received = vec![0; segment.len()];
+    run(async {
+        let mut stream = BulkStream::connect(&source.addr).await.unwrap();
+        stream.request(whole).await.unwrap();
+        source.server.set_rate_bytes_per_s(0);
+        stream.read_into(&mut received).await.unwrap();
+    });
 
     assert!(received == segment);
     source.end();
