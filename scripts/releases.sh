@@ -2,15 +2,15 @@
 # usage: [NARAD=PROGRAM] scripts/releases.sh [--all]
 # Checks the promises to users against the last release: old and new nodes in one cluster, its examples unchanged with
 # today's packages, and its packages for Python and Node.js with today's nodes.
-# --all adds 0.18.0, 0.17.0, 0.16.0, 0.12.0, 0.9.0, 0.3.1 and 0.1.0.
+# --all adds 0.19.0, 0.18.0, 0.17.0, 0.16.0, 0.12.0, 0.9.0, 0.3.1 and 0.1.0.
 set -Eeuo pipefail
 source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib/lib.sh"
 FIRST=93ab33d
 # node/tests/operations/releases.rs names them too.
-RELEASES=(53ea34f9)
+RELEASES=(1eb94024)
 TESTS=releases::last::
 if [[ "${1:-}" == --all ]]; then
-  RELEASES+=(91ed643f 07d75550 50a25699 e4bef835 2d3ea5f e1ba752 "$FIRST")
+  RELEASES+=(53ea34f9 91ed643f 07d75550 50a25699 e4bef835 2d3ea5f e1ba752 "$FIRST")
   TESTS=releases::
   shift
 fi

@@ -11,11 +11,12 @@ mod finalized;
 mod ingress_wal;
 pub(crate) mod jobs;
 mod keys;
+pub(crate) mod keys_and_schedules;
 mod rerouted;
 mod schedules;
 pub(crate) mod users;
 
-use crate::releases::{V0_3, V0_9, V0_12, V0_16, V0_17, V0_18, V0_19, printed};
+use crate::releases::{V0_3, V0_9, V0_12, V0_16, V0_17, V0_18, V0_19, V0_20, printed};
 use crate::support::{Cluster, Node, founders, wait_for};
 use crate::{json, numbered, ok, produce, wait_consumed};
 use compacted::OldJobs;
@@ -147,6 +148,11 @@ fn fill_0_17(node: &mut Node) {
     fill_0_16(node);
 }
 
+fn fill_0_20(node: &mut Node) {
+    keys_and_schedules::leave(node);
+    fill_0_17(node);
+}
+
 fn fill_with_jobs(node: &mut Node, old_jobs: Option<OldJobs>) {
     let users = Users::add(node);
     jobs::create_topics(node);
@@ -199,14 +205,29 @@ fn all_jobs_go_on_from_the_directory_and_the_backup_of_release_0_19() {
     go_on_with_details(V0_19);
 }
 
+#[test]
+fn all_jobs_go_on_from_the_finalised_directory_and_the_backup_of_release_0_20() {
+    write_if_asked(V0_20, fill_0_20);
+    go_on_from(V0_20, |node| {
+        check_failures_and_details(node);
+        jobs::gather(node, &keys_and_schedules::TOPICS, "n1");
+        keys_and_schedules::go_on(node);
+
+        let members = json(&node.addr(), &["cluster", "members"]);
+        assert_eq!(members["oldest_release"], "0.20.0");
+    });
+}
+
 fn go_on_with_details(commit: &str) {
     write_if_asked(commit, fill_0_17);
-    go_on_from(commit, |node| {
-        jobs::gather(node, &failures::TOPICS, "n1");
-        failures::go_on(node);
-        jobs::gather(node, &[details::TOPIC], "n1");
-        details::assert_found(node);
-    });
+    go_on_from(commit, check_failures_and_details);
+}
+
+fn check_failures_and_details(node: &Node) {
+    jobs::gather(node, &failures::TOPICS, "n1");
+    failures::go_on(node);
+    jobs::gather(node, &[details::TOPIC], "n1");
+    details::assert_found(node);
 }
 
 /// `check_more` checks what only this release's archive holds.

@@ -1,11 +1,14 @@
 //! Earlier releases, built from history, beside this one. `scripts/releases.sh` runs the tests of
 //! [`last`], and with `--all` all others too.
 
+mod going_back;
 mod last;
+mod recent;
 mod v0_12;
 mod v0_16;
 mod v0_17;
 mod v0_18;
+mod v0_19;
 
 use crate::old_data::jobs::{self, Jobs};
 use crate::old_data::{compacted, failures};
@@ -25,8 +28,9 @@ pub(crate) const V0_16: &str = "50a25699";
 pub(crate) const V0_17: &str = "07d75550";
 pub(crate) const V0_18: &str = "91ed643f";
 pub(crate) const V0_19: &str = "53ea34f9";
+pub(crate) const V0_20: &str = "1eb94024";
 /// `scripts/releases.sh` names it too.
-const LAST: &str = V0_19;
+const LAST: &str = V0_20;
 
 /// Runs a command that must succeed; what it printed.
 pub(crate) fn printed(command: &mut Command) -> String {
@@ -42,6 +46,15 @@ pub(crate) fn program(commit: &str) -> String {
         "/../scripts/build-old-release.sh"
     );
     printed(Command::new(script).arg(commit)).trim().to_owned()
+}
+
+/// Tells the directories of one case apart, which the tests of several releases may run at once.
+pub(crate) fn case_name(case: &str, old_program: Option<&str>) -> String {
+    let commit = old_program.and_then(|program| Path::new(program).parent()?.file_name());
+    match commit {
+        Some(commit) => format!("{case}-{}", commit.display()),
+        None => case.to_owned(),
+    }
 }
 
 #[test]

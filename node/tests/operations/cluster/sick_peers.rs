@@ -81,7 +81,7 @@ fn unreached(server: &str) -> (Vec<String>, String) {
 }
 
 pub(crate) fn pause_an_owner(its_program: Option<&str>) {
-    let mut cluster = three(&format!("sick-paused-{}", its_program.is_some()));
+    let mut cluster = three(&crate::releases::case_name("sick-paused", its_program));
     if let Some(program) = its_program {
         cluster.node("n3").program = program.into();
     }

@@ -6,7 +6,7 @@ use crate::support::{Cluster, wait_for};
 use crate::{fails, json, numbered, ok, partition, produce, run, says, wait_dead};
 
 fn started_pair(name: &str, program: Option<&str>) -> Cluster {
-    let mut cluster = crate::voter_and_learner(name);
+    let mut cluster = crate::voter_and_learner(&crate::releases::case_name(name, program));
     for node in &mut cluster.nodes {
         node.program = program.unwrap_or(crate::support::program()).into();
         node.start_ready();
@@ -119,11 +119,17 @@ pub(crate) fn salvage_a_deleted_and_a_damaged_topic(program: Option<&str>) {
     run(&server, "cluster pause");
     for topic in ["deleted", "t"] {
         run(&server, &format!("topic create {topic} --partitions 1"));
+        gather(&cluster.nodes[0], &[topic], "n1");
         gather(&cluster.nodes[0], &[topic], "n2");
         produce(&server, topic, &numbered(topic, 1));
         wait_exactly(&server, topic, &numbered(topic, 1));
     }
 
+    // n1 needs n2 to get rid of its old copies, and inherits no partition of which it has one.
+    wait_for("both old copies are gone", || {
+        let reclaimed = cluster.nodes[0].log().matches("copy reclaimed").count();
+        (reclaimed == 2).then_some(())
+    });
     assert!(cluster.node("n2").stop().success());
     run(&server, "topic delete deleted");
     wait_dead(&mut cluster, 0, "n2");

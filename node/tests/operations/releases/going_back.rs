@@ -1,22 +1,44 @@
-//! Until an upgrade is finalised, every node can go back to the last release.
+//! Until an upgrade is finalised, every node can go back to the release that it came from.
 
+use super::{mixed_pair, printed, program};
 use crate::old_data::compacted::{self, OldJobs};
 use crate::old_data::compacted_wal::leave_compacted_wal;
 use crate::old_data::jobs::{self, Jobs};
-use crate::old_data::{details, failures};
-use crate::releases::{LAST, mixed_pair, printed, program};
+use crate::old_data::{details, failures, keys_and_schedules};
 use crate::support::{self, Cluster, Node, founders, wait_for};
-use crate::{fails, load, move_to, ok, run, says, text, wait_consumed, with_topic, words};
+use crate::{fails, json, load, move_to, ok, run, says, text, wait_consumed, with_topic, words};
 use std::process::Command;
 
-/// Jobs in every state that the last release knows.
+/// What has finalised the upgrade to 0.20.0 before the nodes go back. The upgrade to this release
+/// is never finalised.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Finalized {
+    /// Nothing, so no feature of 0.20.0 is used.
+    Never,
+    /// An operator, while the old release ran.
+    ByOldRelease,
+    /// This release, when a feature of 0.20.0 was first used.
+    ByFirstUse,
+}
+
+impl Finalized {
+    fn oldest_release(self) -> &'static str {
+        match self {
+            Self::Never => "0.19.0",
+            Self::ByOldRelease | Self::ByFirstUse => "0.20.0",
+        }
+    }
+}
+
+/// Jobs in every state that the old release knows.
 struct Left {
+    has_keys_and_schedules: bool,
     jobs: Jobs,
     old_jobs: OldJobs,
 }
 
 impl Left {
-    fn leave(node: &Node) -> Self {
+    fn leave(node: &Node, finalized: Finalized) -> Self {
         jobs::create_topics(node);
         failures::create_topics(node);
         compacted::create_topics(node);
@@ -36,7 +58,13 @@ impl Left {
             run(&node.addr(), line);
         }
 
+        let has_keys_and_schedules = finalized != Finalized::Never;
+        if has_keys_and_schedules {
+            keys_and_schedules::leave(node);
+        }
+
         Self {
+            has_keys_and_schedules,
             jobs: Jobs::leave(node),
             old_jobs: OldJobs::leave(node),
         }
@@ -47,6 +75,9 @@ impl Left {
         self.old_jobs.go_on(node);
         failures::go_on(node);
         details::assert_found(node);
+        if self.has_keys_and_schedules {
+            keys_and_schedules::go_on(node);
+        }
     }
 }
 
@@ -85,22 +116,29 @@ fn restore_all(cluster: &mut Cluster) {
     }
 }
 
-#[test]
-fn its_nodes_and_its_restore_find_every_job_that_this_release_has_stored() {
-    let old = program(LAST);
+/// The nodes of the release `commit`, and its restore, find every job that this release has stored.
+pub(super) fn upgrade_and_go_back(commit: &str, finalized: Finalized) {
+    let old = program(commit);
     let small = ["--snapshot-entries=32", "--wal-cap-bytes=64MiB"];
-    let mut cluster = founders("going-back", 3, &small);
+    let mut cluster = founders(&format!("going-back-{commit}-{finalized:?}"), 3, &small);
     for node in &mut cluster.nodes {
         node.program.clone_from(&old);
     }
     let server = with_topic(&mut cluster);
     let servers = cluster.addrs().join(",");
+    if finalized == Finalized::ByOldRelease {
+        let finalize = words("cluster finalize-upgrade --server");
+        printed(Command::new(&old).args(finalize).arg(&server));
+    }
 
     let backed_up = load::during(&servers, || {
         switch_all(&mut cluster, support::program());
         move_to(&server, "n3");
     });
-    let left = Left::leave(&cluster.nodes[0]);
+    let left = Left::leave(&cluster.nodes[0], finalized);
+    let members = json(&server, &words("cluster members"));
+    assert_eq!(members["oldest_release"], finalized.oldest_release());
+
     force_snapshots(&cluster);
     ok(
         &server,
@@ -130,10 +168,11 @@ fn its_nodes_and_its_restore_find_every_job_that_this_release_has_stored() {
     left.go_on(&cluster.nodes[0]);
 }
 
-#[test]
-fn its_node_holds_the_finalisation_back_and_its_program_is_refused_afterwards() {
+/// A node of the release `commit` holds the finalisation back. Afterwards its program refuses the
+/// data directories, with a message that contains `refusal_text`.
+pub(super) fn finalize_against(commit: &str, refusal_text: &str) {
     for leader in ["n1", "n2"] {
-        let mut cluster = mixed_pair(&format!("finalize-led-by-{leader}"), LAST, "n1");
+        let mut cluster = mixed_pair(&format!("finalize-led-by-{leader}"), commit, "n1");
         cluster.lead(leader);
         let server = cluster.nodes[1].addr();
 
@@ -146,29 +185,10 @@ fn its_node_holds_the_finalisation_back_and_its_program_is_refused_afterwards() 
         run(&server, "cluster finalize-upgrade");
         run(&cluster.nodes[0].addr(), "topic create last");
         for node in &mut cluster.nodes {
-            node.program = program(LAST);
+            node.program = program(commit);
             let checked = node.command().arg("--check").output().unwrap();
             assert!(!checked.status.success());
-            says(&text(&checked), &["has format 2"]);
+            says(&text(&checked), &[refusal_text]);
         }
     }
-}
-
-#[test]
-fn can_stop_and_the_health_of_members_work_with_its_nodes() {
-    let mut cluster = founders("can-stop-old", 3, &[]);
-    for node in &mut cluster.nodes {
-        node.program = program(LAST);
-    }
-    cluster.start_ready();
-    let server = cluster.nodes[0].addr();
-    run(&server, "cluster can-stop n2 --wait");
-
-    cluster.node("n3").kill();
-    says(&fails(&server, &words("cluster can-stop n2")), &["n3"]);
-
-    crate::wait_dead(&mut cluster, 0, "n3");
-    run(&server, "cluster can-stop n3");
-    let members = crate::json(&server, &["cluster", "members"]);
-    assert_eq!(members["members"][2]["health"], "dead");
 }
