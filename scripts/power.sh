@@ -33,7 +33,7 @@ end=$((SECONDS + 60 * MINUTES))
 rounds=0 images=0
 while ((rounds == 0 || SECONDS < end)); do
   said="$(NARAD_POWER_SEED="$seed" cargo test --locked --quiet -p narad-storage-tests --test disk \
-    -- power:: power_moves:: 2>&1)" || {
+    -- --test-threads "$(nproc)" power:: power_moves:: 2>&1)" || {
     printf '%s\n' "$said" >&2
     die "a round failed after $images images" "NARAD_POWER_SEED=$seed scripts/power.sh 1"
   }

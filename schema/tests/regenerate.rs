@@ -33,6 +33,7 @@ fn generate(request: &[u8], out: &Path) -> BTreeMap<String, String> {
 
 #[test]
 fn checked_in_request_matches_the_interface_files() {
+    narad_launch::skip_without!(Program("capnp"));
     let compiled = Command::new("capnp")
         .current_dir(crate_dir())
         .args(["compile", "-o-"])

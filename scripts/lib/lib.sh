@@ -268,6 +268,8 @@ has_commit() { git -C "$ROOT" cat-file -e "$1^{commit}" 2>/dev/null; }
 
 may_mount() { ((EUID == 0)) && [[ -w /dev/loop-control ]] && unshare --mount --net --pid --fork true 2>/dev/null; }
 
+has_xfs() { grep -qw xfs /proc/filesystems || modprobe -qn xfs 2>/dev/null; }
+
 may_run_chaos() { may_mount && [[ -c /dev/fuse && -c /dev/net/tun ]] && (: >/dev/fuse && : >/dev/net/tun) 2>/dev/null; }
 
 # The seconds for which this machine's processors have been busy. The time of our own children would

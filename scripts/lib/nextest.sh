@@ -27,14 +27,18 @@ skip_tests() {
 }
 may_mount || skip_tests 'test(/_as_root$/)' "they need root, loop devices and namespaces"
 may_run_chaos || skip_tests 'binary(chaos) & test(/^(cases|disk|found|limits|overload|power|releases)::/) | test(/_over_a_link$/)' "they need root, FUSE and TUN"
-grep -qw xfs /proc/filesystems || modprobe -qn xfs 2>/dev/null || skip_tests 'test(/its_clones|_on_xfs$/)' "this kernel has no XFS"
+has_xfs || skip_tests 'test(/its_clones|_on_xfs$/)' "this kernel has no XFS"
+
+OPTIONS=(--workspace --locked --profile "$1" "${@:2}")
+# Their tests are marked as ignored, for plain `cargo test`.
+[[ "$1" != releases && "$1" != long ]] || OPTIONS+=(--run-ignored only)
 
 # A build leaves gigabytes unwritten, behind which the first nodes' syncs would wait for seconds.
 [[ ! -d "$TARGET_DIR" ]] || sync --file-system "$TARGET_DIR"
 
 report="target/nextest/$1/junit.xml"
 rm -f "$report"
-if ! RUST_BACKTRACE=1 cargo nextest run --workspace --locked --profile "$1" --retries 0 --filterset "$allowed" "${@:2}"; then
+if ! RUST_BACKTRACE=1 cargo nextest run "${OPTIONS[@]}" --retries 0 --filterset "$allowed"; then
   grep -as -B 1 -A 5 '<failure' "$report" | sed -n 1,80p >>"$NARAD_FAILURES"
   exit 1
 fi

@@ -5,6 +5,7 @@
 
 mod cluster;
 pub mod http;
+mod needs;
 pub mod network;
 mod node;
 pub mod ports;
@@ -12,6 +13,7 @@ pub mod process;
 mod running;
 
 pub use cluster::Cluster;
+pub use needs::Need;
 pub use node::Node;
 pub use running::check_nodes;
 use std::time::{Duration, Instant};

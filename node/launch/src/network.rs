@@ -218,6 +218,7 @@ mod tests {
     /// A busy machine only slows a link down, so the upper bounds compare two links.
     #[test]
     fn only_machines_are_delayed_and_limited_over_a_link() {
+        crate::skip_without!(Devices);
         let own_buffers = || std::fs::read_to_string("/proc/sys/net/ipv4/tcp_wmem").unwrap();
         let before = own_buffers();
         let rtt = Duration::from_millis(20);

@@ -2,7 +2,8 @@
 //!
 //! A wait cannot tell which nodes it depends on: one founder is never ready if another has failed
 //! to start. So every wait looks at all nodes. cargo-nextest gives each test a process of its own,
-//! which makes them the nodes of one test.
+//! which makes them the nodes of one test. For plain `cargo test`, `.cargo/config.toml` runs one
+//! test at a time.
 
 use nix::sys::signal::Signal;
 use std::io::{Error, Result};

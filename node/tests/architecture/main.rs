@@ -4,6 +4,7 @@
 
 mod layering;
 mod sentences;
+mod test_marks;
 mod tidy;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -453,6 +453,7 @@ mod long {
     use crate::setup::WAITING;
 
     #[test]
+    #[ignore = "takes long: scripts/long.sh runs it"]
     fn waiting_jobs_outlast_a_compaction_moves_and_a_blackout() {
         sandboxed(|dir| {
             let mut world = without_planner(dir, 3);
@@ -474,6 +475,7 @@ mod long {
     }
 
     #[test]
+    #[ignore = "takes long: scripts/long.sh runs it"]
     fn a_schedule_outlasts_moves_a_stalled_leader_and_a_blackout() {
         sandboxed(|dir| {
             let mut world = without_planner(dir, 3);
@@ -492,6 +494,7 @@ mod long {
     }
 
     #[test]
+    #[ignore = "takes long: scripts/long.sh runs it"]
     fn replacing_and_a_bound_outlast_moves_a_crash_and_a_blackout() {
         sandboxed(|dir| {
             let mut world = without_planner(dir, 3);
@@ -511,11 +514,13 @@ mod long {
     }
 
     #[test]
+    #[ignore = "takes long: scripts/long.sh runs it"]
     fn moves_and_orderly_restarts_run_no_job_twice() {
         runs_no_job_twice(&Options::default(), 3);
     }
 
     #[test]
+    #[ignore = "takes long: scripts/long.sh runs it"]
     fn power_is_lost() {
         let options = Options {
             users: true,
@@ -533,6 +538,7 @@ mod long {
     }
 
     #[test]
+    #[ignore = "takes long: scripts/long.sh runs it"]
     fn ids_and_keys_hold_through_moves_and_a_kill() {
         sandboxed(|dir| {
             let mut world = pause_planner(World::with(dir, 3, 1, &Options::default()));
@@ -556,6 +562,7 @@ mod long {
     }
 
     #[test]
+    #[ignore = "takes long: scripts/long.sh runs it"]
     fn a_node_leaves_and_another_joins_among_orders() {
         sandboxed(|dir| {
             let mut world = World::with(dir, 4, 1, &Options::default());

@@ -335,6 +335,7 @@ mod long {
     /// come well after the cut has ended, when its leases are over and another call waits at the
     /// relay.
     #[test]
+    #[ignore = "takes long: scripts/long.sh runs it"]
     fn an_answer_that_a_cut_has_held_back_brings_no_lease_that_is_over() {
         sandboxed(|dir| {
             let mut world = without_planner(dir, 2);

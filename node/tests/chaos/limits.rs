@@ -428,6 +428,7 @@ mod long {
     use super::*;
 
     #[test]
+    #[ignore = "takes long: scripts/long.sh runs it"]
     fn readers_whose_calls_have_all_begun_before_the_first_answer() {
         first_bears("far", 2, 512, |nodes| {
             setup::block_on(async {
@@ -452,6 +453,7 @@ mod long {
     }
 
     #[test]
+    #[ignore = "takes long: scripts/long.sh runs it"]
     fn clients_that_ask_for_lists_and_read_nothing() {
         bears("lists", 256, |node| {
             setup::block_on(async {

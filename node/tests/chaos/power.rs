@@ -150,19 +150,23 @@ mod long {
     use super::*;
 
     #[test]
+    #[ignore = "takes long: scripts/long.sh runs it"]
     fn acknowledged_records_outlast_a_cut_on_ext4() {
         let mkfs = "mkfs.ext4 -q -N 8192 -J size=16 -E lazy_itable_init=0";
         sandboxed(|dir| assert_eq!(survives(dir, mkfs, EXT4), [false; 2]));
     }
 
     #[test]
+    #[ignore = "takes long: scripts/long.sh runs it"]
     fn acknowledged_records_outlast_a_cut_on_ext4_without_a_journal_and_it_gets_a_warning() {
         let mkfs = "mkfs.ext4 -q -N 8192 -E lazy_itable_init=0 -O ^has_journal";
         sandboxed(|dir| assert_eq!(survives(dir, mkfs, "rw"), [true; 2]));
     }
 
     #[test]
+    #[ignore = "takes long: scripts/long.sh runs it"]
     fn acknowledged_records_outlast_a_cut_on_xfs() {
+        narad_launch::skip_without!(Xfs);
         sandboxed(|dir| assert_eq!(survives(dir, "mkfs.xfs -q", "rw"), [false; 2]));
     }
 }

@@ -124,6 +124,7 @@ impl World {
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn extras_wait_for_the_upgrade_of_the_last_old_node_as_root() {
     let old_program = std::env::var(OLD_PROGRAM).unwrap_or_else(|_| {
         let script = concat!(

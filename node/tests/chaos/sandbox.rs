@@ -57,6 +57,8 @@ pub(crate) fn sandboxed(test: impl FnOnce(&Path)) {
         return test(Path::new(&dir));
     }
 
+    narad_launch::skip_without!(Devices);
+
     let name = std::thread::current().name().unwrap().to_owned();
     let dir = std::env::var_os("NARAD_CHAOS_DIR")
         .map_or(env!("CARGO_TARGET_TMPDIR").into(), PathBuf::from)

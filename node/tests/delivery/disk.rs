@@ -194,6 +194,7 @@ fn decay_of_a_sealed_segment_is_told_before_a_consumer_meets_it() {
 
 #[test]
 fn a_disk_that_fills_up_refuses_produce_early_and_loses_nothing_as_root() {
+    narad_launch::skip_without!(Root);
     let mut cluster = founders("disk-full", 1, &[]);
     let data = cluster.nodes[0].dir.clone();
     let image = cluster.dir.join("image");

@@ -256,11 +256,13 @@ mod long {
     }
 
     #[test]
+    #[ignore = "takes long: scripts/long.sh runs it"]
     fn workers_get_nearly_all_of_5_a_second() {
         workers_get_the_rate(5, Duration::from_secs(20));
     }
 
     #[test]
+    #[ignore = "takes long: scripts/long.sh runs it"]
     fn workers_get_nearly_all_of_2000_a_second() {
         workers_get_the_rate(2_000, Duration::from_secs(5));
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 #[test]
 fn a_move_under_writes_converges_and_leaves_little_to_the_freeze_over_a_link() {
+    narad_launch::skip_without!(Devices);
     const RECORDS: usize = 4;
     const ROUND_TRIP_MS: u64 = 40;
     let mut cluster = no_nodes("wide-link");

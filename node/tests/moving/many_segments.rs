@@ -92,6 +92,7 @@ fn five_hundred_segments_move_with_400_files() {
 
 mod long {
     #[test]
+    #[ignore = "takes long: scripts/long.sh runs it"]
     fn three_thousand_segments_move_with_1024_files() {
         super::move_twice(3_000, 1_024);
     }

@@ -344,6 +344,7 @@ mod long {
 
     /// The logs only grow, and a longer move takes more jobs. So no cluster makes all the moves.
     #[test]
+    #[ignore = "takes long: scripts/long.sh runs it"]
     fn ids_and_order_outlive_a_hundred_disturbed_moves() {
         let mut seeds = seeded_rng();
         for cluster in 0..5 {

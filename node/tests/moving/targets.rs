@@ -157,6 +157,7 @@ impl Drop for SmallDisk {
 
 #[test]
 fn a_target_whose_disk_fills_up_gives_its_slot_up_and_what_it_staged_as_root() {
+    narad_launch::skip_without!(Root);
     let mut cluster = sweeping_founders("target-full", 3);
     let disk = SmallDisk::new(&cluster.dir).expect("a loop device");
 

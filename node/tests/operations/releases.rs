@@ -58,21 +58,25 @@ pub(crate) fn case_name(case: &str, old_program: Option<&str>) -> String {
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn nodes_of_the_first_release_are_upgraded_one_by_one_under_load() {
     upgrade_under_load(FIRST, Some("stored_times"));
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn nodes_of_release_0_3_are_upgraded_one_by_one_under_load() {
     upgrade_under_load(V0_3, Some("alter_without_dead_letter"));
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn nodes_of_release_0_9_are_upgraded_one_by_one_under_load() {
     upgrade_under_load(V0_9, Some("redrives"));
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn running_jobs_move_to_and_from_release_0_9_which_holds_redrives_back() {
     for (old, new) in [("n1", "n2"), ("n2", "n1")] {
         let mut cluster = move_jobs(V0_9, old);
@@ -84,6 +88,7 @@ fn running_jobs_move_to_and_from_release_0_9_which_holds_redrives_back() {
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn job_control_waits_for_the_last_member_of_release_0_9() {
     let mut cluster = founders("mixed-job-control", 2, &[]);
     cluster.nodes[0].program = program(V0_9);
@@ -92,6 +97,7 @@ fn job_control_waits_for_the_last_member_of_release_0_9() {
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn the_surface_of_release_0_9_is_listed() {
     assert_surface_listed(V0_9);
 }
@@ -160,11 +166,13 @@ fn move_compacted(commit: &str, old: &str) {
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn the_first_release_rejects_a_new_cluster() {
     crate::backups::restore_drills::rejects_a_new_cluster(FIRST);
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn release_0_3_rejects_a_new_cluster() {
     crate::backups::restore_drills::rejects_a_new_cluster(V0_3);
 }
@@ -227,7 +235,9 @@ fn upgrade_under_load(commit: &str, feature: Option<&str>) {
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn a_new_kind_of_entry_waits_for_the_last_old_member_as_root() {
+    narad_launch::skip_without!(Root);
     let old = program(FIRST);
     let mut cluster = founders("held-back", 3, &[]);
     // Too small for a partition from the start.
@@ -284,6 +294,7 @@ fn assert_kept_out(cluster: &mut Cluster, id: &str, server: &str) {
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn headers_wait_for_the_last_old_member_and_keep_old_nodes_out_afterwards() {
     let old = program(V0_3);
     let mut cluster = founders("extras-held-back", 3, &[]);
@@ -357,6 +368,7 @@ fn headers_wait_for_the_last_old_member_and_keep_old_nodes_out_afterwards() {
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn an_old_node_cannot_join_while_a_topic_is_paused() {
     let mut cluster = founders("paused-keeps-out", 1, &[]);
     let server = with_topic(&mut cluster);

@@ -98,6 +98,7 @@ pub(crate) fn assert_listed(surface: &Surface) {
 
 #[test]
 fn nothing_listed_is_gone_and_nothing_new_is_unlisted() {
+    narad_launch::skip_without!(Program("capnp"));
     let today = of("surface", crate::support::program(), Path::new(".."));
     let gone = Surface::parse(&list()).beyond(&today);
     assert!(

@@ -7,6 +7,7 @@ use std::path::Path;
 
 #[test]
 fn a_full_disk_loses_nothing_and_goes_on_when_there_is_room_as_root() {
+    narad_launch::skip_without!(Root);
     in_temp_dir("full-disk", fill_and_free);
 }
 

@@ -58,6 +58,7 @@ async fn reopen_and_append(root: &Path, from: u64, to: u64) {
 
 #[test]
 fn a_directory_goes_to_a_disk_with_larger_blocks_and_back_as_root() {
+    narad_launch::skip_without!(Root);
     in_temp_dir("other-disks", move_between_disks);
 }
 

@@ -169,6 +169,7 @@ fn a_failed_write_stops_raft_and_a_restart_recovers() {
 
 #[test]
 fn a_full_disk_refuses_entries_before_raft_sees_them_as_root() {
+    narad_launch::skip_without!(Root);
     let dir = scratch("small-disk");
     let disk = dir.path().join("disk");
     let mount = crate::small_disk::small_disk(&dir.path().join("image"), &disk, 48 << 20);

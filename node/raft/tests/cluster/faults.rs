@@ -141,6 +141,7 @@ fn acked_is_there_once_and_refused_is_not_there() {
 
 mod long {
     #[test]
+    #[ignore = "takes long: scripts/long.sh runs it"]
     fn many_storms() {
         let seeds = std::env::var("NARAD_RAFT_SEEDS").map_or(20, |seeds| seeds.parse().unwrap());
         for seed in 100..100 + seeds {

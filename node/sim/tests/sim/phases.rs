@@ -465,6 +465,7 @@ mod long {
     use super::{PHASES, disturbances, disturbed, setup};
 
     #[test]
+    #[ignore = "takes long: scripts/long.sh runs it"]
     fn every_pair_of_disturbances() {
         let mut played = 0;
         let setup = setup(1, 1_000);

@@ -50,6 +50,7 @@ fn load(addrs: Vec<String>, halt: Arc<AtomicBool>) -> std::thread::JoinHandle<BT
 }
 
 #[test]
+#[ignore = "takes long: scripts/long.sh runs it"]
 fn nothing_is_lost_when_nodes_die_or_stand_still_at_any_moment_of_a_move() {
     let (mut cluster, addrs) = cluster_with_topic("moves-chaos", 3);
     let stop = Arc::new(AtomicBool::new(false));

@@ -122,6 +122,7 @@ impl Followers {
 
 #[test]
 fn jobs_that_leave_a_wal_after_their_log_was_cut_are_restored_over_a_link() {
+    narad_launch::skip_without!(Devices);
     let mut nodes = Followers::new("backup-cleaned-wal");
     let early = numbered("early", 1_000);
     nodes.cut_link();
@@ -260,6 +261,7 @@ fn back_up_scheduled_jobs_beside_a_worker(count: usize) {
 
 #[test]
 fn five_backups_succeed_while_a_backlog_drains_over_a_link() {
+    narad_launch::skip_without!(Devices);
     back_up_beside_a_flapping_link(5);
 }
 
@@ -270,11 +272,14 @@ fn scheduled_jobs_are_backed_up_beside_a_worker() {
 
 mod long {
     #[test]
+    #[ignore = "takes long: scripts/long.sh runs it"]
     fn fifty_backups_succeed_while_a_backlog_drains_over_a_link() {
+        narad_launch::skip_without!(Devices);
         super::back_up_beside_a_flapping_link(50);
     }
 
     #[test]
+    #[ignore = "takes long: scripts/long.sh runs it"]
     fn a_million_scheduled_jobs_are_backed_up_beside_a_worker() {
         super::back_up_scheduled_jobs_beside_a_worker(1_000_000);
     }

@@ -109,6 +109,7 @@ fn a_restored_node_that_is_still_starting_does_not_look_empty() {
 
 #[test]
 fn a_backup_that_would_vanish_is_refused_as_root() {
+    narad_launch::skip_without!(Root);
     let mut cluster = founders("backup-vanishing", 1, &[]);
     let memory = cluster.dir.join("memory");
     let private = cluster.dir.join("private");
@@ -132,6 +133,8 @@ fn a_backup_that_would_vanish_is_refused_as_root() {
 
 #[test]
 fn a_backup_needs_only_the_room_that_its_clones_take_as_root() {
+    narad_launch::skip_without!(Root);
+    narad_launch::skip_without!(Xfs);
     let mut cluster = founders("backup-clones", 1, &[]);
     let image = cluster.dir.join("xfs.img");
     let disk = cluster.dir.join("xfs");

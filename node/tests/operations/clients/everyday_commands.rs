@@ -25,6 +25,7 @@ fn bash(server: &str, script: &str) -> Command {
 
 #[test]
 fn serve_alone_starts_a_node_and_what_it_says_to_type_works_as_root() {
+    narad_launch::skip_without!(Root);
     let home = no_nodes("daily-dev");
     // The default ports are free in a network namespace.
     let script = "ip link set lo up; narad serve 2>log & trap 'kill $!; wait' EXIT

@@ -188,6 +188,7 @@ fn damage_from_before_a_start_moves_too() {
 
 #[test]
 fn a_bad_sector_and_files_that_are_short_or_gone_cost_their_records_and_no_others_as_root() {
+    narad_launch::skip_without!(Root);
     let mut cluster = founders("bad-sector", 2, &[]);
     let mount = on_small_disk(&mut cluster.nodes[0], 1 << 30);
     let (mut cluster, server, lines) = filled(cluster);
@@ -249,6 +250,7 @@ fn a_consumer_of_single_records_passes_a_lost_segment_in_one_call() {
 
 #[test]
 fn a_node_starts_on_a_disk_without_a_free_byte_and_retention_makes_room_as_root() {
+    narad_launch::skip_without!(Root);
     let mut cluster = founders("full-start", 1, &[]);
     let mount = on_small_disk(&mut cluster.nodes[0], 500 << 20);
     let server = with_topic(&mut cluster);
@@ -297,6 +299,7 @@ fn a_node_starts_on_a_disk_without_a_free_byte_and_retention_makes_room_as_root(
 /// As after a failed sync: the page cache holds, as clean, what the disk does not have.
 #[test]
 fn a_start_reads_raft_files_from_the_disk_and_not_from_the_page_cache_as_root() {
+    narad_launch::skip_without!(Root);
     let mut cluster = founders("past-the-cache", 1, &[]);
     let node = &mut cluster.nodes[0];
     let mount = on_small_disk(node, 32 << 20);

@@ -6,6 +6,7 @@ use std::process::Command;
 
 #[test]
 fn a_purge_deletes_only_inside_the_tree_that_dpkg_works_on_as_root() {
+    narad_launch::skip_without!(Root);
     let cluster = no_nodes("package-root");
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/package/debian/postrm");
     // A script that ignores the tree must not reach this machine's records.

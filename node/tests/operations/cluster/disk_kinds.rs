@@ -32,6 +32,7 @@ pub(crate) fn segments(node: &Node) -> (PathBuf, Vec<PathBuf>) {
 
 #[test]
 fn a_partition_moves_between_block_sizes_both_ways_and_off_again_as_root() {
+    narad_launch::skip_without!(Root);
     let mut cluster = founders("block-sizes", 3, &[]);
     let mut mounts = Vec::new();
     for (node, (block, way)) in
@@ -142,6 +143,7 @@ fn a_partition_that_cannot_be_opened_shows_everywhere_and_heals() {
 
 #[test]
 fn data_on_an_overlay_gets_a_warning_as_root() {
+    narad_launch::skip_without!(Root);
     let mut cluster = founders("overlay", 1, &[]);
     let layers = ["lowerdir", "upperdir", "workdir"].map(|layer| {
         std::fs::create_dir(cluster.dir.join(layer)).unwrap();
@@ -160,6 +162,7 @@ fn data_on_an_overlay_gets_a_warning_as_root() {
 
 #[test]
 fn a_disk_that_can_lose_records_is_named_by_dev_and_by_every_member_as_root() {
+    narad_launch::skip_without!(Root);
     let mut cluster = founders("disk-warning", 2, &[]);
     let hidden = cluster.dir.join("systemd-private-0");
     std::fs::create_dir(&hidden).unwrap();

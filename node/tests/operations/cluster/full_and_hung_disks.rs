@@ -94,6 +94,7 @@ fn place_beside_n3(cluster: &Cluster, refusal: &str) {
 
 #[test]
 fn a_full_node_stays_ready_and_gets_partitions_only_when_it_has_room_again_as_root() {
+    narad_launch::skip_without!(Root);
     let mut cluster = founders("store-full", 3, &[]);
     let disk = on_small_disk(cluster.node("n3"), ROOMY_BYTES);
     let filler = disk.0.join("filler");
@@ -130,6 +131,7 @@ fn a_full_node_stays_ready_and_gets_partitions_only_when_it_has_room_again_as_ro
 
 #[test]
 fn an_idle_node_whose_disk_hangs_is_shown_and_avoided_but_never_dead_as_root() {
+    narad_launch::skip_without!(Root);
     for leader in ["n1", "n3"] {
         let mut cluster = founders(&format!("store-hung-{leader}"), 3, &[]);
         let disk = on_small_disk(cluster.node("n3"), ROOMY_BYTES);
@@ -179,6 +181,7 @@ fn an_idle_node_whose_disk_hangs_is_shown_and_avoided_but_never_dead_as_root() {
 
 #[test]
 fn a_leader_that_is_deposed_while_its_disk_hangs_is_heard_by_the_next_as_root() {
+    narad_launch::skip_without!(Root);
     let mut cluster = founders("store-deposed", 3, &[]);
     let disk = on_small_disk(cluster.node("n1"), ROOMY_BYTES);
     cluster.node("n1").set("--disk-hung-after-ms", "2000");
@@ -201,6 +204,7 @@ fn a_leader_that_is_deposed_while_its_disk_hangs_is_heard_by_the_next_as_root() 
 
 #[test]
 fn a_node_whose_disk_hangs_refuses_new_records_and_keeps_those_under_way_as_root() {
+    narad_launch::skip_without!(Root);
     let mut cluster = founders("store-refuses", 1, &["--disk-hung-after-ms=2000"]);
     let disk = on_small_disk(cluster.node("n1"), ROOMY_BYTES);
     let server = with_topic(&mut cluster);

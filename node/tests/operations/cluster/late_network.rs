@@ -8,6 +8,7 @@ const ISOLATE: &str = r#"ip link set lo up && mount --bind "$0" /etc/hosts && ex
 
 #[test]
 fn a_node_that_has_run_before_waits_for_both_and_a_new_one_does_not_as_root() {
+    narad_launch::skip_without!(Root);
     let mut cluster = founders("late-network", 1, &["--insecure"]);
     let hosts = cluster.dir.join("hosts");
     std::fs::write(&hosts, "").unwrap();

@@ -177,6 +177,7 @@ fn the_last_node_of_an_idle_cluster_shows_which_peers_it_has_lost() {
 
 #[test]
 fn jobs_go_around_a_one_way_cut_in_either_direction_over_a_link() {
+    narad_launch::skip_without!(Devices);
     for (from, to) in [(0, 2), (2, 0)] {
         let (cluster, network) = three_machines(&format!("sick-cut-{from}"));
         let mut jobs = Jobs::in_use(cluster);
@@ -190,6 +191,7 @@ fn jobs_go_around_a_one_way_cut_in_either_direction_over_a_link() {
 
 #[test]
 fn a_poll_that_outlasts_a_cut_gives_its_jobs_back_over_a_link() {
+    narad_launch::skip_without!(Devices);
     for (from, to) in [(0, 2), (2, 0)] {
         let (cluster, network) = three_machines(&format!("sick-late-poll-{from}"));
         let mut jobs = Jobs::in_use(cluster);
@@ -216,6 +218,7 @@ fn a_poll_that_outlasts_a_cut_gives_its_jobs_back_over_a_link() {
 
 #[test]
 fn jobs_go_around_a_stalled_disk_before_it_counts_as_hung_as_root() {
+    narad_launch::skip_without!(Root);
     let mut cluster = three("sick-stalled");
     let disk = on_small_disk(cluster.node("n3"), ROOMY_BYTES);
     cluster.node("n3").set("--disk-hung-after-ms", "3600000");
@@ -229,6 +232,7 @@ fn jobs_go_around_a_stalled_disk_before_it_counts_as_hung_as_root() {
 
 #[test]
 fn even_the_job_that_a_full_disk_has_refused_goes_around_it_as_root() {
+    narad_launch::skip_without!(Root);
     let mut cluster = three("sick-full");
     let disk = on_small_disk(cluster.node("n3"), ROOMY_BYTES);
     let mut jobs = Jobs::unwritten(cluster, "");
@@ -354,6 +358,7 @@ fn send_for(jobs: &mut Jobs, duration_ms: u64) -> (Vec<u32>, Vec<u64>) {
 
 #[test]
 fn short_pauses_and_disk_stalls_lose_and_double_nothing_as_root() {
+    narad_launch::skip_without!(Root);
     let mut cluster = three("sick-false-alarms");
     let disk = on_small_disk(cluster.node("n3"), ROOMY_BYTES);
     let mut jobs = Jobs::in_use(cluster);
@@ -374,6 +379,7 @@ fn short_pauses_and_disk_stalls_lose_and_double_nothing_as_root() {
 
 #[test]
 fn distance_packet_loss_and_a_busy_owner_lose_and_double_nothing_over_a_link() {
+    narad_launch::skip_without!(Devices);
     let (cluster, network) = three_machines("sick-distant");
     let mut jobs = Jobs::in_use(cluster);
     let busy = jobs.cluster.node("n3").addr();

@@ -120,6 +120,7 @@ fn verified(unit: &str) -> String {
 
 #[test]
 fn systemd_has_nothing_to_say_about_the_units() {
+    narad_launch::skip_without!(Program("systemd-analyze"));
     assert_eq!(verified(UNIT), "");
     assert_eq!(verified(WORKER_UNIT), "");
     // It would say so if there were something.

@@ -14,6 +14,7 @@ const NO_PROMOTION: &str = "--force-promote-after-ms=600000";
 
 #[test]
 fn a_working_day_on_five_nodes_ends_as_planned_and_loses_nothing_over_a_link() {
+    narad_launch::skip_without!(Devices);
     let network = Network::new(MACHINES, Shape::default());
     let mut cluster = no_nodes("working-day");
     cluster.network = Some(network.clone());

@@ -264,6 +264,7 @@ fn a_salvage_brings_back_what_a_child_lacks_and_what_a_delay_child_held() {
 
 #[test]
 fn a_cursor_holds_retention_back_until_the_disk_is_full_as_root() {
+    narad_launch::skip_without!(Root);
     let mut cluster = sweeping_founders("held-retention", 1);
     let disk = crate::cluster::disk_kinds::on_small_disk(cluster.node("n1"), 512 << 20);
     cluster.node("n1").set("--segment-bytes", "1MiB");

@@ -187,6 +187,7 @@ fn retention_waits_for_a_leader() {
 
 #[test]
 fn the_record_that_keeps_a_disk_full_is_named_and_compaction_frees_the_disk_as_root() {
+    narad_launch::skip_without!(Root);
     let mut cluster = sweeping_founders("space-pinned", 1);
     let disk = on_small_disk(cluster.node("n1"), 512 << 20);
     let server = with_topic(&mut cluster);
@@ -242,6 +243,7 @@ fn the_record_that_keeps_a_disk_full_is_named_and_compaction_frees_the_disk_as_r
 
 #[test]
 fn a_full_disk_is_told_by_a_node_that_stays_ready_until_there_is_room_again_as_root() {
+    narad_launch::skip_without!(Root);
     let mut cluster = founders("space-told", 1, &[]);
     let disk = on_small_disk(cluster.node("n1"), 512 << 20);
     let server = with_topic(&mut cluster);

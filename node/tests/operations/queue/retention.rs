@@ -64,6 +64,7 @@ fn a_job_in_a_sealed_segment_stays_until_newer_records_fill_the_limit_even_at_a_
 
 #[test]
 fn a_disk_that_is_full_just_above_the_limit_takes_records_again_as_root() {
+    narad_launch::skip_without!(Root);
     let mut cluster = founders("retention-full", 2, &[]);
     let disk = on_small_disk(cluster.node("n1"), 1_024 * MIB);
     let server = with_topic(&mut cluster);

@@ -8,37 +8,44 @@ use crate::old_data::{jobs, keys_and_schedules};
 use narad_core::features::Feature;
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn its_nodes_are_upgraded_one_by_one_under_load() {
     let lacked = Feature::unsupported_by_version("0.20.0").next();
     upgrade_under_load(LAST, lacked.map(|(_, name)| name));
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn running_and_failed_jobs_and_a_rate_move_from_an_old_node_to_a_new_one() {
     recent::move_jobs_and_details(LAST, "n1");
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn running_and_failed_jobs_and_a_rate_move_from_a_new_node_to_an_old_one() {
     recent::move_jobs_and_details(LAST, "n2");
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn compacted_segments_move_from_an_old_node_to_a_new_one() {
     move_compacted(LAST, "n1");
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn compacted_segments_move_from_a_new_node_to_an_old_one() {
     move_compacted(LAST, "n2");
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn keyed_jobs_and_a_schedule_move_from_an_old_node_to_a_new_one() {
     move_keyed_jobs("n1");
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn keyed_jobs_and_a_schedule_move_from_a_new_node_to_an_old_one() {
     move_keyed_jobs("n2");
 }
@@ -53,51 +60,61 @@ fn move_keyed_jobs(old: &str) {
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn a_new_owner_reads_nothing_again_for_the_ids_and_keys_of_an_old_source() {
     recent::take_over_ids_and_keys(LAST);
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn its_surface_is_listed() {
     assert_surface_listed(LAST);
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn a_salvage_into_its_cluster_tells_lost_topics_from_deleted_ones() {
     recent::salvage_lost_and_deleted_topics(LAST);
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn new_jobs_go_around_an_old_node_that_is_paused() {
     crate::cluster::sick_peers::pause_an_owner(Some(&program(LAST)));
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn a_backup_with_its_node_or_its_command_warns_of_nothing_and_restores() {
     recent::back_up_and_restore(LAST);
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn can_stop_and_the_health_of_members_work_with_its_nodes() {
     recent::ask_whether_nodes_can_stop(LAST);
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn a_cluster_that_it_has_not_finalised_goes_back_with_every_job() {
     going_back::upgrade_and_go_back(LAST, Finalized::Never);
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn a_cluster_that_it_has_finalised_goes_back_with_every_job() {
     going_back::upgrade_and_go_back(LAST, Finalized::ByOldRelease);
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn the_first_use_of_its_features_leaves_the_way_back_to_it_open() {
     going_back::upgrade_and_go_back(LAST, Finalized::ByFirstUse);
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn its_node_holds_the_finalisation_back_and_its_program_is_refused_afterwards() {
     going_back::finalize_against(LAST, env!("CARGO_PKG_VERSION"));
 }

@@ -5,31 +5,37 @@ use super::{
 };
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn its_nodes_are_upgraded_one_by_one_under_load() {
     upgrade_under_load(V0_12, Some("max_rate"));
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn running_jobs_move_from_an_old_node_to_a_new_one() {
     move_jobs(V0_12, "n1");
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn running_jobs_move_from_a_new_node_to_an_old_one() {
     move_jobs(V0_12, "n2");
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn compacted_segments_move_from_an_old_node_to_a_new_one() {
     move_compacted(V0_12, "n1");
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn compacted_segments_move_from_a_new_node_to_an_old_one() {
     move_compacted(V0_12, "n2");
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn a_rate_is_refused_or_reported_as_missing_at_either_node() {
     let cluster = mixed_pair("mixed-rate", V0_12, "n1");
     for (node, refusal) in cluster
@@ -46,6 +52,7 @@ fn a_rate_is_refused_or_reported_as_missing_at_either_node() {
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn a_new_node_warns_of_its_disk_under_an_old_leader() {
     let mut cluster = mixed_pair("mixed-warning", V0_12, "n1");
     cluster.lead("n1");
@@ -56,6 +63,7 @@ fn a_new_node_warns_of_its_disk_under_an_old_leader() {
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn its_surface_is_listed() {
     assert_surface_listed(V0_12);
 }

@@ -7,11 +7,13 @@ use super::{
 use crate::recovery::salvage;
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn its_nodes_are_upgraded_one_by_one_under_load() {
     upgrade_under_load(V0_18, Some("load_spreading"));
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn running_and_failed_jobs_and_a_rate_move_both_ways() {
     for old in ["n1", "n2"] {
         move_jobs_and_failures(V0_18, old);
@@ -19,11 +21,13 @@ fn running_and_failed_jobs_and_a_rate_move_both_ways() {
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn its_surface_is_listed() {
     assert_surface_listed(V0_18);
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn a_salvage_into_its_cluster_tells_lost_topics_from_deleted_ones() {
     let program = program(V0_18);
     salvage::salvage_a_lost_topic(Some(&program));
@@ -31,11 +35,13 @@ fn a_salvage_into_its_cluster_tells_lost_topics_from_deleted_ones() {
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn new_jobs_go_around_an_old_node_that_is_paused() {
     crate::cluster::sick_peers::pause_an_owner(Some(&program(V0_18)));
 }
 
 #[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn a_backup_with_its_node_or_its_command_says_what_it_cannot_promise() {
     let cluster = mixed_pair("mixed-backup", V0_18, "n1");
 

@@ -246,6 +246,7 @@ fn bad_neighbours_stay_within_the_budget_and_fail_nobody_else() {
 
 mod long {
     #[test]
+    #[ignore = "takes long: scripts/long.sh runs it"]
     fn ten_times_the_bad_neighbours_stay_within_the_same_budget() {
         super::bad_neighbours(10);
     }

@@ -115,6 +115,7 @@ fn a_stream_of_lines_goes_on_beside_the_batches_that_wait_at_a_paused_node() {
 
 #[test]
 fn a_stream_of_lines_leaves_a_node_that_is_cut_off_from_its_peers_over_a_link() {
+    narad_launch::skip_without!(Devices);
     let (cluster, network) = three_machines("sick-stream-cut");
     let mut jobs = Jobs::in_use(cluster);
     let home = jobs.partition_of("n1");
@@ -128,6 +129,7 @@ fn a_stream_of_lines_leaves_a_node_that_is_cut_off_from_its_peers_over_a_link() 
 
 #[test]
 fn an_ordered_produce_leaves_a_node_that_is_cut_off_from_its_peers_over_a_link() {
+    narad_launch::skip_without!(Devices);
     let (cluster, network) = three_machines("sick-ordered-cut");
     let mut jobs = Jobs::in_use(cluster);
     let [healthy, sick] = ["n1", "n3"].map(|id| jobs.cluster.node(id).addr());
@@ -148,6 +150,7 @@ fn an_ordered_produce_leaves_a_node_that_is_cut_off_from_its_peers_over_a_link()
 
 #[test]
 fn a_new_command_passes_a_first_server_that_is_cut_off_over_a_link() {
+    narad_launch::skip_without!(Devices);
     let (cluster, network) = three_machines("sick-first-cut");
     let mut jobs = Jobs::in_use(cluster);
     let [healthy, sick] = ["n1", "n3"].map(|id| jobs.cluster.node(id).addr());
@@ -199,6 +202,7 @@ fn a_following_consumer_goes_on_while_an_ack_waits_for_a_paused_owner() {
 
 #[test]
 fn distant_owners_get_a_fair_share_beside_a_local_backlog_over_a_link() {
+    narad_launch::skip_without!(Devices);
     const POLLS: usize = 40;
     let (cluster, network) = three_machines("sick-far-owners");
     let jobs = Jobs::in_use(cluster);
