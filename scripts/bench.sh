@@ -63,8 +63,9 @@ exec </dev/null
 cd "$ROOT"
 ensure_build_tools
 say "building"
-cargo build --release --locked -p narad -p narad-bench >&2
+compile build --release --locked -p narad -p narad-bench >&2
 BENCH="$TARGET_DIR/release/narad-bench"
+lock_machine
 
 if [[ -n "$DIR" ]]; then
   [[ -d "$DIR" ]] || die "$DIR is no directory" "name one with --dir"

@@ -34,7 +34,7 @@ if [[ ! -x "$PLACE/narad" ]]; then
   # Its own wrapper of the compiler has another path, for which Cargo would build that crate and all its users again.
   rm -f .cargo/config.toml
   CARGO_BUILD_BUILD_DIR="$BUILD" \
-    cargo build --quiet --locked --workspace --bin narad --example empty --target-dir "$PLACE/target" >&2
+    compile build --quiet --locked --workspace --bin narad --example empty --target-dir "$PLACE/target" >&2
   cp "$PLACE/target/debug/narad" "$PLACE/narad.new"
   mv "$PLACE/narad.new" "$PLACE/narad"
   rm -rf -- "$PLACE/target"

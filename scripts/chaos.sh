@@ -65,11 +65,12 @@ else
 fi
 
 # Copies, so that a build meanwhile changes nothing. Only debug builds have failpoints.
-cargo test --workspace --locked --test chaos --no-run --message-format json-render-diagnostics |
+compile test --workspace --locked --test chaos --no-run --message-format json-render-diagnostics |
   jq -r 'select(.executable and (.target.name | IN("narad", "chaos"))) | "\(.target.name) \(.executable)"' |
   while read -r name program; do cp "$program" "$RUN/$name"; done
 export NARAD_CHAOS_DIR="$RUN" NARAD_TEST_PROGRAM="$RUN/narad" NARAD_CHAOS_NODES="$nodes"
 
+lock_machine
 say "$nodes nodes from seed $seed on; logs are in $RUN"
 began=$SECONDS first=$seed failed=()
 while ((seed == first || SECONDS - began < 60 * minutes)); do

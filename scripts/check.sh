@@ -11,7 +11,7 @@ exec </dev/null
 
 ensure_build_tools fmt clippy
 step "format" cargo fmt --all --check
-step "clippy" cargo clippy --workspace --all-targets --features narad-client/race --locked -- -D warnings
+step "clippy" compile clippy --workspace --all-targets --features narad-client/race --locked -- -D warnings
 if (($#)); then
   step "tests" scripts/lib/nextest.sh default "$@"
 else

@@ -9,6 +9,7 @@ no_arguments "$@"
 ensure_packages curl=curl
 JOBS=1000000
 narad="$(program)"
+lock_machine
 dir="$(scratch_dir compaction)"
 port="$("$ROOT/scripts/lib/ports.sh" "$dir")"
 http="127.0.0.1:$((port + 2))"

@@ -48,7 +48,7 @@ install_with_cargo() {
   say "compiling cargo-deny $DENY_VERSION, which takes some minutes"
   # shellcheck disable=SC2119
   ensure_build_tools
-  CARGO_PROFILE_DEV_DEBUG=false CARGO_INCREMENTAL=0 cargo install --quiet --locked --debug --force \
+  CARGO_PROFILE_DEV_DEBUG=false CARGO_INCREMENTAL=0 compile install --quiet --locked --debug --force \
     --version "$DENY_VERSION" --root "$DENY_DIR" --target-dir "$DENY_DIR/build" cargo-deny
   rm -rf -- "$DENY_DIR/build"
 }

@@ -157,6 +157,7 @@ for language in "${LANGUAGES[@]}"; do
   "${language}_prepare"
 done
 
+lock_machine
 RUN="$(scratch_dir narad-examples)"
 export NARAD_CLUSTER="$RUN/cluster"
 began "starting three nodes with TLS and logins"

@@ -40,6 +40,7 @@ for target in "${targets[@]}"; do
   [[ -n "${CRATES[$target]:-}" ]] || wrong_usage "no target '$target'; there are: ${ALL[*]}"
 done
 
+lock_machine
 if [[ " ${targets[*]} " == *" python "* ]] && ((!keep)); then
   say "fuzzing python for $seconds s"
   python_environment "$TARGET_DIR/python/fuzz" "$ROOT/schema/examples/python/requirements.txt"
@@ -53,7 +54,7 @@ ensure_packages c++=build-essential
 if ! cargo fuzz --version >/dev/null 2>&1; then
   cargo info --quiet cargo-fuzz >/dev/null || skip "cargo-fuzz cannot be fetched"
   say "installing cargo-fuzz"
-  cargo install --locked cargo-fuzz </dev/null >&2 ||
+  compile install --locked cargo-fuzz </dev/null >&2 ||
     die "cargo-fuzz could not be installed" "cargo install cargo-fuzz"
 fi
 # Coverage and the address sanitizer are unstable options; this lets the project's own compiler take them.

@@ -23,6 +23,7 @@ outside() {
   if [[ -z "$groups" ]] || ! unshare --mount --net true 2>/dev/null || ! mkdir "$GROUP" 2>/dev/null; then
     skip "it needs root, namespaces and a cgroup2 that it may write"
   fi
+  lock_machine
   RUN="$(scratch_dir narad-handbook)"
   trap 'rm -rf --one-file-system -- "$RUN"; find "$GROUP" -depth -type d -delete' EXIT
   ensure_packages systemctl=systemd ip=iproute2 curl=curl jq=jq useradd=passwd setpriv=util-linux strip=binutils

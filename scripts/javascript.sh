@@ -65,6 +65,7 @@ cp bench/outage/client.mjs "$MADE/tests/outage-client.mjs"
 (cd "$MADE" && npm run --silent lint)
 
 began "running the package"
+lock_machine
 run_tests "$RUN/app" "${TESTS[@]}"
 
 # Releases before 0.17.0 have no package. The old tests start their nodes with today's support.mjs.

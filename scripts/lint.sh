@@ -35,13 +35,13 @@ ensure_build_tools fmt clippy
 ensure_packages python3=python3
 step "scripts" scripts_parse
 step "format" cargo fmt --all --check
-step "clippy" cargo clippy --workspace --all-targets --features narad-client/race --locked -- -D warnings
+step "clippy" compile clippy --workspace --all-targets --features narad-client/race --locked -- -D warnings
 # rustdoc links only to crates whose directory exists, and the check of the client's API reads those links.
 mkdir -p "$TARGET_DIR"/doc/narad_{core,schema}
-step "documentation" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
+RUSTDOCFLAGS="-D warnings" step "documentation" compile doc --workspace --no-deps --locked
 step "client's public API" python3 -B scripts/lib/rust_api.py "$TARGET_DIR/doc/narad_client" wire/client/api.txt
-step "client without glommio" cargo check --locked -p narad-client
+step "client without glommio" compile check --locked -p narad-client
 step "client's packages" cargo package --quiet --no-verify --allow-dirty --package=narad-{core,hooks,schema,wire,client}
-step "client commands without glommio" cargo check --locked -p narad-cli
+step "client commands without glommio" compile check --locked -p narad-cli
 step "benchmarks reuse the node" benchmarks_reuse_the_node
 step "dependencies" scripts/deny.sh

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # usage: scripts/long.sh
-# What takes too long for CI: the tests in modules named long, the clients at full size, all earlier releases, the wide
-# models, five minutes each of a soak, the simulator and power cuts, the packages, Debian unstable and the fuzzers.
+# What takes too long for CI: the tests in modules named long, the other tests on a starved machine, the clients at full
+# size, all earlier releases, the wide models, five minutes each of a soak, the simulator and power cuts, the packages,
+# Debian unstable and the fuzzers.
 # A stage that cannot fetch its packages is skipped, and says why. All stages run, and their results are listed last.
 set -Eeuo pipefail
 source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib/lib.sh"
@@ -11,6 +12,7 @@ exec </dev/null
 export NARAD_LONG=1
 
 stage "long tests" scripts/lib/nextest.sh long
+stage "starved tests" scripts/lib/starved.sh
 stage "clients at full size" side_by_side sqs python javascript examples
 stage "all earlier releases" env NARAD="$TARGET_DIR/debug/narad" scripts/releases.sh --all
 stage "soak" scripts/soak.sh 5

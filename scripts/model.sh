@@ -6,6 +6,7 @@ source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib/lib.sh"
 [[ "${1:-}" != -* ]] || no_arguments "$@"
 cd "$ROOT"
 
-cargo build --quiet --release --locked -p narad-sim
+compile build --quiet --release --locked -p narad-sim
+lock_machine
 "$TARGET_DIR/release/narad-sim" model --wide ${1:+"$1"}
 [ $# -gt 0 ] || "$TARGET_DIR/release/narad-sim" mutations

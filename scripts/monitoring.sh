@@ -13,6 +13,7 @@ ensure_packages promtool=promtool
 promtool check rules --lint-fatal "$ROOT/node/package/alerts.yml"
 promtool test rules "$ROOT/node/tests/monitoring/rules.yml"
 
+lock_machine
 RUN="$(scratch_dir narad-monitoring)"
 trap 'rm -rf --one-file-system -- "$RUN"' EXIT
 check=(python3 -B "$ROOT/node/tests/monitoring/check.py" "$(realpath "$NARAD")" "$RUN")

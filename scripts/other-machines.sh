@@ -52,7 +52,7 @@ prepare() {
 # shared with a release build.
 build_optimised() {
   cd "$ROOT"
-  CARGO_BUILD_BUILD_DIR="$TARGET_DIR" cargo build --release --locked -p narad --target-dir "$OPTIMISED" \
+  CARGO_BUILD_BUILD_DIR="$TARGET_DIR" compile build --release --locked -p narad --target-dir "$OPTIMISED" \
     --config=profile.release.package.narad-{api,base,control,hooks,mover,shard,storage,text,wire}.debug-assertions=true
 }
 

@@ -9,5 +9,5 @@ cd "$ROOT"
 exec </dev/null
 
 ensure_build_tools
-[[ -n "${NARAD:-}" ]] || step "program" cargo test --workspace --locked --no-run --quiet
+[[ -n "${NARAD:-}" ]] || step "program" compile test --workspace --locked --no-run --quiet
 step "the last release, HTTP, SQS, monitoring and handbook" side_by_side releases http handbook sqs monitoring

@@ -73,6 +73,7 @@ outside() {
   export RUN TREE NARAD_PACKAGES="$RUN/packages"
   NARAD_REVISION=2 "$ROOT/scripts/package.sh" "$@"
   [[ "$*" != *deb* ]] || other_debs
+  lock_machine
 
   local kind
   for kind in "$@"; do

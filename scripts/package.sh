@@ -129,7 +129,7 @@ DEB_COMPRESSOR=gzip LEVEL=1
 if [[ -z "${NARAD:-}" ]]; then
   # shellcheck disable=SC2119
   ensure_build_tools
-  (cd "$ROOT" && cargo build --release --locked -p narad)
+  (cd "$ROOT" && compile build --release --locked -p narad)
   NARAD="$TARGET_DIR/release/narad" DEB_COMPRESSOR=xz LEVEL=6
 fi
 [[ -x "$NARAD" ]] || die "NARAD=$NARAD cannot be run"

@@ -28,7 +28,8 @@ seed="${NARAD_POWER_SEED:-$RANDOM$RANDOM}"
 ensure_build_tools
 cd "$ROOT"
 exec </dev/null
-cargo test --locked -p narad-storage-tests --test disk --no-run
+compile test --locked -p narad-storage-tests --test disk --no-run
+lock_machine
 end=$((SECONDS + 60 * MINUTES))
 rounds=0 images=0
 while ((rounds == 0 || SECONDS < end)); do

@@ -102,6 +102,7 @@ if [[ "${JOB[0]}" != bench* ]]; then
 fi
 
 began "starting a cluster"
+lock_machine
 "$ROOT/scripts/cluster.sh" up "$NODES" "${SECURE[@]}" >/dev/null
 eval "$("$ROOT/scripts/cluster.sh" env)"
 

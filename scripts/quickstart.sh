@@ -78,13 +78,14 @@ if [[ "$PROFILE" == debug ]]; then
   build_debug --bin narad --bin narad-check
 else
   ensure_build_tools
-  cargo build --release --locked -p narad -p narad-check
+  compile build --release --locked -p narad -p narad-check
 fi
 if [[ -z "$INPUT" ]]; then
   INPUT="$(find "${CARGO_HOME:-$HOME/.cargo}/registry/src" -mindepth 1 -maxdepth 1 -type d | head -n1)"
   [[ -n "$INPUT" ]] || die "cargo has left no sources here" "name a text file: --input FILE"
 fi
 
+lock_machine
 STARTED=$SECONDS
 export NARAD="$TARGET_DIR/$PROFILE/narad"
 CHECKER="$TARGET_DIR/$PROFILE/narad-check"

@@ -44,18 +44,18 @@ MADE="$(readlink -m "$TARGET_DIR/race")"
 began "building"
 ensure_build_tools
 if [[ -z "${NARAD:-}" ]]; then
-  cargo build --release --locked -p narad >&2
+  compile build --release --locked -p narad >&2
   NARAD="$(readlink -m "$TARGET_DIR/release/narad")"
 fi
 export NARAD
 if [[ -z "${NARAD_EXAMPLES:-}" ]]; then
-  cargo build --release --locked -p narad-client --features race --example race_worker --example race_link >&2
+  compile build --release --locked -p narad-client --features race --example race_worker --example race_link >&2
   NARAD_EXAMPLES="$(readlink -m "$TARGET_DIR/release/examples")"
 fi
 if [[ -n "$BASELINE" ]]; then
   # Under its own name, cargo would build the clone's program, whose output may differ.
   install -CD -m 644 wire/client/tests/programs/race_worker.rs "$BASELINE/wire/client/examples/race_before.rs"
-  (cd "$BASELINE" && CARGO_TARGET_DIR=target cargo build --release --locked -p narad-client --example race_before >&2)
+  (cd "$BASELINE" && CARGO_TARGET_DIR=target compile build --release --locked -p narad-client --example race_before >&2)
   OPTIONS+=(--baseline "$BASELINE")
 fi
 
@@ -87,6 +87,7 @@ start_nodes() {
 }
 
 began "starting the servers"
+lock_machine
 RUN="$(scratch_dir narad-race)"
 trap 'code=$?; NARAD_CLUSTER="$RUN/three" scripts/cluster.sh down || true; (exit "$code") && finish || finish' EXIT
 start_nodes "$RUN/cluster" 1 ONE_NODE

@@ -26,6 +26,7 @@ for commit in "${RELEASES[@]}"; do
   scripts/build-old-release.sh "$commit" >/dev/null
 done
 began "running old and new nodes together"
+lock_machine
 scripts/lib/nextest.sh releases "$TESTS"
 
 # 0.16.0 stands for all nodes with which the worker takes its slower path.
@@ -37,7 +38,7 @@ done
 
 # The examples are compiled against the libraries of the test build: a package of their own would build them all again.
 began "preparing the examples"
-mapfile -t libraries < <(cargo test --workspace --locked --no-run --quiet --message-format json | jq -r '
+mapfile -t libraries < <(compile test --workspace --locked --no-run --quiet --message-format json | jq -r '
   select(.reason == "compiler-artifact" and ((.package_id | test("#nix@0.30"))
     or (.target.name | IN("narad_client", "narad_wire", "narad_core", "tokio", "glommio", "tracing_subscriber"))))
   | select(.target.kind == ["lib"]) | "--extern=\(.target.name)=\(.filenames[] | select(endswith(".rlib")))"')

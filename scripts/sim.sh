@@ -8,5 +8,6 @@ cd "$ROOT"
 
 minutes=${1:-60}
 seed=${2:-$(date +%s)}
-cargo build --quiet --release --locked -p narad-sim
+compile build --quiet --release --locked -p narad-sim
+lock_machine
 exec "$TARGET_DIR/release/narad-sim" soak --minutes "$minutes" --seed "$seed"

@@ -38,10 +38,11 @@ GRACE_SECONDS=600
 
 ensure_build_tools
 cd "$ROOT"
-cargo build --release --locked --quiet -p narad -p narad-check
+compile build --release --locked --quiet -p narad -p narad-check
 NARAD="$TARGET_DIR/release/narad"
 CHECKER="$TARGET_DIR/release/narad-check"
 export NARAD
+lock_machine
 
 DIR="$(scratch_dir narad-soak)"
 export NARAD_CLUSTER="$DIR/cluster" NARAD_CLUSTER_OWNER=$$

@@ -115,6 +115,28 @@ ensure_build_tools() {
   ensure_rust "$@"
 }
 
+# compile ARGS OF cargo...: for whatever compiles. It runs at idle priority, so that it starves no test.
+compile() { "$ROOT/scripts/lib/idle.sh" cargo "$@"; }
+
+# A directory, because every user can open one that another has made in /tmp.
+MACHINE_LOCK=/tmp/narad-machine.lock
+
+# lock_machine: waits until no other suite, soak or benchmark runs here, from any clone, and keeps the
+# others waiting until this script ends. The scripts that it starts share its lock.
+lock_machine() {
+  [[ -z "${NARAD_MACHINE_LOCKED:-}" ]] || return 0
+  export NARAD_MACHINE_LOCKED=1
+  mkdir -p -m 755 "$MACHINE_LOCK"
+  {
+    if ! flock --wait 1 7; then
+      say "another suite, soak or benchmark runs on this machine; waiting for its lock, $MACHINE_LOCK"
+      flock 7
+    fi
+    # A process of its own holds the lock. If the script did, a node that outlives it would inherit the lock.
+    (tail --pid=$$ --sleep-interval=0.1 -f /dev/null &>/dev/null &)
+  } 7<"$MACHINE_LOCK"
+}
+
 # real_disk DIR: fails when DIR is on a memory file system, where O_DIRECT means nothing.
 real_disk() {
   case "$(stat -f -c %T "$1" 2>/dev/null)" in
@@ -149,7 +171,7 @@ built_program() {
 # examples turn on the tests' features. Those include failpoints, so this is never for a release.
 build_debug() {
   ensure_build_tools
-  cargo build --manifest-path "$ROOT/Cargo.toml" --locked --workspace --examples "$@" >&2
+  compile build --manifest-path "$ROOT/Cargo.toml" --locked --workspace --examples "$@" >&2
 }
 
 # program: prints NARAD, or else builds the program and prints that.
@@ -162,7 +184,7 @@ program() {
     build_debug --bin narad || exit
   elif [[ -z "${NARAD:-}" ]]; then
     ensure_build_tools
-    cargo build --manifest-path "$ROOT/Cargo.toml" --locked --release -p narad >&2 || exit
+    compile build --manifest-path "$ROOT/Cargo.toml" --locked --release -p narad >&2 || exit
   fi
   NARAD="${NARAD:-$TARGET_DIR/$profile/narad}" built_program
 }
@@ -220,6 +242,7 @@ prepare_pytest() {
   RUN="$(realpath "$(scratch_dir "narad-$1")")"
   trap 'rm -rf -- "$RUN"' EXIT
   export NARAD
+  lock_machine
   cd "$ROOT/node/tests/$1"
   "$VENV/bin/ruff" check --quiet --no-cache
   "$VENV/bin/ruff" format --quiet --no-cache --diff
@@ -355,6 +378,7 @@ export NARAD_FAILURES="${NARAD_FAILURES:-/dev/null}"
 # side_by_side SCRIPT...: runs these scripts, three at a time, with NARAD or the program that the tests have built. They
 # mostly wait for nodes and downloads. Each one's output comes when it has ended.
 side_by_side() {
+  lock_machine
   # shellcheck disable=SC2016
   printf '%s\n' "$@" | NARAD="${NARAD:-$TARGET_DIR/debug/narad}" xargs -n 1 -P 3 bash -c '
     output="$("$0/scripts/$2.sh" 2>&1)" && result=ok || { (($? == $1)) && result=SKIPPED || result=FAILED; }

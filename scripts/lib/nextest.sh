@@ -6,7 +6,7 @@
 set -Eeuo pipefail
 source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
 [[ "${1:-}" != -* ]] || no_arguments "$@"
-(($#)) || wrong_usage "name a profile: quick, default, releases or long"
+(($#)) || wrong_usage "name a profile: quick, default, releases, long or starved"
 NEXTEST_VERSION=0.9.143
 cd "$ROOT"
 
@@ -17,7 +17,7 @@ export PATH="$PATH:$TARGET_DIR/tools/bin"
 if ! cargo nextest --version >/dev/null 2>&1; then
   say "installing cargo-nextest into $TARGET_DIR/tools"
   # Unoptimised, it is built in a third of the time, and it only starts processes.
-  cargo install --locked --debug --root "$TARGET_DIR/tools" "cargo-nextest@$NEXTEST_VERSION" </dev/null >&2
+  compile install --locked --debug --root "$TARGET_DIR/tools" "cargo-nextest@$NEXTEST_VERSION" </dev/null >&2
 fi
 
 allowed="(${ONLY_TESTS:-all()})"
@@ -32,6 +32,10 @@ has_xfs || skip_tests 'test(/its_clones|_on_xfs$/)' "this kernel has no XFS"
 OPTIONS=(--workspace --locked --profile "$1" "${@:2}")
 # Their tests are marked as ignored, for plain `cargo test`.
 [[ "$1" != releases && "$1" != long ]] || OPTIONS+=(--run-ignored only)
+
+# The starved run has built before its loops began.
+[[ "$1" == starved ]] || compile nextest run "${OPTIONS[@]}" --no-run
+lock_machine
 
 # A build leaves gigabytes unwritten, behind which the first nodes' syncs would wait for seconds.
 [[ ! -d "$TARGET_DIR" ]] || sync --file-system "$TARGET_DIR"

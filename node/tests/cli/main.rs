@@ -11,6 +11,7 @@ mod help;
 mod input;
 mod manual;
 mod notices;
+mod scripts;
 mod setup;
 mod spread;
 mod work;
