@@ -15,17 +15,26 @@ scripts_parse() {
   done
 }
 
-# features PACKAGE...: lists the crates of a build, each with its features.
+# features ARGS OF cargo tree...: lists the crates of a build, each with its features. A library that gains a feature is
+# compiled again, and so is all that depends on it.
 features() {
-  cargo tree --locked --edges normal,build --prefix none --format '{p} {f}' "${@/#/--package=}" | sed 's/ (\*)$//' | sort -u
+  cargo tree --locked --prefix none --format '{p} {f}' "$@" | sed 's/ (\*)$//' | sort -u
 }
 
-# A library that gains a feature is compiled again, and so is all that depends on it.
+all_tests_reuse_the_main_build() {
+  local main all changed
+  main="$(features --workspace "${REST_PACKAGES[@]/#/--exclude=}")"
+  all="$(features --workspace)"
+  changed="$(comm -23 <(echo "$main") <(echo "$all"))"
+  [[ -z "$changed" ]] ||
+    die "scripts/test.sh --all changes the features of: $changed" "ask for the same ones in the dev-dependencies of node/Cargo.toml"
+}
+
 benchmarks_reuse_the_node() {
   local package alone together changed
-  alone="$(features narad)"
+  alone="$(features --edges normal,build --package narad)"
   for package in narad-check narad-bench; do
-    together="$(features narad "$package")"
+    together="$(features --edges normal,build --package narad --package "$package")"
     changed="$(comm -23 <(echo "$alone") <(echo "$together"))"
     [[ -z "$changed" ]] || die "$package changes the features of: $changed" "let the node ask for the same features"
   done
@@ -44,4 +53,5 @@ step "client without glommio" compile check --locked -p narad-client
 step "client's packages" cargo package --quiet --no-verify --allow-dirty --package=narad-{core,hooks,schema,wire,client}
 step "client commands without glommio" compile check --locked -p narad-cli
 step "benchmarks reuse the node" benchmarks_reuse_the_node
+step "all tests reuse the main build" all_tests_reuse_the_main_build
 step "dependencies" scripts/deny.sh

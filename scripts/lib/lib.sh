@@ -167,6 +167,11 @@ built_program() {
   readlink -f "$file"
 }
 
+# The packages whose own tests the plain form of scripts/test.sh neither builds nor runs. Those of the core and the simulator
+# only compute, for minutes, and end alike on every machine. The others would be compiled for a few unit tests.
+# shellcheck disable=SC2034
+REST_PACKAGES=(narad-{core,sim} narad-{api,shard,control,program,bench,check})
+
 # build_debug [TARGET...]: builds them as the tests do, so that no crate is compiled twice. The
 # examples turn on the tests' features. Those include failpoints, so this is never for a release.
 build_debug() {
