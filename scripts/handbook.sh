@@ -63,6 +63,9 @@ machine() {
   mount -t cgroup2 none sys/fs/cgroup
   echo 'root:x:0:0::/:/bin/sh' >etc/passwd
   echo 'root:x:0:' >etc/group
+  # The kernel counts locked memory for each user id, over all namespaces. Where LimitMEMLOCK cannot be raised, the
+  # nodes of all machines would share 8 MiB, which is enough for three. So each machine has system users of its own.
+  printf 'SYS_UID_MIN %d\nSYS_UID_MAX %d\n' $((500 + 10 * $1)) $((509 + 10 * $1)) >etc/login.defs
   touch etc/machine-id
   for dir in sysinit basic multi-user network-online; do echo '[Unit]' >"etc/systemd/system/$dir.target"; done
   # There is no journal.
