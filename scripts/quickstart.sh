@@ -71,13 +71,14 @@ done
 
 exec </dev/null
 cd "$ROOT"
+ensure_build_tools
+ensure_locked_memory
 source scripts/lib/clients-lib.sh
 
 began "building ($PROFILE)"
 if [[ "$PROFILE" == debug ]]; then
   build_debug --bin narad --bin narad-check
 else
-  ensure_build_tools
   compile build --release --locked -p narad -p narad-check
 fi
 if [[ -z "$INPUT" ]]; then

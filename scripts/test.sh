@@ -37,6 +37,7 @@ unset NARAD
 run_tests() { ONLY_TESTS="($CHOSEN) & ($1)" scripts/lib/nextest.sh default "${TARGETS[@]}"; }
 
 ensure_build_tools
+ensure_locked_memory
 stage build compile test --workspace --locked --no-run "${TARGETS[@]}"
 has_stage_failed || stage "cheap checks" run_tests "$CHEAP_CHECKS"
 if has_stage_failed; then

@@ -137,6 +137,24 @@ lock_machine() {
   } 7<"$MACHINE_LOCK"
 }
 
+# Whether io_uring's rings count as this user's locked memory, as on some kernels, and never for root. If they do, making
+# one without any fails with ENOMEM. 425 is io_uring_setup on every architecture.
+rings_are_locked_memory() {
+  # shellcheck disable=SC2016
+  prlimit --memlock=0 perl -e '$params = "\0" x 120; exit !(syscall(425, 1, $params) < 0 && $!{ENOMEM})'
+}
+
+# ensure_locked_memory: for a script that starts many nodes. All nodes of a user share one limit, and the usual 8 MiB is
+# enough for two or three. Without this check, they would fail only after the build.
+ensure_locked_memory() {
+  local limit_kib needed_kib=$((64 * 1024))
+  limit_kib="$(ulimit -H -l)"
+  if [[ "$limit_kib" != unlimited ]] && ((limit_kib < needed_kib)) && rings_are_locked_memory; then
+    die "you may lock only $limit_kib KiB of memory, which on this kernel is too little for the io_uring of several nodes" \
+      'lift the limit of your shell, and start again: sudo prlimit --pid $$ --memlock=unlimited'
+  fi
+}
+
 # real_disk DIR: fails when DIR is on a memory file system, where O_DIRECT means nothing.
 real_disk() {
   case "$(stat -f -c %T "$1" 2>/dev/null)" in
