@@ -40,7 +40,8 @@ done
 began "preparing the examples"
 mapfile -t libraries < <(compile test --workspace --locked --no-run --quiet --message-format json | jq -r '
   select(.reason == "compiler-artifact" and ((.package_id | test("#nix@0.30"))
-    or (.target.name | IN("narad_client", "narad_wire", "narad_core", "tokio", "glommio", "tracing_subscriber"))))
+    or (.target.name | IN("narad_client", "narad_wire", "narad_core", "tokio", "glommio", "tracing_subscriber"))
+    or (.target.name | IN("anyhow", "axum", "serde", "serde_json", "tracing"))))
   | select(.target.kind == ["lib"]) | "--extern=\(.target.name)=\(.filenames[] | select(endswith(".rlib")))"')
 python_environment "$MADE/python" schema/examples/python/requirements.txt
 
@@ -61,7 +62,7 @@ for commit in "${RELEASES[@]}"; do
     rustc --edition 2024 -C strip=debuginfo -L "dependency=$TARGET_DIR/debug/deps" "${libraries[@]}" \
       -o "$RUN/${example##*/}" "$old/$example.rs"
   done
-  for source in "$old"/wire/client/tests/programs/*.rs; do
+  for source in "$old"/wire/client/{examples,tests/programs}/*.rs; do
     [[ ! -e "$source" ]] || rustc --edition 2024 --emit metadata -L "dependency=$TARGET_DIR/debug/deps" "${libraries[@]}" \
       --out-dir "$RUN" "$source"
   done
