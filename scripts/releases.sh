@@ -41,7 +41,7 @@ began "preparing the examples"
 mapfile -t libraries < <(compile test --workspace --locked --no-run --quiet --message-format json | jq -r '
   select(.reason == "compiler-artifact" and ((.package_id | test("#nix@0.30"))
     or (.target.name | IN("narad_client", "narad_wire", "narad_core", "tokio", "glommio", "tracing_subscriber"))
-    or (.target.name | IN("anyhow", "axum", "serde", "serde_json", "tracing"))))
+    or (.target.name | IN("anyhow", "axum", "serde"))))
   | select(.target.kind == ["lib"]) | "--extern=\(.target.name)=\(.filenames[] | select(endswith(".rlib")))"')
 python_environment "$MADE/python" schema/examples/python/requirements.txt
 
