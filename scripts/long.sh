@@ -12,7 +12,7 @@ exec </dev/null
 export NARAD_LONG=1
 
 stage "long tests" scripts/lib/nextest.sh long
-stage "starved tests" scripts/lib/starved.sh
+stage "starved tests" scripts/lib/nextest.sh starved
 stage "clients at full size" side_by_side sqs python javascript examples
 stage "all earlier releases" env NARAD="$TARGET_DIR/debug/narad" scripts/releases.sh --all
 stage "soak" scripts/soak.sh 5

@@ -33,9 +33,17 @@ OPTIONS=(--workspace --locked --profile "$1" "${@:2}")
 # Their tests are marked as ignored, for plain `cargo test`.
 [[ "$1" != releases && "$1" != long ]] || OPTIONS+=(--run-ignored only)
 
-# The starved run has built before its loops began.
-[[ "$1" == starved ]] || compile nextest run "${OPTIONS[@]}" --no-run
+compile nextest run "${OPTIONS[@]}" --no-run
 lock_machine
+
+# The starved profile runs beside busy loops, which end with this script. A thread that stands still for a while brings
+# out races in the product, and tests whose verdict depends on time. With the tests, two cores get a load of about 30.
+if [[ "$1" == starved ]]; then
+  LOOPS_PER_CORE=4
+  for ((loop = 0; loop < LOOPS_PER_CORE * $(nproc); loop++)); do
+    (while kill -0 $$ 2>/dev/null; do :; done) &
+  done
+fi
 
 # A build leaves gigabytes unwritten, behind which the first nodes' syncs would wait for seconds.
 [[ ! -d "$TARGET_DIR" ]] || sync --file-system "$TARGET_DIR"
