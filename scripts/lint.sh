@@ -21,22 +21,26 @@ features() {
   cargo tree --locked --prefix none --format '{p} {f}' "$@" | sed 's/ (\*)$//' | sort -u
 }
 
+# keeps_features WHO BEFORE AFTER HINT: fails if a crate of the list BEFORE has other features in the list AFTER.
+keeps_features() {
+  local changed
+  changed="$(comm -23 <(echo "$2") <(echo "$3"))"
+  [[ -z "$changed" ]] || die "$1 changes the features of: $changed" "$4"
+}
+
 all_tests_reuse_the_main_build() {
-  local main all changed
+  local main all
   main="$(features --workspace "${REST_PACKAGES[@]/#/--exclude=}")"
   all="$(features --workspace)"
-  changed="$(comm -23 <(echo "$main") <(echo "$all"))"
-  [[ -z "$changed" ]] ||
-    die "scripts/test.sh --all changes the features of: $changed" "ask for the same ones in the dev-dependencies of node/Cargo.toml"
+  keeps_features "scripts/test.sh --all" "$main" "$all" "ask for the same ones in the dev-dependencies of node/Cargo.toml"
 }
 
 benchmarks_reuse_the_node() {
-  local package alone together changed
+  local package alone together
   alone="$(features --edges normal,build --package narad)"
   for package in narad-check narad-bench; do
     together="$(features --edges normal,build --package narad --package "$package")"
-    changed="$(comm -23 <(echo "$alone") <(echo "$together"))"
-    [[ -z "$changed" ]] || die "$package changes the features of: $changed" "let the node ask for the same features"
+    keeps_features "$package" "$alone" "$together" "let the node ask for the same features"
   done
 }
 
