@@ -49,7 +49,8 @@
 //! records explicitly, because an update can be lost.
 //!
 //! The table does no I/O and reads no clock. The submodule `reserve` grants leases, `settle` ends
-//! them, `follow` saves and copies the table, and `handover` passes it to a new owner.
+//! them, `follow` saves and copies the table, `handover` passes it to a new owner, and `reopening`
+//! to a recovered log.
 //!
 //! # Invariants
 //!
@@ -95,6 +96,7 @@ mod ranges;
 mod rate;
 mod readiness;
 mod reasons;
+mod reopening;
 mod replace;
 mod reserve;
 mod retry_priority;

@@ -14,6 +14,10 @@ pub enum Bound {
     Tears,
     /// The owner starts again, and the first frame of its journal is damaged.
     Decays,
+    /// A failed write makes the owner recover its log, while its process lives on.
+    Reopenings,
+    /// The same, and the recovered log lacks its last record.
+    Shortenings,
     /// The target makes a call of the catch-up.
     Follows,
     /// The target summarises the records that it has not seen, or all but the first.

@@ -198,14 +198,38 @@ impl Table {
         table
     }
 
-    /// Cuts the journal to the log and applies it. Returns whether it has ever described the whole
-    /// table.
-    fn restore(&mut self, copy: &mut Copy, now: MonoMs, time: WallMs) -> bool {
+    /// Goes on with a copy that was recovered while the process lived. `opening` is a random number.
+    pub fn reopen(&mut self, copy: &mut Copy, opening: u64, clock: ClockSnapshot) {
+        copy.frontier = copy.frontier.min(copy.hwm);
+        self.recover_journal(copy);
+
+        let kept_below = copy.hwm + u64::from(self.is_off(Mutation::ReopeningNotCut));
+        self.leases = self.leases.take_for_recovered_log(Offset(kept_below));
+        self.opening = opening;
+
+        match self.off {
+            Some(Mutation::ReopeningReadsJournal) => _ = self.restore(copy, clock.mono, clock.wall),
+            Some(Mutation::ReopeningGivesGrace) => self.leases.extend_leases_by_grace(clock.mono),
+            Some(Mutation::ReopeningSavesChanges) => {
+                self.leases.track_changes_for(LeaseUpdateReceiver::Journal)
+            }
+            _ => {}
+        }
+    }
+
+    /// Cuts the journal to the log, and returns its frames.
+    fn recover_journal(&self, copy: &mut Copy) -> Vec<Frame> {
         let mut frames = copy.journal.clone();
         frames.retain(|frame| frame.hwm <= copy.hwm || self.is_off(Mutation::JournalNotCut));
         if !self.is_off(Mutation::JournalCutInMemory) {
             copy.journal.clone_from(&frames);
         }
+        frames
+    }
+
+    /// Recovers the journal and applies it. Returns whether it has ever described the whole table.
+    fn restore(&mut self, copy: &mut Copy, now: MonoMs, time: WallMs) -> bool {
+        let frames = self.recover_journal(copy);
         let leases = &mut self.leases;
         let is_new = frames.is_empty()
             && leases.tracked_job_count() == 0

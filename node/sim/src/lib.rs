@@ -55,6 +55,7 @@ pub mod senders;
 pub mod setup;
 pub mod shared;
 pub mod stalling;
+pub mod streams;
 pub mod takeover;
 pub mod until_done;
 pub mod verdicts;

@@ -86,6 +86,16 @@ mutations! {
     SavesOneUpdate = "an orderly stop saves only one update",
     /// Leases run out although nobody could extend them.
     NoGrace = "leases get no grace after a start",
+    /// The table in memory is dropped, as at a start.
+    ReopeningForgets = "a recovered log gets its table from the journal",
+    /// The journal's older state overwrites that in memory.
+    ReopeningReadsJournal = "the journal is applied to the table that is kept",
+    /// New records inherit the state of lost ones.
+    ReopeningNotCut = "the table is not cut to a shorter recovered log",
+    /// A dead consumer's lease lasts for as long as writes fail.
+    ReopeningGivesGrace = "each recovery of the log prolongs the leases",
+    /// What the recovery has cut from the journal stays unsaved.
+    ReopeningSavesChanges = "a recovered log saves only later changes",
     /// Every table begins with the same nonce.
     NoncesRepeat = "nonces are not drawn anew",
     /// An ack goes by the offset alone.

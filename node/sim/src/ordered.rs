@@ -29,6 +29,8 @@ const fn key(record: Record) -> u64 {
 }
 
 const RESTARTS: Bounds = &[(Consumes, 3), (Ticks, 1), (Saves, 1), (Restarts, 1)];
+const REOPENINGS: Bounds = &[(Consumes, 2), (Ticks, 1), (Reopenings, 1)];
+const SHORTER_LOGS: Bounds = &[(Produces, 1), (Consumes, 2), (Ticks, 1), (Shortenings, 1)];
 const SAVED_MOVES: Bounds = &[(Consumes, 2), (Ticks, 1), (Restarts, 1), (Moves, 1)];
 const SAVED_FREEZES: Bounds = &[(Consumes, 2), (Ticks, 1), (Restarts, 1), (Freezes, 1)];
 const FIRST_SAVES: Bounds = &[
@@ -65,6 +67,9 @@ pub const SUITE: Suite = Suite {
         ("prepared keys", PREPARED, |bounds, off| explore(bounds, off, 2, None)),
         ("prepared due times", PREPARED, |bounds, off| explore(bounds, off, 2, Some(3))),
         ("promoted keys", PREPARED_PROMOTIONS, |bounds, off| explore(bounds, off, 2, None)),
+        ("reopenings", REOPENINGS, |bounds, off| explore(bounds, off, 1, None)),
+        ("shorter logs", SHORTER_LOGS, |bounds, off| explore(bounds, off, 2, None)),
+        ("shorter logs with a delay", SHORTER_LOGS, |bounds, off| explore(bounds, off, 2, Some(1))),
         ("damaged journals", &[(Consumes, 2), (Saves, 3), (Decays, 1)], |bounds, off| explore(bounds, off, 2, Some(0))),
     ],
     rules: &[
@@ -76,6 +81,7 @@ pub const SUITE: Suite = Suite {
         (Mutation::IndexStopsAtWaitingKey, "restarts", Check::J3, "held back"),
         (Mutation::RunIsSplit, "restarts", Check::J6, "is done"),
         (Mutation::FollowersStartAnew, "restarts", Check::J2, "in flight"),
+        (Mutation::ReopeningForgets, "reopenings", Check::J2, "in flight"),
         (Mutation::JournalSkipsAhead, "a new owner's first save", Check::J6, "behind it does not"),
         (Mutation::FramesAfterDamageCount, "damaged journals", Check::J6, "behind it does not"),
         (Mutation::SalvageSkipsAckedOfKey, "promotions", Check::J6, "is not salvaged"),
@@ -380,6 +386,15 @@ impl Feature for Model {
     fn undergo(&mut self, event: Event) {
         let is_crash = matches!(event, Event::Restart(end) if end != End::Stop);
         self.is_exact &= !is_crash && !matches!(event, Event::GiveUp | Event::Promote);
+
+        if event == (Event::Reopen { is_shorter: true }) {
+            let owner = &self.partition.owner;
+            let lost = owner.record(Offset(owner.copy.hwm - 1));
+            self.answered.remove(&lost);
+            self.finished.remove(&lost);
+            self.leases.retain(|lease| lease.record != lost);
+        }
+
         self.partition.undergo(event);
         for record in &self.partition.unsalvaged {
             self.answered.remove(record);

@@ -3,10 +3,11 @@
 //! step of its own.
 //!
 //! Invariants: only this module opens, saves and moves a feature's table, in the order of
-//! `node/shard/src/open.rs`, `deliver/saving.rs` and `moves/handover.rs`.
+//! `node/shard/src/open.rs`, `reopen.rs`, `deliver/saving.rs` and `moves/handover.rs`.
 
 mod leasing;
 mod preparing;
+mod reopening;
 
 pub(crate) use leasing::Delivered;
 pub(crate) use preparing::id_hash;
@@ -57,6 +58,10 @@ pub(crate) enum End {
 pub(crate) enum Event {
     Save,
     Restart(End),
+    /// The owner recovers its log after a failed write.
+    Reopen {
+        is_shorter: bool,
+    },
     Follow(Way),
     /// The target summarises the owner's new records. It may miss the first.
     Summarise {
@@ -81,6 +86,8 @@ impl Event {
             Self::Restart(End::TornTail) => &[Bound::Tears],
             Self::Restart(End::DamagedFrame) => &[Bound::Decays],
             Self::Restart(_) => &[Bound::Restarts],
+            Self::Reopen { is_shorter: false } => &[Bound::Reopenings],
+            Self::Reopen { is_shorter: true } => &[Bound::Shortenings],
             Self::Follow(Way::Ok) => &[Bound::Follows],
             Self::Follow(_) => &[Bound::Follows, Bound::Mishaps],
             Self::Summarise { .. } => &[Bound::Summaries],
@@ -244,6 +251,7 @@ impl Partition {
         use Event::*;
         let awaits_handover = self.owner.table.pending_handover.is_some();
         let may_move = !awaits_handover && !self.is_frozen;
+        let may_shorten = !awaits_handover && self.owner.copy.hwm > 0;
         let ways = [Way::Ok, Way::LateCall, Way::LateAnswer, Way::Twice];
         let calls = ways.map(|way| [(Follow(way), may_move), (Ask(way), awaits_handover)]);
         let others = [
@@ -256,6 +264,8 @@ impl Partition {
                 self.owner.copy.journal.len() > 1,
             ),
             (Restart(End::TornTail), self.owner.copy.hwm > 0),
+            (Reopen { is_shorter: false }, !awaits_handover),
+            (Reopen { is_shorter: true }, may_shorten),
             (Summarise { has_gap: false }, !awaits_handover),
             (Summarise { has_gap: true }, !awaits_handover),
             (Freeze, may_move),
@@ -275,6 +285,7 @@ impl Partition {
         match event {
             Event::Save => self.save(Side::Owner, 1),
             Event::Restart(end) => self.restart(Side::Owner, end),
+            Event::Reopen { is_shorter } => self.reopen(is_shorter),
             Event::Follow(way) => {
                 let call = self.session().0.stream.next_request(false);
                 self.send(self.owner.table.opening, call, way);

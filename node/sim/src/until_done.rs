@@ -24,6 +24,7 @@ pub const SUITE: Suite = Suite {
     name: "until done",
     models: &[
         ("restarts", &[(Produces, 3), (Consumes, 1), (Cancels, 2), (Restarts, 1)], explore),
+        ("reopenings", &[(Produces, 3), (Consumes, 1), (Cancels, 1), (Reopenings, 1)], explore),
         ("moves", &[(Produces, 2), (Consumes, 2), (Cancels, 1), (Freezes, 1), (Restarts, 1)], explore),
         ("promotions", &[(Produces, 2), (Consumes, 1), (Cancels, 1), (Follows, 1), (Promotions, 1), (Failures, 1)], explore),
         ("exhausted jobs", &[(Produces, 3), (Verdicts, 2), (Cancels, 1), (Restarts, 1)], explore),
@@ -240,7 +241,10 @@ impl Feature for Model {
 
     fn undergo(&mut self, event: Event) {
         self.partition.undergo(event);
-        if matches!(event, Event::Restart(_) | Event::Flip | Event::Promote) {
+        if matches!(
+            event,
+            Event::Restart(_) | Event::Reopen { .. } | Event::Flip | Event::Promote
+        ) {
             self.table = None;
         }
         if matches!(event, Event::Restart(End::Crash) | Event::Promote) {

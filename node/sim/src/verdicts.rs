@@ -24,6 +24,7 @@ pub const SUITE: Suite = Suite {
     name: "postpone and reject",
     models: &[
         ("repeats", &[(Consumes, 3), (Verdicts, 3), (Ticks, 2), (DeadLetterSwitches, 2)], explore),
+        ("reopenings", &[(Consumes, 2), (Verdicts, 2), (Ticks, 1), (Reopenings, 1)], explore),
         ("stops and moves", &[(Consumes, 2), (Verdicts, 2), (Ticks, 1), (Restarts, 1), (Moves, 1)], explore),
     ],
     rules: &[

@@ -320,7 +320,9 @@ impl LeaseTable {
             self.forget_keys();
         }
 
-        self.remove_jobs(OffsetRange { from: end, to: END });
+        let lost = OffsetRange { from: end, to: END };
+        self.remove_jobs(lost);
+        self.forget_first_lease_times(lost);
         self.unseen.insert_all_from(end);
     }
 

@@ -102,15 +102,18 @@ impl LeaseTable {
                 || self.has_unlined_job(now))
     }
 
-    /// Drops the key index of a table that has delivered nothing yet. The keys are then read from
-    /// the log.
+    /// Drops the key index, which leaves the table as if it had just been restored. The keys are
+    /// then read from the log.
     pub fn forget_keys(&mut self) {
-        debug_assert!(!self.keys.has_followers(), "a run would lose its order");
-
         self.keys = KeyOrderIndex::default();
         self.versions = VersionIndex::default();
         self.later = WaitingJobs::default();
         self.drop_lines();
+
+        // These jobs came back from a same-key batch. Only the index could have released them.
+        for job in self.behind.remove_matching(|_| true) {
+            self.requeue(job);
+        }
         self.follow_fairness(self.policy);
     }
 

@@ -123,10 +123,6 @@ impl KeyOrderIndex {
         self.queues.contains_key(&key)
     }
 
-    pub(super) fn has_followers(&self) -> bool {
-        !self.followers.is_empty()
-    }
-
     pub(super) fn is_batched_behind_head(&self, offset: Offset) -> bool {
         self.followers.contains_key(&offset)
     }

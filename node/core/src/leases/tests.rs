@@ -17,6 +17,7 @@ mod orders;
 mod prepared_keys;
 mod rate;
 mod reasons;
+mod reopening;
 mod replace;
 mod retries;
 mod retry_priority;

@@ -238,6 +238,17 @@ impl Ledger {
         }
     }
 
+    /// The log of `epoch` has lost its records from `end` on, and perhaps saved changes with them.
+    /// Its table lives on.
+    pub fn shortened(&mut self, epoch: Epoch, end: Offset) {
+        for ((offset, _), history) in &mut self.records {
+            history.exact.take_if(|_| *offset >= end);
+        }
+        for exact in self.exacts() {
+            exact.unsaved = Some(epoch);
+        }
+    }
+
     /// The owner of `epoch` has opened its table.
     pub fn opened(&mut self, epoch: Epoch, table: &Table, now: MonoMs) {
         if table.pending_handover.is_some() {

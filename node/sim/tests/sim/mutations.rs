@@ -92,6 +92,18 @@ fn a_wal_that_went_back_in_time_loses_no_new_record() {
 }
 
 #[test]
+fn a_child_stores_each_record_once_however_often_its_parent_is_recovered() {
+    use narad_sim::streams::{Mutation, check};
+    let mutations = [
+        (Mutation::CursorComesFromDisk, "twice"),
+        (Mutation::StreamIsForgotten, "twice"),
+        (Mutation::CursorIsNotCut, "never gets"),
+        (Mutation::StreamIsReused, "never gets"),
+    ];
+    holds_only_with_each_rule("streams", check, &mutations);
+}
+
+#[test]
 fn a_schedule_stores_one_job_for_each_time_or_counts_a_skip() {
     use narad_sim::scheduling::{Mutation, check};
     let mutations = [
