@@ -188,7 +188,10 @@ impl Write for StderrLogWriter {
         latest.push_back(shortened_line.to_owned());
         drop(latest);
 
-        journal::write_to_stderr(self.level, &line).map(|()| bytes.len())
+        // The log may be a file on a failing disk, or a pipe without a reader. The library would
+        // report the error to standard error too, and that panics, which ends the node.
+        let _ = journal::write_to_stderr(self.level, &line);
+        Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
