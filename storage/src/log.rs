@@ -325,6 +325,12 @@ impl Log {
         self.0.until_idle().await;
     }
 
+    /// Waits until a log that has [stopped](Self::failed) has no write in flight, so that it can be
+    /// opened a second time. It stays readable.
+    pub async fn wait_for_writes(&self) {
+        self.0.quiesce().await;
+    }
+
     /// Describes the durable bytes. No I/O.
     pub fn manifest(&self) -> Manifest {
         let state = self.0.state.borrow();

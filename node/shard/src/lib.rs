@@ -6,8 +6,8 @@
 //!
 //! Each of the four has its own state and its own type of request. The files at this level are
 //! shared by all of them. `lifecycle` starts and stops the shard, `open` opens and closes logs,
-//! `requests` serves the other executors, `peers` calls other nodes, and `probes` watches those
-//! calls. `limits` holds the bounds.
+//! `reopen` recovers stopped ones, `requests` serves the other executors, `peers` calls other
+//! nodes, and `probes` watches those calls. `limits` holds the bounds.
 //!
 //! Invariants: only its own shard touches a partition, so freeze, append and capture exclude each
 //! other without locks; every acknowledged record is durable; a copy that this node does not own
@@ -37,6 +37,7 @@ pub mod peers;
 pub mod placed;
 pub mod probes;
 pub mod produce;
+mod reopen;
 mod requests;
 pub mod upkeep;
 
@@ -69,6 +70,12 @@ pub(crate) enum PartitionOpenState {
     #[default]
     Idle,
     Open(Rc<Partition>),
+    /// The partition's log has stopped, and the last attempt to recover it failed. That is retried
+    /// after a pause. Meanwhile the partition delivers the records that it has.
+    Stopped {
+        partition: Rc<Partition>,
+        fault: WireFault,
+    },
     /// The last attempt to open the partition's log failed. It is retried after a pause, unless the
     /// log is missing.
     Failed {
@@ -100,15 +107,19 @@ pub(crate) struct PartitionSlot {
 impl PartitionSlot {
     pub(crate) fn partition_if_open(&self) -> Option<Rc<Partition>> {
         match &*self.state.borrow() {
-            PartitionOpenState::Open(partition) => Some(partition.clone()),
+            PartitionOpenState::Open(partition) | PartitionOpenState::Stopped { partition, .. } => {
+                Some(partition.clone())
+            }
             PartitionOpenState::Idle | PartitionOpenState::Failed { .. } => None,
         }
     }
 
-    /// The open partition, once Raft knows that its log exists.
+    /// The open partition, if it takes appends: Raft knows that its log exists, and that log has
+    /// not stopped.
     pub(crate) fn partition_if_ready(&self) -> Option<Rc<Partition>> {
         self.partition_if_open()
             .filter(|partition| partition.appends.is_marked_opened())
+            .filter(|partition| partition.log.failed().is_none())
     }
 
     /// The partition if it is [ready](Self::partition_if_ready) and no earlier call still waits for
@@ -121,7 +132,8 @@ impl PartitionSlot {
     /// The error of the last attempt to open the partition's log, if it failed.
     pub(crate) fn last_open_error(&self) -> Option<WireFault> {
         match &*self.state.borrow() {
-            PartitionOpenState::Failed { fault, .. } => Some(fault.clone()),
+            PartitionOpenState::Failed { fault, .. }
+            | PartitionOpenState::Stopped { fault, .. } => Some(fault.clone()),
             PartitionOpenState::Idle | PartitionOpenState::Open(_) => None,
         }
     }

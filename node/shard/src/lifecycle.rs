@@ -103,6 +103,12 @@ pub fn close_shard(shard: &Rc<Shard>) -> LocalBoxFuture<'_, ()> {
             stream::iter(shard.all_open_partitions())
                 .for_each_concurrent(CONCURRENT_LEASE_SAVES_MAX, async |partition| {
                     let slot = shard.get_or_create_slot(partition.key());
+                    if partition.log.failed().is_some() {
+                        // The disk may work again, and only a recovered log saves the leases. So
+                        // this last attempt does not wait for the pause between attempts.
+                        slot.failed_at.take();
+                        let _ = shard.open_partition_in_slot(&slot).await;
+                    }
                     shard.close_partition(&slot, partition.copy).await;
                 })
                 .await;

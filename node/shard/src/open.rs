@@ -13,7 +13,7 @@ use narad_base::clock::mono_ms;
 use narad_base::faults;
 use narad_base::task;
 use narad_core::ids::{CopyId, MoveId, PartitionKey, ShardIndex};
-use narad_core::leases::Readiness;
+use narad_core::leases::{LeaseTable, Readiness};
 use narad_core::meta::{Assignment, Command, Reply};
 use narad_core::reclaim::{
     classify_partition_copy, copy_lacks_final_records, owner_may_open_copy,
@@ -113,13 +113,15 @@ impl Shard {
         Ok(())
     }
 
-    /// Opens the partition's log for the current ownership epoch, unless it is open already.
+    /// Opens the partition's log for the current ownership epoch, unless it is open already. A log
+    /// that has stopped is recovered.
     pub(crate) async fn open_partition_in_slot(
         self: &Rc<Self>,
         slot: &Rc<PartitionSlot>,
     ) -> Result<Rc<Partition>, WireFault> {
+        let still_opening = || faults::log_still_opening(&self.ctx.label(slot.key));
         if !*self.ctx.confirmed.borrow() {
-            return Err(faults::log_still_opening(&self.ctx.label(slot.key)));
+            return Err(still_opening());
         }
 
         let _slot_guard = slot.mutex.lock().await;
@@ -135,15 +137,17 @@ impl Shard {
             epoch: assignment.epoch,
         };
 
-        if let Some(partition) = slot.partition_if_open() {
-            if partition.copy == copy {
-                return Ok(partition);
+        let stopped = match slot.partition_if_open() {
+            // The partition's log from an earlier ownership epoch must be retired first.
+            Some(open) if open.copy != copy => {
+                self.upkeep.reconcile_queue.add(slot.key);
+                return Err(still_opening());
             }
-            // The partition's log from an earlier ownership epoch is still open, and must be
-            // retired first.
-            self.upkeep.reconcile_queue.add(slot.key);
-            return Err(faults::log_still_opening(&self.ctx.label(slot.key)));
-        }
+            Some(open) if open.log.failed().is_none() => return Ok(open),
+            // The handover ends within seconds, and needs no write.
+            Some(open) if open.leases.borrow().awaits_handover() => return Err(still_opening()),
+            stopped => stopped,
+        };
 
         // After a failure, the same fault is returned for a while without another attempt.
         let retry_at = slot.failed_at.get().plus_ms(RECONCILE_RETRY_MS);
@@ -156,50 +160,70 @@ impl Shard {
         let is_on_disk = self.logs.installed.borrow().contains_key(&copy)
             || layout::partition_dir(&self.root, copy).exists();
         if is_on_disk && !self.may_open_copy(copy, assignment).await? {
-            return Err(faults::log_still_opening(&self.ctx.label(copy.key)));
+            return Err(still_opening());
         }
 
-        match self.open_log(copy, assignment, is_on_disk).await {
-            Ok(partition) => {
-                slot.state
-                    .replace(PartitionOpenState::Open(partition.clone()));
-                self.logs.copies.borrow_mut().insert(copy, None);
-                // The mover's description of the copied log may have arrived during the open, and
-                // is stale from now on.
-                self.logs.installed.borrow_mut().remove(&copy);
+        let outcome = match &stopped {
+            Some(stopped) => self.reopen_partition(stopped, assignment, is_on_disk).await,
+            None => self.open_partition(copy, assignment, is_on_disk).await,
+        };
+        match &outcome {
+            Ok(partition) => self.start_serving(slot, partition),
+            Err(fault) => self.note_failed_opening(slot, copy, fault.clone()),
+        }
+        outcome
+    }
 
-                self.pin_new_log_for_backups(&partition);
-                self.ctx.metrics.open_partitions.inc();
-                partition.publish_readiness();
-                partition.signals.topic.changes.notify_waiters();
-                self.dispatchers.notify_metadata_changed();
-                self.reconcile_child_feeders(&partition);
-                Ok(partition)
-            }
-            Err(fault) => {
-                // Log each cause once, not each retry.
-                if slot
-                    .last_open_error()
-                    .is_none_or(|last_fault| last_fault != fault)
-                {
-                    tracing::error!(
-                        %copy, %fault, path = %layout::partition_dir(&self.root, copy).display(),
-                        "failed to open a partition of this node; it is unavailable until a retry \
-                         succeeds"
-                    );
-                }
+    fn set_open_state(&self, slot: &PartitionSlot, state: PartitionOpenState) {
+        let open_partitions = &self.ctx.metrics.open_partitions;
+        if matches!(state, PartitionOpenState::Open(_)) {
+            open_partitions.inc();
+        }
+        if matches!(slot.state.replace(state), PartitionOpenState::Open(_)) {
+            open_partitions.dec();
+        }
+    }
 
-                slot.failed_at.set(mono_ms());
+    fn start_serving(self: &Rc<Self>, slot: &PartitionSlot, partition: &Rc<Partition>) {
+        self.set_open_state(slot, PartitionOpenState::Open(partition.clone()));
+        self.logs.copies.borrow_mut().insert(partition.copy, None);
+        // The mover's description of the copied log may have arrived during the open, and is stale
+        // from now on.
+        self.logs.installed.borrow_mut().remove(&partition.copy);
+
+        self.pin_new_log_for_backups(partition);
+        partition.publish_readiness();
+        partition.signals.topic.changes.notify_waiters();
+        self.dispatchers.notify_metadata_changed();
+        self.reconcile_child_feeders(partition);
+    }
+
+    fn note_failed_opening(&self, slot: &PartitionSlot, copy: CopyId, fault: WireFault) {
+        let stopped = slot.partition_if_open();
+
+        // Log each cause once, not each retry.
+        if slot.last_open_error().as_ref() != Some(&fault) {
+            let consequence = match stopped {
+                Some(_) => "it delivers its stored jobs, but takes no new ones",
+                None => "it is unavailable",
+            };
+            tracing::error!(
+                %copy, %fault, path = %layout::partition_dir(&self.root, copy).display(),
+                "failed to open a partition of this node; {consequence} until a retry succeeds"
+            );
+        }
+
+        let state = match stopped {
+            Some(partition) => PartitionOpenState::Stopped { partition, fault },
+            None => {
                 let mark = self.new_readiness_mark(slot.key);
                 mark.publish(Readiness::Blocked);
-                slot.state.replace(PartitionOpenState::Failed {
-                    fault: fault.clone(),
-                    _mark: mark,
-                });
-                self.note_if_failed(slot.key);
-                Err(fault)
+                PartitionOpenState::Failed { fault, _mark: mark }
             }
-        }
+        };
+        slot.failed_at.set(mono_ms());
+        self.set_open_state(slot, state);
+        self.note_if_failed(slot.key);
     }
 
     /// A node that inherits a partition waits until the mover has finished its copy or rolled it
@@ -249,14 +273,55 @@ impl Shard {
             .map_err(|error| WireFault::new(ErrorCode::Closed, error.to_string()))
     }
 
-    /// Opens the copy's log, or creates it if it is not on the disk, and builds the partition with
-    /// its lease table.
-    async fn open_log(
+    /// Opens the copy's log, and builds the partition with the lease table that is saved there or
+    /// that a move has brought.
+    async fn open_partition(
         self: &Rc<Self>,
         copy: CopyId,
         assignment: &Assignment,
         is_on_disk: bool,
     ) -> Result<Rc<Partition>, WireFault> {
+        let log = self.open_log(copy, assignment, is_on_disk).await?;
+        let (standby, prepared) = self.take_standby(&log, assignment).unzip();
+        let (leases, previous_owner) = self.load_lease_table(&log, assignment, standby).await;
+        let partition = self.new_partition(log, leases, assignment);
+
+        let step = partition.begin_takeover(prepared);
+        if let Some(previous_owner) = previous_owner {
+            let work = self
+                .clone()
+                .take_over_leases(partition.clone(), previous_owner, step);
+            task::spawn("a handover", work);
+        }
+        Ok(partition)
+    }
+
+    pub(crate) fn new_partition(
+        &self,
+        log: Log,
+        leases: LeaseTable,
+        assignment: &Assignment,
+    ) -> Rc<Partition> {
+        let key = log.copy().key;
+        Partition::new(
+            self.ctx.clone(),
+            log,
+            leases,
+            self.shared_handles_for_partition(key.topic),
+            self.new_readiness_mark(key),
+            // Only a newly created log must be recorded in Raft before its appends are
+            // acknowledged.
+            partition_log_was_created(assignment),
+        )
+    }
+
+    /// Opens and recovers the copy's log, or creates it if it is not on the disk.
+    pub(crate) async fn open_log(
+        &self,
+        copy: CopyId,
+        assignment: &Assignment,
+        is_on_disk: bool,
+    ) -> Result<Log, WireFault> {
         let began = Instant::now();
         let installed = self.logs.installed.borrow_mut().remove(&copy);
         let is_from_before_start = installed.is_none() && !self.upkeep.started.get();
@@ -309,32 +374,7 @@ impl Shard {
         if is_on_disk && assignment.target.is_some() {
             note_reopening(&log).await.map_err(open_failed)?;
         }
-
-        let (standby, prepared) = self.take_standby(&log, assignment).unzip();
-        let (leases, previous_owner) = self.load_lease_table(&log, assignment, standby).await;
-        let partition = Partition::new(
-            self.ctx.clone(),
-            log,
-            leases,
-            self.shared_handles_for_partition(copy.key.topic),
-            self.new_readiness_mark(copy.key),
-            // Only a newly created log must be recorded in Raft before its appends are
-            // acknowledged.
-            partition_log_was_created(assignment),
-        );
-
-        let _takeover = partition.begin_takeover(prepared);
-        partition.on_lease_table_changed();
-        partition.preload_dedup_ids();
-        partition.start_lease_table_indexing();
-        if let Some(previous_owner) = previous_owner {
-            let step = partition.begin_takeover_step();
-            let work = self
-                .clone()
-                .take_over_leases(partition.clone(), previous_owner, step);
-            task::spawn("a handover", work);
-        }
-        Ok(partition)
+        Ok(log)
     }
 
     /// Whether a missing log was created after the restored backup was taken, and is given up.
@@ -463,15 +503,6 @@ impl Shard {
     async fn repair_and_open(self: &Rc<Self>, copy: CopyId) -> Result<Rc<Partition>, WireFault> {
         let permit = self.logs.opens.acquire().await;
         let slot = self.get_or_create_slot(copy.key);
-        if let Some(partition) = slot.partition_if_open()
-            && let Some(reason) = partition.log.failed()
-        {
-            tracing::warn!(
-                %copy, %reason,
-                "a partition's log has failed; closing it and recovering it from the disk"
-            );
-            self.close_partition(&slot, copy).await;
-        }
         let partition = self.open_partition_in_slot(&slot).await?;
         drop(permit);
         let opened = |a: &Assignment| a.opened || a.epoch != copy.epoch;
@@ -504,8 +535,7 @@ impl Shard {
             return;
         };
 
-        slot.state.replace(PartitionOpenState::Idle);
-        self.ctx.metrics.open_partitions.dec();
+        self.set_open_state(slot, PartitionOpenState::Idle);
         partition.abort_copy_session();
         partition.feeders.take();
         partition.leases.borrow_mut().close();

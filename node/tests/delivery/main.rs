@@ -13,6 +13,7 @@ mod across_shards;
 mod connection_moves;
 mod disk;
 mod dispatch;
+mod failed_writes;
 mod idle_partitions;
 mod invalid_parameters;
 mod keyed_batches;

@@ -67,6 +67,12 @@ impl Log {
         state.recovered.was_whole()
     }
 
+    /// Frees the recovered state in place of [`Self::restore_leases`], if the table is still in
+    /// memory.
+    pub fn discard_recovered_leases(&self) {
+        self.0.state.borrow_mut().recovered.take();
+    }
+
     /// Adds the acks of the journal to the [acked ranges](Self::acked), for a salvage. The topic
     /// may be ordered.
     pub async fn restore_acked(&self) {

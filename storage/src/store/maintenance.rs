@@ -207,7 +207,7 @@ impl Store {
 
     /// Waits until the log has no I/O in flight, even after a failure, because the next open writes
     /// to the same files.
-    async fn quiesce(self: &Rc<Self>) {
+    pub(crate) async fn quiesce(self: &Rc<Self>) {
         drop(self.lock_retention().await);
         self.until_idle().await;
         self.until_list_written().await;

@@ -63,7 +63,8 @@ struct Feeder {
     read_records: usize,
 }
 
-/// Copies the partition's records to one child topic until the partition's log stops.
+/// Copies the partition's records to one child topic until the partition's log has stopped, and
+/// the child has all of it.
 pub(super) async fn copy_to_child_topic(
     shard: Rc<Shard>,
     partition: Rc<Partition>,
@@ -90,7 +91,7 @@ pub(super) async fn copy_to_child_topic(
         .due_below
         .set((delay_ms > 0).then_some(Offset(0)));
 
-    while feeder.partition.log.failed().is_none() {
+    while !feeder.has_drained_stopped_log() {
         let outcome = feeder.batch().await;
         failures = if outcome.is_ok() { 0 } else { failures + 1 };
 
@@ -127,6 +128,13 @@ pub(super) async fn copy_to_child_topic(
 }
 
 impl Feeder {
+    fn has_drained_stopped_log(&self) -> bool {
+        let log = &self.partition.log;
+        let is_at_end = |cursor: Cursor| cursor.next >= log.hwm();
+
+        log.failed().is_some() && log.cursor(self.child.epoch).is_some_and(is_at_end)
+    }
+
     /// Waits until a record is ready to copy at the child topic's cursor or the log has stopped,
     /// and returns the cursor.
     async fn pending(&self) -> Result<Cursor, StorageError> {

@@ -414,6 +414,7 @@ impl Shard {
         };
         let open_error = self.slots_of(Some(request.topic)).iter().find_map(|slot| {
             slot.last_open_error()
+                .filter(|_| slot.partition_if_open().is_none())
                 .filter(|_| is_requested(slot.key) && has_log(slot.key))
         });
         let read_fault = || {

@@ -295,9 +295,11 @@ impl Shard {
     pub(crate) async fn is_serving_partition(&self, copy: CopyId) -> bool {
         let until = mono_ms().plus_ms(SETTLE_PARTITION_WAIT_MS);
         loop {
+            // A log that has stopped may never be recovered, so the old copy has to stay.
             let open = self
                 .existing_partition_slot(copy.key)
-                .and_then(|slot| slot.partition_if_open());
+                .and_then(|slot| slot.partition_if_open())
+                .filter(|open| open.log.failed().is_none());
             match open.filter(|open| open.copy == copy && open.may_consume()) {
                 Some(open) if !open.saving.needs_source() => return true,
                 Some(_) if mono_ms() < until => sleep_ms(LEASE_HANDOVER_RETRY_MS).await,

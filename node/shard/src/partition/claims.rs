@@ -31,6 +31,11 @@ impl RedriveClaims {
         is_new
     }
 
+    /// Takes over the claims of the partition that this one replaces.
+    pub(crate) fn inherit(&self, stopped: &Self) {
+        self.0.swap(&stopped.0);
+    }
+
     pub(crate) fn remove(&self, offset: Offset) {
         self.0.borrow_mut().remove(&offset);
     }

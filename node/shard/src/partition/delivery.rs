@@ -53,6 +53,14 @@ impl Partition {
 }
 
 impl Delivery {
+    /// An earlier partition has counted the jobs that its lease table has replaced so far.
+    pub(super) fn new(replaced_count: u64) -> Self {
+        Self {
+            counted_replaced: Cell::new(replaced_count),
+            ..Self::default()
+        }
+    }
+
     /// Held while records are taken out of the lease table and read.
     pub(crate) async fn lock(&self) -> MutexGuard<'_, ()> {
         self.leasing.lock().await

@@ -33,6 +33,11 @@ impl TableSaving {
         self.needs_source.get()
     }
 
+    /// Takes over from the partition that this one replaces, which may not have saved its handover.
+    pub(crate) fn inherit(&self, stopped: &Self) {
+        self.needs_source.set(stopped.needs_source());
+    }
+
     pub(crate) fn release_source(&self) {
         self.needs_source.set(false);
     }

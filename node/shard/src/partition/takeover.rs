@@ -82,11 +82,17 @@ impl Takeover {
 }
 
 impl Partition {
-    /// Begins the takeover. The caller starts its tasks before it drops the result.
+    /// Begins the takeover, with the tasks that read ids and keys. It lasts at least until the
+    /// result is dropped.
     pub(crate) fn begin_takeover(self: &Rc<Self>, prepared: Option<Prepared>) -> TakeoverStep {
         self.takeover.prepared.replace(prepared);
         self.takeover.first_new_offset.set(self.log.end());
-        self.begin_takeover_step()
+        let step = self.begin_takeover_step();
+
+        self.on_lease_table_changed();
+        self.preload_dedup_ids();
+        self.start_lease_table_indexing();
+        step
     }
 
     /// Has no effect once the takeover has ended.

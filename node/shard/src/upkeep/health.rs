@@ -17,7 +17,9 @@ use std::rc::Rc;
 fn failure(slot: &PartitionSlot) -> Option<String> {
     match &*slot.state.borrow() {
         PartitionOpenState::Idle => None,
-        PartitionOpenState::Failed { fault, .. } => Some(fault.message.clone()),
+        PartitionOpenState::Failed { fault, .. } | PartitionOpenState::Stopped { fault, .. } => {
+            Some(fault.message.clone())
+        }
         PartitionOpenState::Open(open) => open
             .log
             .failed()
@@ -112,7 +114,7 @@ impl Shard {
             let state = self.ctx.applied_metadata();
             let tried = |slot: Rc<PartitionSlot>| match &*slot.state.borrow() {
                 PartitionOpenState::Idle => false,
-                PartitionOpenState::Failed { .. } => true,
+                PartitionOpenState::Failed { .. } | PartitionOpenState::Stopped { .. } => true,
                 PartitionOpenState::Open(open) => !open.delivery.is_reading_ahead(),
             };
             let mut logs = state
