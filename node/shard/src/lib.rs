@@ -6,8 +6,8 @@
 //!
 //! Each of the four has its own state and its own type of request. The files at this level are
 //! shared by all of them. `lifecycle` starts and stops the shard, `open` opens and closes logs,
-//! `reopen` recovers stopped ones, `requests` serves the other executors, `peers` calls other
-//! nodes, and `probes` watches those calls. `limits` holds the bounds.
+//! `requests` serves the other executors, `peers` calls other nodes, and `probes` watches those
+//! calls. `limits` holds the bounds.
 //!
 //! Invariants: only its own shard touches a partition, so freeze, append and capture exclude each
 //! other without locks; every acknowledged record is durable; a copy that this node does not own
@@ -37,7 +37,6 @@ pub mod peers;
 pub mod placed;
 pub mod probes;
 pub mod produce;
-mod reopen;
 mod requests;
 pub mod upkeep;
 

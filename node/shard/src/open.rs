@@ -1,14 +1,18 @@
-//! Opens and closes the logs of owned partitions, and records in Raft that a log exists.
+//! Opens the logs of owned partitions, and records in Raft that a log exists.
 //!
 //! Invariants: no log is opened before a read barrier has confirmed this start of the node; an
 //! empty log is created only for an epoch that Raft says never had one, or after a restore; no
 //! append to a new log is acknowledged before Raft knows that the log exists.
 
-use crate::limits::{PARTITION_OPEN_WAIT_MS, RECONCILE_RETRY_MS};
+mod close;
+mod on_demand;
+mod reopen;
+
+use crate::limits::RECONCILE_RETRY_MS;
 use crate::partition::Partition;
 use crate::upkeep::scrub::count_recovered_damage;
-use crate::{PartitionOpenState, PartitionSlot, Shard, sleep_ms};
-use futures::future::{Either, pending, select};
+use crate::{PartitionOpenState, PartitionSlot, Shard};
+use futures::future::Either;
 use narad_base::clock::mono_ms;
 use narad_base::faults;
 use narad_base::task;
@@ -16,103 +20,15 @@ use narad_core::ids::{CopyId, MoveId, PartitionKey, ShardIndex};
 use narad_core::leases::{LeaseTable, Readiness};
 use narad_core::meta::{Assignment, Command, Reply};
 use narad_core::reclaim::{
-    classify_partition_copy, copy_lacks_final_records, owner_may_open_copy,
-    partition_log_was_created,
+    copy_lacks_final_records, owner_may_open_copy, partition_log_was_created,
 };
 use narad_storage::{Log, RecoveryReport, layout};
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::runtime::cold;
-use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 impl Shard {
-    /// Returns the partition for an append or a copy session, and creates its log if it never had
-    /// one. The wait is bounded; the open continues in its own task after a timeout. A partition
-    /// has at most one such task.
-    pub(crate) async fn get_or_open_partition(
-        self: &Rc<Self>,
-        key: PartitionKey,
-    ) -> Result<Rc<Partition>, WireFault> {
-        if let Some(partition) = self
-            .existing_partition_slot(key)
-            .and_then(|slot| slot.partition_if_no_waiters())
-        {
-            return Ok(partition);
-        }
-
-        let state = self.ctx.applied_metadata();
-        match state.assignment(key) {
-            None => return Err(faults::partition_not_in_metadata(&state, key)),
-            Some(assignment) if !self.node_owns_partition(assignment) => {
-                return Err(faults::not_owner(&state, key));
-            }
-            Some(_) => {}
-        }
-
-        // The wait is registered before the task starts, so that its end cannot be missed.
-        let slot = self.get_or_create_slot(key);
-        let open_finished = slot.open_finished.notified();
-        let must_wait = slot.partition_if_ready().is_none();
-
-        if must_wait && slot.opening_since.get().is_none() {
-            slot.opening_since.set(Some(mono_ms()));
-            let shard = self.clone();
-            let slot = slot.clone();
-            task::spawn("opening a partition", async move {
-                let attempt = OpenGuard(slot);
-                let outcome = shard.open_usable(&attempt.0).await;
-                attempt.0.open_error.replace(outcome.err());
-            });
-        }
-
-        let wait = glommio::timer::timeout(Duration::from_millis(PARTITION_OPEN_WAIT_MS), async {
-            // The lock makes the callers resume in the order in which they came.
-            let _guard = slot.resume_order.lock().await;
-            if must_wait {
-                open_finished.await;
-            }
-            Ok::<_, glommio::GlommioError<()>>(())
-        });
-        let is_late = Box::pin(self.until_new_log_is_late(&slot));
-        let is_in_time = matches!(select(pin!(wait), is_late).await, Either::Left((Ok(()), _)));
-
-        if let Some(partition) = slot.partition_if_ready() {
-            return Ok(partition);
-        }
-        let open_error = slot.open_error.borrow().clone().filter(|_| is_in_time);
-        Err(open_error.unwrap_or_else(|| faults::log_still_opening(&self.ctx.label(key))))
-    }
-
-    /// A new log needs a leader. While there is none, each append would wait out its own timeout.
-    /// So they all share the first one's, which is shorter if a peer is known to be in trouble.
-    async fn until_new_log_is_late(&self, slot: &PartitionSlot) {
-        let is_new = !self
-            .applied_metadata()
-            .assignment(slot.key)
-            .is_some_and(partition_log_was_created);
-        let Some(began) = slot.opening_since.get().filter(|_| is_new) else {
-            return pending().await;
-        };
-
-        let until_age = |age_ms| sleep_ms(began.plus_ms(age_ms).since(mono_ms()));
-        let in_trouble = async {
-            until_age(self.ctx.config.timings.suspect_after_ms).await;
-            self.pool
-                .until_suspects(&|suspects| suspects.iter().next().is_some())
-                .await;
-        };
-        select(pin!(in_trouble), pin!(until_age(PARTITION_OPEN_WAIT_MS))).await;
-    }
-
-    async fn open_usable(self: &Rc<Self>, slot: &Rc<PartitionSlot>) -> Result<(), WireFault> {
-        let partition = self.open_partition_in_slot(slot).await?;
-        if !partition.appends.is_marked_opened() {
-            self.record_open_in_raft(slot, &partition).await?;
-        }
-        Ok(())
-    }
-
     /// Opens the partition's log for the current ownership epoch, unless it is open already. A log
     /// that has stopped is recovered.
     pub(crate) async fn open_partition_in_slot(
@@ -296,7 +212,7 @@ impl Shard {
         Ok(partition)
     }
 
-    pub(crate) fn new_partition(
+    fn new_partition(
         &self,
         log: Log,
         leases: LeaseTable,
@@ -316,7 +232,7 @@ impl Shard {
     }
 
     /// Opens and recovers the copy's log, or creates it if it is not on the disk.
-    pub(crate) async fn open_log(
+    async fn open_log(
         &self,
         copy: CopyId,
         assignment: &Assignment,
@@ -443,19 +359,6 @@ impl Shard {
         }
     }
 
-    /// Closes a partition's log once its ownership epoch has ended. The metadata then decides what
-    /// happens to its files.
-    pub(crate) fn close_if_ownership_ended(self: &Rc<Self>, partition: &Rc<Partition>) {
-        if !partition.source.is_stopped() {
-            return;
-        }
-        let copy = partition.copy;
-        self.spawn_exclusive_partition_task(copy, async move |shard| {
-            let slot = shard.get_or_create_slot(copy.key);
-            shard.close_partition(&slot, copy).await;
-        });
-    }
-
     /// Opens a partition that this node owns and that has a log. Also retries a failed open,
     /// recovers a failed log and repeats a missing `MarkOpened`.
     pub(crate) fn open_if_owned(self: &Rc<Self>, key: PartitionKey, assignment: &Assignment) {
@@ -518,60 +421,6 @@ impl Shard {
         Ok(partition)
     }
 
-    /// Stops serving a partition and closes its log, after appends in flight have finished.
-    pub(crate) async fn close_partition(self: &Rc<Self>, slot: &Rc<PartitionSlot>, copy: CopyId) {
-        let _guard = slot.mutex.lock().await;
-        self.close_partition_locked(slot, copy).await;
-    }
-
-    /// Closes a partition's log like [`Shard::close_partition`], for a caller that already holds
-    /// the slot's mutex.
-    pub(crate) async fn close_partition_locked(
-        self: &Rc<Self>,
-        slot: &Rc<PartitionSlot>,
-        copy: CopyId,
-    ) {
-        let Some(partition) = slot.partition_if_open().filter(|open| open.copy == copy) else {
-            return;
-        };
-
-        self.set_open_state(slot, PartitionOpenState::Idle);
-        partition.abort_copy_session();
-        partition.feeders.take();
-        partition.leases.borrow_mut().close();
-        partition.publish_readiness();
-        self.keep_leases_for_handover(&partition);
-
-        partition.wait_for_appends().await;
-        let handed_over_end =
-            classify_partition_copy(&self.ctx.id, &self.ctx.applied_metadata(), copy, None)
-                .epoch_end_if_fully_moved(partition.log.end());
-        if let (Some(end), None) = (handed_over_end, partition.log.failed()) {
-            // The new owner has every record, so this copy needs neither a salvage nor a clean
-            // close.
-            self.moves.handed_over.borrow_mut().insert(copy, end);
-            return partition.log.clone().abandon().await;
-        }
-        // Wait for dead letters in flight, so that the saved lease table includes them.
-        drop(partition.delivery.dead_letter_lock().lock().await);
-
-        if partition.log.failed().is_none()
-            && let Err(error) = self.save_leases(&partition, usize::MAX).await
-        {
-            tracing::warn!(
-                %copy, %error,
-                "failed to write the delivery state while closing a partition; some records may be \
-                 delivered again"
-            );
-        }
-        if let Err(error) = partition.log.clone().close().await {
-            tracing::warn!(
-                %copy, %error,
-                "failed to close a partition's log cleanly; it is recovered when it is next opened"
-            );
-        }
-    }
-
     /// Spawns background work on a partition's local copy, unless the copy has such a task already.
     /// The partition is reconciled again when the work ends.
     pub(crate) fn spawn_exclusive_partition_task<W>(self: &Rc<Self>, copy: CopyId, work: W)
@@ -616,16 +465,6 @@ fn log_opening(
         tracing::debug!(%copy, ?report, elapsed_us, %shard, "log opened");
     } else {
         tracing::info!(%copy, ?report, elapsed_us, %shard, "log opened");
-    }
-}
-
-/// A guard that marks an attempt to open a log as ended and wakes its waiters, also after a panic.
-struct OpenGuard(Rc<PartitionSlot>);
-
-impl Drop for OpenGuard {
-    fn drop(&mut self) {
-        self.0.opening_since.set(None);
-        self.0.open_finished.notify_waiters();
     }
 }
 

@@ -198,7 +198,7 @@ impl Table {
         table
     }
 
-    /// Goes on with a copy that was recovered while the process lived. `opening` is a random number.
+    /// Goes on with a copy that was recovered while the process lived. `opening` is random.
     pub fn reopen(&mut self, copy: &mut Copy, opening: u64, clock: ClockSnapshot) {
         copy.frontier = copy.frontier.min(copy.hwm);
         self.recover_journal(copy);

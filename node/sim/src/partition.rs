@@ -3,7 +3,7 @@
 //! step of its own.
 //!
 //! Invariants: only this module opens, saves and moves a feature's table, in the order of
-//! `node/shard/src/open.rs`, `reopen.rs`, `deliver/saving.rs` and `moves/handover.rs`.
+//! `node/shard/src/open.rs`, `deliver/saving.rs` and `moves/handover.rs`.
 
 mod leasing;
 mod preparing;

@@ -1,8 +1,8 @@
 //! A partition feeds one child, while failed writes make its owner recover the log again and again.
 //! The recovered log may be shorter or longer. The child must store each record exactly once.
 //!
-//! Invariants: it follows `node/shard/src/reopen.rs` and `deliver/feeder.rs`; streams and repeats
-//! are decided by the code that a node runs.
+//! Invariants: it follows `node/shard/src/open/reopen.rs` and `deliver/feeder.rs`; streams and
+//! repeats are decided by the code that a node runs.
 
 use crate::hash::Hash128;
 use crate::search::explore_by;

@@ -1,7 +1,7 @@
 //! How an owner goes on after a failed write has stopped its log.
 //!
-//! Invariants: it follows `node/shard/src/reopen.rs`; the ledger hears of no loss but that of a
-//! record, so it expects every other one exactly as it was left.
+//! Invariants: it follows `node/shard/src/open/reopen.rs`; the ledger hears of no loss but that
+//! of a record, so it expects every other one exactly as it was left.
 
 use super::{Owner, Partition, Side};
 use crate::mutation::Mutation;

@@ -7,9 +7,9 @@
 //! trouble.
 //!
 //! ```text
-//!   stopped partition   serves, refuses appends ─────────────────────┐ closed
-//!   recovery                fails     fails     succeeds             │ lease table, cursors
-//!   new partition                                                    └─▶ serves, saves them whole
+//!   stopped partition   serves, refuses appends ──────┐ closed
+//!   recovery             fails    fails    succeeds   │ lease table, cursors
+//!   new partition                                     └─▶ serves, saves them whole
 //! ```
 //!
 //! Invariants: the stopped log writes nothing from before the recovery on; what is inherited is cut
@@ -27,7 +27,7 @@ use std::rc::Rc;
 impl Shard {
     /// Returns the partition that replaces a `stopped` one. After an error that one still serves.
     /// The caller holds the slot's mutex, and has waited for the end of a handover.
-    pub(crate) async fn reopen_partition(
+    pub(super) async fn reopen_partition(
         self: &Rc<Self>,
         stopped: &Rc<Partition>,
         assignment: &Assignment,
