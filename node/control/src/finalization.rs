@@ -45,7 +45,7 @@ impl ControlCore {
 
     /// A barrier alone would miss a registration that is not committed yet, and whose proposer has
     /// given up.
-    async fn apply_whole_log(&self) -> Result<(), ProposeError> {
+    pub(super) async fn apply_whole_log(&self) -> Result<(), ProposeError> {
         let term = self.raft.status().term;
         self.read_index_as_leader().await?;
 

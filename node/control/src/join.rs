@@ -2,14 +2,16 @@
 //!
 //! Invariants: a node that was removed, has a different disk or was replaced by a newer process is
 //! refused before it is added to Raft; a registered node is in Raft's membership, as a learner at
-//! least, at its current address.
+//! least, at its current address; a killed process does not replace its successor
+//! ([`narad_core::registration`]).
 
 use crate::ControlCore;
 use narad_base::limits;
 use narad_base::messages::{JoinRequest, ProposeError};
-use narad_core::ids::RaftIndex;
+use narad_core::ids::{NodeId, RaftIndex};
 use narad_core::meta::{Command, MetaState, ProvenanceMismatch, Refusal, Reply};
 use narad_core::plural::count_with_noun;
+use narad_core::registration::Succession;
 use narad_raft::{MembershipError, RaftPeer};
 use narad_wire::error::Subcode;
 use narad_wire::error::{ErrorCode, WireFault};
@@ -64,6 +66,30 @@ fn register(request: &JoinRequest) -> Command {
     }
 }
 
+/// Keeps other requests of a node out while one is checked and proposed. Otherwise two could pass
+/// the checks together, and be proposed in either order.
+struct RegistrationTurn<'a> {
+    core: &'a ControlCore,
+    node: &'a NodeId,
+}
+
+impl<'a> RegistrationTurn<'a> {
+    /// Refuses instead of waiting, because only a process that still runs asks again.
+    fn take(core: &'a ControlCore, node: &'a NodeId) -> Result<Self, WireFault> {
+        if !core.registering.borrow_mut().insert(node.clone()) {
+            let why = format!("an earlier request of {node} to register is still being handled");
+            return Err(WireFault::new(ErrorCode::Busy, why));
+        }
+        Ok(Self { core, node })
+    }
+}
+
+impl Drop for RegistrationTurn<'_> {
+    fn drop(&mut self) {
+        self.core.registering.borrow_mut().remove(self.node);
+    }
+}
+
 impl ControlCore {
     /// Registers a node's process with the cluster. Idempotent: a repeat from the same process
     /// changes nothing.
@@ -72,12 +98,13 @@ impl ControlCore {
         request: JoinRequest,
     ) -> Result<RaftIndex, WireFault> {
         self.record_advertised_address(&request);
-        // Run a read barrier first: the checks below protect Raft's safety, so they need current
-        // metadata.
-        self.raft
-            .read_barrier()
+        let turn = RegistrationTurn::take(self, &request.node)?;
+
+        // The checks below protect Raft's safety, so they need current metadata. That includes an
+        // earlier registration whose proposal has timed out.
+        self.apply_whole_log()
             .await
-            .map_err(|error| proposal_error_to_fault(self.map_barrier_error(error)))?;
+            .map_err(proposal_error_to_fault)?;
         if self.state().cluster.is_none() {
             // Without it, a founder's namesake from another cluster would pass as that founder.
             let why = "the cluster is being founded, and has no identity yet";
@@ -87,6 +114,7 @@ impl ControlCore {
         self.refuse_foreign_log(&request)?;
         self.refuse_strange_founder(&request)?;
         self.refuse_replaced_original(&request).await?;
+        self.refuse_ended_process(&request).await?;
         self.part_with_old_disk(&request).await?;
         self.refuse_lost_log(&request).await?;
 
@@ -94,6 +122,8 @@ impl ControlCore {
             .propose_as_leader(&register(&request))
             .await
             .map_err(proposal_error_to_fault)?;
+        drop(turn);
+
         match reply {
             Reply::Done { .. } => {}
             Reply::Refused { refusal: why } => return Err(refusal(&self.state(), &request, &why)),
@@ -191,6 +221,37 @@ impl ControlCore {
             request.node, known.addr
         );
         Err(WireFault::new(ErrorCode::Refused, why).detail(Subcode::OtherDisk))
+    }
+
+    /// Refuses a request that may have outlived its process.
+    async fn refuse_ended_process(&self, request: &JoinRequest) -> Result<(), WireFault> {
+        let JoinRequest { node, addr, .. } = request;
+        let Some(known) = self.state().members.get(node).cloned() else {
+            return Ok(());
+        };
+        let is_this_process = request.incarnation == self.ctx.incarnation;
+        if is_this_process || !known.would_be_replaced_by(request.incarnation) {
+            return Ok(());
+        }
+
+        let answering = self.process_at(node, addr).await;
+        match Succession::decide(request.incarnation, answering, known.status) {
+            Succession::Allowed => Ok(()),
+            Succession::Unproven => Err(WireFault::new(
+                ErrorCode::Unavailable,
+                format!(
+                    "the leader does not reach this process at {addr}, and the last process of \
+                     {node} is not marked dead"
+                ),
+            )
+            .hint("check --advertise, and that no other process runs under this id")),
+            // The code ends a process of any release that is still there to receive it.
+            Succession::AddressTaken => Err(WireFault::new(
+                ErrorCode::Invalid,
+                format!("another process of {node} answers at {addr}"),
+            )
+            .hint("stop one of the two")),
+        }
     }
 
     /// Refuses a node whose disk has gone back in time, so that Raft sends it no entries.

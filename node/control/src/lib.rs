@@ -422,6 +422,8 @@ struct ControlCore {
     lending_vote: tokio::sync::Mutex<()>,
     /// Registrations share this while they are proposed, and a finalisation holds it alone.
     finalization_lock: tokio::sync::RwLock<()>,
+    /// The nodes whose request to register is being handled; at most one for each such request.
+    registering: RefCell<BTreeSet<NodeId>>,
     /// Founding members that announced their exit with an empty disk, and have reported no other
     /// disk state since.
     ended_founders: RefCell<BTreeSet<NodeId>>,
@@ -488,6 +490,7 @@ impl ControlCore {
             steadiness: RefCell::default(),
             lending_vote: Default::default(),
             finalization_lock: Default::default(),
+            registering: RefCell::default(),
             ended_founders: RefCell::default(),
             participation: Cell::new(participation),
             remembered_addrs,

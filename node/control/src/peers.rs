@@ -7,7 +7,7 @@ use crate::ControlCore;
 use narad_base::data_dir::claim::claim_and_join;
 use narad_base::limits;
 use narad_base::messages::{HeartbeatResponse, JoinRequest, NodeHeartbeat};
-use narad_core::ids::{ClusterId, NodeId, RaftIndex, RaftTerm, WallMs};
+use narad_core::ids::{ClusterId, NodeId, NodeIncarnation, RaftIndex, RaftTerm, WallMs};
 use narad_core::meta::{Command, Reply};
 use narad_schema::peer_capnp::{heartbeat, join_request, peer};
 use narad_wire::client::{EvenOutView, FullMembersView, FullPlanView, LossView};
@@ -79,6 +79,23 @@ impl ControlCore {
     /// Returns a connection to another node's control core.
     async fn peer(&self, node: &NodeId, addr: &str) -> Result<peer::Client, WireError> {
         self.control_pool.peer(node, addr).await
+    }
+
+    /// The process of `node` that answers at `addr` now, if any.
+    pub(super) async fn process_at(&self, node: &NodeId, addr: &str) -> Option<NodeIncarnation> {
+        // Failures to reach an earlier process say nothing about this one.
+        self.control_pool.end_backoff(addr);
+
+        let asked = async {
+            let call = self.control_pool.node(addr).await?.info_request();
+            let response = call.send().promise.await?;
+            Ok::<_, WireError>(convert::read_node(response.get()?.get_info()?)?)
+        };
+        let timeout = Duration::from_millis(limits::JOIN_CONNECT_TIMEOUT_MS);
+        let answer = rpc::with_deadline(timeout, asked).await;
+
+        let info = noted(&self.control_pool, addr, answer).ok()?;
+        (info.id == node.0).then_some(NodeIncarnation(info.incarnation))
     }
 
     /// The timeout of a status query to the leader. It grows with the setting that a wide link

@@ -377,21 +377,7 @@ impl ControlCore {
         let Some(member) = self.state().members.get(id).cloned() else {
             return false;
         };
-        let asked = async {
-            let info = self
-                .control_pool
-                .node(&member.addr)
-                .await?
-                .info_request()
-                .send();
-            Ok::<_, WireError>(info.promise.await?.get()?.get_info()?.get_incarnation())
-        };
-        let answer = rpc::with_deadline(
-            Duration::from_millis(limits::JOIN_CONNECT_TIMEOUT_MS),
-            asked,
-        )
-        .await;
-        answer.is_ok_and(|incarnation| incarnation == member.incarnation.0)
+        self.process_at(id, &member.addr).await == Some(member.incarnation)
     }
 
     /// Lets a restored node vote again. It has applied its own registration, and so every entry

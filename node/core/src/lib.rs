@@ -50,6 +50,7 @@ pub mod meta;
 pub mod peer_addresses;
 pub mod quorum;
 pub mod raft_senders;
+pub mod registration;
 pub mod release;
 pub mod stopping;
 pub mod voters;

@@ -17,6 +17,7 @@ mod long_outages;
 mod lost_nodes;
 mod membership;
 mod raft_snapshots;
+mod registration;
 mod removed_node;
 pub(crate) mod sick_peers;
 mod systemd;
