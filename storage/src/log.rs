@@ -252,6 +252,14 @@ impl Log {
         self.0.state.borrow().meta.unsaved_end()
     }
 
+    /// Whether [`Self::persist_meta`] has saved no end inside the newest segment. After a crash,
+    /// the loss of that file could go unnoticed.
+    pub fn has_unsaved_segment(&self) -> bool {
+        let state = self.0.state.borrow();
+        let newest = state.segments.last();
+        newest.is_some_and(|newest| !state.meta.has_saved_beyond(newest.id.base))
+    }
+
     /// Makes the frontier, cursors and the rest of the meta file durable.
     ///
     /// # Errors

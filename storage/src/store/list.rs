@@ -10,6 +10,7 @@ use crate::error::StorageError;
 use crate::format::list::{ListEntry, SegmentList};
 use crate::layout::LIST_FILE;
 use crate::limits::CHECKPOINT_BYTES;
+use narad_core::manifest::SegmentId;
 use narad_hooks::cold;
 use std::mem::{replace, take};
 use std::rc::Rc;
@@ -18,6 +19,8 @@ use std::rc::Rc;
 pub(super) struct ListWriter {
     /// The length of the last segment when a write was last asked for.
     listed_len: u64,
+    /// The last segment of the list that this open log has written last.
+    newest_listed: Option<SegmentId>,
     is_owed: bool,
     is_running: bool,
 }
@@ -48,6 +51,11 @@ impl ListWriter {
 }
 
 impl State {
+    /// Whether the list on the disk may lack the newest segment.
+    pub(crate) fn has_unlisted_segment(&self) -> bool {
+        self.segments.last().map(|segment| segment.id) != self.list_writer.newest_listed
+    }
+
     pub(crate) fn list(&self, store: &Store) -> SegmentList {
         let last = self.segments.len().wrapping_sub(1);
         SegmentList {
@@ -75,8 +83,12 @@ impl Store {
         let Ok(_permit) = self.list_lock.acquire_permit(1).await else {
             unreachable!("the list lock is never closed");
         };
-        let bytes = self.state.borrow().list(self).encode();
-        disk::replace_file(&self.dir.join(LIST_FILE), bytes).await
+        let list = self.state.borrow().list(self);
+        disk::replace_file(&self.dir.join(LIST_FILE), list.encode()).await?;
+
+        let newest = list.entries.last().map(|entry| entry.id);
+        self.state.borrow_mut().list_writer.newest_listed = newest;
+        Ok(())
     }
 
     /// For a list that only saves work: recovery does that work if the write fails.

@@ -99,6 +99,11 @@ impl MetaState {
         Some(self.durable).filter(|end| *end > self.saved_durable)
     }
 
+    /// Whether the meta file has an end beyond this offset.
+    pub(crate) fn has_saved_beyond(&self, offset: Offset) -> bool {
+        self.saved_durable > offset
+    }
+
     pub(super) fn hwm(&self) -> Offset {
         self.fence.map_or(self.durable, |(from, _)| from)
     }

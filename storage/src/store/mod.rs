@@ -41,6 +41,7 @@ mod chunks;
 pub(crate) mod compact;
 pub(crate) mod fill;
 mod fill_trial;
+mod gaps;
 pub(crate) mod group;
 mod group_writer;
 pub(crate) mod index;

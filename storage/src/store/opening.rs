@@ -198,7 +198,7 @@ impl Recovery<'_> {
             .is_some_and(|segment| segment.id.replaces(segment.totals.end, id))
     }
 
-    const fn owner_is_partition(&self) -> bool {
+    pub(super) const fn owner_is_partition(&self) -> bool {
         matches!(self.owner, Owner::Partition(_))
     }
 
@@ -477,35 +477,6 @@ impl Recovery<'_> {
             is_being_indexed: false,
             file: None,
         });
-    }
-
-    /// Reports gaps and overlaps between segments. In a WAL, gaps are the normal result of
-    /// deletion.
-    pub(crate) fn check_order(&mut self) {
-        if !self.owner_is_partition() {
-            return;
-        }
-        for index in 1..self.segments.len() {
-            let next_base = self.segments[index].id.base;
-            let previous = &mut self.segments[index - 1];
-            let end = previous.totals.end;
-            if end < next_base {
-                self.report.damage.push(Damage {
-                    segment: previous.id,
-                    at: previous.totals.len,
-                    from: end,
-                    until: next_base,
-                });
-                previous.totals.missing += next_base.0 - end.0;
-                previous.totals.end = next_base;
-            } else if end > next_base {
-                self.report.notes.push(format!(
-                    "{}: its records from {next_base} on are in the next segment as well; that one counts",
-                    file_name(previous.id)
-                ));
-                previous.totals.end = next_base;
-            }
-        }
     }
 }
 

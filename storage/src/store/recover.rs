@@ -191,6 +191,9 @@ impl Store {
                 .segments(&listing.segments, list, meta.as_ref(), epoch)
                 .await?;
             recovery.check_order();
+            if let Some(meta) = &meta {
+                recovery.check_end(meta);
+            }
 
             let mut report = recovery.report;
             report.segments = recovery.segments.len();

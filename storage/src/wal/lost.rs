@@ -66,6 +66,27 @@ impl Inner {
         listed.inspect_err(|_| self.has_unlisted_loss.set(true))
     }
 
+    /// Whether entries may wait in a segment that the list on the disk does not name.
+    pub(super) fn may_have_unlisted_entries(&self) -> bool {
+        let is_any_waiting = self.waiting().offsets.first().is_some();
+        is_any_waiting && self.store.state.borrow().has_unlisted_segment()
+    }
+
+    /// Saves the list if entries wait in a new segment. Only the list tells a lost file from one
+    /// that was deleted because it was done.
+    pub(super) async fn list_waiting_segments(&self) -> Result<(), StorageError> {
+        if !self.may_have_unlisted_entries() {
+            return Ok(());
+        }
+
+        self.prepare_save().await?;
+        match self.store.persist_list().await {
+            // No entry depends on the list, and the next checkpoint tries again.
+            Err(error) if error.is_full() => Ok(()),
+            result => result,
+        }
+    }
+
     /// Deletes a sealed segment whose entries are all done, or moves it to `damaged/` if some were
     /// lost.
     pub(super) async fn retire_segment(&self, id: SegmentId) -> Result<(), StorageError> {

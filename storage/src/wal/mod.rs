@@ -364,8 +364,9 @@ impl Wal {
     pub async fn checkpoint(&self) -> Result<(), StorageError> {
         self.0.clean().await?;
 
-        // This needs space, so it comes after the deletions.
-        self.0.save_done().await
+        // These need space, so they come after the deletions.
+        self.0.save_done().await?;
+        self.0.list_waiting_segments().await
     }
 
     /// The periodic form of [`Self::checkpoint`]. It saves only the frontier, unless an entry has
@@ -410,7 +411,10 @@ impl Wal {
 
     /// Whether a checkpoint has work even if no further entry is done.
     pub fn needs_checkpoint(&self) -> bool {
-        self.0.has_unsaved_ranges() || self.has_deletable_segment() || self.0.has_unsaved_end()
+        self.0.has_unsaved_ranges()
+            || self.has_deletable_segment()
+            || self.0.has_unsaved_end()
+            || self.0.may_have_unlisted_entries()
     }
 
     /// Counts of work.

@@ -24,6 +24,7 @@ mod journal;
 mod large;
 mod log;
 mod long_copies;
+mod missing_files;
 mod model;
 mod other_disks;
 mod power;
