@@ -28,7 +28,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub(crate) const STAGED_FILE: &str = "staged.json";
 const PARTITIONS: &str = "partitions";
 const DELETING: &str = "deleting";
-const STAGING: &str = "staging";
+pub(crate) const STAGING: &str = "staging";
 pub(crate) const ASIDE: &str = "aside";
 pub(crate) const DAMAGED: &str = "damaged";
 pub(crate) const ACKED_FILE: &str = "acked";

@@ -130,6 +130,17 @@ pub fn bound_marks(marks: &mut Marks) {
 }
 
 impl SegmentList {
+    /// Where a WAL ended when this list was written, as far as its marks tell; 0 for a partition. A
+    /// segment that begins below that and is not listed was being deleted, since the list is
+    /// written before the file is removed.
+    pub(crate) fn wal_end(&self) -> Offset {
+        let ends = self.marks.values().map(|(_, end)| *end);
+        match self.owner {
+            Owner::Wal(_) => ends.max().unwrap_or(Offset(0)),
+            Owner::Partition(_) => Offset(0),
+        }
+    }
+
     /// The file's bytes.
     pub fn encode(&self) -> Vec<u8> {
         let len = HEAD + self.entries.len() * ENTRY + self.marks.len() * MARK + 4;

@@ -1,24 +1,27 @@
 //! `narad verify`: checks every checksum in a data directory.
 //!
-//! Invariants: a healthy directory has no problems. A torn tail, which recovery removes, is
-//! distinguished from damage, which stays.
+//! Invariants: a healthy directory has no problems, wherever a crash or a power cut has stopped its
+//! node. A torn tail, which recovery removes, is distinguished from damage, which stays.
 
-use super::{owner_of, scan};
+mod segments;
+
+use super::owner_of;
 use crate::disk::{list_dir_blocking, read_small_blocking};
 use crate::error::StorageError;
 use crate::format::FormatError;
 use crate::format::journal::{self, Content};
-use crate::format::list::{ListEntry, SegmentList, Totals};
+use crate::format::list::{ListEntry, SegmentList};
 use crate::format::meta::{self, Meta};
-use crate::format::segment::{Owner, SegmentIdent, file_name, parse_file_name};
-use crate::layout::DAMAGED;
-use crate::layout::{LIST_FILE, META_FILE};
-use crate::limits::{JOURNAL_MAX_BYTES, MAX_LIST_BYTES};
-use crate::scan::{Hole, ScanEvent};
+use crate::format::progress::Progress;
+use crate::format::segment::{Owner, parse_file_name};
+use crate::layout::{ASIDE, DAMAGED, LIST_FILE, META_FILE, STAGED_FILE, STAGING};
+use crate::limits::{JOURNAL_MAX_BYTES, MAX_LIST_BYTES, MAX_STAGED_FILE_BYTES};
+use crate::store::age::JUST_STORED;
 use crate::store::missing::MissingSegment;
 use narad_core::ids::Offset;
 use narad_core::manifest::SegmentId;
 use narad_core::plural::count_with_noun;
+use segments::Expected;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 
@@ -122,19 +125,84 @@ fn read_meta(dir: &Path, out: &mut LogReport) -> Result<Option<Meta>, StorageErr
     Ok(file.newest)
 }
 
-fn read_list(dir: &Path, out: &mut LogReport) -> Result<Vec<ListEntry>, StorageError> {
+fn read_list(dir: &Path, out: &mut LogReport) -> Result<Option<SegmentList>, StorageError> {
     let path = dir.join(LIST_FILE);
     let bytes = read_small_blocking(&path, MAX_LIST_BYTES)
         .map_err(|e| StorageError::io("read", &path, e))?;
     match bytes.map(|b| SegmentList::decode(&b)) {
-        None => Ok(Vec::new()),
-        Some(Ok(list)) => Ok(list.entries),
+        None => Ok(None),
+        Some(Ok(list)) => Ok(Some(list)),
         Some(Err(FormatError::Newer(version))) => Err(newer(&path, version)),
         Some(Err(FormatError::Damaged(problem))) => {
             out.problems.push(format!("{LIST_FILE}: {problem}"));
-            Ok(Vec::new())
+            Ok(None)
         }
     }
+}
+
+/// What a move has saved as copied, in the form of sealed segments.
+fn read_progress(dir: &Path) -> Result<Vec<ListEntry>, StorageError> {
+    let path = dir.join(STAGED_FILE);
+    let bytes = read_small_blocking(&path, MAX_STAGED_FILE_BYTES)
+        .map_err(|e| StorageError::io("read", &path, e))?;
+    let Some(bytes) = bytes else {
+        return Ok(Vec::new());
+    };
+
+    let progress = Progress::decode(&path, &bytes)?;
+    let entries = progress.segments.iter().map(|saved| ListEntry {
+        id: saved.id(),
+        totals: saved.totals(),
+        active: false,
+        stored: JUST_STORED,
+    });
+    Ok(entries.collect())
+}
+
+/// Whether a move was still writing this copy. One that was rolled back may have kept its mark.
+fn is_in_progress(dir: &Path, meta: Option<&Meta>) -> bool {
+    let parent = dir.parent().unwrap_or(dir);
+    let install_mark = meta.and_then(|meta| meta.install);
+
+    parent.ends_with(STAGING)
+        || parent.ends_with(ASIDE)
+        || install_mark.is_some_and(|mark| !mark.is_captured())
+}
+
+/// Reads what the small files say about the segments.
+fn read_expected<'a>(
+    dir: &'a Path,
+    owner: Owner,
+    meta: Option<&Meta>,
+    report: &mut LogReport,
+) -> Result<Expected<'a>, StorageError> {
+    let mut expected = Expected {
+        dir,
+        owner,
+        entries: Vec::new(),
+        wal_end: Offset(0),
+        start: Offset(0),
+        durable_end: Offset(0),
+        is_in_progress: is_in_progress(dir, meta),
+    };
+
+    if expected.is_in_progress {
+        report.notes.push(format!(
+            "a copy in progress: only the bytes that {STAGED_FILE} names count"
+        ));
+        expected.entries = read_progress(dir)?;
+        return Ok(expected);
+    }
+
+    if let Some(meta) = meta {
+        expected.start = meta.start;
+        expected.durable_end = meta.durable_end;
+    }
+    if let Some(list) = read_list(dir, report)? {
+        expected.wal_end = list.wal_end();
+        expected.entries = list.entries;
+    }
+    Ok(expected)
 }
 
 fn verify_journal(dir: &Path, meta: &Meta, report: &mut LogReport) {
@@ -187,17 +255,7 @@ fn verify_log(dir: &Path) -> Result<LogReport, StorageError> {
         verify_journal(dir, meta, &mut report);
     }
 
-    let install_mark = meta.and_then(|meta| meta.install);
-    let list = if install_mark.is_some_and(|mark| !mark.is_captured()) {
-        report.notes.push(
-            "a copy without a capture: its move was interrupted, and its list does not count"
-                .into(),
-        );
-        Vec::new()
-    } else {
-        read_list(dir, &mut report)?
-    };
-
+    let expected = read_expected(dir, owner, meta, &mut report)?;
     let names = list_dir_blocking(dir).map_err(|e| StorageError::io("list", dir, e))?;
     let mut ids: Vec<SegmentId> = names
         .iter()
@@ -210,32 +268,7 @@ fn verify_log(dir: &Path) -> Result<LogReport, StorageError> {
     report.frontier = meta.map_or(report.start, |meta| meta.frontier.0);
     report.end = report.start;
 
-    let durable_end = meta.map_or(Offset(0), |meta| meta.durable_end);
-    let compacted_offsets = verify_segments(dir, owner, &ids, &list, durable_end, &mut report)?;
-    if matches!(owner, Owner::Wal(_)) {
-        // Delivered entries are deleted with their segments.
-        report.end = report.end.max(report.frontier);
-        // Segments after a sealed one may have been deleted too, and sequences are skipped after a
-        // torn tail.
-        if list
-            .last()
-            .is_some_and(|last| !last.active && ids.last() == Some(&last.id))
-        {
-            report.end = report.end.max(durable_end.0);
-        }
-    }
-
-    if report.end < durable_end.0 {
-        report.missing = report.missing.saturating_add(durable_end.0 - report.end);
-        report.problems.push(format!(
-            "offsets {} to {durable_end} are missing at the end",
-            report.end
-        ));
-        report.end = durable_end.0;
-    }
-    // Offsets that a compaction had left out are no loss.
-    report.missing = report.missing.saturating_sub(compacted_offsets);
-
+    expected.verify_segments(&ids, &mut report)?;
     if matches!(owner, Owner::Wal(_)) {
         report_earlier_losses(dir, &mut report)?;
     }
@@ -254,172 +287,4 @@ fn report_earlier_losses(dir: &Path, report: &mut LogReport) -> Result<(), Stora
         ));
     }
     Ok(())
-}
-
-/// Checks the segment files but those that a compacted one has replaced, and that none of the list
-/// is missing. Returns how many offsets of the gaps that missing files leave had no record.
-fn verify_segments(
-    dir: &Path,
-    owner: Owner,
-    ids: &[SegmentId],
-    list: &[ListEntry],
-    durable_end: Offset,
-    report: &mut LogReport,
-) -> Result<u64, StorageError> {
-    let mut compacted: Vec<(SegmentId, Offset)> = Vec::new();
-    let is_replaced = |id, replacements: &[(SegmentId, Offset)]| {
-        replacements
-            .iter()
-            .any(|(replacements, end)| replacements.replaces(*end, id))
-    };
-    for (index, id) in ids.iter().enumerate() {
-        let next = ids.get(index + 1);
-        if next.is_some_and(|next| next.replaces(next.base, *id)) || is_replaced(*id, &compacted) {
-            report.notes.push(format!(
-                "{}: replaced by a compacted segment; the next start deletes it",
-                file_name(*id)
-            ));
-            continue;
-        }
-
-        let entry = list.iter().find(|e| e.id == *id);
-        let end = verify_segment(
-            dir,
-            owner,
-            *id,
-            entry,
-            next.map(|next| next.base),
-            durable_end,
-            report,
-        )?;
-        compacted.extend(id.is_compacted().then_some((*id, end)));
-    }
-
-    let mut compacted_offsets = 0;
-    for entry in list {
-        if !ids.contains(&entry.id)
-            && entry.totals.end.0 > report.start
-            && !is_replaced(entry.id, &compacted)
-        {
-            report
-                .problems
-                .push(format!("{}: the file is gone", file_name(entry.id)));
-            let record_count = entry.totals.lost_records(&Totals::empty(entry.id.base));
-            if ids.first().is_some_and(|first| entry.id < *first) {
-                // No gap between two files has counted these.
-                report.missing = report.missing.saturating_add(record_count);
-            } else {
-                compacted_offsets = (entry.totals.end.0 - entry.id.base.0 - record_count)
-                    .saturating_add(compacted_offsets);
-            }
-        }
-    }
-    Ok(compacted_offsets)
-}
-
-/// Returns the segment's end.
-fn verify_segment(
-    dir: &Path,
-    owner: Owner,
-    id: SegmentId,
-    entry: Option<&ListEntry>,
-    next: Option<Offset>,
-    durable_end: Offset,
-    report: &mut LogReport,
-) -> Result<Offset, StorageError> {
-    let name = file_name(id);
-    let path = dir.join(&name);
-    let len = std::fs::metadata(&path)
-        .map_err(|e| StorageError::io("look at", &path, e))?
-        .len();
-    let sealed_entry = entry.filter(|e| !e.active);
-    let scan_end = sealed_entry.map_or(len, |e| e.totals.len.min(len));
-
-    let mut holes: Vec<Hole> = Vec::new();
-    let mut repeated_frames = 0u64;
-    let ident = SegmentIdent { owner, id };
-    let mut sink = |event| match event {
-        ScanEvent::Frame { .. } => {}
-        ScanEvent::Hole(hole) => holes.push(hole),
-        ScanEvent::Repeated { .. } => repeated_frames += 1,
-    };
-    let mut scanner = scan(&path, ident, scan_end, &mut sink)?;
-    scanner.finish(&mut sink);
-
-    let edge = *scanner.edge();
-    let durable = durable_end
-        .max(scanner.max_durable_end())
-        .max(entry.map_or(Offset(0), |e| e.totals.end));
-    if scanner.header_damaged() && edge.records > 0 {
-        report.problems.push(format!("{name}: damaged header"));
-    }
-    if repeated_frames > 0 {
-        report.problems.push(format!(
-            "{name}: {} offsets",
-            count_with_noun(repeated_frames, "frame repeats", "frames repeat")
-        ));
-    }
-
-    // Only the newest segment can have a torn tail, which was never acked and is no damage.
-    let is_newest = next.is_none() && sealed_entry.is_none() && !id.is_compacted();
-    let torn_hole = holes
-        .iter()
-        .find(|hole| is_newest && hole.from >= durable && hole.until != Some(hole.from));
-    let (mut totals, cut_position) =
-        torn_hole.map_or((edge, u64::MAX), |hole| (hole.before, hole.before.len));
-    report.torn_bytes += torn_hole.map_or(0, |hole| hole.to.max(edge.len) - hole.before.len);
-
-    for hole in holes.iter().filter(|hole| hole.before.len < cut_position) {
-        if hole.until.is_none() && (hole.from >= durable || id.is_compacted()) {
-            // The footer follows the last frame of a sealed segment.
-            continue;
-        }
-        report.problems.push(format!(
-            "{name}: byte {}: offsets {} to {} are damaged",
-            hole.before.len,
-            hole.from,
-            hole.until.unwrap_or(hole.from)
-        ));
-    }
-
-    if let Some(entry) = sealed_entry {
-        if len < entry.totals.len {
-            report.problems.push(format!(
-                "{name}: {len} bytes long, the list says {}",
-                entry.totals.len
-            ));
-        } else if scanner.digest() != entry.totals.digest {
-            report.problems.push(format!(
-                "{name}: digest {:08x}, the list says {:08x}",
-                scanner.digest(),
-                entry.totals.digest
-            ));
-        }
-        totals.missing = entry.totals.lost_records(&totals);
-        if totals.end < entry.totals.end {
-            report.problems.push(format!(
-                "offsets {} to {} are missing behind {name}",
-                totals.end, entry.totals.end
-            ));
-            totals.end = entry.totals.end;
-        }
-    }
-
-    // In a WAL, a gap before the next segment is the normal result of deletion.
-    if let Some(next) = next
-        && totals.end < next
-        && matches!(owner, Owner::Partition(_))
-    {
-        totals.missing += next.0 - totals.end.0;
-        report.problems.push(format!(
-            "offsets {} to {next} are missing behind {name}",
-            totals.end
-        ));
-    }
-
-    report.records += totals.records;
-    report.missing = report.missing.saturating_add(totals.missing);
-    report.bytes += totals.len;
-    report.end = report.end.max(totals.end.0);
-    Ok(totals.end)
 }

@@ -123,6 +123,7 @@ impl Recovery<'_> {
         epoch: Epoch,
     ) -> Result<(), StorageError> {
         let start = meta.map_or(Offset(0), |meta| meta.start);
+        let wal_end = list.as_ref().map_or(Offset(0), SegmentList::wal_end);
         let (mut entries, marks): (Vec<ListEntry>, _) =
             list.map_or_else(Default::default, |list| (list.entries, list.marks));
         self.marks = marks;
@@ -149,8 +150,10 @@ impl Recovery<'_> {
                     format!("is of epoch {}, this copy is of epoch {epoch}", id.epoch),
                 ));
             }
-            // A compacted segment was whole before it got its name, so it has no torn tail.
-            let is_newest = next.is_none() && !id.is_compacted();
+            // A compacted segment was whole before it got its name, so it has no torn tail. One
+            // that was being deleted was sealed, and the log may have gone on in deleted ones.
+            let was_being_deleted = entry.is_none() && id.base < wal_end;
+            let is_newest = next.is_none() && !id.is_compacted() && !was_being_deleted;
             match entry {
                 // A sealed entry is trusted without a scan, if its file is long enough.
                 Some(entry) if !entry.active && entry.totals.len <= *len => {

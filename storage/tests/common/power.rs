@@ -414,12 +414,16 @@ pub fn moved(events: &[Event], from: &Path, to: &Path) -> Vec<Event> {
         .collect()
 }
 
+/// Writes an image to the directory `to`, and checks that `narad verify` finds no damage in it.
 pub fn store(files: &Files, from: &Path, to: &Path) {
     for (path, bytes) in files {
         let target = to.join(path.strip_prefix(from).unwrap());
         fs::create_dir_all(target.parent().unwrap()).unwrap();
         fs::write(target, bytes).unwrap();
     }
+
+    let report = narad_storage::offline::verify(to).unwrap();
+    assert!(report.is_clean(), "{report:?}");
 }
 
 pub fn acked(events: &[Event]) -> u64 {

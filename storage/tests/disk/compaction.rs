@@ -132,7 +132,6 @@ fn every_image_after_a_power_cut_has_the_kept_records() {
             files.retain(|path, _| !path.ends_with("meta") || rng.random_ratio(7, 8));
             store(&files, &live, &at);
 
-            expect_clean(&at);
             let log = open(&at).await;
             expect_kept(&log, 12).await;
             expect_spared(&log, &read_all(&log).await.0, "");

@@ -42,5 +42,6 @@ mod shared_flush;
 mod shared_saves;
 mod slot_files;
 mod staging;
+mod verify;
 mod wal;
 mod wal_outages;
