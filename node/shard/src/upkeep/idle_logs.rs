@@ -45,7 +45,8 @@ pub(crate) async fn release_idle_log_resources(shard: Rc<Shard>) {
 }
 
 /// Saves the end of each log that has not grown since the last pass, and returns the other unsaved
-/// ends. A log that grows needs no save, since each write vouches for the one before it.
+/// ends. In a log that grows, each write vouches for the one before it. That needs one save for each
+/// segment, or nothing would tell that the newest file is missing.
 async fn save_quiet_ends(
     shard: &Shard,
     before: &BTreeMap<CopyId, Offset>,
@@ -57,7 +58,8 @@ async fn save_quiet_ends(
             continue;
         };
 
-        if before.get(&partition.copy) != Some(&end) {
+        let has_grown = before.get(&partition.copy) != Some(&end);
+        if has_grown && !log.has_unsaved_segment() {
             unsaved.insert(partition.copy, end);
         } else if let Err(error) = log.persist_meta().await {
             tracing::warn!(copy = %partition.copy, %error, "failed to save the end of a quiet log; retrying");
