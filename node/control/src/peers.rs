@@ -89,7 +89,7 @@ impl ControlCore {
         let asked = async {
             let call = self.control_pool.node(addr).await?.info_request();
             let response = call.send().promise.await?;
-            Ok::<_, WireError>(convert::read_node(response.get()?.get_info()?)?)
+            convert::read_node(response.get()?.get_info()?)
         };
         let timeout = Duration::from_millis(limits::JOIN_CONNECT_TIMEOUT_MS);
         let answer = rpc::with_deadline(timeout, asked).await;
