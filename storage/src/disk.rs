@@ -47,7 +47,7 @@ pub use flush::Flush;
 pub(crate) use flush::sync_together;
 pub(crate) use low_priority::{LowPriority, flush_file};
 pub use names::change_names;
-use open::open_direct;
+use open::{Mode, open_direct};
 pub(crate) use priority::PriorityWrite;
 pub use priority::{wait_for_priority_writes, wake_copies, with_low_priority, with_write_priority};
 pub use progress::take_write_progress;
@@ -143,24 +143,30 @@ pub(crate) struct DiskFile {
 impl DiskFile {
     /// Opens an existing file.
     pub(crate) async fn open(path: &Path) -> Result<Rc<Self>> {
-        Self::open_with(path, false, false).await
+        Self::open_with(path, Mode::Write, false).await
+    }
+
+    /// As [`Self::open`], for a handle on which every write fails.
+    pub(crate) async fn open_read_only(path: &Path) -> Result<Rc<Self>> {
+        Self::open_with(path, Mode::Read, false).await
     }
 
     /// Creates the file or opens an existing one. The directory is not synced.
     pub(crate) async fn create(path: &Path) -> Result<Rc<Self>> {
-        Self::open_with(path, true, false).await
+        Self::open_with(path, Mode::Create, false).await
     }
 
     /// As [`Self::create`], with O_DSYNC: for a small file that gets only durable writes.
     pub(crate) async fn create_synced(path: &Path) -> Result<Rc<Self>> {
-        Self::open_with(path, true, true).await
+        Self::open_with(path, Mode::Create, true).await
     }
 
-    fn open_with(path: &Path, create: bool, dsync: bool) -> LocalBoxFuture<'_, Result<Rc<Self>>> {
+    fn open_with(path: &Path, mode: Mode, dsync: bool) -> LocalBoxFuture<'_, Result<Rc<Self>>> {
         Box::pin(async move {
             let fail = |e| StorageError::io("open", path, e);
+            let create = mode == Mode::Create;
             fault::before(&Op::Open { path, create }).map_err(fail)?;
-            let file = bounded(open_direct(path, create, dsync))
+            let file = bounded(open_direct(path, mode, dsync))
                 .await
                 .map_err(fail)?;
             fault::after(&Op::Open { path, create });
@@ -184,7 +190,7 @@ impl DiskFile {
         if let Some((file, _)) = &*self.dsync_file.borrow() {
             return Some(file.clone());
         }
-        match bounded(open_direct(&self.path, false, true)).await {
+        match bounded(open_direct(&self.path, Mode::Write, true)).await {
             Ok(file) => {
                 let file = Rc::new(file);
                 self.dsync_file

@@ -132,6 +132,12 @@ impl StorageError {
     pub fn is_full(&self) -> bool {
         self.os_error().is_some_and(is_full)
     }
+
+    /// Whether the file system is read-only, or the file is immutable.
+    pub(crate) fn is_read_only(&self) -> bool {
+        let code = self.os_error().and_then(io::Error::raw_os_error);
+        matches!(code, Some(nix::libc::EROFS | nix::libc::EPERM))
+    }
 }
 
 pub(crate) fn is_full(error: &io::Error) -> bool {

@@ -400,7 +400,7 @@ impl Log {
             return Ok(Some(totals.digest));
         }
 
-        let Some(file) = self.0.segment_file(segment).await? else {
+        let Some(file) = self.0.readable_segment_file(segment).await? else {
             return Ok(None);
         };
         let ident = self.0.ident(segment);

@@ -11,9 +11,18 @@ use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::path::Path;
 
-pub(super) async fn open_direct(path: &Path, create: bool, dsync: bool) -> io::Result<DmaFile> {
+/// What a handle may do. Each mode includes the one before it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Mode {
+    Read,
+    Write,
+    Create,
+}
+
+pub(super) async fn open_direct(path: &Path, mode: Mode, dsync: bool) -> io::Result<DmaFile> {
     let mut options = OpenOptions::new();
-    options.read(true).write(true).create(create).mode(0o640);
+    options.read(true).write(mode != Mode::Read);
+    options.create(mode == Mode::Create).mode(0o640);
     let pinned = options.buffered_open(path).await.map_err(system_error)?;
     options
         .create(false)
@@ -58,7 +67,7 @@ mod tests {
                 let mut opened = 0;
                 let mut missed = 0;
                 while opened < 300 || missed < 300 {
-                    match open_direct(&here, false, false).await {
+                    match open_direct(&here, Mode::Write, false).await {
                         Ok(_) => opened += 1,
                         Err(error) => {
                             assert_eq!(error.kind(), io::ErrorKind::NotFound);

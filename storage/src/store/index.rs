@@ -135,7 +135,7 @@ impl Store {
                 Some(_) | None => return Ok(()),
             }
         };
-        let Some(file) = self.segment_file(id).await? else {
+        let Some(file) = self.readable_segment_file(id).await? else {
             return Ok(());
         };
         let points = self.read_footer(&file, self.ident(id).seed(), len).await?;
@@ -168,7 +168,7 @@ impl Store {
             Some(segment) => segment.unindexed,
             None => return Ok(()),
         };
-        let Some(file) = self.segment_file(id).await? else {
+        let Some(file) = self.readable_segment_file(id).await? else {
             return Ok(());
         };
 

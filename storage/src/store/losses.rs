@@ -106,7 +106,7 @@ impl Store {
     }
 
     async fn scan_losses(&self, id: SegmentId, totals: Totals) -> Option<Vec<Loss>> {
-        let file = self.segment_file(id).await.ok()??;
+        let file = self.readable_segment_file(id).await.ok()??;
         let mut holes = Vec::new();
         let mut sink = |event| match event {
             ScanEvent::Hole(hole) if holes.len() < MAX_HOLES => holes.push(hole),

@@ -394,6 +394,24 @@ impl Store {
         }
     }
 
+    /// As [`Self::segment_file`], for a reader. It also works after an error has made the file
+    /// system read-only. Such a handle is not kept, or it would fail a write after the repair.
+    pub(crate) async fn readable_segment_file(
+        &self,
+        id: SegmentId,
+    ) -> Result<Option<Rc<DiskFile>>, StorageError> {
+        match self.segment_file(id).await {
+            Err(error) if error.is_read_only() => {}
+            outcome => return outcome,
+        }
+
+        let opened = DiskFile::open_read_only(&self.path_of(id)).await;
+        match self.is_gone(id) {
+            true => Ok(None),
+            false => opened.map(Some),
+        }
+    }
+
     /// Returns the file of a segment, and opens it if necessary. Returns `None` if the segment has
     /// been removed from the log.
     pub(crate) async fn segment_file(

@@ -275,7 +275,7 @@ impl Store {
 
             // A compacted segment may have taken this one's place, so the caller looks the offset
             // up again.
-            let Some(file) = self.segment_file(id).await? else {
+            let Some(file) = self.readable_segment_file(id).await? else {
                 return Ok(Source::Segment(id));
             };
             let max_chunk_bytes = self.options.io_chunk_bytes as u64;
@@ -395,7 +395,7 @@ impl Store {
     async fn read_piece(&self, id: SegmentId, next: Offset, end: Offset) -> Option<ReadAhead> {
         let piece = self.state.borrow().pieces.containing(next);
         let piece = piece.filter(|piece| end <= piece.offsets.to && !id.is_compacted())?;
-        let file = self.segment_file(id).await.ok()??;
+        let file = self.readable_segment_file(id).await.ok()??;
         let (records, read) = piece.read(&file).await?;
         let mut state = self.state.borrow_mut();
         state.work.reads += 1;

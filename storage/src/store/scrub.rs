@@ -137,7 +137,7 @@ impl Store {
         let Some(known_totals) = known_totals else {
             return Ok(());
         };
-        let Some(file) = self.segment_file(id).await? else {
+        let Some(file) = self.readable_segment_file(id).await? else {
             return Ok(());
         };
 

@@ -31,6 +31,7 @@ mod power;
 mod power_moves;
 mod promotion;
 mod read_cost;
+mod read_only;
 mod read_progress;
 mod readers;
 mod recovery;
