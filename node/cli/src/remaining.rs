@@ -147,7 +147,10 @@ impl RemainingRecordCounts {
         lines.extend(
             blocks.filter_map(|(cause, count)| describe_records(*count, &self.explain(*cause))),
         );
-        lines.extend(named(&self.failed, "has failed, and its records wait: "));
+        lines.extend(named(
+            &self.failed,
+            "has failed, and its records may wait: ",
+        ));
         lines
     }
 

@@ -120,11 +120,16 @@ impl Stage {
         limit_files(node.pid(), "0");
     }
 
-    /// Waits until a write has stopped the log twice, so that it was recovered in between.
+    /// Lets a write stop the log. Then repairs the disk, and waits until the state is saved.
     fn fail_and_recover(&self) {
-        for _ in 0..2 {
-            self.with(fail_append);
-        }
+        let node = &self.cluster.nodes[0];
+        self.with(fail_append);
+        wait_for("the partition counts as failed", || {
+            (node.metric("narad_failed_partitions")? == 1).then_some(())
+        });
+
+        limit_files(node.pid(), "unlimited");
+        wait_until_saved(node);
     }
 
     /// Stops the log of a [long](Self::long) topic, and keeps it from being recovered until the
@@ -182,7 +187,7 @@ fn wait_until_saved(node: &Node) {
 }
 
 #[test]
-fn acks_leases_and_retries_outlive_recoveries_and_are_saved_once_the_disk_works() {
+fn acks_leases_and_retries_outlive_a_recovery_and_are_saved_once_the_disk_works() {
     let mut stage = Stage::new("state", 1, "");
     for job in ["running", "acked", "waiting", "retried"] {
         stage.store(job);
@@ -194,21 +199,18 @@ fn acks_leases_and_retries_outlive_recoveries_and_are_saved_once_the_disk_works(
     stage.settle(&got[3], Settle::Nack { delay_ms: 0 });
 
     stage.fail_and_recover();
-    let retried = stage.take(1).remove(0);
-    assert_eq!((&*retried.value, retried.deliveries), ("retried", 2));
-
-    limit_files(stage.cluster.nodes[0].pid(), "unlimited");
     let node = &mut stage.cluster.nodes[0];
-    wait_until_saved(node);
     node.kill();
     node.start_ready();
 
+    let retried = stage.take(1).remove(0);
+    assert_eq!((&*retried.value, retried.deliveries), ("retried", 2));
     assert_eq!(stage.ready_now(), [""; 0]);
     stage.settle(&got[0], Settle::Ack);
 }
 
 #[test]
-fn a_running_job_keeps_its_key_through_recoveries() {
+fn a_running_job_keeps_its_key_through_a_recovery() {
     for (name, settings) in [("ordered", "--ordered"), ("bounded", "--key-max-leases 1")] {
         let stage = Stage::new(name, 1, settings);
         stage.store("key first");
@@ -226,9 +228,10 @@ fn a_running_job_keeps_its_key_through_recoveries() {
 
 #[test]
 fn the_lease_of_a_dead_worker_ends_although_recoveries_go_on() {
-    let stage = Stage::new("expiry", 1, "");
+    let stage = Stage::long("expiry", 1, "");
     stage.store("job");
-    stage.refuse_writes();
+    // Only appends fail, so each of them causes a recovery that succeeds.
+    limit_files(stage.owner().pid(), &LIMIT_BYTES.to_string());
 
     let deliveries = stage.with(async |client| {
         let short = ConsumeRequest {

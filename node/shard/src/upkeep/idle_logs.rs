@@ -45,8 +45,8 @@ pub(crate) async fn release_idle_log_resources(shard: Rc<Shard>) {
 }
 
 /// Saves the end of each log that has not grown since the last pass, and returns the other unsaved
-/// ends. In a log that grows, each write vouches for the one before it. That needs one save for each
-/// segment, or nothing would tell that the newest file is missing.
+/// ends. In a log that grows, each write vouches for the one before it. That needs one save for
+/// each segment, or nothing would tell that the newest file is missing.
 async fn save_quiet_ends(
     shard: &Shard,
     before: &BTreeMap<CopyId, Offset>,
