@@ -5,7 +5,7 @@ use crate::check::TRIMMED;
 use crate::damage::{self, Part};
 use crate::dedup::DUPLICATE;
 use crate::disk::{Health, list};
-use crate::history::{ANSWERED, ORDERLY, Recorder, Span, now};
+use crate::history::{ANSWERED, ORDERLY, Recorder};
 use crate::load::Job;
 use crate::order::{IN_ORDER, IN_TURN};
 use crate::plan::Fault::{self, *};
@@ -363,10 +363,8 @@ fn runs_no_job_twice(options: &Options, restarts: usize) {
             assert_eq!(no, 0, "unanswered handovers");
             answered += yes;
             world.load.clone().hold_across(|| {
-                let began = now();
                 world.machines[host].signal(Signal::SIGTERM);
                 world.heal().unwrap();
-                world.load.recorder.get().outages.push(Span(began, now()));
             });
         }
 

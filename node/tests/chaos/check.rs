@@ -9,12 +9,10 @@
 //! must fit the case: a forced promotion, for example, counts only for its own partition, and only
 //! for the time that the promoted copy may lack. Excused cases are counted by their reason.
 //!
-//! [`check`] runs all checks. These four are in this file:
+//! [`check`] runs all checks. These three are in this file:
 //!
 //! - [`losses`]: each acknowledged record was acked, and is still in a log, both in its topic and
 //!   in that topic's child. Violations are "lost" and "lost from the log".
-//! - [`copies`]: a record has one place in a topic, unless a retry or a fault explains more. The
-//!   violation is "stored twice".
 //! - [`places`]: a place holds one record. The violation is "offset used twice".
 //! - [`only_past_acks`]: neither an ack frontier nor the deletion of acked records passes an offset
 //!   before its ack was sent. Violations are "frontier ahead of acks" and "deleted before its ack".
@@ -23,9 +21,10 @@
 //! twice: ((1, 0), 7) for [12, 15]": records 12 and 15 were both seen at offset 7 of partition 0 of
 //! topic 1. `check/tests.rs` alters a correct history to show that the checks can fail.
 
-use crate::dedup::{duplicates, stored_again};
+use crate::copies::copies;
+use crate::dedup::duplicates;
 use crate::extras::{due_times, refusals};
-use crate::history::{Ack, History, Id, Key, PROMOTION, Place, Span, Time};
+use crate::history::{Ack, History, Id, Key, Place, Span, Time};
 use crate::order::{marks, one_at_a_time, order};
 use crate::redeliveries::{held_across, redeliveries};
 use crate::retention::{ages, deleted_by, expired};
@@ -95,7 +94,7 @@ pub(crate) fn grouped<K: Ord, V>(pairs: impl Iterator<Item = (K, V)>) -> BTreeMa
     groups
 }
 
-fn topic_of(((topic, _), _): Place) -> u64 {
+pub(crate) fn topic_of(((topic, _), _): Place) -> u64 {
     topic
 }
 
@@ -104,7 +103,7 @@ pub(crate) fn promoted(history: &History, key: Key, then: Span) -> bool {
     history
         .excuses
         .iter()
-        .any(|excuse| excuse.reason == PROMOTION && excuse.key == key && excuse.acks.overlaps(then))
+        .any(|excuse| excuse.is_promotion_of(key, then))
 }
 
 /// In its topic and in that one's child, every acknowledged record was delivered until a consumer
@@ -258,43 +257,6 @@ pub(crate) fn journeys(history: &History) -> BTreeMap<(Place, Id), Span> {
             .or_insert(Span(history.sent[id].at, seen));
     }
     journeys
-}
-
-/// A record is at several places of a topic only for a reason.
-fn copies(history: &History) -> Vec<Finding> {
-    let places = grouped(
-        journeys(history)
-            .into_iter()
-            .map(|((place, id), journey)| ((topic_of(place), id), (place, journey))),
-    );
-
-    places
-        .iter()
-        .filter(|(_, places)| places.len() > 1)
-        .map(|((topic, id), places)| {
-            let sent = &history.sent[*id];
-            if sent.extras.has_id && *topic == sent.topic {
-                return stored_again(history, *id, places);
-            }
-
-            let reason = if !sent.extras.has_id && places.len() <= sent.attempts {
-                "sent again by its producer"
-            } else if places
-                .iter()
-                .any(|(place, journey)| promoted(history, place.0, *journey))
-            {
-                PROMOTION
-            } else if places
-                .iter()
-                .any(|(_, journey)| journey.overlaps_any(&history.outages))
-            {
-                "on its way during an outage"
-            } else {
-                return Err(format!("stored twice: {id} at {places:?}"));
-            };
-            Ok(format!("stored twice: {reason}"))
-        })
-        .collect()
 }
 
 /// A place holds one record: two would be the work of two owners, or of a log that forgot.

@@ -116,6 +116,9 @@ pub(crate) fn flip_at(path: &Path, at: usize, bit: u8, recorder: &Recorder) -> O
     let dir = path.parent()?;
     let frames = frames(&bytes);
     if let Some(hit) = frames.iter().position(|frame| frame.bytes.contains(&at)) {
+        let flip = key_of(dir).map(|key| (key, now()));
+        recorder.get().flips.extend(flip);
+
         // Nothing says that the last group was ever whole: the rest of it goes as a torn tail.
         let torn = segments(dir).last()? == path
             && frames.last()?.durable_end <= frames[hit].offsets.start;

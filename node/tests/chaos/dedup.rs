@@ -16,20 +16,33 @@ fn forgotten(history: &History, id: Id, place: Place, journey: Span) -> Option<&
     if promoted(history, place.0, journey) {
         Some(PROMOTION)
     } else {
-        let is_damaged = history.is_destroyed(place.0.0, id) && history.holes.contains(&place);
-        is_damaged.then_some("a flipped bit")
+        is_damaged(history, id, place).then_some("a flipped bit")
     }
 }
 
+fn is_damaged(history: &History, id: Id, place: Place) -> bool {
+    history.is_destroyed(place.0.0, id) && history.holes.contains(&place)
+}
+
 /// Judges a record with an id that is at several places of its topic. Neither a retry nor an outage
-/// is a reason.
+/// is a reason. The owner forgets the id once for each promotion, and for each damaged copy.
 pub(crate) fn stored_again(history: &History, id: Id, places: &[(Place, Span)]) -> Finding {
     let sent = &history.sent[id];
     let calls = Span(sent.at, sent.last_call.max(sent.at));
     let is_late = calls.1 - calls.0 + skew_us(history, calls) >= DEDUP_WINDOW_MS * 1_000;
+    let promotions = history.excuses.iter().filter(|excuse| {
+        let mut places = places.iter();
+        places.any(|(place, journey)| excuse.is_promotion_of(place.0, *journey))
+    });
+    let damaged = places
+        .iter()
+        .filter(|(place, _)| is_damaged(history, id, *place));
+    let forgotten_count = promotions.count() + damaged.count();
+
     let mut reasons = places.iter();
     reasons
         .find_map(|&(place, journey)| forgotten(history, id, place, journey))
+        .filter(|_| places.len() <= 1 + forgotten_count)
         .or(is_late.then_some("repeated after its window"))
         .map(|reason| format!("stored twice with an id: {reason}"))
         .ok_or_else(|| format!("stored twice despite its id: {id} at {places:?} {sent:?}"))

@@ -71,7 +71,6 @@ impl World {
         let healed = self.heal();
 
         let mut history = self.load.recorder.get();
-        history.outages.push(Span(began, now()));
         let faults = || episode.faults.iter().map(|(fault, _)| *fault);
         if struck == began || faults().any(Fault::breaks_connections) {
             history.breaks.push(Span(struck, now()));

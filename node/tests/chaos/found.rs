@@ -4,7 +4,8 @@
 use crate::cases::{play_all, without_planner};
 use crate::damage::{flip_at, segments};
 use crate::disk::Health;
-use crate::history::{Span, now};
+use crate::history::{Key, Span, now};
+use crate::machine::Machine;
 use crate::plan::{Fault, Role};
 use crate::sandbox::{sandboxed, sleep_ms};
 use crate::setup;
@@ -19,6 +20,23 @@ use nix::sys::signal::Signal;
 /// A client of the first host that outlasts a slow disk.
 fn patient() -> setup::Client {
     setup::with_deadline(&setup::client([setup::addr(0)]), PATIENCE)
+}
+
+fn refuse_writes(machine: &mut Machine) {
+    machine.trouble_begins();
+    machine.trouble.disk = true;
+    machine.disk.set(Health::RefusesData);
+}
+
+/// Appends at the first host, whose disk refuses writes, until it has opened the log once more.
+fn reopen(world: &World, key: Key) {
+    let opened = format!("log opened copy=t{}/{}@", key.0, key.1);
+    let before = world.machines[0].log().matches(&opened).count();
+
+    wait_for("the log is opened again", || {
+        let _ = world.append(0, key, 0);
+        (world.machines[0].log().matches(&opened).count() > before).then_some(())
+    });
 }
 
 #[test]
@@ -217,17 +235,10 @@ fn a_log_that_was_opened_before_the_movers_note_came_keeps_its_records() {
             world.load.recorder.get().sent[id].committed
         });
 
-        let began = now();
-        world.machines[0].trouble_begins();
-        world.machines[0].trouble.disk = true;
-        world.machines[0].disk.set(Health::RefusesData);
-        wait_for("the log is opened again", || {
-            let _ = world.append(0, coming, 0);
-            (world.machines[0].log().matches(&opened).count() > 1).then_some(())
-        });
+        refuse_writes(&mut world.machines[0]);
+        reopen(&world, coming);
 
         world.heal().unwrap();
-        world.load.recorder.get().outages.push(Span(began, now()));
         world.finish().assert_clean();
     });
 }
@@ -385,7 +396,6 @@ mod long {
                         pause(1_700).await;
                         world.network.heal();
                         load.recorder.get().breaks.push(Span(began, now()));
-                        load.recorder.get().outages.push(Span(began, now()));
                         take_for(&direct, 1_000).await;
                     });
                     futures::join!(relayed.close(), direct.close());

@@ -26,6 +26,12 @@ pub(crate) fn now() -> Time {
     BEGAN.elapsed().as_micros() as u64
 }
 
+/// When a node wrote this line of its log.
+pub(crate) fn logged_at(line: &str) -> Option<Time> {
+    let at = humantime::parse_rfc3339(line.split(' ').next()?).ok()?;
+    now().checked_sub(at.elapsed().ok()?.as_micros() as Time)
+}
+
 /// Something happened between these.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Span(pub(crate) Time, pub(crate) Time);
@@ -105,7 +111,7 @@ pub(crate) struct WaitingJob {
 }
 
 /// What was acked in a partition within `acks` may be delivered again after `event`, unless the
-/// reason is one of [`NO_EXCUSE`].
+/// reason is one of [`NO_EXCUSE`]. `redeliveries.rs` says how often.
 #[derive(Debug)]
 pub(crate) struct Excuse {
     pub(crate) reason: &'static str,
@@ -115,6 +121,16 @@ pub(crate) struct Excuse {
     pub(crate) event: Time,
 }
 
+impl Excuse {
+    /// Whether this made the partition go on from a copy that may lack what happened then.
+    pub(crate) fn is_promotion_of(&self, key: Key, then: Span) -> bool {
+        self.reason == PROMOTION && self.key == key && self.acks.overlaps(then)
+    }
+}
+
+/// Also any other end of a process whose disk refuses writes.
+pub(crate) const CRASH: &str = "not yet durable at a crash";
+pub(crate) const OLD_MEMBER: &str = "an old member";
 pub(crate) const PROMOTION: &str = "forced promotion";
 pub(crate) const UNANSWERED: &str = "move with an unanswered handover";
 pub(crate) const ANSWERED: &str = "move with an answered handover";
@@ -146,11 +162,14 @@ pub(crate) struct History {
     /// Records that were shown with the mark of a salvage, and where.
     pub(crate) salvaged: BTreeMap<Id, Place>,
     pub(crate) excuses: Vec<Excuse>,
-    /// When some node could not be reached, or could not write.
-    pub(crate) outages: Vec<Span>,
-    /// Outages in which connections may have broken.
+    /// Each crash, and each time that a node counted as dead. Either can store a record once more,
+    /// in whichever partition.
+    pub(crate) outages: Vec<(&'static str, Span)>,
+    /// Each time that all nodes were ready again.
+    pub(crate) healed: Vec<Time>,
+    /// When connections may have broken.
     pub(crate) breaks: Vec<Span>,
-    /// Outages in which a wall clock was wrong.
+    /// When a wall clock was wrong.
     pub(crate) leaps: Vec<Span>,
     /// Each setting of a wall clock: how long it lasted, and by how many ms it was ahead.
     pub(crate) clocks: Vec<(Span, i64)>,
@@ -162,6 +181,9 @@ pub(crate) struct History {
     pub(crate) destroyed: BTreeSet<Id>,
     pub(crate) destroyed_in_child: BTreeSet<Id>,
     pub(crate) holes: BTreeSet<Place>,
+    /// When a bit was flipped in a partition. A move's target may then salvage what it has copied
+    /// of that segment, which stores those records once more.
+    pub(crate) flips: Vec<(Key, Time)>,
     /// Nodes that were told to leave.
     pub(crate) dismissed: BTreeSet<String>,
     pub(crate) counts: Counts,
@@ -282,6 +304,15 @@ impl History {
         if let Some(flip) = flip {
             flip.reason = UNANSWERED;
         }
+    }
+
+    /// The partitions that have moved away from a node since that time.
+    pub(crate) fn moved_from(&self, node: &str, since: Time) -> impl Iterator<Item = Key> {
+        self.excuses
+            .iter()
+            .filter(|excuse| [ANSWERED, UNANSWERED, PROMOTION].contains(&excuse.reason))
+            .filter(move |excuse| excuse.node == node && since <= excuse.event)
+            .map(|excuse| excuse.key)
     }
 
     pub(crate) fn count(&mut self, counter: impl Into<String>, times: u64) {

@@ -4,12 +4,13 @@
 //! Invariants: a node that ends without a cause that the test gave it is a violation.
 
 use crate::disk::{Disk, list, name};
-use crate::history::{Excuse, Key, ORDERLY, Recorder, Span, Time, now, say};
+use crate::history::{CRASH, Excuse, Key, ORDERLY, Recorder, Span, Time, logged_at, now, say};
 use crate::steps::{self, Steps};
 use crate::{access, setup};
 use narad_launch::{Node, http};
 use nix::sys::signal::Signal;
 use rand::prelude::*;
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
@@ -21,6 +22,7 @@ const ACK_GRACE_US: Time = 10_000_000;
 #[derive(Default)]
 pub(crate) struct Trouble {
     since: Option<Time>,
+    /// Its disk is full, or refuses writes.
     pub(crate) disk: bool,
     pub(crate) raft: bool,
 }
@@ -35,7 +37,10 @@ pub(crate) struct Machine {
     /// The latest start, until its end has been seen.
     node: Option<Node>,
     stopping: bool,
+    /// When the last process ended, if it could not save everything.
     crashed: Option<Time>,
+    /// The acks that had to wait for the end of the disk's latest trouble.
+    saved_late: Option<Span>,
     /// Its next start is that of a restored copy.
     pub(crate) restore: bool,
     /// The host whose address it has for an episode, and the command that enters that network.
@@ -78,6 +83,7 @@ impl Machine {
             away: None,
             is_held: false,
             crashed: None,
+            saved_late: None,
             program: crate::support::program().into(),
             disk,
             trouble: Trouble::default(),
@@ -119,7 +125,11 @@ impl Machine {
         }
 
         if let Some(at) = self.crashed.take() {
-            self.excuse("not yet durable at a crash", at);
+            self.note_end(CRASH, at);
+            self.recorder
+                .get()
+                .outages
+                .push(("a crash", Span(at, now())));
         }
 
         let mut node = Node::new(&self.program, &self.id(), &self.data(), 0);
@@ -165,9 +175,11 @@ impl Machine {
         let log = self.log();
         let last = log.lines().rev().take(3).collect::<Vec<_>>().join(" / ");
         let dismissed = self.recorder.get().dismissed.contains(&id);
+        let ended_at = self.last_logged();
 
         let why = match status.code() {
-            Some(0) | None if self.stopping => return,
+            Some(0) | None if self.stopping && !self.trouble.disk => return,
+            Some(0) | None if self.stopping => "stopped on a failing disk",
             Some(1..) if self.trouble.raft && last.contains("corrupt at byte") => {
                 self.restore = true;
                 "refused damaged Raft files"
@@ -190,10 +202,23 @@ impl Machine {
             }
         };
 
-        self.crashed
-            .get_or_insert(self.trouble.since.unwrap_or_else(now));
         say(format_args!("  {id} {why}"));
-        self.recorder.get().count(format!("nodes: {why}"), 1);
+        let mut history = self.recorder.get();
+        history.count(format!("nodes: {why}"), 1);
+        history.breaks.push(Span(ended_at, now()));
+
+        let has_left = self.id() != id;
+        if !has_left {
+            self.crashed = Some(ended_at);
+        }
+    }
+
+    /// Dates the end of a process that was not killed, which the test notices only later.
+    fn last_logged(&self) -> Time {
+        let log = fs::metadata(self.disk.dir.with_extension("log")).unwrap();
+        let age = log.modified().unwrap().elapsed().unwrap_or_default();
+
+        now().saturating_sub(age.as_micros() as Time)
     }
 
     fn replace(&mut self) {
@@ -204,31 +229,41 @@ impl Machine {
         self.steps.listen(self.id(), self.recorder.clone());
     }
 
-    /// The latest acks of the partitions here may be forgotten.
-    fn excuse(&self, reason: &'static str, event: Time) {
-        let acks = Span(earliest_unsaved_ack(self.trouble.since, event), now());
+    /// Notes the end of a process, and the acks that it may not have saved.
+    fn note_end(&self, reason: &'static str, event: Time) {
+        let acks = self.unsaved_acks(event);
         let copies = list(&self.data().join("partitions"));
-        let excuses = copies
-            .iter()
-            .filter_map(|path| key_of(path))
-            .map(|key| Excuse {
-                reason,
-                key,
-                node: self.id(),
-                acks,
-                event,
-            });
-        self.recorder.get().excuses.extend(excuses);
+        let mut keys: BTreeSet<_> = copies.iter().filter_map(|path| key_of(path)).collect();
+
+        let mut history = self.recorder.get();
+        // A move may have taken what the disk held, without what it had refused.
+        if self.trouble.disk {
+            keys.extend(history.moved_from(&self.id(), acks.0));
+        }
+
+        history.excuses.extend(keys.into_iter().map(|key| Excuse {
+            reason,
+            key,
+            node: self.id(),
+            acks,
+            event,
+        }));
+    }
+
+    fn unsaved_acks(&self, event: Time) -> Span {
+        let earliest = earliest_unsaved_ack(self.trouble.since, self.saved_late, event);
+        Span(earliest, now())
     }
 
     pub(crate) fn trouble_begins(&mut self) {
         self.trouble.since.get_or_insert_with(now);
     }
 
-    pub(crate) fn excuse_failed_writes(&self) {
-        if let (true, Some(since)) = (self.trouble.disk, self.trouble.since) {
-            self.excuse("not yet durable at a disk error", since);
+    pub(crate) fn trouble_ends(&mut self) {
+        if self.trouble.disk {
+            self.saved_late = Some(self.unsaved_acks(now()));
         }
+        self.trouble = Trouble::default();
     }
 
     pub(crate) fn signal(&mut self, signal: Signal) {
@@ -237,7 +272,7 @@ impl Machine {
             if std::mem::replace(&mut self.stopping, true) {
                 return;
             }
-            self.excuse(ORDERLY, now());
+            self.note_end(ORDERLY, now());
         }
         if let Some(node) = &self.node {
             node.signal(signal);
@@ -329,8 +364,7 @@ impl Machine {
             let read = || {
                 let (topic, rest) = line.split_once(" copy=t")?.1.split_once('/')?;
                 let partition = rest.split_once('@')?.0.trim_start_matches('p');
-                let at = humantime::parse_rfc3339(line.split(' ').next()?).ok()?;
-                let at = now().checked_sub(at.elapsed().ok()?.as_micros() as Time)?;
+                let at = logged_at(line)?;
                 let source = rest.split_once(" from=")?.1.split(' ').next()?;
                 Some(((topic.parse().ok()?, partition.parse().ok()?), source, at))
             };
@@ -344,10 +378,19 @@ impl Machine {
 
 /// Saving may have stopped with the machine's trouble. But an episode's later faults can also
 /// strike a machine long after a blackout has ended its process.
-fn earliest_unsaved_ack(trouble_since: Option<Time>, event: Time) -> Time {
+fn earliest_unsaved_ack(
+    trouble_since: Option<Time>,
+    saved_late: Option<Span>,
+    event: Time,
+) -> Time {
     let stopped_saving = trouble_since.map_or(event, |since| since.min(event));
+    let earliest = stopped_saving.saturating_sub(ACK_GRACE_US);
 
-    stopped_saving.saturating_sub(ACK_GRACE_US)
+    // What a disk has refused gets the same grace as an ack, from when the disk works again.
+    match saved_late {
+        Some(acks) if earliest <= acks.1 => earliest.min(acks.0),
+        _ => earliest,
+    }
 }
 
 #[test]
@@ -357,8 +400,20 @@ fn a_fault_after_a_crash_does_not_shorten_its_excuse() {
     for (trouble_since, expected) in [(None, 2), (Some(2), 1), (Some(5), 2)] {
         let trouble_since = trouble_since.map(|graces| graces * ACK_GRACE_US);
         assert_eq!(
-            earliest_unsaved_ack(trouble_since, crash),
+            earliest_unsaved_ack(trouble_since, None, crash),
             expected * ACK_GRACE_US
         );
     }
+}
+
+#[test]
+fn only_a_crash_soon_after_a_disks_trouble_forgets_what_the_disk_refused() {
+    let refused = Span(5, 3 * ACK_GRACE_US);
+    let soon = refused.1 + ACK_GRACE_US;
+
+    assert_eq!(earliest_unsaved_ack(None, Some(refused), soon), refused.0);
+    assert_eq!(
+        earliest_unsaved_ack(None, Some(refused), soon + 1),
+        refused.1 + 1
+    );
 }

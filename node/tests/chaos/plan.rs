@@ -109,8 +109,10 @@ impl Fault {
             )
     }
 
+    /// A disk that only refuses writes breaks none. If it ends the process, the machine notes that.
     pub(crate) fn breaks_connections(self) -> bool {
-        !matches!(self, Self::Error | Self::Delay | Self::Stop | Self::Clock)
+        use Fault::*;
+        !matches!(self, Error | Delay | Stop | Clock | FullDisk | WriteErrors)
     }
 
     pub(crate) fn needs_step(self) -> bool {

@@ -3,7 +3,7 @@
 
 use crate::cases::survives;
 use crate::extras::Extras;
-use crate::history::{Excuse, Span, now, say};
+use crate::history::{Excuse, OLD_MEMBER, Span, now, say};
 use crate::plan::{self, ANY_TIME, Episode, Fault, ROLES, Role};
 use crate::setup::Options;
 use crate::world::World;
@@ -52,13 +52,10 @@ impl World {
 
     fn replace_old_program(&mut self) -> Result<(), String> {
         say("upgrading");
-        let began = now();
         self.machines[0].program = crate::support::program().into();
         self.machines[0].signal(Signal::SIGTERM);
         self.heal()?;
-        let mut history = self.load.recorder.get();
-        history.outages.push(Span(began, now()));
-        history.count("nodes: upgraded", 1);
+        self.load.recorder.get().count("nodes: upgraded", 1);
         Ok(())
     }
 
@@ -83,11 +80,10 @@ impl World {
 
         let mut history = self.load.recorder.get();
         history.upgrade = Some(upgrade);
-        history.outages.push(upgrade);
         history
             .excuses
             .extend(self.keys().into_iter().map(|key| Excuse {
-                reason: "an old member",
+                reason: OLD_MEMBER,
                 key,
                 node: String::new(),
                 acks: Span(0, now()),

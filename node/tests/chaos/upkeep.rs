@@ -114,6 +114,7 @@ pub(crate) fn purges(history: &History) -> Vec<Finding> {
         let forgotten = history.excuses.iter().find(|excuse| {
             [UNANSWERED, PROMOTION].contains(&excuse.reason)
                 && excuse.key == delivery.place.0
+                && excuse.event <= delivery.call.1
                 && excuse.acks.overlaps(purge.call)
         });
         // A call that its producer or a node has given up may still store a copy.

@@ -1,16 +1,16 @@
 //! A cluster of machines with its load, from the founding to the verdict.
 
 use crate::extras::Extras;
-use crate::history::{Counts, Id, Key, Recorder, say};
+use crate::history::{Counts, Id, Key, Recorder, now, say};
 use crate::identity::StandIn;
 use crate::load::{FULL, Job, LIGHT, Load, Running};
-use crate::machine::{Machine, Trouble};
+use crate::machine::Machine;
 use crate::sandbox::sleep_ms;
 use crate::setup::{self, Client, ORDERED, Options, PURGED, SEGMENT_BYTES, SQS_QUEUE, Topic};
 use crate::steps::Steps;
 use crate::support::PATIENCE;
 use crate::upkeep::Action;
-use crate::{access, check, disk, producer, sqs};
+use crate::{access, check, deaths, disk, producer, sqs};
 use narad_core::meta::Setting;
 use narad_launch::network::Network;
 use narad_wire::client::{Attach, Settings, TopicSettingsView, TopicView};
@@ -288,7 +288,6 @@ impl World {
                 machine.reboot(&mut self.rng);
             }
             machine.disk.heal();
-            machine.excuse_failed_writes();
             machine.set_clock(0);
             machine.signal(Signal::SIGCONT);
         }
@@ -296,10 +295,8 @@ impl World {
         if let Some(id) = newcomer {
             self.forget_newcomer(&id)?;
         }
-        for machine in &mut self.machines {
-            machine.excuse_failed_writes();
-            machine.trouble = Trouble::default();
-        }
+        self.machines.iter_mut().for_each(Machine::trouble_ends);
+        self.load.recorder.get().healed.push(now());
         Ok(())
     }
 
@@ -312,6 +309,8 @@ impl World {
         self.machines.iter().for_each(Machine::note_unanswered);
         self.machines.iter().for_each(Machine::note_bugs);
         let mut history = std::mem::take(&mut *self.load.recorder.get());
+        let logs = Vec::from_iter(self.machines.iter().map(Machine::log));
+        deaths::note(&mut history, &logs);
         match audited {
             Ok(()) => check::check(&mut history),
             Err(why) => history.violations.push(why),

@@ -6,6 +6,7 @@ use crate::history::{ANSWERED, Ack, Delivered, Excuse, ORDERLY, Sent};
 use crate::setup::RETENTION_MS;
 use narad_wire::client::{FullRecord, Record, WallMs};
 
+mod bounds;
 mod once;
 mod queues;
 
@@ -67,7 +68,7 @@ fn each_broken_promise_is_named() {
     assert_eq!(
         kinds(|h| {
             h.stored.insert((KEY, 2), 0);
-            h.outages.push(Span(0, 9));
+            h.outages.push(("a crash", Span(0, 9)));
         }),
         "stored twice"
     );

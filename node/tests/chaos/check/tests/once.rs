@@ -1,7 +1,7 @@
 //! Altered histories of records with dedup ids, and of an ordered topic.
 
 use super::*;
-use crate::history::Answer;
+use crate::history::{Answer, PROMOTION};
 use narad_core::defaults::DEDUP_WINDOW_MS;
 
 fn promote(h: &mut History, key: Key, acks: Span) {
@@ -29,7 +29,7 @@ fn repeated(change: impl FnOnce(&mut History)) -> String {
         h.sent[0].extras.has_id = true;
         h.sent[0].attempts = 2;
         h.sent[0].last_call = 15;
-        h.outages.push(Span(0, 100));
+        h.outages.push(("a crash", Span(0, 100)));
         answer(h, 0, false);
         change(h);
     })
@@ -57,6 +57,14 @@ fn neither_a_retry_nor_an_outage_excuses_a_second_copy_of_an_id() {
     assert_eq!(twice(|h| h.sent[0].last_call = 9 + WINDOW_US), TWICE);
     assert_eq!(twice(|h| h.clocks.push((Span(0, 20), 3_600_000))), TWICE);
     assert_eq!(twice(|h| h.destroyed.extend([0])), TWICE);
+
+    for (promotions, kind) in [(1, TWICE), (2, "")] {
+        let thrice = repeated(|h| {
+            h.stored.extend([((KEY, 2), 0), ((KEY, 3), 0)]);
+            (0..promotions).for_each(|_| promote(h, KEY, Span(5, 12)));
+        });
+        assert_eq!(thrice, kind);
+    }
 
     let flipped = |h: &mut History| {
         h.destroyed.insert(0);

@@ -45,6 +45,11 @@ fn a_purge_ends_what_was_acknowledged_before_it() {
     assert_eq!(after(Purge, |h| h.sent[1].attempts = 2), kind);
     assert_eq!(after(Purge, |h| h.sent[1].committed = None), kind);
     assert_eq!(after(Purge, |h| event(h, UNANSWERED)), "");
+    let before_the_handover = |h: &mut History| {
+        event(h, UNANSWERED);
+        h.excuses[0].event = 2 * LATER;
+    };
+    assert_eq!(after(Purge, before_the_handover), kind);
     assert_eq!(after(Purge, |h| h.orders[0].is_whole = false), "");
     assert_eq!(after(Purge, |h| h.sent[1].acknowledged = Some(22)), "");
 }
