@@ -4,8 +4,10 @@
 //! pass its bound, and every job of that topic must run (J17). Each topic has
 //! one partition, so offsets alone identify its records.
 
-use crate::history::{History, PROMOTION, Recorder};
+use crate::check::promoted;
+use crate::history::{History, Key, Recorder, Span, Time, now};
 use crate::load::Job;
+use crate::redeliveries::has_two_owners;
 use crate::setup::{Client, FAIR, REPLACING};
 use crate::world::World;
 use narad_core::ids::{Offset, PartitionIndex};
@@ -14,13 +16,12 @@ use narad_wire::client::{Delivery, FullRecord, Lease, Produced, Settings};
 use narad_wire::error::{ErrorCode, WireError};
 use rand::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
 
 const KEYS: [&str; 3] = ["a", "b", "c"];
 const BOUND: usize = 2;
 const VISIBILITY_MS: u32 = 5_000;
 /// A lease that was asked for less than this ago has not run out.
-const SURELY_RUNNING: Duration = Duration::from_secs(4);
+const SURELY_RUNNING_US: Time = 4_000_000;
 
 const DELIVERED: &str = "keyed jobs: delivered";
 
@@ -28,15 +29,39 @@ const DELIVERED: &str = "keyed jobs: delivered";
 #[derive(Default)]
 pub(crate) struct KeyedJobs {
     topic_ids: [u64; 2],
-    /// The highest confirmed offset of each key of the replacing topic.
-    newest: BTreeMap<Vec<u8>, Offset>,
+    /// The highest confirmed offset of each key of the replacing topic, and its produce call.
+    newest: BTreeMap<Vec<u8>, (Offset, Span)>,
     /// The values that were delivered, each of which is sent once.
     delivered: BTreeSet<Vec<u8>>,
     sent_count: u64,
     /// The unsettled leases of the fair topic, with their keys and the times of their requests.
-    held: Vec<(Vec<u8>, Lease, Instant)>,
-    /// Breaches, which count unless their topic has lost records.
-    suspicions: Vec<(&'static str, String)>,
+    held: Vec<(Vec<u8>, Lease, Time)>,
+    suspicions: Vec<Suspicion>,
+}
+
+/// A breach, which counts unless a fault has taken what the owner needed to prevent it: a key's
+/// newest record, or the leases of a key.
+struct Suspicion {
+    topic: &'static str,
+    breach: String,
+    /// Those of the newest record, or of the leased ones.
+    offsets: Vec<Offset>,
+    /// When that record was stored, or those leases were held.
+    during: Span,
+}
+
+impl Suspicion {
+    fn is_excused(&self, history: &History, key: Key) -> bool {
+        let mut offsets = self.offsets.iter();
+        let is_damaged = offsets.any(|offset| history.holes.contains(&(key, offset.0)));
+        // A wrong clock ends leases early, and a late extension then revives them.
+        let is_revived = self.topic == FAIR && self.during.overlaps_any(&history.leaps);
+        // An old owner that still serves knows neither the new one's records nor its leases.
+        let mut changes = history.excuses.iter().filter(|change| change.key == key);
+        let is_split = changes.any(|change| has_two_owners(history, change, self.during));
+
+        is_damaged || is_revived || is_split || promoted(history, key, self.during)
+    }
 }
 
 fn jobs<T>(recorder: &Recorder, work: impl FnOnce(&mut KeyedJobs) -> T) -> T {
@@ -67,6 +92,7 @@ async fn produce(
         jobs.sent_count
     });
     let record = FullRecord::new(format!("keyed-{number}")).key(key);
+    let began = now();
     let stored = client
         .produce_once_full(topic, &[record], None)
         .await?
@@ -75,7 +101,8 @@ async fn produce(
     if let Produced::Committed { offset, .. } = stored.place
         && topic == REPLACING
     {
-        jobs(recorder, |jobs| jobs.newest.insert(key.into(), offset));
+        let newest = (offset, Span(began, now()));
+        jobs(recorder, |jobs| jobs.newest.insert(key.into(), newest));
     }
     Ok(())
 }
@@ -121,12 +148,16 @@ async fn run_versions(client: &Client, recorder: &Recorder, how: Settle) -> Resu
     jobs(recorder, |jobs| {
         for job in &got {
             let newest = job.record.key.as_ref().and_then(|key| jobs.newest.get(key));
-            if newest.is_some_and(|newest| *newest > job.lease.offset) {
-                let breach = format!(
-                    "outdated: offset {} runs after {newest:?}",
-                    job.lease.offset
-                );
-                jobs.suspicions.push((REPLACING, breach));
+            if let Some(&(newest, during)) = newest
+                && newest > job.lease.offset
+            {
+                let breach = format!("outdated: offset {} runs after {newest}", job.lease.offset);
+                jobs.suspicions.push(Suspicion {
+                    topic: REPLACING,
+                    breach,
+                    offsets: vec![newest],
+                    during,
+                });
             }
         }
     });
@@ -138,14 +169,14 @@ async fn run_versions(client: &Client, recorder: &Recorder, how: Settle) -> Resu
 /// Takes what the fair topic gives, and checks each key's leases against the bound. A crash can
 /// forget a lease, so only those count that the owner still extends.
 async fn hold_fair_jobs(client: &Client, recorder: &Recorder) -> Result<(), WireError> {
-    let asked = Instant::now();
+    let asked = now();
     let got = consume(client, recorder, FAIR).await?;
     let new = got
         .into_iter()
         .map(|job| (job.record.key.unwrap_or_default(), job.lease, asked));
     let held = jobs(recorder, |jobs| {
         jobs.held
-            .retain(|(.., asked)| asked.elapsed() < SURELY_RUNNING);
+            .retain(|(.., asked)| now() - asked < SURELY_RUNNING_US);
         jobs.held.extend(new);
         jobs.held.clone()
     });
@@ -161,9 +192,15 @@ async fn hold_fair_jobs(client: &Client, recorder: &Recorder) -> Result<(), Wire
             visibility_ms: VISIBILITY_MS,
         };
         let valid_count = settle(client, FAIR, &leases, extend).await?;
-        if valid_count > BOUND && of_key().all(|(.., asked)| asked.elapsed() < SURELY_RUNNING) {
-            let breach = format!("bound passed: key {key} has {valid_count} leases");
-            jobs(recorder, |jobs| jobs.suspicions.push((FAIR, breach)));
+        let first_asked = of_key().map(|(.., asked)| *asked).min().unwrap();
+        if valid_count > BOUND && now() - first_asked < SURELY_RUNNING_US {
+            let suspicion = Suspicion {
+                topic: FAIR,
+                breach: format!("bound passed: key {key} has {valid_count} leases"),
+                offsets: leases.iter().map(|lease| lease.offset).collect(),
+                during: Span(first_asked, now()),
+            };
+            jobs(recorder, |jobs| jobs.suspicions.push(suspicion));
         }
     }
     Ok(())
@@ -231,13 +268,6 @@ async fn owed_values(client: &Client, topic: &str) -> Result<Vec<Vec<u8>>, WireE
     Ok(owed.into_values().collect())
 }
 
-/// Whether a forced promotion or damage may have taken records or leases of a topic.
-fn has_lost_state(history: &History, topic: u64) -> bool {
-    let mut excuses = history.excuses.iter();
-    excuses.any(|excuse| excuse.reason == PROMOTION && excuse.key.0 == topic)
-        || history.holes.iter().any(|(key, _)| key.0 == topic)
-}
-
 impl World {
     /// Needs a cluster without an old member.
     pub(crate) fn add_keyed_jobs(&mut self) -> Result<(), String> {
@@ -286,30 +316,109 @@ fn judge(history: &mut History, index: usize, topic: &str, owed: &[Vec<u8>]) {
     let lost = owed.iter().filter(|value| !jobs.delivered.contains(*value));
     let lost = lost.map(|value| format!("lost: {} of {topic}", value.escape_ascii()));
 
-    // A wrong clock ends leases early, and a late extension then revives them.
-    let is_excused = has_lost_state(history, jobs.topic_ids[index])
-        || (topic == FAIR && !history.leaps.is_empty());
+    let key = (jobs.topic_ids[index], 0);
     let breaches = jobs
         .suspicions
         .iter()
-        .filter(|(of, _)| *of == topic && !is_excused);
+        .filter(|suspicion| suspicion.topic == topic && !suspicion.is_excused(history, key))
+        .map(|suspicion| format!("{}, {:?}", suspicion.breach, suspicion.during));
 
-    let violations = Vec::from_iter(lost.chain(breaches.map(|(_, breach)| breach.clone())));
+    let violations = Vec::from_iter(lost.chain(breaches));
     history.violations.extend(violations);
 }
 
-#[test]
-fn the_check_notices_a_lost_job_and_a_breach() {
-    let mut history = History {
-        keyed: Some(KeyedJobs {
-            delivered: BTreeSet::from([b"ran".to_vec()]),
-            suspicions: vec![(FAIR, "bound passed".into())],
-            ..KeyedJobs::default()
-        }),
-        ..History::default()
-    };
+mod tests {
+    use super::*;
+    use crate::history::{ANSWERED, Excuse, PROMOTION, UNANSWERED};
 
-    judge(&mut history, 1, FAIR, &[b"ran".to_vec(), b"not".to_vec()]);
+    const KEY: Key = (0, 0);
+    const SECOND: Time = 1_000_000;
 
-    assert_eq!(history.violations, ["lost: not of tenants", "bound passed"]);
+    fn seconds(from: Time, to: Time) -> Span {
+        Span(from * SECOND, to * SECOND)
+    }
+
+    fn suspicion(topic: &'static str) -> Suspicion {
+        Suspicion {
+            topic,
+            breach: "bound passed".into(),
+            offsets: vec![Offset(7)],
+            during: seconds(20, 30),
+        }
+    }
+
+    #[test]
+    fn the_check_notices_a_lost_job_and_a_breach() {
+        let mut history = History {
+            keyed: Some(KeyedJobs {
+                delivered: BTreeSet::from([b"ran".to_vec()]),
+                suspicions: vec![suspicion(FAIR)],
+                ..KeyedJobs::default()
+            }),
+            ..History::default()
+        };
+
+        judge(&mut history, 1, FAIR, &[b"ran".to_vec(), b"not".to_vec()]);
+
+        assert_eq!(
+            history.violations,
+            [
+                "lost: not of tenants",
+                "bound passed, Span(20000000, 30000000)"
+            ]
+        );
+    }
+
+    #[test]
+    fn a_promotion_or_a_wrong_clock_excuses_only_a_breach_of_its_time() {
+        for (span, is_excused) in [
+            (seconds(0, 18), false),
+            (seconds(0, 20), true),
+            (seconds(31, 40), false),
+        ] {
+            let mut history = History::default();
+            history.leaps.push(span);
+            assert_eq!(suspicion(FAIR).is_excused(&history, KEY), is_excused);
+            assert!(!suspicion(REPLACING).is_excused(&history, KEY));
+
+            history.excuses.push(Excuse {
+                reason: PROMOTION,
+                key: KEY,
+                node: String::new(),
+                acks: span,
+                event: span.1,
+            });
+            assert_eq!(suspicion(REPLACING).is_excused(&history, KEY), is_excused);
+        }
+    }
+
+    #[test]
+    fn two_owners_excuse_only_a_breach_of_their_time() {
+        for (reason, event, is_excused) in [
+            (UNANSWERED, 10, true),
+            (UNANSWERED, 31, false),
+            (ANSWERED, 10, false),
+        ] {
+            let mut history = History::default();
+            history.excuses.push(Excuse {
+                reason,
+                key: KEY,
+                node: String::new(),
+                acks: seconds(0, 40),
+                event: event * SECOND,
+            });
+
+            assert_eq!(suspicion(REPLACING).is_excused(&history, KEY), is_excused);
+        }
+    }
+
+    #[test]
+    fn damage_excuses_only_a_breach_of_its_record() {
+        for (hole, is_excused) in [(6, false), (7, true)] {
+            let mut history = History::default();
+            history.holes.insert((KEY, hole));
+
+            assert_eq!(suspicion(REPLACING).is_excused(&history, KEY), is_excused);
+        }
+    }
 }
