@@ -5,6 +5,7 @@ use crate::cases::{play_all, without_planner};
 use crate::damage::{flip_at, segments};
 use crate::disk::Health;
 use crate::history::{Key, Span, now};
+use crate::load::Job;
 use crate::machine::Machine;
 use crate::plan::{Fault, Role};
 use crate::sandbox::{sandboxed, sleep_ms};
@@ -244,6 +245,37 @@ fn a_log_that_was_opened_before_the_movers_note_came_keeps_its_records() {
 }
 
 #[test]
+fn a_disk_that_refuses_writes_repeats_no_job() {
+    sandboxed(|dir| {
+        // A single node writes nothing of Raft meanwhile, which would end it and excuse a repeat.
+        let mut world = without_planner(dir, 1);
+        let topic = world.load.topics[0].id;
+        let keys = Vec::from_iter(world.keys().into_iter().filter(|key| key.0 == topic));
+        refuse_writes(&mut world.machines[0]);
+
+        // Some of the stored jobs stay leased, and the others are acked.
+        world.load.clone().hold_across(|| {
+            world.start(&[Job::Produce, Job::Consume]);
+            wait_for("a job is acked", || {
+                let history = world.load.recorder.get();
+                let mut acks = history.acks.iter();
+                acks.any(|ack| ack.confirmed && keys.contains(&ack.place.0))
+                    .then_some(())
+            });
+
+            for &key in &keys {
+                reopen(&world, key);
+            }
+            world.heal().unwrap();
+        });
+
+        let verdict = world.finish();
+        verdict.assert_clean();
+        assert_eq!(verdict.counts.get("nodes: ended on a failing disk"), None);
+    });
+}
+
+#[test]
 fn a_stop_in_the_middle_of_a_save_forgets_no_ack() {
     sandboxed(|dir| {
         let mut world = World::new(dir, 1, 1);
@@ -367,7 +399,7 @@ mod long {
             };
 
             for _ in 0..3 {
-                let consumers = load.start(crate::load::Job::Consume, 0);
+                let consumers = load.start(Job::Consume, 0);
                 wait_for("all is consumed", || world.rest().ok());
                 drop(consumers);
 
