@@ -61,9 +61,9 @@ fn faults_on(journey: Span, history: &History, id: Id, places: &Places) -> Vec<&
             && Span(excuse.event, excuse.acks.1).overlaps(journey)
             && is_on_the_way(excuse.key, sent_to, places)
     });
-    let flips = history.flips.iter().filter(|&&(key, at)| {
-        Span(at, at).overlaps(journey) && is_on_the_way(key, sent_to, places)
-    });
+    let flips = history
+        .damaged_moves()
+        .filter(|(key, damaged)| damaged.overlaps(journey) && is_on_the_way(*key, sent_to, places));
     let outages = history
         .outages
         .iter()

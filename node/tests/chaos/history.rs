@@ -137,6 +137,7 @@ pub(crate) const ANSWERED: &str = "move with an answered handover";
 pub(crate) const ORDERLY: &str = "orderly restart";
 /// Events that are noted only to name the cause of a violation.
 pub(crate) const NO_EXCUSE: [&str; 2] = [ANSWERED, ORDERLY];
+const OWNER_CHANGES: [&str; 3] = [ANSWERED, UNANSWERED, PROMOTION];
 
 #[derive(Default)]
 pub(crate) struct History {
@@ -181,8 +182,7 @@ pub(crate) struct History {
     pub(crate) destroyed: BTreeSet<Id>,
     pub(crate) destroyed_in_child: BTreeSet<Id>,
     pub(crate) holes: BTreeSet<Place>,
-    /// When a bit was flipped in a partition. A move's target may then salvage what it has copied
-    /// of that segment, which stores those records once more.
+    /// When a bit was flipped in a partition.
     pub(crate) flips: Vec<(Key, Time)>,
     /// Nodes that were told to leave.
     pub(crate) dismissed: BTreeSet<String>,
@@ -310,9 +310,23 @@ impl History {
     pub(crate) fn moved_from(&self, node: &str, since: Time) -> impl Iterator<Item = Key> {
         self.excuses
             .iter()
-            .filter(|excuse| [ANSWERED, UNANSWERED, PROMOTION].contains(&excuse.reason))
+            .filter(|excuse| OWNER_CHANGES.contains(&excuse.reason))
             .filter(move |excuse| excuse.node == node && since <= excuse.event)
             .map(|excuse| excuse.key)
+    }
+
+    /// From each flipped bit until its partition has moved. A target that had copied the segment
+    /// may salvage it and all later ones, which stores their records once more.
+    pub(crate) fn damaged_moves(&self) -> impl Iterator<Item = (Key, Span)> {
+        self.flips.iter().map(|&(key, at)| {
+            let moved = self.excuses.iter().find(|excuse| {
+                OWNER_CHANGES.contains(&excuse.reason) && excuse.key == key && at <= excuse.event
+            });
+            (
+                key,
+                Span(at, moved.map_or(Time::MAX, |change| change.event)),
+            )
+        })
     }
 
     pub(crate) fn count(&mut self, counter: impl Into<String>, times: u64) {

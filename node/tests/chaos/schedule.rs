@@ -100,10 +100,9 @@ fn repeating_faults(history: &History, counts: &ScheduleView, topic: u64) -> Vec
         .map(|(span, _)| *span);
 
     let flips = history
-        .flips
-        .iter()
+        .damaged_moves()
         .filter(|(key, _)| key.0 == topic)
-        .map(|(_, at)| Span(0, *at));
+        .map(|(_, damaged)| Span(0, damaged.1));
 
     promotions.chain(leaps).chain(flips).collect()
 }
@@ -179,12 +178,22 @@ impl World {
 
 mod tests {
     use super::*;
-    use crate::history::Excuse;
+    use crate::history::{ANSWERED, Excuse};
 
     const TOPIC: u64 = 1;
     const BEGAN_MS: u64 = 1_000_000;
     const FAULT: Span = Span(100_000_000, 110_000_000);
     const DAY_MS: u64 = 86_400_000;
+
+    fn owner_change(reason: &'static str) -> Excuse {
+        Excuse {
+            reason,
+            key: (TOPIC, 0),
+            node: String::new(),
+            acks: FAULT,
+            event: FAULT.1,
+        }
+    }
 
     /// The kind of the first violation, for jobs with these times since the history began.
     fn kind(history: &History, times: &[u64], runs: u64, skipped: u64) -> String {
@@ -215,13 +224,7 @@ mod tests {
     #[test]
     fn a_promotion_excuses_one_more_job_of_its_time_and_no_loss() {
         let mut history = History::default();
-        history.excuses.push(Excuse {
-            reason: PROMOTION,
-            key: (TOPIC, 0),
-            node: String::new(),
-            acks: FAULT,
-            event: FAULT.1,
-        });
+        history.excuses.push(owner_change(PROMOTION));
 
         assert_eq!(kind(&history, &[105_000; 2], 1, 0), "");
         assert_eq!(kind(&history, &[105_000; 3], 1, 0), "stored twice");
@@ -234,6 +237,7 @@ mod tests {
     fn a_flipped_bit_excuses_one_more_job_of_earlier_runs() {
         let mut history = History::default();
         history.flips.push(((TOPIC, 0), FAULT.0));
+        history.excuses.push(owner_change(ANSWERED));
 
         assert_eq!(kind(&history, &[5_000; 2], 1, 0), "");
         assert_eq!(kind(&history, &[5_000; 3], 1, 0), "stored twice");

@@ -178,18 +178,26 @@ fn an_outage_excuses_one_more_copy_of_each_attempt() {
 }
 
 #[test]
-fn a_flipped_bit_excuses_one_more_copy_of_its_partitions_earlier_records() {
+fn a_flipped_bit_excuses_one_more_copy_until_its_partition_has_moved() {
     let stored = |more, flip| {
         kinds(|h| {
             store(h, KEY, more);
             h.flips.push(flip);
+            event(h, ANSWERED, 0, 0);
+            h.excuses[0].event = 9;
         })
     };
 
     assert_eq!(stored(1, (KEY, 100)), "");
     assert_eq!(stored(2, (KEY, 100)), TWICE);
-    assert_eq!(stored(1, (KEY, 9)), TWICE);
+    assert_eq!(stored(1, (KEY, 5)), TWICE);
     assert_eq!(stored(1, ((1, 1), 100)), TWICE);
+
+    let sent_after_the_flip = kinds(|h| {
+        store(h, KEY, 1);
+        h.flips.push((KEY, 5));
+    });
+    assert_eq!(sent_after_the_flip, "");
 }
 
 #[test]
