@@ -92,6 +92,8 @@ fn survives(dir: &Path, mkfs: &'static str, options: &'static str) -> [bool; 2] 
             disk.set(Health::Dead);
             node.kill();
             disk.cut_power(survival, &mut rng);
+            let report = narad_storage::offline::verify(&disk.dir.join("data")).unwrap();
+            assert!(report.is_clean(), "{report:?}");
 
             node.start_ready();
             // A record that was accepted into the ingress WAL comes a little later.
