@@ -63,12 +63,19 @@ class Backoff(Case):
             if delivery.deliveries == 1:
                 raise KeyError
 
+        async def until_backed_off():
+            while (await self.backlog()).delayedForMs <= HOUR_MS / 2:
+                await asyncio.sleep(0.02)
+
         with self.assertLogs("narad") as logs:
             worker = asyncio.create_task(self.client.work(self.topic, handle, stop=stop))
             for count, backoff in enumerate(("", "1h..1h", ""), 1):
                 await self.client.alter_topic(self.topic, retry_backoff=backoff)
                 await self.client.produce(self.topic, [narad.Record(b"%d" % count)])
                 await until(lambda count=count: len(logs.records) == count)
+                if backoff:
+                    # The worker logs before it nacks, and the next change must not overtake that nack.
+                    await asyncio.wait_for(until_backed_off(), 120)
             await until(lambda: seen.count(b"3") == 2)
             stop.set()
             await worker
