@@ -75,7 +75,8 @@ fn a_new_record_does_not_wait_for_the_due_time_of_a_lost_one() {
     reopen(&mut log, lost as usize);
     let successor = log.add(B);
 
-    assert_eq!(log.take(2), [0, successor]);
+    assert_eq!(log.take(1), [0]);
+    assert_eq!(log.take(1), [successor]);
 }
 
 #[test]
