@@ -135,7 +135,8 @@ fn a_node_that_raft_cannot_take_back_exits_and_names_the_cure() {
         ["n1", "n1"]
     );
 
-    // Both cures work.
+    // Both cures work. A partition that moved to n2 between them would be missing in the snapshot.
+    run(&server, "cluster pause");
     std::fs::remove_dir_all(&node.dir).unwrap();
     std::fs::rename(&latest, &node.dir).unwrap();
     node.start_ready();
