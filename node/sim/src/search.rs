@@ -8,6 +8,7 @@ mod states;
 
 pub use features::{Case, Found, Suite};
 pub(crate) use features::{Feature, Offers, search};
+pub(crate) use states::Successors;
 pub use states::{explore, explore_by, explore_in};
 
 use std::collections::VecDeque;

@@ -4,7 +4,7 @@
 //! Invariants: senders and duplicates are decided by the code that a node runs.
 
 use crate::hash::Hash128;
-use crate::search::explore_by;
+use crate::search::{Successors, explore_by};
 use narad_core::dispatch::is_new_wal_sequence;
 use narad_core::ids::{WalId, WalSeq};
 use narad_core::senders::{RECENT_RUNS_KEPT, WalRun, WalSenders};
@@ -56,29 +56,22 @@ fn seq_of(index: usize) -> WalSeq {
 
 impl State {
     fn next(&self, off: Option<Mutation>) -> Vec<Self> {
-        let mut all = Vec::new();
-        let mut offer = |is_possible: bool, step: &dyn Fn(&mut Self)| {
-            if is_possible {
-                let mut next = self.clone();
-                step(&mut next);
-                all.push(next);
-            }
-        };
+        let mut all = Successors::of(self);
 
-        offer(self.records_left > 0, &Self::accept);
-        offer(self.sent_count < self.disk.records.len(), &|next| {
+        all.offer(self.records_left > 0, Self::accept);
+        all.offer(self.sent_count < self.disk.records.len(), |next| {
             next.send(off)
         });
-        offer(true, &|next| next.disk.done_count = next.sent_count);
-        offer(self.may_go_back && self.snapshot.is_none(), &|next| {
+        all.offer(true, |next| next.disk.done_count = next.sent_count);
+        all.offer(self.may_go_back && self.snapshot.is_none(), |next| {
             next.snapshot = Some(next.disk.clone())
         });
         for disk in self.snapshot.iter().chain([&self.disk]) {
-            offer(self.starts_left > 0, &|next| {
+            all.offer(self.starts_left > 0, |next| {
                 next.start_on(disk.clone(), off)
             });
         }
-        all
+        all.into_vec()
     }
 
     fn accept(&mut self) {

@@ -5,7 +5,7 @@
 //! repeats are decided by the code that a node runs.
 
 use crate::hash::Hash128;
-use crate::search::explore_by;
+use crate::search::{Successors, explore_by};
 use narad_core::dispatch::is_new_wal_sequence;
 use narad_core::fanout::{Cursor, dedup_sequence_for_offset};
 use narad_core::ids::{Offset, StreamId, WalSeq};
@@ -44,35 +44,26 @@ impl State {
     }
 
     fn next(&self, off: Option<Mutation>) -> Vec<Self> {
-        let mut all = Vec::new();
-        let mut offer = |is_possible: bool, step: &dyn Fn(&mut Self)| {
-            if is_possible {
-                let mut next = self.clone();
-                step(&mut next);
-                all.push(next);
-            }
-        };
+        let mut all = Successors::of(self);
 
         let may_append = self.records_left > 0;
-        offer(may_append, &Self::append);
-        offer(true, &|next| next.saved = next.cursor);
+        all.offer(may_append, Self::append);
+        all.offer(true, |next| next.saved = next.cursor);
         for is_answered in [true, false] {
-            offer(self.cursor.next < self.hwm(), &|next| {
-                next.send(is_answered)
-            });
+            all.offer(self.cursor.next < self.hwm(), |next| next.send(is_answered));
         }
 
         let may_reopen = self.reopenings_left > 0;
-        offer(may_reopen, &|next| next.reopen(off));
-        offer(may_reopen && may_append, &|next| {
+        all.offer(may_reopen, |next| next.reopen(off));
+        all.offer(may_reopen && may_append, |next| {
             next.append();
             next.reopen(off);
         });
-        offer(may_reopen && !self.log.is_empty(), &|next| {
+        all.offer(may_reopen && !self.log.is_empty(), |next| {
             next.log.pop();
             next.reopen(off);
         });
-        all
+        all.into_vec()
     }
 
     fn append(&mut self) {

@@ -7,6 +7,34 @@ use super::{Frontier, Order};
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 
+/// Collects the states that follow one state.
+pub(crate) struct Successors<'a, S> {
+    state: &'a S,
+    all: Vec<S>,
+}
+
+impl<'a, S: Clone> Successors<'a, S> {
+    pub(crate) const fn of(state: &'a S) -> Self {
+        Self {
+            state,
+            all: Vec::new(),
+        }
+    }
+
+    /// Takes a step in a copy of the state, if that step is possible.
+    pub(crate) fn offer(&mut self, is_possible: bool, step: impl FnOnce(&mut S)) {
+        if is_possible {
+            let mut next = self.state.clone();
+            step(&mut next);
+            self.all.push(next);
+        }
+    }
+
+    pub(crate) fn into_vec(self) -> Vec<S> {
+        self.all
+    }
+}
+
 /// As [`explore_by`], with each state as its own key.
 pub fn explore<S: Clone + Ord + Debug>(
     first: S,
