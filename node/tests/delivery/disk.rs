@@ -4,14 +4,13 @@
 
 use crate::client::{ask, leases, one_node, topic, with_client};
 use crate::small_disk::small_disk;
-use crate::support::{Node, PATIENCE, founders, limit_files, wait_for};
+use crate::support::{Node, PATIENCE, founders, limit_files, survive_file_limits, wait_for};
 use narad_core::ids::PartitionIndex;
 use narad_core::meta::Setting;
 use narad_wire::client::calls::Settle;
 use narad_wire::client::{Client, TopicSettingsView};
 use narad_wire::convert::Record;
 use narad_wire::error::ErrorCode;
-use nix::sys::signal::{SigHandler, Signal, signal};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -253,9 +252,7 @@ fn a_disk_that_fills_up_refuses_produce_early_and_loses_nothing_as_root() {
 
 #[test]
 fn records_go_elsewhere_while_a_partition_that_an_error_has_stopped_is_recovered() {
-    // SAFETY: only the disposition of a signal that nothing here uses; the node inherits it, so
-    // that a refused write is an error to it and not its end.
-    unsafe { signal(Signal::SIGXFSZ, SigHandler::SigIgn) }.expect("it can be ignored");
+    survive_file_limits();
     let (mut cluster, addrs) = one_node("disk-stopped", &[]);
     let pid = cluster.nodes[0].pid();
 

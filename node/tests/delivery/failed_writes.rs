@@ -4,13 +4,12 @@
 use crate::client::{ask, content, eventually, only_if, text, value, with_client};
 use crate::disk::segments;
 use crate::support::commands::{json, output, run, says, words};
-use crate::support::{self, Cluster, Node, founders, limit_files, wait_for};
+use crate::support::{self, Cluster, Node, founders, limit_files, survive_file_limits, wait_for};
 use narad_core::ids::PartitionIndex;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
 use narad_wire::client::{Client, Lease};
 use narad_wire::convert::Record;
 use narad_wire::error::ErrorCode;
-use nix::sys::signal::{SigHandler, Signal, signal};
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
@@ -35,9 +34,7 @@ struct Stage {
 
 impl Stage {
     fn new(name: &str, nodes: usize, settings: &str) -> Self {
-        // SAFETY: only the disposition of a signal that nothing here uses. The nodes inherit it, so
-        // that a refused write is an error to them and not their end.
-        unsafe { signal(Signal::SIGXFSZ, SigHandler::SigIgn) }.unwrap();
+        survive_file_limits();
         let mut cluster = founders(&format!("failed-writes-{name}"), nodes, &[]);
         cluster.start_ready();
         let server = cluster.nodes[0].addr();

@@ -9,6 +9,7 @@
 pub mod commands;
 
 pub use narad_launch::{Cluster, Node, PATIENCE, wait_for};
+use nix::sys::signal::{SigHandler, Signal, signal};
 use std::path::Path;
 use std::process::Command;
 use std::sync::LazyLock;
@@ -100,6 +101,13 @@ pub fn free_ports() -> u16 {
 /// Whether a member, as a node shows it, has a vote.
 pub fn votes(member: &serde_json::Value) -> bool {
     member["role"] == "voter" || member["role"] == "leader"
+}
+
+/// Lets the nodes that start from now on outlive [`limit_files`]. A refused write is then an error
+/// to them, and not their end.
+pub fn survive_file_limits() {
+    // SAFETY: only the disposition of a signal that nothing here uses. The nodes inherit it.
+    unsafe { signal(Signal::SIGXFSZ, SigHandler::SigIgn) }.expect("it can be ignored");
 }
 
 /// Writes of a process beyond this offset of any file fail while it is set: a soft limit, which may

@@ -1,9 +1,8 @@
 //! A disk that refuses writes for a while: the ingress WAL stops, says so, and is opened again
 //! while the node runs.
 
-use crate::support::{limit_files, started, wait_for};
+use crate::support::{limit_files, started, survive_file_limits, wait_for};
 use crate::{ok, producing, text, wait_consumed};
-use nix::sys::signal::{SigHandler, Signal, signal};
 
 /// Writes beyond this offset of any file fail with EFBIG while it is set. Above the segments of the
 /// metadata log, below those of an ingress WAL.
@@ -11,9 +10,7 @@ const LIMIT_BYTES: u64 = 6 << 20;
 
 #[test]
 fn an_ingress_wal_that_an_error_has_stopped_is_open_again_without_a_restart() {
-    // SAFETY: only the disposition of a signal that nothing here uses; the nodes inherit it, so
-    // that a refused write is an error to them and not their end.
-    unsafe { signal(Signal::SIGXFSZ, SigHandler::SigIgn) }.expect("it can be ignored");
+    survive_file_limits();
     let mut cluster = started("wal-reopened", 3, &[]);
     let leader = cluster.leader();
     let servers = cluster.addrs();
