@@ -183,6 +183,14 @@ wait_ready() {
   local node
   for node in "$@"; do ssh "$node" systemctl start narad; done
 }
+# Stores a job on the disk of n2, which is restored alone later. That loses what has reached n2 since the backup, so the
+# job must neither wait in another node's ingress WAL, nor lie on n5, whose jobs are salvaged to any node.
+save_job() {
+  local partition
+  partition="$(narad topic describe bills --json | jq '[.partitions[] | select(.owner == "n2")][-1].index')"
+  echo saved | narad produce bills --partition "$partition"
+  until has_saved; do sleep 0.5; done
+}
 has_saved() { narad peek bills | grep -ax saved; }
 # An upgrade to a program that fails its check touches no node.
 fail_upgrade() {
