@@ -12,7 +12,7 @@ fn main() {
     println!("cargo:rerun-if-changed=build.rs");
     println!("cargo:rerun-if-changed=../node/hooks/link.rs");
     link::replace_functions("rustc-link-arg-bins");
-    link::count_functions();
+    link::wrap_in_programs();
     // Written at every commit and checkout.
     let log = "../.git/logs/HEAD";
     if std::path::Path::new(log).exists() {

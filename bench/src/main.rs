@@ -35,6 +35,7 @@ static ALLOCATOR: narad_storage::memory::Allocator = narad_storage::memory::Allo
 // The node's, for the clients that load it; as `build.rs` asks the linker to.
 narad_wire::runtime_hooks!();
 narad_wire::runtime::counting_hooks!();
+narad_wire::runtime::small_pages_hook!();
 
 /// Measures and checks a Narad cluster from outside.
 #[derive(Debug, Parser)]

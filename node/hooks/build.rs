@@ -7,6 +7,6 @@ fn main() {
     println!("cargo:rerun-if-changed=Cargo.toml");
     link::replace_functions("rustc-link-arg");
     if env!("CARGO_PKG_NAME") == "narad" {
-        link::count_functions();
+        link::wrap_in_programs();
     }
 }

@@ -17,9 +17,11 @@ pub(crate) fn replace_functions(instruction: &str) {
     }
 }
 
-/// The same for the functions that `src/counts.rs` counts, in the package's programs.
-pub(crate) fn count_functions() {
+/// The same for the functions of the C library that `src/pages.rs` and `src/counts.rs` wrap, in the
+/// package's programs.
+pub(crate) fn wrap_in_programs() {
     for name in [
+        "mmap",
         "clock_gettime",
         "recv",
         "send",

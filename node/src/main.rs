@@ -8,6 +8,7 @@ static ALLOCATOR: narad_storage::memory::Allocator = narad_storage::memory::Allo
 // Defines the hooks to which `build.rs` has the linker redirect calls.
 narad_wire::runtime_hooks!();
 narad_wire::runtime::counting_hooks!();
+narad_wire::runtime::small_pages_hook!();
 
 fn main() -> std::process::ExitCode {
     narad_storage::memory::keep_freed();

@@ -39,7 +39,8 @@ pub use {
     },
     glommio_runtime::Glommio,
     narad_hooks::{
-        barrier, cold, counting_hooks, counts, devices, parking, rings, slices, tasks, wakers,
+        barrier, cold, counting_hooks, counts, devices, pages, parking, rings, slices,
+        small_pages_hook, tasks, wakers,
     },
     socket::Socket,
 };

@@ -16,7 +16,8 @@
 //! library calls `syscall`.
 //!
 //! [`tasks`], [`slices`], [`wakers`] and [`cold`] are fixes that callers apply themselves, and the
-//! crate in `cflags` is one for glommio's build. [`counts`] only measures.
+//! crate in `cflags` is one for glommio's build. [`counts`] only measures. [`pages`] chooses
+//! between small and huge pages, for which the node also wraps `mmap`.
 //!
 //! The fork glommio-ng is no replacement. Users' programs on glommio 0.9 could no longer use
 //! `narad-wire`, and the fork calls no liburing, on which most of these fixes depend. As of 0.12,
@@ -28,6 +29,7 @@ pub mod cold;
 pub mod counts;
 pub mod devices;
 pub mod liburing;
+pub mod pages;
 pub mod parking;
 pub mod rings;
 pub mod slices;
