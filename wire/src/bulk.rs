@@ -12,20 +12,27 @@
 //! durable.
 //!
 //! One stream alternates between disk and socket at the source; two or more overlap them.
+//!
+//! Since release 0.21.0 a source lends its memory to the socket (`slots.rs`), and the receiver
+//! frees that memory with receipts (`inbox.rs`).
 
 mod chunks;
 pub mod header;
+mod inbox;
 mod listener;
 mod low_water;
 mod pacer;
 mod piece;
+mod pipes;
 mod read_ahead;
 mod reads;
+mod receipts;
 mod requests;
 mod secure;
 mod sender;
 mod session;
 mod shared;
+mod slots;
 mod stream;
 
 pub use header::{BulkStatus, RangeRequest};

@@ -129,8 +129,21 @@ pub const BULK_BLOCK_MAX_BYTES: usize = 4 << 10;
 pub const BULK_CHUNK_BYTES: usize = 1 << 20;
 /// Chunks that a stream reads beside its own, on an array. Together they are a target's request.
 pub const BULK_READ_AHEAD_CHUNKS: usize = 3;
-/// Such chunks of all streams together: enough for four moves, in 24 MiB.
+/// The pipes that all streams together hold for such chunks: enough for four moves.
 pub const BULK_READ_AHEAD_CHUNKS_MAX: usize = 24;
+/// The memory into which all streams of a node read ahead, and which they lend to their sockets. It
+/// is in the fixed part of the node's budget.
+pub const BULK_POOL_BYTES: usize = 32 << 20;
+/// What one stream may hold of that, so that both streams of a move get their part. With the usual
+/// socket buffers, it is more than a stream has in flight.
+pub const BULK_STREAM_POOL_BYTES: usize = BULK_POOL_BYTES / 2;
+/// Smaller chunks are not lent. They have few pages anyway, and each would take a whole slot.
+pub const BULK_LEND_MIN_BYTES: usize = 256 << 10;
+/// A target sends a receipt after so many bytes. Each one wakes the source, and memory is freed in
+/// pages of this size.
+pub const BULK_RECEIPT_BYTES: u64 = 2 << 20;
+/// Headers that a source reads at once, and requests behind which it still looks for receipts.
+pub const BULK_INBOX_HEADERS: usize = 2 * BULK_PIPELINE;
 /// Short disk reads are coalesced into sends of this many bytes. Two loaded nodes that copied 280
 /// MiB/s used 0.9 CPUs when each 128 KiB was sent, received and written separately, and 0.6 with
 /// this size.

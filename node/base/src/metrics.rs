@@ -185,6 +185,10 @@ declare! {
         pub freeze_bytes: Histogram = "freeze_read" in Bytes, sizes();
         /// Bytes of partition copies
         pub copied_bytes: Family<DirectionLabel, Counter> = "copied" in Bytes;
+        /// Bytes of outgoing partition copies that were lent to the socket from this node's memory
+        pub lent_bytes: Counter = "copy_lent" in Bytes;
+        /// Segments of incoming copies that failed a check, so that their source read them again
+        pub suspect_segments: Counter = "copy_suspect_segments";
         /// 1 for the way in which this node sends partition bytes: splice or read-send
         pub copy_path: Family<PathLabel, Gauge> = "copy_path";
         /// Partitions that this node owns

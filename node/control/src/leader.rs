@@ -101,6 +101,8 @@ fn tick(core: Rc<ControlCore>, bulk: Arc<BulkServer>) {
             let sent_bytes = bulk.stats().sent_bytes;
             copied_counter.inc_by(sent_bytes - counted_bytes);
             counted_bytes = sent_bytes;
+            let lent_counter = &core.ctx.metrics.lent_bytes;
+            lent_counter.inc_by(bulk.lent_bytes() - lent_counter.get());
 
             if core.leads() {
                 core.step_failure_detector(LivenessInput::Tick);

@@ -1,5 +1,6 @@
-//! Processes that end even if their parent is killed.
+//! Processes that end even if their parent is killed, and limits on what they may do.
 
+use nix::libc;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::fs::File;
@@ -49,6 +50,41 @@ pub fn limit_time(command: &mut Command, limit: Duration) {
     };
     // SAFETY: the closure makes one system call, and neither allocates nor locks.
     unsafe { command.pre_exec(alarm) };
+}
+
+/// Has the kernel answer a system call with an error, for this thread and all that it starts.
+///
+/// # Errors
+/// The system's, if it has no seccomp.
+pub fn forbid_call(call: libc::c_long, errno: i32) -> io::Result<()> {
+    let step = |code: u32, jf, k| libc::sock_filter {
+        code: code as u16,
+        jt: 0,
+        jf,
+        k,
+    };
+    let mut filter = [
+        step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0),
+        step(libc::BPF_JMP | libc::BPF_JEQ, 1, call as u32),
+        step(libc::BPF_RET, 0, libc::SECCOMP_RET_ERRNO | errno as u32),
+        step(libc::BPF_RET, 0, libc::SECCOMP_RET_ALLOW),
+    ];
+    let program = libc::sock_fprog {
+        len: 4,
+        filter: filter.as_mut_ptr(),
+    };
+
+    nix::sys::prctl::set_no_new_privs()?;
+    // SAFETY: the kernel copies the program and its filter, which outlive the call.
+    let status = unsafe {
+        libc::prctl(
+            libc::PR_SET_SECCOMP,
+            libc::SECCOMP_MODE_FILTER,
+            &raw const program,
+        )
+    };
+    nix::errno::Errno::result(status)?;
+    Ok(())
 }
 
 /// Signals a child that has not been waited for.

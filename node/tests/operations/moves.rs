@@ -7,6 +7,7 @@ mod client_pauses;
 pub(crate) mod drain_confirmation;
 mod drains;
 mod leaving_nodes;
+pub(crate) mod lending;
 mod several_nodes;
 mod spreading;
 mod working_day;

@@ -1,17 +1,21 @@
 //! Sends the bytes of a granted range, chunk by chunk and within the node's limits.
 //!
 //! Invariants: the session is checked before each send, so closing it stops a range in progress;
-//! bytes for which appends wait pass no limit.
+//! bytes for which appends wait pass no limit; a chunk without a free slot goes from the file into
+//! a pipe, so no send waits for a receipt.
 
 use super::header::{HeaderError, RangeRequest};
-use super::read_ahead::ReadAhead;
+use super::inbox::{Inbox, InboxError};
+use super::pipes::open_direct;
+use super::read_ahead::{SparePipes, send_side_by_side};
 use super::secure::BulkConnection;
 use super::sender::{
-    CopyPath, DiskReadLimits, FileRangeSender, RangeSendError, SendTimes, open_direct,
+    Carrier, CopyPath, DiskReadLimits, FileRangeSender, RangeSendError, SendTimes,
     send_partial_block, timed,
 };
 use super::session::AuthorizedSegmentRange;
 use super::shared::BulkServerState;
+use super::slots::StreamSlots;
 use crate::limits;
 use crate::runtime::{PriorityReduction, set_priority_reduction};
 use std::fs::File;
@@ -35,6 +39,19 @@ pub(super) enum BulkStreamEndReason {
     Closed { sent: u64, len: u64 },
     #[error("{0}")]
     Header(HeaderError),
+    #[error(transparent)]
+    Inbox(#[from] InboxError),
+}
+
+impl BulkStreamEndReason {
+    /// Whether the source has given up, while the target may still read what was sent.
+    pub(super) const fn leaves_bytes_to_read(&self) -> bool {
+        match self {
+            Self::Interrupted { error, .. } => matches!(error, RangeSendError::Read(_)),
+            Self::Closed { .. } | Self::Header(_) => true,
+            Self::Io(_) | Self::Inbox(_) => false,
+        }
+    }
 }
 
 /// The segment that a stream read last, kept open because most requests continue in it.
@@ -58,8 +75,10 @@ pub(super) struct Backlog {
 #[derive(Clone, Copy)]
 struct Chunk {
     from: u64,
-    /// More than one sender holds, if the stream reads ahead.
+    /// More than one carrier holds, if the stream reads ahead.
     len: usize,
+    /// So many of its first carriers are slots, which are lent.
+    lent_slots: usize,
     /// The bytes from here to the range's end.
     left_bytes: usize,
     /// Most bytes in one read.
@@ -69,13 +88,14 @@ struct Chunk {
     is_unreadable: bool,
 }
 
-/// The file and the pipes or buffers of one stream.
+/// The file and the carriers of one stream.
 pub(super) struct ChunkSender<'a> {
     shared: &'a BulkServerState,
     stream: &'a BulkConnection,
     opened: Option<OpenSegment>,
     sender: Option<FileRangeSender>,
-    read_ahead: ReadAhead<'a>,
+    slots: StreamSlots<'a>,
+    spare_pipes: SparePipes<'a>,
 }
 
 impl<'a> ChunkSender<'a> {
@@ -85,7 +105,8 @@ impl<'a> ChunkSender<'a> {
             stream,
             opened: None,
             sender: None,
-            read_ahead: ReadAhead::new(shared, stream),
+            slots: StreamSlots::new(&shared.pages),
+            spare_pipes: SparePipes::new(shared),
         }
     }
 
@@ -93,9 +114,18 @@ impl<'a> ChunkSender<'a> {
         self.opened = None;
     }
 
+    /// Returns the pages that the target's receipts have freed.
+    pub(super) fn reclaim_pages(&mut self, inbox: &mut Inbox<'_>) -> Result<(), InboxError> {
+        if self.slots.holds_pages() {
+            inbox.poll()?;
+            self.slots.reclaim(inbox.taken_bytes());
+        }
+        Ok(())
+    }
+
     /// Leaves the splice pipe to a later stream. No transfer may have broken off.
-    pub(super) fn return_pipe(self) {
-        if let Some(sender) = self.sender {
+    pub(super) fn return_pipe(&mut self) {
+        if let Some(sender) = self.sender.take() {
             sender.return_pipe(&self.shared.pipes);
         }
     }
@@ -127,9 +157,10 @@ impl<'a> ChunkSender<'a> {
         range: &RangeRequest,
         grant: &AuthorizedSegmentRange,
         backlog: Backlog,
+        inbox: &mut Inbox<'_>,
         times: &SendTimes,
     ) -> Result<(), BulkStreamEndReason> {
-        let sent = self.send_chunks(range, grant, backlog, times);
+        let sent = self.send_chunks(range, grant, backlog, inbox, times);
         // Restore normal CPU priority: the next bytes may be a move's last, for which appends wait.
         set_priority_reduction(None);
         if sent.is_err() {
@@ -143,6 +174,7 @@ impl<'a> ChunkSender<'a> {
         range: &RangeRequest,
         grant: &AuthorizedSegmentRange,
         backlog: Backlog,
+        inbox: &mut Inbox<'_>,
         times: &SendTimes,
     ) -> Result<(), BulkStreamEndReason> {
         let shared = self.shared;
@@ -153,7 +185,11 @@ impl<'a> ChunkSender<'a> {
         while sent < len {
             let mut chunk = self.next_chunk(range.from + sent, len - sent, grant.unreadable);
             if !is_urgent() {
-                self.fit_to_limits(&mut chunk, backlog);
+                self.reclaim_pages(inbox)?;
+                let may_lend = inbox.wants_receipts() && !backlog.is_caught_up;
+                if backlog.is_caught_up || !self.lengthen_for_array(&mut chunk, may_lend) {
+                    self.fit_to_limits(&mut chunk, may_lend);
+                }
 
                 let continues = backlog.continues || sent > 0;
                 let is_released = || shared.is_stopping() || is_urgent();
@@ -194,7 +230,6 @@ impl<'a> ChunkSender<'a> {
     /// The largest chunk that one read can take.
     fn next_chunk(&self, from: u64, left_bytes: u64, is_unreadable: bool) -> Chunk {
         let opened = self.opened.as_ref().expect("the file is open");
-        let sender = self.sender.as_ref().expect("the file is open");
         let left_bytes = usize::try_from(left_bytes).unwrap_or(usize::MAX);
         let block_bytes = if is_unreadable {
             limits::BULK_BLOCK_MAX_BYTES
@@ -204,13 +239,14 @@ impl<'a> ChunkSender<'a> {
 
         // An unaligned start, and a segment with unreadable blocks, go one block at a time.
         let len = match (from % block_bytes as u64) as usize {
-            0 if !is_unreadable => left_bytes.min(sender.max_chunk_bytes()),
+            0 if !is_unreadable => left_bytes.min(limits::BULK_CHUNK_BYTES),
             block_offset => left_bytes.min(block_bytes - block_offset),
         };
 
         Chunk {
             from,
             len,
+            lent_slots: 0,
             left_bytes,
             read_bytes: len,
             block_bytes,
@@ -218,23 +254,56 @@ impl<'a> ChunkSender<'a> {
         }
     }
 
-    /// Lengthens a chunk for an array, or shortens it for a short disk queue and a low rate.
-    fn fit_to_limits(&mut self, chunk: &mut Chunk, backlog: Backlog) {
-        let sender = self.sender.as_ref().expect("the file is open");
-        if chunk.len == limits::BULK_CHUNK_BYTES
-            && !backlog.is_caught_up
-            && let Some(len) = self.read_ahead.prepare(sender, chunk.left_bytes)
-        {
-            chunk.len = len;
-            return;
+    /// Lengthens a chunk by as many as the stream can read ahead. Returns false if that is none.
+    fn lengthen_for_array(&mut self, chunk: &mut Chunk, may_lend: bool) -> bool {
+        if !self.shared.reads_ahead.load(Ordering::Relaxed) {
+            self.spare_pipes.release();
+            return false;
+        }
+        if chunk.len < limits::BULK_CHUNK_BYTES {
+            return false;
         }
 
+        let left_chunks = chunk.left_bytes.div_ceil(limits::BULK_CHUNK_BYTES);
+        let wanted = left_chunks.min(1 + limits::BULK_READ_AHEAD_CHUNKS);
+        let lent_slots = if may_lend {
+            self.slots.reserve(wanted)
+        } else {
+            0
+        };
+        let carriers = match self.sender.as_ref().expect("the file is open") {
+            FileRangeSender::Pread(_) => 1 + self.slots.reserve(wanted - 1),
+            FileRangeSender::Splice(_) if lent_slots > 0 => {
+                lent_slots + self.spare_pipes.reserve(wanted - lent_slots)
+            }
+            FileRangeSender::Splice(pipe) if pipe.capacity_bytes() < limits::BULK_CHUNK_BYTES => 1,
+            FileRangeSender::Splice(_) => 1 + self.spare_pipes.reserve(wanted - 1),
+        };
+        if carriers == 1 {
+            return false;
+        }
+
+        chunk.len = chunk.left_bytes.min(carriers * limits::BULK_CHUNK_BYTES);
+        chunk.lent_slots = lent_slots;
+        true
+    }
+
+    /// Shortens a chunk for a short disk queue and a low rate, and finds a slot for it.
+    fn fit_to_limits(&mut self, chunk: &mut Chunk, may_lend: bool) {
         // Several short reads are sent together, because waking the receiver for each costs more
         // than the bytes.
         chunk.read_bytes = self.shared.max_read_bytes(chunk.len);
         let gathered_bytes = chunk.read_bytes.max(limits::BULK_GATHER_BYTES);
-        let send_bytes = sender.bytes_per_send(chunk.len.min(gathered_bytes), chunk.read_bytes);
-        chunk.len = self.shared.sessions.pacer.chunk_bytes(send_bytes);
+        let pacer = &self.shared.sessions.pacer;
+        chunk.len = pacer.chunk_bytes(chunk.len.min(gathered_bytes));
+
+        if may_lend && chunk.len >= limits::BULK_LEND_MIN_BYTES {
+            chunk.lent_slots = self.slots.reserve(1);
+        }
+        if chunk.lent_slots == 0 {
+            let sender = self.sender.as_ref().expect("the file is open");
+            chunk.len = sender.bytes_per_send(chunk.len, chunk.read_bytes);
+        }
     }
 
     /// Sends some or all of a chunk, and returns how many bytes.
@@ -268,15 +337,56 @@ impl<'a> ChunkSender<'a> {
 
         let whole_blocks = |bytes: usize| (bytes - bytes % block_bytes).max(block_bytes);
         let len = whole_blocks(chunk.len);
-        if should_yield && len > limits::BULK_CHUNK_BYTES {
-            return self.read_ahead.send(sender, file, from, len, times);
-        }
-
-        let reads = DiskReadLimits {
-            piece: whole_blocks(chunk.read_bytes),
-            gate: should_yield.then(|| self.shared.read_limiter()),
-            times,
+        let mut carriers = carriers(sender, &mut self.slots, &self.spare_pipes, chunk.lent_slots);
+        let sent = if should_yield && len > limits::BULK_CHUNK_BYTES {
+            send_side_by_side(self.shared, self.stream, carriers, file, from, len, times)?
+        } else {
+            let reads = DiskReadLimits {
+                piece: whole_blocks(chunk.read_bytes),
+                gate: should_yield.then(|| self.shared.read_limiter()),
+                times,
+            };
+            let mut carrier = carriers.swap_remove(0);
+            let read_len = carrier.read(file, from, len, &reads)?;
+            carrier.write(read_len, read_len < chunk.left_bytes, self.stream)?;
+            read_len
         };
-        sender.send(file, from, len, len < chunk.left_bytes, self.stream, &reads)
+
+        self.slots
+            .mark_lent(chunk.lent_slots, self.stream.sent_bytes());
+        let lent_bytes = sent.min(chunk.lent_slots * limits::BULK_CHUNK_BYTES);
+        self.shared
+            .lent_bytes
+            .fetch_add(lent_bytes as u64, Ordering::Relaxed);
+        if sent < len {
+            self.spare_pipes.release();
+        }
+        Ok(sent)
     }
+}
+
+/// The carriers of a stream in the order of their use, beginning with `lent_slots` slots. Those
+/// pass through the stream's own pipe, which therefore carries no chunk beside them.
+fn carriers<'a>(
+    sender: &'a mut FileRangeSender,
+    slots: &'a mut StreamSlots<'_>,
+    spare_pipes: &'a SparePipes<'_>,
+    lent_slots: usize,
+) -> Vec<Carrier<'a>> {
+    let mut carriers = Vec::new();
+    match sender {
+        FileRangeSender::Pread(page) => {
+            carriers.push(Carrier::Buffer(page.bytes_mut()));
+            carriers.extend(slots.free().map(Carrier::Buffer));
+        }
+        FileRangeSender::Splice(pipe) => {
+            let lent = slots.free().take(lent_slots);
+            carriers.extend(lent.map(|slot| Carrier::Slot(slot, pipe)));
+            if lent_slots == 0 {
+                carriers.push(Carrier::Pipe(pipe));
+            }
+        }
+    }
+    carriers.extend(spare_pipes.carriers());
+    carriers
 }

@@ -10,14 +10,18 @@
 //! | version (1) | 2 | | version (1) | 2 |
 //! | kind (1: range, 2: [pieces](super::Piece)) | 2 | | status | 2 |
 //! | topic incarnation | 8 | | CRC of the request that it answers | 4 |
-//! | partition | 4 | | flags (1: below the high-watermark) | 4 |
-//! | flags (1: drain, 2: name the high-watermark) | 4 | | from | 8 |
+//! | partition | 4 | | flags | 4 |
+//! | flags | 4 | | from | 8 |
 //! | move id | 8 | | bytes that follow | 8 |
 //! | token | 8 | | durable length at the source | 8 |
 //! | segment base, segment epoch | 16 | | zero | 4 |
 //! | from, length | 16 | | CRC32C of bytes 0..44 | 4 |
 //! | zero | 4 | | | |
 //! | CRC32C of bytes 0..76 | 4 | | | |
+//!
+//! A request's flags are 1 for a drain, 2 to have the high-watermark named, and 4 if the target can
+//! send receipts. A response's are 1 for bytes below the high-watermark, and 2 if the source wants
+//! receipts (`receipts.rs`). Unknown flags are ignored.
 
 use crate::RESPONSE_MAGIC;
 use narad_core::ids::{Epoch, MoveId, Offset, PartitionIndex, PartitionKey, TopicId};
@@ -30,10 +34,12 @@ pub const RESPONSE_BYTES: usize = 48;
 /// The protocol version in the bulk channel's request and response headers.
 pub const VERSION: u16 = 1;
 
-const REQUEST_MAGIC: [u8; 4] = *b"NRDQ";
+pub(super) const REQUEST_MAGIC: [u8; 4] = *b"NRDQ";
 const FLAG_DRAIN: u32 = 1;
 const FLAG_NAME_HWM: u32 = 2;
+const FLAG_OFFERS_RECEIPTS: u32 = 4;
 const FLAG_BELOW_HWM: u32 = 1;
+const FLAG_WANTS_RECEIPTS: u32 = 2;
 
 /// How a request is answered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,6 +51,25 @@ pub(super) enum RequestKind {
         /// Each piece says whether it lies below the high-watermark. Targets ask since 0.17.0.
         names_hwm: bool,
     },
+}
+
+/// A request as a source has read it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct ReceivedRequest {
+    pub(super) range: RangeRequest,
+    pub(super) kind: RequestKind,
+    /// The target sends receipts if it is asked to. Targets offer that since 0.21.0.
+    pub(super) offers_receipts: bool,
+    pub(super) crc: u32,
+}
+
+/// What a response says beside the fields of [`Response`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct ResponseFlags {
+    /// The bytes that follow lie below the high-watermark.
+    pub(super) is_below_hwm: bool,
+    /// The target is to send receipts, for as long as the connection lasts.
+    pub(super) wants_receipts: bool,
 }
 
 /// A request for bytes of one segment.
@@ -200,7 +225,7 @@ impl Reader<'_> {
         head.try_into().expect("split at N")
     }
 
-    fn u16(&mut self) -> u16 {
+    pub(super) fn u16(&mut self) -> u16 {
         u16::from_le_bytes(self.take())
     }
 
@@ -213,7 +238,7 @@ impl Reader<'_> {
     }
 }
 
-fn checked<'a>(bytes: &'a [u8], magic: [u8; 4]) -> Result<Reader<'a>, HeaderError> {
+pub(super) fn checked<'a>(bytes: &'a [u8], magic: [u8; 4]) -> Result<Reader<'a>, HeaderError> {
     let mut reader = Reader { bytes };
     let found: [u8; 4] = reader.take();
     if found != magic {
@@ -233,13 +258,29 @@ fn checked<'a>(bytes: &'a [u8], magic: [u8; 4]) -> Result<Reader<'a>, HeaderErro
     Ok(reader)
 }
 
+const fn flag_if(is_set: bool, flag: u32) -> u32 {
+    if is_set { flag } else { 0 }
+}
+
+/// Ends a header with its CRC, and returns that.
+pub(super) fn seal(bytes: &mut [u8]) -> u32 {
+    let (body, end) = bytes.split_at_mut(bytes.len() - 4);
+    let crc = crc32c::crc32c(body);
+    end.copy_from_slice(&crc.to_le_bytes());
+    crc
+}
+
 impl RangeRequest {
     /// Returns the header, and the CRC that its response will carry.
     pub fn encode(&self) -> ([u8; REQUEST_BYTES], u32) {
-        self.encode_as(RequestKind::Range)
+        self.encode_as(RequestKind::Range, false)
     }
 
-    pub(super) fn encode_as(&self, kind: RequestKind) -> ([u8; REQUEST_BYTES], u32) {
+    pub(super) fn encode_as(
+        &self,
+        kind: RequestKind,
+        offers_receipts: bool,
+    ) -> ([u8; REQUEST_BYTES], u32) {
         let (number, kind_flags): (u16, u32) = match kind {
             RequestKind::Range => (1, 0),
             RequestKind::Pieces { names_hwm: false } => (2, 0),
@@ -256,7 +297,9 @@ impl RangeRequest {
         writer.put(&number.to_le_bytes());
         writer.put(&self.key.topic.0.to_le_bytes());
         writer.put(&self.key.partition.0.to_le_bytes());
-        let flags = kind_flags | if self.drain { FLAG_DRAIN } else { 0 };
+        let flags = kind_flags
+            | flag_if(self.drain, FLAG_DRAIN)
+            | flag_if(offers_receipts, FLAG_OFFERS_RECEIPTS);
         writer.put(&flags.to_le_bytes());
         writer.put(&self.move_id.0.to_le_bytes());
         writer.put(&self.token.to_le_bytes());
@@ -265,8 +308,7 @@ impl RangeRequest {
         writer.put(&self.from.to_le_bytes());
         writer.put(&self.len.to_le_bytes());
         writer.put(&[0; 4]);
-        let crc = crc32c::crc32c(&bytes[..REQUEST_BYTES - 4]);
-        bytes[REQUEST_BYTES - 4..].copy_from_slice(&crc.to_le_bytes());
+        let crc = seal(&mut bytes);
         (bytes, crc)
     }
 
@@ -275,12 +317,12 @@ impl RangeRequest {
     /// # Errors
     /// [`HeaderError`] if a check fails.
     pub fn decode(bytes: &[u8; REQUEST_BYTES]) -> Result<(Self, u32), HeaderError> {
-        Self::decode_with_kind(bytes).map(|(request, _, crc)| (request, crc))
+        ReceivedRequest::decode(bytes).map(|request| (request.range, request.crc))
     }
+}
 
-    pub(super) fn decode_with_kind(
-        bytes: &[u8; REQUEST_BYTES],
-    ) -> Result<(Self, RequestKind, u32), HeaderError> {
+impl ReceivedRequest {
+    pub(super) fn decode(bytes: &[u8; REQUEST_BYTES]) -> Result<Self, HeaderError> {
         let mut reader = checked(bytes, REQUEST_MAGIC)?;
         let number = reader.u16();
         let topic = TopicId(reader.u64());
@@ -302,7 +344,7 @@ impl RangeRequest {
             }
         };
 
-        let request = Self {
+        let range = RangeRequest {
             key: PartitionKey { topic, partition },
             move_id: MoveId(reader.u64()),
             token: reader.u64(),
@@ -315,18 +357,24 @@ impl RangeRequest {
             drain,
         };
         let _zero = reader.u32();
-        Ok((request, kind, reader.u32()))
+        Ok(Self {
+            range,
+            kind,
+            offers_receipts: flags & FLAG_OFFERS_RECEIPTS != 0,
+            crc: reader.u32(),
+        })
     }
 }
 
 impl Response {
     /// Serializes the header, with its CRC.
     pub fn encode(&self) -> [u8; RESPONSE_BYTES] {
-        self.encode_with(false)
+        self.encode_with(ResponseFlags::default())
     }
 
-    pub(super) fn encode_with(&self, is_below_hwm: bool) -> [u8; RESPONSE_BYTES] {
-        let flags = if is_below_hwm { FLAG_BELOW_HWM } else { 0 };
+    pub(super) fn encode_with(&self, flags: ResponseFlags) -> [u8; RESPONSE_BYTES] {
+        let flags = flag_if(flags.is_below_hwm, FLAG_BELOW_HWM)
+            | flag_if(flags.wants_receipts, FLAG_WANTS_RECEIPTS);
 
         let mut bytes = [0; RESPONSE_BYTES];
         let mut w = Writer {
@@ -342,8 +390,7 @@ impl Response {
         w.put(&self.len.to_le_bytes());
         w.put(&self.durable_len.to_le_bytes());
         w.put(&[0; 4]);
-        let crc = crc32c::crc32c(&bytes[..RESPONSE_BYTES - 4]);
-        bytes[RESPONSE_BYTES - 4..].copy_from_slice(&crc.to_le_bytes());
+        seal(&mut bytes);
         bytes
     }
 
@@ -355,8 +402,9 @@ impl Response {
         Self::decode_with(bytes).map(|(response, _)| response)
     }
 
-    /// Also returns whether the bytes that follow lie below the high-watermark.
-    pub(super) fn decode_with(bytes: &[u8; RESPONSE_BYTES]) -> Result<(Self, bool), HeaderError> {
+    pub(super) fn decode_with(
+        bytes: &[u8; RESPONSE_BYTES],
+    ) -> Result<(Self, ResponseFlags), HeaderError> {
         let mut r = checked(bytes, RESPONSE_MAGIC)?;
         let number = r.u16();
         let status = BulkStatus::from_number(number).ok_or(HeaderError::Unknown {
@@ -364,7 +412,11 @@ impl Response {
             number,
         })?;
         let request_crc = r.u32();
-        let is_below_hwm = r.u32() & FLAG_BELOW_HWM != 0;
+        let bits = r.u32();
+        let flags = ResponseFlags {
+            is_below_hwm: bits & FLAG_BELOW_HWM != 0,
+            wants_receipts: bits & FLAG_WANTS_RECEIPTS != 0,
+        };
         let response = Self {
             status,
             request_crc,
@@ -372,7 +424,7 @@ impl Response {
             len: r.u64(),
             durable_len: r.u64(),
         };
-        Ok((response, is_below_hwm))
+        Ok((response, flags))
     }
 }
 
@@ -413,18 +465,26 @@ mod tests {
     }
 
     #[test]
-    fn the_hwm_takes_only_flags_that_earlier_releases_leave_zero_and_ignore() {
-        let headers = [false, true].map(|names_hwm| {
+    fn the_hwm_and_receipts_take_only_flags_that_earlier_releases_leave_zero_and_ignore() {
+        let options = [(false, false), (true, false), (false, true)];
+        let [plain, others @ ..] = options.map(|(names_hwm, offers_receipts)| {
             let kind = RequestKind::Pieces { names_hwm };
-            let (bytes, crc) = request().encode_as(kind);
-            let decoded = RangeRequest::decode_with_kind(&bytes);
-            assert_eq!(decoded, Ok((request(), kind, crc)));
+            let (bytes, crc) = request().encode_as(kind, offers_receipts);
+            let sent = ReceivedRequest {
+                range: request(),
+                kind,
+                offers_receipts,
+                crc,
+            };
+            assert_eq!(ReceivedRequest::decode(&bytes), Ok(sent));
             bytes
         });
 
-        let differs = |at: &usize| headers[0][*at] != headers[1][*at];
-        let changed: Vec<_> = (0..REQUEST_BYTES - 4).filter(differs).collect();
-        assert_eq!(changed, [20]);
+        for other in others {
+            let differs = |at: &usize| plain[*at] != other[*at];
+            let changed: Vec<_> = (0..REQUEST_BYTES - 4).filter(differs).collect();
+            assert_eq!(changed, [20]);
+        }
     }
 
     #[test]
@@ -454,8 +514,7 @@ mod tests {
     fn a_newer_version_is_distinguished_from_damage() {
         let (mut bytes, _) = request().encode();
         bytes[4] = 2;
-        let crc = crc32c::crc32c(&bytes[..REQUEST_BYTES - 4]);
-        bytes[REQUEST_BYTES - 4..].copy_from_slice(&crc.to_le_bytes());
+        seal(&mut bytes);
         assert_eq!(
             RangeRequest::decode(&bytes),
             Err(HeaderError::Unknown {

@@ -4,12 +4,14 @@
 //! Invariants: no executor waits for a disk or socket of the bulk channel; the threads may run on
 //! any core of the process, whichever thread started them; every thread ends when the server stops.
 
+use super::pipes::{SplicePipePool, probe_lending, probe_splice};
 use super::reads::{DiskReadLimiter, ReadScheduler};
 use super::requests::{refuse_stream_as_busy, serve_range_requests};
 use super::secure::{BulkConnection, BulkTls, OnUnauthenticated};
-use super::sender::{CopyPath, SplicePipePool, probe_splice};
+use super::sender::CopyPath;
 use super::session::SessionTable;
 use super::shared::BulkServerState;
+use super::slots::PagePool;
 use crate::limits;
 use narad_core::throttle::{DiskMeter, DiskWork};
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
@@ -112,6 +114,7 @@ impl BulkServer {
     ) -> io::Result<Self> {
         let pipes = SplicePipePool::default();
         let path = options.path.unwrap_or_else(|| choose(&options, &pipes));
+        let lends = path == CopyPath::Splice && can_lend(&pipes);
         // Use the main thread's CPU affinity mask, which is the operator's choice; the calling
         // executor may be pinned.
         let cpus = sched_getaffinity(Pid::this())?;
@@ -124,8 +127,11 @@ impl BulkServer {
             path,
             idle: options.idle.max(Duration::from_millis(1)),
             pipes,
+            pages: PagePool::default(),
+            lends,
             block_bytes: options.block_bytes,
             sent_bytes: AtomicU64::new(0),
+            lent_bytes: AtomicU64::new(0),
             longest_range_bytes: AtomicU64::new(0),
             ranges: AtomicU64::new(0),
             refused: AtomicU64::new(0),
@@ -137,7 +143,7 @@ impl BulkServer {
                 options.read_meter,
             ),
             reads_ahead: AtomicBool::new(false),
-            spare_senders: AtomicUsize::new(0),
+            spare_pipes: AtomicUsize::new(0),
             low_priority: AtomicBool::new(false),
             streams: Mutex::default(),
             max_streams: options.max_streams.clamp(1, limits::BULK_MAX_STREAMS),
@@ -180,6 +186,17 @@ impl BulkServer {
             interrupted: self.shared.interrupted.load(Ordering::Relaxed),
             streams: self.shared.lock_open_streams().open.len() as u64,
         }
+    }
+
+    /// The part of [`BulkStats::sent_bytes`] that was read into memory and lent to a socket.
+    pub fn lent_bytes(&self) -> u64 {
+        self.shared.lent_bytes.load(Ordering::Relaxed)
+    }
+
+    /// The memory that the streams have for lending and for reading ahead; at most
+    /// [`BULK_POOL_BYTES`](crate::limits::BULK_POOL_BYTES), and none once all streams have ended.
+    pub fn pool_bytes(&self) -> u64 {
+        self.shared.pages.bytes()
     }
 
     /// Limits all streams together, in bytes/s; 0 lifts the limit. Takes effect at the next chunk.
@@ -261,6 +278,17 @@ fn choose(options: &BulkOptions, pipes: &SplicePipePool) -> CopyPath {
     }
 }
 
+fn can_lend(pipes: &SplicePipePool) -> bool {
+    let Err(error) = probe_lending(pipes) else {
+        return true;
+    };
+    tracing::warn!(
+        %error,
+        "vmsplice failed; moves off this node are slower. Allow it in the seccomp profile"
+    );
+    false
+}
+
 /// Accepts bulk connections on this thread, and starts a stream for each, until the server stops.
 fn accept_loop(
     shared: &Arc<BulkServerState>,
@@ -337,7 +365,11 @@ fn start_stream(shared: &Arc<BulkServerState>, stream: BulkConnection) {
                 tracing::debug!(%error, "bulk stream ended");
             }
             // The peer sees the end of the stream only once both descriptors are closed.
-            server.lock_open_streams().open.remove(&id);
+            let mut streams = server.lock_open_streams();
+            streams.open.remove(&id);
+            if streams.open.is_empty() {
+                server.pages.release_idle();
+            }
         });
 
     match thread {

@@ -9,6 +9,7 @@
 //!
 //! [`BULK_WAKE_BYTES`]: crate::limits::BULK_WAKE_BYTES
 
+use super::receipts::Receipts;
 use crate::limits::BULK_WAKE_BYTES;
 use crate::tls::Stream;
 use futures::future::{Either, select};
@@ -24,16 +25,21 @@ use std::time::Duration;
 /// The longest wait for the mark. On a slow link, a move would otherwise seem to get no bytes.
 const MARK_WAIT: Duration = Duration::from_secs(3);
 
-/// A connection and the current `SO_RCVLOWAT` of its socket.
+/// A connection, the current `SO_RCVLOWAT` of its socket, and the count of what was read.
 pub(super) struct LowWaterReader {
     pub(super) stream: Stream<TcpStream>,
+    pub(super) receipts: Receipts,
     mark: usize,
 }
 
 impl LowWaterReader {
     pub(super) fn new(stream: Stream<TcpStream>) -> Self {
         // A new socket's low-water mark is one byte.
-        Self { stream, mark: 1 }
+        Self {
+            stream,
+            receipts: Receipts::default(),
+            mark: 1,
+        }
     }
 
     /// Reads once, when enough bytes have arrived to fill `into` or reach the mark. Returns 0 if
@@ -42,6 +48,15 @@ impl LowWaterReader {
     /// # Errors
     /// `TimedOut` if nothing arrived within the idle time, or the socket's error.
     pub(super) async fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let len = self.read_at_mark(into).await?;
+        if let Stream::Clear(stream) = &self.stream {
+            self.receipts.count(len);
+            self.receipts.send_if_due(stream.as_raw_fd());
+        }
+        Ok(len)
+    }
+
+    async fn read_at_mark(&mut self, into: &mut [u8]) -> io::Result<usize> {
         self.wake_at(into.len().clamp(1, BULK_WAKE_BYTES));
         if self.mark > 1 {
             let timer = pin!(glommio::timer::sleep(MARK_WAIT));

@@ -5,7 +5,11 @@
 //! request.
 
 use super::chunks::{Backlog, BulkStreamEndReason, ChunkSender};
-use super::header::{BulkStatus, HeaderError, REQUEST_BYTES, RangeRequest, RequestKind, Response};
+use super::header::{
+    BulkStatus, HeaderError, REQUEST_BYTES, RESPONSE_BYTES, RangeRequest, ReceivedRequest,
+    RequestKind, Response, ResponseFlags,
+};
+use super::inbox::{Inbox, InboxError};
 use super::piece::{Piece, encode_trailer};
 use super::secure::BulkConnection;
 use super::sender::SendTimes;
@@ -17,22 +21,6 @@ use narad_core::moves::attribution::SourceTimes;
 use std::io::{self, Read, Write};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
-
-/// The next header, or `None` when the receiver has closed between two requests.
-fn next_header(mut stream: &BulkConnection) -> io::Result<Option<[u8; REQUEST_BYTES]>> {
-    let mut bytes = [0; REQUEST_BYTES];
-    let mut got = 0;
-    while got < REQUEST_BYTES {
-        match stream.read(&mut bytes[got..]) {
-            Ok(0) if got == 0 => return Ok(None),
-            Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
-            Ok(n) => got += n,
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(Some(bytes))
-}
 
 fn respond(mut stream: &BulkConnection, response: &Response) -> io::Result<()> {
     stream.write_all(&response.encode())
@@ -50,13 +38,14 @@ fn refusal(status: BulkStatus, crc: u32, from: u64, durable_len: u64) -> Respons
 
 /// Refuses a stream because all threads are taken. Reads the pending request first, so that closing
 /// does not reset the connection and discard the answer.
-pub(super) fn refuse_stream_as_busy(stream: &BulkConnection) {
+pub(super) fn refuse_stream_as_busy(mut stream: &BulkConnection) {
     let wait = Duration::from_millis(limits::BULK_REFUSAL_READ_TIMEOUT_MS);
     let answered = (|| {
         stream.socket.set_read_timeout(Some(wait))?;
         stream.socket.set_write_timeout(Some(wait))?;
-        let header = next_header(stream)?;
-        let request = header.and_then(|bytes| RangeRequest::decode(&bytes).ok());
+        let mut header = [0; REQUEST_BYTES];
+        stream.read_exact(&mut header)?;
+        let request = RangeRequest::decode(&header);
         let (crc, from) = request.map_or((0, 0), |(request, crc)| (crc, request.from));
         respond(stream, &refusal(BulkStatus::Busy, crc, from, 0))
     })();
@@ -69,6 +58,7 @@ pub(super) fn refuse_stream_as_busy(stream: &BulkConnection) {
 struct ServedStream<'a> {
     shared: &'a BulkServerState,
     stream: &'a BulkConnection,
+    inbox: Inbox<'a>,
     chunks: ChunkSender<'a>,
     /// The last piece has left durable bytes behind.
     is_behind: bool,
@@ -89,24 +79,21 @@ pub(super) fn serve_range_requests(
     let mut served = ServedStream {
         shared,
         stream,
+        inbox: Inbox::new(stream),
         chunks: ChunkSender::new(shared, stream),
         is_behind: false,
     };
-    let result = loop {
-        let header = match next_header(stream) {
-            Ok(Some(header)) => header,
-            Ok(None) => break Ok(()),
-            Err(error) => break Err(error.into()),
-        };
-        // After an error the splice pipe may still hold bytes, so it is dropped instead of returned
-        // to the pool.
-        if !served.answer(&header)? {
-            break Ok(());
-        }
-    };
+    let outcome = served.answer_all();
+    drop(served.chunks);
 
-    served.chunks.return_pipe();
-    result
+    let has_reader = outcome
+        .as_ref()
+        .err()
+        .is_none_or(BulkStreamEndReason::leaves_bytes_to_read);
+    if has_reader && let Err(error) = served.inbox.linger(shared.idle) {
+        tracing::debug!(%error, "a bulk stream's last bytes may not have arrived");
+    }
+    outcome
 }
 
 fn granted(crc: u32, from: u64, len: u64, durable_len: u64) -> Response {
@@ -119,21 +106,46 @@ fn granted(crc: u32, from: u64, len: u64, durable_len: u64) -> Response {
     }
 }
 
-fn piece_header(crc: u32, piece: &Piece, durable_len: u64) -> Vec<u8> {
-    let response = granted(crc, piece.from, piece.len, durable_len);
-    let header = response.encode_with(piece.is_below_hwm);
-    [&header[..], &piece.encode_place()].concat()
-}
-
 fn micros(time: Duration) -> u32 {
     u32::try_from(time.as_micros()).unwrap_or(u32::MAX)
 }
 
 impl ServedStream<'_> {
+    fn answer_all(&mut self) -> Result<(), BulkStreamEndReason> {
+        let outcome = loop {
+            let header = match self.next_request() {
+                Ok(Some(header)) => header,
+                Ok(None) => break Ok(()),
+                Err(error) => break Err(error.into()),
+            };
+            // After an error the splice pipe may still hold bytes, so it is dropped instead of
+            // returned to the pool.
+            if !self.answer(&header)? {
+                break Ok(());
+            }
+        };
+
+        self.chunks.return_pipe();
+        outcome
+    }
+
+    /// The next request, or `None` when the receiver has closed between two headers.
+    fn next_request(&mut self) -> Result<Option<[u8; REQUEST_BYTES]>, InboxError> {
+        loop {
+            self.chunks.reclaim_pages(&mut self.inbox)?;
+            if let Some(header) = self.inbox.pop_request() {
+                return Ok(Some(header));
+            }
+            if !self.inbox.wait()? {
+                return Ok(None);
+            }
+        }
+    }
+
     /// Answers one request; false ends the stream.
     fn answer(&mut self, header: &[u8; REQUEST_BYTES]) -> Result<bool, BulkStreamEndReason> {
-        let (request, kind, crc) = match RangeRequest::decode_with_kind(header) {
-            Ok(decoded) => decoded,
+        let received = match ReceivedRequest::decode(header) {
+            Ok(received) => received,
             Err(error) => {
                 let status = match error {
                     HeaderError::Unknown { .. } => BulkStatus::Unsupported,
@@ -144,9 +156,9 @@ impl ServedStream<'_> {
             }
         };
 
-        let outcome = match kind {
-            RequestKind::Range => self.send_whole(&request, crc),
-            RequestKind::Pieces { names_hwm } => self.send_pieces(&request, crc, names_hwm),
+        let outcome = match received.kind {
+            RequestKind::Range => self.send_whole(&received),
+            RequestKind::Pieces { names_hwm } => self.send_pieces(&received, names_hwm),
         };
         match outcome? {
             Ok(()) => {
@@ -154,7 +166,7 @@ impl ServedStream<'_> {
                 Ok(true)
             }
             Err(refusal) => {
-                self.refuse(refusal, crc, request.from)?;
+                self.refuse(refusal, received.crc, received.range.from)?;
                 Ok(!refusal.0.ends_connection())
             }
         }
@@ -166,24 +178,58 @@ impl ServedStream<'_> {
         respond(self.stream, &refusal(status, crc, from, durable_len))
     }
 
+    /// Encodes the header of a granted request, which asks for receipts if slots can be lent.
+    fn encode_grant(
+        &mut self,
+        received: &ReceivedRequest,
+        response: &Response,
+        is_below_hwm: bool,
+    ) -> [u8; RESPONSE_BYTES] {
+        let wants_receipts =
+            received.offers_receipts && self.shared.lends && !self.stream.is_encrypted();
+        if wants_receipts {
+            self.inbox.ask_for_receipts();
+        }
+        response.encode_with(ResponseFlags {
+            is_below_hwm,
+            wants_receipts,
+        })
+    }
+
+    fn piece_header(
+        &mut self,
+        received: &ReceivedRequest,
+        piece: &Piece,
+        durable_len: u64,
+    ) -> Vec<u8> {
+        let response = granted(received.crc, piece.from, piece.len, durable_len);
+        let header = self.encode_grant(received, &response, piece.is_below_hwm);
+        [&header[..], &piece.encode_place()].concat()
+    }
+
     fn send_whole(
         &mut self,
-        request: &RangeRequest,
-        crc: u32,
+        received: &ReceivedRequest,
     ) -> Result<Result<(), Refusal>, BulkStreamEndReason> {
+        let request = &received.range;
         let grant = match self.prepare(request) {
             Ok(grant) => grant,
             Err(refused) => return Ok(Err(refused)),
         };
-        respond(
-            self.stream,
-            &granted(crc, request.from, request.len, grant.durable_len),
-        )?;
+        let response = granted(received.crc, request.from, request.len, grant.durable_len);
+        let header = self.encode_grant(received, &response, false);
+        self.stream.write_all(&header)?;
         self.shared
             .longest_range_bytes
             .fetch_max(request.len, Ordering::Relaxed);
         self.chunks
-            .send(request, &grant, Backlog::default(), &SendTimes::default())
+            .send(
+                request,
+                &grant,
+                Backlog::default(),
+                &mut self.inbox,
+                &SendTimes::default(),
+            )
             .map(Ok)
     }
 
@@ -191,10 +237,10 @@ impl ServedStream<'_> {
     /// request; the outer one ends the stream.
     fn send_pieces(
         &mut self,
-        request: &RangeRequest,
-        crc: u32,
+        received: &ReceivedRequest,
         names_hwm: bool,
     ) -> Result<Result<(), Refusal>, BulkStreamEndReason> {
+        let request = &received.range;
         let shared = self.shared;
         let mut remaining_len = request.len;
         let keep_alive = Duration::from_millis(limits::BULK_KEEP_ALIVE_MS);
@@ -253,7 +299,7 @@ impl ServedStream<'_> {
             }
 
             backlog.continues = self.is_behind;
-            if let Err(refusal) = self.send_piece(request, crc, &piece, backlog)? {
+            if let Err(refusal) = self.send_piece(received, &piece, backlog)? {
                 return Ok(Err(refusal));
             }
 
@@ -286,15 +332,15 @@ impl ServedStream<'_> {
     /// Sends a piece's header, its bytes, and a trailer that tells where the time went.
     fn send_piece(
         &mut self,
-        request: &RangeRequest,
-        crc: u32,
+        received: &ReceivedRequest,
         piece: &Piece,
         backlog: Backlog,
     ) -> Result<Result<(), Refusal>, BulkStreamEndReason> {
         let mut stream = self.stream;
         if piece.len == 0 {
             let trailer = encode_trailer(SourceTimes::default());
-            stream.write_all(&[piece_header(crc, piece, 0), trailer].concat())?;
+            stream.write_all(&[self.piece_header(received, piece, 0), trailer].concat())?;
+            self.chunks.reclaim_pages(&mut self.inbox)?;
             return Ok(Ok(()));
         }
 
@@ -302,7 +348,7 @@ impl ServedStream<'_> {
             segment: piece.segment,
             from: piece.from,
             len: piece.len,
-            ..*request
+            ..received.range
         };
         let grant = match self.prepare(&range) {
             Ok(grant) => grant,
@@ -312,8 +358,9 @@ impl ServedStream<'_> {
         let began = Instant::now();
         let busy_before = thread_busy_time();
         let times = SendTimes::default();
-        stream.write_all(&piece_header(crc, piece, grant.durable_len))?;
-        self.chunks.send(&range, &grant, backlog, &times)?;
+        stream.write_all(&self.piece_header(received, piece, grant.durable_len))?;
+        self.chunks
+            .send(&range, &grant, backlog, &mut self.inbox, &times)?;
 
         let throttle_time = times.throttle.get();
         let disk_time = times.disk.get();

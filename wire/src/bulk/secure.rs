@@ -8,7 +8,7 @@ use crate::limits;
 use crate::tls::{Stream, Tls, TlsMode, is_hello};
 use futures::{AsyncReadExt, AsyncWriteExt};
 use narad_core::access::Principal;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -39,6 +39,8 @@ pub type OnUnauthenticated = Arc<dyn Fn(SocketAddr, Option<io::Error>) + Send + 
 pub(super) struct BulkConnection {
     pub(super) socket: TcpStream,
     session: Option<RefCell<rustls::ServerConnection>>,
+    /// All that was sent in clear text since the handshake, as the target's receipts count it.
+    sent_bytes: Cell<u64>,
 }
 
 impl BulkConnection {
@@ -46,11 +48,21 @@ impl BulkConnection {
         Self {
             socket,
             session: None,
+            sent_bytes: Cell::new(0),
         }
     }
 
     pub(super) fn is_encrypted(&self) -> bool {
         self.session.is_some()
+    }
+
+    pub(super) fn sent_bytes(&self) -> u64 {
+        self.sent_bytes.get()
+    }
+
+    /// Counts bytes that were put into the socket. [`Write`] does that by itself.
+    pub(super) fn count_sent(&self, bytes: usize) {
+        self.sent_bytes.set(self.sent_bytes.get() + bytes as u64);
     }
 }
 
@@ -70,7 +82,7 @@ impl Write for &BulkConnection {
     fn write(&mut self, from: &[u8]) -> io::Result<usize> {
         let mut socket = &self.socket;
         let Some(session) = &self.session else {
-            return socket.write(from);
+            return socket.write(from).inspect(|sent| self.count_sent(*sent));
         };
         let mut session = session.borrow_mut();
         let taken = session.writer().write(from)?;

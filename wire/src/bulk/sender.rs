@@ -1,28 +1,25 @@
-//! The two ways in which a range gets from an O_DIRECT file into a socket.
+//! The ways in which a chunk gets from an O_DIRECT file into a socket.
 //!
-//! Invariants: both bypass the page cache, read at most one chunk at a time, and send exactly the
-//! bytes of the range or report how many they sent; a pipe that still holds bytes is never reused.
+//! Invariants: all bypass the page cache, read at most one chunk at a time, and send exactly the
+//! bytes of the range or report how many they sent.
 
+use super::pipes::{SplicePipe, SplicePipePool, retry};
 use super::reads::DiskReadLimiter;
 use super::secure::BulkConnection;
 use crate::limits;
-use nix::fcntl::{FcntlArg, OFlag, SpliceFFlags, fcntl, splice};
+use narad_hooks::pages::HugePages;
 use std::cell::Cell;
 use std::fs::File;
 use std::io::{self, Write};
-use std::net::TcpStream;
-use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::Path;
-use std::ptr::NonNull;
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::os::unix::fs::FileExt;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 /// The system calls with which segment bytes get from a file to a socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CopyPath {
-    /// splice(2) from the file through a pipe into the socket: the bytes are not copied by the CPU.
+    /// splice(2) through a pipe into the socket, from memory that is lent with vmsplice(2) or from
+    /// the file: the bytes are not copied by the CPU.
     Splice,
     /// pread(2) with O_DIRECT into an aligned buffer, then send(2).
     PreadSend,
@@ -37,142 +34,6 @@ impl CopyPath {
         }
     }
 }
-
-/// Opens a segment for reading past the page cache.
-pub(super) fn open_direct(path: &Path) -> io::Result<File> {
-    std::fs::OpenOptions::new()
-        .read(true)
-        .custom_flags(nix::libc::O_DIRECT | nix::libc::O_CLOEXEC)
-        .open(path)
-}
-
-/// A pipe with room for one chunk, or for less where the kernel refuses that much.
-#[derive(Debug)]
-pub(super) struct SplicePipe {
-    read: OwnedFd,
-    write: OwnedFd,
-    capacity: usize,
-}
-
-/// Idle pipes, kept for later streams because the kernel limits a user's large pipes.
-#[derive(Debug, Default)]
-pub(super) struct SplicePipePool {
-    idle: Mutex<Vec<SplicePipe>>,
-    warned: AtomicBool,
-}
-
-impl SplicePipePool {
-    /// A pipe from the pool, or a new one that is as large as the user's limit allows, up to a
-    /// chunk.
-    pub(super) fn take(&self) -> io::Result<SplicePipe> {
-        if let Some(pipe) = self.lock().pop() {
-            return Ok(pipe);
-        }
-
-        let (read, write) = nix::unistd::pipe2(OFlag::O_CLOEXEC)?;
-        let mut wanted_size = limits::BULK_CHUNK_BYTES;
-        let capacity = loop {
-            let size = i32::try_from(wanted_size).expect("a chunk fits in 31 bits");
-            match fcntl(&write, FcntlArg::F_SETPIPE_SZ(size)) {
-                Ok(actual_size) => {
-                    break usize::try_from(actual_size)
-                        .unwrap_or(wanted_size)
-                        .min(wanted_size);
-                }
-                Err(_) if wanted_size > limits::PIPE_MIN_BYTES => wanted_size /= 2,
-                // Keep the default pipe size, which is at least two pages even beyond the user's
-                // limit.
-                Err(_) => {
-                    let actual_size = fcntl(&write, FcntlArg::F_GETPIPE_SZ)?;
-                    break usize::try_from(actual_size).unwrap_or(limits::PIPE_MIN_BYTES);
-                }
-            }
-        };
-
-        if capacity < limits::BULK_CHUNK_BYTES && !self.warned.swap(true, Ordering::Relaxed) {
-            tracing::warn!(
-                capacity_bytes = capacity,
-                wanted_bytes = limits::BULK_CHUNK_BYTES,
-                "failed to enlarge a pipe beyond the user's limit; moves off this node are slower. \
-                 Raise fs.pipe-user-pages-soft or fs.pipe-max-size"
-            );
-        }
-
-        Ok(SplicePipe {
-            read,
-            write,
-            capacity,
-        })
-    }
-
-    /// Returns an empty pipe to the pool.
-    pub(super) fn put(&self, pipe: SplicePipe) {
-        let mut idle = self.lock();
-        if idle.len() < limits::BULK_MAX_STREAMS {
-            idle.push(pipe);
-        }
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, Vec<SplicePipe>> {
-        self.idle.lock().expect("no holder of this lock can panic")
-    }
-}
-
-/// Size and alignment of a huge page.
-const HUGE_BYTES: usize = 2 << 20;
-/// Enough for one aligned huge page at any mapping address.
-const MAP_BYTES: usize = 2 * HUGE_BYTES;
-
-const _: () = assert!(limits::BULK_CHUNK_BYTES <= HUGE_BYTES);
-
-/// A buffer for O_DIRECT reads, on one huge page if the system provides it. Each read and send then
-/// looks up one page instead of 256, which was half of their cost.
-pub(super) struct AlignedBuf {
-    map: NonNull<nix::libc::c_void>,
-    at: NonNull<u8>,
-}
-
-impl AlignedBuf {
-    /// Maps a buffer, with this advice on huge pages.
-    fn new(advice: nix::libc::c_int) -> io::Result<Self> {
-        use nix::libc;
-        let prot = libc::PROT_READ | libc::PROT_WRITE;
-        let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
-        // SAFETY: a new anonymous mapping, wherever the kernel likes; nothing else is touched.
-        let map = unsafe { libc::mmap(std::ptr::null_mut(), MAP_BYTES, prot, flags, -1, 0) };
-        if map == libc::MAP_FAILED {
-            return Err(io::Error::last_os_error());
-        }
-        let begin = map.cast::<u8>();
-        // SAFETY: the aligned address is less than one huge page into the mapping, which is two
-        // huge pages long.
-        let at = unsafe { begin.add(begin.align_offset(HUGE_BYTES)) };
-        // The advice must come before the memory is first touched. If it fails, any pages will do.
-        // SAFETY: one huge page from `at` on is inside the mapping.
-        unsafe { libc::madvise(at.cast(), HUGE_BYTES, advice) };
-        match (NonNull::new(map), NonNull::new(at)) {
-            (Some(map), Some(at)) => Ok(Self { map, at }),
-            _ => unreachable!("nothing is mapped at zero"),
-        }
-    }
-
-    fn bytes(&mut self) -> &mut [u8] {
-        // SAFETY: a chunk fits behind `at` in the mapping, which is zeros at first and borrowed
-        // through `self` alone.
-        unsafe { std::slice::from_raw_parts_mut(self.at.as_ptr(), limits::BULK_CHUNK_BYTES) }
-    }
-}
-
-impl Drop for AlignedBuf {
-    fn drop(&mut self) {
-        // SAFETY: mapped in `new` at this length and not unmapped before; no borrow outlives
-        // `self`.
-        unsafe { nix::libc::munmap(self.map.as_ptr(), MAP_BYTES) };
-    }
-}
-
-// SAFETY: the buffer owns its memory and hands it out through `&mut self` only.
-unsafe impl Send for AlignedBuf {}
 
 /// How a chunk is read from the disk.
 pub(super) struct DiskReadLimits<'a> {
@@ -240,65 +101,19 @@ impl DiskReadLimits<'_> {
     }
 }
 
-/// The pipe or buffer through which one connection sends file bytes to its socket.
-pub(super) enum FileRangeSender {
-    Splice(SplicePipe),
-    Pread(AlignedBuf),
+/// What holds a chunk between the disk and the socket.
+pub(super) enum Carrier<'a> {
+    /// The kernel's own pages, in a pipe.
+    Pipe(&'a SplicePipe),
+    /// A slot, which is lent to the socket through the pipe.
+    Slot(&'a mut [u8], &'a SplicePipe),
+    /// Memory that is copied into the socket.
+    Buffer(&'a mut [u8]),
 }
 
-impl FileRangeSender {
-    pub(super) fn new(path: CopyPath, pipes: &SplicePipePool) -> io::Result<Self> {
-        Ok(match path {
-            CopyPath::Splice => Self::Splice(pipes.take()?),
-            CopyPath::PreadSend => Self::Pread(AlignedBuf::new(nix::libc::MADV_HUGEPAGE)?),
-        })
-    }
-
-    /// Another sender of the same kind. A huge page would double the memory of its buffer.
-    pub(super) fn spare(&self, pipes: &SplicePipePool) -> io::Result<Self> {
-        Ok(match self {
-            Self::Splice(_) => Self::Splice(pipes.take()?),
-            Self::Pread(_) => Self::Pread(AlignedBuf::new(nix::libc::MADV_NOHUGEPAGE)?),
-        })
-    }
-
-    /// Bytes that one [`FileRangeSender::send`] moves at most.
-    pub(super) fn max_chunk_bytes(&self) -> usize {
-        match self {
-            Self::Splice(pipe) => pipe.capacity.min(limits::BULK_CHUNK_BYTES),
-            Self::Pread(_) => limits::BULK_CHUNK_BYTES,
-        }
-    }
-
-    /// How many of `len` bytes one [`FileRangeSender::send`] can move when they are read in pieces
-    /// of `piece`.
-    pub(super) fn bytes_per_send(&self, len: usize, piece: usize) -> usize {
-        match self {
-            // Splicing into a full pipe blocks, and only this thread drains the pipe. A piece
-            // occupies whole pages, up to twice its size. If that might overflow, send one piece,
-            // which is read only as far as it fits.
-            Self::Splice(pipe) if 2 * len > pipe.capacity => len.min(piece),
-            Self::Splice(_) | Self::Pread(_) => len,
-        }
-    }
-
-    /// Sends at most `len` bytes starting at `from`; `len` must be within [`Self::bytes_per_send`].
-    /// `more`: further bytes follow. Returns the bytes sent, which may be fewer than `len`.
-    pub(super) fn send(
-        &mut self,
-        file: &File,
-        from: u64,
-        len: usize,
-        more: bool,
-        socket: &BulkConnection,
-        reads: &DiskReadLimits<'_>,
-    ) -> Result<usize, RangeSendError> {
-        let read_len = self.read(file, from, len, reads)?;
-        self.write(read_len, more, socket)?;
-        Ok(read_len)
-    }
-
-    /// The first half of [`Self::send`]. The sender then holds the bytes until [`Self::write`].
+impl Carrier<'_> {
+    /// Reads at most `len` bytes starting at `from`, and returns how many. For a pipe, `len` must
+    /// be within [`FileRangeSender::bytes_per_send`], unless it is read in one piece.
     pub(super) fn read(
         &mut self,
         file: &File,
@@ -306,29 +121,61 @@ impl FileRangeSender {
         len: usize,
         reads: &DiskReadLimits<'_>,
     ) -> Result<usize, RangeSendError> {
-        let len = len.min(self.max_chunk_bytes());
+        let len = len.min(limits::BULK_CHUNK_BYTES);
         let outcome = match self {
-            Self::Splice(pipe) => fill(pipe, file, from, len, reads),
-            Self::Pread(buf) => reads.each(len, |start, piece_len| {
-                let piece = &mut buf.bytes()[start..start + piece_len];
+            Self::Pipe(pipe) => reads.each(len.min(pipe.capacity_bytes()), |start, piece_len| {
+                pipe.fill(file, from + start as u64, piece_len)
+            }),
+            Self::Slot(memory, _) | Self::Buffer(memory) => reads.each(len, |start, piece_len| {
+                let piece = &mut memory[start..start + piece_len];
                 retry(|| file.read_at(piece, from + start as u64))
             }),
         };
         outcome.map_err(RangeSendError::Read)
     }
 
-    /// Sends all `len` bytes that were read.
+    /// Sends all `len` bytes that were read. `more`: further bytes follow.
     pub(super) fn write(
-        &mut self,
+        self,
         len: usize,
         more: bool,
-        mut socket: &BulkConnection,
+        mut stream: &BulkConnection,
     ) -> Result<(), RangeSendError> {
         let outcome = match self {
-            Self::Splice(pipe) => empty(pipe, len, more, &socket.socket),
-            Self::Pread(buf) => socket.write_all(&buf.bytes()[..len]),
+            Self::Pipe(pipe) => pipe.empty(len, more, stream),
+            Self::Slot(memory, pipe) => pipe.lend(&memory[..len], more, stream),
+            Self::Buffer(memory) => stream.write_all(&memory[..len]),
         };
         outcome.map_err(RangeSendError::Socket)
+    }
+}
+
+/// The pipe or buffer that one connection has for itself.
+pub(super) enum FileRangeSender {
+    Splice(SplicePipe),
+    /// On a huge page, each read and send looks up one page instead of 256.
+    Pread(HugePages),
+}
+
+impl FileRangeSender {
+    pub(super) fn new(path: CopyPath, pipes: &SplicePipePool) -> io::Result<Self> {
+        Ok(match path {
+            CopyPath::Splice => Self::Splice(pipes.take()?),
+            CopyPath::PreadSend => Self::Pread(HugePages::map(1)?),
+        })
+    }
+
+    /// How many of `len` bytes it can carry when they are read in pieces of `piece`.
+    pub(super) fn bytes_per_send(&self, len: usize, piece: usize) -> usize {
+        match self {
+            // Splicing into a full pipe blocks, and only this thread drains the pipe. A piece
+            // occupies whole pages, up to twice its size. If that might overflow, send one piece,
+            // which is read only as far as it fits.
+            Self::Splice(pipe) if 2 * len > pipe.capacity_bytes() => {
+                len.min(piece).min(pipe.capacity_bytes())
+            }
+            Self::Splice(_) | Self::Pread(_) => len,
+        }
     }
 
     /// Returns the splice pipe to the pool, after a connection that ended with no transfer in
@@ -382,89 +229,6 @@ pub(super) enum RangeSendError {
     Read(io::Error),
     #[error("sending: {0}")]
     Socket(io::Error),
-}
-
-fn retry<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-    loop {
-        match call() {
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            other => return other,
-        }
-    }
-}
-
-/// Reads up to `len` bytes starting at `from` into the empty pipe, and returns how many.
-fn fill(
-    pipe: &SplicePipe,
-    file: &File,
-    from: u64,
-    len: usize,
-    reads: &DiskReadLimits<'_>,
-) -> io::Result<usize> {
-    let mut offset = i64::try_from(from).map_err(|_| io::ErrorKind::InvalidInput)?;
-    reads.each(len, |_, piece| {
-        let segment = file.as_fd();
-        let to = pipe.write.as_fd();
-        let flags = SpliceFFlags::SPLICE_F_MOVE;
-        retry(|| Ok(splice(segment, Some(&mut offset), to, None, piece, flags)?))
-    })
-}
-
-/// Sends the `left` bytes in the pipe. `more`: further bytes follow.
-fn empty(pipe: &SplicePipe, mut left: usize, more: bool, socket: &TcpStream) -> io::Result<()> {
-    let mut flags = SpliceFFlags::SPLICE_F_MOVE;
-    flags.set(SpliceFFlags::SPLICE_F_MORE, more);
-    while left > 0 {
-        let from = pipe.read.as_fd();
-        let to = socket.as_fd();
-        match retry(|| Ok(splice(from, None, to, None, left, flags)?))? {
-            0 => return Err(io::ErrorKind::WriteZero.into()),
-            sent => left -= sent,
-        }
-    }
-    Ok(())
-}
-
-/// Whether splice works on this kernel and on the file system of `dir`: a few real bytes go from a
-/// file through a pipe into a socket and are compared.
-pub(super) fn probe_splice(dir: &Path, pipes: &SplicePipePool) -> io::Result<()> {
-    use std::io::Read;
-    let path = dir.join(format!(".bulk-probe-{}", std::process::id()));
-    let bytes: Vec<u8> = (0..8192u32).map(|i| (i % 251) as u8).collect();
-
-    let result = (|| {
-        let mut file = File::create(&path)?;
-        file.write_all(&bytes)?;
-        file.sync_all()?;
-        let file = open_direct(&path)?;
-
-        let listener = std::net::TcpListener::bind(("127.0.0.1", 0))?;
-        let sending_end = TcpStream::connect(listener.local_addr()?)?;
-        let (mut receiving_end, _) = listener.accept()?;
-        let pipe = pipes.take()?;
-
-        let reads = DiskReadLimits {
-            piece: 4096,
-            gate: None,
-            times: &SendTimes::default(),
-        };
-        for (from, more) in [(0, true), (4096, false)] {
-            let read_len = fill(&pipe, &file, from, 4096, &reads)?;
-            empty(&pipe, read_len, more, &sending_end)?;
-        }
-        drop(sending_end);
-
-        let mut received = Vec::new();
-        receiving_end.read_to_end(&mut received)?;
-        if received != bytes {
-            return Err(io::Error::other("spliced bytes differ from the file's"));
-        }
-        pipes.put(pipe);
-        Ok(())
-    })();
-
-    let removed = std::fs::remove_file(&path);
-    result.and(removed)
 }
 
 #[cfg(test)]

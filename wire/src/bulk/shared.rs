@@ -1,8 +1,10 @@
 //! State that the threads of the bulk server share: sessions, limits and counters.
 
+use super::pipes::SplicePipePool;
 use super::reads::DiskReadLimiter;
-use super::sender::{CopyPath, SplicePipePool};
+use super::sender::CopyPath;
 use super::session::SessionTable;
+use super::slots::PagePool;
 use nix::sched::CpuSet;
 use std::collections::HashMap;
 use std::io;
@@ -18,8 +20,12 @@ pub(super) struct BulkServerState {
     pub(super) path: CopyPath,
     pub(super) idle: Duration,
     pub(super) pipes: SplicePipePool,
+    pub(super) pages: PagePool,
+    /// Whether streams in clear text lend slots to their sockets.
+    pub(super) lends: bool,
     pub(super) block_bytes: fn(&std::fs::File) -> io::Result<u64>,
     pub(super) sent_bytes: AtomicU64,
+    pub(super) lent_bytes: AtomicU64,
     pub(super) longest_range_bytes: AtomicU64,
     pub(super) ranges: AtomicU64,
     pub(super) refused: AtomicU64,
@@ -27,8 +33,8 @@ pub(super) struct BulkServerState {
     pub(super) stopping: AtomicBool,
     pub(super) reads: DiskReadLimiter,
     pub(super) reads_ahead: AtomicBool,
-    /// The pipes or buffers that all streams hold for read-ahead.
-    pub(super) spare_senders: AtomicUsize,
+    /// The pipes that all streams hold for read-ahead.
+    pub(super) spare_pipes: AtomicUsize,
     pub(super) low_priority: AtomicBool,
     pub(super) streams: Mutex<OpenBulkStreams>,
     pub(super) max_streams: usize,

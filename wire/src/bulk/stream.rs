@@ -215,7 +215,11 @@ impl BulkStream {
             return Err(BulkError::PipelineFull);
         }
 
-        let (bytes, crc) = request.encode_as(kind);
+        let offers_receipts = matches!(self.reader.stream, Stream::Clear(_));
+        let (header, crc) = request.encode_as(kind, offers_receipts);
+        let mut bytes = self.reader.receipts.take_unsent();
+        bytes.extend(header);
+
         // The stream stays broken if this future is dropped in the middle of the write.
         self.broken = true;
         let stream = &mut self.reader.stream;
@@ -421,7 +425,11 @@ impl PendingRange {
         reader: &mut LowWaterReader,
     ) -> Result<(Response, bool), BulkError> {
         let bytes: [u8; RESPONSE_BYTES] = self.read_fixed(reader).await?;
-        let (response, is_below_hwm) = Response::decode_with(&bytes)?;
+        let (response, flags) = Response::decode_with(&bytes)?;
+        if flags.wants_receipts {
+            reader.receipts.begin();
+        }
+
         let place = (response.from, response.len);
         let fits = match (response.status, self.kind) {
             (BulkStatus::Ok, RequestKind::Range) => place == (self.request.from, self.request.len),
@@ -433,7 +441,7 @@ impl PendingRange {
         // A source that could not read the request cannot echo its CRC.
         let anonymous = response.request_crc == 0 && response.status.ends_connection();
         match (fits && response.request_crc == self.crc) || anonymous {
-            true => Ok((response, is_below_hwm)),
+            true => Ok((response, flags.is_below_hwm)),
             false => Err(protocol_error("a response to another request")),
         }
     }

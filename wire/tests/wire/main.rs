@@ -3,6 +3,7 @@
 
 mod bulk;
 mod bulk_affinity;
+mod bulk_lending;
 mod bulk_source;
 mod bulk_streams;
 mod client;

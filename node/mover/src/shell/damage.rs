@@ -156,6 +156,7 @@ impl InboundMoveDriver {
         let suspects = self.damage.borrow().suspects.clone();
         for segment in &suspects {
             let mut report = self.source.recheck_segment(*segment).await?;
+            self.mover.ctx.metrics.suspect_segments.inc();
             if let Some(damage) = report.describe_damage(*segment) {
                 tracing::error!(
                     key = %self.key, records = report.lost_records(), damage,

@@ -9,35 +9,8 @@ use std::process::{Command, Output};
 
 /// Runs a command to which one system call is answered with an error.
 fn without(call: libc::c_long, errno: i32, mut command: Command) -> Output {
-    let step = |code: u32, jf, k| libc::sock_filter {
-        code: code as u16,
-        jt: 0,
-        jf,
-        k,
-    };
-    let mut filter = [
-        step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0),
-        step(libc::BPF_JMP | libc::BPF_JEQ, 1, call as u32),
-        step(libc::BPF_RET, 0, libc::SECCOMP_RET_ERRNO | errno as u32),
-        step(libc::BPF_RET, 0, libc::SECCOMP_RET_ALLOW),
-    ];
-
-    // SAFETY: between fork and exec there are two system calls, with a filter that outlives them.
-    unsafe {
-        command.pre_exec(move || {
-            let program = libc::sock_fprog {
-                len: 4,
-                filter: filter.as_mut_ptr(),
-            };
-            nix::sys::prctl::set_no_new_privs()?;
-            nix::errno::Errno::result(libc::prctl(
-                libc::PR_SET_SECCOMP,
-                libc::SECCOMP_MODE_FILTER,
-                &raw const program,
-            ))?;
-            Ok(())
-        });
-    }
+    // SAFETY: between fork and exec there are two system calls, and nothing allocates or locks.
+    unsafe { command.pre_exec(move || narad_launch::process::forbid_call(call, errno)) };
     command.output().expect("it runs")
 }
 

@@ -105,6 +105,7 @@ fn a_node_with_damaged_segments_leaves_under_load_and_the_report_names_them() {
         owner,
         &format!("narad_arrived_damaged_records_total {}", lost.len()),
     );
+    assert!(owner.metric("narad_copy_suspect_segments_total") > Some(0));
 
     // It is no trap for the next owner either.
     owner.restart();

@@ -4,8 +4,10 @@ use super::going_back::{self, Finalized};
 use super::{
     LAST, assert_surface_listed, mixed_pair, move_compacted, program, recent, upgrade_under_load,
 };
+use crate::moves::lending::move_large_partition;
 use crate::old_data::{jobs, keys_and_schedules};
 use narad_core::features::Feature;
+use narad_wire::bulk::BulkStatus;
 
 #[test]
 #[ignore = "needs an earlier release: scripts/releases.sh runs it"]
@@ -48,6 +50,31 @@ fn keyed_jobs_and_a_schedule_move_from_an_old_node_to_a_new_one() {
 #[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn keyed_jobs_and_a_schedule_move_from_a_new_node_to_an_old_one() {
     move_keyed_jobs("n2");
+}
+
+#[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
+fn a_large_partition_moves_from_an_old_node_to_a_new_one() {
+    move_without_lending("n1");
+}
+
+#[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
+fn a_large_partition_moves_from_a_new_node_to_an_old_one() {
+    move_without_lending("n2");
+}
+
+fn move_without_lending(old: &str) {
+    let cluster = mixed_pair("mixed-lending", LAST, old);
+    let source = &cluster.nodes[0];
+    crate::run(&source.addr(), "topic create t --partitions 1");
+    crate::move_to(&source.addr(), "n1");
+
+    move_large_partition(&cluster);
+    assert_eq!(source.metric("narad_copy_lent_bytes_total").unwrap_or(0), 0);
+    // An old source would have ended the stream at a receipt.
+    let log = cluster.nodes[1].log();
+    assert!(!log.contains(BulkStatus::Unsupported.explain()), "{log}");
 }
 
 fn move_keyed_jobs(old: &str) {
