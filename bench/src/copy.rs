@@ -6,6 +6,7 @@
 //! all data is removed, whatever happens.
 
 mod bare;
+mod lending;
 mod linked;
 mod outcome;
 

@@ -50,6 +50,7 @@ pub async fn run(args: &StorageArgs, stop: &Stop) -> Result<BarReport, RigError>
     Rounds::check("--pairs", args.pairs)?;
     let place = Place::new(&args.dir)?;
     narad_storage::prepare_executor(place.dir()).await?;
+    narad_storage::memory::use_huge_pages_for_disk_buffers();
     let machine = Machine::of(place.dir());
 
     let mut figures = Figures::default();

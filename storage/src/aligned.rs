@@ -19,6 +19,7 @@ unsafe impl Sync for AlignedBuf {}
 impl AlignedBuf {
     /// Allocates `len` uninitialised bytes; `len` is at least one.
     pub(crate) fn new(len: usize) -> Self {
+        crate::memory::area::grow_if_short();
         Self(glommio::allocate_dma_buffer_global(len))
     }
 

@@ -12,14 +12,13 @@ use crate::error::StorageError;
 use crate::fault::{self, Op};
 use crate::files::OpenFileGuard;
 use crate::format::slots::SlotFormat;
-use crate::limits::{IO_CHUNK_BYTES, POOLED_BUFFERS, POOLED_MIN_BYTES};
+use crate::limits::IO_CHUNK_BYTES;
 use futures::future::LocalBoxFuture;
 use futures::future::join_all;
 use glommio::GlommioError;
 use glommio::io::{DmaBuffer, DmaFile, ReadResult};
 use narad_hooks::wakers::{self, bounded};
 use std::cell::{OnceCell, RefCell};
-use std::collections::VecDeque;
 use std::fs;
 use std::io::{self, Write as _};
 use std::ops::Range;
@@ -455,41 +454,6 @@ pub(crate) fn buffer(len: usize) -> DmaBuffer {
     } else {
         glommio::allocate_dma_buffer(len)
     }
-}
-
-thread_local! {
-    static BUFFER_POOL: RefCell<VecDeque<DmaBuffer>> = const { RefCell::new(VecDeque::new()) };
-}
-
-/// An uninitialised buffer for part of a group. Large buffers are pooled, because consecutive
-/// groups tend to have the same size and fresh pages are slow to write to.
-pub(crate) fn write_buffer(len: usize) -> DmaBuffer {
-    if len < POOLED_MIN_BYTES {
-        return buffer(len);
-    }
-    BUFFER_POOL
-        .with_borrow_mut(|pool| {
-            // The most recently used buffer may still be in the CPU cache.
-            let at = pool.iter().rposition(|b| b.len() == len)?;
-            pool.remove(at)
-        })
-        .unwrap_or_else(|| glommio::allocate_dma_buffer_global(len))
-}
-
-/// Returns a buffer to the pool, unless it is small or still in use.
-pub(crate) fn recycle(buffer: Rc<DmaBuffer>) {
-    let Ok(buffer) = Rc::try_unwrap(buffer) else {
-        return;
-    };
-    if buffer.len() < POOLED_MIN_BYTES {
-        return;
-    }
-    BUFFER_POOL.with_borrow_mut(|pool| {
-        while pool.len() >= POOLED_BUFFERS {
-            pool.pop_front();
-        }
-        pool.push_back(buffer);
-    });
 }
 
 /// Submits queued requests at once; otherwise they wait until the executor is idle.

@@ -135,12 +135,6 @@ pub const GATHER_SHUTDOWN_POLLS: u32 = 30_000;
 /// steps of 32 KiB 23 GB/s.
 pub const CRC_STEP_BYTES: usize = 24 << 10;
 
-/// Buffers that an executor pools for its next groups: enough for one group of [`GROUP_BYTES`].
-pub const POOLED_BUFFERS: usize = 9;
-
-/// Smaller buffers are not pooled.
-pub const POOLED_MIN_BYTES: usize = 128 << 10;
-
 /// Appends that wait in memory for one log, in bytes; more are refused as busy.
 pub const QUEUE_BYTES: usize = 32 << 20;
 
@@ -208,12 +202,21 @@ pub const EXECUTOR_CACHE_BYTES: usize = 64 << 20;
 /// size keep a disk busy while the piece before them is decoded.
 pub const READ_WINDOW_BYTES: u64 = (IO_DEPTH * IO_CHUNK_BYTES) as u64;
 
-/// Allocations of this size or more get huge pages where the system has them. A mover's registered
-/// memory is larger; the allocations of a call are smaller.
-pub const HUGE_PAGES_FROM_BYTES: usize = 8 << 20;
+/// The huge pages that an executor has for its disk buffers from the start.
+pub const HUGE_AREA_MIN_BYTES: usize = 8 << 20;
 
-const _: () =
-    assert!(HUGE_PAGES_FROM_BYTES > STAGE_CHUNK_BYTES && HUGE_PAGES_FROM_BYTES > IO_CHUNK_BYTES);
+/// They grow to this: enough for the cached frames of four busy logs beside their writes, or for
+/// all that copies may have in flight. It is in the fixed part of a node's budget.
+pub const HUGE_AREA_MAX_BYTES: usize = 32 << 20;
+
+/// So much of them is kept free for the next group.
+pub const HUGE_AREA_SPARE_BYTES: usize = GROUP_BYTES;
+
+/// Smaller disk buffers have few pages anyway, and stay in the heap.
+pub const HUGE_BUFFER_MIN_BYTES: usize = 64 << 10;
+
+/// Executors of a process that get such an area: more than a node can have.
+pub const HUGE_AREAS_MAX: usize = 1024;
 
 /// How long freed memory stays with the process, in ms: longer than the pauses between bursts of
 /// work, and short enough to release the memory of a busy hour.
@@ -322,7 +325,8 @@ const _: () = {
     assert!(2 * (GROUP_BYTES / DIRECT_MIN_BYTES + 1) < GATHER_PIECES_MAX);
     // A chunk is smaller than twice `GROUP_CHUNK_BYTES`.
     assert!(2 * GROUP_CHUNK_BYTES <= IO_CHUNK_BYTES && CRC_STEP_BYTES <= GROUP_CHUNK_BYTES);
-    assert!(POOLED_BUFFERS * GROUP_CHUNK_BYTES > GROUP_BYTES);
+    assert!(HUGE_AREA_SPARE_BYTES < HUGE_AREA_MIN_BYTES);
+    assert!(HUGE_AREA_MAX_BYTES as u64 > narad_core::throttle::COPY_IN_FLIGHT_MAX_BYTES);
     assert!(FILL_BYTES.is_multiple_of(PAGE_BYTES) && SMALL_FILL_BYTES.is_multiple_of(PAGE_BYTES));
     assert!(FILL_BYTES <= IO_CHUNK_BYTES as u64);
     assert!(EXECUTOR_CACHE_BYTES as u64 >= READ_WINDOW_BYTES);

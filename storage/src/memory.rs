@@ -2,34 +2,37 @@
 //!
 //! Invariants: the memory of per-request buffers stays with the process during short pauses,
 //! because clearing and mapping its pages again costs more than the disk write. No call waits for a
-//! huge page to be cleared: only long-lived copy buffers get huge pages.
+//! huge page to be cleared: only large disk buffers get huge pages.
 
-use crate::limits::{FREED_MEMORY_KEPT_MS, HUGE_PAGES_FROM_BYTES};
+pub(crate) mod area;
+
+pub use area::{grow_if_short, use_huge_pages_for_disk_buffers};
+
+use crate::limits::FREED_MEMORY_KEPT_MS;
 use mimalloc::MiMalloc;
-use nix::sys::mman::{MmapAdvise, madvise};
 use std::alloc::{GlobalAlloc, Layout};
-use std::ffi::{c_long, c_void};
-use std::ptr::NonNull;
+use std::ffi::c_long;
 use std::sync::atomic::{AtomicI64, Ordering};
 
-/// mimalloc, with huge pages only from [`HUGE_PAGES_FROM_BYTES`] on, the size of an executor's
-/// registered copy buffers. Elsewhere a client's call would be the first to touch a huge page, and
-/// clearing one took 2 to 4 ms on a virtual machine whose host maps memory lazily.
+/// mimalloc, but for large disk buffers. Those come from the thread's
+/// [area](use_huge_pages_for_disk_buffers) if it has one.
 pub struct Allocator;
 
-// SAFETY: all memory is that of `MiMalloc`, which keeps the contract; advice on pages changes no
-// content.
+// SAFETY: a block is either `MiMalloc`'s, which keeps the contract, or lies in an area, which gives
+// each unit out once and aligns it beyond the layouts that suit it. Its address tells which.
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         narad_hooks::counts::add(|counts| &mut counts.allocations);
         count_live(1, layout.size() as i64);
-        if layout.size() >= HUGE_PAGES_FROM_BYTES {
-            return on_huge_pages(layout);
-        }
         if layout.align() <= size_of::<usize>() {
             // SAFETY: every block of mimalloc is aligned to a word. Asking for an alignment takes a
             // longer way.
             return unsafe { libmimalloc_sys::mi_malloc(layout.size()) }.cast();
+        }
+        if area::suits(layout)
+            && let Some(block) = area::allocate(layout.size())
+        {
+            return block.as_ptr();
         }
         // SAFETY: the caller keeps the same contract.
         unsafe { MiMalloc.alloc(layout) }
@@ -37,7 +40,10 @@ unsafe impl GlobalAlloc for Allocator {
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         count_live(-1, -(layout.size() as i64));
-        // SAFETY: as above; every block came from `MiMalloc`.
+        if area::suits(layout) && area::free(block, layout.size()) {
+            return;
+        }
+        // SAFETY: as above; every other block came from `MiMalloc`.
         unsafe { MiMalloc.dealloc(block, layout) }
     }
 
@@ -49,10 +55,32 @@ unsafe impl GlobalAlloc for Allocator {
     }
 
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        if area::suits(layout) && area::contains(block) {
+            // SAFETY: the caller's promises about the block and the size.
+            return unsafe { move_block(block, layout, size) };
+        }
         narad_hooks::counts::add(|counts| &mut counts.allocations);
         count_live(0, size as i64 - layout.size() as i64);
         // SAFETY: as above.
         unsafe { MiMalloc.realloc(block, layout, size) }
+    }
+}
+
+/// Resizes a block by copying it into a new one.
+///
+/// # Safety
+/// As [`GlobalAlloc::realloc`].
+#[cold]
+unsafe fn move_block(block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+    // SAFETY: the new size makes a valid layout; the blocks are distinct, and both hold the bytes
+    // that are copied.
+    unsafe {
+        let moved = Allocator.alloc(Layout::from_size_align_unchecked(size, layout.align()));
+        if !moved.is_null() {
+            moved.copy_from_nonoverlapping(block, size.min(layout.size()));
+            Allocator.dealloc(block, layout);
+        }
+        moved
     }
 }
 
@@ -76,25 +104,6 @@ pub fn live_blocks_and_bytes() -> (i64, i64) {
     )
 }
 
-/// Allocates whole huge pages; falls back to small pages if the system refuses.
-#[cold]
-fn on_huge_pages(layout: Layout) -> *mut u8 {
-    let Ok(whole) = layout.align_to(HUGE_PAGE_BYTES) else {
-        return std::ptr::null_mut();
-    };
-    let whole = whole.pad_to_align();
-    // SAFETY: the size is not zero. `MiMalloc` takes the block back under any layout.
-    let block = unsafe { MiMalloc.alloc(whole) };
-    if let Some(at) = NonNull::new(block) {
-        // SAFETY: the block was just made, of that size; advice on its pages changes no content.
-        let _ = unsafe { madvise(at.cast::<c_void>(), whole.size(), MmapAdvise::MADV_HUGEPAGE) };
-    }
-    block
-}
-
-/// Size and alignment of a huge page, where there is one.
-const HUGE_PAGE_BYTES: usize = 2 << 20;
-
 /// The index of mimalloc's option `purge_delay`, which the bindings do not name. The index has
 /// never changed.
 const PURGE_DELAY: i32 = 15;
@@ -117,6 +126,7 @@ pub fn return_freed(all: bool) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use narad_hooks::pages;
 
     #[test]
     fn the_index_is_that_of_purge_delay() {
@@ -131,23 +141,27 @@ mod tests {
     }
 
     #[test]
-    fn a_large_block_begins_with_a_huge_page_and_is_given_back_as_it_was_asked_for() {
-        for (len, large) in [
-            (HUGE_PAGES_FROM_BYTES - 1, false),
-            (HUGE_PAGES_FROM_BYTES + 1, true),
-        ] {
-            let layout = Layout::from_size_align(len, 4096).unwrap();
-            // SAFETY: the size is not zero; the block is written inside its size, and freed once,
-            // as it was made.
-            unsafe {
-                let block = Allocator.alloc(layout);
-                assert!(!block.is_null());
-                assert!(!large || block.addr().is_multiple_of(HUGE_PAGE_BYTES));
-                block.add(len - 1).write(1);
-                let larger = Allocator.realloc(block, layout, len + 4096);
-                assert_eq!(larger.add(len - 1).read(), 1);
-                Allocator.dealloc(larger, Layout::from_size_align(len + 4096, 4096).unwrap());
-            }
+    fn a_disk_buffer_lies_in_the_area_until_another_thread_resizes_it() {
+        use_huge_pages_for_disk_buffers();
+        let layout = Layout::from_size_align(100 << 10, 4096).unwrap();
+        // SAFETY: the sizes are not zero; each block is used inside its size, and freed once.
+        unsafe {
+            let block = Allocator.alloc(layout);
+            assert_eq!(area::contains(block), pages::has_usable_size());
+            block.add(layout.size() - 1).write(7);
+
+            let sent = std::sync::atomic::AtomicPtr::new(block);
+            let resize = move || {
+                let larger = Allocator.realloc(sent.into_inner(), layout, 200 << 10);
+                assert!(!area::contains(larger));
+                assert_eq!(larger.add(layout.size() - 1).read(), 7);
+                Allocator.dealloc(larger, Layout::from_size_align(200 << 10, 4096).unwrap());
+            };
+            std::thread::spawn(resize).join().unwrap();
+
+            let again = Allocator.alloc(layout);
+            assert!(again == block || !pages::has_usable_size());
+            Allocator.dealloc(again, layout);
         }
     }
 }

@@ -1,30 +1,29 @@
 //! A copy without the product: the same streams, the same disk at both ends, the same writes at the
 //! receiver, and nothing that looks at the bytes. Also what loopback and the checksum give alone.
 //!
-//! Invariants: sending threads splice, or read and send, as the product's do; the receiver
+//! Invariants: sending threads lend, or read and send, as the product's do; the receiver
 //! takes the streams on one executor into aligned buffers and writes past the page cache with as
 //! many writes in flight; the clock stops after the sync.
 
+use super::lending::{Lender, RECEIPT_CHUNKS};
 use crate::cpu;
 use crate::rig::disk::{self, Space};
-use crate::rig::ring::{Aligned, CHUNK_BYTES, huge_buffer};
+use crate::rig::ring::{Aligned, CHUNK_BYTES};
 use futures::future::Either;
-use futures::io::AsyncReadExt as _;
+use futures::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use glommio::io::{DmaBuffer, DmaFile, OpenOptions};
 use glommio::net::TcpStream as Inward;
 use narad_wire::bulk::TLS_BUFFER_BYTES;
 use narad_wire::runtime::tasks;
 use narad_wire::tls::{Certificates, NODE_NAME, rustls};
-use nix::fcntl::{FcntlArg, OFlag, SpliceFFlags, fcntl, splice};
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
-use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::rc::Rc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// Bytes that one stream sends before it is the next one's turn, as in the product.
 const RANGE_BYTES: u64 = 4 << 20;
@@ -34,7 +33,7 @@ const WRITES: usize = 8;
 /// How the bytes get from the file into the socket.
 #[derive(Clone)]
 pub(super) enum Way {
-    /// splice(2) through a pipe.
+    /// splice(2) through a pipe, from lent memory while some is free.
     Splice,
     /// pread(2) and send(2).
     ReadSend,
@@ -62,28 +61,24 @@ fn ranges(stream: usize, streams: usize, bytes: u64) -> impl Iterator<Item = (u6
 }
 
 enum Sender {
-    Splice { read: OwnedFd, write: OwnedFd },
+    Splice(Lender),
     ReadSend(Aligned),
     Tls(Aligned, Box<rustls::ServerConnection>),
 }
 
 impl Sender {
     fn new(way: Way) -> io::Result<Self> {
-        match way {
-            Way::Splice => {}
-            Way::ReadSend => return Ok(Self::ReadSend(Aligned::huge(CHUNK_BYTES))),
+        Ok(match way {
+            Way::Splice => Self::Splice(Lender::new()?),
+            Way::ReadSend => Self::ReadSend(Aligned::huge(CHUNK_BYTES)),
             Way::Tls(certificates) => {
                 let config = certificates.server.clone().expect("a node's certificate");
                 let mut session =
                     rustls::ServerConnection::new(config).map_err(io::Error::other)?;
                 session.set_buffer_limit(Some(TLS_BUFFER_BYTES));
-                return Ok(Self::Tls(Aligned::huge(CHUNK_BYTES), Box::new(session)));
+                Self::Tls(Aligned::huge(CHUNK_BYTES), Box::new(session))
             }
-        }
-        let (read, write) = nix::unistd::pipe2(OFlag::O_CLOEXEC)?;
-        let size = i32::try_from(CHUNK_BYTES).map_err(io::Error::other)?;
-        fcntl(&write, FcntlArg::F_SETPIPE_SZ(size))?;
-        Ok(Self::Splice { read, write })
+        })
     }
 
     fn send(&mut self, file: &File, at: u64, len: usize, mut out: &TcpStream) -> io::Result<()> {
@@ -100,24 +95,7 @@ impl Sender {
                 file.read_exact_at(bytes, at)?;
                 out.write_all(bytes)
             }
-            Self::Splice { read, write } => {
-                let mut from = i64::try_from(at).map_err(io::Error::other)?;
-                let end = from + len as i64;
-                while from < end {
-                    let want = (end - from) as usize;
-                    let flags = SpliceFFlags::SPLICE_F_MOVE;
-                    let got = splice(file, Some(&mut from), write.as_fd(), None, want, flags)?;
-                    let mut left = got;
-                    while left > 0 {
-                        let flags = flags | SpliceFFlags::SPLICE_F_MORE;
-                        left -= splice(read.as_fd(), None, out.as_fd(), None, left, flags)?;
-                    }
-                    if got == 0 {
-                        return Err(io::ErrorKind::UnexpectedEof.into());
-                    }
-                }
-                Ok(())
-            }
+            Self::Splice(lender) => lender.send(file, at, len, out),
         }
     }
 }
@@ -125,7 +103,7 @@ impl Sender {
 /// Sends the ranges of one stream; the processor time that took.
 fn send(
     file: &File,
-    out: &TcpStream,
+    mut out: &TcpStream,
     way: Way,
     of: impl Iterator<Item = (u64, u64)>,
 ) -> io::Result<f64> {
@@ -139,7 +117,16 @@ fn send(
         }
     }
     out.shutdown(std::net::Shutdown::Write)?;
+    // A receipt for a closed socket would reset the connection.
+    io::copy(&mut out, &mut io::sink())?;
     Ok(cpu::thread() - before)
+}
+
+/// A buffer for a chunk, from the same memory as a mover's.
+fn huge_buffer() -> DmaBuffer {
+    narad_storage::memory::use_huge_pages_for_disk_buffers();
+    narad_storage::memory::grow_if_short();
+    glommio::allocate_dma_buffer_global(CHUNK_BYTES)
 }
 
 /// Receives one stream and writes it, with all buffers but one in flight.
@@ -151,6 +138,8 @@ async fn receive(
     of: impl Iterator<Item = (u64, u64)>,
 ) -> io::Result<()> {
     let mut of = of.peekable();
+    let sends_receipts = matches!(way, Way::Splice);
+    let mut taken_chunks = 0;
     let mut inward = match way {
         Way::Tls(certificates) if of.peek().is_some() => {
             let name = NODE_NAME.try_into().expect("a DNS name");
@@ -172,6 +161,10 @@ async fn receive(
             // Only the last chunk is shorter.
             buffer.trim_to_size(len);
             inward.read_exact(buffer.as_bytes_mut()).await?;
+            taken_chunks += 1;
+            if sends_receipts && taken_chunks % RECEIPT_CHUNKS == 0 {
+                inward.write_all(&[0]).await?;
+            }
 
             if free.is_empty()
                 && let Some(oldest) = pending.pop_front()
@@ -184,6 +177,8 @@ async fn receive(
                 file.write_rc_at(buffer.clone(), at).await.map_err(system)?;
                 Ok(Rc::into_inner(buffer).unwrap_or_else(huge_buffer))
             }));
+            // As a mover does, so that the write overlaps with the next chunk's arrival.
+            glommio::timer::sleep(Duration::from_micros(1)).await;
         }
     }
 
@@ -264,6 +259,7 @@ fn start(
         let inward = TcpStream::connect(listener.local_addr()?)?;
         let (out, _) = listener.accept()?;
         inward.set_nonblocking(true)?;
+        inward.set_nodelay(true)?;
         // SAFETY: the descriptor is a connected socket that nobody else owns from here on.
         let inward = unsafe { Inward::from_raw_fd(inward.into_raw_fd()) };
         let of = ranges(stream, streams, bytes);

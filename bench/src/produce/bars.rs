@@ -240,7 +240,7 @@ async fn against_disk(
 
     let path = bench.place.path().join("bandwidth");
     let all = calls * (records * bytes) as u64;
-    let raw = async || Ok(disk::bandwidth(None, Some(&path), all, Aligned::new)?);
+    let raw = async || Ok(disk::bandwidth(None, Some(&path), all, Aligned::huge)?);
 
     let (raws, produces) = bench.rounds().of_pair(name, raw, produce).await?;
     let (bares, produces): (Vec<_>, Vec<_>) = produces.into_iter().unzip();

@@ -3,9 +3,9 @@
 //! Invariants: every request is whole or the run fails; a buffer outlives its requests, because
 //! every call waits for all that it has submitted before it returns, failed or not.
 
-use glommio::io::DmaBuffer;
 use io_uring::{IoUring, opcode, squeue, types};
-use narad_storage::limits::{HUGE_PAGES_FROM_BYTES, PAGE_BYTES};
+use narad_storage::limits::PAGE_BYTES;
+use narad_wire::runtime::pages::HUGE_PAGE_BYTES;
 use std::fs::File;
 use std::io;
 use std::ops::{Deref, DerefMut, Range};
@@ -17,9 +17,8 @@ pub(crate) const CHUNK_BYTES: usize = 1 << 20;
 const RING_ENTRIES: usize = 64;
 /// Large requests in flight at once: enough to see what a disk can do.
 const DEPTH: usize = 4;
-const HUGE_PAGE_BYTES: usize = 2 << 20;
 
-const _: () = assert!(CHUNK_BYTES <= HUGE_PAGE_BYTES && HUGE_PAGE_BYTES <= HUGE_PAGES_FROM_BYTES);
+const _: () = assert!(CHUNK_BYTES <= HUGE_PAGE_BYTES);
 
 /// A virtual disk may take zeros for no data.
 fn fill(bytes: &mut [u8]) {
@@ -47,12 +46,12 @@ fn fill_huge_pages(bytes: &mut [u8]) {
 pub(crate) struct Aligned(Vec<u8>, Range<usize>);
 
 impl Aligned {
-    /// On small pages, as the buffers of a log.
+    /// On small pages, as the small buffers of a log.
     pub(crate) fn new(len: usize) -> Self {
         Self::on_pages(len, PAGE_BYTES as usize, fill)
     }
 
-    /// On huge pages where the system gives them, as the buffers of a move.
+    /// On huge pages where the system gives them, as the large buffers of a node.
     pub(crate) fn huge(len: usize) -> Self {
         Self::on_pages(len, HUGE_PAGE_BYTES, fill_huge_pages)
     }
@@ -83,16 +82,6 @@ impl DerefMut for Aligned {
     fn deref_mut(&mut self) -> &mut [u8] {
         &mut self.0[self.1.clone()]
     }
-}
-
-/// As [`Aligned::huge`], for the executor's writes of a chunk.
-pub(crate) fn huge_buffer() -> DmaBuffer {
-    // The program's allocator aligns a block of this size to a huge page. Only its first one is
-    // touched.
-    let mut buffer = glommio::allocate_dma_buffer_global(HUGE_PAGES_FROM_BYTES);
-    fill_huge_pages(&mut buffer.as_bytes_mut()[..HUGE_PAGE_BYTES]);
-    buffer.trim_to_size(CHUNK_BYTES);
-    buffer
 }
 
 fn fd(file: &File) -> types::Fd {

@@ -98,7 +98,7 @@ pub(super) async fn bandwidth(
     let file = disk::create(&path, Space::Preallocated, len as u64)?;
     let mut ring = Ring::new()?;
     let buffers: Vec<_> = (0..shape.depth)
-        .map(|_| Aligned::new(shape.batch))
+        .map(|_| Aligned::huge(shape.batch))
         .collect();
     let mut positions = (0..).step_by(shape.batch);
 

@@ -44,7 +44,7 @@ pub(super) async fn sequential(
 
     let mut files = Vec::new();
     let mut ring = Ring::new()?;
-    let mut buffers = chunks(Aligned::new);
+    let mut buffers = chunks(Aligned::huge);
     for (path, len) in log.durable_files() {
         files.push((disk::open(&path)?, len));
     }

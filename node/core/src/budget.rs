@@ -7,10 +7,10 @@
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
 
-/// Fixed memory of a node: the program, its threads, the metadata, and the buffers that are pinned
-/// for I/O.
+/// Fixed memory of a node: the program, its threads, the metadata, and the buffers with which it
+/// sends and receives moves.
 const BASE_BYTES: u64 = 100 * MIB;
-/// Fixed memory of a shard: its buffer pools, its dispatcher's window and its batches for child
+/// Fixed memory of a shard: its disk buffers, its dispatcher's window and its batches for child
 /// topics.
 const SHARD_BYTES: u64 = 40 * MIB;
 /// The minimum memory per shard to divide into shares: every share then fits several of the largest

@@ -195,7 +195,7 @@ fn uring() -> CliResult<MemlockBudget> {
 fn executor(name: &str) -> CliResult<glommio::LocalExecutor> {
     let memory = uring()?;
     glommio::LocalExecutorBuilder::new(glommio::Placement::Unbound)
-        .io_memory(memory.request_executor_buffer_bytes())
+        .io_memory(memory.executor_buffer_bytes())
         .name(name)
         .make()
         .map_err(|error| no_executor(format!("{error}; {memory}")))

@@ -16,6 +16,7 @@ mod logs;
 mod long_outages;
 mod lost_nodes;
 mod membership;
+mod pages;
 mod raft_snapshots;
 mod registration;
 mod removed_node;

@@ -11,6 +11,7 @@ use crate::limits::{
     COMBINE_MIN_BYTES, CRC_STEP_BYTES, DIRECT_MIN_BYTES, FRAME_HEADER_BYTES, PAGE_BYTES,
     RECORD_HEAD_BYTES,
 };
+use crate::memory::area;
 use narad_core::ids::WallMs;
 use std::sync::Arc;
 
@@ -325,6 +326,17 @@ impl Batch {
             Bytes::Aligned(aligned) => aligned.bytes().len(),
         };
         size_of::<Self>() + bytes + self.starts.capacity() * size_of::<u32>()
+    }
+
+    /// Prepares the batch for a long stay in a cache. Its huge pages are worth more to the next
+    /// write, so it moves to the heap if they are short.
+    pub(crate) fn make_room_for_writes(&mut self) {
+        let Bytes::Aligned(aligned) = &self.bytes else {
+            return;
+        };
+        if area::is_needed_back(aligned.bytes().as_ptr()) {
+            self.bytes = Bytes::Heap(self.payload().to_vec());
+        }
     }
 
     /// The record at `index`.

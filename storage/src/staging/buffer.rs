@@ -18,6 +18,7 @@ impl StageBuf {
     pub fn new(len: usize) -> Self {
         assert!(len <= STAGE_CHUNK_BYTES, "chunk of {len} bytes");
         let room = len.max(1).next_multiple_of(4096);
+        crate::memory::area::grow_if_short();
         let mut buffer = disk::buffer(room);
         buffer.as_bytes_mut()[len..].fill(0);
         Self { buffer, len }

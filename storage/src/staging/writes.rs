@@ -6,8 +6,9 @@
 
 use super::segment::AlignedWrite;
 use super::{StageBuf, Staging};
+use crate::disk;
 use crate::error::{StageError, StorageError};
-use crate::limits::STAGE_DEPTH;
+use crate::limits::{GROUP_CHUNK_BYTES, STAGE_DEPTH};
 use futures::FutureExt as _;
 use narad_hooks::tasks;
 
@@ -30,6 +31,7 @@ impl Staging {
         };
 
         let AlignedWrite { file, buffer, pos } = self.segments[index].prepare_write(at, bytes);
+        let is_large = buffer.len() >= GROUP_CHUNK_BYTES;
         self.writes_started += 1;
         self.segments[index].last_write = self.writes_started;
         self.pending.push_back(tasks::spawn(async move {
@@ -39,6 +41,11 @@ impl Staging {
             }
         }));
 
+        // While the socket has bytes, this executor is never idle, and would submit nothing until
+        // the limit on writes stops it. The disk and the processor would then work in turns.
+        if is_large {
+            disk::submit().await;
+        }
         self.reap()?;
 
         // A short tail may begin a new segment. The freeze must not wait for the old one to close.

@@ -369,7 +369,7 @@ impl Store {
 
         let mut senders = Vec::with_capacity(group.len());
         let mut content_bytes = 0;
-        for (pending, pos) in group.into_iter().zip(&written.positions) {
+        for (mut pending, pos) in group.into_iter().zip(&written.positions) {
             segment.add_frame(*pos, &pending);
             if let Some(origin) = pending.origin {
                 raise_mark(&mut state.durable_marks, origin, pending.end());
@@ -386,6 +386,7 @@ impl Store {
                 state.cache.clear();
                 continue;
             }
+            pending.batch.make_room_for_writes();
             state.cache.push(CachedFrame {
                 base: pending.base,
                 bytes: pending.batch.memory(),

@@ -28,7 +28,7 @@ impl Chunks {
         let mut chunks = Vec::new();
         let mut left = len;
         while left > 0 {
-            chunks.push(Rc::new(disk::write_buffer(left.min(chunk_len))));
+            chunks.push(Rc::new(disk::buffer(left.min(chunk_len))));
             left -= left.min(chunk_len);
         }
         Self {

@@ -101,7 +101,6 @@ impl Store {
             queued_at: 0,
             queued_len: 0,
             writes: Vec::new(),
-            chunks: Vec::new(),
         };
 
         for run in &layout.runs {
@@ -195,8 +194,6 @@ struct GroupWriter {
     queued_len: u64,
     /// The requests that have been started.
     writes: Vec<tasks::Task<Result<Vec<ReclaimedBuffer>, StorageError>>>,
-    /// Buffers to return to the pool.
-    chunks: Vec<Rc<DmaBuffer>>,
 }
 
 impl GroupWriter {
@@ -333,7 +330,6 @@ impl GroupWriter {
 
         // As in a direct run, the digest excludes the padding beyond `self.len`.
         self.digest = chunks.crc(self.digest, digested_end..len.min(self.len - at));
-        self.chunks.extend(chunks.chunks);
     }
 
     /// Starts or queues the write of each chunk that has become full. Returns whether a request was
@@ -381,7 +377,6 @@ impl GroupWriter {
         // overwrite what the reopened log appends.
         let mut outcomes = join_all(self.writes).await;
         outcomes.push(last_outcome);
-        self.chunks.into_iter().for_each(disk::recycle);
 
         // The batches need their memory back, because the cache serves readers from it.
         for reclaimed in outcomes {

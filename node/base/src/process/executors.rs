@@ -26,7 +26,7 @@ const BLOCKING_THREADS: usize = 3;
 pub enum ExecutorWorkload {
     /// Serves latency-sensitive requests. On a shared CPU, its thread is scheduled promptly.
     Calls,
-    /// Copies partitions in bulk, with registered buffers for that.
+    /// Copies partitions in bulk.
     Copies,
 }
 
@@ -59,10 +59,7 @@ pub fn spawn_executor_thread(
 
     LocalExecutorBuilder::new(placement)
         .name(name)
-        .io_memory(match work {
-            ExecutorWorkload::Calls => memory.request_executor_buffer_bytes(),
-            ExecutorWorkload::Copies => memory.mover_buffer_bytes(),
-        })
+        .io_memory(memory.executor_buffer_bytes())
         .preempt_timer(PREEMPT)
         .blocking_thread_pool_placement(helper_placement)
         .spawn(move || {

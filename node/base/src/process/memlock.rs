@@ -14,24 +14,16 @@ const RINGS: u64 = 3;
 /// Locked memory for one executor's io_uring rings, which some kernels count as well, with room to
 /// spare.
 const RINGS_BYTES: u64 = 256 << 10;
-/// The registered io_uring buffers of a request-serving executor. Further buffers come from the
-/// heap.
-const CALLS_BYTES: u64 = 256 << 10;
+/// The registered io_uring buffers of an executor. Larger buffers are better left unregistered: the
+/// kernel may describe registered memory to the disk in small pages, even if it lies on huge ones.
+const BUFFERS_BYTES: u64 = 256 << 10;
 /// The least io_uring buffer memory that glommio registers.
 const LEAST_BYTES: u64 = 64 << 10;
-/// The io_uring buffers of all mover threads together: enough for four concurrent inbound partition
-/// copies.
-const COPIES_BYTES: u64 = 32 << 20;
-/// Mover threads take at most 1/N of the locked-memory limit, which all processes of a user share.
-const COPIES_SHARE: u64 = 16;
 /// The lowest locked-memory limit under which glommio creates an executor, for any user.
 const RUNTIME_MIN_BYTES: u64 = 512 << 10;
 /// The bit of `CAP_IPC_LOCK`, which lifts the locked-memory limit. Root has it, but not in a
 /// container.
 const MAY_LOCK: u64 = 1 << 14;
-
-const _: () = assert!(COPIES_BYTES > narad_core::throttle::COPY_IN_FLIGHT_MAX_BYTES);
-const _: () = assert!(COPIES_BYTES >= narad_storage::limits::HUGE_PAGES_FROM_BYTES as u64);
 
 /// Why this process cannot create io_uring executors.
 #[derive(Debug, thiserror::Error)]
@@ -96,7 +88,7 @@ impl MemlockBudget {
     }
 
     const fn needed_bytes(self) -> u64 {
-        self.executors * (RINGS_BYTES + RINGS * CALLS_BYTES)
+        self.executors * (RINGS_BYTES + RINGS * BUFFERS_BYTES)
     }
 
     /// Whether the locked-memory limit is too low. Executors then register minimal buffers, and may
@@ -105,25 +97,13 @@ impl MemlockBudget {
         !self.exempt && self.limit_bytes < self.needed_bytes()
     }
 
-    /// Bytes of io_uring buffers that a request-serving executor registers.
-    pub const fn request_executor_buffer_bytes(self) -> usize {
+    /// Bytes of io_uring buffers that each executor registers.
+    pub const fn executor_buffer_bytes(self) -> usize {
         (if self.is_insufficient() {
             LEAST_BYTES
         } else {
-            CALLS_BYTES
+            BUFFERS_BYTES
         }) as usize
-    }
-
-    /// Bytes of io_uring buffers that each mover registers.
-    pub fn mover_buffer_bytes(self) -> usize {
-        let limit = if self.exempt {
-            u64::MAX
-        } else {
-            self.limit_bytes
-        };
-        let left = limit.saturating_sub(self.needed_bytes()) / RINGS;
-        let bytes = COPIES_BYTES.min(limit / COPIES_SHARE).min(left) / self.movers;
-        (bytes as usize).max(self.request_executor_buffer_bytes())
     }
 }
 
@@ -170,8 +150,7 @@ mod tests {
                 } = budget;
                 assert_eq!(movers == 4, limit_bytes >= (executors + 4 - movers) << 20);
 
-                let buffers = (executors - movers) * budget.request_executor_buffer_bytes() as u64
-                    + movers * budget.mover_buffer_bytes() as u64;
+                let buffers = executors * budget.executor_buffer_bytes() as u64;
                 assert!(!budget.is_insufficient());
                 assert!(
                     RINGS * buffers + executors * RINGS_BYTES <= limit_bytes,

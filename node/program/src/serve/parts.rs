@@ -421,8 +421,12 @@ where
         ExecutorRole::Mover(_) => ExecutorWorkload::Copies,
         ExecutorRole::Control | ExecutorRole::Shard(_) => ExecutorWorkload::Calls,
     };
-    let main: ExecutorMain =
-        Box::new(move || Box::pin(async move { run().await.err().map(|error| error.to_string()) }));
+    let main: ExecutorMain = Box::new(move || {
+        if part != ExecutorRole::Control {
+            narad_storage::memory::use_huge_pages_for_disk_buffers();
+        }
+        Box::pin(async move { run().await.err().map(|error| error.to_string()) })
+    });
     let handle = executors::spawn_executor_thread(name, cpu, workload, memory, main)
         .map_err(|error| system_error(error.to_string()))?;
 
