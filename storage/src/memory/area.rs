@@ -81,8 +81,8 @@ pub(super) fn contains(block: *const u8) -> bool {
     area_of(block).is_some()
 }
 
-/// Whether this block lies in an area that is short of room. Whoever wants to keep it for long
-/// should then copy it, so that requests find room.
+/// Whether this block lies in an area that is short of room. A cache should then keep a copy in the
+/// heap instead, so that disk requests find room.
 pub(crate) fn is_needed_back(block: *const u8) -> bool {
     area_of(block).is_some_and(Area::is_short)
 }
