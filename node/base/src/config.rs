@@ -85,6 +85,15 @@ impl ClusterTimings {
     pub fn raft_heartbeat_ms(&self) -> u64 {
         (self.election_min_ms / 4).max(10)
     }
+
+    /// How long before the end of its write lease the owner of a moving partition stops appending.
+    pub const fn append_margin_ms(&self) -> u64 {
+        narad_core::moves::lease::append_margin_ms(
+            self.move_lease_ms,
+            self.heartbeat_ms,
+            self.election_max_ms,
+        )
+    }
 }
 
 /// Settings for moving partitions between nodes.

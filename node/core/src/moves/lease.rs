@@ -110,9 +110,30 @@ impl MoveWriteLease {
     }
 }
 
+/// How long before the end of its lease an owner stops beginning appends, in ms.
+///
+/// An append that outlasts the lease cannot be confirmed. Its record is then sent elsewhere, and is
+/// stored twice if the owner keeps the partition, as it does when only the leader was missing. The
+/// margin is a third of what the lease has to spare beyond a heartbeat and an election.
+pub const fn append_margin_ms(lease_ms: u64, heartbeat_ms: u64, election_max_ms: u64) -> u64 {
+    lease_ms.saturating_sub(heartbeat_ms.saturating_add(election_max_ms)) / 3
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::defaults::{ELECTION_MAX_MS, HEARTBEAT_MS, MOVE_WRITE_LEASE_MS};
+
+    #[test]
+    fn by_default_an_append_has_a_second_to_finish() {
+        let margin_ms = append_margin_ms(MOVE_WRITE_LEASE_MS, HEARTBEAT_MS, ELECTION_MAX_MS);
+        assert_eq!(margin_ms, 1_000);
+    }
+
+    #[test]
+    fn a_lease_with_no_time_to_spare_has_no_margin() {
+        assert_eq!(append_margin_ms(2_100, 1_000, 2_000), 0);
+    }
 
     #[test]
     fn a_lease_waits_for_its_commit_index() {

@@ -73,7 +73,8 @@ impl Partition {
         // metadata before it extends the lease that waited for that metadata (R10).
         let lease_until = self.ctx.lease.valid_until();
         self.apply_latest_metadata();
-        let checked = self.source.machine().may_append(mono_ms(), lease_until);
+        let durable_by = mono_ms().plus_ms(self.ctx.config.timings.append_margin_ms());
+        let checked = self.source.machine().may_append(durable_by, lease_until);
         match checked {
             Ok(()) if self.appends.marked_opened.get() => Ok(()),
             Ok(()) => Err(faults::log_still_opening(&self.label())),
