@@ -5,6 +5,7 @@
 //! While it lasts, a task checks whether its cause is gone, since refused records would never tell.
 
 use crate::clock::mono_ms;
+use narad_core::budget::DelayShortage;
 use narad_core::defaults::DELAYED_RECORDS_MAX;
 use narad_core::ids::{MonoMs, PartitionKey};
 use narad_wire::error::{ErrorCode, Subcode, WireFault};
@@ -25,7 +26,7 @@ pub enum DelayedRecordsLimitCause {
     /// The partition holds [`DELAYED_RECORDS_MAX`] delayed records.
     Records,
     /// The owner has no memory for more delayed records.
-    Memory,
+    Memory(DelayShortage),
     /// A remote owner reported the partition as full, without a reason.
     ReportedByOwner,
 }
@@ -89,8 +90,14 @@ impl PartitionsAtDelayLimit {
                 format!("{DELAYED_RECORDS_MAX} in it are delayed, leased or exhausted"),
                 "add partitions",
             ),
-            DelayedRecordsLimitCause::Memory => (
+            DelayedRecordsLimitCause::Memory(DelayShortage::Jobs) => (
                 "its node has no memory for more".into(),
+                "raise the node's --memory",
+            ),
+            DelayedRecordsLimitCause::Memory(DelayShortage::Keys) => (
+                "its node has no memory for more of them with their keys, which an ordered or \
+                 replacing topic has to keep"
+                    .into(),
                 "raise the node's --memory",
             ),
             DelayedRecordsLimitCause::ReportedByOwner => (

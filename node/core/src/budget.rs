@@ -4,6 +4,14 @@
 //! Invariants: the shares and the fixed parts add up to at most the budget. Heavy clients cannot
 //! starve a client that uses little, and a last reserve is kept for nodes and operators.
 
+mod delivery;
+
+pub(crate) use delivery::FEW_KEYS;
+pub use delivery::{
+    DELAY_AND_DEDUP_MEMORY_PERCENT, DelayShortage, DeliveryBudget, DeliveryCharge, DeliveryUsage,
+    IndexRoom, TableAllowance, TableMemory,
+};
+
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
 
@@ -32,7 +40,7 @@ pub const MEMORY_PER_ORDERED_KEY_BYTES: u64 = 176;
 pub const MEMORY_PER_REPLACING_KEY_BYTES: u64 = 128;
 /// What an unfinished record of a replacing topic costs beyond that.
 pub const MEMORY_PER_VERSION_BYTES: u64 = 32;
-/// Memory cost of a key of a fair topic that has an unfinished record.
+/// Memory cost of a key of a fair topic that has a due or leased job.
 pub const MEMORY_PER_FAIR_KEY_BYTES: u64 = 448;
 /// Memory cost of consecutive waiting records of one key, in a fair topic.
 pub const MEMORY_PER_FAIR_RANGE_BYTES: u64 = 32;
@@ -118,7 +126,12 @@ impl MemoryShareUsage {
             9 * tenth
         };
         let used = self.used.saturating_add(more);
-        used <= 7 * tenth || (used <= ceiling && self.held.saturating_add(more) <= ceiling - used)
+        used <= self.first_come_bytes()
+            || (used <= ceiling && self.held.saturating_add(more) <= ceiling - used)
+    }
+
+    const fn first_come_bytes(self) -> u64 {
+        self.limit / 10 * 7
     }
 }
 

@@ -65,8 +65,8 @@
 //! `tests/model.rs` compares deliveries and the frontier with a model of a plain topic, and the
 //! simulator covers due times, order and dead letters. `tests/retries.rs` checks the bound.
 
-use crate::budget::{MEMORY_PER_LEASE_BYTES, MEMORY_PER_RETRY_BYTES};
-use crate::defaults::{NACK_REASON_MAX_BYTES, WAITING_RECORDS_MAX};
+use crate::budget::TableAllowance;
+use crate::defaults::WAITING_RECORDS_MAX;
 use crate::ids::{MonoMs, Nonce, Offset, WallMs};
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -87,6 +87,8 @@ mod indexing;
 mod job;
 mod keys;
 mod lines;
+mod lining_up;
+mod memory;
 mod newest;
 mod operator_commands;
 mod policy;
@@ -247,10 +249,8 @@ pub struct LeaseTable {
     uncertain_below: Option<Offset>,
     /// The partition was closed or handed over. See [`Self::close`].
     closed: bool,
-    /// The node has no memory for further jobs of this table.
-    out_of_memory: bool,
-    /// The node has no memory for indexing keys ahead of the consumers.
-    index_out_of_memory: bool,
+    /// What the node has memory for.
+    allowance: TableAllowance,
 }
 
 impl LeaseTable {
@@ -285,8 +285,7 @@ impl LeaseTable {
             trackers: [None, None],
             uncertain_below: None,
             closed: false,
-            out_of_memory: false,
-            index_out_of_memory: false,
+            allowance: TableAllowance::default(),
         }
     }
 
@@ -365,26 +364,8 @@ impl LeaseTable {
 
     /// Whether the limit on waiting records is reached, which stops first deliveries.
     pub fn is_at_waiting_limit(&self) -> bool {
-        self.out_of_memory || (self.tracked_job_count() >= WAITING_RECORDS_MAX && self.room() > 0)
-    }
-
-    /// About how much memory the table takes.
-    pub fn memory_bytes(&self) -> u64 {
-        (self.tracked_job_count() - self.held.len()) as u64 * MEMORY_PER_RETRY_BYTES
-            + self.held.len() as u64 * MEMORY_PER_LEASE_BYTES
-            + self.key_index_bytes()
-            + self.first_leases.len() as u64 * MEMORY_PER_RETRY_BYTES
-            + (self.exhausted_reasons.len() * NACK_REASON_MAX_BYTES) as u64
-            + self.retry_reasons.memory_bytes()
-            + self.details.memory_bytes()
-            + self.bucket.as_deref().map_or(0, TokenBucket::memory_bytes)
-    }
-
-    /// Sets whether the node is out of memory for delivery state. If so, the table takes no further
-    /// records from the log. It still delivers the records that it tracks, because finishing them
-    /// is what frees memory.
-    pub fn set_out_of_memory(&mut self, out_of_memory: bool) {
-        self.out_of_memory = out_of_memory;
+        self.allowance.is_out_of_memory
+            || (self.tracked_job_count() >= WAITING_RECORDS_MAX && self.room() > 0)
     }
 
     /// The next time at which a record becomes deliverable, because its delay ends or its lease
@@ -428,7 +409,8 @@ impl LeaseTable {
             return copy.has_record_apart_from_rate(now, hwm);
         }
 
-        self.next_due_job(now).is_some()
+        // In a fair topic, a due job has to join its line first.
+        (self.lines.is_none() && self.next_due_job(now).is_some())
             || self.has_undelayed_record(hwm)
             || self.has_keys_to_index(now, hwm)
     }

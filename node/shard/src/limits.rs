@@ -3,6 +3,7 @@
 //! Invariants: every queue, task set, retry and wait of a shard has its bound here; assertions tie
 //! together the bounds that depend on each other.
 
+use narad_core::budget::DELAY_AND_DEDUP_MEMORY_PERCENT;
 use narad_core::defaults::{HEARTBEAT_MS, MOVE_FREEZE_TIMEOUT_MS, STORED_RECORD_MAX_BYTES};
 use narad_core::dispatch;
 use narad_core::dispatch::{BYTES_PER_WAL_READ, QUEUED_MAX};
@@ -252,20 +253,12 @@ pub(crate) const DUE_SCAN_BUDGET_MS: u64 = 100;
 /// the search for messages that are still delayed.
 pub(crate) const SENT_TIMESTAMP_TOLERANCE_MS: u64 = 5_000;
 
-/// New delayed records and dedup ids are refused once this percentage of the memory budget for
-/// delivery state is used. The rest is kept for deliveries.
-pub(crate) const DELAY_AND_DEDUP_MEMORY_PERCENT: u64 = 75;
-/// A move's target prepares no more dedup ids and keys once this percentage of that budget is used.
+/// A move's target prepares no more dedup ids and keys once this percentage of the memory budget
+/// for delivery state is used.
 pub(crate) const PREPARING_MEMORY_PERCENT: u64 = 60;
 /// Beyond this percentage it drops them, so that its own partitions refuse no produces.
 pub(crate) const PREPARED_MEMORY_MAX_PERCENT: u64 = 70;
 const _: () = assert!(PREPARED_MEMORY_MAX_PERCENT < DELAY_AND_DEDUP_MEMORY_PERCENT);
-/// Fair and replacing topics read no keys ahead once they use this percentage of that budget. One
-/// backlog could otherwise make other topics refuse delayed records.
-pub(crate) const KEY_INDEX_MEMORY_PERCENT: u64 = 25;
-/// An index below this size may go on while the node uses less than twice that percentage. It holds
-/// 500 keys, or 25,000 jobs of a few keys.
-pub(crate) const SMALL_KEY_INDEX_BYTES: u64 = 256 << 10;
 /// A fair topic reads about this much around a job, for later turns. The disk takes little longer
 /// than for the job alone.
 pub(crate) const TURN_READ_BYTES: usize = 64 << 10;
@@ -275,8 +268,6 @@ pub(crate) const TURN_READ_RECORDS: usize = 128;
 pub(crate) const KEPT_RECORDS_MAX_BYTES: u64 = 128 << 20;
 /// Summaries whose keys are indexed in one step: about a third of a millisecond.
 pub(crate) const KEY_STEP_SUMMARIES: usize = 256;
-/// Records that are read at a time to learn their keys.
-pub(crate) const KEY_INDEXING_BATCH_RECORDS: usize = 1_024;
 /// How long a produce waits for a partition's dedup ids to be read, in ms, before it falls back to
 /// the ingress WAL.
 pub(crate) const DEDUP_LOAD_WAIT_MS: u64 = 200;

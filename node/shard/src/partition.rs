@@ -28,7 +28,7 @@ use deadlines::{LeaseExpiryTimers, PartitionTimer};
 use dedup::DedupState;
 use delivery::Delivery;
 use feeders::ChildFeeders;
-use memory::TableMemory;
+use memory::TableAccount;
 use narad_base::boards::ReadinessMark;
 use narad_base::clock::mono_ms;
 use narad_base::context::NodeContext;
@@ -83,7 +83,7 @@ pub(crate) struct Partition {
     pub(crate) dedup: DedupState,
     pub(crate) takeover: Takeover,
     pub(crate) load_meter: RefCell<LoadMeter>,
-    memory: TableMemory,
+    memory: TableAccount,
     timer: PartitionTimer,
     /// Tells the consumers of all shards what the partition has for them.
     mark: ReadinessMark,
@@ -132,7 +132,7 @@ impl Partition {
             feeders: ChildFeeders::default(),
             dedup: DedupState::default(),
             takeover: Takeover::default(),
-            memory: TableMemory::new(ctx.clone()),
+            memory: TableAccount::new(ctx.clone()),
             timer: PartitionTimer::new(mono_ms()),
             mark,
             applied_index: Cell::new(state.applied),

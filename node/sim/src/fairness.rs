@@ -1,5 +1,6 @@
 //! A busy key and a quiet one share a fair topic, through a crash or a move. It checks J17: a key
-//! without leases waits for at most one delivery of the other, and no key passes its bound.
+//! without leases waits for at most one delivery of the other, and no key passes its bound. It
+//! also checks that a job which is not due takes no memory in the index, and still runs later.
 //!
 //! Invariants: the checks know the keys only from the producers, and the leases from the consumers.
 
@@ -8,7 +9,7 @@ use crate::keyed::{Event, KeyedPartition, SCENARIOS, TICK_MS};
 use crate::search::explore_by;
 use narad_core::ids::{Offset, WallMs};
 use narad_core::leases::{
-    Arrival, DeliveryPolicy, JobState, KeyHash, KeySummary, OffsetRange, Settle,
+    Arrival, Backoff, DeliveryPolicy, JobState, KeyHash, KeySummary, OffsetRange, Settle,
 };
 
 /// One rule that does not hold.
@@ -22,6 +23,10 @@ pub enum Mutation {
     LeaseKeysAreNotAwaited,
     /// A worker fetches ahead as in a topic without a bound.
     BoundedTopicPrefetches,
+    /// The owner reads keys only in the order of the log, and not when a job becomes due.
+    DueKeysAreNotRead,
+    /// A record is indexed without its due time, so that a delayed job gets a line.
+    DelayedJobGetsLine,
 }
 
 const BUSY: usize = 0;
@@ -30,6 +35,19 @@ const QUIET: usize = 1;
 const KEYS: [usize; 3] = [BUSY, BUSY, QUIET];
 const CONSUMES: u8 = 3;
 const SETTLES: u8 = 1;
+/// A retry with a delay loses its line, and an extension can bring back a lease that has none.
+const OPERATIONS: [Settle; 4] = [
+    Settle::Ack,
+    Settle::Nack { delay_ms: 0 },
+    Settle::Nack { delay_ms: TICK_MS },
+    Settle::Extend { visibility_ms: 1 },
+];
+
+const BACKOFF: Backoff = Backoff {
+    min_ms: TICK_MS,
+    max_ms: TICK_MS,
+};
+const NEEDLESS_LINE: &str = "J3: a job that is not due takes memory in the index";
 
 #[derive(Clone, Debug, Hash)]
 struct State {
@@ -51,12 +69,23 @@ impl State {
             _ => KEYS[offset.0 as usize],
         };
 
-        self.partition.append(KeySummary {
+        let summary = KeySummary {
             offset,
             key: Some(KeyHash([key as u64, 0])),
             due: is_delayed.then_some(WallMs(now_ms + TICK_MS)),
             arrival: Arrival::Stored(WallMs(now_ms)),
-        });
+        };
+
+        if self.off != Some(Mutation::DelayedJobGetsLine) {
+            return self.partition.append(summary);
+        }
+        let clock = self.partition.clock();
+        let undated = KeySummary {
+            due: None,
+            ..summary
+        };
+        self.partition.log.push(summary);
+        self.partition.table.index_record(undated, clock);
     }
 
     /// The unfinished jobs of a key that are in this state. A crash can bring back a lease that no
@@ -76,6 +105,14 @@ impl State {
         jobs.filter(|job| KEYS[job.offset.0 as usize] == key)
             .filter(|job| job.state == state && is_due(job.offset))
             .count()
+    }
+
+    /// Whether the index takes memory, although no job is due or leased.
+    fn has_needless_line(&self) -> bool {
+        let needs_line = |key| {
+            self.job_count(key, JobState::Waiting) + self.job_count(key, JobState::InFlight) > 0
+        };
+        self.partition.table.key_index_bytes() > 0 && !needs_line(BUSY) && !needs_line(QUIET)
     }
 
     fn is_at_bound(&self, key: usize) -> bool {
@@ -200,7 +237,7 @@ impl State {
         }
 
         for lease in (0..self.partition.leases.len()).filter(|_| self.settles < SETTLES) {
-            for how in [Settle::Ack, Settle::Nack { delay_ms: 0 }] {
+            for how in OPERATIONS {
                 add(&|state| state.settle(lease, how));
             }
         }
@@ -212,10 +249,17 @@ impl State {
 
     /// With time and a consumer, every job ends, and leaves no memory behind.
     fn check_end(mut self) -> Option<&'static str> {
-        self.partition.tick();
-        while self.consume(true) {
-            let last = self.partition.leases.len() - 1;
-            self.partition.settle(last, Settle::Ack);
+        // An expired lease waits for its backoff, and so a second tick.
+        for _ in 0..2 {
+            self.partition.tick();
+            while self.consume(true) {
+                let last = self.partition.leases.len() - 1;
+                self.partition.settle(last, Settle::Ack);
+
+                if self.has_needless_line() {
+                    return Some(NEEDLESS_LINE);
+                }
+            }
         }
 
         let table = &self.partition.table;
@@ -230,6 +274,7 @@ impl State {
         let is_complete =
             self.partition.log.len() == KEYS.len() && self.partition.events.is_empty();
         self.broken
+            .or_else(|| self.has_needless_line().then_some(NEEDLESS_LINE))
             .or_else(|| is_complete.then(|| self.clone().check_end())?)
     }
 }
@@ -243,6 +288,8 @@ pub fn check(off: Option<Mutation>) -> Result<usize, String> {
         let policy = DeliveryPolicy {
             fair: true,
             key_max_leases,
+            // Only the models with a bound need leases that have lost their lines.
+            backoff: key_max_leases.map(|_| BACKOFF),
             ..DeliveryPolicy::default()
         };
         let mut first = State {
@@ -253,6 +300,7 @@ pub fn check(off: Option<Mutation>) -> Result<usize, String> {
             passed: [0; 2],
             broken: None,
         };
+        first.partition.reads_job_keys = off != Some(Mutation::DueKeysAreNotRead);
         (0..2).for_each(|_| first.produce(false));
 
         explore_by(Hash128::of, first, State::next, State::broken)

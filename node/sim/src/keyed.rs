@@ -54,6 +54,8 @@ pub(crate) struct KeyedPartition {
     pub(crate) now_ms: u64,
     /// The events that can still happen, each once.
     pub(crate) events: Vec<Event>,
+    /// Only a mutation turns this off.
+    pub(crate) reads_job_keys: bool,
     prepared: PreparedKeys,
     has_moved: bool,
     /// The whole table as it was last saved, and when.
@@ -75,6 +77,7 @@ impl KeyedPartition {
             leases: Vec::new(),
             now_ms: TICK_MS,
             events: events.to_vec(),
+            reads_job_keys: true,
             prepared: PreparedKeys::default(),
             has_moved: false,
             saved: None,
@@ -113,8 +116,9 @@ impl KeyedPartition {
         let has_prepared =
             self.has_moved && self.prepared.index_at_owner(&mut self.table, clock, 1);
 
-        let lease = self.table.unindexed_leases().next();
-        let next = lease.or(self.table.next_key_index_offset(self.hwm(), 1));
+        let jobs = self.table.jobs_to_index(self.now(), 1);
+        let job = jobs.map(|jobs| jobs.from).filter(|_| self.reads_job_keys);
+        let next = job.or(self.table.next_key_index_offset(self.hwm(), 1));
         let to_read = next.filter(|_| !has_prepared);
         if let Some(offset) = to_read {
             self.table.index_record(self.log[offset.0 as usize], clock);

@@ -8,6 +8,7 @@
 use crate::hash::Hash128;
 use crate::keyed::{Event, KeyedPartition, SCENARIOS, TICK_MS};
 use crate::search::explore_by;
+use narad_core::budget::{IndexRoom, TableAllowance};
 use narad_core::ids::{Offset, WallMs};
 use narad_core::leases::{Arrival, DeliveryPolicy, KeyHash, KeySummary, Settle};
 
@@ -143,8 +144,12 @@ impl State {
 
     /// A consumer indexes until it gets a record. Returns whether it got one.
     fn consume(&mut self) -> bool {
-        let stops_early = self.off == Some(Mutation::IndexStopsEarly);
-        self.partition.table.set_index_out_of_memory(stops_early);
+        if self.off == Some(Mutation::IndexStopsEarly) {
+            self.partition.table.set_allowance(TableAllowance {
+                index_room: IndexRoom::Scarce,
+                ..TableAllowance::default()
+            });
+        }
 
         let lease = loop {
             match self.partition.lease() {

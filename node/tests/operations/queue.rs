@@ -11,6 +11,7 @@ mod fair_keys;
 mod headers_and_delays;
 pub(crate) mod job_control;
 mod job_search;
+mod key_memory;
 mod purge_and_pause;
 mod rate_setting;
 mod replacing;

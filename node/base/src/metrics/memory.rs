@@ -22,7 +22,11 @@ declare! {
     } and {
         /// Memory used for delivery state, whose share of the budget is common to all shards.
         pub delivery_bytes: Gauge,
-        /// The part of that which fair and replacing topics use for their keys.
+        /// The part of that which the indexes of keys take beyond their reservations.
         pub key_index_bytes: Gauge,
+        /// The part of those indexes which belongs to fair and replacing topics.
+        pub read_ahead_bytes: Gauge,
+        /// The keys of delayed jobs for which no memory could be reserved.
+        pub key_overdraft_bytes: Gauge,
     }
 }

@@ -253,7 +253,9 @@ impl LeaseTable {
             Block::Retries
         } else if records == timed {
             Block::Clock
-        } else if self.out_of_memory || (self.lines.is_some() && self.index_out_of_memory) {
+        } else if self.allowance.is_out_of_memory
+            || (self.policy.needs_keys() && !self.has_ample_room())
+        {
             Block::Memory
         } else {
             Block::WaitingLimit

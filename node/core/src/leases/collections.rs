@@ -15,7 +15,12 @@ impl LeaseTable {
     pub(super) fn requeue(&mut self, job: Job) {
         debug_assert!(self.is_done(job.offset), "a job is in two collections");
 
-        self.note_stage(job.offset, Stage::Resting);
+        // The entry saves a read of the key, but jobs that keep failing must not fill the index.
+        if self.has_ample_room() && !self.policy.is_exhausted(&job) {
+            self.note_stage(job.offset, Stage::Returned);
+        } else {
+            self.leave_line(job.offset);
+        }
         if self.policy.replaces {
             self.contest_key_of(job.offset);
         }
@@ -29,6 +34,16 @@ impl LeaseTable {
         } else {
             self.waiting.insert(job);
         }
+    }
+
+    /// As [`Self::requeue`], for a job that is due `delay_ms` after the time that it has.
+    pub(super) fn requeue_after(&mut self, job: Job, delay_ms: u64) {
+        if delay_ms > 0 {
+            self.leave_line(job.offset);
+        }
+
+        let due = job.due.plus_ms(delay_ms);
+        self.requeue(Job { due, ..job });
     }
 
     /// Stores a job that is in no collection as reserved.

@@ -73,7 +73,7 @@ impl LeaseTable {
         let Some(job) = sets.iter().find_map(|set| set.get(offset)).copied() else {
             return;
         };
-        if !job.may_have_reason() || detail.is_empty() || self.out_of_memory {
+        if !job.may_have_reason() || detail.is_empty() || self.allowance.is_out_of_memory {
             return;
         }
 

@@ -3,7 +3,7 @@
 //! Invariants: their reasons have a bound of their own, which retries do not use up.
 
 use super::reasons::cut_to_limit;
-use super::{Job, LeaseTable, OffsetRange, Stage};
+use super::{Job, LeaseTable, OffsetRange};
 use crate::defaults::STORED_NACK_REASONS_MAX;
 use crate::ids::{MonoMs, Offset};
 use alloc::vec::Vec;
@@ -42,7 +42,7 @@ impl LeaseTable {
     pub(super) fn mark_exhausted(&mut self, job: Job) {
         self.take_job(job.offset);
         self.exhausted.insert(job.without_lease());
-        self.note_stage(job.offset, Stage::Resting);
+        self.leave_line(job.offset);
         self.mark_changed(OffsetRange::single_offset(job.offset));
     }
 

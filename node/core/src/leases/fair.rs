@@ -7,8 +7,8 @@
 //! workers.
 //!
 //! Retries and delayed jobs wait by due time, as in every topic. Once due they move to the table's
-//! `behind` set and join their line. Left where they were, the first due job of a key at its bound
-//! would hide the due jobs of all other keys.
+//! `behind` set and [join their line](super::lining_up). Left where they were, the first due job of
+//! a key at its bound would hide the due jobs of all other keys.
 //!
 //! The lines are not saved or moved. An owner builds them from the log, or from the
 //! [summaries](super::prepared_keys) of a move. It can deliver as soon as it knows some keys. With
@@ -18,18 +18,15 @@
 //!
 //! - A key that is at its bound gets no reservation, except for a redrive.
 //! - The first job of a key without leases waits for at most one delivery of each other key.
-//! - The index has no gap, and goes on whenever no line has a job.
+//! - The index has no gap among the fresh records, and goes on whenever no line has a job.
 //!
 //! `node/sim/src/fairness.rs` checks all three.
 
-use super::lines::{KeyLines, Stage};
-use super::{DeliveryPolicy, Job, KeySummary, LeaseTable, OffsetRange};
-use crate::defaults::{RETRIES_IN_ROW_MAX, WAITING_RECORDS_MAX};
+use super::lines::KeyLines;
+use super::{DeliveryPolicy, Job, LeaseTable, OffsetRange};
+use crate::defaults::RETRIES_IN_ROW_MAX;
 use crate::ids::{MonoMs, Offset};
 use alloc::vec::Vec;
-
-/// The due jobs that join their lines in one step: a few milliseconds of work.
-const STEP_JOBS: usize = 1_024;
 
 impl LeaseTable {
     /// Starts or drops the lines, if the new policy asks for that.
@@ -50,91 +47,8 @@ impl LeaseTable {
         }
     }
 
-    /// Tells the lines that an unfinished record has changed its state.
-    pub(super) fn note_stage(&mut self, offset: Offset, stage: Stage) {
-        if let Some(lines) = &mut self.lines {
-            lines.set_stage(offset, stage);
-        }
-    }
-
-    /// Whether the lines may take further records.
-    pub(super) fn has_room_in_lines(&self, lines: &KeyLines) -> bool {
-        if lines.record_count() >= WAITING_RECORDS_MAX {
-            return false;
-        }
-        if !self.index_out_of_memory {
-            return true;
-        }
-
-        // An index that is full of delayed jobs must not keep the ready ones behind them from their
-        // consumers. And finishing a retry frees memory, so its key is always worth a read.
-        let has_unindexed_retry = || self.behind.iter_from_offset(lines.end()).next().is_some();
-        !lines.has_waiting_job() && (!self.out_of_memory || has_unindexed_retry())
-    }
-
-    /// The leased records whose keys a topic with a bound must [index](Self::index_record) before
-    /// it delivers anything.
-    pub fn unindexed_leases(&self) -> impl Iterator<Item = Offset> {
-        let lines = self.lines.as_deref();
-        let lines = lines.filter(|lines| self.is_authoritative() && self.lacks_lease_keys(lines));
-
-        lines.into_iter().flat_map(|lines| {
-            let ahead = self.held.range(lines.end()..).map(|(offset, _)| *offset);
-            ahead.filter(|offset| !lines.contains(*offset))
-        })
-    }
-
     fn lacks_lease_keys(&self, lines: &KeyLines) -> bool {
         self.policy.key_max_leases.is_some() && lines.held_count() < self.held.len()
-    }
-
-    /// Puts a record into its key's line. Beyond a gap, only a lease is taken.
-    pub(super) fn add_to_line(&mut self, summary: KeySummary) {
-        let offset = summary.offset;
-        let is_next = self.has_no_gap_before(offset);
-        let stage = self.stage_of(offset);
-        let Some(lines) = &mut self.lines else {
-            return;
-        };
-
-        if is_next {
-            lines.advance_to(offset.plus(1));
-        }
-        if let Some(stage) = stage
-            && (is_next || stage == Stage::Held)
-            && !lines.contains(offset)
-        {
-            lines.insert(offset, summary.key, stage);
-        }
-    }
-
-    /// `None` for a record that is done.
-    fn stage_of(&self, offset: Offset) -> Option<Stage> {
-        if self.unseen.contains(offset) {
-            Some(Stage::Fresh)
-        } else if self.held.contains_key(&offset) {
-            Some(Stage::Held)
-        } else if self.behind.get(offset).is_some() {
-            Some(Stage::Due)
-        } else {
-            (!self.is_done(offset)).then_some(Stage::Resting)
-        }
-    }
-
-    /// Moves some due retries and delayed jobs into their lines, and returns whether there were
-    /// any.
-    pub(super) fn line_up_due_jobs(&mut self, now: MonoMs) -> bool {
-        let mut count = 0;
-        while self.lines.is_some()
-            && count < STEP_JOBS
-            && let Some(job) = self.next_due_job(now)
-        {
-            self.take_job(job.offset);
-            self.behind.insert(job);
-            self.note_stage(job.offset, Stage::Due);
-            count += 1;
-        }
-        count > 0
     }
 
     /// The due job or the fresh record below `hwm` that is next, if the table's limits allow one.
@@ -221,13 +135,6 @@ impl LeaseTable {
         }
 
         ranges_in_turn(reserved)
-    }
-
-    /// Whether the owner has to [catch up](Self::catch_up) or read keys before it knows whose turn
-    /// it is.
-    pub(super) fn has_unlined_job(&self, now: MonoMs) -> bool {
-        self.lines.is_some()
-            && (self.next_due_job(now).is_some() || self.unindexed_leases().next().is_some())
     }
 
     /// The due jobs whose keys are at their bound.

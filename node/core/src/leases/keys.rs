@@ -12,14 +12,15 @@
 
 use super::{END, Job, LeaseTable, OffsetRange, OffsetRangeSet};
 use crate::budget::{KEY_BLOCKED_RECORD_BYTES, MEMORY_PER_ORDERED_KEY_BYTES};
-use crate::defaults::WAITING_RECORDS_MAX;
 use crate::ids::Offset;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::vec::Vec;
 
-/// The most records that scheduling one delayed record may force into the key index: a few reads,
+/// The most records that scheduling one delayed record may draw into the key index: a few reads,
 /// and less than 1 MiB.
 const UNREAD_MAX: u64 = 4_096;
+/// The jobs that become fresh records again in one step: a few milliseconds of work.
+const STEP_JOBS: usize = 1_024;
 
 /// A keyed hash of a record's key. With 128 bits, no two keys ever share one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -54,6 +55,11 @@ impl KeyOrderIndex {
     /// The number of never-delivered records that wait for an earlier record of their key.
     pub(super) fn blocked_record_count(&self) -> u64 {
         self.behind - self.dropped - self.followers.len() as u64
+    }
+
+    /// The number of records in all per-key queues.
+    pub(super) const fn queued_count(&self) -> u64 {
+        self.behind
     }
 
     /// Every unfinished record below this offset is indexed.
@@ -208,12 +214,48 @@ impl LeaseTable {
         }
 
         let is_short = self.keys.free.len() < wanted.min(self.fresh_room());
-        self.has_unindexed_job() || (is_short && self.has_room_for_keys())
+        (is_short || self.has_unindexed_job()) && self.accepts_next_key()
     }
 
-    pub(super) fn has_room_for_keys(&self) -> bool {
-        !self.out_of_memory
-            && self.keys.behind + (self.tracked_job_count() as u64) < WAITING_RECORDS_MAX as u64
+    /// Whether the next record may be [indexed](Self::index_record). The keys up to a job that was
+    /// delivered are taken whatever the memory: an owner has had room for them before.
+    pub fn accepts_next_key(&self) -> bool {
+        let was_delivered = |job: Job| job.was_delivered();
+        !self.policy.ordered
+            || self.has_room_for_keys()
+            || self.last_unindexed_job().is_some_and(was_delivered)
+    }
+
+    fn last_unindexed_job(&self) -> Option<Job> {
+        let held = self.held.values().next_back().map(|held| &held.job);
+        let lasts = [held, self.scheduled.last_job(), self.waiting.last_job()];
+
+        let last = lasts.into_iter().flatten().max_by_key(|job| job.offset)?;
+        (!self.keys.is_indexed(last.offset)).then_some(*last)
+    }
+
+    /// Lets some of the jobs that a full index cannot reach count as fresh records again, and
+    /// returns whether there were any. No retry goes out while they are jobs.
+    pub(super) fn unschedule_unreachable_jobs(&mut self) -> bool {
+        let mut count = 0;
+        while count < STEP_JOBS
+            && self.is_authoritative()
+            && !self.accepts_next_key()
+            && let Some(job) = self.last_unindexed_job()
+        {
+            self.make_fresh_again(job.offset);
+            count += 1;
+        }
+        count > 0
+    }
+
+    /// Drops a record's job, but remembers a due time that its producer has set.
+    fn make_fresh_again(&mut self, offset: Offset) {
+        if let Some(job) = self.scheduled.get(offset) {
+            self.later.insert(Job::fresh(offset, job.due));
+        }
+        self.remove_job(offset);
+        self.unseen.insert(offset);
     }
 
     /// Notes the hash of a record's key. The caller goes on from [`Self::next_key_index_offset`]
@@ -238,11 +280,7 @@ impl LeaseTable {
             // The record was scheduled, or its predecessor's ack was lost in a crash. Treat it as
             // never delivered.
             if !is_unseen && !self.restore_job_behind_head(offset, key) {
-                if let Some(job) = self.scheduled.get(offset) {
-                    self.later.insert(Job::fresh(offset, job.due));
-                }
-                self.remove_job(offset);
-                self.unseen.insert(offset);
+                self.make_fresh_again(offset);
             }
             return;
         }
@@ -270,8 +308,7 @@ impl LeaseTable {
     }
 
     /// Whether a record may be scheduled before its key is known. Every record before it has to be
-    /// indexed then, whatever the memory, and no retry goes out meanwhile. So only a few may be
-    /// left to read.
+    /// indexed then, and no retry goes out meanwhile. So only a few may be left to read.
     pub(super) fn may_schedule_before_indexing(&self, offset: Offset) -> bool {
         let unseen = self.unseen.offset_count().saturating_sub(END.0 - offset.0);
         let unread =
@@ -281,13 +318,7 @@ impl LeaseTable {
 
     /// Whether a restored or scheduled job may have an earlier record of its key that is not done.
     pub fn has_unindexed_job(&self) -> bool {
-        let end = self.keys.end;
-        let sets = [&self.scheduled, &self.waiting];
-        self.policy.ordered
-            && (self.held.range(end..).next().is_some()
-                || sets
-                    .iter()
-                    .any(|set| set.iter_from_offset(end).next().is_some()))
+        self.policy.ordered && self.last_unindexed_job().is_some()
     }
 
     /// Unblocks the next record of each key whose first record is in this finished range.

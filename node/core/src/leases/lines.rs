@@ -1,11 +1,11 @@
 //! The index of a [fair](super::fair) topic: a line of due jobs for each key, and whose turn it is.
 //!
-//! Each indexed, unfinished record has an *entry* that names its line and its [`Stage`]. The lease
+//! Each indexed, due or leased job has an *entry* that names its line and its [`Stage`]. The lease
 //! table reports every change of a stage, so a line's counts are always exact. Its queues are not:
 //! a record that leaves from the middle, as by a cancel, stays there until it reaches the front.
 //!
-//! Invariants: the front of a queue is a record that waits in it; a key without unfinished records
-//! has no line; exactly the lines with a waiting job are in `turns`.
+//! Invariants: the front of a queue is a record that waits in it; a key without entries has no
+//! line; exactly the lines with a waiting job are in `turns`.
 
 use super::{KeyHash, OffsetRange};
 use crate::budget::{MEMORY_PER_FAIR_KEY_BYTES, MEMORY_PER_FAIR_RANGE_BYTES};
@@ -29,8 +29,8 @@ pub(super) enum Stage {
     Due,
     /// It is reserved or leased.
     Held,
-    /// It waits for its time, or for the dead-letter topic.
-    Resting,
+    /// It has come back without a delay, and is about to join its line again.
+    Returned,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -129,7 +129,7 @@ struct Rank {
 struct Line {
     key: Option<KeyHash>,
     rank: Rank,
-    unfinished_count: usize,
+    entry_count: usize,
     fresh: Queue,
     due: Queue,
     /// How many consecutive due jobs have overtaken a fresh record.
@@ -164,7 +164,7 @@ impl Line {
 /// The lines of one partition. Records without a key share one line, which has no bound.
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct KeyLines {
-    /// Every unfinished record below this offset has an entry.
+    /// Every fresh record below this offset has an entry.
     end: Offset,
     entries: Entries,
     ids: BTreeMap<Option<KeyHash>, LineId>,
@@ -173,6 +173,7 @@ pub(super) struct KeyLines {
     last_id: LineId,
     last_turn: u64,
     record_count: usize,
+    fresh_count: usize,
     held_count: usize,
     range_count: usize,
 }
@@ -198,8 +199,8 @@ impl KeyLines {
         self.held_count
     }
 
-    pub(super) fn has_waiting_job(&self) -> bool {
-        !self.turns.is_empty()
+    pub(super) const fn fresh_count(&self) -> usize {
+        self.fresh_count
     }
 
     pub(super) fn memory_bytes(&self) -> u64 {
@@ -285,6 +286,13 @@ impl KeyLines {
         }
     }
 
+    /// Removes a record's entry, if it has one.
+    pub(super) fn forget(&mut self, offset: Offset) {
+        if let Some(entry) = self.entries.get(offset) {
+            self.change(offset, entry.line, Some(entry.stage), None);
+        }
+    }
+
     /// Forgets the records of a range that is done.
     pub(super) fn remove(&mut self, range: OffsetRange) {
         // A purge would otherwise take a step for each record.
@@ -303,9 +311,8 @@ impl KeyLines {
         while from < range.to
             && let Some(offset) = self.entries.first_from(from)
             && offset < range.to
-            && let Some(entry) = self.entries.get(offset)
         {
-            self.change(offset, entry.line, Some(entry.stage), None);
+            self.forget(offset);
             from = offset.plus(1);
         }
     }
@@ -318,6 +325,7 @@ impl KeyLines {
         let line = self.lines.get_mut(&id).expect("an entry has its line");
         let rank_before = line.waiting_rank();
         self.range_count -= line.range_count();
+        self.fresh_count -= line.fresh.record_count;
 
         let is_waiting = |other| self.entries.get(other) == from.map(entry_in);
         match from {
@@ -327,9 +335,9 @@ impl KeyLines {
                 line.rank.leases -= 1;
                 self.held_count -= 1;
             }
-            Some(Stage::Resting) => {}
+            Some(Stage::Returned) => {}
             None => {
-                line.unfinished_count += 1;
+                line.entry_count += 1;
                 self.record_count += 1;
             }
         }
@@ -340,13 +348,14 @@ impl KeyLines {
                 line.rank.leases += 1;
                 self.held_count += 1;
             }
-            Some(Stage::Resting) => {}
+            Some(Stage::Returned) => {}
             None => {
-                line.unfinished_count -= 1;
+                line.entry_count -= 1;
                 self.record_count -= 1;
             }
         }
         self.range_count += line.range_count();
+        self.fresh_count += line.fresh.record_count;
 
         // A new or returning key joins behind its equals.
         if rank_before.is_none() && line.waiting_count() > 0 {
@@ -362,7 +371,7 @@ impl KeyLines {
             self.turns.extend(rank.map(|rank| (rank, id)));
         }
 
-        if line.unfinished_count == 0 {
+        if line.entry_count == 0 {
             self.ids.remove(&line.key);
             self.lines.remove(&id);
         }

@@ -134,7 +134,9 @@ impl PreparedKeys {
 
         for _ in 0..max {
             let is_next = |summary: &mut KeySummary| {
-                leases.has_no_gap_before(summary.offset) && is_allowed(leases, summary)
+                leases.has_no_gap_before(summary.offset)
+                    && leases.accepts_next_key()
+                    && is_allowed(leases, summary)
             };
             let Some(summary) = self.summaries.pop_front_if(is_next) else {
                 break;
@@ -155,8 +157,7 @@ impl LeaseTable {
     /// summaries will be gone when those end.
     fn wants_key_summaries(&self) -> bool {
         let is_short = self.keys.deliverable_count() < DELIVERABLE_WANTED;
-        let is_needed_for_order = self.policy.ordered
-            && (self.has_unindexed_job() || (is_short && self.has_room_for_keys()));
+        let is_needed_for_order = self.policy.ordered && (is_short || self.has_unindexed_job());
 
         self.is_authoritative() && (is_needed_for_order || self.indexes_to_end())
     }

@@ -137,7 +137,9 @@ impl LeaseTable {
         let job = sets.into_iter().find_map(|set| set.get_mut(offset));
         if let Some(job) = job.filter(|job| job.may_have_reason() && !reason.is_empty()) {
             self.retry_reasons.release(job.reason);
-            job.reason = self.retry_reasons.acquire(reason, !self.out_of_memory);
+            job.reason = self
+                .retry_reasons
+                .acquire(reason, !self.allowance.is_out_of_memory);
         }
     }
 
@@ -164,7 +166,9 @@ impl LeaseTable {
     /// Takes over the reason of a job in an update that has these `texts`.
     pub(super) fn adopt_reason(&mut self, reason: ReasonRef, texts: &[String]) -> ReasonRef {
         match reason.index().map(|index| texts.get(index)) {
-            Some(Some(text)) => self.retry_reasons.acquire(text, !self.out_of_memory),
+            Some(Some(text)) => self
+                .retry_reasons
+                .acquire(text, !self.allowance.is_out_of_memory),
             Some(None) => ReasonRef::NOT_KEPT,
             None => reason,
         }

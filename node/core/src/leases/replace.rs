@@ -151,10 +151,14 @@ impl LeaseTable {
         self.replaced_count
     }
 
-    /// Notes a record that the key index has just taken.
+    /// Notes a record that the key index has just taken. An index that is over all its limits keeps
+    /// only what the order needs: a later record then waits behind this one, and does not end it.
     pub(super) fn add_version(&mut self, summary: KeySummary) {
+        let takes_new_keys = self.has_ample_room() || !self.allowance.is_overdrawn;
+
         if let Some(key) = summary.key
             && !self.is_done(summary.offset)
+            && (takes_new_keys || self.versions.keys.contains_key(&key))
         {
             self.versions.add(key, summary);
         }
@@ -174,7 +178,9 @@ impl LeaseTable {
     pub(super) fn has_room_for_versions(&self) -> bool {
         // Dead letters may have no key. They are no versions, but the index holds them too.
         self.policy.replaces
-            && !self.index_out_of_memory
+            && !self.allowance.is_out_of_memory
+            && (self.has_ample_room() || self.has_unused_reservation())
+            && self.has_room_for_keys()
             && self.versions.version_count < WAITING_RECORDS_MAX
             && self.keys.deliverable_count() < WAITING_RECORDS_MAX
     }

@@ -278,7 +278,7 @@ impl LeaseTable {
             return self.keys.next_deliverable(hwm, max);
         }
 
-        if self.closed || self.out_of_memory {
+        if self.closed || self.allowance.is_out_of_memory {
             return None;
         }
 

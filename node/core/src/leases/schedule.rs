@@ -6,7 +6,7 @@
 //! Invariants: no delayed record is released while the wall clock is untrusted; when a trusted
 //! clock is adjusted, scheduled jobs shift with it.
 
-use super::{Held, Job, LeaseTable, OffsetRange, Stage};
+use super::{Held, Job, LeaseTable, OffsetRange};
 use crate::defaults::WAITING_RECORDS_MAX;
 use crate::ids::{BootTime, MonoMs, Offset, WallMs};
 
@@ -77,7 +77,7 @@ impl LeaseTable {
     /// Notes the due time of a record that was never taken, so that no consumer has to read past
     /// it. Without room for it, [`Self::defer_if_not_due`] finds it later.
     pub fn schedule_delayed_record(&mut self, offset: Offset, at: WallMs, clock: ClockSnapshot) {
-        let has_room = !self.out_of_memory
+        let has_room = !self.allowance.is_out_of_memory
             && self.tracked_job_count() + self.later.len() < WAITING_RECORDS_MAX;
         let waits = has_room
             && !clock.has_passed(at)
@@ -122,7 +122,7 @@ impl LeaseTable {
 
         self.set_clock(clock);
         self.scheduled.insert(job);
-        self.note_stage(job.offset, Stage::Resting);
+        self.leave_line(job.offset);
         self.mark_changed(OffsetRange::single_offset(job.offset));
     }
 

@@ -201,18 +201,17 @@ impl LeaseTable {
             Settle::Nack { delay_ms } => {
                 job.standing = Standing::Settled;
                 job.silences = 0;
-                job.due = now.plus_ms(match delay_ms {
+                let delay_ms = match delay_ms {
                     0 => self.policy.backoff_ms(&job),
                     _ => delay_ms,
-                });
-                self.requeue(job);
+                };
+                self.requeue_after(job, delay_ms);
             }
             Settle::Postpone { delay_ms } => {
                 job.standing = Standing::Postponed;
                 job.deliveries = job.deliveries.saturating_sub(1);
-                job.due = now.plus_ms(delay_ms);
                 job.silences = 0;
-                self.requeue(job);
+                self.requeue_after(job, delay_ms);
             }
             Settle::Reject => {
                 job.standing = Standing::Rejected;
@@ -266,10 +265,7 @@ impl LeaseTable {
     /// Schedules the retry of a job whose lease ended at `job.due` without word from its consumer.
     /// The backoff counts from that time, so noticing an expiry late does not add to the delay.
     fn retry_unsettled(&mut self, job: Job) {
-        self.requeue(Job {
-            due: job.due.plus_ms(self.policy.backoff_ms(&job)),
-            silences: job.silences.saturating_add(1).min(SILENCES_MAX),
-            ..job
-        });
+        let silences = job.silences.saturating_add(1).min(SILENCES_MAX);
+        self.requeue_after(Job { silences, ..job }, self.policy.backoff_ms(&job));
     }
 }

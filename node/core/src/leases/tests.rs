@@ -1,6 +1,7 @@
 //! Tests of the lease table: its cases. `model` has random histories.
 
 use super::*;
+use crate::budget::IndexRoom;
 use crate::defaults::{ACKED_AHEAD_MAX, LEASES_MAX};
 
 mod ahead;
@@ -22,8 +23,21 @@ mod replace;
 mod retries;
 mod retry_priority;
 mod runs;
+mod shared_budget;
 
 const VISIBLE: u64 = 100;
+const OUT_OF_MEMORY: TableAllowance = TableAllowance {
+    is_out_of_memory: true,
+    ..with_room(IndexRoom::Ample)
+};
+
+const fn with_room(index_room: IndexRoom) -> TableAllowance {
+    TableAllowance {
+        is_out_of_memory: false,
+        index_room,
+        is_overdrawn: false,
+    }
+}
 
 fn table() -> LeaseTable {
     LeaseTable::new(Offset(0), Nonce(1_000))

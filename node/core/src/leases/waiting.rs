@@ -53,6 +53,10 @@ impl WaitingJobs {
         Some(self.chunks.values().next()?.jobs[0].offset)
     }
 
+    pub(super) fn last_job(&self) -> Option<&Job> {
+        self.chunks.values().next_back()?.jobs.last()
+    }
+
     pub(super) fn first_due_time(&self) -> Option<MonoMs> {
         self.by_due.first().map(|(due, _)| *due)
     }

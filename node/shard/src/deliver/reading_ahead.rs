@@ -9,8 +9,7 @@
 //! without a gap.
 
 use crate::limits::{
-    DUE_SCAN_RECORDS, KEY_INDEXING_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES,
-    SENT_TIMESTAMP_TOLERANCE_MS, TURN_READ_RECORDS,
+    DUE_SCAN_RECORDS, LOG_SCAN_BATCH_BYTES, RECONCILE_RETRY_MS, SENT_TIMESTAMP_TOLERANCE_MS,
 };
 use crate::partition::Partition;
 use crate::partition::scheduling::due_time_of_record;
@@ -139,19 +138,44 @@ impl Partition {
             return false;
         }
 
+        self.update_memory_pressure();
         let has_indexed = self.index_prepared_keys() || Box::pin(self.read_keys(end, wanted)).await;
         let has_caught_up = self.leases.borrow_mut().catch_up(mono_ms());
-        if policy.indexes_whole_log() && (has_indexed || has_caught_up) {
+        if has_indexed || has_caught_up {
             self.on_lease_table_changed();
         }
         has_indexed || has_caught_up
     }
 
-    /// Reads the keys that the lease table needs next, and returns whether there were any.
+    /// Reads the keys that the lease table needs next, and returns whether there were any. Jobs and
+    /// fresh records get a read each, so that neither can keep the other waiting.
     async fn read_keys(&self, end: Offset, wanted: usize) -> bool {
-        let Some((first, count)) = self.next_keys_to_read(end, wanted) else {
-            return false;
-        };
+        let mut has_advanced = false;
+
+        let jobs = self.leases.borrow().jobs_to_index(mono_ms(), wanted);
+        if let Some(jobs) = jobs {
+            let count = (jobs.to.0 - jobs.from.0) as usize;
+            has_advanced = self.index_records(jobs.from, count).await;
+
+            if !has_advanced {
+                let retry_at = mono_ms().plus_ms(RECONCILE_RETRY_MS);
+                self.leases
+                    .borrow_mut()
+                    .retry_key_later(jobs.from, retry_at);
+            }
+            self.on_lease_table_changed();
+        }
+
+        let first = self.leases.borrow().next_key_index_offset(end, wanted);
+        if let Some(first) = first {
+            let count = self.leases.borrow().key_batch_records();
+            has_advanced |= self.index_records(first, count).await;
+        }
+        has_advanced
+    }
+
+    /// Offers records to the lease table's index, and returns whether the read has passed any.
+    async fn index_records(&self, first: Offset, count: usize) -> bool {
         let read = self
             .read_for_delivery(first, count, LOG_SCAN_BATCH_BYTES)
             .await;
@@ -161,36 +185,26 @@ impl Partition {
         };
         self.takeover.count_read(&batch);
 
+        // Other partitions may have taken the memory during the read.
         self.trim_leases_to_log_start();
         self.check_lease_table_limits();
         let clock = self.ctx.clock.time_for_lease_table();
         let mut at = first;
+        let mut is_accepted = true;
         for (offset, record) in &batch.records {
             self.skip_missing_offsets(&batch, at, *offset);
-            let summary = summarize_key(*offset, record.get(), record.stored());
-            self.leases.borrow_mut().index_record(summary, clock);
             at = offset.plus(1);
+
+            let mut table = self.leases.borrow_mut();
+            is_accepted = is_accepted && table.accepts_next_key();
+            if is_accepted {
+                table.index_record(summarize_key(*offset, record.get(), record.stored()), clock);
+            }
         }
         self.skip_missing_offsets(&batch, at, batch.next);
 
         self.schedule_due_times_of(&batch);
         batch.next > first
-    }
-
-    /// The first offset and the number of the records whose keys are to be read. Leased records go
-    /// first. They may lie far ahead in the log, and a topic with a bound waits for them.
-    fn next_keys_to_read(&self, end: Offset, wanted: usize) -> Option<(Offset, usize)> {
-        let table = self.leases.borrow();
-        let mut leases = table.unindexed_leases();
-
-        let Some(first) = leases.next() else {
-            let first = table.next_key_index_offset(end, wanted)?;
-            return Some((first, KEY_INDEXING_BATCH_RECORDS));
-        };
-
-        let neighbours = leases.take_while(|next| next.0 - first.0 < TURN_READ_RECORDS as u64);
-        let last = neighbours.last().unwrap_or(first);
-        Some((first, (last.0 - first.0) as usize + 1))
     }
 
     /// Corrects the due times of further messages, if the queue's delay may have changed. Returns

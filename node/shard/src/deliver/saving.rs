@@ -24,8 +24,7 @@ impl Partition {
         }
 
         self.delivery.kept.drop_unwanted(&table);
-        self.charge_table_memory(table.memory_bytes());
-        self.charge_index_memory(&table);
+        self.charge_memory(&table);
         self.count_replaced_jobs(table.replaced_count());
         self.publish_readiness();
     }

@@ -9,8 +9,7 @@ mod loading;
 mod until_done;
 
 use crate::limits::{
-    DEDUP_FREED_INLINE_IDS, DEDUP_LOAD_WAIT_MS, DEDUP_STEP_IDS, DELAY_AND_DEDUP_MEMORY_PERCENT,
-    LEASE_HANDOVER_RETRY_MS,
+    DEDUP_FREED_INLINE_IDS, DEDUP_LOAD_WAIT_MS, DEDUP_STEP_IDS, LEASE_HANDOVER_RETRY_MS,
 };
 use crate::partition::Partition;
 use crate::sleep_ms;
@@ -20,6 +19,7 @@ use narad_base::faults;
 use narad_base::messages::{AppendFailure, AppendedOffsets};
 use narad_base::summaries::id_of;
 use narad_base::task;
+use narad_core::budget::DELAY_AND_DEDUP_MEMORY_PERCENT;
 use narad_core::dedup::{
     AdmitError, AdmittedBatch, AssignedOffset, DedupRule, DedupTable, EXPIRY_GRACE_MS, IdSummaries,
     PreparedIds, TimestampedIdHash,

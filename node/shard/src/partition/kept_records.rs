@@ -8,9 +8,7 @@
 //! and counts towards the share of the key indexes.
 
 use super::Partition;
-use crate::limits::{
-    KEPT_RECORDS_MAX_BYTES, KEY_INDEX_MEMORY_PERCENT, TURN_READ_BYTES, TURN_READ_RECORDS,
-};
+use crate::limits::{KEPT_RECORDS_MAX_BYTES, TURN_READ_BYTES, TURN_READ_RECORDS};
 use narad_base::clock::mono_ms;
 use narad_core::ids::Offset;
 use narad_core::leases::{JobState, LeaseTable, OffsetRange};
@@ -131,8 +129,7 @@ impl Partition {
         let range_records = range.to.0 - range.from.0;
 
         // The keys come first: records are kept only while the indexes are far from their limit.
-        let has_room = kept.memory_bytes() < KEPT_RECORDS_MAX_BYTES
-            && self.has_index_memory(KEY_INDEX_MEMORY_PERCENT * 3 / 4);
+        let has_room = kept.memory_bytes() < KEPT_RECORDS_MAX_BYTES && self.may_keep_records();
         if !has_room || range_records >= window_records {
             return None;
         }

@@ -4,12 +4,13 @@
 //! partitions when memory is short, and may be dropped at any time.
 
 use super::dedup::PreparedTable;
-use super::memory::TableMemory;
+use super::memory::TableAccount;
 use crate::limits::{
     DEDUP_STEP_IDS, KEY_STEP_SUMMARIES, PREPARED_MEMORY_MAX_PERCENT, PREPARING_MEMORY_PERCENT,
 };
 use narad_base::context::NodeContext;
 use narad_base::summaries::RecordSummaries;
+use narad_core::budget::TableMemory;
 use narad_core::ids::{CopyId, Offset};
 use narad_core::leases::{ClockSnapshot, LeaseTable, PreparedKeys};
 use std::sync::Arc;
@@ -19,7 +20,7 @@ pub(crate) struct Prepared {
     source: CopyId,
     ids: PreparedTable,
     keys: PreparedKeys,
-    memory: TableMemory,
+    memory: TableAccount,
     has_warned: bool,
 }
 
@@ -29,20 +30,20 @@ impl Prepared {
             source,
             ids: PreparedTable::default(),
             keys: PreparedKeys::default(),
-            memory: TableMemory::new(ctx),
+            memory: TableAccount::new(ctx),
             has_warned: false,
         }
     }
 
     /// Queues summaries for [`Self::step`], if there is memory for them.
     pub(crate) fn add(&mut self, summaries: RecordSummaries, standby: &LeaseTable) {
-        if !self.memory.has_room_for_all(PREPARING_MEMORY_PERCENT) {
+        if !self.has_room_within(PREPARING_MEMORY_PERCENT) {
             return self.warn_of_memory();
         }
 
         self.keys.add(&summaries.keys, standby);
         self.ids.add(summaries.ids);
-        self.charge(standby.key_index_bytes());
+        self.charge_with_index_of(standby);
     }
 
     /// Uses some queued summaries, and returns whether it did. Keys wait until the standby table
@@ -53,14 +54,16 @@ impl Prepared {
         is_synced: bool,
         clock: ClockSnapshot,
     ) -> bool {
-        let may_index = is_synced && self.memory.has_room_for_all(PREPARING_MEMORY_PERCENT);
+        standby.set_allowance(self.memory.allowance());
+
+        let may_index = is_synced && self.has_room_within(PREPARING_MEMORY_PERCENT);
         let has_advanced = self.ids.0.insert_pending(standby, DEDUP_STEP_IDS)
             || (may_index
                 && self
                     .keys
                     .index_on_standby(standby, clock, KEY_STEP_SUMMARIES));
 
-        self.charge(standby.key_index_bytes());
+        self.charge_with_index_of(standby);
         has_advanced
     }
 
@@ -69,13 +72,13 @@ impl Prepared {
         self.ids = PreparedTable::default();
         self.keys = PreparedKeys::default();
         standby.forget_keys();
-        self.charge(0);
+        self.charge_summaries();
     }
 
     /// Drops everything if the node's own partitions are about to need the memory.
     pub(crate) fn forget_if_memory_is_short(&mut self, standby: &mut LeaseTable) {
         let used_bytes = self.summary_bytes() + standby.key_index_bytes();
-        if used_bytes > 0 && !self.memory.has_room_for_all(PREPARED_MEMORY_MAX_PERCENT) {
+        if used_bytes > 0 && !self.has_room_within(PREPARED_MEMORY_MAX_PERCENT) {
             self.warn_of_memory();
             self.forget(standby);
         }
@@ -86,19 +89,19 @@ impl Prepared {
     pub(crate) fn truncate_to(&mut self, hwm: Offset) {
         self.ids.0.truncate_to(hwm);
         self.keys.truncate_to(hwm);
-        self.charge(0);
+        self.charge_summaries();
     }
 
     pub(super) fn take_ids(&mut self) -> PreparedTable {
         let ids = std::mem::take(&mut self.ids);
-        self.charge(0);
+        self.charge_summaries();
         ids
     }
 
     /// Indexes some of the remaining keys in the new owner's table, and returns whether it did.
     pub(super) fn index_keys(&mut self, leases: &mut LeaseTable, clock: ClockSnapshot) -> bool {
         let has_advanced = self.keys.index_at_owner(leases, clock, KEY_STEP_SUMMARIES);
-        self.charge(0);
+        self.charge_summaries();
         has_advanced
     }
 
@@ -106,8 +109,23 @@ impl Prepared {
         self.ids.0.memory_bytes() + self.keys.memory_bytes()
     }
 
-    fn charge(&self, key_index_bytes: u64) {
-        self.memory.charge(self.summary_bytes() + key_index_bytes);
+    fn has_room_within(&self, percent: u64) -> bool {
+        self.memory.budget().has_room_for_all(percent)
+    }
+
+    fn charge_summaries(&self) {
+        self.memory.charge(TableMemory {
+            job_bytes: self.summary_bytes(),
+            ..TableMemory::default()
+        });
+    }
+
+    /// The standby's index counts as it will after the flip.
+    fn charge_with_index_of(&self, standby: &LeaseTable) {
+        self.memory.charge(TableMemory {
+            job_bytes: self.summary_bytes(),
+            ..standby.memory().as_far_as_indexed()
+        });
     }
 
     fn warn_of_memory(&mut self) {

@@ -4,9 +4,7 @@
 //! again when a consumer meets the first such record. Either way this only saves reads: `leasing`
 //! checks every record before its lease.
 
-use crate::limits::{
-    DELAY_AND_DEDUP_MEMORY_PERCENT, DUE_SCAN_RECORDS, LOG_SCAN_BATCH_BYTES, RETENTION_TICK_MS,
-};
+use crate::limits::{DUE_SCAN_RECORDS, LOG_SCAN_BATCH_BYTES, RETENTION_TICK_MS};
 use crate::partition::Partition;
 use narad_base::delays::DelayedRecordsLimitCause;
 use narad_base::task;
@@ -134,10 +132,12 @@ impl Partition {
 
     /// Marks the limit that the partition has reached, if any. Returns whether the mark is new.
     fn mark_delay_limit(&self) -> bool {
+        // Keys that found no memory earlier may find it now.
+        self.charge_memory(&self.leases.borrow());
+
         let reached = match self.leases.borrow().tracked_job_count() >= DELAYED_RECORDS_MAX {
             true => Some(DelayedRecordsLimitCause::Records),
-            false => (!self.is_within_memory_budget(DELAY_AND_DEDUP_MEMORY_PERCENT))
-                .then_some(DelayedRecordsLimitCause::Memory),
+            false => self.delay_shortage().map(DelayedRecordsLimitCause::Memory),
         };
         self.ctx
             .full_of_delays

@@ -100,7 +100,10 @@ fn a_delayed_record_behind_a_backlog_does_not_make_the_owner_read_it_all() {
             table.schedule_delayed_record(Offset(hwm.0 - 1), WallMs(60_000), clock);
         }
 
-        table.set_out_of_memory(true);
+        table.set_allowance(narad_core::budget::TableAllowance {
+            is_out_of_memory: true,
+            ..Default::default()
+        });
         let mut indexed = 0;
         while table.reserve_for_delivery(mono, hwm, 1, true).is_empty() {
             let next = table

@@ -145,6 +145,8 @@ fn keys_take_turns_and_keep_their_bound() {
         (Mutation::IndexStopsEarly, "passed twice"),
         (Mutation::LeaseKeysAreNotAwaited, "its bound"),
         (Mutation::BoundedTopicPrefetches, "its bound"),
+        (Mutation::DueKeysAreNotRead, "J3: a"),
+        (Mutation::DelayedJobGetsLine, "takes memory"),
     ];
     holds_only_with_each_rule("fairness", check, &mutations);
 }

@@ -251,7 +251,7 @@ fn a_block_names_its_cause() {
     t.settle(at, grant.nonce, nack(99), MonoMs(0)).unwrap();
     assert_eq!(cause(&t, 3), Some(Block::Retries));
     t.set_policy(DeliveryPolicy::default());
-    t.set_out_of_memory(true);
+    t.set_allowance(OUT_OF_MEMORY);
     assert_eq!(cause(&t, 3), Some(Block::Memory));
     t.suspend_until_handover(Offset(3));
     assert_eq!(cause(&t, 3), Some(Block::Handover));

@@ -2,6 +2,7 @@
 
 use super::keyed_log::{KeyedLog, NO_KEY};
 use super::*;
+use crate::budget::FEW_KEYS;
 use crate::defaults::RETRIES_IN_ROW_MAX;
 use crate::testing::Rng;
 
@@ -182,15 +183,15 @@ fn a_retry_beyond_a_redrives_end_hides_no_earlier_one() {
 
 #[test]
 fn a_full_index_delivers_what_it_has_and_names_the_memory() {
-    let mut log = fair(Some(1), &[(A, 2)]);
+    let mut log = fair(Some(1), &[(A, FEW_KEYS)]);
     log.index();
-    log.table.set_index_out_of_memory(true);
+    log.table.set_allowance(with_room(IndexRoom::Scarce));
     log.add(B);
 
     assert_eq!(log.take(9), [0]);
     assert_eq!(log.backlog().blocked_by, Some(Block::Memory));
     log.settle(0, Settle::Ack);
-    assert_eq!(log.work_off(), [1, 2]);
+    assert_eq!(log.work_off().len(), FEW_KEYS);
 }
 
 #[test]
@@ -285,4 +286,68 @@ fn random_histories_keep_the_bound_and_the_counts_and_leave_nothing() {
         assert_eq!(log.table.ack_frontier(), log.hwm(), "{seed}");
         assert_eq!(log.table.memory_bytes(), 0, "{seed}");
     }
+}
+
+#[test]
+fn a_job_has_no_line_until_it_is_due() {
+    let mut log = fair(None, &[(A, 1)]);
+    let delayed = log.add_due(B, 50);
+    assert_eq!(log.take(9), [0]);
+    log.settle(0, nack(70));
+    assert_eq!(log.table.key_index_bytes(), 0);
+
+    log.now_ms = 50;
+    assert_eq!(log.readiness(), Readiness::Unindexed);
+    assert_eq!(log.work_off(), [delayed]);
+}
+
+#[test]
+fn a_late_extension_of_a_lease_without_a_line_counts_towards_its_bound() {
+    let mut log = fair(Some(1), &[(A, 2)]);
+    log.table.set_policy(DeliveryPolicy {
+        backoff: Some(Backoff {
+            min_ms: 1_000,
+            max_ms: 1_000,
+        }),
+        ..policy(Some(1))
+    });
+    assert_eq!(log.take(9), [0]);
+    log.now_ms += VISIBLE;
+    log.table.expire(MonoMs(log.now_ms));
+
+    log.settle(0, extend(50));
+
+    assert_eq!(log.take(9), NOTHING);
+}
+
+#[test]
+fn without_room_due_jobs_and_fresh_records_do_not_keep_each_other_out() {
+    let mut log = fair(None, &[]);
+    log.table.set_allowance(with_room(IndexRoom::Scarce));
+    (0..1_000).for_each(|_| _ = log.append(A, Some(5), false));
+    (0..1_000).for_each(|_| _ = log.append(B, None, false));
+    log.now_ms = 5;
+
+    assert_eq!(log.take(2), [0, 1_000]);
+    assert!(log.table.key_index_bytes() < 4_096);
+}
+
+#[test]
+fn without_room_no_key_is_read_before_a_consumer_asks() {
+    let mut log = fair(None, &[(A, 9)]);
+    log.table.set_allowance(with_room(IndexRoom::Exhausted));
+
+    assert_eq!(log.table.next_key_index_offset(log.hwm(), 0), None);
+    assert_eq!(log.take(1), [0]);
+}
+
+#[test]
+fn a_due_job_whose_key_cannot_be_read_hides_no_other() {
+    let mut log = fair(None, &[]);
+    (0..2).for_each(|of| _ = log.append(of, Some(5), false));
+    log.now_ms = 5;
+
+    log.table.retry_key_later(Offset(0), MonoMs(1_000));
+
+    assert_eq!(log.work_off(), [1]);
 }

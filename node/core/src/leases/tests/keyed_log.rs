@@ -29,7 +29,7 @@ impl KeyedLog {
         Offset(self.records.len() as u64)
     }
 
-    fn clock(&self) -> ClockSnapshot {
+    pub(super) fn clock(&self) -> ClockSnapshot {
         ClockSnapshot {
             mono: MonoMs(self.now_ms),
             wall: WallMs(self.now_ms),
@@ -71,8 +71,9 @@ impl KeyedLog {
 
     pub(super) fn index(&mut self) {
         loop {
-            let lease = self.table.unindexed_leases().next();
-            match lease.or(self.table.next_key_index_offset(self.hwm(), 1)) {
+            let jobs = self.table.jobs_to_index(MonoMs(self.now_ms), 1);
+            let job = jobs.map(|jobs| jobs.from);
+            match job.or(self.table.next_key_index_offset(self.hwm(), 1)) {
                 Some(at) => self
                     .table
                     .index_record(self.records[at.0 as usize], self.clock()),

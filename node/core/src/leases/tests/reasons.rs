@@ -97,7 +97,7 @@ fn beyond_the_bounds_reasons_are_not_kept_and_exhausted_records_still_have_their
 fn a_node_without_memory_keeps_only_texts_that_it_has() {
     let mut t = table();
     fail(&mut t, 2, |_| "known".into());
-    t.set_out_of_memory(true);
+    t.set_allowance(OUT_OF_MEMORY);
     let (offset, grant) = deliver(&mut t, 50, 2, 1)[0];
     t.settle(offset, grant.nonce, nack(9), MonoMs(50)).unwrap();
     t.record_failure_reason(offset, "new");

@@ -186,7 +186,7 @@ fn nothing_is_delivered_before_the_index_has_reached_the_end() {
 #[test]
 fn a_full_index_delivers_in_order() {
     let mut log = replacing(None);
-    log.table.set_index_out_of_memory(true);
+    log.table.set_allowance(with_room(IndexRoom::Scarce));
     (0..2).for_each(|_| _ = log.append(7, None, false));
 
     assert!(log.table.is_index_full(log.hwm()));

@@ -5,13 +5,13 @@
 
 use super::{LoadingTable, discard};
 use crate::limits::{
-    DEDUP_STEP_IDS, DELAY_AND_DEDUP_MEMORY_PERCENT, LOG_SCAN_BATCH_BYTES, LOG_SCAN_BATCH_RECORDS,
-    RECONCILE_RETRY_MS,
+    DEDUP_STEP_IDS, LOG_SCAN_BATCH_BYTES, LOG_SCAN_BATCH_RECORDS, RECONCILE_RETRY_MS,
 };
 use crate::partition::Partition;
 use crate::sleep_ms;
 use narad_base::summaries::id_of;
 use narad_base::task;
+use narad_core::budget::DELAY_AND_DEDUP_MEMORY_PERCENT;
 use narad_core::dedup::{DedupTable, EXPIRY_GRACE_MS, TimestampedIdHash};
 use narad_core::ids::{Offset, WallMs};
 use narad_core::leases::OffsetRange;

@@ -7,13 +7,14 @@
 use super::LoadingTable;
 use crate::limits::{
     DEDUP_LOAD_MEMORY_PERCENT, DEDUP_LOAD_RETRY_MS, DEDUP_STEP_IDS, DEDUP_SWEEP_FOR_ROOM_IDS,
-    DELAY_AND_DEDUP_MEMORY_PERCENT, LOG_SCAN_BATCH_RECORDS,
+    LOG_SCAN_BATCH_RECORDS,
 };
 use crate::partition::Partition;
 use crate::sleep_ms;
 use narad_base::clock::mono_ms;
 use narad_base::faults;
 use narad_base::summaries::hash_id;
+use narad_core::budget::DELAY_AND_DEDUP_MEMORY_PERCENT;
 use narad_core::dedup::{AdmitError, AdmittedBatch, AssignedOffset, DedupTable, TimestampedIdHash};
 use narad_core::ids::{Offset, WallMs};
 use narad_core::leases::{JobState, OffsetRange, UnfinishedJob};

@@ -1,0 +1,272 @@
+//! Divides the share for delivery state between jobs, dedup ids and the indexes of keys.
+//!
+//! The rule: **whatever the indexes of keys hold, every partition can deliver a due job, and other
+//! topics can store their ids and delays.** An index costs up to ten times as much as the jobs in
+//! it, and is built long after they were admitted. So each byte counts in one of these accounts,
+//! and no account's limit looks at the accounts below it:
+//!
+//! | account   | holds                                     | grows until                         |
+//! | --------- | ----------------------------------------- | ----------------------------------- |
+//! | jobs      | leases, retries, delays and dedup ids     | the limit for that kind             |
+//! | indexes   | keys that are read ahead, or on demand    | a quarter, or two fifths on demand  |
+//! | overdraft | keys of delayed jobs that found no room   | those jobs are indexed              |
+//!
+//! An ordered topic cannot pass a waiting job without knowing its key. So such a job *reserves* the
+//! memory for its key among the jobs, and an index uses its reservation first. Delayed records are
+//! refused once the reservation cannot grow. They can be stored already, if an earlier release or a
+//! larger node has admitted them. Their keys are then indexed all the same, as an *overdraft*: the
+//! alternative is that a ready job waits for days behind them.
+//!
+//! When the indexes have no room left, each may still take [a few keys](FEW_KEYS) for a consumer.
+//!
+//! `leases/tests/shared_budget.rs` checks the rule.
+
+use super::MemoryShareUsage;
+
+/// New delayed records and dedup ids are refused at this percentage of the share. The rest is kept
+/// for deliveries.
+pub const DELAY_AND_DEDUP_MEMORY_PERCENT: u64 = 75;
+/// Fair and replacing topics read no keys ahead once their indexes take this percentage.
+pub(crate) const READ_AHEAD_MEMORY_PERCENT: u64 = 25;
+/// Beyond this percentage, an index takes only [`FEW_KEYS`], even if a consumer needs more.
+pub(crate) const INDEX_MEMORY_PERCENT: u64 = 40;
+/// Records are kept for later turns only while the indexes are far from their limit.
+const KEPT_RECORDS_MEMORY_PERCENT: u64 = 18;
+/// An index below this size may use the last tenth of a limit, so that other topics' backlogs do
+/// not turn off a small topic's replacing or fairness. It holds 500 keys, or 25,000 jobs.
+const SMALL_INDEX_BYTES: u64 = 256 << 10;
+/// The keys that an index may take for a consumer when it has no room: enough to share a read, and
+/// about as much memory as an open log takes anyway.
+pub(crate) const FEW_KEYS: usize = 32;
+
+/// What a partition holds, and what the keys of its waiting jobs need.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TableMemory {
+    /// Everything but the index of keys.
+    pub job_bytes: u64,
+    /// The index of keys, with the records that a fair topic keeps for later turns.
+    pub index_bytes: u64,
+    /// Whether the topic reads keys that no consumer has asked for.
+    pub reads_ahead: bool,
+    /// In an ordered topic, what the keys of its delayed jobs and retries take once indexed.
+    pub waiting_key_bytes: u64,
+    /// The part of that which is for delayed jobs.
+    pub delayed_key_bytes: u64,
+    /// The part of the index that may be an overdraft.
+    pub indispensable_bytes: u64,
+}
+
+impl TableMemory {
+    /// The same, without a reservation for keys that are not indexed yet. A move's target may have
+    /// to drop its index, and should not keep memory from its own partitions before it needs it.
+    #[must_use]
+    pub fn as_far_as_indexed(self) -> Self {
+        Self {
+            waiting_key_bytes: self.waiting_key_bytes.min(self.index_bytes),
+            delayed_key_bytes: self.delayed_key_bytes.min(self.index_bytes),
+            ..self
+        }
+    }
+}
+
+/// The accounts of one partition, or their sums over a node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DeliveryUsage {
+    /// All three accounts together.
+    pub total_bytes: u64,
+    /// The account of the indexes.
+    pub index_bytes: u64,
+    /// The part of that which belongs to fair and replacing topics.
+    pub read_ahead_bytes: u64,
+    /// The account of the overdraft.
+    pub overdraft_bytes: u64,
+}
+
+impl DeliveryUsage {
+    /// The account of the jobs. A node's sums are not read at one instant, so they may disagree.
+    const fn job_bytes(self) -> u64 {
+        let key_bytes = self.index_bytes + self.overdraft_bytes;
+        self.total_bytes.saturating_sub(key_bytes)
+    }
+}
+
+/// What a partition has been charged.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DeliveryCharge {
+    /// Its part of the node's sums.
+    pub usage: DeliveryUsage,
+    table: TableMemory,
+    reserved_bytes: u64,
+}
+
+/// How much memory an index of keys may count on.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum IndexRoom {
+    /// It reads as far as its topic wants.
+    #[default]
+    Ample,
+    /// It reads only what consumers need.
+    Scarce,
+    /// It holds only a few keys beyond those of its waiting jobs.
+    Exhausted,
+}
+
+/// What a lease table may add to itself.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct TableAllowance {
+    /// There is no memory for further jobs.
+    pub is_out_of_memory: bool,
+    /// The room for further keys.
+    pub index_room: IndexRoom,
+    /// Not all waiting jobs could reserve the memory for their keys.
+    pub is_overdrawn: bool,
+}
+
+/// Why a partition has no memory for further delayed records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DelayShortage {
+    /// The jobs themselves do not fit.
+    Jobs,
+    /// The topic is ordered, so the keys of those jobs would have to fit too.
+    Keys,
+}
+
+/// A node's share for delivery state at one moment.
+#[derive(Clone, Copy, Debug)]
+pub struct DeliveryBudget {
+    /// The size of the share.
+    pub limit_bytes: u64,
+    /// The sums of all partitions' charges.
+    pub used: DeliveryUsage,
+}
+
+impl DeliveryBudget {
+    /// The charge that takes the place of `before`, now that the partition holds `table`.
+    pub fn charge(&self, before: &DeliveryCharge, table: TableMemory) -> DeliveryCharge {
+        let reserved_bytes = self.reservation_bytes(before, table);
+        let indispensable_bytes = table.indispensable_bytes.min(table.index_bytes);
+        let overdraft_bytes = indispensable_bytes.saturating_sub(reserved_bytes);
+        let paid_bytes = reserved_bytes + overdraft_bytes;
+        let index_bytes = table.index_bytes.saturating_sub(paid_bytes);
+
+        let usage = DeliveryUsage {
+            total_bytes: table.job_bytes + paid_bytes + index_bytes,
+            index_bytes,
+            read_ahead_bytes: if table.reads_ahead { index_bytes } else { 0 },
+            overdraft_bytes,
+        };
+        DeliveryCharge {
+            usage,
+            table,
+            reserved_bytes,
+        }
+    }
+
+    /// The keys of delayed jobs compete with other delays. Those of retries were admitted by
+    /// nobody, so they take only from the part of the limit that is first come, first served.
+    fn reservation_bytes(&self, before: &DeliveryCharge, table: TableMemory) -> u64 {
+        if table.waiting_key_bytes <= before.reserved_bytes {
+            return table.waiting_key_bytes;
+        }
+
+        let others_bytes = self.used.job_bytes();
+        let others_bytes = others_bytes.saturating_sub(before.usage.job_bytes());
+        let unreserved = MemoryShareUsage {
+            used: others_bytes + table.job_bytes,
+            held: table.job_bytes,
+            ..self.jobs(before, DELAY_AND_DEDUP_MEMORY_PERCENT)
+        };
+
+        let for_delays_bytes = match unreserved.may_reserve(table.delayed_key_bytes) {
+            true => table.delayed_key_bytes,
+            false => 0,
+        };
+        let unclaimed_bytes = unreserved
+            .first_come_bytes()
+            .saturating_sub(unreserved.used);
+        let granted_bytes = for_delays_bytes.max(unclaimed_bytes);
+        granted_bytes.clamp(before.reserved_bytes, table.waiting_key_bytes)
+    }
+
+    /// Whether a partition's jobs and ids may grow within `percent` of the share. One that holds
+    /// none is always allowed a batch.
+    pub const fn has_room_for_jobs(&self, own: &DeliveryCharge, percent: u64) -> bool {
+        let jobs = self.jobs(own, percent);
+        jobs.held == 0 || jobs.may_reserve(0)
+    }
+
+    /// Whether all accounts together leave room for anybody within `percent` of the share.
+    pub const fn has_room_for_all(&self, percent: u64) -> bool {
+        self.share(percent, self.used.total_bytes, u64::MAX)
+            .may_reserve(0)
+    }
+
+    /// Why a partition has to refuse delayed records, if it has to.
+    pub const fn delay_shortage(&self, own: &DeliveryCharge) -> Option<DelayShortage> {
+        let has_reserved = own.reserved_bytes >= own.table.delayed_key_bytes;
+        if has_reserved && self.has_room_for_jobs(own, DELAY_AND_DEDUP_MEMORY_PERCENT) {
+            None
+        } else if own.table.delayed_key_bytes > 0 {
+            Some(DelayShortage::Keys)
+        } else {
+            Some(DelayShortage::Jobs)
+        }
+    }
+
+    /// What a partition's lease table may add to itself.
+    pub const fn allowance(&self, own: &DeliveryCharge) -> TableAllowance {
+        let counted_bytes = self.used.job_bytes() + self.used.index_bytes;
+        let may_grow = counted_bytes < self.limit_bytes
+            && self.index_fits(
+                INDEX_MEMORY_PERCENT,
+                self.used.index_bytes,
+                own.usage.index_bytes,
+            );
+
+        let index_room = if !may_grow {
+            IndexRoom::Exhausted
+        } else if own.table.reads_ahead && !self.may_read_ahead(own, READ_AHEAD_MEMORY_PERCENT) {
+            IndexRoom::Scarce
+        } else {
+            IndexRoom::Ample
+        };
+
+        TableAllowance {
+            is_out_of_memory: !self.has_room_for_jobs(own, 100),
+            index_room,
+            is_overdrawn: own.reserved_bytes < own.table.waiting_key_bytes,
+        }
+    }
+
+    /// Whether a fair topic may keep more of the records that it reads, for later turns.
+    pub const fn may_keep_records(&self, own: &DeliveryCharge) -> bool {
+        matches!(self.allowance(own).index_room, IndexRoom::Ample)
+            && self.may_read_ahead(own, KEPT_RECORDS_MEMORY_PERCENT)
+    }
+
+    const fn may_read_ahead(&self, own: &DeliveryCharge, percent: u64) -> bool {
+        let used_bytes = self.used.read_ahead_bytes;
+        self.index_fits(percent, used_bytes, own.usage.read_ahead_bytes)
+    }
+
+    const fn index_fits(&self, percent: u64, used_bytes: u64, held_bytes: u64) -> bool {
+        let indexes = MemoryShareUsage {
+            is_privileged: held_bytes < SMALL_INDEX_BYTES,
+            ..self.share(percent, used_bytes, held_bytes)
+        };
+        indexes.may_reserve(0)
+    }
+
+    const fn jobs(&self, own: &DeliveryCharge, percent: u64) -> MemoryShareUsage {
+        self.share(percent, self.used.job_bytes(), own.usage.job_bytes())
+    }
+
+    const fn share(&self, percent: u64, used_bytes: u64, held_bytes: u64) -> MemoryShareUsage {
+        MemoryShareUsage {
+            limit: self.limit_bytes / 100 * percent,
+            used: used_bytes,
+            held: held_bytes,
+            is_privileged: false,
+        }
+    }
+}
