@@ -112,6 +112,10 @@ pub const DERIVE_CRC_MIN_BYTES: usize = 8 << 10;
 /// are in flight while the rest is copied.
 pub const GROUP_CHUNK_BYTES: usize = 512 << 10;
 
+/// After a group of so many records, the next one is submitted before their answers are sent. That
+/// costs about as much as one answer, and lets the disk work during the others.
+pub const PROMPT_AFTER_RECORDS: usize = 8;
+
 /// Vectored and offloaded writes that an executor has in flight; further ones go through the
 /// runtime. On a slow disk, each busy log has one or two.
 pub const GATHER_DEPTH: u32 = 512;

@@ -4,7 +4,8 @@
 //! Each request costs a task, a pass through the file system and a completion, and a group of
 //! several requests needs a separate sync. Each executor therefore has a second ring for
 //! `IORING_OP_WRITEV`, which signals completions through an eventfd. It also takes the writes that
-//! are offloaded, for which the runtime has no flag.
+//! are offloaded, for which the runtime has no flag, and those that cannot wait for the end of the
+//! runtime's turn.
 //!
 //! Invariants: the ring owns a request's buffers until its completion, even if the caller stops
 //! waiting, and outlives its requests. Requests in flight are bounded. Without a ring (old kernel,

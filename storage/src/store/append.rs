@@ -29,7 +29,7 @@
 
 use super::cache::CachedFrame;
 use super::group::{GroupPosition, Layout};
-use super::group_writer::{SyncMode, WrittenGroup};
+use super::group_writer::{Dispatch, SyncMode, WrittenGroup};
 use super::queued::{AppendedRange, QueuedAppend, Submission, has_extras, raise_mark};
 use super::{Segment, State, Store};
 use crate::disk::{self, DiskFile, PriorityWrite};
@@ -38,6 +38,7 @@ use crate::format::batch::Batch;
 use crate::format::list::{IndexPoint, Totals};
 use crate::limits::{
     FIRST_EXTENT_BYTES, GROUP_BYTES, INDEX_STEP_BYTES, MAX_FRAME_PAYLOAD_BYTES, MAX_FRAME_RECORDS,
+    PROMPT_AFTER_RECORDS,
 };
 use narad_core::ids::{Offset, Origin};
 use narad_core::manifest::SegmentId;
@@ -110,6 +111,7 @@ impl Store {
 
     /// Writes the queued appends group by group, until none is left.
     async fn run_writer(self: Rc<Self>) {
+        let mut dispatch = Dispatch::AfterTurn;
         loop {
             // The lock is released after each group, so that a busy log can still be sealed.
             // Acquiring fails only on a closed semaphore, and nothing closes this one.
@@ -131,9 +133,17 @@ impl Store {
             }
 
             let began = std::time::Instant::now();
-            let written = self.write_group(&mut group).await;
+            let written = self.write_group(&mut group, dispatch).await;
             let duration = began.elapsed();
             self.state.borrow_mut().fill.time_group(began, duration);
+
+            // The disk would be idle while this group's answers are built and sent. A lone client's
+            // next call finds this writer ended, so it does not pay for the prompt way.
+            let record_count: usize = group.iter().map(|append| append.batch.len()).sum();
+            dispatch = match record_count >= PROMPT_AFTER_RECORDS {
+                true => Dispatch::Prompt,
+                false => Dispatch::AfterTurn,
+            };
 
             match written {
                 Ok((place, written)) => self.complete(group, &place, written),
@@ -149,6 +159,7 @@ impl Store {
     async fn write_group(
         self: &Rc<Self>,
         group: &mut [QueuedAppend],
+        dispatch: Dispatch,
     ) -> Result<(GroupPosition, WrittenGroup), GroupError> {
         let group_bytes: usize = group.iter().map(QueuedAppend::room).sum();
         let place = self
@@ -190,8 +201,9 @@ impl Store {
             SyncMode::WithWrite
         };
         let written = self
-            .write_frames(group, &place, layout, previous_digest, sync_mode)
+            .write_frames(group, &place, layout, previous_digest, sync_mode, dispatch)
             .await?;
+        self.state.borrow_mut().work.prompt_groups += u64::from(dispatch == Dispatch::Prompt);
 
         if shares_sync {
             place.file.sync_overwrites().await?;

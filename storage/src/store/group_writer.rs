@@ -41,6 +41,15 @@ pub(crate) enum SyncMode {
     Deferred,
 }
 
+/// When a write goes to the kernel.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Dispatch {
+    /// With the runtime's other requests, once no task can run.
+    AfterTurn,
+    /// At once, for a system call of its own and a longer way back.
+    Prompt,
+}
+
 /// The result of a group write.
 pub(crate) struct WrittenGroup {
     /// If false, the file must still be synced.
@@ -73,6 +82,7 @@ impl Store {
         layout: Layout,
         previous_digest: u32,
         sync_mode: SyncMode,
+        dispatch: Dispatch,
     ) -> Result<WrittenGroup, StorageError> {
         let id = place.new_segment.unwrap_or_else(|| {
             let state = self.state.borrow();
@@ -117,7 +127,7 @@ impl Store {
             }
         }
 
-        writer.finish(group, &layout, sync_mode).await
+        writer.finish(group, &layout, sync_mode, dispatch).await
     }
 }
 
@@ -151,10 +161,13 @@ async fn write(
     pieces: Vec<Piece>,
     pos: u64,
     sync_mode: SyncMode,
+    dispatch: Dispatch,
 ) -> Result<Vec<ReclaimedBuffer>, StorageError> {
     let with_sync = sync_mode == SyncMode::WithWrite;
     let buffers: Vec<_> = pieces.iter().map(Piece::buffer).collect();
     let written = match <[_; 1]>::try_from(buffers) {
+        // A vectored write is submitted at once.
+        Ok(one) if dispatch == Dispatch::Prompt => file.write_vectored(&one, pos, with_sync).await,
         Ok([buffer]) if with_sync => file.write_durably(buffer, pos).await,
         Ok([buffer]) => file.write(buffer, pos).await,
         Err(several) => file.write_vectored(&several, pos, with_sync).await,
@@ -235,7 +248,8 @@ impl GroupWriter {
     }
 
     fn start_write(&mut self, pieces: Vec<Piece>, pos: u64) {
-        let write = write(self.file.clone(), pieces, pos, SyncMode::Deferred);
+        let file = self.file.clone();
+        let write = write(file, pieces, pos, SyncMode::Deferred, Dispatch::AfterTurn);
         self.writes.push(tasks::spawn(write));
     }
 
@@ -358,6 +372,7 @@ impl GroupWriter {
         group: &mut [QueuedAppend],
         layout: &Layout,
         wanted_mode: SyncMode,
+        dispatch: Dispatch,
     ) -> Result<WrittenGroup, StorageError> {
         // O_DSYNC covers only the bytes of its own request. A group of several requests would need
         // it on each of them, which is more expensive than one sync by the caller.
@@ -370,7 +385,7 @@ impl GroupWriter {
         let last_outcome = if self.queued.is_empty() {
             Ok(Vec::new())
         } else {
-            write(self.file.clone(), self.queued, self.queued_at, sync_mode).await
+            write(self.file, self.queued, self.queued_at, sync_mode, dispatch).await
         };
 
         // Wait for every request before returning an error. A request that is left in flight could

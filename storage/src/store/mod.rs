@@ -138,6 +138,8 @@ pub struct LogStats {
     pub syncs: u64,
     /// The part of `syncs` that were flushes which other logs could share.
     pub shared_syncs: u64,
+    /// The groups that went to the disk before the previous group's callers had their turn.
+    pub prompt_groups: u64,
     /// Bytes of group writes since the log was opened.
     pub written_bytes: u64,
     /// The part of `written_bytes` that is padding.

@@ -54,6 +54,39 @@ fn acked_records_are_read_back_and_survive_reopening() {
 }
 
 #[test]
+fn a_group_that_has_waited_goes_to_the_disk_promptly() {
+    run("log-prompt", |root| async move {
+        let log = Log::create(&root, copy(1), &options()).await.unwrap();
+        let first = log.submit(records(0, 20, 100), None).unwrap();
+        // The writer takes its group after one yield, and then waits for the disk.
+        for _ in 0..2 {
+            glommio::executor().yield_now().await;
+        }
+
+        log.append(records(20, 20, 100), None).await.unwrap();
+
+        first.durable().await.unwrap();
+        assert_eq!(log.stats().prompt_groups, 1);
+        expect_numbers(&log, 0..40, 100).await;
+    });
+}
+
+#[test]
+fn a_lone_caller_never_pays_for_the_prompt_way() {
+    run("log-lone", |root| async move {
+        let log = Log::create(&root, copy(1), &options()).await.unwrap();
+
+        for n in 0..10 {
+            log.append(records(n * 20, 20, 100), None).await.unwrap();
+            // The writer ends while the answer and the next call are on the network.
+            log.wait_idle().await;
+        }
+
+        assert_eq!(log.stats().prompt_groups, 0);
+    });
+}
+
+#[test]
 fn the_digest_is_that_of_the_bytes_when_a_group_mixes_frames_of_all_sizes() {
     run("log-digest", |root| async move {
         let options = narad_storage::Options {
