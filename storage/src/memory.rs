@@ -50,6 +50,10 @@ unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         narad_hooks::counts::add(|counts| &mut counts.allocations);
         count_live(1, layout.size() as i64);
+        if layout.align() <= size_of::<usize>() {
+            // SAFETY: as in `alloc`.
+            return unsafe { libmimalloc_sys::mi_zalloc(layout.size()) }.cast();
+        }
         // SAFETY: as above.
         unsafe { MiMalloc.alloc_zeroed(layout) }
     }

@@ -8,7 +8,7 @@ pub use pastey::paste;
 pub type RpcResult = Result<(), narad_wire::error::WireFault>;
 
 /// Each `method => handler` calls `handler(&server, params, &mut results)`. `[Label]` counts the
-/// call in the metrics.
+/// call in the metrics. Such a handler must write its results whenever it succeeds.
 #[macro_export]
 macro_rules! methods {
     ($interface:ident: $($method:ident $([$call:ident])? => $handler:path,)*) => {
@@ -19,7 +19,13 @@ macro_rules! methods {
                 mut results: $interface::[<$method:camel Results>],
             ) -> Result<(), capnp::Error> {
                 let handled = $handler(&self, params, &mut results).await;
-                $(self.ctx().metrics.count_call($crate::metrics::Call::$call, &handled);)?
+                $(
+                    self.ctx().metrics.count_call($crate::metrics::Call::$call, &handled);
+                    if handled.is_ok() {
+                        return Ok(());
+                    }
+                )?
+
                 // This allocates results that are empty, too. capnp-es cannot read fields through a
                 // null pointer.
                 let answer = results.get();

@@ -68,12 +68,18 @@ pub(super) fn take_or_allocate(bytes: usize) -> Vec<Word> {
 }
 
 /// Returns a buffer to the pool.
+#[inline]
 pub(super) fn recycle(words: Vec<Word>) {
     let len = words.len() * 8;
-    let Some(size) = size_of(len).filter(|size| limits::RPC_READ_BUFFER_BYTES << size == len)
-    else {
-        return;
-    };
+    let sizes = limits::RPC_READ_BUFFER_BYTES..=limits::MESSAGE_KEPT_BYTES;
+    if sizes.contains(&len) && len.is_power_of_two() {
+        keep(words);
+    }
+}
+
+fn keep(words: Vec<Word>) {
+    let len = words.len() * 8;
+    let size = (len / limits::RPC_READ_BUFFER_BYTES).ilog2() as usize;
     // If the thread is exiting and its pool is gone, the buffer is just freed.
     let _ = KEPT.try_with(|kept| {
         let mut kept = kept.borrow_mut();

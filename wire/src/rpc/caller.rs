@@ -10,6 +10,7 @@ mod questions;
 
 use super::connection_state::ConnectionState;
 use super::incoming::{MessageReader, reader_options};
+use super::messages::ReceivedMessage;
 use super::outgoing::CoalescingWriter;
 use capnp::Error;
 use capnp::capability::FromClientHook;
@@ -84,7 +85,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientMessageLoop<S> {
             };
             self.questions
                 .borrow_mut()
-                .handle_incoming_message(message)?;
+                .handle_incoming_message(ReceivedMessage::parse(message)?)?;
         }
 
         self.adopt_give_backs();

@@ -24,7 +24,7 @@ pub const fn deliveries_message_bytes(records: usize, bytes: usize) -> usize {
 
 /// Estimates the size of a response with one result per record. Errors need more, but are rare.
 pub const fn results_message_bytes(records: usize) -> usize {
-    limits::MESSAGE_ENVELOPE_BYTES + records * limits::OUTCOME_WIRE_BYTES
+    limits::MESSAGE_FIRST_WORDS as usize * 8 + records * limits::OUTCOME_WIRE_BYTES
 }
 
 /// Runs `make`, which creates a request or first accesses a response, and gives that message a

@@ -190,6 +190,10 @@ impl ConnectionState {
         self.0.server.take().into_iter().for_each(Waker::wake);
     }
 
+    pub(super) fn has_retired(&self) -> bool {
+        !self.0.retired.borrow().is_empty()
+    }
+
     pub(super) fn take_retired(&self) -> Vec<(Weak<dyn Any>, Retire)> {
         self.0.retired.take()
     }

@@ -12,8 +12,10 @@
 //! as u32 and padded to a word, then the segments.
 
 mod partial_messages;
+mod readable;
 
 use self::partial_messages::PartialMessage;
+use self::readable::Readable;
 use super::{MemoryReservation, MemoryShare, buffer_pool};
 use crate::limits;
 use capnp::message::{Reader, ReaderOptions, ReaderSegments};
@@ -23,7 +25,6 @@ use futures::FutureExt;
 use futures::future::LocalBoxFuture;
 use futures::io::AsyncRead;
 use std::io;
-use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 /// Cap'n Proto's size and nesting limits for incoming messages: requests on a server, responses on
@@ -137,6 +138,7 @@ fn head(bytes: &[u8], options: &ReaderOptions) -> Result<Head> {
 /// The reading half of a connection.
 pub(super) struct MessageReader<R> {
     read: R,
+    readable: Readable,
     options: ReaderOptions,
     unfinished: Option<PartialMessage>,
     /// The read buffer; empty while no bytes are buffered.
@@ -159,6 +161,7 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
     pub(super) fn new(read: R, options: ReaderOptions) -> Self {
         Self {
             read,
+            readable: Readable::default(),
             options,
             unfinished: None,
             words: Vec::new(),
@@ -200,6 +203,10 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Result<Option<Reader<ReceivedSegments>>>> {
+        if self.at == self.filled {
+            ready!(self.readable.poll(cx));
+        }
+
         let next = ready!(self.poll_message(cx));
         if next.is_err() {
             // Free the buffer now: no budget counts it any more, and the connection may linger to
@@ -264,7 +271,7 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
 
             self.make_room(needed);
             let room = &mut Word::words_to_bytes_mut(&mut self.words)[self.filled..];
-            match Pin::new(&mut self.read).poll_read(cx, room) {
+            match self.readable.poll_read(cx, &mut self.read, room) {
                 Poll::Pending => {
                     self.rest();
                     let buffer_bytes = self.words.len() * 8;
@@ -359,7 +366,11 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
                 buffer_pool::take_or_allocate(len)
             };
             Word::words_to_bytes_mut(&mut words)[..len].copy_from_slice(message);
-            self.rest();
+            // The buffer stays for the next read, which returns it if there is nothing more.
+            if self.at == self.filled {
+                self.at = 0;
+                self.filled = 0;
+            }
             return ReceivedSegments {
                 words,
                 segments,
@@ -413,11 +424,12 @@ mod tests {
     impl AsyncRead for Pieces {
         fn poll_read(
             mut self: Pin<&mut Self>,
-            _: &mut Context<'_>,
+            cx: &mut Context<'_>,
             into: &mut [u8],
         ) -> Poll<io::Result<usize>> {
             self.dry = !self.dry;
             if self.dry {
+                cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
             let len = self.piece.min(into.len()).min(self.bytes.len() - self.at);

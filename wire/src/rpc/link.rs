@@ -10,7 +10,6 @@ use crate::runtime::Runtime;
 use capnp_rpc::RpcSystem;
 use capnp_rpc::rpc_twoparty_capnp::Side;
 use futures::FutureExt;
-use futures::channel::oneshot;
 use futures::future::{Either, select};
 use futures::io::{AsyncRead, AsyncWrite};
 use narad_schema::client_capnp::node;
@@ -19,6 +18,7 @@ use std::fmt::Debug;
 use std::future::Future;
 use std::rc::Rc;
 use std::time::Duration;
+use tokio::sync::oneshot;
 
 /// Marks the connection as closed when its I/O task ends, or is dropped by an executor that shuts
 /// down.
@@ -116,7 +116,7 @@ impl Link {
                 Either::Right((Ok(Closing::Detached), message_loop)) => {
                     message_loop.await;
                 }
-                Either::Right((Err(oneshot::Canceled), message_loop)) => {
+                Either::Right((Err(_), message_loop)) => {
                     // A peer that has stopped reading must not keep this task alive for ever.
                     let grace = runtime.sleep(Duration::from_millis(limits::CLOSE_GRACE_MS));
                     select(Box::pin(end(message_loop)), grace).await;

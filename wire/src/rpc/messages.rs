@@ -5,10 +5,49 @@ use crate::limits::{MESSAGE_FIRST_WORDS, UNKNOWN_MESSAGE_MAX_WORDS};
 use capnp::message::{Builder, HeapAllocator, Reader};
 use capnp::private::capability::ClientHook;
 use capnp::{Error, ErrorKind, Result};
-use capnp_rpc::rpc_capnp::{exception, message};
+use capnp_rpc::rpc_capnp::{call, exception, finish, message, return_};
 
-/// A Cap'n Proto message received from the peer.
-pub(super) type ReceivedMessage = Reader<ReceivedSegments>;
+self_cell::self_cell!(
+    /// A message from the peer, with its body already found. The loop and the call's handler both
+    /// need that, and each pointer on the way to it has to be checked.
+    pub(super) struct ReceivedMessage {
+        owner: Reader<ReceivedSegments>,
+        #[covariant]
+        dependent: Body,
+    }
+);
+
+/// The kinds of messages that every call has.
+#[derive(Clone, Copy)]
+pub(super) enum Body<'a> {
+    Call(call::Reader<'a>),
+    Return(return_::Reader<'a>),
+    Finish(finish::Reader<'a>),
+    Other,
+}
+
+impl ReceivedMessage {
+    pub(super) fn parse(message: Reader<ReceivedSegments>) -> Result<Self> {
+        Self::try_new(message, |message| {
+            let root = message.get_root::<message::Reader<'_>>()?;
+            Ok(match root.which() {
+                Ok(message::Call(call)) => Body::Call(call?),
+                Ok(message::Return(answer)) => Body::Return(answer?),
+                Ok(message::Finish(finish)) => Body::Finish(finish?),
+                _ => Body::Other,
+            })
+        })
+    }
+
+    pub(super) fn body(&self) -> Body<'_> {
+        *self.borrow_dependent()
+    }
+
+    pub(super) fn root(&self) -> Result<message::Reader<'_>> {
+        self.borrow_owner().get_root()
+    }
+}
+
 /// A message that is being built, or waits to be written.
 pub(super) type MessageBuilder = Builder<HeapAllocator>;
 /// A Cap'n Proto message's capability table, which the message's pointers refer to by index.
@@ -20,11 +59,16 @@ pub(super) fn initial_capacity_in_words() -> u32 {
     super::capacity_hint::take_hint_words().max(MESSAGE_FIRST_WORDS)
 }
 
+/// It takes its memory when it gets its root.
+pub(super) fn empty_message(first_words: u32) -> MessageBuilder {
+    Builder::new(HeapAllocator::new().first_segment_words(first_words))
+}
+
 pub(super) fn build_rpc_message(
     first_words: u32,
     fill: impl FnOnce(message::Builder<'_>),
 ) -> MessageBuilder {
-    let mut built = Builder::new(HeapAllocator::new().first_segment_words(first_words));
+    let mut built = empty_message(first_words);
     fill(built.init_root());
     built
 }

@@ -5,15 +5,12 @@
 //! and destructors, which the library calls, are marked, so that a bug in them is never mistaken
 //! for bad input from a peer.
 
-use capnp::any_pointer;
-use capnp::capability::{
-    DispatchCallResult, FromClientHook, FromServer, Params, Promise, Results, Server,
-};
-use capnp::private::capability::ClientHook;
+use capnp::capability::{Client, FromServer, Params, Promise, Request, Results, Server};
+use capnp::private::capability::{ClientHook, ParamsHook, ResultsHook};
+use capnp::{MessageSize, any_pointer};
 use std::any::Any;
 use std::cell::Cell;
 use std::future::Future;
-use std::ops::Deref;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::rc::Rc;
@@ -104,54 +101,74 @@ impl Drop for Own {
     }
 }
 
-/// Wraps an RPC server object, so that its panics are not attributed to the RPC library.
+/// The capability of a server object, whose panics are not attributed to the RPC library.
+///
+/// The library's own would defer each call, and queue it behind streaming ones. Our handlers do
+/// nothing before they are polled, and no method of our schema streams.
+#[derive(Clone)]
 pub struct PanicBoundaryDispatch<D>(Option<D>);
 
 impl<D> PanicBoundaryDispatch<D> {
     fn get(&self) -> &D {
-        self.0
-            .as_ref()
-            .expect("there until it is called or dropped")
+        self.0.as_ref().expect("there until it is dropped")
     }
 }
 
-impl<D: Server> Server for PanicBoundaryDispatch<D> {
-    fn dispatch_call(
-        mut self,
+impl<D: Server + Clone + 'static> ClientHook for PanicBoundaryDispatch<D> {
+    fn add_ref(&self) -> Box<dyn ClientHook> {
+        Box::new(self.clone())
+    }
+
+    /// A call from this process needs messages in memory, which only the library can make.
+    fn new_call(
+        &self,
         interface_id: u64,
         method_id: u16,
-        params: Params<any_pointer::Owned>,
-        results: Results<any_pointer::Owned>,
-    ) -> DispatchCallResult {
+        size_hint: Option<MessageSize>,
+    ) -> Request<any_pointer::Owned, any_pointer::Owned> {
+        let this = std::future::ready(Ok(Client::new(self.add_ref())));
+        let forwarder: Client = capnp_rpc::new_future_client(this);
+        forwarder.hook.new_call(interface_id, method_id, size_hint)
+    }
+
+    fn call(
+        &self,
+        interface_id: u64,
+        method_id: u16,
+        params: Box<dyn ParamsHook>,
+        results: Box<dyn ResultsHook>,
+    ) -> Promise<(), capnp::Error> {
         let running = Running::library(false);
-        let dispatch = self.0.take().expect("called once");
-        let called = dispatch.dispatch_call(interface_id, method_id, params, results);
+        let params = Params::new(params);
+        let results = Results::new(results);
+        let server = self.get().clone();
+        let called = server.dispatch_call(interface_id, method_id, params, results);
+
         // This crate's own message loop catches no panics, so the handler needs no wrapper.
-        if !running.before {
-            return called;
-        }
-        DispatchCallResult {
-            promise: Promise::from_future(Own(Some(called.promise))),
-            is_streaming: called.is_streaming,
+        match running.before {
+            true => Promise::from_future(Own(Some(called.promise))),
+            false => called.promise,
         }
     }
 
-    fn as_ptr(&self) -> usize {
+    fn get_brand(&self) -> usize {
+        0
+    }
+
+    fn get_ptr(&self) -> usize {
         self.get().as_ptr()
     }
-}
 
-impl<D: Clone> Clone for PanicBoundaryDispatch<D> {
-    fn clone(&self) -> Self {
-        Self(self.0.clone())
+    fn get_resolved(&self) -> Option<Box<dyn ClientHook>> {
+        None
     }
-}
 
-impl<D: Deref> Deref for PanicBoundaryDispatch<D> {
-    type Target = D::Target;
+    fn when_more_resolved(&self) -> Option<Promise<Box<dyn ClientHook>, capnp::Error>> {
+        None
+    }
 
-    fn deref(&self) -> &Self::Target {
-        self.get()
+    fn when_resolved(&self) -> Promise<(), capnp::Error> {
+        Promise::ok(())
     }
 }
 
@@ -159,31 +176,6 @@ impl<D> Drop for PanicBoundaryDispatch<D> {
     fn drop(&mut self) {
         let _running = Running::library(false);
         self.0 = None;
-    }
-}
-
-/// Creates capabilities whose server is wrapped in [`PanicBoundaryDispatch`].
-struct OwnClient<C>(C);
-
-impl<C: FromClientHook> FromClientHook for OwnClient<C> {
-    fn new(hook: Box<dyn ClientHook>) -> Self {
-        Self(C::new(hook))
-    }
-
-    fn into_client_hook(self) -> Box<dyn ClientHook> {
-        self.0.into_client_hook()
-    }
-
-    fn as_client_hook(&self) -> &dyn ClientHook {
-        self.0.as_client_hook()
-    }
-}
-
-impl<S, C: FromServer<S>> FromServer<S> for OwnClient<C> {
-    type Dispatch = PanicBoundaryDispatch<C::Dispatch>;
-
-    fn from_server(server: Rc<S>) -> Self::Dispatch {
-        PanicBoundaryDispatch(Some(C::from_server(server)))
     }
 }
 
@@ -196,7 +188,8 @@ pub fn new_client<C: FromServer<S>, S>(server: S) -> C {
 /// As [`new_client`], for a server that others refer to. A connection exports all capabilities of
 /// one server as one.
 pub fn new_shared_client<C: FromServer<S>, S>(server: Rc<S>) -> C {
-    capnp_rpc::new_client_from_rc::<OwnClient<C>, S>(server).0
+    let dispatch = C::from_server(server);
+    C::new(Box::new(PanicBoundaryDispatch(Some(dispatch))))
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ mod handler;
 
 use super::connection_state::{ConnectionState, MonitoredStream};
 use super::incoming::MessageReader;
+use super::messages::ReceivedMessage;
 use super::outgoing::CoalescingWriter;
 use crate::error::{GOODBYE, WireError};
 use crate::limits::MESSAGE_PREALLOCATION_MAX_BYTES;
@@ -123,7 +124,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RpcServer<S> {
         self.answers.poll_woken_handlers(cx);
 
         loop {
-            self.answers.drop_retired();
+            if self.line.has_retired() {
+                self.answers.drop_retired();
+            }
             if self.is_at_rest() {
                 let stream = self.incoming.stream().get_ref().get_ref();
                 if let Some(plan) = suspend(stream, &|| self.answers.capability_addresses()) {
@@ -163,7 +166,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RpcServer<S> {
             self.pause = None;
         }
         Poll::Ready(match ready!(self.incoming.poll_next(cx))? {
-            Some(message) => self.answers.handle_incoming_message(message),
+            Some(message) => {
+                let message = ReceivedMessage::parse(message)?;
+                self.answers.handle_incoming_message(message)
+            }
             None => Err(Error::disconnected("the peer has closed".into())),
         })
     }

@@ -60,10 +60,9 @@ fn check_lease_time(name: &str, ms: u64, least_ms: u64) -> Result<(), WireFault>
     ))
 }
 
-fn check_quota(state: &MetaState, name: &str) -> Result<(), WireFault> {
-    let id = state.names.get(name);
+fn check_quota(state: &MetaState, id: Option<TopicId>) -> Result<(), WireFault> {
     let full = id.filter(|id| state.at_quota.contains(id));
-    let topic = full.and_then(|id| state.topics.get(id));
+    let topic = full.and_then(|id| state.topics.get(&id));
     topic
         .and_then(|topic| faults::quota::topic_at_quota(topic))
         .map_or(Ok(()), Err)
@@ -149,14 +148,14 @@ impl Api {
             shard.rotate_sticky_partition(topic);
         }
 
-        // Records that another node forwards have passed the quota check there.
-        let state = shard.applied_metadata();
-        if options.hops == 0 || self.caller.who.user().is_some() {
-            check_quota(&state, topic)?;
-        }
-
         // A topic that is unknown here is refused below, unless it was created a moment ago.
+        let state = shard.applied_metadata();
         let topic_id = state.names.get(topic.as_str()).copied();
+
+        // Records that another node forwards have passed the quota check there.
+        if options.hops == 0 || self.caller.who.user().is_some() {
+            check_quota(&state, topic_id)?;
+        }
         drop(state);
 
         let mut disk_permit = DiskPermit::default();

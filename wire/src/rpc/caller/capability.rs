@@ -6,7 +6,7 @@ mod unread;
 use super::questions::{OutstandingCall, OutstandingCalls};
 use crate::limits::MESSAGE_FIRST_WORDS;
 use crate::rpc::messages::{
-    self, CapabilityTable, MessageBuilder, ReceivedMessage, protocol_violation_error,
+    self, Body, CapabilityTable, MessageBuilder, ReceivedMessage, protocol_violation_error,
 };
 use capnp::capability::{self, Promise, RemotePromise};
 use capnp::private::capability::{
@@ -28,11 +28,12 @@ const CAPABILITIES_MAX: u32 = 64;
 pub(super) fn request_bootstrap_capability(
     table: &Rc<RefCell<OutstandingCalls>>,
 ) -> Box<dyn ClientHook> {
-    let question = OutstandingCall::start(table, |id| {
-        messages::build_rpc_message(MESSAGE_FIRST_WORDS, |root| {
-            root.init_bootstrap().set_question_id(id);
-        })
+    let question = OutstandingCall::new(table);
+    let request = messages::build_rpc_message(MESSAGE_FIRST_WORDS, |root| {
+        root.init_bootstrap().set_question_id(question.id);
     });
+    table.borrow_mut().send(request);
+
     Capability::hook(&question, Address::Bootstrap(OnceCell::new()))
 }
 
@@ -189,13 +190,14 @@ impl RequestHook for Request {
     fn send(self: Box<Self>) -> RemotePromise<any_pointer::Owned> {
         let Self { mut built, target } = *self;
         let table = &target.0.0.table;
-        let topic = consumed_topic(call_of(&mut built).into_reader());
-        let topic = topic.map(|name| table.borrow_mut().shared_topic_name(name));
+        let question = OutstandingCall::new(table);
 
-        let question = OutstandingCall::start(table, |id| {
-            call_of(&mut built).set_question_id(id);
-            built
-        });
+        let mut call = call_of(&mut built);
+        call.set_question_id(question.id);
+        let topic = consumed_topic(call.into_reader());
+        let topic = topic.map(|name| table.borrow_mut().shared_topic_name(name));
+        table.borrow_mut().send(built);
+
         let unread = UnreadGuard(topic.map(|topic| Consume {
             question: question.clone(),
             node: target,
@@ -229,10 +231,10 @@ pub(super) struct Response {
 }
 
 fn results_of(message: &ReceivedMessage) -> Result<payload::Reader<'_>> {
-    let message::Return(answer) = message.get_root::<message::Reader<'_>>()?.which()? else {
+    let Body::Return(answer) = message.body() else {
         unreachable!("only a Return answers a question");
     };
-    match answer?.which()? {
+    match answer.which()? {
         return_::Results(payload) => payload,
         return_::Exception(exception) => Err(messages::read_exception(exception?)),
         _ => Err(protocol_violation_error(

@@ -6,7 +6,7 @@
 
 use crate::error::UNREAD;
 use crate::rpc::connection_state::ConnectionState;
-use crate::rpc::messages::{self, MessageBuilder, ReceivedMessage, protocol_violation_error};
+use crate::rpc::messages::{self, Body, MessageBuilder, ReceivedMessage, protocol_violation_error};
 use crate::rpc::outbox::OutgoingMessageQueue;
 use capnp::{Error, Result};
 use capnp_rpc::rpc_capnp::message;
@@ -94,7 +94,7 @@ impl OutstandingCalls {
         }));
     }
 
-    fn send(&mut self, message: MessageBuilder) {
+    pub(super) fn send(&mut self, message: MessageBuilder) {
         if self.ended.is_none() && !self.line.has_stopped_sending() {
             self.outbox.push(message);
             self.writer.take().into_iter().for_each(Waker::wake);
@@ -106,20 +106,15 @@ impl OutstandingCalls {
         cx: &mut Context<'_>,
         stream: &mut (impl AsyncWrite + Unpin),
     ) -> Poll<std::io::Result<()>> {
-        self.writer = Some(cx.waker().clone());
+        let writer = self.writer.get_or_insert_with(|| cx.waker().clone());
+        writer.clone_from(cx.waker());
         self.outbox.poll_flush(cx, stream, |built| built)
     }
 
     /// Handles one RPC message from the node. An error closes the connection.
     pub(super) fn handle_incoming_message(&mut self, message: ReceivedMessage) -> Result<()> {
-        let root = message.get_root::<message::Reader<'_>>()?;
-        let answer = match root.which() {
-            Ok(message::Return(answer)) => answer?,
-            Ok(message::Abort(reason)) => return Err(messages::read_exception(reason?)),
-            Ok(message::Unimplemented(_)) => {
-                return Err(protocol_violation_error("a refusal of a Call"));
-            }
-            _ => return messages::build_unimplemented_reply(root).map(|echo| self.send(echo)),
+        let Body::Return(answer) = message.body() else {
+            return self.handle_rare_message(message.root()?);
         };
 
         let id = answer.get_answer_id();
@@ -136,6 +131,14 @@ impl OutstandingCalls {
             _ => return Err(protocol_violation_error("a Return without a question")),
         }
         Ok(())
+    }
+
+    fn handle_rare_message(&mut self, root: message::Reader<'_>) -> Result<()> {
+        match root.which() {
+            Ok(message::Abort(reason)) => Err(messages::read_exception(reason?)),
+            Ok(message::Unimplemented(_)) => Err(protocol_violation_error("a refusal of a Call")),
+            _ => messages::build_unimplemented_reply(root).map(|echo| self.send(echo)),
+        }
     }
 
     fn free(&mut self, id: u32) {
@@ -178,19 +181,14 @@ pub(super) struct OutstandingCall {
 }
 
 impl OutstandingCall {
-    /// Starts an RPC call: allocates its id, and sends the message that `with_id` builds for that
-    /// id.
-    pub(super) fn start(
-        table: &Rc<RefCell<OutstandingCalls>>,
-        with_id: impl FnOnce(u32) -> MessageBuilder,
-    ) -> Rc<Self> {
+    /// Allocates the id of a call, whose message the caller sends next.
+    pub(super) fn new(table: &Rc<RefCell<OutstandingCalls>>) -> Rc<Self> {
         let mut questions = table.borrow_mut();
         let id = questions.free.pop().unwrap_or_else(|| {
             questions.slots.push(Slot::Free);
             u32::try_from(questions.slots.len() - 1).expect("memory ends before the ids do")
         });
         questions.slots[id as usize] = Slot::Asked(None);
-        questions.send(with_id(id));
         let table = table.clone();
         Rc::new(Self {
             table,

@@ -19,7 +19,7 @@ use crate::limits::{ANSWER_COST_BYTES, MESSAGE_FIRST_WORDS, NESTING_LIMIT};
 use crate::rpc::connection_state::{ConnectionState, ResponseMemoryGuard, Retire};
 use crate::rpc::lending::{Lender, LentMessage};
 use crate::rpc::messages::{
-    self, CapabilityTable, MessageBuilder, ReceivedMessage, protocol_violation_error,
+    self, Body, CapabilityTable, MessageBuilder, ReceivedMessage, protocol_violation_error,
 };
 use crate::rpc::outbox::OutgoingMessageQueue;
 use capnp::private::capability::{ClientHook, PipelineOp};
@@ -115,9 +115,8 @@ impl ServerCallTable {
 
     /// Polls the handlers that were woken.
     pub(super) fn poll_woken_handlers(&mut self, cx: &Context<'_>) {
-        self.woken.task.register(cx.waker());
         let mut questions = std::mem::take(&mut self.spare);
-        std::mem::swap(&mut questions, &mut self.woken.call_ids());
+        self.woken.take_into(cx, &mut questions);
         for question in questions.drain(..) {
             let pending = self.pending.get_mut(&question);
             let handler = pending.and_then(|call| call.handler.as_mut());
@@ -127,7 +126,9 @@ impl ServerCallTable {
             }
             while let Some((target, request)) = self.resolved.pop_front() {
                 let pending = self.pending.remove(&request.question).unwrap_or_default();
-                self.start(pending, target, request);
+                let question = request.question;
+                let handler = target.map(|cap| RunningRpcCall::new(&*cap, request, &self.woken));
+                self.start(question, pending, handler);
             }
         }
         self.spare = questions;
@@ -143,33 +144,32 @@ impl ServerCallTable {
 
     /// Handles one RPC message from the client. An error closes the connection.
     pub(super) fn handle_incoming_message(&mut self, message: ReceivedMessage) -> Result<()> {
-        let root = message.get_root::<message::Reader<'_>>()?;
-        match root.which() {
-            Ok(message::Call(call)) => {
-                let call = call?;
+        match message.body() {
+            Body::Call(call) => {
                 let address = read_address(call)?;
-                let question = self.open(call.get_question_id())?;
-                let method = (call.get_interface_id(), call.get_method_id());
-                self.call(
-                    address,
-                    ReceivedRpcCall {
-                        question,
-                        method,
-                        message,
-                    },
-                )?;
+                let request = ReceivedRpcCall {
+                    question: self.open(call.get_question_id())?,
+                    method: (call.get_interface_id(), call.get_method_id()),
+                    message,
+                };
+                self.call(address, request)
             }
+            Body::Finish(finish) => {
+                self.finish(finish.get_question_id(), finish.get_release_result_caps())
+            }
+            Body::Return(_) | Body::Other => self.handle_rare_message(message.root()?),
+        }
+    }
+
+    fn handle_rare_message(&mut self, root: message::Reader<'_>) -> Result<()> {
+        match root.which() {
             Ok(message::Bootstrap(bootstrap)) => {
                 let question = self.open(bootstrap?.get_question_id())?;
-                let mut reply = RpcResponseBuilder::default();
+                let mut reply = RpcResponseBuilder::new(question);
                 reply
                     .results_builder()
                     .set_as_capability(self.bootstrap.add_ref());
                 self.complete(question, Pending::default(), Ok(reply));
-            }
-            Ok(message::Finish(finish)) => {
-                let finish = finish?;
-                self.finish(finish.get_question_id(), finish.get_release_result_caps())?;
             }
             Ok(message::Release(release)) => {
                 let release = release?;
@@ -224,16 +224,19 @@ impl ServerCallTable {
     }
 
     fn call(&mut self, address: Address, request: ReceivedRpcCall) -> Result<()> {
-        let target = match address {
-            Address::Export(id) => self.exports.target(id)?,
+        let question = request.question;
+        let handler_of = |cap: &dyn ClientHook, call| RunningRpcCall::new(cap, call, &self.woken);
+
+        let handler = match address {
+            Address::Export(id) => self.exports.target(id)?.map(|cap| handler_of(cap, request)),
             Address::Redirected => {
                 Err(Error::unimplemented("results go only to the caller".into()))
             }
             Address::Answer(base, path) => {
                 match (self.returned.get(&base), self.pending.get_mut(&base)) {
-                    (Some(base), _) => capability(&base.sent.built, &base.caps, &path),
+                    (Some(base), _) => capability(&base.sent.built, &base.caps, &path)
+                        .map(|cap| handler_of(&*cap, request)),
                     (None, Some(base)) if !base.is_finished => {
-                        let question = request.question;
                         base.pipelined.push((path, request));
                         self.pending.insert(question, Pending::default());
                         return Ok(());
@@ -242,17 +245,16 @@ impl ServerCallTable {
                 }
             }
         };
-        self.start(Pending::default(), target, request);
+        self.start(question, Pending::default(), handler);
         Ok(())
     }
 
-    /// Starts a call's handler and polls it at once, so that calls begin in arrival order.
-    fn start(&mut self, mut pending: Pending, target: Target, request: ReceivedRpcCall) {
-        let question = request.question;
+    /// Polls a call's handler at once, so that calls begin in arrival order. It has not run yet.
+    fn start(&mut self, question: u32, mut pending: Pending, handler: Result<RunningRpcCall>) {
         if pending.is_cancelled() {
             return self.send_failure(question, None);
         }
-        let polled = match target.map(|cap| RunningRpcCall::new(&*cap, request, &self.woken)) {
+        let polled = match handler {
             Ok(handler) => pending.handler.insert(handler).poll(),
             Err(error) => Poll::Ready(Err(error)),
         };
@@ -316,13 +318,12 @@ impl ServerCallTable {
     /// Sends a call's results. Capabilities among them are exported, and remembered with the
     /// question.
     fn send_results(&mut self, question: u32, mut reply: RpcResponseBuilder) {
-        let mut answer = return_message_builder(&mut reply.built);
         let caps = reply.caps;
-        answer.set_answer_id(question);
-        answer.set_no_finish_needed(caps.is_empty());
-
         let mut exports = Vec::new();
         if !caps.is_empty() {
+            let mut answer = return_message_builder(&mut reply.built);
+            answer.set_no_finish_needed(false);
+
             let mut table = results_payload_builder(answer).init_cap_table(caps.len() as u32);
             for (index, cap) in (0..).zip(&caps) {
                 if let Some(cap) = cap {

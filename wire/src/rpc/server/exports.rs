@@ -115,9 +115,9 @@ impl ExportTable {
     }
 
     /// The target of a call. The outer error ends the connection, and the inner one only the call.
-    pub(super) fn target(&self, id: u32) -> Result<Result<Box<dyn ClientHook>>> {
+    pub(super) fn target(&self, id: u32) -> Result<Result<&dyn ClientHook>> {
         self.check_issued(id, "a call on an unknown export")?;
-        let cap = self.by_id.get(&id).map(|export| export.cap.add_ref());
+        let cap = self.by_id.get(&id).map(|export| &*export.cap);
         Ok(cap.ok_or_else(|| Error::failed("this capability has ended".into())))
     }
 
