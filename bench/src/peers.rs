@@ -16,7 +16,7 @@ use crate::rig::bench_cluster::{ClusterArgs, Measured};
 use crate::rig::callers::{Caller, SharedCaller};
 use crate::rig::disk;
 use crate::rig::drive::{self, Slot, Until};
-use crate::rig::rounds::{Rounds, ratios};
+use crate::rig::rounds::{Rounds, each, ratios};
 use crate::stop::Stop;
 use line::PeerCaller;
 use serde_json::json;
@@ -50,6 +50,10 @@ const PEERS: [Kind; 5] = [
     REDIS_EVERYSEC,
 ];
 const DRAINED_PARTITIONS: u32 = 900;
+/// A fresh server is slower until its files and its memory have grown.
+const WARM_UP_RECORDS: u64 = 20_000;
+/// A slow server would take many seconds for those records.
+const WARM_UP_SLOTS_MAX: usize = 5;
 
 /// Arguments.
 #[derive(Clone, Debug, clap::Args)]
@@ -149,30 +153,40 @@ async fn produce_and_moves(
     sides.push(peer(REDIS_EVERYSEC));
     let (servers, sides): (Vec<_>, Vec<_>) = sides.into_iter().unzip();
 
-    let mut rows = table(&[&["records of 1 KiB, median (quartiles)"], &servers[..]].concat());
+    let mut rows = table(
+        &[
+            &["records of 1 KiB, median (quartiles)\nserver + client µs"],
+            &servers[..],
+        ]
+        .concat(),
+    );
 
     // One round has all kinds of work, because bars compare one kind with another.
     let all = WORK.len() * sides.len();
-    let rates = Rounds::cold(PAIRS_MIN).of_many("produce", all, async |at| {
+    let slots = Rounds::cold(PAIRS_MIN).of_many("produce", all, async |at| {
         let (peer, narad) = sides[at % sides.len()];
         let (_, shape) = WORK[at / sides.len()];
-        let slot = measure(args, peer, narad, port, shape, stop).await?;
-        Ok(slot.records_per_s())
+        measure(args, peer, narad, port, shape, stop).await
     });
-    let rates = rates.await?;
+    let slots = slots.await?;
 
-    let works = Vec::from_iter(rates.chunks(sides.len()));
     let mut produced = Vec::new();
-    for ((name, _), rates) in WORK.into_iter().zip(&works) {
-        let rates: Vec<_> = rates.iter().map(|side| Pairs::of(side)).collect();
-        let cells = rates.iter().flatten().map(|p| {
-            let [median, q1, q3] = [p.median, p.q1, p.q3].map(|rate| rate / 1e3);
-            format!("{median:.1} k/s ({q1:.1} to {q3:.1})")
-        });
+    for ((name, _), slots) in WORK.into_iter().zip(slots.chunks(sides.len())) {
+        let cells = slots.iter().map(|runs| rate_and_cpu(runs));
         rows.add_row(std::iter::once(name.to_owned()).chain(cells));
-        produced.push(json!({"work": name, "servers": servers, "records_per_s": rates}));
+
+        let of = |figure| Vec::from_iter(slots.iter().map(|runs| Pairs::of(&each(runs, figure))));
+        produced.push(json!({
+            "work": name,
+            "servers": servers,
+            "records_per_s": of(Slot::records_per_s as fn(&Slot) -> f64),
+            "server_cpu_us": of(cpu_us),
+            "client_cpu_us": of(Slot::client_cpu_us),
+        }));
     }
 
+    let rates = Vec::from_iter(slots.iter().map(|runs| each(runs, Slot::records_per_s)));
+    let works = Vec::from_iter(rates.chunks(sides.len()));
     let batches = works[0];
     let tasks = works[1];
     let clients = works[2];
@@ -196,6 +210,8 @@ async fn produce_and_moves(
         let name = "batches / the baseline's";
         let bound = Bound::AtLeast(1.0);
         bar(name, &batches[narad], &[&batches[at_baseline]], bound);
+        let name = "64 clients / the baseline's";
+        bar(name, &clients[narad], &[&clients[at_baseline]], Bound::None);
     }
 
     let moved = if args.no_moves {
@@ -207,6 +223,25 @@ async fn produce_and_moves(
     figures["produce"] = produced.into();
     figures["moves"] = json!(moved);
     Ok(render(&rows))
+}
+
+/// The server's processor time for a record, in µs; NaN if it is not known.
+fn cpu_us(slot: &Slot) -> f64 {
+    slot.cpu_s_per_million().unwrap_or(f64::NAN)
+}
+
+fn median_us(runs: &[Slot], figure: fn(&Slot) -> f64) -> String {
+    let times = Pairs::of(&each(runs, figure));
+    times.map_or(String::new(), |us| format!("{:.1}", us.median))
+}
+
+fn rate_and_cpu(runs: &[Slot]) -> String {
+    let rates = Pairs::of(&each(runs, Slot::records_per_s)).expect("there are turns");
+    let [median, q1, q3] = [rates.median, rates.q1, rates.q3].map(|rate| rate / 1e3);
+    let server_us = median_us(runs, cpu_us);
+    let client_us = median_us(runs, Slot::client_cpu_us);
+
+    format!("{median:.1} k/s ({q1:.1} to {q3:.1})\n{server_us} + {client_us} µs")
 }
 
 /// One measurement of a fresh server: a peer on this port, or Narad.
@@ -244,7 +279,7 @@ async fn measure(
     warm_slot(caller, tasks, cluster.cpu(), args, stop).await
 }
 
-/// Measures after a warm-up of the same length.
+/// Measures after a warm-up. One task always follows many, whose work has warmed its server.
 async fn warm_slot(
     caller: impl Caller + 'static,
     tasks: usize,
@@ -254,7 +289,16 @@ async fn warm_slot(
 ) -> Result<Slot, RigError> {
     let caller = Rc::new(caller);
     let until = Until::Time(Duration::from_millis(args.slot_ms));
-    drive::closed(&caller, tasks, until, cpu, stop).await?;
+
+    let mut warm_records = 0;
+    for _ in 0..WARM_UP_SLOTS_MAX {
+        warm_records += drive::closed(&caller, tasks, until, cpu, stop)
+            .await?
+            .records;
+        if tasks == 1 || warm_records >= WARM_UP_RECORDS {
+            break;
+        }
+    }
     drive::closed(&caller, tasks, until, cpu, stop).await
 }
 

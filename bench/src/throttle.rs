@@ -292,6 +292,7 @@ mod tests {
                     bytes: 1_000 << 10,
                     seconds: 1.0,
                     cpu_seconds: None,
+                    client_cpu_seconds: 0.0,
                     times: times.clone(),
                     stolen_percent: 0.0,
                 },

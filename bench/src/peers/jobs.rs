@@ -14,7 +14,7 @@ mod waiting;
 pub(crate) use waiting::WaitingWorkers;
 
 use super::server::{Kind, Server};
-use super::{PeersArgs, warm_slot};
+use super::{PeersArgs, cpu_us, median_us, warm_slot};
 use crate::cpu::Cpu;
 use crate::error::wrong;
 use crate::error::{RigError, call};
@@ -55,7 +55,7 @@ const BODY: [u8; RECORD_BYTES] = [b'j'; RECORD_BYTES];
 
 type Stream = BufReader<<Glommio as Runtime>::Stream>;
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Protocol {
     Rpc,
     /// RPC over TLS, with a certificate as the login.
@@ -84,6 +84,10 @@ enum Side {
 impl Side {
     fn is_synced_peer(self) -> bool {
         matches!(self, Self::Peer(kind) if kind.is_synced())
+    }
+
+    fn is_baseline_of(self, side: Self) -> bool {
+        matches!((self, side), (Self::Baseline(one), Self::Narad(other)) if one == other)
     }
 }
 
@@ -304,10 +308,6 @@ fn servers(args: &PeersArgs) -> Vec<(&'static str, Side)> {
     all
 }
 
-fn cpu_us(slot: &Slot) -> f64 {
-    slot.cpu_s_per_million().unwrap_or(f64::NAN)
-}
-
 /// Adds the bars, and returns the table and the figures.
 pub(super) async fn run(
     args: &PeersArgs,
@@ -343,7 +343,8 @@ fn report(
         ">p50 ms",
         ">p99 ms",
         ">stolen %",
-        ">CPU µs",
+        ">server µs",
+        ">client µs",
         ">over the best synced peer",
     ]);
 
@@ -366,6 +367,17 @@ fn report(
                 &ratios(side),
                 lead,
             ));
+
+            let is_its_baseline = |(_, other): &(&str, Side)| other.is_baseline_of(servers[side].1);
+            if let Some(baseline) = servers.iter().position(is_its_baseline) {
+                let both = [side, baseline].map(|side| each(&sides[side], Slot::records_per_s));
+                compare(
+                    bars,
+                    &format!("{by}{name} / the baseline's"),
+                    both,
+                    Bound::None,
+                );
+            }
 
             let mut over_redis = |label: &str, figure: fn(&Slot) -> f64, bound| {
                 let both = [side, 2].map(|side| each(&sides[side], figure));
@@ -396,8 +408,8 @@ fn report(
                 ms(0.5),
                 ms(0.99),
                 format!("{:.1}", of(&|slot| slot.stolen_percent).median),
-                Pairs::of(&each(runs, cpu_us))
-                    .map_or(String::new(), |us| format!("{:.0}", us.median)),
+                median_us(runs, cpu_us),
+                median_us(runs, Slot::client_cpu_us),
                 format!("{:.2} ({:.2} .. {:.2})", over.median, over.q1, over.q3),
             ]);
             figures.push(json!({ "work": name, "server": server, "figures": slots(runs), "over_best_peer": over }));

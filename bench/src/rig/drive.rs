@@ -4,7 +4,7 @@
 //! was room to send it, so a server that stalls cannot hide it by being asked less often.
 
 use super::callers::Caller;
-use crate::cpu::{Cpu, Ticks};
+use crate::cpu::{self, Cpu, Ticks};
 use crate::error::RigError;
 use crate::report::bars::Pairs;
 use crate::report::{histogram, record_since};
@@ -35,6 +35,8 @@ pub struct Slot {
     pub seconds: f64,
     /// Processor seconds of the processes that answered, where they are known.
     pub cpu_seconds: Option<f64>,
+    /// Processor seconds of the thread that called.
+    pub client_cpu_seconds: f64,
     /// Times of the calls, in µs.
     pub times: Histogram<u64>,
     /// The share of the processors' time that a hypervisor held back meanwhile.
@@ -62,6 +64,11 @@ impl Slot {
         Some(self.cpu_seconds? * 1e6 / self.records as f64)
     }
 
+    /// The calling thread's processor time for a record, in µs.
+    pub fn client_cpu_us(&self) -> f64 {
+        self.client_cpu_seconds * 1e6 / self.records as f64
+    }
+
     /// A quantile of the times, in µs.
     pub fn us(&self, quantile: f64) -> u64 {
         self.times.value_at_quantile(quantile)
@@ -79,6 +86,7 @@ pub enum Until {
 
 struct Tally {
     began: Ticks,
+    thread_began_s: f64,
     calls: Cell<u64>,
     records: Cell<u64>,
     failed: Cell<u64>,
@@ -90,6 +98,7 @@ impl Tally {
     fn new() -> Rc<Self> {
         Rc::new(Self {
             began: Ticks::now(),
+            thread_began_s: cpu::thread(),
             calls: Cell::new(0),
             records: Cell::new(0),
             failed: Cell::new(0),
@@ -132,6 +141,7 @@ impl Tally {
             bytes: self.records.get() * record_bytes,
             seconds,
             cpu_seconds: cpu.0.zip(cpu.1).map(|(before, after)| after - before),
+            client_cpu_seconds: cpu::thread() - self.thread_began_s,
             times: self.times.borrow().clone(),
             stolen_percent: Ticks::now().stolen_since(self.began),
         })
@@ -259,6 +269,7 @@ pub fn slots(slots: &[Slot]) -> Value {
         "records_per_s": of(&Slot::records_per_s),
         "bytes_per_s": of(&Slot::bytes_per_s),
         "cpu_s_per_million_records": cpus.and_then(|cpus| Pairs::of(&cpus)),
+        "client_cpu_s_per_million_records": of(&Slot::client_cpu_us),
         "p50_us": of(&|slot| slot.us(0.5) as f64),
         "p99_us": of(&|slot| slot.us(0.99) as f64),
         "stolen_percent": of(&|slot| slot.stolen_percent),
