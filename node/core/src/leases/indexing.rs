@@ -110,7 +110,7 @@ impl LeaseTable {
             && (self.next_key_index_offset(hwm, 1).is_some()
                 || self.awaits_replacements(hwm)
                 || self.has_unlined_job(now)
-                || (self.is_authoritative() && self.has_unindexed_job()))
+                || self.last_unreachable_job().is_some())
     }
 
     /// Drops the key index, which leaves the table as if it had just been restored. The keys are

@@ -234,14 +234,18 @@ impl LeaseTable {
         (!self.keys.is_indexed(last.offset)).then_some(*last)
     }
 
-    /// Lets some of the jobs that a full index cannot reach count as fresh records again, and
-    /// returns whether there were any. No retry goes out while they are jobs.
+    /// The last job that a full index cannot reach. It was never delivered.
+    pub(super) fn last_unreachable_job(&self) -> Option<Job> {
+        let is_full = self.is_authoritative() && !self.accepts_next_key();
+        is_full.then(|| self.last_unindexed_job())?
+    }
+
+    /// Lets some of those jobs count as fresh records again, and returns whether there were any. No
+    /// retry goes out while they are jobs.
     pub(super) fn unschedule_unreachable_jobs(&mut self) -> bool {
         let mut count = 0;
         while count < STEP_JOBS
-            && self.is_authoritative()
-            && !self.accepts_next_key()
-            && let Some(job) = self.last_unindexed_job()
+            && let Some(job) = self.last_unreachable_job()
         {
             self.make_fresh_again(job.offset);
             count += 1;
