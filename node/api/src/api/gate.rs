@@ -86,27 +86,36 @@ impl CallLimiter {
     /// # Errors
     /// `busy` when too many calls of this connection wait already.
     pub(crate) async fn acquire_call_permit(&self) -> Result<CallAdmissionPermit, WireFault> {
-        if let Ok(permit) = self.calls.clone().try_acquire_owned() {
-            return Ok(CallAdmissionPermit {
-                _permit: permit,
-                _charge: MemoryReservation::NONE,
-            });
-        }
-        if self.waiting.get() >= CALLS_WAITING_PER_CONNECTION {
-            return Err(faults::node_overloaded("this connection's queue of calls"));
-        }
-        self.waiting.set(self.waiting.get() + 1);
-        let _waiting = WaiterGuard(self.waiting.clone());
-        let permit = self
-            .calls
-            .clone()
-            .acquire_owned()
-            .await
-            .map_err(|_| faults::shutting_down())?;
+        let permit = match self.calls.clone().try_acquire_owned() {
+            Ok(permit) if self.waiting.get() == 0 => permit,
+            free => self.wait_in_line(free.ok()).await?,
+        };
+
         Ok(CallAdmissionPermit {
             _permit: permit,
             _charge: MemoryReservation::NONE,
         })
+    }
+
+    async fn wait_in_line(
+        &self,
+        free_permit: Option<OwnedSemaphorePermit>,
+    ) -> Result<OwnedSemaphorePermit, WireFault> {
+        if free_permit.is_none() && self.waiting.get() >= CALLS_WAITING_PER_CONNECTION {
+            return Err(faults::node_overloaded("this connection's queue of calls"));
+        }
+        self.waiting.update(|count| count + 1);
+        let _waiting = WaiterGuard(self.waiting.clone());
+
+        let Some(permit) = free_permit else {
+            let acquired = self.calls.clone().acquire_owned().await;
+            return acquired.map_err(|_| faults::shutting_down());
+        };
+
+        // The earlier calls have their permits and are woken, but have not run yet. A connection
+        // resumes its calls in the order in which they were woken, so this one comes after them.
+        glommio::executor().yield_now().await;
+        Ok(permit)
     }
 
     /// Waits until the answer fits its budget and the peer has read most of the earlier answers.
@@ -207,6 +216,21 @@ mod tests {
 
         connection.add_unsent_bytes(CONNECTION_UNSENT_MAX_BYTES);
         assert!(reserve(largest).is_none() && reserve(LargeResponseKind::List).is_none());
+    }
+
+    #[test]
+    fn a_new_call_does_not_overtake_one_that_has_just_got_its_permit() {
+        let gate = CallLimiter::new();
+        let take_now = || gate.acquire_call_permit().now_or_never();
+        let running = Vec::from_iter(std::iter::from_fn(take_now));
+        let mut earlier = Box::pin(gate.acquire_call_permit());
+        assert!(earlier.as_mut().now_or_never().is_none());
+
+        drop(running);
+
+        let mut later = Box::pin(gate.acquire_call_permit());
+        assert!(later.as_mut().now_or_never().is_none());
+        assert!(earlier.now_or_never().is_some() && later.now_or_never().is_some());
     }
 
     #[test]
