@@ -5,17 +5,19 @@
 //! it, and is built long after they were admitted. So each byte counts in one of these accounts,
 //! and no account's limit looks at the accounts below it:
 //!
-//! | account   | holds                                     | grows until                         |
-//! | --------- | ----------------------------------------- | ----------------------------------- |
-//! | jobs      | leases, retries, delays and dedup ids     | the limit for that kind             |
-//! | indexes   | keys that are read ahead, or on demand    | a quarter, or two fifths on demand  |
-//! | overdraft | keys of delayed jobs that found no room   | those jobs are indexed              |
+//! | account   | holds                                   | grows until                            |
+//! | --------- | --------------------------------------- | -------------------------------------- |
+//! | jobs      | leases, retries, delays and dedup ids   | the limit for that kind                |
+//! | indexes   | the keys of fair and replacing topics   | a quarter, or two fifths for consumers |
+//! |           | the keys of other ordered topics        | it fills the share, with the jobs      |
+//! | overdraft | keys of delayed jobs that found no room | those jobs are indexed                 |
 //!
 //! An ordered topic cannot pass a waiting job without knowing its key. So such a job *reserves* the
 //! memory for its key among the jobs, and an index uses its reservation first. Delayed records are
 //! refused once the reservation cannot grow. They can be stored already, if an earlier release or a
 //! larger node has admitted them. Their keys are then indexed all the same, as an *overdraft*: the
-//! alternative is that a ready job waits for days behind them.
+//! alternative is that a ready job waits for days behind them. A reservation also turns into an
+//! overdraft before it would make another topic refuse records.
 //!
 //! When the indexes have no room left, each may still take [a few keys](FEW_KEYS) for a consumer.
 //!
@@ -26,10 +28,20 @@ use super::MemoryShareUsage;
 /// New delayed records and dedup ids are refused at this percentage of the share. The rest is kept
 /// for deliveries.
 pub const DELAY_AND_DEDUP_MEMORY_PERCENT: u64 = 75;
+/// The limit for delayed records whose keys need a reservation. However many partitions reach it,
+/// they leave the other topics a part of [`DELAY_AND_DEDUP_MEMORY_PERCENT`].
+const RESERVATION_MEMORY_PERCENT: u64 = 67;
+/// Reservations give way when the jobs take more. That is above what they can reach by themselves,
+/// and below what makes a small topic refuse records.
+const CROWDED_MEMORY_PERCENT: u64 = 62;
+const _: () = {
+    assert!(RESERVATION_MEMORY_PERCENT * 9 / 10 < CROWDED_MEMORY_PERCENT);
+    assert!(CROWDED_MEMORY_PERCENT < DELAY_AND_DEDUP_MEMORY_PERCENT * 9 / 10);
+};
 /// Fair and replacing topics read no keys ahead once their indexes take this percentage.
-pub(crate) const READ_AHEAD_MEMORY_PERCENT: u64 = 25;
-/// Beyond this percentage, an index takes only [`FEW_KEYS`], even if a consumer needs more.
-pub(crate) const INDEX_MEMORY_PERCENT: u64 = 40;
+const READ_AHEAD_MEMORY_PERCENT: u64 = 25;
+/// Beyond this percentage, each of them takes only [`FEW_KEYS`], even if a consumer needs more.
+const INDEX_MEMORY_PERCENT: u64 = 40;
 /// Records are kept for later turns only while the indexes are far from their limit.
 const KEPT_RECORDS_MEMORY_PERCENT: u64 = 18;
 /// An index below this size may use the last tenth of a limit, so that other topics' backlogs do
@@ -165,27 +177,32 @@ impl DeliveryBudget {
     /// The keys of delayed jobs compete with other delays. Those of retries were admitted by
     /// nobody, so they take only from the part of the limit that is first come, first served.
     fn reservation_bytes(&self, before: &DeliveryCharge, table: TableMemory) -> u64 {
-        if table.waiting_key_bytes <= before.reserved_bytes {
-            return table.waiting_key_bytes;
+        if table.waiting_key_bytes == 0 {
+            return 0;
         }
 
-        let others_bytes = self.used.job_bytes();
-        let others_bytes = others_bytes.saturating_sub(before.usage.job_bytes());
-        let unreserved = MemoryShareUsage {
-            used: others_bytes + table.job_bytes,
-            held: table.job_bytes,
-            ..self.jobs(before, DELAY_AND_DEDUP_MEMORY_PERCENT)
-        };
+        let all_bytes = self.used.job_bytes();
+        let others_bytes = all_bytes.saturating_sub(before.usage.job_bytes());
+        let unreserved_bytes = others_bytes + table.job_bytes;
 
-        let for_delays_bytes = match unreserved.may_reserve(table.delayed_key_bytes) {
+        let is_crowded = all_bytes > self.limit_bytes / 100 * CROWDED_MEMORY_PERCENT;
+        let kept_bytes = if is_crowded { 0 } else { before.reserved_bytes };
+
+        let delays = self.share(
+            RESERVATION_MEMORY_PERCENT,
+            unreserved_bytes,
+            table.job_bytes,
+        );
+        let delayed_bytes = match delays.may_reserve(table.delayed_key_bytes) {
             true => table.delayed_key_bytes,
             false => 0,
         };
-        let unclaimed_bytes = unreserved
-            .first_come_bytes()
-            .saturating_sub(unreserved.used);
-        let granted_bytes = for_delays_bytes.max(unclaimed_bytes);
-        granted_bytes.clamp(before.reserved_bytes, table.waiting_key_bytes)
+
+        let jobs = self.jobs(before, DELAY_AND_DEDUP_MEMORY_PERCENT);
+        let unclaimed_bytes = jobs.first_come_bytes().saturating_sub(unreserved_bytes);
+
+        let granted_bytes = kept_bytes.max(delayed_bytes).max(unclaimed_bytes);
+        granted_bytes.min(table.waiting_key_bytes)
     }
 
     /// Whether a partition's jobs and ids may grow within `percent` of the share. One that holds
@@ -216,16 +233,18 @@ impl DeliveryBudget {
     /// What a partition's lease table may add to itself.
     pub const fn allowance(&self, own: &DeliveryCharge) -> TableAllowance {
         let counted_bytes = self.used.job_bytes() + self.used.index_bytes;
-        let may_grow = counted_bytes < self.limit_bytes
-            && self.index_fits(
-                INDEX_MEMORY_PERCENT,
-                self.used.index_bytes,
-                own.usage.index_bytes,
-            );
+        let may_grow = match own.table.reads_ahead {
+            true => {
+                counted_bytes < self.limit_bytes
+                    && self.fits_in_read_ahead(own, INDEX_MEMORY_PERCENT)
+            }
+            false => self.index_fits(100, counted_bytes, own.usage.index_bytes),
+        };
 
         let index_room = if !may_grow {
             IndexRoom::Exhausted
-        } else if own.table.reads_ahead && !self.may_read_ahead(own, READ_AHEAD_MEMORY_PERCENT) {
+        } else if own.table.reads_ahead && !self.fits_in_read_ahead(own, READ_AHEAD_MEMORY_PERCENT)
+        {
             IndexRoom::Scarce
         } else {
             IndexRoom::Ample
@@ -241,10 +260,11 @@ impl DeliveryBudget {
     /// Whether a fair topic may keep more of the records that it reads, for later turns.
     pub const fn may_keep_records(&self, own: &DeliveryCharge) -> bool {
         matches!(self.allowance(own).index_room, IndexRoom::Ample)
-            && self.may_read_ahead(own, KEPT_RECORDS_MEMORY_PERCENT)
+            && self.fits_in_read_ahead(own, KEPT_RECORDS_MEMORY_PERCENT)
     }
 
-    const fn may_read_ahead(&self, own: &DeliveryCharge, percent: u64) -> bool {
+    /// Whether an index may grow while those of fair and replacing topics stay within `percent`.
+    const fn fits_in_read_ahead(&self, own: &DeliveryCharge, percent: u64) -> bool {
         let used_bytes = self.used.read_ahead_bytes;
         self.index_fits(percent, used_bytes, own.usage.read_ahead_bytes)
     }

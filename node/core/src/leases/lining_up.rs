@@ -15,7 +15,7 @@
 //! Invariants: a read that the table asks for gives its first record an entry, or finds it delayed.
 
 use super::lines::{KeyLines, Stage};
-use super::{Job, KeySummary, LeaseTable, OffsetRange};
+use super::{END, Job, KeySummary, LeaseTable, OffsetRange};
 use crate::budget::{FEW_KEYS, IndexRoom};
 use crate::defaults::WAITING_RECORDS_MAX;
 use crate::ids::{MonoMs, Offset};
@@ -44,9 +44,17 @@ impl LeaseTable {
     fn has_room_in_lines(&self, lines: &KeyLines, waiting_count: usize, few: usize) -> bool {
         match self.allowance.index_room {
             IndexRoom::Ample if lines.record_count() < WAITING_RECORDS_MAX => true,
-            IndexRoom::Ample | IndexRoom::Scarce => waiting_count < few,
+            IndexRoom::Ample => waiting_count < few,
+            // The waiting jobs are of no use to a consumer if their keys are at their bound.
+            IndexRoom::Scarce => waiting_count < few || (few > 0 && !self.has_job_in_turn(lines)),
             IndexRoom::Exhausted => waiting_count < few && lines.held_count() < FEW_KEYS,
         }
+    }
+
+    fn has_job_in_turn(&self, lines: &KeyLines) -> bool {
+        lines
+            .next_offset(self.policy.key_max_leases, 1, END)
+            .is_some()
     }
 
     /// Each fresh record can become a job of the table, so the limits on those apply too.

@@ -185,7 +185,7 @@ fn a_retry_beyond_a_redrives_end_hides_no_earlier_one() {
 fn a_full_index_delivers_what_it_has_and_names_the_memory() {
     let mut log = fair(Some(1), &[(A, FEW_KEYS)]);
     log.index();
-    log.table.set_allowance(with_room(IndexRoom::Scarce));
+    log.table.set_allowance(with_room(IndexRoom::Exhausted));
     log.add(B);
 
     assert_eq!(log.take(9), [0]);
@@ -350,4 +350,13 @@ fn a_due_job_whose_key_cannot_be_read_hides_no_other() {
     log.table.retry_key_later(Offset(0), MonoMs(1_000));
 
     assert_eq!(log.work_off(), [1]);
+}
+
+#[test]
+fn with_little_room_a_key_at_its_bound_still_blocks_no_other() {
+    let mut log = fair(Some(1), &[(A, 500), (B, 1)]);
+    log.table.set_allowance(with_room(IndexRoom::Scarce));
+
+    assert_eq!(log.take(9), [0]);
+    assert_eq!(log.take(9), [500]);
 }

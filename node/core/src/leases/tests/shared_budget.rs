@@ -277,7 +277,8 @@ fn whatever_the_indexes_hold_due_jobs_run_and_other_topics_have_room() {
 
         for _ in 0..30 {
             disturb(&mut node, &mut rng, &mut has_busy_key);
-            assert!(node.index_percent(|it| it.index_bytes) <= 40, "{seed}");
+            assert!(node.index_percent(|it| it.read_ahead_bytes) <= 40, "{seed}");
+            assert!(node.index_percent(|it| it.index_bytes) <= 100, "{seed}");
             if !node.are_jobs_few() {
                 continue;
             }
@@ -372,6 +373,43 @@ fn delayed_jobs_draw_no_backlog_into_a_full_index() {
         while node.index(at, 1) {}
     }
 
-    assert!(node.index_percent(|it| it.index_bytes) <= 40);
+    assert!(node.index_percent(|it| it.total_bytes) <= 100);
     assert!((0..12).all(|at| !node.consume(at, Settle::Ack).is_empty()));
+}
+
+#[test]
+fn the_reminders_of_many_partitions_leave_room_for_other_topics() {
+    let mut node = Node::new(&[Kind::Replacing; 64]);
+
+    for at in (0..64).cycle().take(64 * 30) {
+        let keys = node.new_keys(10);
+        node.produce(at, &keys, Some(DAY_MS));
+    }
+
+    let used = node.budget().used;
+    let job_bytes = used.total_bytes - used.index_bytes - used.overdraft_bytes;
+    assert!(job_bytes < LIMIT_BYTES / 100 * 62, "{used:?}");
+}
+
+#[test]
+fn a_reservation_gives_way_to_the_jobs_of_partitions_that_open_later() {
+    let mut node = Node::new(&[Kind::Ordered; 3]);
+    for at in 0..3 {
+        let keys = node.new_keys(12_000);
+        node.store(at, &keys, Some(DAY_MS));
+    }
+
+    (0..3).for_each(|at| node.charge(at));
+
+    assert!(node.has_room_for_bystander());
+}
+
+#[test]
+fn a_blocked_key_may_fill_most_of_the_share_and_stops_nobody() {
+    let mut node = Node::new(&[Kind::Ordered, Kind::Fair]);
+    node.produce(0, &[u64::MAX - 1], Some(DAY_MS));
+    node.produce(0, &vec![u64::MAX - 1; 40_000], None);
+
+    assert!(node.runs_new_job(0) && node.runs_new_job(1));
+    assert!(node.has_room_for_bystander());
 }
