@@ -156,8 +156,7 @@ impl DeliveryBudget {
     /// The charge that takes the place of `before`, now that the partition holds `table`.
     pub fn charge(&self, before: &DeliveryCharge, table: TableMemory) -> DeliveryCharge {
         let reserved_bytes = self.reservation_bytes(before, table);
-        let indispensable_bytes = table.indispensable_bytes.min(table.index_bytes);
-        let overdraft_bytes = indispensable_bytes.saturating_sub(reserved_bytes);
+        let overdraft_bytes = table.indispensable_bytes.saturating_sub(reserved_bytes);
         let paid_bytes = reserved_bytes + overdraft_bytes;
         let index_bytes = table.index_bytes.saturating_sub(paid_bytes);
 

@@ -111,8 +111,9 @@ impl LeaseTable {
     pub(super) fn add_to_line(&mut self, summary: KeySummary, now: MonoMs) {
         let offset = summary.offset;
         let stage = self.stage_on_entry(offset, now);
-        let has_passed = self.has_no_gap_before(offset)
-            && (stage == Some(Stage::Fresh) || !self.unseen.contains(offset));
+        // A fresh record gets its entry only if it is next, so that need not be looked up again.
+        let has_passed = stage == Some(Stage::Fresh)
+            || (!self.unseen.contains(offset) && self.has_no_gap_before(offset));
 
         if stage == Some(Stage::Due) {
             let job = self.take_job(offset).expect("a due record has its job");
