@@ -30,9 +30,9 @@ interface Node {
   consume @2 (topic :Text, maxRecords :UInt32 = 100, maxBytes :UInt32 = 1048576, waitMs :UInt32 = 0,
               visibilityMs :UInt32 = 0, localOnly :Bool = false, partition :Int32 = -1,
               consumer :Text, holder :UInt32 = 0, runs :Bool = false, below :UInt64 = 0, acks :List(Lease),
-              redrive :Bool = false, ahead :UInt32 = 0, untilUnreached :Bool = false)
+              redrive :Bool = false, ahead :UInt32 = 0, untilUnreached :Bool = false, turnCeiling :Int64 = -1)
       -> (records :List(Delivery), error :Common.Error, receipt :Receipt, acked :List(LeaseResult),
-          unreached :List(Text), condition :NodeCondition);
+          unreached :List(Text), condition :NodeCondition, turnLevel :UInt32, turnKeys :UInt32);
   # Leases up to maxRecords. waitMs > 0 parks until something is there (at most 60000). visibilityMs
   # 0: the topic's setting; at most 43200000 (12 h), more is invalid. localOnly: only partitions that
   # this node owns. receipt: see there; null when nothing was leased. partition: only this one; -1: any.
@@ -49,6 +49,9 @@ interface Node {
   # unreached: the ids of the owners whose records are missing, because they are dead or this node cannot reach them. Since 0.18.0.
   # untilUnreached: the wait also ends as soon as unreached would name an owner. Nodes before 0.19.0 pass over it.
   # condition: as in info, in an answer without records.
+  # turnCeiling: for nodes that relay, with localOnly and no wait. A fair topic serves only keys with at most so many
+  # leases; -1: any. turnLevel then tells the leases of the key that was next here, and turnKeys how many keys wait here
+  # (0: none). Nodes before 0.21.0 pass over it.
   # A paused topic answers without records. One that only feeds children is refused.
 
   ack @3 (topic :Text, leases :List(Lease), localOnly :Bool = false, inTime :Bool = false)

@@ -56,6 +56,17 @@ impl Cpu {
         }
         self.0.iter().copied().map(process).sum()
     }
+
+    /// Bytes that they have read from disks until now, together; `None` if one cannot be asked.
+    pub(crate) fn read_bytes(&self) -> Option<u64> {
+        let of_process = |pid: &u32| {
+            let figures = std::fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
+            let mut lines = figures.lines();
+            let bytes = lines.find_map(|line| line.strip_prefix("read_bytes: "))?;
+            bytes.parse::<u64>().ok()
+        };
+        self.0.iter().map(of_process).sum()
+    }
 }
 
 /// What the processors of this machine have done since it started, in ticks.

@@ -3,6 +3,7 @@
 //! Invariants: each part has new nodes; both sides of a pair get the same calls on a new topic; a
 //! record counts only if it is in a log.
 
+mod fair;
 mod moving;
 
 use crate::error::{RigError, call};
@@ -17,16 +18,13 @@ use crate::units::parse_bytes;
 use narad_wire::client::Settings;
 use serde_json::{Value, json};
 
-/// The busy keys of a fair topic.
-const FAIR_KEYS: u64 = 1_000;
-
 /// Arguments.
 #[derive(Clone, Debug, clap::Args)]
 pub struct OnceArgs {
     #[command(flatten)]
     #[allow(missing_docs)]
     pub cluster: ClusterArgs,
-    /// Bytes that one measurement of speed produces
+    /// Bytes that one measurement of speed produces; ten times as many for 10,000 fair keys
     #[arg(long, default_value = "64MiB", value_parser = parse_bytes, value_name = "SIZE")]
     pub bytes: u64,
     /// Keys of the flow
@@ -61,7 +59,7 @@ pub async fn run(args: &OnceArgs, stop: &Stop) -> Result<BarReport, RigError> {
     let mut figures = json!({});
     figures["produced_per_s"] = ids(args, &mut bars, stop).await?;
     figures["flow_records_per_s"] = ordered(args, &mut bars, stop).await?;
-    figures["backlog_records_per_s"] = fair(args, &mut bars, stop).await?;
+    figures["backlog_records_per_s"] = fair::measure(args, &mut bars, stop).await?;
     if args.ids > 0 {
         figures["moves"] = moving::measure(args, &mut bars, stop).await?;
     }
@@ -122,31 +120,4 @@ async fn ordered(args: &OnceArgs, bars: &mut Vec<Bar>, stop: &Stop) -> Result<Va
     let name = format!("flow with {} keys: speed ordered / plain", args.keys);
     let [ordered, plain] = compare(bars, &name, rates.await?, Bound::AtLeast(0.5));
     Ok(json!({"ordered": ordered, "plain": plain}))
-}
-
-/// Works off a backlog of a fair topic and of a plain one, with two layouts of the keys.
-async fn fair(args: &OnceArgs, bars: &mut Vec<Bar>, stop: &Stop) -> Result<Value, RigError> {
-    let cluster = args.start(1, 0).await?;
-    let block_records = (args.calls() * BATCH as u64).div_ceil(FAIR_KEYS);
-    let mut figures = json!({});
-
-    for (layout, marks, share) in [
-        ("scattered", Marks::ScatteredKeys(FAIR_KEYS), 0.5),
-        ("in blocks", Marks::KeyBlocks(block_records), 0.25),
-    ] {
-        let rates = Rounds::USUAL.of_two(layout, async |side| {
-            let mut settings = Settings::default();
-            settings.fair = side == 0;
-            cluster.fresh_with(TOPIC, 1, &settings).await?;
-
-            let caller = flow::producer(&cluster, marks).await?;
-            let slot = flow::produce(&caller, args.calls(), &cluster, stop).await?;
-            flow::work_off(&cluster, slot.records, stop).await
-        });
-
-        let name = format!("backlog of {FAIR_KEYS} keys, {layout}: speed fair / plain");
-        let [fair, plain] = compare(bars, &name, rates.await?, Bound::AtLeast(share));
-        figures[layout] = json!({"fair": fair, "plain": plain});
-    }
-    Ok(figures)
 }

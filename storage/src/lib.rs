@@ -67,6 +67,7 @@ pub use store::queued::AppendedRange;
 pub use store::read::ReadBatch;
 pub use store::report::{Cut, Damage, RecoveryReport};
 pub use store::scrub::ScrubReport;
+pub use store::spans::Span;
 pub use wal::{Wal, WalEntry, WalOptions, WalPending, WalRecovery};
 
 /// A test directory on the build's disk, because `/tmp` may lack O_DIRECT. Only `close` removes the

@@ -6,7 +6,7 @@
 use crate::backup::BackupPin;
 use crate::disk;
 use crate::error::{AppendError, StorageError};
-use crate::format::batch::Batch;
+use crate::format::batch::{Batch, StoredRecord};
 use crate::format::list::Totals;
 use crate::format::segment::Owner;
 use crate::layout;
@@ -16,6 +16,7 @@ use crate::store::queued::AppendedRange;
 use crate::store::read::{OnReadError, ReadBatch};
 use crate::store::report::RecoveryReport;
 use crate::store::scanning::scan_file;
+use crate::store::spans::Span;
 use crate::store::{LogStats, OnDurable, State, Store};
 use futures::channel::oneshot;
 use narad_core::ids::{CopyId, Offset, Origin, PartitionKey, WalId, WalSeq, WallMs};
@@ -315,6 +316,16 @@ impl Log {
     ) -> Result<ReadBatch, StorageError> {
         let on_error = OnReadError::FailUnlessSkipped;
         self.0.read_as(from, max_records, max_bytes, on_error).await
+    }
+
+    /// The whole frames around a record. `None` if the record is in memory or cannot be located.
+    pub async fn span_around(&self, offset: Offset) -> Option<Span> {
+        self.0.span_around(offset).await
+    }
+
+    /// Reads the intact records of a span, and nothing ahead. They keep their frames in memory.
+    pub async fn read_span(&self, span: Span) -> Result<Vec<(Offset, StoredRecord)>, StorageError> {
+        self.0.read_span(span).await
     }
 
     /// First visible offset whose record has this time or a later one; the high-watermark when

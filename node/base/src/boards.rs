@@ -9,11 +9,13 @@
 //! to the next consumer.
 
 pub mod lines;
+pub mod offers;
 pub(crate) mod unreadable;
 
 use crate::metrics::CallCounter;
 use narad_core::ids::{PartitionIndex, ShardIndex, TopicId};
 use narad_core::leases::Readiness;
+use narad_core::turns::Offer;
 use narad_core::waiters::{self, Ticket, Waiter, Waiters, Woken};
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -44,6 +46,7 @@ impl TopicBoards {
                 shards: (0..shards).map(|_| ShardCounts::default()).collect(),
                 waiters: Mutex::default(),
                 lines: Default::default(),
+                offers: Default::default(),
                 remote_errors: Default::default(),
                 messages: messages.clone(),
             });
@@ -71,6 +74,7 @@ pub struct TopicBoard {
     shards: Box<[ShardCounts]>,
     waiters: Mutex<Waiters<oneshot::Sender<PollRight>>>,
     lines: lines::PollLines,
+    pub offers: offers::Offers,
     pub remote_errors: unreadable::RemoteReadErrors,
     messages: CallCounter,
 }
@@ -190,6 +194,7 @@ pub struct ReadinessMark {
     board: Arc<TopicBoard>,
     at: waiters::PollRight,
     published: Cell<Readiness>,
+    offered: Cell<Option<offers::PartitionOffer>>,
     /// The partition has had records ever since the last sweep.
     was_swept: Cell<bool>,
 }
@@ -205,6 +210,7 @@ impl ReadinessMark {
             board,
             at: waiters::PollRight { partition, owner },
             published: Cell::default(),
+            offered: Cell::default(),
             was_swept: Cell::default(),
         }
     }
@@ -216,6 +222,21 @@ impl ReadinessMark {
     /// Whether this readiness would wake a consumer that the published one does not.
     pub const fn is_behind(&self, readiness: Readiness) -> bool {
         wakes_consumers(readiness) && !wakes_consumers(self.published())
+    }
+
+    /// Lists a partition of a fair topic that is not empty, with its offer if it has one.
+    pub fn list_offer(&self, offer: Option<Offer>) {
+        self.set_offered(Some(offers::PartitionOffer { at: self.at, offer }));
+    }
+
+    pub fn withdraw_offer(&self) {
+        self.set_offered(None);
+    }
+
+    fn set_offered(&self, entry: Option<offers::PartitionOffer>) {
+        if self.offered.replace(entry) != entry {
+            self.board.offers.set(self.at.partition, entry);
+        }
     }
 
     /// Sets the shard's flag, and wakes a consumer if the partition has become ready.
@@ -255,6 +276,7 @@ impl ReadinessMark {
 
 impl Drop for ReadinessMark {
     fn drop(&mut self) {
+        self.withdraw_offer();
         self.publish(Readiness::Empty);
         let counts = &self.board.shards[self.at.owner.0 as usize];
         counts.marked.fetch_sub(1, SeqCst);

@@ -119,15 +119,24 @@ impl MemoryShareUsage {
     /// first served. Beyond that, no holder gets more than remains free, so each further large
     /// holder leaves half. The last 10 % are for nodes and operators.
     pub const fn may_reserve(self, more: u64) -> bool {
-        let tenth = self.limit / 10;
-        let ceiling = if self.is_privileged {
-            self.limit
-        } else {
-            9 * tenth
-        };
+        let ceiling = self.ceiling_bytes();
         let used = self.used.saturating_add(more);
         used <= self.first_come_bytes()
             || (used <= ceiling && self.held.saturating_add(more) <= ceiling - used)
+    }
+
+    /// The most that the holder [may reserve](Self::may_reserve).
+    fn free_bytes(self) -> u64 {
+        let first_come_bytes = self.first_come_bytes().saturating_sub(self.used);
+        let contested_bytes = self.ceiling_bytes().saturating_sub(self.used + self.held);
+        first_come_bytes.max(contested_bytes / 2)
+    }
+
+    const fn ceiling_bytes(self) -> u64 {
+        match self.is_privileged {
+            true => self.limit,
+            false => self.limit / 10 * 9,
+        }
     }
 
     const fn first_come_bytes(self) -> u64 {

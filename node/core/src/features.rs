@@ -78,11 +78,13 @@ pub enum Feature {
     ReplaceWaiting,
     /// Topics with `fair` or `key_max_leases`.
     FairKeys,
+    /// Owners of a fair topic keep a consume's ceiling, and tell their level: [`crate::turns`].
+    SharedTurns,
 }
 
 impl Feature {
     /// Every feature, with the name that operators see and the first version that supports it.
-    const ALL: [(Self, &str, [u32; 3]); 28] = [
+    const ALL: [(Self, &str, [u32; 3]); 29] = [
         (Self::AckedRanges, "acked_ranges", [0, 2, 0]),
         (Self::StoredTimes, "stored_times", [0, 2, 0]),
         (Self::PlacementByRoom, "placement_by_room", [0, 2, 0]),
@@ -115,6 +117,7 @@ impl Feature {
         (Self::Schedules, "schedules", [0, 20, 0]),
         (Self::ReplaceWaiting, "replace_waiting", [0, 20, 0]),
         (Self::FairKeys, "fair_keys", [0, 20, 0]),
+        (Self::SharedTurns, "shared_turns", [0, 21, 0]),
     ];
 
     /// Whether using the feature leaves something on a disk that earlier releases cannot read.
@@ -143,7 +146,11 @@ impl Feature {
             | Self::Schedules
             | Self::ReplaceWaiting
             | Self::FairKeys => true,
-            Self::RedriveOne | Self::JobSearch | Self::ShortProbes | Self::WrittenBytes => false,
+            Self::RedriveOne
+            | Self::JobSearch
+            | Self::ShortProbes
+            | Self::WrittenBytes
+            | Self::SharedTurns => false,
             // It is stored, but cannot wait for itself.
             Self::Finalization => false,
         }

@@ -153,7 +153,7 @@ impl OffsetRange {
         }
     }
 
-    /// Merges ascending offsets into contiguous ranges.
+    /// Merges consecutive offsets into ranges. Unsorted offsets keep their order.
     pub fn from_sorted_offsets(sorted: impl IntoIterator<Item = Offset>) -> Vec<Self> {
         let mut ranges: Vec<Self> = Vec::new();
         for offset in sorted {
@@ -239,6 +239,8 @@ pub struct LeaseTable {
     replaced_count: u64,
     /// In a fair topic, the index that decides whose turn it is.
     lines: Option<Box<KeyLines>>,
+    /// Set only during [`Self::with_turn_ceiling`].
+    turn_ceiling: Option<u32>,
     policy: DeliveryPolicy,
     /// The token bucket, if the topic has a `max_rate`.
     bucket: Option<Box<TokenBucket>>,
@@ -279,6 +281,7 @@ impl LeaseTable {
             versions: VersionIndex::default(),
             replaced_count: 0,
             lines: None,
+            turn_ceiling: None,
             policy: DeliveryPolicy::default(),
             bucket: None,
             next_nonce: first_nonce.0,
@@ -418,7 +421,7 @@ impl LeaseTable {
     /// Whether a record could be reserved that is not among the retries and the scheduled jobs.
     fn has_undelayed_record(&self, hwm: Offset) -> bool {
         match self.lines {
-            Some(_) => self.offset_in_turn(hwm).is_some(),
+            Some(_) => self.next_in_turn(hwm).is_some(),
             None => self.next_fresh(hwm, 1).is_some(),
         }
     }

@@ -37,6 +37,7 @@ pub mod poll_line;
 pub mod redrive;
 pub mod retention;
 pub mod search;
+pub mod turns;
 pub mod waiters;
 pub mod watch;
 

@@ -1,5 +1,6 @@
 //! Routes consumers to records: first this node's shards (`local`), then other owners (`remote`),
 //! then a long poll of both. While this node has a backlog, the other owners sometimes go first.
+//! A consume of a fair topic first goes where the turn is (`turns`).
 //!
 //! Invariants: a [`LeaseGuard`] holds every lease until its consumer has the answer, and gives it
 //! back on drop.
@@ -12,6 +13,7 @@ mod polls;
 pub mod receipts;
 mod remote;
 mod remote_schedule;
+mod turns;
 pub mod watched;
 mod watcher;
 
@@ -27,6 +29,7 @@ use futures::future::{Either, pending, select};
 use narad_base::messages::{DeliveredRecord, LeaseRequest, Settle};
 use narad_core::ids::TopicId;
 use narad_core::suspicion::Suspects;
+use narad_core::turns::Offer;
 use narad_wire::error::WireFault;
 use narad_wire::rpc::deliveries_message_bytes;
 use std::cell::RefCell;
@@ -116,6 +119,8 @@ pub struct LeasedRecords {
     pub topic: TopicId,
     pub records: Vec<DeliveredRecord>,
     pub guard: LeaseGuard,
+    /// What this node tells another one that has asked with a ceiling.
+    pub offer: Option<Offer>,
     /// The start time of the remote poll that returned these records.
     polled_at: Option<Instant>,
 }
@@ -126,6 +131,7 @@ impl LeasedRecords {
             topic,
             guard: LeaseGuard::new(shard, topic, &records, None),
             records,
+            offer: None,
             polled_at: None,
         }
     }

@@ -195,7 +195,7 @@ pub(crate) const RENEW_PREFETCHED_LEASES_AFTER_MS: u64 = 25;
 pub(crate) const STANDBY_POLLS_MAX: usize = 256;
 /// How long a non-waiting poll of one node may take before the next node is polled too: far longer
 /// than an answer from memory takes.
-pub(crate) const REMOTE_POLL_HEDGE_MS: u64 = 50;
+pub(crate) const REMOTE_POLL_HEDGE_MS: u64 = narad_core::turns::SLOW_ANSWER_MS;
 /// How long a non-waiting consume waits for answers after it has polled the last node.
 pub(crate) const REMOTE_SHORT_POLL_TIMEOUT_MS: u64 = 1_000;
 /// How long an unanswered poll of another node stays open. A connection that is cut ends sooner.
@@ -259,12 +259,19 @@ pub(crate) const PREPARING_MEMORY_PERCENT: u64 = 60;
 /// Beyond this percentage it drops them, so that its own partitions refuse no produces.
 pub(crate) const PREPARED_MEMORY_MAX_PERCENT: u64 = 70;
 const _: () = assert!(PREPARED_MEMORY_MAX_PERCENT < DELAY_AND_DEDUP_MEMORY_PERCENT);
-/// A fair topic reads about this much around a job, for later turns. The disk takes little longer
-/// than for the job alone.
-pub(crate) const TURN_READ_BYTES: usize = 64 << 10;
-/// The most records in that read. Each one that is kept costs a copy.
-pub(crate) const TURN_READ_RECORDS: usize = 128;
-/// The most memory that a partition's records for later turns take: a read for each of 1,500 keys.
+/// A fair topic reads the frames around its jobs if that takes at most so much more for each job
+/// that it needs soon. The disk takes little longer than for the job alone.
+pub(crate) const TURN_READ_BYTES: u64 = 128 << 10;
+/// So many of those reads go to the disk together.
+pub(crate) const TURN_READS_MAX: usize = 8;
+/// No further read joins those once they have this size, which bounds their memory.
+pub(crate) const TURN_READS_MAX_BYTES: u64 = 2 << 20;
+/// A consume looks so many records ahead for those reads.
+pub(crate) const TURN_LOOKAHEAD_RECORDS: usize = 256;
+/// So many turns in a row in the log's order are read as in a plain topic, which reads ahead.
+pub(crate) const TURNS_IN_LOG_ORDER_MIN: u64 = 32;
+/// The most memory that a partition's records for later turns take: ten jobs of 1 KiB for each of
+/// 10,000 keys.
 pub(crate) const KEPT_RECORDS_MAX_BYTES: u64 = 128 << 20;
 /// Summaries whose keys are indexed in one step: about a third of a millisecond.
 pub(crate) const KEY_STEP_SUMMARIES: usize = 256;

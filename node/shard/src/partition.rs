@@ -19,6 +19,7 @@ pub(crate) mod scheduling;
 pub(crate) mod source;
 pub mod stall;
 pub(crate) mod takeover;
+mod turn_reads;
 mod write_rate;
 
 use crate::partition_queue::PartitionQueue;

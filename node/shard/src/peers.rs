@@ -17,6 +17,7 @@ use narad_core::leases::{LeaseSyncRequest, LeaseTableUpdate};
 use narad_core::meta::Member;
 use narad_core::plural::count_with_noun;
 use narad_core::record::{Record, RecordRef};
+use narad_core::turns::Offer;
 use narad_core::watch::{CallId, Subject};
 use narad_schema::client_capnp::{node, receipt};
 use narad_schema::peer_capnp::{peer, watch_subject};
@@ -325,8 +326,15 @@ pub async fn send_queue_command(
     })
 }
 
-/// Leases records from the partitions that another node owns. If the connection ends before the
-/// returned receipt is dropped, that node releases the leases.
+/// Another node's answer to a consume.
+pub(crate) struct ForwardedLeases {
+    pub(crate) records: Vec<DeliveredRecord>,
+    /// If the connection ends before this is dropped, that node releases the leases.
+    pub(crate) receipt: Option<receipt::Client>,
+    pub(crate) offer: Option<Offer>,
+}
+
+/// Leases records from the partitions that another node owns.
 pub(crate) async fn forward_consume(
     pool: &WatchedPool,
     member: &Member,
@@ -334,7 +342,7 @@ pub(crate) async fn forward_consume(
     request: &LeaseRequest,
     wait_ms: u32,
     deadline: Duration,
-) -> Result<(Vec<DeliveredRecord>, Option<receipt::Client>), WireError> {
+) -> Result<ForwardedLeases, WireError> {
     let mut call = node_of(pool, member).await?.consume_request();
     {
         let mut params = call.get();
@@ -349,6 +357,7 @@ pub(crate) async fn forward_consume(
         params.set_ahead(u32::try_from(request.ahead).unwrap_or(u32::MAX));
         params.set_redrive(request.redrive);
         params.set_below(request.below.map_or(0, |below| below.0));
+        params.set_turn_ceiling(request.turn_ceiling.map_or(-1, i64::from));
         params.set_local_only(true);
     }
 
@@ -358,7 +367,15 @@ pub(crate) async fn forward_consume(
         // Nodes of earlier releases send no receipt, the capability whose release confirms that the
         // leased records arrived.
         let receipt = answer.has_receipt().then(|| answer.get_receipt());
-        Ok((records, receipt.transpose()?))
+        let offer = Offer {
+            level: answer.get_turn_level(),
+            keys: answer.get_turn_keys(),
+        };
+        Ok(ForwardedLeases {
+            records,
+            receipt: receipt.transpose()?,
+            offer: Some(offer).filter(|offer| offer.keys > 0),
+        })
     })
 }
 

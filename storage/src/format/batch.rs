@@ -486,6 +486,20 @@ impl StoredRecord {
         self.get().to_record()
     }
 
+    /// A copy that keeps no other record in memory.
+    #[must_use]
+    pub fn detached(&self) -> Self {
+        let mut batch = Batch::unaligned(1, self.bytes());
+        batch.push(self.get());
+
+        Self {
+            batch: Arc::new(batch),
+            index: 0,
+            content_len: self.content_len,
+            stored_ms: self.stored().and_then(|stored| stored.0.try_into().ok()),
+        }
+    }
+
     /// Bytes of key, value and extras.
     pub const fn bytes(&self) -> usize {
         self.content_len as usize

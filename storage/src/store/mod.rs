@@ -64,6 +64,7 @@ pub(crate) mod report;
 pub(crate) mod scanning;
 pub(crate) mod scrub;
 mod space;
+pub(crate) mod spans;
 mod tail;
 pub(crate) mod wait;
 

@@ -289,21 +289,29 @@ impl Api {
 
         let call_memory = self.charge_call_memory(params.topic.len() + params.consumer.len());
         let permit = self.enter(Operation::Consume, &params.topic).await?;
-        let request = self.check_consume(&params).await?;
-
-        let router = &self.frontend.router;
-        let user = self.caller.who.user();
-        if let Some(leased) = router.poll_others_if_due(&request).await {
-            return Ok(leased);
-        }
+        let (request, is_fair) = self.check_consume(&params).await?;
 
         // Response memory is reserved only for local leases: other nodes may be slow, and bound
         // their own responses.
         let max_bytes = request.max_bytes;
-        let answer_memory = self
-            .gate
-            .reserve_response_memory(LargeResponseKind::Leases { max_bytes }, &self.connection)
-            .await?;
+        let reserve_memory = async || {
+            let kind = LargeResponseKind::Leases { max_bytes };
+            self.gate
+                .reserve_response_memory(kind, &self.connection)
+                .await
+        };
+
+        let router = &self.frontend.router;
+        let user = self.caller.who.user();
+        let first_choice = match is_fair && router.may_lease_by_turns(&request) {
+            true => Box::pin(router.lease_by_turns(&request, &reserve_memory)).await?,
+            false => router.poll_others_if_due(&request).await,
+        };
+        if let Some(leased) = first_choice {
+            return Ok(leased);
+        }
+
+        let answer_memory = reserve_memory().await?;
         drop(call_memory);
         let mut leased = local::lease(self.shard(), request, None, answer_memory).await;
         if !found_nothing(&leased) {
@@ -337,8 +345,12 @@ impl Api {
         Ok(leased)
     }
 
-    /// Checks a consume against its topic, and completes its lease request.
-    async fn check_consume(&self, params: &ConsumeCallParams) -> Result<LeaseRequest, WireFault> {
+    /// Checks a consume against its topic, and completes its lease request. Also returns whether
+    /// the topic's keys take turns.
+    async fn check_consume(
+        &self,
+        params: &ConsumeCallParams,
+    ) -> Result<(LeaseRequest, bool), WireFault> {
         let topic = self.shard().resolve_topic(&params.topic, None).await?;
 
         if let Some(partition) = params.options.partition {
@@ -367,6 +379,15 @@ impl Api {
             ));
         }
 
+        if params.options.turn_ceiling.is_some()
+            && (params.wait_ms > 0 || !params.options.local_only)
+        {
+            return Err(faults::invalid(
+                "a consume with `turnCeiling` can neither wait nor ask other nodes",
+                "set waitMs to 0 and localOnly, or turnCeiling to -1",
+            ));
+        }
+
         let mut request = params.options;
         // Only a node that forwards a consume may name the holder.
         if request.holder == LeaseHolderHash(0)
@@ -382,7 +403,7 @@ impl Api {
             .min(AHEAD_MAX)
             .min(BATCH_MAX_RECORDS - request.max_records);
         request.max_bytes = request.max_bytes.clamp(1, READ_MAX_BYTES);
-        Ok(request)
+        Ok((request, topic.settings.takes_turns()))
     }
 
     /// The topic's settings, for a consumer that uses the default visibility timeout or backoff.

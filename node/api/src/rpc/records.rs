@@ -114,6 +114,7 @@ pub(super) async fn consume(
             runs: params.get_runs(),
             redrive: params.get_redrive(),
             below: Some(Offset(params.get_below())).filter(|below| below.0 != 0),
+            turn_ceiling: u32::try_from(params.get_turn_ceiling()).ok(),
             ..LeaseRequest::default()
         },
     };
@@ -156,6 +157,10 @@ pub(super) async fn consume(
         }
         if leased.records.is_empty() {
             answer.set_condition(api.ctx().condition());
+        }
+        if let Some(offer) = leased.offer {
+            answer.set_turn_level(offer.level);
+            answer.set_turn_keys(offer.keys);
         }
         fill_leased(answer, writer, leased, api, visibility_ms);
     }

@@ -256,10 +256,16 @@ impl DeliveryBudget {
         }
     }
 
-    /// Whether a fair topic may keep more of the records that it reads, for later turns.
-    pub const fn may_keep_records(&self, own: &DeliveryCharge) -> bool {
-        matches!(self.allowance(own).index_room, IndexRoom::Ample)
-            && self.fits_in_read_ahead(own, KEPT_RECORDS_MEMORY_PERCENT)
+    /// How much more a fair topic may keep of the records that it reads, for later turns.
+    pub fn free_bytes_for_kept_records(&self, own: &DeliveryCharge) -> u64 {
+        if self.allowance(own).index_room != IndexRoom::Ample {
+            return 0;
+        }
+
+        let used_bytes = self.used.read_ahead_bytes;
+        let held_bytes = own.usage.read_ahead_bytes;
+        let share = self.share(KEPT_RECORDS_MEMORY_PERCENT, used_bytes, held_bytes);
+        share.free_bytes()
     }
 
     /// Whether an index may grow while those of fair and replacing topics stay within `percent`.

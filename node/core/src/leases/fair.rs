@@ -4,7 +4,7 @@
 //! Here the owner reads the keys to the log's end, and puts each due job into its key's
 //! [line](super::lines). The next delivery goes to the key with the fewest leases, and among equals
 //! to the one that has waited longest. Simple rotation would let a key with slow jobs collect all
-//! workers.
+//! workers. [`crate::turns`] extends that rule across partitions.
 //!
 //! Retries and delayed jobs wait by due time, as in every topic. Once due they move to the table's
 //! `behind` set and [join their line](super::lining_up). Left where they were, the first due job of
@@ -19,13 +19,17 @@
 //! - A key that is at its bound gets no reservation, except for a redrive.
 //! - The first job of a key without leases waits for at most one delivery of each other key.
 //! - The index has no gap among the fresh records, and goes on whenever no line has a job.
+//! - An answer has its records in the order of their turns. So each key's jobs keep their order,
+//!   and an answer that is cut short loses the latest turns.
 //!
-//! `node/sim/src/fairness.rs` checks all three.
+//! `node/sim/src/fairness.rs` checks the first three, and `tests/fair.rs` the last.
 
-use super::lines::KeyLines;
+use super::Readiness;
+use super::lines::{KeyLines, NextInTurn, Stage};
 use super::{DeliveryPolicy, Job, LeaseTable, OffsetRange};
 use crate::defaults::RETRIES_IN_ROW_MAX;
 use crate::ids::{MonoMs, Offset};
+use crate::turns::Offer;
 use alloc::vec::Vec;
 
 impl LeaseTable {
@@ -52,7 +56,7 @@ impl LeaseTable {
     }
 
     /// The due job or the fresh record below `hwm` that is next, if the table's limits allow one.
-    pub(super) fn offset_in_turn(&self, hwm: Offset) -> Option<Offset> {
+    pub(super) fn next_in_turn(&self, hwm: Offset) -> Option<NextInTurn> {
         let lines = self.lines.as_deref()?;
         if self.room() == 0 || !self.is_authoritative() || self.lacks_lease_keys(lines) {
             return None;
@@ -63,18 +67,61 @@ impl LeaseTable {
             Some(_) => 1,
             None => RETRIES_IN_ROW_MAX,
         };
-        lines.next_offset(self.policy.key_max_leases, due_in_row_max, hwm)
+        lines.next_in_turn(self.policy.key_max_leases, due_in_row_max, hwm)
+    }
+
+    /// What a fair topic's partition tells consumes, if it has this readiness.
+    pub fn offer(&self, readiness: Readiness, now: MonoMs, hwm: Offset) -> Option<Offer> {
+        let lines = self.lines.as_deref()?;
+        let level = match readiness {
+            Readiness::Empty | Readiness::Blocked => return None,
+            // Only a consume makes the owner read the key of a due job, which may have no lease.
+            Readiness::Ready if !self.has_unlined_job(now) => self.next_in_turn(hwm)?.level,
+            Readiness::Ready | Readiness::Unindexed => 0,
+        };
+
+        let keys = u32::try_from(lines.waiting_key_count()).unwrap_or(u32::MAX);
+        Some(Offer {
+            level,
+            keys: keys.max(1),
+        })
+    }
+
+    /// Runs `reserve` so that it takes only jobs whose key has at most `ceiling` leases.
+    pub fn with_turn_ceiling<T>(
+        &mut self,
+        ceiling: Option<u32>,
+        reserve: impl FnOnce(&mut Self) -> T,
+    ) -> T {
+        assert_eq!(self.turn_ceiling, None, "a ceiling lasts for one call");
+
+        self.turn_ceiling = ceiling;
+        let reserved = reserve(self);
+        self.turn_ceiling = None;
+        reserved
+    }
+
+    /// Whether a job could be delivered, but for this ceiling.
+    pub fn is_above_ceiling(&self, ceiling: Option<u32>, hwm: Offset) -> bool {
+        ceiling.is_some_and(|ceiling| {
+            self.next_in_turn(hwm)
+                .is_some_and(|next| next.level > ceiling)
+        })
     }
 
     fn job_in_turn(&self, now: MonoMs, hwm: Offset) -> Option<Job> {
-        let offset = self.offset_in_turn(hwm)?;
+        let NextInTurn { offset, level } = self.next_in_turn(hwm)?;
+        if self.turn_ceiling.is_some_and(|ceiling| level > ceiling) {
+            return None;
+        }
+
         let due = self.behind.get(offset).copied();
         Some(due.unwrap_or(Job::fresh(offset, now)))
     }
 
     fn take_turn(&mut self, job: Job) {
         if let Some(lines) = &mut self.lines {
-            lines.count_turn(job.offset);
+            lines.count_turn(job.offset, job.was_delivered());
         }
 
         if self.take_job(job.offset).is_none() {
@@ -114,7 +161,7 @@ impl LeaseTable {
             }
         }
 
-        ranges_in_turn(reserved)
+        OffsetRange::from_sorted_offsets(reserved)
     }
 
     /// As [`Self::reserve_ahead`], by the turns of the keys. It stops at the first retry.
@@ -134,7 +181,7 @@ impl LeaseTable {
             reserved.push(job.offset);
         }
 
-        ranges_in_turn(reserved)
+        OffsetRange::from_sorted_offsets(reserved)
     }
 
     /// The due jobs whose keys are at their bound.
@@ -143,30 +190,18 @@ impl LeaseTable {
         bound.map_or(0, |bound| lines.waiting_count_at(bound))
     }
 
-    /// Whether a record waits for its first delivery, and is not known to be delayed.
-    pub fn is_fresh(&self, offset: Offset) -> bool {
-        self.unseen.contains(offset)
-    }
-}
-
-/// Merges offsets into ranges, so that neighbours share a read. The ranges stay in the order of
-/// their first turns. A response that is cut short by its size would otherwise always lose the
-/// quiet key, whose record is the newest.
-fn ranges_in_turn(reserved: Vec<Offset>) -> Vec<OffsetRange> {
-    let mut by_offset: Vec<(Offset, usize)> = reserved.into_iter().zip(0..).collect();
-    by_offset.sort_unstable();
-
-    let mut ranges: Vec<(usize, OffsetRange)> = Vec::new();
-    for (offset, turn) in by_offset {
-        match ranges.last_mut() {
-            Some((first_turn, range)) if range.to == offset => {
-                *first_turn = turn.min(*first_turn);
-                range.to = offset.plus(1);
-            }
-            _ => ranges.push((turn, OffsetRange::single_offset(offset))),
-        }
+    /// The number of keys that have a due job in their line.
+    pub fn waiting_key_count(&self) -> usize {
+        self.lines.as_deref().map_or(0, KeyLines::waiting_key_count)
     }
 
-    ranges.sort_unstable();
-    ranges.into_iter().map(|(_, range)| range).collect()
+    /// The records of a range that are reserved, or about among the next `turns` jobs of their key.
+    pub fn offsets_needed_soon(&self, range: OffsetRange, turns: usize) -> Vec<Offset> {
+        let lines = self.lines.iter();
+        let soon = lines.flat_map(|lines| lines.soon_within(range, turns));
+
+        let needed = soon
+            .filter(|(offset, stage)| *stage != Stage::Held || self.held[offset].since.is_none());
+        needed.map(|(offset, _)| offset).collect()
+    }
 }

@@ -296,6 +296,11 @@ impl LeaseTable {
             job.reason = self.adopt_reason(snapshot.reason, reasons);
         }
 
+        // The target of a move may have given the record a line, which only a due job needs.
+        if snapshot.held_ms.is_none() && due_in_ms > 0 {
+            self.leave_line(job.offset);
+        }
+
         if let Some(held_ms) = snapshot.held_ms {
             let held_ms = held_ms.saturating_add(age_ms);
             self.insert_lease(job, MonoMs(now.0.saturating_sub(held_ms)));
@@ -316,7 +321,8 @@ impl LeaseTable {
     /// A log can be shorter than its table, as after a forced promotion. New records then reuse the
     /// missing offsets. They would never be delivered if they inherited the old acks.
     pub fn truncate_to(&mut self, end: Offset) {
-        if self.keys.is_indexed(end) || self.lines.is_some() {
+        let has_later_lines = self.lines.as_ref().is_some_and(|lines| !lines.ends_by(end));
+        if self.keys.is_indexed(end) || has_later_lines {
             self.forget_keys();
         }
 

@@ -71,6 +71,18 @@ impl Entries {
             Some(Offset(first + index))
         })
     }
+
+    fn within(&self, range: OffsetRange) -> impl Iterator<Item = (Offset, Entry)> {
+        let chunks = self.0.range(range.from.0 / CHUNK_RECORDS..);
+        let slots = chunks.flat_map(|(number, chunk)| {
+            let offsets = (number * CHUNK_RECORDS..).map(Offset);
+            offsets.zip(chunk.iter())
+        });
+
+        let slots = slots.skip_while(move |(offset, _)| *offset < range.from);
+        let slots = slots.take_while(move |(offset, _)| *offset < range.to);
+        slots.filter_map(|(offset, entry)| Some((offset, (*entry)?)))
+    }
 }
 
 /// The records of one line that wait in one stage, in the order of their arrival.
@@ -91,6 +103,18 @@ impl Queue {
             Some(last) if last.to == offset => last.to = offset.plus(1),
             _ => self.ranges.push_back(OffsetRange::single_offset(offset)),
         }
+    }
+
+    /// Whether a record is about among the first `count`, in a queue that is in offset order.
+    fn is_among_first(&self, offset: Offset, count: usize) -> bool {
+        if self.record_count <= count {
+            return true;
+        }
+
+        let index = self.ranges.partition_point(|range| range.to <= offset);
+        let before_range = index * self.record_count / self.ranges.len();
+        let within_range = offset.0.saturating_sub(self.ranges[index].from.0);
+        before_range as u64 + within_range < count as u64
     }
 
     /// Notes that a record has left. `is_waiting` tells which ones have not.
@@ -132,7 +156,7 @@ struct Line {
     entry_count: usize,
     fresh: Queue,
     due: Queue,
-    /// How many consecutive due jobs have overtaken a fresh record.
+    /// How many consecutive retries have overtaken a fresh record.
     due_in_row: u8,
 }
 
@@ -159,6 +183,14 @@ impl Line {
             false => fresh.or(due),
         }
     }
+}
+
+/// The record whose turn it is.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct NextInTurn {
+    pub(super) offset: Offset,
+    /// The leases of its key.
+    pub(super) level: u32,
 }
 
 /// The lines of one partition. Records without a key share one line, which has no bound.
@@ -219,14 +251,44 @@ impl KeyLines {
         keyed.map(|line| line.waiting_count() as u64).sum()
     }
 
+    pub(super) fn waiting_key_count(&self) -> usize {
+        self.turns.len()
+    }
+
+    /// Whether the index has neither passed this offset, nor an entry from there on.
+    pub(super) fn ends_by(&self, end: Offset) -> bool {
+        self.end <= end && self.entries.first_from(end).is_none()
+    }
+
+    /// The records of a range that are among the next `turns` of their key, or have a job.
+    pub(super) fn soon_within(
+        &self,
+        range: OffsetRange,
+        turns: usize,
+    ) -> impl Iterator<Item = (Offset, Stage)> {
+        let is_soon = move |(offset, entry): &(Offset, Entry)| match entry.stage {
+            Stage::Fresh => self.lines[&entry.line].fresh.is_among_first(*offset, turns),
+            Stage::Due | Stage::Returned => turns > 0,
+            Stage::Held => true,
+        };
+        let soon = self.entries.within(range).filter(is_soon);
+        soon.map(|(offset, entry)| (offset, entry.stage))
+    }
+
     /// The next record of the first line that is below the bound. A fresh one lies below `end`.
-    pub(super) fn next_offset(
+    pub(super) fn next_in_turn(
         &self,
         bound: Option<u32>,
         due_in_row_max: u8,
         end: Offset,
-    ) -> Option<Offset> {
-        let next_of = |id: &LineId| self.lines[id].next_offset(due_in_row_max, end);
+    ) -> Option<NextInTurn> {
+        let next_of = |id: &LineId| {
+            let line = &self.lines[id];
+            Some(NextInTurn {
+                offset: line.next_offset(due_in_row_max, end)?,
+                level: line.rank.leases,
+            })
+        };
         let has_room = |(rank, _): &&(Rank, LineId)| bound.is_none_or(|bound| rank.leases < bound);
 
         let mut eligible = self.turns.iter().take_while(has_room);
@@ -235,14 +297,15 @@ impl KeyLines {
     }
 
     /// Sends the line of a record that is about to be reserved behind its equals.
-    pub(super) fn count_turn(&mut self, offset: Offset) {
+    pub(super) fn count_turn(&mut self, offset: Offset, is_retry: bool) {
         let entry = self.entries.get(offset).expect("the record is in a line");
         let line = self
             .lines
             .get_mut(&entry.line)
             .expect("an entry has its line");
 
-        let has_overtaken = entry.stage == Stage::Due && line.fresh.record_count > 0;
+        // A record that an answer had no room for is due too, and must keep its place in its key.
+        let has_overtaken = is_retry && line.fresh.record_count > 0;
         line.due_in_row = match has_overtaken {
             true => line.due_in_row.saturating_add(1),
             false => 0,

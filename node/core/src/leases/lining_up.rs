@@ -53,7 +53,7 @@ impl LeaseTable {
 
     fn has_job_in_turn(&self, lines: &KeyLines) -> bool {
         lines
-            .next_offset(self.policy.key_max_leases, 1, END)
+            .next_in_turn(self.policy.key_max_leases, 1, END)
             .is_some()
     }
 

@@ -18,8 +18,11 @@
 //! ```
 //!
 //! Updates tell of a key's ack before its next lease, so only the runs of a FIFO queue normally
-//! reach the last row. Such a queue keeps its summaries, and indexes them after the handover. So
-//! does a fair topic, which can deliver before it knows all its keys.
+//! reach the last row. Such a queue keeps its summaries, and indexes them after the handover.
+//!
+//! A fair topic's standby fills its [lines](super::lines) in the same way. A job that is not due
+//! gets no entry there, or loses it with its snapshot. If the source then leases it, the new owner
+//! [reads its key](super::lining_up) from the log, as after a restart.
 //!
 //! # Invariants
 //!
@@ -97,7 +100,7 @@ impl PreparedKeys {
         clock: ClockSnapshot,
         max: usize,
     ) -> bool {
-        if leases.policy.runs || leases.policy.takes_turns() {
+        if leases.policy.runs {
             let frontier = leases.ack_frontier();
             let is_done = |summary: &mut KeySummary| summary.offset < frontier;
             let done = core::iter::from_fn(|| self.summaries.pop_front_if(is_done));
@@ -105,7 +108,7 @@ impl PreparedKeys {
         }
 
         self.index_while(leases, clock, max, |leases, summary| {
-            !leases.is_delivered_behind_head(summary)
+            !leases.policy.ordered || !leases.is_delivered_behind_head(summary)
         })
     }
 

@@ -49,7 +49,9 @@ impl LeaseTable {
             return (Readiness::Empty, None);
         }
         let awaits_replacements = self.awaits_replacements(hwm);
-        if self.has_undelayed_record(hwm) && !awaits_replacements {
+        let is_ready = self.has_undelayed_record(hwm) && !awaits_replacements;
+        // A job that falls due changes the offer of a fair partition, even if that is ready.
+        if is_ready && self.lines.is_none() {
             return (Readiness::Ready, None);
         }
 
@@ -70,7 +72,7 @@ impl LeaseTable {
 
         // In a fair topic, a due job may turn out to wait for its key.
         let goes_when_due = self.lines.is_none() && !awaits_replacements;
-        let readiness = if goes_when_due && self.next_due_job(now).is_some() {
+        let readiness = if is_ready || (goes_when_due && self.next_due_job(now).is_some()) {
             Readiness::Ready
         } else if self.has_keys_to_index(now, hwm) {
             Readiness::Unindexed

@@ -24,7 +24,7 @@ use alloc::vec::Vec;
 
 impl LeaseTable {
     /// Reserves up to `max` records for delivery, and returns their ranges. Those are in offset
-    /// order, unless the topic is fair.
+    /// order, or in a fair topic in the order of their turns.
     ///
     /// Due retries and scheduled records are chosen first, longest overdue first. Fresh records
     /// below `hwm` fill the rest. After too many retries in a row, a new record goes first.

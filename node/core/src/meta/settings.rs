@@ -147,6 +147,11 @@ impl TopicSettings {
     pub const fn pins_keys(&self) -> bool {
         self.ordered || self.key_max_leases.is_some()
     }
+
+    /// Whether the topic's keys take turns, which a bound implies.
+    pub const fn takes_turns(&self) -> bool {
+        self.fair || self.key_max_leases.is_some()
+    }
 }
 
 /// How long a failed record waits: `min_ms` after its first delivery, and twice as long after each

@@ -13,7 +13,7 @@ use narad_base::boards::PollRight;
 use narad_base::messages::{LeaseRequest, ShardConsumerRequest};
 use narad_base::task;
 use narad_core::ids::{PartitionKey, ShardIndex};
-use narad_core::waiters::Waiter;
+use narad_core::waiters::{self, Waiter};
 use narad_wire::error::WireFault;
 use std::pin::pin;
 use std::rc::Rc;
@@ -29,11 +29,36 @@ pub async fn lease(
     memory: impl Sized + 'static,
 ) -> Result<LeasedRecords, WireFault> {
     let shard = shard.clone();
+    let leasing = async move |caller| lease_from_shards(&shard, request, poll_right, caller).await;
+    finish_leasing(leasing, memory).await
+}
+
+/// As [`lease`], from one partition whose shard is known.
+pub(super) async fn lease_from_partition(
+    shard: &Rc<Shard>,
+    request: LeaseRequest,
+    at: waiters::PollRight,
+    memory: impl Sized + 'static,
+) -> Result<LeasedRecords, WireFault> {
+    let shard = shard.clone();
+    let request = LeaseRequest {
+        partition: Some(at.partition),
+        ..request
+    };
+    let leasing = async move |caller| lease_from_shard(&shard, at.owner, request, &caller).await;
+    finish_leasing(leasing, memory).await
+}
+
+/// Runs `leasing` to its end. Its argument tells whether the consumer is still there.
+async fn finish_leasing(
+    leasing: impl AsyncFnOnce(Weak<()>) -> Result<LeasedRecords, WireFault> + 'static,
+    memory: impl Sized + 'static,
+) -> Result<LeasedRecords, WireFault> {
     let is_waiting = Arc::new(());
     let caller = Arc::downgrade(&is_waiting);
     task::finish_even_if_cancelled("a consume", async move {
         let _memory = memory;
-        lease_from_shards(&shard, request, poll_right, caller).await
+        leasing(caller).await
     })
     .await
 }

@@ -8,6 +8,7 @@ use super::{ConsumeRouter, LeasedRecords};
 use crate::consumers::guard::LeaseGuard;
 use crate::consumers::hedge::first_nonempty_response;
 use crate::consumers::polls::{RemotePollWaiter, SharedRemotePolls};
+use crate::consumers::remote_schedule::RemotePollSchedule;
 use crate::consumers::watcher;
 use crate::limits::{
     LATE_POLL_KEPT_MS, PEER_CALL_TIMEOUT_MS, REMOTE_LONG_POLL_MS, REMOTE_POLL_HEDGE_MS,
@@ -24,10 +25,10 @@ use narad_base::clock::mono_ms;
 use narad_base::messages::LeaseRequest;
 use narad_base::task;
 use narad_core::ids::NodeId;
-use narad_core::meta::{Member, MetaState};
+use narad_core::meta::{Member, MetaState, Topic};
 use narad_core::suspicion::{Suspects, Suspicion};
 use narad_wire::error::{WireError, WireFault};
-use std::cell::LazyCell;
+use std::cell::{LazyCell, RefCell};
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::rc::Rc;
@@ -41,8 +42,21 @@ pub(super) type RemotePollKey = (NodeId, LeaseRequest);
 /// The consume requests that one shard has outstanding at other nodes.
 pub(super) type RemotePolls = SharedRemotePolls<RemotePollKey, LeasedRecords>;
 
+/// A ceiling changes from call to call, so with it a late answer would hardly ever be used.
 fn key(member: &Member, request: &LeaseRequest) -> RemotePollKey {
-    (member.id.clone(), *request)
+    let request = LeaseRequest {
+        turn_ceiling: None,
+        ..*request
+    };
+    (member.id.clone(), request)
+}
+
+/// A late answer goes to the next equal request, so windows are rounded to a few sizes.
+pub(super) fn with_rounded_ahead(request: &LeaseRequest) -> LeaseRequest {
+    LeaseRequest {
+        ahead: request.ahead.checked_ilog2().map_or(0, |bits| 1 << bits),
+        ..*request
+    }
 }
 
 fn line_key(request: &LeaseRequest, user: Option<&str>) -> LineKey {
@@ -72,7 +86,7 @@ fn other_owners<'a>(
 }
 
 /// The other living owners, from a random one on.
-fn living_owners(shard: &Shard, request: &LeaseRequest) -> Vec<Arc<Member>> {
+pub(super) fn living_owners(shard: &Shard, request: &LeaseRequest) -> Vec<Arc<Member>> {
     let state = shard.applied_metadata();
     let ids: BTreeSet<_> = other_owners(&state, &shard.ctx.id, request).collect();
     let mut members: Vec<_> = ids
@@ -86,6 +100,57 @@ fn living_owners(shard: &Shard, request: &LeaseRequest) -> Vec<Arc<Member>> {
     let first = rand::random_range(0..members.len().max(1));
     members.rotate_left(first);
     members
+}
+
+/// Has the owner watch the topic. One that cannot read is polled on, which keeps its error fresh.
+fn watch(shard: &Rc<Shard>, owner: &NodeId, request: &LeaseRequest) {
+    let signals = shard.topic_signals(request.topic);
+    let asked = (request.partition, owner.clone());
+    let error = signals.board.remote_errors.recent_error(&asked, mono_ms());
+    if error.is_none() && !request.redrive {
+        watcher::watch(shard, owner, (request.topic, request.partition));
+    }
+}
+
+/// Polls another node once, and notes what its answer tells about it.
+async fn call_owner(
+    shard: &Rc<Shard>,
+    schedule: &RefCell<RemotePollSchedule>,
+    (member, topic): (&Member, &Topic),
+    request: &LeaseRequest,
+    wait_ms: u32,
+) -> Result<LeasedRecords, WireError> {
+    let polled_at = Instant::now();
+    let began = mono_ms();
+    let name = topic.name.as_str();
+    let timeout = Duration::from_millis(u64::from(wait_ms) + LATE_POLL_KEPT_MS);
+    let answer = peers::forward_consume(&shard.pool, member, name, request, wait_ms, timeout).await;
+
+    let now = mono_ms();
+    let mut schedule = schedule.borrow_mut();
+    if wait_ms == 0 && answer.is_ok() {
+        schedule.note_round_trip(&member.id, now.since(began));
+    }
+    if request.turn_ceiling.is_some() {
+        let level = schedule.level(topic.id, &member.id);
+        match &answer {
+            Ok(answer) => level.note_answer(answer.offer, began, now),
+            Err(_) => level.note_silence(now),
+        }
+    }
+    drop(schedule);
+
+    let answer = answer?;
+    if request.turn_ceiling.is_some() && answer.offer.is_none() {
+        watch(shard, &member.id, request);
+    }
+    Ok(LeasedRecords {
+        topic: topic.id,
+        guard: LeaseGuard::new(shard, topic.id, &answer.records, answer.receipt),
+        records: answer.records,
+        offer: None,
+        polled_at: Some(polled_at),
+    })
 }
 
 /// Tells the waiting consumers of the topics that a change of the metadata concerns, and no others.
@@ -110,31 +175,23 @@ pub async fn announce_owner_changes(shard: Rc<Shard>) {
 impl ConsumeRouter {
     /// While the owner watches the topic and has no records, a channel that closes when it may.
     /// A redrive always polls, since it takes records that wake nobody.
-    fn quiet(&self, owner: &Member, request: &LeaseRequest) -> Option<watch::Receiver<()>> {
+    pub(super) fn quiet(
+        &self,
+        owner: &Member,
+        request: &LeaseRequest,
+    ) -> Option<watch::Receiver<()>> {
         let watches = Some(&self.shard.ctx.watches).filter(|_| !request.redrive)?;
         watches.quiet(&owner.id, (request.topic, request.partition))
     }
 
-    /// Has the owner watch the topic. One that cannot read is polled on, which keeps its error
-    /// fresh.
-    fn watch(&self, owner: &NodeId, request: &LeaseRequest) {
-        let signals = self.shard.topic_signals(request.topic);
-        let asked = (request.partition, owner.clone());
-        let error = signals.board.remote_errors.recent_error(&asked, mono_ms());
-        if error.is_none() && !request.redrive {
-            watcher::watch(&self.shard, owner, (request.topic, request.partition));
-        }
-    }
-
     /// Polls another node, in a task of its own. The poll of a silent one ends empty at once.
-    fn start_poll(
+    pub(super) fn start_poll(
         &self,
         member: Arc<Member>,
         request: &LeaseRequest,
         wait_ms: u32,
     ) -> RemotePollWaiter<RemotePollKey, LeasedRecords> {
-        let began = Instant::now();
-        let deadline = began + Duration::from_millis(u64::from(wait_ms));
+        let deadline = Instant::now() + Duration::from_millis(u64::from(wait_ms));
         let (poll, completer) = self.polls.register_poll(key(&member, request), deadline);
 
         let shard = self.shard.clone();
@@ -147,26 +204,14 @@ impl ConsumeRouter {
                 return;
             };
 
-            let mut response = pin!(async {
-                let name = topic.name.as_str();
-                let timeout = Duration::from_millis(u64::from(wait_ms) + LATE_POLL_KEPT_MS);
-                let (records, receipt) =
-                    peers::forward_consume(&shard.pool, &member, name, &request, wait_ms, timeout)
-                        .await?;
-                if wait_ms == 0 {
-                    let elapsed_ms = began.elapsed().as_millis() as u64;
-                    remote_schedule
-                        .borrow_mut()
-                        .note_round_trip(&member.id, elapsed_ms);
-                }
-
-                Ok::<_, WireError>(LeasedRecords {
-                    topic: request.topic,
-                    guard: LeaseGuard::new(&shard, request.topic, &records, receipt),
-                    records,
-                    polled_at: Some(began),
-                })
-            });
+            let asked = (&*member, &*topic);
+            let mut response = pin!(call_owner(
+                &shard,
+                &remote_schedule,
+                asked,
+                &request,
+                wait_ms
+            ));
 
             let patience = pin!(sleep_ms(u64::from(wait_ms) + PEER_CALL_TIMEOUT_MS));
             let fault = match select(response.as_mut(), patience).await {
@@ -287,6 +332,18 @@ impl ConsumeRouter {
         self.short_poll(request, wait_ms > 0, is_idle).await
     }
 
+    /// The records that an owner has sent for an equal request, after its consumer had gone on.
+    pub(super) fn take_late_answer(
+        &self,
+        owners: &[Arc<Member>],
+        request: &LeaseRequest,
+    ) -> Option<LeasedRecords> {
+        owners.iter().find_map(|owner| {
+            let take = |request| self.polls.take_cached_result(&key(owner, &request));
+            take(with_rounded_ahead(request)).or_else(|| take(request.without_ahead()))
+        })
+    }
+
     /// A caller that `will_long_poll` next waits only briefly, and skips owners that have a standby
     /// poll. For any other caller, every owner that is not silent is polled before an empty result
     /// is returned.
@@ -299,20 +356,12 @@ impl ConsumeRouter {
         self.remote_schedule.borrow_mut().reset(request.topic);
         let mut owners = living_owners(&self.shard, request);
 
-        // A late answer goes to the next equal request, so windows are rounded to a few sizes.
-        let request_without_ahead = &request.without_ahead();
-        let request = &LeaseRequest {
-            ahead: request.ahead.checked_ilog2().map_or(0, |bits| 1 << bits),
-            ..*request
-        };
-        let take_cached = |member: &Arc<Member>| {
-            let take = |request| self.polls.take_cached_result(&key(member, request));
-            take(request).or_else(|| take(request_without_ahead))
-        };
-        if let Some(leased) = owners.iter().find_map(take_cached) {
+        if let Some(leased) = self.take_late_answer(&owners, request) {
             return Some(leased);
         }
 
+        let request_without_ahead = &request.without_ahead();
+        let request = &with_rounded_ahead(request);
         let suspects = self.shard.pool.suspects();
         owners.retain(|owner| !suspects.is_silent(&owner.id) && !is_idle(owner));
 
@@ -434,7 +483,7 @@ impl ConsumeRouter {
         let key = key(&member, request);
         // With many polls under way, the topic is watched without being polled first.
         if self.polls.awaited_count() >= REMOTE_POLLS_BEFORE_WATCH_MAX {
-            self.watch(&member.id, request);
+            watch(&self.shard, &member.id, request);
         }
 
         // A standby poll may take the next records before the watch sees them.
@@ -464,7 +513,7 @@ impl ConsumeRouter {
         let leased = poll.await;
         if leased.is_none() {
             glommio::timer::sleep(deadline.saturating_duration_since(Instant::now())).await;
-            self.watch(&key.0, request);
+            watch(&self.shard, &key.0, request);
         }
         (key.0, leased)
     }

@@ -4,6 +4,7 @@
 use crate::limits::REMOTE_POLL_HEDGE_MS;
 use narad_core::ids::{MonoMs, NodeId, TopicId};
 use narad_core::suspicion::{ROUND_TRIP_MAX_MS, RoundTrip};
+use narad_core::turns::OwnerLevel;
 use std::collections::BTreeMap;
 
 /// One in this many consume requests tries other owners first, and as many try another shard first.
@@ -35,6 +36,8 @@ struct TopicSchedule {
     rest_until: MonoMs,
     /// Until then, only sparse consumes try the other owners first.
     sparse_only_until: MonoMs,
+    /// In a fair topic, what each other owner has last told.
+    levels: BTreeMap<NodeId, OwnerLevel>,
 }
 
 /// When each topic's other owners go first, and how long they take to answer.
@@ -46,6 +49,21 @@ pub(super) struct RemotePollSchedule {
 }
 
 impl RemotePollSchedule {
+    /// Notes that a consume begins or ends now, and returns whether it is sparse.
+    pub(super) fn note_consume(&mut self, topic: TopicId, now: MonoMs) -> bool {
+        if self.topics.len() + self.round_trips.len() > ENTRIES_MAX {
+            *self = Self::default();
+        }
+
+        let previous = self.topics.entry(topic).or_default().latest.replace(now);
+        previous.is_some_and(|previous| now.since(previous) >= SPARSE_GAP_MS)
+    }
+
+    pub(super) fn level(&mut self, topic: TopicId, owner: &NodeId) -> &mut OwnerLevel {
+        let levels = &mut self.topics.entry(topic).or_default().levels;
+        levels.entry(owner.clone()).or_default()
+    }
+
     /// Counts a consume request, and returns whether it should try the other owners first.
     pub(super) fn count_and_check_due(
         &mut self,
@@ -53,13 +71,8 @@ impl RemotePollSchedule {
         now: MonoMs,
         other_owner_count: impl FnOnce() -> usize,
     ) -> bool {
-        if self.topics.len() + self.round_trips.len() > ENTRIES_MAX {
-            *self = Self::default();
-        }
-
+        let is_sparse = self.note_consume(topic, now);
         let schedule = self.topics.entry(topic).or_default();
-        let previous = schedule.latest.replace(now);
-        let is_sparse = previous.is_some_and(|previous| now.since(previous) >= SPARSE_GAP_MS);
         schedule.count = (schedule.count + 1) % CONSUMES_PER_REMOTE_POLL;
 
         let is_due = now >= schedule.rest_until

@@ -46,6 +46,7 @@ struct ReservedRuns<'a> {
 impl Drop for ReservedRuns<'_> {
     fn drop(&mut self) {
         for run in self.runs.iter_mut().filter(|run| run.from < run.to) {
+            self.partition.drop_kept_if_out_of_room(*run);
             self.partition.give_back(run, mono_ms());
         }
         self.partition.on_lease_table_changed();
@@ -90,7 +91,13 @@ impl Partition {
 
             let has_advanced =
                 taken.has_deferred || taken.has_skipped || has_indexed || has_reviewed;
-            if !has_advanced || !taken.delivered.is_empty() {
+            // Another source has keys whose turn has come, so the consume need not wait here.
+            let is_refused = || {
+                self.leases
+                    .borrow()
+                    .is_above_ceiling(request.turn_ceiling, end)
+            };
+            if !has_advanced || !taken.delivered.is_empty() || is_refused() {
                 return taken.delivered;
             }
             // The records were not due. Reading ahead finds the next ready one with few reads.
@@ -145,8 +152,10 @@ impl Partition {
         };
         let mut taken = Taken::default();
         let mut bytes = 0usize;
-        for run in &mut reserved.runs {
-            while run.from < run.to {
+        for index in 0..reserved.runs.len() {
+            while let runs @ [run, ..] = &reserved.runs[index..]
+                && run.from < run.to
+            {
                 // At least one record is delivered, even if it exceeds the limits.
                 let has_records = !taken.delivered.is_empty();
                 if has_records && (bytes >= request.max_bytes || mono_ms() >= answer_by) {
@@ -155,10 +164,15 @@ impl Partition {
 
                 let count = usize::try_from(run.to.0 - run.from.0).unwrap_or(usize::MAX);
                 let bytes_left = request.max_bytes.saturating_sub(bytes).max(1);
-                let read = match takes_turns {
-                    true => Box::pin(self.read_for_turn(*run, bytes_left)).await,
-                    false => self.read_for_delivery(run.from, count, bytes_left).await,
+                let read = if !takes_turns {
+                    self.read_for_delivery(run.from, count, bytes_left).await
+                } else if let Some(batch) = self.delivery.kept.take_front(*run, bytes_left) {
+                    Ok(batch)
+                } else {
+                    Box::pin(self.read_for_turn(runs, bytes_left)).await
                 };
+
+                let run = &mut reserved.runs[index];
                 match read {
                     // The read made no progress. Dropping `reserved` gives the rest of the run
                     // back.
@@ -195,12 +209,13 @@ impl Partition {
         };
         let is_response_empty = !request.has_records;
         let mut leases = self.leases.borrow_mut();
-        let mut runs = reserve(&mut leases, now, hwm, max_records, is_response_empty);
-
-        if ahead > 0 {
-            leases.reserve_ahead(&mut runs, now, hwm, ahead);
-        }
-        runs
+        leases.with_turn_ceiling(request.turn_ceiling, |leases| {
+            let mut runs = reserve(leases, now, hwm, max_records, is_response_empty);
+            if ahead > 0 {
+                leases.reserve_ahead(&mut runs, now, hwm, ahead);
+            }
+            runs
+        })
     }
 
     /// Leases the records read from the front of a reserved offset range, and returns their bytes.

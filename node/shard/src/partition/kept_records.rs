@@ -1,36 +1,91 @@
-//! The records that a fair topic has read for later turns.
+//! The records that a fair topic has read for later turns. `turn_reads` decides which those are.
 //!
-//! Turns scatter the reads over the log, and each one fetches and verifies far more than one small
-//! job. So the log is read in aligned *windows*, and the records that still wait are kept. Reading
-//! only forwards from each job would leave ever smaller gaps, which cost a read each.
-//!
-//! Invariants: this only saves reads, since a stored record never changes. Its memory is bounded,
-//! and counts towards the share of the key indexes.
+//! Invariants: this only saves reads, since a stored record never changes. All memory that the
+//! records keep alive is counted, towards the share of the key indexes.
 
-use super::Partition;
-use crate::limits::{KEPT_RECORDS_MAX_BYTES, TURN_READ_BYTES, TURN_READ_RECORDS};
-use narad_base::clock::mono_ms;
 use narad_core::ids::Offset;
-use narad_core::leases::{JobState, LeaseTable, OffsetRange};
-use narad_storage::{ReadBatch, StorageError, StoredRecord};
+use narad_core::leases::{LeaseTable, OffsetRange};
+use narad_storage::{Batch, ReadBatch, StoredRecord};
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, VecDeque};
 
-/// What a kept record costs beside its own batch.
-const ENTRY_BYTES: u64 = 192;
+/// A record's place in its window. It is empty once the record is taken.
+type Slot = (Offset, Option<StoredRecord>);
+
+/// What a copied record costs beside its content: its slot, its batch and two allocations.
+pub(super) const COPY_OVERHEAD_BYTES: u64 = (size_of::<Slot>() + size_of::<Batch>() + 64) as u64;
+/// A window with its share of the tree.
+const WINDOW_BYTES: u64 = 2 * size_of::<(Offset, Window)>() as u64;
+
+/// The records that are kept of one read.
+struct Window {
+    /// In offset order. The first one is never empty.
+    slots: VecDeque<Slot>,
+    /// Whether each record has memory of its own, which is freed when it is taken.
+    has_copies: bool,
+    bytes: u64,
+}
+
+fn copy_bytes(record: &StoredRecord) -> u64 {
+    record.bytes() as u64 + COPY_OVERHEAD_BYTES - size_of::<Slot>() as u64
+}
+
+impl Window {
+    /// A record keeps its whole frame in memory. So the records are copied, unless they are most of
+    /// their frames.
+    fn new(records: Vec<(Offset, StoredRecord)>) -> Self {
+        let frames = records.chunk_by(|(_, one), (_, next)| one.shares_memory_with(next));
+        let frame_bytes: u64 = frames.map(|frame| frame[0].1.retained_bytes() as u64).sum();
+        let copied_bytes: u64 = records.iter().map(|(_, record)| copy_bytes(record)).sum();
+        let has_copies = 4 * copied_bytes < 3 * frame_bytes;
+
+        let keep = |(offset, record): (Offset, StoredRecord)| match has_copies {
+            true => (offset, Some(record.detached())),
+            false => (offset, Some(record)),
+        };
+        let mut slots = VecDeque::from_iter(records.into_iter().map(keep));
+        slots.shrink_to_fit();
+
+        let slot_bytes = (slots.len() * size_of::<Slot>()) as u64;
+        let record_bytes = if has_copies {
+            copied_bytes
+        } else {
+            frame_bytes
+        };
+        Self {
+            slots,
+            has_copies,
+            bytes: WINDOW_BYTES + slot_bytes + record_bytes,
+        }
+    }
+
+    fn index_of(&self, offset: Offset) -> Option<usize> {
+        let found = self.slots.binary_search_by_key(&offset, |(at, _)| *at);
+        found.ok().filter(|index| self.slots[*index].1.is_some())
+    }
+
+    fn take(&mut self, offset: Offset) -> Option<StoredRecord> {
+        let index = self.index_of(offset)?;
+        let record = self.slots[index].1.take()?;
+
+        while self.slots.front().is_some_and(|(_, left)| left.is_none()) {
+            self.slots.pop_front();
+        }
+        if self.slots.is_empty() {
+            self.bytes = 0;
+        } else if self.has_copies {
+            self.bytes -= copy_bytes(&record);
+        }
+        Some(record)
+    }
+}
 
 /// The kept records of one partition.
 #[derive(Default)]
 pub(crate) struct KeptRecords {
-    records: RefCell<BTreeMap<Offset, StoredRecord>>,
+    /// By the offset at which their read began. They do not overlap.
+    windows: RefCell<BTreeMap<Offset, Window>>,
     bytes: Cell<u64>,
-    /// The records of a window, going by the size of the last ones; 0 before the first read.
-    window_records: Cell<u64>,
-}
-
-fn cost_bytes(record: &StoredRecord) -> u64 {
-    record.retained_bytes() as u64 + ENTRY_BYTES
 }
 
 impl KeptRecords {
@@ -38,37 +93,50 @@ impl KeptRecords {
         self.bytes.get()
     }
 
-    fn keep(&self, offset: Offset, record: &StoredRecord) {
-        if let Entry::Vacant(entry) = self.records.borrow_mut().entry(offset) {
-            // Without a copy, the last record of a frame would keep the whole frame in memory.
-            let copy = StoredRecord::from(record.to_record());
-            self.bytes.update(|sum| sum + cost_bytes(&copy));
-            entry.insert(copy);
-        }
+    pub(super) fn contains(&self, offset: Offset) -> bool {
+        let windows = self.windows.borrow();
+        let window = windows.range(..=offset).next_back();
+        window.is_some_and(|(_, window)| window.index_of(offset).is_some())
     }
 
-    fn note_sizes(&self, batch: &ReadBatch) {
-        let bytes: usize = batch.records.iter().map(|(_, record)| record.bytes()).sum();
-        if let Some(mean_bytes) = bytes.checked_div(batch.records.len()) {
-            // A power of two keeps the windows in place while the sizes vary a little.
-            let fitting = (TURN_READ_BYTES / mean_bytes.max(1)).clamp(1, TURN_READ_RECORDS);
-            self.window_records.set(fitting.next_power_of_two() as u64);
+    /// Keeps these records of a range that was read, in place of those that were kept of it.
+    pub(super) fn replace(&self, read: OffsetRange, records: Vec<(Offset, StoredRecord)>) {
+        let mut windows = self.windows.borrow_mut();
+
+        let reaches_in =
+            |window: &Window| window.slots.back().is_some_and(|(at, _)| *at >= read.from);
+        while let Some((&from, window)) = windows.range(..read.to).next_back()
+            && reaches_in(window)
+        {
+            self.bytes.update(|sum| sum - window.bytes);
+            windows.remove(&from);
+        }
+
+        if !records.is_empty() {
+            let window = Window::new(records);
+            self.bytes.update(|sum| sum + window.bytes);
+
+            let replaced = windows.insert(read.from, window);
+            assert!(replaced.is_none(), "overlapping windows are gone");
         }
     }
 
     fn take(&self, offset: Offset) -> Option<StoredRecord> {
-        let record = self.records.borrow_mut().remove(&offset)?;
-        self.bytes.update(|sum| sum - cost_bytes(&record));
+        let mut windows = self.windows.borrow_mut();
+        let (&from, window) = windows.range_mut(..=offset).next_back()?;
+
+        let bytes_before = window.bytes;
+        let record = window.take(offset)?;
+        self.bytes.update(|sum| sum - (bytes_before - window.bytes));
+
+        if window.slots.is_empty() {
+            windows.remove(&from);
+        }
         Some(record)
     }
 
-    fn first_from(&self, from: Offset) -> Option<Offset> {
-        let records = self.records.borrow();
-        records.range(from..).next().map(|(offset, _)| *offset)
-    }
-
     /// Takes the kept records with which a range begins, as a read would return them.
-    fn take_front(&self, range: OffsetRange, max_bytes: usize) -> Option<ReadBatch> {
+    pub(crate) fn take_front(&self, range: OffsetRange, max_bytes: usize) -> Option<ReadBatch> {
         let mut batch = ReadBatch::default();
         let mut bytes = 0;
 
@@ -84,90 +152,84 @@ impl KeptRecords {
         (!batch.records.is_empty()).then_some(batch)
     }
 
+    /// Drops the records of a short range.
+    pub(super) fn drop_range(&self, range: OffsetRange) {
+        if self.bytes.get() > 0 {
+            (range.from.0..range.to.0).for_each(|offset| drop(self.take(Offset(offset))));
+        }
+    }
+
+    fn first_offset(&self) -> Option<Offset> {
+        let windows = self.windows.borrow();
+        let (_, window) = windows.first_key_value()?;
+        window.slots.front().map(|(offset, _)| *offset)
+    }
+
     /// Drops the first records while they are done, and all if the topic is no longer fair.
     pub(crate) fn drop_unwanted(&self, table: &LeaseTable) {
-        while let Some(first) = self.first_from(Offset(0))
+        while let Some(first) = self.first_offset()
             && (!table.policy().takes_turns() || table.is_done(first))
         {
-            self.take(first);
+            let taken = self.take(first);
+            assert!(taken.is_some(), "a window begins with a record");
         }
     }
 }
 
-impl Partition {
-    /// Reads the front of a reserved range of a fair topic.
-    pub(crate) async fn read_for_turn(
-        &self,
-        range: OffsetRange,
-        max_bytes: usize,
-    ) -> Result<ReadBatch, StorageError> {
-        let kept = &self.delivery.kept;
-        if let Some(batch) = kept.take_front(range, max_bytes) {
-            return Ok(batch);
-        }
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use narad_storage::Record;
+    use std::sync::Arc;
 
-        if let Some(window) = self.window_around(range) {
-            self.keep_window(window).await;
-            if let Some(batch) = kept.take_front(range, max_bytes) {
-                return Ok(batch);
-            }
-        }
+    const FRAME: OffsetRange = OffsetRange {
+        from: Offset(100),
+        to: Offset(200),
+    };
 
-        let next_kept = kept.first_from(range.from);
-        let end = next_kept.map_or(range.to, |next| next.min(range.to));
-        let count = usize::try_from(end.0 - range.from.0).unwrap_or(usize::MAX);
-        let batch = self.read_for_delivery(range.from, count, max_bytes).await?;
+    /// Keeps every `step`th record of a frame with 100 kB.
+    fn keep(kept: &KeptRecords, step: usize) {
+        let record = Record {
+            value: vec![7; 1_000],
+            ..Record::default()
+        };
+        let frame = Arc::new(Batch::from_iter([record.as_ref(); 100]));
 
-        kept.note_sizes(&batch);
-        Ok(batch)
+        let stored = |index| StoredRecord::new(&frame, index).unwrap();
+        let indexes = (0..100).step_by(step);
+        let records = indexes.map(|index| (FRAME.from.plus(index as u64), stored(index)));
+        kept.replace(FRAME, records.collect());
     }
 
-    /// The window in which a range begins, if it has other waiting records and there is room.
-    fn window_around(&self, range: OffsetRange) -> Option<OffsetRange> {
-        let kept = &self.delivery.kept;
-        let window_records = kept.window_records.get();
-        let range_records = range.to.0 - range.from.0;
+    #[test]
+    fn a_frame_that_is_kept_whole_counts_until_its_last_record_is_taken() {
+        let kept = KeptRecords::default();
+        keep(&kept, 1);
 
-        // The keys come first: records are kept only while the indexes are far from their limit.
-        let has_room = kept.memory_bytes() < KEPT_RECORDS_MAX_BYTES && self.may_keep_records();
-        if !has_room || range_records >= window_records {
-            return None;
-        }
+        assert_eq!(kept.take_front(FRAME, 99_000).unwrap().next, Offset(199));
+        assert!(kept.memory_bytes() > 100_000);
 
-        let from = Offset(range.from.0 - range.from.0 % window_records);
-        let to = from.plus(window_records).min(self.log.hwm());
-        let table = self.leases.borrow();
-        let first = table.first_unleased_unfinished_range(OffsetRange { from, to }, mono_ms());
-
-        let window = OffsetRange {
-            from: first.from,
-            to,
-        };
-        (table.unfinished_count_within(window) > range_records).then_some(window)
+        kept.drop_range(FRAME);
+        assert_eq!(kept.memory_bytes(), 0);
     }
 
-    /// A failure is ignored here. The read of the reserved range meets it again, and reports it.
-    async fn keep_window(&self, window: OffsetRange) {
-        let count = (window.to.0 - window.from.0) as usize;
-        let read = self.read_for_delivery(window.from, count, 4 * TURN_READ_BYTES);
-        let Ok(batch) = read.await else {
-            return;
-        };
+    #[test]
+    fn a_few_records_do_not_keep_their_frame() {
+        let kept = KeptRecords::default();
+        keep(&kept, 10);
 
-        let kept = &self.delivery.kept;
-        kept.note_sizes(&batch);
+        assert!(kept.memory_bytes() < 15_000);
+        assert!(kept.take(Offset(150)).unwrap().retained_bytes() < 1_500);
+    }
 
-        let table = self.leases.borrow();
-        let now = mono_ms();
-        for (offset, record) in &batch.records {
-            let is_reserved_or_due = || {
-                let single = OffsetRange::single_offset(*offset);
-                let mut jobs = table.list_unfinished_jobs(single, false, now);
-                jobs.any(|job| job.state == JobState::Waiting)
-            };
-            if table.is_fresh(*offset) || is_reserved_or_due() {
-                kept.keep(*offset, record);
-            }
-        }
+    #[test]
+    fn a_second_read_takes_the_place_of_the_first() {
+        let kept = KeptRecords::default();
+        keep(&kept, 1);
+        keep(&kept, 10);
+
+        assert!(kept.contains(Offset(110)) && !kept.contains(Offset(111)));
+        kept.drop_range(FRAME);
+        assert_eq!(kept.memory_bytes(), 0);
     }
 }

@@ -106,9 +106,9 @@ impl Partition {
         self.memory.budget().has_room_for_jobs(&own, percent)
     }
 
-    pub(super) fn may_keep_records(&self) -> bool {
+    pub(super) fn free_bytes_for_kept_records(&self) -> u64 {
         let own = self.memory.charge.get();
-        self.memory.budget().may_keep_records(&own)
+        self.memory.budget().free_bytes_for_kept_records(&own)
     }
 
     pub(super) fn delay_shortage(&self) -> Option<DelayShortage> {

@@ -53,7 +53,18 @@ impl Partition {
     pub(crate) fn publish_readiness(&self) {
         let (readiness, next_due) = self.readiness();
         self.arm_timer(next_due);
+        self.publish_offer(readiness);
         self.mark.publish(readiness);
+    }
+
+    fn publish_offer(&self, readiness: Readiness) {
+        let table = self.leases.borrow();
+        if table.policy().takes_turns() && readiness != Readiness::Empty {
+            let offer = table.offer(readiness, mono_ms(), self.log.hwm());
+            self.mark.list_offer(offer);
+        } else {
+            self.mark.withdraw_offer();
+        }
     }
 
     /// Whether consumers were last told that the partition has records, if only blocked ones.

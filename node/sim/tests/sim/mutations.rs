@@ -152,6 +152,20 @@ fn keys_take_turns_and_keep_their_bound() {
 }
 
 #[test]
+fn keys_take_turns_across_partitions_and_nodes() {
+    use narad_sim::turns::{Mutation, check};
+    let mutations = [
+        (Mutation::CeilingIsIgnored, "equal keys"),
+        (Mutation::OwnerTellsNoLevel, "J18"),
+        (Mutation::LevelIsTrustedLong, "J18"),
+        (Mutation::EmptyOwnerRests, "quiet key"),
+        (Mutation::KeysAreNotWeighed, "equal keys"),
+        (Mutation::BatchSizeIsIgnored, "in batches"),
+    ];
+    holds_only_with_each_rule("turns", check, &mutations);
+}
+
+#[test]
 fn a_source_that_went_back_in_time_loses_no_staged_or_new_record() {
     use narad_sim::rewinding::{Mutation, check};
     let mutations = [

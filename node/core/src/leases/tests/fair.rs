@@ -5,6 +5,7 @@ use super::*;
 use crate::budget::FEW_KEYS;
 use crate::defaults::RETRIES_IN_ROW_MAX;
 use crate::testing::Rng;
+use crate::turns::Offer;
 
 const A: u64 = 0;
 const B: u64 = 1;
@@ -58,6 +59,86 @@ fn a_response_begins_with_the_first_turn() {
 }
 
 #[test]
+fn an_answer_keeps_the_order_of_each_keys_jobs() {
+    for seed in 0..50 {
+        let mut rng = Rng::new(seed);
+        let mut log = fair(None, &[]);
+        (0..200).for_each(|_| _ = log.append(rng.below(20) as u64, None, false));
+
+        let mut last_of_key = BTreeMap::new();
+        for offset in log.take(200) {
+            let last = last_of_key.insert(log.records[offset as usize].key, offset);
+            assert!(last < Some(offset), "seed {seed}");
+        }
+    }
+}
+
+#[test]
+fn jobs_that_an_answer_had_no_room_for_stay_ahead_of_their_key() {
+    let mut log = fair(None, &[(A, 60)]);
+    log.index();
+    let now = MonoMs(log.now_ms);
+    for offset in offsets(&log.table.reserve_for_delivery(now, log.hwm(), 40, true)) {
+        log.table.release_reservation(offset, now);
+    }
+
+    assert_eq!(log.take(60), Vec::from_iter(0..60));
+}
+
+fn offer(log: &KeyedLog) -> Option<Offer> {
+    log.table
+        .offer(log.readiness(), MonoMs(log.now_ms), log.hwm())
+}
+
+#[test]
+fn the_offer_has_the_leases_of_the_next_key_and_the_waiting_keys() {
+    let mut log = fair(None, &[(A, 9), (B, 9)]);
+    log.take(5);
+
+    assert_eq!(offer(&log), Some(Offer { level: 2, keys: 2 }));
+}
+
+#[test]
+fn a_job_that_falls_due_lowers_the_offer_at_its_time() {
+    let mut log = fair(None, &[(A, 9)]);
+    log.add_due(B, 50);
+    log.take(5);
+    let (_, changes_at) = log.table.readiness(log.hwm(), || MonoMs(1));
+    assert_eq!(changes_at, Some(MonoMs(50)));
+
+    log.now_ms = 50;
+
+    assert_eq!(offer(&log).unwrap().level, 0);
+}
+
+#[test]
+fn a_ceiling_bounds_prefetching_and_records_without_a_key_too() {
+    let mut log = fair(None, &[(A, 9), (NO_KEY, 9)]);
+    log.index();
+    let now = MonoMs(1);
+    let hwm = log.hwm();
+
+    let reserved = log.table.with_turn_ceiling(Some(1), |table| {
+        let mut reserved = table.reserve_for_delivery(now, hwm, 1, true);
+        table.reserve_ahead(&mut reserved, now, hwm, 9);
+        reserved
+    });
+
+    assert_eq!(offsets(&reserved), [0, 9, 1, 10].map(Offset));
+}
+
+#[test]
+fn only_the_next_jobs_of_each_key_are_needed_soon() {
+    let mut log = fair(None, &[(A, 50)]);
+    (0..50).for_each(|number| _ = log.append(B + number % 2, None, false));
+    assert_eq!(log.take(1), [0]);
+
+    let needed = log.table.offsets_needed_soon(run(0, 100), 2);
+
+    assert_eq!(needed, [1, 2, 50, 51, 52, 53].map(Offset));
+}
+
+#[test]
 fn a_key_at_its_bound_blocks_no_other_and_borrows_no_slot() {
     let mut log = fair(Some(2), &[(A, 5_002)]);
     assert_eq!(log.take(100), [0, 1]);
@@ -74,7 +155,7 @@ fn a_key_at_its_bound_blocks_no_other_and_borrows_no_slot() {
 #[test]
 fn a_due_retry_waits_for_its_bound_and_hides_no_other_retry() {
     let mut log = fair(Some(2), &[(A, 3), (B, 1)]);
-    assert_eq!(log.take(3), [0, 1, 3]);
+    assert_eq!(log.take(3), [0, 3, 1]);
     log.settle(0, nack(5));
     log.settle(3, nack(9));
     assert_eq!(log.take(9), [2]);
@@ -102,7 +183,7 @@ fn an_expiry_or_a_removal_frees_a_slot() {
 fn records_without_a_key_share_a_line_without_a_bound() {
     let mut log = fair(Some(1), &[(NO_KEY, 3), (A, 3)]);
 
-    assert_eq!(log.take(9), [0, 1, 2, 3]);
+    assert_eq!(log.take(9), [0, 3, 1, 2]);
 }
 
 #[test]

@@ -45,6 +45,28 @@ fn read_keys(t: &mut LeaseTable, log: &[KeySummary], now: u64) {
     }
 }
 
+fn bounded() -> LeaseTable {
+    let mut t = table();
+    t.set_policy(DeliveryPolicy {
+        key_max_leases: Some(2),
+        ..DeliveryPolicy::default()
+    });
+    t
+}
+
+/// Reads what a fair topic's owner asks for.
+fn fill_lines(t: &mut LeaseTable, log: &[KeySummary], now: u64) {
+    let hwm = Offset(log.len() as u64);
+    loop {
+        let job = t.jobs_to_index(MonoMs(now), 1).map(|jobs| jobs.from);
+        match job.or(t.next_key_index_offset(hwm, 1)) {
+            Some(at) => t.index_record(log[at.0 as usize], clock(now)),
+            None if t.catch_up(MonoMs(now)) => {}
+            None => return,
+        }
+    }
+}
+
 /// A source with consumers, and two standbys that get the same updates. Only one gets summaries.
 struct Move {
     rng: Rng,
@@ -59,11 +81,8 @@ struct Move {
 }
 
 impl Move {
-    fn new(seed: u64) -> Self {
-        // A topic may become a FIFO queue after its standby was made.
-        let mut source = ordered(seed.is_multiple_of(3));
+    fn new(seed: u64, mut source: LeaseTable, standby: LeaseTable) -> Self {
         source.start_full_sync(LeaseUpdateReceiver::Target);
-        let standby = ordered(seed.is_multiple_of(6));
 
         Self {
             rng: Rng::new(seed),
@@ -112,6 +131,9 @@ impl Move {
     fn consume(&mut self) {
         let now = MonoMs(self.now);
         let hwm = Offset(self.log.len() as u64);
+        if self.source.policy().takes_turns() {
+            fill_lines(&mut self.source, &self.log, self.now);
+        }
         while let Some(next) = self.source.next_key_index_offset(hwm, 2) {
             self.source.index_key(next, self.log[next.0 as usize].key);
         }
@@ -185,8 +207,10 @@ fn work_off(t: &mut LeaseTable, log: &[KeySummary], from_ms: u64) -> Vec<Vec<(Of
 fn an_adopted_index_delivers_as_one_that_is_built_after_the_handover() {
     let mut adopted_count = 0;
 
-    for seed in 0..600 {
-        let mut moving = Move::new(seed);
+    for seed in 0..600_u64 {
+        // A topic may become a FIFO queue after its standby was made.
+        let source = ordered(seed.is_multiple_of(3));
+        let mut moving = Move::new(seed, source, ordered(seed.is_multiple_of(6)));
         (0..150).for_each(|_| moving.step());
         while moving.sync() {}
 
@@ -255,4 +279,53 @@ fn a_standby_indexes_only_the_front_of_a_backlog_of_deliverable_records() {
     while keys.index_on_standby(&mut t, clock(0), 64) {}
 
     assert_eq!(t.keys.indexed_end(), Offset(4 * LEASES_MAX as u64));
+}
+
+/// How many jobs of each key a fair table delivers at once.
+fn deliveries_by_key(t: &mut LeaseTable, log: &[KeySummary], now: u64) -> Vec<Option<KeyHash>> {
+    t.expire(MonoMs(now));
+    fill_lines(t, log, now);
+    let delivered = deliver(t, now, log.len() as u64, log.len());
+
+    let mut keys = Vec::from_iter(delivered.iter().map(|(at, _)| log[at.0 as usize].key));
+    keys.sort_unstable();
+    keys
+}
+
+#[test]
+fn adopted_lines_hold_the_same_jobs_and_leases_as_those_built_after_the_handover() {
+    let mut adopted_count = 0;
+
+    for seed in 0..600 {
+        let mut moving = Move::new(seed, bounded(), bounded());
+        (0..150).for_each(|_| moving.step());
+        while moving.sync() {}
+
+        let log = &moving.log;
+        let mut tables = [moving.prepared, moving.unprepared];
+        tables[0].truncate_to(Offset(log.len() as u64));
+        adopted_count += u32::from(tables[0].key_index_bytes() > 0);
+
+        let [adopted, rebuilt] = tables.each_mut().map(|t| {
+            let keys = deliveries_by_key(t, log, moving.now);
+            let lines = t.lines.as_deref().unwrap();
+            (keys, lines.held_count(), lines.record_count())
+        });
+        assert_eq!(adopted, rebuilt, "seed {seed}");
+    }
+
+    assert!(adopted_count > 300, "{adopted_count} standbys had lines");
+}
+
+#[test]
+fn a_truncation_drops_lines_that_reach_beyond_the_log() {
+    let mut t = bounded();
+    let mut keys = PreparedKeys::default();
+    keys.add(&[summary(0, 1), summary(1, 1), summary(2, 1)], &t);
+    keys.index_on_standby(&mut t, clock(0), 3);
+
+    t.truncate_to(Offset(2));
+
+    let log = [summary(0, 1), summary(1, 1), summary(2, 2)];
+    assert_eq!(deliveries_by_key(&mut t, &log, 0).len(), 3);
 }
