@@ -13,58 +13,85 @@ from narad._connection.roster import address
 
 
 class OnePartition(Case):
+    async def work_until_left(self, relay, process, command):
+        """Returns the runs. Jobs go on through the relay for as long as the worker dials."""
+        runs = []
+        for _ in range(100):
+            before_bytes = relay.passed_bytes
+            await self.client.produce(self.topic, [narad.Record(b"ok " + bytes(10_000))] * 200)
+            runs += [await process.stdout.readline() for _ in range(200)]
+            if relay.passed_bytes - before_bytes < 100 * 10_000:
+                return runs
+        self.fail(f"{command} stays at the node that relays")
+
     async def test_every_worker_leaves_a_node_that_only_relays(self):
+        jobs = 0
         python = [sys.executable, PROGRAMS / "case_worker.py"]
         for command in [os.environ["NARAD_CASE_WORKER"]], [*python, "asyncio"], [*python, "blocking"]:
             relay = Relay()
             await relay.start(self.servers[1])
             self.addCleanup(relay.refuse)
-            await self.client.produce(self.topic, [narad.Record(b"ok " + bytes(10_000))] * 800)
 
             environment = {**os.environ, "NARAD_SERVER": relay.address, "AHEAD": "0"}
             pipe = asyncio.subprocess.PIPE
             process = await asyncio.create_subprocess_exec(*command, self.topic, env=environment, stdout=pipe)
             try:
-                runs = [await process.stdout.readline() for _ in range(800)]
+                runs = await self.work_until_left(relay, process, command)
             finally:
                 process.terminate()
                 await process.wait()
 
-            self.assertEqual(len(set(runs)), 800)
-            self.assertLess(relay.passed_bytes, 600 * 10_000, command)
-        self.assertEqual(await self.frontier(), 3 * 800)
+            self.assertEqual(len(set(runs)), len(runs))
+            jobs += len(runs)
+        self.assertEqual(await self.frontier(), jobs)
 
 
 class ThreePartitions(Case):
     partitions = 3
 
     async def fill(self, records):
+        self.produced = [records] * 3
         for partition in range(3):
             await self.client.produce(self.topic, numbered(records), partition)
         while any(one.hwm < records for one in (await self.client.describe_topic(self.topic)).partitions):
             await asyncio.sleep(0.05)
 
+    async def refill(self, partition):
+        """Replaces a job, so that no backlog runs out however quick the worker is."""
+        self.produced[partition] += 1
+        await self.client.produce(self.topic, numbered(1), partition)
+
     async def test_behind_a_proxy_no_partition_starves(self):
         async def handle(delivery):
-            partitions.append(delivery.lease.partition)
-            if len(partitions) == 3 * 4_000:
-                stop.set()
+            runs[delivery.lease.partition].append(delivery.lease.offset)
+            if not all(runs):
+                await self.refill(delivery.lease.partition)
 
-        partitions, stop = [], asyncio.Event()
-        await self.fill(4_000)
+        runs, stop = [[], [], []], asyncio.Event()
+        await self.fill(1_000)
         relay = await self.start_relay()
-        await self.connect([relay.address]).work(self.topic, handle, concurrency=4, stop=stop, ahead=8)
+        client = self.connect([relay.address])
+        worker = asyncio.create_task(client.work(self.topic, handle, concurrency=4, stop=stop, ahead=8))
+        try:
+            await until(lambda: all(runs))
+            await until(lambda: sum(map(len, runs)) >= sum(self.produced))
+        finally:
+            stop.set()
+            await worker
 
-        self.assertEqual(Counter(partitions), dict.fromkeys(range(3), 4_000))
-        self.assertEqual(set(partitions[: len(partitions) - partitions[::-1].index(0)]), {0, 1, 2})
+        self.assertEqual(list(map(sorted, runs)), [list(range(count)) for count in self.produced])
         described = await self.client.describe_topic(self.topic)
-        self.assertEqual([one.frontier for one in described.partitions], [4_000] * 3)
+        self.assertEqual([one.frontier for one in described.partitions], self.produced)
 
     async def test_an_owner_that_hangs_under_the_workers_poll_holds_up_no_other(self):
         async def handle(delivery):
             runs[delivery.lease.partition] += 1
-            if delivery.lease.partition == away.index and is_followed() and not paused:
+            if paused:
+                return
+            if delivery.lease.partition == away.index and is_followed():
                 paused.append(await run(CLUSTER, "pause", away.owner))
+            else:
+                await self.refill(delivery.lease.partition)
 
         def is_followed():
             line = client._here().follower.lines.by_address.get(addresses[away.owner])
@@ -75,12 +102,12 @@ class ThreePartitions(Case):
         leader = next(one.id for one in members if one.role == "leader")
         away = next(one for one in (await self.client.describe_topic(self.topic)).partitions[1:] if one.owner != leader)
 
-        await self.fill(1_500)
+        await self.fill(500)
         runs, paused, stop = Counter(), [], asyncio.Event()
         client = self.connect(self.servers[:1], call_s=600)
         worker = asyncio.create_task(client.work(self.topic, handle, stop=stop, ahead=0))
         try:
-            await until(lambda: paused and all(runs[at] >= 1_500 for at in range(3) if at != away.index))
+            await until(lambda: paused and all(runs[at] >= self.produced[at] for at in range(3) if at != away.index))
         finally:
             await run(CLUSTER, "resume", away.owner)
             stop.set()
