@@ -289,6 +289,25 @@ interface Node {
   # Pauses or resumes a schedule. Resuming catches nothing up. Refused as deleteSchedule.
   listSchedules @59 (topic :Text) -> (schedules :List(Schedule), error :Common.Error);
   # By name.
+
+  listKeys @60 (topic :Text, maxKeys :UInt32 = 20)
+      -> (keys :List(KeyJobs), unindexed :UInt64, unreached :List(Unreached), error :Common.Error);
+  # The keys with the most jobs, the largest first; 1 to 100, and fewer if they take more than 4 MiB. unindexed: the jobs
+  # that count for no key, because their owner has not indexed them. This and the next need a fair, ordered or replacing
+  # topic, and are unsupported until every member is of 0.21.0.
+  purgeKey @61 (topic :Text, key :Data, dryRun :Bool = false)
+      -> (records :UInt64, unreached :List(Unreached), error :Common.Error, idsStillCount :Bool);
+  # As purgeTopic, for the records with this key, which must not be empty. A repeat also ends the key's newer jobs.
+}
+
+struct KeyJobs {
+  # The jobs of one key in one partition.
+  key @0 :Data;             # null: the records without a key
+  partition @1 :UInt32;
+  ready @2 :UInt64;         # also those that wait for their key
+  inFlight @3 :UInt64;
+  delayed @4 :UInt64;
+  oldestReadyMs @5 :UInt64; # the age of the first ready job; 0: none is ready
 }
 
 struct Schedule {

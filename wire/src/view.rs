@@ -16,6 +16,7 @@ mod full_plan;
 mod full_topics;
 mod holds;
 mod job_search;
+mod keys;
 mod load;
 pub(crate) mod older_sentences;
 mod queues;
@@ -33,6 +34,7 @@ pub use full_plan::FullPlanView;
 pub use full_topics::FullTopicView;
 pub use holds::{DrainBlockerView, HoldKind};
 pub use job_search::{FoundJobs, JobSearch};
+pub use keys::{KeyJobs, KeysView};
 pub use load::{EvenOutView, LoadView, NodeOutlookView};
 pub use queues::{
     CancelOutcome, ConsumerView, ConsumersView, JobAction, JobView, JobsQuery, JobsView, PauseView,

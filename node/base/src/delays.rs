@@ -88,7 +88,7 @@ impl PartitionsAtDelayLimit {
         let (cause, remedy) = match self.mark(key)?.1? {
             DelayedRecordsLimitCause::Records => (
                 format!("{DELAYED_RECORDS_MAX} in it are delayed, leased or exhausted"),
-                "add partitions",
+                "spread them over more partitions or topics",
             ),
             DelayedRecordsLimitCause::Memory(DelayShortage::Jobs) => (
                 "its node has no memory for more".into(),

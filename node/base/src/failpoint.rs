@@ -113,6 +113,11 @@ pub fn sweep_speedup() -> u64 {
     if cfg!(debug_assertions) { *SPEEDUP } else { 1 }
 }
 
+/// Whether a purge of a key has the time for only one step: `NARAD_HURRY=key_purge`.
+pub fn should_hurry_key_purge() -> bool {
+    wanted("NARAD_HURRY", Some("key_purge"))
+}
+
 /// Awaits a read of a log. One that goes to the disk is held there for as long as the file exists
 /// that `NARAD_HOLD_READS` names.
 pub async fn hold_read<F: Future + Unpin>(mut read: F) -> F::Output {

@@ -12,7 +12,7 @@ use crate::names::PartitionLabel;
 use narad_core::defaults::{APPEND_MIN_FREE_DISK_BYTES, DISK_FULL_BYTES};
 use narad_core::features::Feature;
 use narad_core::ids::{NodeId, PartitionIndex, PartitionKey, TopicId};
-use narad_core::meta::{Member, MetaState};
+use narad_core::meta::{Member, MetaState, Topic};
 use narad_storage::{AppendError, StorageError};
 use narad_text::names::NAME_MAX_BYTES;
 pub use narad_text::names::truncated_and_redacted;
@@ -189,12 +189,23 @@ pub fn move_write_lease_expired(partition: &PartitionLabel) -> WireFault {
 }
 
 /// The error for a cancel in a topic without `dedup_until_done`.
-pub fn cancel_needs_dedup_until_done() -> WireFault {
+pub fn cancel_needs_dedup_until_done(topic: &Topic) -> WireFault {
+    let name = &topic.name;
+    let hint = match topic.may_dedup_until_done() {
+        true => {
+            "alter the topic with --dedup-until-done, or end the record with narad topic discard"
+                .into()
+        }
+        false => format!(
+            "this kind of topic cannot have that; narad topic purge {name} --key KEY ends a key's jobs, and narad topic discard one record"
+        ),
+    };
+
     WireFault::new(
         ErrorCode::Refused,
         "jobs are cancelled only in a topic with dedup_until_done",
     )
-    .hint("alter the topic with --dedup-until-done, or end the record with narad topic discard")
+    .hint(hint)
     .detail(Subcode::NotUntilDone)
 }
 

@@ -43,7 +43,7 @@ pub fn hash_id(
 }
 
 /// The hash by which a partition tells keys apart.
-fn hash_key(key: &[u8]) -> KeyHash {
+pub fn hash_key(key: &[u8]) -> KeyHash {
     let hash = SipHasher13::new_with_key(&HASH_KEY).hash(key);
     KeyHash([hash.h1, hash.h2])
 }

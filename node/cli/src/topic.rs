@@ -5,6 +5,8 @@
 mod args;
 mod children;
 mod existing;
+mod keys;
+mod purge;
 pub(crate) mod queues;
 mod redrive;
 mod removal;
@@ -74,7 +76,8 @@ pub(crate) async fn run_topic_command(
         TopicCommand::Resume { name } => {
             queues::run_pause_or_resume_command(session, &name, false).await?
         }
-        TopicCommand::Purge(args) => queues::run_purge_command(session, &args, interrupt).await?,
+        TopicCommand::Purge(args) => purge::run_purge_command(session, &args, interrupt).await?,
+        TopicCommand::Keys(args) => keys::run_keys_command(session, &args).await?,
         TopicCommand::Cancel(args) => queues::run_cancel_command(session, &args).await?,
         TopicCommand::GiveBack(args) => {
             queues::run_settle_record_command(session, &args, JobAction::GiveBack).await?

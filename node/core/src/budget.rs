@@ -44,6 +44,8 @@ pub const MEMORY_PER_VERSION_BYTES: u64 = 32;
 pub const MEMORY_PER_FAIR_KEY_BYTES: u64 = 448;
 /// Memory cost of consecutive waiting records of one key, in a fair topic.
 pub const MEMORY_PER_FAIR_RANGE_BYTES: u64 = 32;
+/// Memory cost of a gap among the records that were never delivered.
+pub const MEMORY_PER_GAP_BYTES: u64 = 32;
 /// Memory cost of a record whose key a move has brought, until the key is indexed.
 pub const MEMORY_PER_KEY_SUMMARY_BYTES: u64 = 64;
 /// Memory cost of a leased record.

@@ -80,11 +80,13 @@ pub enum Feature {
     FairKeys,
     /// Owners of a fair topic keep a consume's ceiling, and tell their level: [`crate::turns`].
     SharedTurns,
+    /// Owners list their largest keys, and purge one key.
+    KeyCommands,
 }
 
 impl Feature {
     /// Every feature, with the name that operators see and the first version that supports it.
-    const ALL: [(Self, &str, [u32; 3]); 29] = [
+    const ALL: [(Self, &str, [u32; 3]); 30] = [
         (Self::AckedRanges, "acked_ranges", [0, 2, 0]),
         (Self::StoredTimes, "stored_times", [0, 2, 0]),
         (Self::PlacementByRoom, "placement_by_room", [0, 2, 0]),
@@ -118,6 +120,7 @@ impl Feature {
         (Self::ReplaceWaiting, "replace_waiting", [0, 20, 0]),
         (Self::FairKeys, "fair_keys", [0, 20, 0]),
         (Self::SharedTurns, "shared_turns", [0, 21, 0]),
+        (Self::KeyCommands, "key_commands", [0, 21, 0]),
     ];
 
     /// Whether using the feature leaves something on a disk that earlier releases cannot read.
@@ -150,7 +153,8 @@ impl Feature {
             | Self::JobSearch
             | Self::ShortProbes
             | Self::WrittenBytes
-            | Self::SharedTurns => false,
+            | Self::SharedTurns
+            | Self::KeyCommands => false,
             // It is stored, but cannot wait for itself.
             Self::Finalization => false,
         }

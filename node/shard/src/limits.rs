@@ -117,6 +117,13 @@ pub(crate) const COMMAND_METADATA_WAIT_MS: u64 = 2_000;
 /// The wait far exceeds a move's write freeze.
 pub(crate) const WAL_DRAIN_TIMEOUT_MS: u64 = 3_000;
 pub(crate) const WAL_DRAIN_POLL_MS: u64 = 10;
+/// A purge of a key stops after so long, which leaves its command the time to save and to answer.
+pub(crate) const KEY_PURGE_BUDGET_MS: u64 = 3_000;
+const _: () = assert!(KEY_PURGE_BUDGET_MS < COMMAND_CALL_TIMEOUT_MS);
+/// One step of such a purge reads about so much.
+pub(crate) const KEY_PURGE_STEP_BYTES: usize = 4 << 20;
+/// A partition remembers how far so many purges have come, for when they are repeated.
+pub(crate) const REMEMBERED_KEY_PURGES_MAX: usize = 16;
 /// Timeout of an operator's command at another node. A purge sends two in sequence, within a
 /// client's timeout.
 pub const COMMAND_CALL_TIMEOUT_MS: u64 = WAL_DRAIN_TIMEOUT_MS + COMMAND_METADATA_WAIT_MS;
@@ -270,9 +277,9 @@ pub(crate) const TURN_READS_MAX_BYTES: u64 = 2 << 20;
 pub(crate) const TURN_LOOKAHEAD_RECORDS: usize = 256;
 /// So many turns in a row in the log's order are read as in a plain topic, which reads ahead.
 pub(crate) const TURNS_IN_LOG_ORDER_MIN: u64 = 32;
-/// The most memory that a partition's records for later turns take: ten jobs of 1 KiB for each of
-/// 10,000 keys.
-pub(crate) const KEPT_RECORDS_MAX_BYTES: u64 = 128 << 20;
+/// The most memory that a partition's records for later turns take, if the node's budget has it:
+/// twenty jobs of 1 KiB for each of 10,000 keys. A purge frees them all in one step.
+pub(crate) const KEPT_RECORDS_MAX_BYTES: u64 = 256 << 20;
 /// Summaries whose keys are indexed in one step: about a third of a millisecond.
 pub(crate) const KEY_STEP_SUMMARIES: usize = 256;
 /// How long a produce waits for a partition's dedup ids to be read, in ms, before it falls back to

@@ -1,5 +1,6 @@
 //! A partition whose owner indexes its whole log, with its journal and a move's target. The models
-//! of [replacing](crate::replacing) and [fairness](crate::fairness) add their producers and checks.
+//! of [replacing](crate::replacing), [fairness](crate::fairness) and the
+//! [purge of a key](crate::purging_keys) add their producers and checks.
 //!
 //! Invariants: it follows `node/shard/src/deliver/reading_ahead.rs` and `moves/standby.rs`; an
 //! owner knows keys only from the summaries in `log`.

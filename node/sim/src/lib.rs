@@ -3,7 +3,7 @@
 //!
 //! [`world`] is a whole cluster, in which the properties of a move, P1 to P10, are checked. Smaller
 //! models each try every order of events for one feature. Together they check the promises about
-//! jobs (J1 to J18, except J7, which needs real files) and about lost or restored disks (K1 to K4).
+//! jobs (J1 to J19, except J7, which needs real files) and about lost or restored disks (K1 to K4).
 //! `node/docs/internals/testing.md` lists the promises, and [`mutation`] has the rules that are
 //! switched off to show that the checks can fail.
 //!
@@ -41,6 +41,7 @@ mod partition;
 pub mod placing;
 pub mod play;
 pub mod precedence;
+pub mod purging_keys;
 pub mod rate;
 pub mod replacing;
 pub mod report;

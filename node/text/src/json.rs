@@ -4,6 +4,7 @@ pub mod extras;
 pub mod fields;
 pub mod ignored;
 pub mod input_error;
+pub mod keys;
 mod limits;
 pub mod line;
 pub mod options;

@@ -1,5 +1,6 @@
 //! The calls about leases and topics, below the typed layer.
 
+use crate::view::{KeysView, PurgeView};
 use crate::{CancelOutcome, Client, FullRecord, Job, Lease, Settled, WireError, millis, view};
 use narad_wire::client::calls::Settle;
 use std::time::Duration;
@@ -103,6 +104,33 @@ impl Client {
         let id = dedup_id.to_vec();
         let key = key.map(<[u8]>::to_vec);
         self.with(async move |client| client.cancel(&topic, &id, key.as_deref()).await)
+            .await
+    }
+
+    /// The keys of a fair, ordered or replacing topic that have the most jobs: 1 to 100.
+    ///
+    /// # Errors
+    /// [`WireError`]; [`ErrorCode::Refused`](crate::ErrorCode::Refused) for a plain topic.
+    pub async fn keys(&self, topic: &str, max_keys: u32) -> Result<KeysView, WireError> {
+        let topic = topic.to_owned();
+        self.with(async move |client| client.keys(&topic, max_keys).await)
+            .await
+    }
+
+    /// Ends every job with this key that was confirmed before the call, also those in flight. A dry
+    /// run only counts them. It has failed in part unless [`PurgeView::unreached`] is empty.
+    ///
+    /// # Errors
+    /// As [`Self::keys`]; see [`WireError::outcome_unknown`]. A repeat also ends newer jobs.
+    pub async fn purge_key(
+        &self,
+        topic: &str,
+        key: &[u8],
+        dry_run: bool,
+    ) -> Result<PurgeView, WireError> {
+        let topic = topic.to_owned();
+        let key = key.to_vec();
+        self.with(async move |client| client.purge_key(&topic, &key, dry_run).await)
             .await
     }
 

@@ -1,5 +1,5 @@
-//! Client calls that administer a queue: purge, pause, list consumers, and list, cancel or settle
-//! single jobs.
+//! Client calls that administer a queue: purge, pause, list consumers and keys, and list, cancel or
+//! settle single jobs.
 
 use super::handle::{Client, answer};
 use crate::convert::{
@@ -10,7 +10,7 @@ use crate::read_fields;
 use crate::runtime::Runtime;
 use crate::view::{
     CancelOutcome, ConsumersView, FoundJobs, FullJobView, FullJobsView, JobAction, JobSearch,
-    JobState, JobView, JobsQuery, JobsView, PauseView, PurgeView,
+    JobState, JobView, JobsQuery, JobsView, KeysView, PauseView, PurgeView,
 };
 use narad_core::record::header;
 use narad_schema::client_capnp::{CancelOutcome as WireOutcome, job};
@@ -39,13 +39,12 @@ fn read_job(
 }
 
 /// An old node that is asked says only "unimplemented", which tells users nothing.
-fn explain_unsupported_search(error: WireError) -> WireError {
+fn explain_unsupported(error: WireError, what: &str, release: &str) -> WireError {
     match error {
         WireError::Fault(fault) if fault.code == ErrorCode::Unsupported => {
-            let message = "searching jobs, and listing any state or the newest, needs release 0.17.0 on every member";
             let hint = "upgrade every member; narad cluster members shows the versions";
             WireFault {
-                message: message.into(),
+                message: format!("{what} needs release {release} on every member"),
                 ..fault
             }
             .hint(hint)
@@ -91,6 +90,49 @@ impl<R: Runtime> Client<R> {
             ))
         })
         .await
+    }
+
+    /// As [`Self::purge_topic`], for the records with one key of a fair, ordered or replacing
+    /// topic.
+    ///
+    /// # Errors
+    /// [`WireError`]. After an unknown outcome it is not repeated, since that would also end the
+    /// key's newer jobs.
+    pub async fn purge_key(
+        &self,
+        topic: &str,
+        key: &[u8],
+        dry_run: bool,
+    ) -> Result<PurgeView, WireError> {
+        self.call_non_idempotent(async |node, _, time| {
+            let mut request = node.purge_key_request();
+            let mut params = request.get();
+            params.set_topic(topic);
+            params.set_key(key);
+            params.set_dry_run(dry_run);
+            answer!(self, time, request, |r| Ok(
+                read_fields!(r, PurgeView; records, unreached[unreached])
+            ))
+        })
+        .await
+        .map_err(|error| explain_unsupported(error, "purging a key", "0.21.0"))
+    }
+
+    /// The keys of a fair, ordered or replacing topic that have the most jobs: 1 to 100.
+    ///
+    /// # Errors
+    /// [`WireError`]; `refused` for a plain topic.
+    pub async fn keys(&self, topic: &str, max_keys: u32) -> Result<KeysView, WireError> {
+        self.call_idempotent(async |node, _, time| {
+            let mut request = node.list_keys_request();
+            request.get().set_topic(topic);
+            request.get().set_max_keys(max_keys);
+            answer!(self, time, request, |r| Ok(
+                read_fields!(r, KeysView; keys[key_jobs], unindexed, unreached[unreached])
+            ))
+        })
+        .await
+        .map_err(|error| explain_unsupported(error, "listing keys", "0.21.0"))
     }
 
     /// Cancels the unfinished job with this dedup id and key, and frees the id. The topic needs
@@ -243,7 +285,10 @@ impl<R: Runtime> Client<R> {
             })
         })
         .await
-        .map_err(explain_unsupported_search)
+        .map_err(|error| {
+            let what = "searching jobs, and listing any state or the newest,";
+            explain_unsupported(error, what, "0.17.0")
+        })
     }
 
     /// Requeues, dead-letters or discards one record for an operator, even if a consumer has leased

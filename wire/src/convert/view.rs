@@ -6,15 +6,15 @@ use crate::error::WireError;
 use crate::view::{
     Backlog, Bottleneck, ConsumerView, CopyTimesView, DrainBlockerView, EvenOutView,
     FreezeSplitView, FullMemberView, FullMoveView, FullTopicView, HoldKind, JobAction, JobState,
-    LoadView, LossView, LostCopyView, LostPartitionView, MemberView, MoveView, NodeOutlookView,
-    NodeView, PartitionView, PlanStepView, TopicView, TouchView, Unreached, UserView,
-    older_sentences,
+    KeyJobs, LoadView, LossView, LostCopyView, LostPartitionView, MemberView, MoveView,
+    NodeOutlookView, NodeView, PartitionView, PlanStepView, TopicView, TouchView, Unreached,
+    UserView, older_sentences,
 };
 use crate::{read_fields, write_fields};
 use narad_schema::client_capnp::{
-    self, consumer, copy_times, even_out, freeze_split, load, loss, lost_copy, lost_partition,
-    member, move_, node_info, node_outlook, partition_info, plan_step, topic, touch, unreached,
-    user,
+    self, consumer, copy_times, even_out, freeze_split, key_jobs, load, loss, lost_copy,
+    lost_partition, member, move_, node_info, node_outlook, partition_info, plan_step, topic,
+    touch, unreached, user,
 };
 
 mirror!(node, node_info, NodeView;
@@ -60,6 +60,25 @@ macro_rules! both_ways {
 }
 both_ways!(job_state, JobState; Waiting, InFlight, Delayed);
 both_ways!(job_action, JobAction; GiveBack, DeadLetter, Discard);
+
+/// Reads a [`KeyJobs`].
+///
+/// # Errors
+/// [`WireError::Protocol`] when the bytes are not valid.
+pub fn read_key_jobs(reader: key_jobs::Reader<'_>) -> Result<KeyJobs, WireError> {
+    Ok(KeyJobs {
+        key: reader.has_key().then_some(reader.get_key()?.to_vec()),
+        ..read_fields!(reader, KeyJobs; partition, ready, in_flight, delayed, oldest_ready_ms)
+    })
+}
+
+/// Writes a [`KeyJobs`].
+pub fn write_key_jobs(mut builder: key_jobs::Builder<'_>, view: &KeyJobs) {
+    if let Some(key) = &view.key {
+        builder.set_key(key);
+    }
+    write_fields!(builder, view; partition, ready, in_flight, delayed, oldest_ready_ms);
+}
 
 /// Decodes a topic's description from an RPC response.
 ///

@@ -72,7 +72,7 @@ impl Api {
         }
         let topic = resolve_topic_with_partition(self.ctx(), name, named_partition).await?;
         if !topic.settings.dedup_until_done {
-            return Err(faults::cancel_needs_dedup_until_done());
+            return Err(faults::cancel_needs_dedup_until_done(&topic));
         }
 
         let partition_count = topic.partitions.len();

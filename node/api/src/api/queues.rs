@@ -1,7 +1,6 @@
-//! Operator commands for a queue: purge, pause, and settling a single record.
+//! Sends operator commands to a topic's owners, and has those for a pause and for a single record.
 //!
-//! Invariants: a purge reads each log's end after the ingress WALs have delivered, and acks only
-//! below it; the response lists every node that did not execute the command.
+//! Invariants: the response lists every node that did not execute the command.
 
 use super::Api;
 use super::move_retry::{is_changing_owner, retry_during_moves};
@@ -12,8 +11,8 @@ use narad_base::messages::commands::{
 };
 use narad_core::access::Operation;
 use narad_core::features::Feature;
-use narad_core::ids::{Epoch, NodeId, Offset, PartitionIndex, PartitionKey};
-use narad_core::meta::{Command, EpochEndCause, PurgedDedupRange, Setting, Topic, TopicSettings};
+use narad_core::ids::{NodeId, PartitionIndex, PartitionKey};
+use narad_core::meta::{EpochEndCause, Setting, Topic, TopicSettings};
 use narad_core::plural::count_with_noun;
 use narad_core::reclaim::partition_log_was_created;
 use narad_core::retention::Retention;
@@ -23,26 +22,15 @@ use narad_shard::upkeep::describe::StatsFrom;
 use narad_shard::{peers, sleep_ms};
 use narad_wire::error::{ErrorCode, Subcode, WireError, WireFault};
 use narad_wire::runtime::cold;
-use narad_wire::view::{JobAction, PauseView, PurgeView, Unreached};
+use narad_wire::view::{JobAction, PauseView, Unreached};
 use serde_json::json;
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Pause before a partition that is changing its owner is asked again.
 const AGAIN_MS: u64 = RECONCILE_RETRY_MS / 10;
-
-/// The outcome of a purge.
-pub(crate) struct PurgeOutcome {
-    pub(crate) view: PurgeView,
-    /// Whether the dedup ids of purged records may still cause new records to be dropped as
-    /// duplicates.
-    pub(crate) ids_still_count: bool,
-}
-
-/// Each partition's epoch and end offset.
-type Ends = BTreeMap<PartitionIndex, (Epoch, Offset)>;
 
 /// The nodes that did not execute a command, each with its first error.
 #[derive(Default)]
@@ -55,7 +43,7 @@ impl UnreachedNodes {
         }
     }
 
-    fn add(&mut self, node: &NodeId, reason: impl ToString) {
+    pub(super) fn add(&mut self, node: &NodeId, reason: impl ToString) {
         self.0
             .entry(node.clone())
             .or_insert_with(|| reason.to_string());
@@ -63,7 +51,7 @@ impl UnreachedNodes {
 
     /// Adds the nodes whose disks may still hold records to salvage after a forced promotion, of
     /// all partitions or `only` one.
-    fn add_unsalvaged(&mut self, topic: &Topic, only: Option<PartitionIndex>) {
+    pub(super) fn add_unsalvaged(&mut self, topic: &Topic, only: Option<PartitionIndex>) {
         let all = (0..).map(PartitionIndex).zip(topic.partitions.iter());
         for (index, assignment) in all.filter(|(index, _)| only.is_none_or(|only| only == *index)) {
             for ended in assignment
@@ -142,6 +130,7 @@ impl Api {
             Some(member) if state.is_alive(node) => {
                 let timeout = Duration::from_millis(match request.what {
                     QueueCommand::Consumers
+                    | QueueCommand::Keys { .. }
                     | QueueCommand::Jobs { .. }
                     | QueueCommand::NewestJobs { .. }
                     | QueueCommand::Details { .. } => PEER_STATS_TIMEOUT_MS,
@@ -159,7 +148,7 @@ impl Api {
     }
 
     /// Sends a queue command to several nodes concurrently, and merges their responses.
-    async fn order_all(
+    pub(super) async fn order_all(
         &self,
         nodes: impl IntoIterator<Item = NodeId>,
         topic: &Topic,
@@ -189,7 +178,12 @@ impl Api {
                     );
                     unreached.add(&node, format!("its ingress WAL has {records} not take"));
                 }
-                Ok(outcome) => merged.merge(outcome),
+                Ok(outcome) => {
+                    for (index, reason) in &outcome.stopped {
+                        unreached.add(&node, format!("its partition {index} {reason}"));
+                    }
+                    merged.merge(outcome);
+                }
                 Err(fault) => unreached.add(&node, fault.message),
             }
         }
@@ -297,7 +291,7 @@ impl Api {
     }
 
     /// The topic as a leader has just confirmed it, for a caller who may change it.
-    async fn confirmed(&self, name: &str) -> Result<Arc<Topic>, WireFault> {
+    pub(super) async fn confirmed(&self, name: &str) -> Result<Arc<Topic>, WireFault> {
         let confirmed = read_barrier_with_timeout(self.ctx()).await;
         confirmed.map_err(|why| {
             WireFault::new(
@@ -312,102 +306,9 @@ impl Api {
         Ok(topic)
     }
 
-    /// Acks every record that was confirmed to its producer before this call. A dry run only counts
-    /// them.
-    pub(crate) async fn purge_topic(
-        &self,
-        name: &str,
-        dry_run: bool,
-        forget_ids: bool,
-    ) -> Result<PurgeOutcome, WireFault> {
-        let _permit = self.enter(Operation::ChangeTopic, name).await?;
-        let topic = self.confirmed(name).await?;
-        let mut unreached = UnreachedNodes::default();
-        if forget_ids {
-            self.require(Feature::JobControl).await?;
-        }
-
-        if !dry_run {
-            self.audit(json!({ "command": "purge_topic", "name": name }));
-        }
-
-        // Confirmed records may still wait in an ingress WAL, and must reach their partitions
-        // first.
-        let mut outcome = self
-            .ask_ingress_wals(&topic, !dry_run, None, &mut unreached)
-            .await;
-        // From here on, only partitions that the purge itself has reached may be listed.
-        outcome.partitions.clear();
-        // The WALs may have delivered to an owner that is not known here yet.
-        self.confirmed(name).await?;
-
-        let ends = RefCell::new(Ends::new());
-        let round = async |latest_topic: &Topic,
-                           outcome: &mut QueueCommandOutcome,
-                           unreached: &mut UnreachedNodes| {
-            let purged_ends = self
-                .purge_round(latest_topic, dry_run, outcome, unreached)
-                .await;
-            ends.borrow_mut().extend(purged_ends);
-        };
-        let latest_topic = self
-            .at_every_partition(&topic, &mut outcome, &mut unreached, round)
-            .await?;
-
-        unreached.add_unsalvaged(&latest_topic, None);
-        if forget_ids && !latest_topic.settings.dedup_until_done {
-            self.forget_ids(&latest_topic, ends.take(), &mut unreached)
-                .await?;
-        }
-        Ok(PurgeOutcome {
-            view: PurgeView {
-                records: outcome.records,
-                unreached: unreached.into_views(),
-            },
-            ids_still_count: outcome.has_ids && !forget_ids,
-        })
-    }
-
-    /// Frees the dedup ids of the purged records, below each partition's end offset.
-    async fn forget_ids(
-        &self,
-        topic: &Topic,
-        ends: Ends,
-        unreached: &mut UnreachedNodes,
-    ) -> Result<(), WireFault> {
-        if ends.is_empty() {
-            return Ok(());
-        }
-
-        let now = narad_base::clock::wall_ms();
-        let ranges = ends
-            .into_iter()
-            .map(|(partition, (epoch, end))| PurgedDedupRange {
-                partition,
-                epoch,
-                end,
-                at: now,
-            });
-        let command = Command::ForgetIds {
-            topic: topic.id,
-            purged: ranges.collect(),
-        };
-
-        // The purge has already taken effect, so the error must not be one that clients retry.
-        self.change(command).await.map_err(|fault| {
-            let message = format!(
-                "the records are purged, but their ids may still count: {}",
-                fault.message
-            );
-            WireFault::new(ErrorCode::UnknownOutcome, message)
-                .hint("purge again; that also ends the records that have come since")
-        })?;
-        self.await_owners(topic, unreached).await
-    }
-
     /// Waits until the partition owners have applied this node's metadata. Any later change of
     /// owner follows it in the Raft log.
-    async fn await_owners(
+    pub(super) async fn await_owners(
         &self,
         topic: &Topic,
         missing: &mut UnreachedNodes,
@@ -426,7 +327,7 @@ impl Api {
 
     /// Repeats a round of requests to the partition owners until every partition has taken part,
     /// for a bounded time: one may be between two owners. Returns the topic as it is then.
-    async fn at_every_partition(
+    pub(super) async fn at_every_partition(
         &self,
         topic: &Topic,
         outcome: &mut QueueCommandOutcome,
@@ -444,44 +345,6 @@ impl Api {
             }
             sleep_ms(AGAIN_MS).await;
         }
-    }
-
-    /// Purges the partitions that are not purged yet, and returns those that it has purged.
-    async fn purge_round(
-        &self,
-        topic: &Topic,
-        dry_run: bool,
-        outcome: &mut QueueCommandOutcome,
-        unreached: &mut UnreachedNodes,
-    ) -> Ends {
-        let views = self
-            .describe_topics(&[topic.id], Retention::default())
-            .await;
-
-        let mut ends = BTreeMap::new();
-        let mut owners_to_ask = BTreeSet::new();
-        for partition in views.iter().flat_map(|view| &view.partitions) {
-            let index = PartitionIndex(partition.index);
-            if !partition.known || outcome.partitions.contains(&index) {
-                continue;
-            }
-            // A dry run or an empty partition needs no command to the owner.
-            if dry_run || partition.hwm == 0 {
-                outcome.records += partition.unfinished();
-                outcome.partitions.insert(index);
-            } else {
-                ends.insert(index, (Epoch(partition.epoch), Offset(partition.hwm)));
-                owners_to_ask.insert(NodeId(partition.owner.clone()));
-            }
-        }
-
-        let command = QueueCommand::Purge { ends: ends.clone() };
-        outcome.merge(
-            self.order_all(owners_to_ask, topic, &command, unreached)
-                .await,
-        );
-        ends.retain(|index, _| outcome.partitions.contains(index));
-        ends
     }
 
     /// Stops or resumes deliveries. Returns once the partition owners have applied the change.

@@ -1,14 +1,22 @@
-//! The routes that manage a queue: purge, cancel, pause, consumers and single records.
+//! The routes that manage a queue: purge, cancel, pause, consumers, keys and single records.
 
 use super::bodies::{EmptyResponse, Json, NoQuery};
 use super::call::HttpCall;
 use super::records::query_values_as_bytes;
 use super::reply::{HandlerResult, Problem};
+use crate::api::purge::PurgeOutcome;
 use hyper::Method;
 use narad_core::ids::{Offset, PartitionIndex};
-use narad_wire::view::{CancelOutcome, ConsumersView, JobAction, PauseView, PurgeView};
+use narad_text::json::keys::KeysJson;
+use narad_wire::view::{CancelOutcome, ConsumersView, JobAction, KeysView, PauseView, PurgeView};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+
+/// Keys and ids may be any bytes, which their parsed `text` does not keep.
+fn raw_bytes(call: &HttpCall<'_>, name: &str, text: String) -> Vec<u8> {
+    let mut values = query_values_as_bytes(call, name);
+    values.find(|raw| !raw.is_empty()).unwrap_or(text.into())
+}
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -32,7 +40,6 @@ pub(super) struct Purged {
     ids_still_count: Option<bool>,
 }
 
-/// A purge that has missed a node is an error, so that `curl --fail` fails.
 pub(super) async fn purge(
     call: &HttpCall<'_>,
     query: PurgeQuery,
@@ -42,10 +49,35 @@ pub(super) async fn purge(
     let purged = api
         .purge_topic(call.args[0], query.dry_run, query.forget_ids)
         .await?;
+    purge_response(purged, query.dry_run)
+}
 
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct PurgeKeyQuery {
+    /// The key whose jobs end.
+    key: String,
+    /// `true`: only count the records that the purge would remove.
+    #[serde(default)]
+    dry_run: bool,
+}
+
+pub(super) async fn purge_key(
+    call: &HttpCall<'_>,
+    query: PurgeKeyQuery,
+    (): (),
+) -> HandlerResult<Json<Purged>> {
+    let key = raw_bytes(call, "key", query.key);
+    let api = call.caller_api_session().await?;
+    let purged = api.purge_key(call.args[0], &key, query.dry_run).await?;
+    purge_response(purged, query.dry_run)
+}
+
+/// A purge that has missed a node is an error, so that `curl --fail` fails.
+fn purge_response(purged: PurgeOutcome, is_dry_run: bool) -> HandlerResult<Json<Purged>> {
     let view = purged.view;
     let ids_still_count = purged.ids_still_count.then_some(true);
-    if view.unreached.is_empty() || query.dry_run {
+    if view.unreached.is_empty() || is_dry_run {
         return Ok(Json(Purged {
             view,
             ids_still_count,
@@ -80,19 +112,12 @@ pub(super) async fn cancel(
     query: WhichId,
     (): (),
 ) -> HandlerResult<Json<Cancelled>> {
-    // Keys and ids may be any bytes, which the parsed text does not keep.
-    let raw_bytes = |name, text: String| {
-        query_values_as_bytes(call, name)
-            .find(|raw| !raw.is_empty())
-            .unwrap_or(text.into())
-    };
-
     let key = query
         .key
         .filter(|key| !key.is_empty())
-        .map(|key| raw_bytes("key", key));
+        .map(|key| raw_bytes(call, "key", key));
     let partition = query.partition.map(PartitionIndex);
-    let dedup_id = raw_bytes("dedup_id", query.dedup_id);
+    let dedup_id = raw_bytes(call, "dedup_id", query.dedup_id);
 
     let result = call
         .caller_api_session()
@@ -140,6 +165,24 @@ pub(super) async fn consumers(
             .list_consumers(call.args[0])
             .await?,
     ))
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct KeysQuery {
+    /// The most keys to list: 1 to 100, and 20 by default.
+    max: Option<u32>,
+}
+
+pub(super) async fn keys(
+    call: &HttpCall<'_>,
+    query: KeysQuery,
+    (): (),
+) -> HandlerResult<Json<KeysJson>> {
+    let max_keys = query.max.unwrap_or(KeysView::DEFAULT_MAX_KEYS);
+    let api = call.caller_api_session().await?;
+    let view = api.list_keys(call.args[0], max_keys).await?;
+    Ok(Json(KeysJson::from(&view)))
 }
 
 #[derive(Deserialize, JsonSchema)]

@@ -67,6 +67,8 @@ impl node::Server for Api {
         trim_topic => upkeep::trim,
         purge_topic => queues::purge,
         purge_topic_and_ids => queues::purge_with_ids,
+        purge_key => queues::purge_key,
+        list_keys => queues::keys,
         pause_topic => queues::pause,
         list_consumers => queues::consumers,
         list_jobs => jobs::list,

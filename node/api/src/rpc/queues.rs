@@ -1,4 +1,4 @@
-//! RPC handlers for purge, cancel, pause, consumers and single jobs.
+//! RPC handlers for purge, cancel, pause, consumers, keys and single jobs.
 
 use crate::api::Api;
 use narad_base::methods::RpcResult;
@@ -33,6 +33,35 @@ pub(super) async fn purge_with_ids(
         .await?;
     let view = purged.view;
     write_fields!(results.get(), view; records, unreached[unreached]);
+    Ok(())
+}
+
+pub(super) async fn purge_key(
+    api: &Api,
+    params: node::PurgeKeyParams,
+    results: &mut node::PurgeKeyResults,
+) -> RpcResult {
+    let params = params.get()?;
+    let name = params.get_topic()?.to_str()?;
+    let purged = api
+        .purge_key(name, params.get_key()?, params.get_dry_run())
+        .await?;
+    results.get().set_ids_still_count(purged.ids_still_count);
+    let view = purged.view;
+    write_fields!(results.get(), view; records, unreached[unreached]);
+    Ok(())
+}
+
+pub(super) async fn keys(
+    api: &Api,
+    params: node::ListKeysParams,
+    results: &mut node::ListKeysResults,
+) -> RpcResult {
+    let params = params.get()?;
+    let view = api
+        .list_keys(params.get_topic()?.to_str()?, params.get_max_keys())
+        .await?;
+    write_fields!(results.get(), view; keys[key_jobs], unindexed, unreached[unreached]);
     Ok(())
 }
 

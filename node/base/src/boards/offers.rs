@@ -1,4 +1,5 @@
-//! What a fair topic's partitions on this node offer to the next consume: see [`narad_core::turns`].
+//! What a fair topic's partitions on this node offer to the next consume: see
+//! [`narad_core::turns`].
 //!
 //! Invariants: only a partition's shard changes its entry; a plain topic has no entries.
 

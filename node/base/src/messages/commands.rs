@@ -5,7 +5,7 @@
 
 use narad_core::consumers::{ConsumerActivity, LeaseHolderHash, TRACKED_CONSUMERS_MAX};
 use narad_core::ids::{Epoch, Offset, PartitionIndex, RaftIndex, TopicId};
-use narad_core::leases::{FailureReason, JobState, UnfinishedJob};
+use narad_core::leases::{FailureReason, JobState, KeyJobCounts, LISTED_KEYS_MAX, UnfinishedJob};
 use narad_wire::view::{CancelOutcome, JobAction};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -16,6 +16,9 @@ pub const LISTED_JOBS_MAX: usize = 1_000;
 
 /// A record's partition and offset.
 pub type RecordPosition = (PartitionIndex, Offset);
+
+/// Each partition's ownership epoch, and the offset up to which it is purged.
+pub type PurgeEnds = BTreeMap<PartitionIndex, (Epoch, Offset)>;
 
 /// An operator's command, with the topic that it applies to.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -46,8 +49,23 @@ pub enum QueueCommand {
     },
     /// Ack all records below these offsets. A delayed command therefore cannot purge newer records.
     Purge {
-        /// Each partition's ownership epoch, and the offset up to which it is purged.
-        ends: BTreeMap<PartitionIndex, (Epoch, Offset)>,
+        /// Where the purge ends.
+        ends: PurgeEnds,
+    },
+    /// As [`Self::Purge`], for the records of one key. It is a command of its own, since an earlier
+    /// release would ignore a key in that one, and purge everything.
+    PurgeKey {
+        /// Where the purge ends.
+        ends: PurgeEnds,
+        /// The key, which is not empty.
+        key: Vec<u8>,
+        /// Only count the records.
+        dry_run: bool,
+    },
+    /// List the keys that have the most jobs.
+    Keys {
+        /// Most keys to list.
+        max: usize,
     },
     /// List the recent consumers and the leases that each holds.
     Consumers,
@@ -122,7 +140,7 @@ pub struct ConsumerLeaseSummary {
 pub struct QueueCommandOutcome {
     /// The partitions on which the command has run.
     pub partitions: BTreeSet<PartitionIndex>,
-    /// The number of records purged, or counted in the ingress WALs, depending on the command.
+    /// The number of records purged, counted in the ingress WALs, or left out of a listing of keys.
     pub records: u64,
     /// The recent activity of each consumer that has polled or acked.
     pub seen: BTreeMap<LeaseHolderHash, ConsumerActivity>,
@@ -139,6 +157,10 @@ pub struct QueueCommandOutcome {
     pub cancelled: Option<CancelOutcome>,
     /// Dedup ids of purged records may still be within their window.
     pub has_ids: bool,
+    /// The keys with the most jobs, the largest first.
+    pub keys: Vec<(PartitionIndex, KeyJobCounts)>,
+    /// The partitions in which the purge of a key has stopped early, each with the reason.
+    pub stopped: BTreeMap<PartitionIndex, String>,
 }
 
 impl QueueCommandOutcome {
@@ -210,6 +232,12 @@ impl QueueCommandOutcome {
         self.reasons.sort_by_key(|(place, _)| *place);
         self.reasons.truncate(LISTED_JOBS_MAX + 1);
         self.details.extend(other.details);
+        self.stopped.extend(other.stopped);
+
+        self.keys.extend(other.keys);
+        self.keys
+            .sort_by_key(|(partition, jobs)| (Reverse(jobs.total()), *partition, jobs.sample));
+        self.keys.truncate(LISTED_KEYS_MAX);
     }
 }
 

@@ -49,7 +49,8 @@ pub struct LeaseRequest {
     pub local_only: bool,
     /// The caller has already collected some records for its response.
     pub has_records: bool,
-    /// In a fair topic, only keys with at most so many leases are served: see [`narad_core::turns`].
+    /// In a fair topic, only keys with at most so many leases are served: see
+    /// [`narad_core::turns`].
     pub turn_ceiling: Option<u32>,
 }
 

@@ -1,7 +1,9 @@
 //! The subcommands of `narad topic` with their help texts.
 
 use super::children::FeedArgs;
-use super::queues::{CancelArgs, PurgeArgs, RecordLocationArgs};
+use super::keys::KeysArgs;
+use super::purge::PurgeArgs;
+use super::queues::{CancelArgs, RecordLocationArgs};
 use super::settings::TopicSettingArgs;
 use crate::number::whole;
 use clap::{Args, Subcommand};
@@ -55,6 +57,8 @@ pub enum TopicCommand {
         #[arg(long)]
         watch: bool,
     },
+    /// List the keys that have the most jobs, in a fair, ordered or replacing topic
+    Keys(KeysArgs),
     /// Stop deliveries; produce and acks go on
     Pause {
         /// The topic
@@ -66,7 +70,7 @@ pub enum TopicCommand {
         /// The topic
         name: String,
     },
-    /// Discard every unfinished record, even those in flight; children keep theirs
+    /// Discard every unfinished record, or one key's, even those in flight; children keep theirs
     Purge(PurgeArgs),
     /// End the unfinished job that has a dedup id, and free the id; needs --dedup-until-done
     Cancel(CancelArgs),
@@ -87,9 +91,11 @@ pub enum TopicCommand {
 impl TopicCommand {
     pub(crate) fn changes_cluster(&self) -> bool {
         match self {
-            Self::List | Self::Describe { .. } | Self::Children { .. } | Self::Consumers { .. } => {
-                false
-            }
+            Self::List
+            | Self::Describe { .. }
+            | Self::Children { .. }
+            | Self::Consumers { .. }
+            | Self::Keys(_) => false,
             Self::Detach(args) | Self::Delete(args) => !args.dry_run,
             Self::Purge(args) => !args.dry_run,
             Self::Redrive(args) => !args.dry_run,

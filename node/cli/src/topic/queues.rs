@@ -1,4 +1,4 @@
-//! The commands that manage a queue: `topic purge`, `cancel`, `pause`, `resume`, `consumers`, and
+//! The commands that manage a queue: `topic cancel`, `pause`, `resume`, `consumers`, and
 //! those that settle one record.
 
 use super::removal::print_side_effects;
@@ -9,32 +9,12 @@ use crate::terminal::interrupt::Interrupt;
 use crate::terminal::output::{
     BufferedStdout, ProgressDisplay, escape_bytes, print_result, render_table, table_with_headers,
 };
-use crate::terminal::question::is_answered_yes;
 use crate::terminal::screen;
-use narad_core::plural::count_with_noun;
 use narad_text::units;
-use narad_wire::client::{CancelOutcome, ConsumersView, JobAction, PurgeView, Unreached};
+use narad_wire::client::{CancelOutcome, ConsumersView, JobAction, Unreached};
 use narad_wire::error::WireError;
 use narad_wire::view::{Count, Relation, TouchView};
 use serde_json::json;
-use std::io::IsTerminal;
-use std::io::Write;
-
-/// The arguments of `narad topic purge`.
-#[derive(Debug, clap::Args)]
-pub struct PurgeArgs {
-    /// The topic
-    name: String,
-    /// Only count the records
-    #[arg(long)]
-    pub(super) dry_run: bool,
-    /// Do not ask on a terminal
-    #[arg(long)]
-    yes: bool,
-    /// Also free all dedup ids, so that the purged jobs can be produced again at once
-    #[arg(long)]
-    forget_ids: bool,
-}
 
 /// The arguments of `narad topic cancel`.
 #[derive(Debug, clap::Args)]
@@ -70,115 +50,6 @@ pub(crate) fn unreached_node_messages(unreached: &[Unreached]) -> impl Iterator<
     let sentence =
         |unreached: &Unreached| format!("{} is left out: {}", unreached.node, unreached.reason);
     unreached.iter().map(sentence)
-}
-
-fn purged_records(view: &PurgeView) -> String {
-    let at_least = if view.unreached.is_empty() {
-        ""
-    } else {
-        "at least "
-    };
-    format!(
-        "{at_least}{}",
-        count_with_noun(units::format_count(view.records), "record", "records")
-    )
-}
-
-/// Tells the user which dedup ids and related records a purge does not remove.
-async fn note_relatives(session: &CliSession, name: &str, forget_ids: bool) -> CliResult {
-    let topic = session.locate(name).await?.topic;
-    let progress = ProgressDisplay::new(session.json);
-    if !forget_ids && !topic.all_settings.dedup_until_done {
-        progress.print_notice("any dedup ids of purged records still count until their window ends; --forget-ids frees them");
-    }
-    if topic.attached {
-        let parent = &topic.parent;
-        progress.print_notice(&format!("what {parent} has not fed to {name} yet, delayed records too, still comes; narad topic children {parent} counts it"));
-    }
-    if !topic.children.is_empty() {
-        progress.print_notice(&format!(
-            "the children of {name} keep their records, and still get the purged ones"
-        ));
-    }
-    Ok(())
-}
-
-/// Counts what a purge would end, and fails unless the user agrees to it.
-async fn confirm(session: &CliSession, name: &str, interrupt: &mut Interrupt) -> CliResult {
-    let dry_run = true;
-    let preview = interrupt
-        .run_abortable_query(session.purge_topic(name, dry_run))
-        .await?;
-    unreached_node_messages(&preview.unreached).for_each(|line| stderr_line!("narad: {line}"));
-
-    let _ = write!(
-        std::io::stderr(),
-        "narad: end {} of {name}{}, also those in flight or delayed? [y/N] ",
-        purged_records(&preview),
-        session.in_context
-    );
-
-    match is_answered_yes(interrupt).await {
-        true => Ok(()),
-        false => Err(CliError::new(
-            "declined",
-            "nothing was purged",
-            "answer y, or use --yes",
-        )),
-    }
-}
-
-pub(super) async fn run_purge_command(
-    session: &CliSession,
-    args: &PurgeArgs,
-    interrupt: &mut Interrupt,
-) -> CliResult {
-    let PurgeArgs {
-        name,
-        dry_run,
-        yes,
-        forget_ids,
-    } = args;
-
-    interrupt
-        .run_abortable_query(note_relatives(session, name, *forget_ids))
-        .await?;
-    if !dry_run && !yes && std::io::stdin().is_terminal() {
-        confirm(session, name, interrupt).await?;
-    }
-
-    let view = match forget_ids {
-        true => session.purge_topic_and_ids(name, *dry_run).await?,
-        false => session.purge_topic(name, *dry_run).await?,
-    };
-
-    let result = json!({ "topic": name, "dry_run": dry_run, "records": view.records, "unreached": view.unreached });
-    // In text, a real purge that has missed nodes is reported only by the error below.
-    if view.unreached.is_empty() || session.json || *dry_run {
-        let verb = if *dry_run { "would end" } else { "has ended" };
-        let ids_note = if *forget_ids && !dry_run {
-            "; its dedup ids are free"
-        } else {
-            ""
-        };
-        print_result(
-            session.json,
-            &result,
-            format_args!(
-                "the purge of {name} {verb} {}{ids_note}",
-                purged_records(&view)
-            ),
-        )?;
-    }
-
-    if view.unreached.is_empty() {
-        return Ok(());
-    }
-    let message = match dry_run {
-        true => Vec::from_iter(unreached_node_messages(&view.unreached)).join("; "),
-        false => view.failure(),
-    };
-    Err(CliError::new("unavailable", message, PurgeView::HINT))
 }
 
 pub(super) async fn run_cancel_command(session: &CliSession, args: &CancelArgs) -> CliResult {

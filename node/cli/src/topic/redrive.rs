@@ -4,7 +4,8 @@
 //! A record is acked only after it is durable in its new place. Records that the filter leaves go
 //! to the end of the dead-letter topic, since holding their leases would stop at the topic's
 //! `max_leases`. They are held instead where that topic's children would get them again, it is
-//! ordered, or the caller cannot produce to it.
+//! ordered, or the caller cannot produce to it. So is a record whose dedup id lasts until it is
+//! done, since its copy cannot have that id.
 
 mod plan;
 mod withheld;
@@ -316,6 +317,18 @@ fn check_complete(plan: &RedrivePlan<'_>, moved: u64) -> CliResult {
                 )
             ),
             "--key redrives all records of a key, in order",
+        ));
+    }
+
+    if moved < plan.wanted && plan.may_stop_at_ids {
+        return Err(CliError::new(
+            "incomplete",
+            format!(
+                "{} not reached: the jobs that stay would lose their dedup ids at the end of {}, so they were held, and took all its leases",
+                count_with_noun(plan.wanted - moved, "more was", "more were"),
+                plan.from.name
+            ),
+            "raise its --max-leases, or let workers finish those jobs; then run it again",
         ));
     }
 

@@ -79,6 +79,7 @@ operations! {
         "listConsumers", "listJobs", "GET /v1/topics/{topic}/consumers", "GET /v1/topics/{topic}/jobs",
         "POST /v1/topics/{topic}/redrive", "GET /v1/topics/{topic}/redrive", "DELETE /v1/topics/{topic}/redrive",
         "findJobs", "redriveJob", "POST /v1/topics/{topic}/redrive-one",
+        "listKeys", "GET /v1/topics/{topic}/keys",
     ];
     /// Creates a topic.
     CreateTopic: RequiredPermission::Grant(Create), ["createTopic", "createChild", "POST /v1/topics"];
@@ -90,6 +91,7 @@ operations! {
         "trimTopic", "growTopic", "attachChild", "detachChild", "previewRemoval",
         "POST /v1/topics/{topic}/children", "DELETE /v1/topics/{topic}/children/{child}",
         "purgeTopic", "purgeTopicAndIds", "pauseTopic", "settleJob",
+        "purgeKey", "POST /v1/topics/{topic}/purge-key",
         "POST /v1/topics/{topic}/purge", "POST /v1/topics/{topic}/pause", "DELETE /v1/topics/{topic}/pause",
         "POST /v1/topics/{topic}/give-back", "POST /v1/topics/{topic}/dead-letter", "POST /v1/topics/{topic}/discard",
         "setSchedule", "deleteSchedule", "pauseSchedule", "PUT /v1/topics/{topic}/schedules/{name}", "DELETE /v1/topics/{topic}/schedules/{name}",

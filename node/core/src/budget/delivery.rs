@@ -44,6 +44,9 @@ const READ_AHEAD_MEMORY_PERCENT: u64 = 25;
 const INDEX_MEMORY_PERCENT: u64 = 40;
 /// Records are kept for later turns only while the indexes are far from their limit.
 const KEPT_RECORDS_MEMORY_PERCENT: u64 = 18;
+/// A purge of a key stops once its partition's gaps take this percentage. Each job that it ends
+/// between those of other keys leaves one.
+const PURGE_GAPS_MEMORY_PERCENT: u64 = 25;
 /// An index below this size may use the last tenth of a limit, so that other topics' backlogs do
 /// not turn off a small topic's replacing or fairness. It holds 500 keys, or 25,000 jobs.
 const SMALL_INDEX_BYTES: u64 = 256 << 10;
@@ -266,6 +269,11 @@ impl DeliveryBudget {
         let held_bytes = own.usage.read_ahead_bytes;
         let share = self.share(KEPT_RECORDS_MEMORY_PERCENT, used_bytes, held_bytes);
         share.free_bytes()
+    }
+
+    /// Whether a purge of a key may go on in a partition whose gaps take so much.
+    pub const fn has_room_for_gaps(&self, gap_bytes: u64) -> bool {
+        gap_bytes < self.limit_bytes / 100 * PURGE_GAPS_MEMORY_PERCENT
     }
 
     /// Whether an index may grow while those of fair and replacing topics stay within `percent`.

@@ -121,10 +121,10 @@ impl LeaseTable {
 
     fn take_turn(&mut self, job: Job) {
         if let Some(lines) = &mut self.lines {
-            lines.count_turn(job.offset, job.was_delivered());
+            lines.take_turn(job.offset, job.was_delivered());
         }
 
-        if self.take_job(job.offset).is_none() {
+        if self.behind.remove(job.offset).is_none() {
             self.unseen.remove(OffsetRange::single_offset(job.offset));
         }
         self.insert_reservation(job);
@@ -193,6 +193,11 @@ impl LeaseTable {
     /// The number of keys that have a due job in their line.
     pub fn waiting_key_count(&self) -> usize {
         self.lines.as_deref().map_or(0, KeyLines::waiting_key_count)
+    }
+
+    /// The number of records in all lines.
+    pub fn lined_up_count(&self) -> usize {
+        self.lines.as_deref().map_or(0, KeyLines::record_count)
     }
 
     /// The records of a range that are reserved, or about among the next `turns` jobs of their key.

@@ -10,11 +10,10 @@
 //! record stays the head until it is done; the key's other records were never taken, or were
 //! delivered behind the head in such a run.
 
-use super::{END, Job, LeaseTable, OffsetRange, OffsetRangeSet};
+use super::{END, Job, KeySizes, LeaseTable, OffsetRange, OffsetRangeSet};
 use crate::budget::{KEY_BLOCKED_RECORD_BYTES, MEMORY_PER_ORDERED_KEY_BYTES};
 use crate::ids::Offset;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
-use alloc::vec::Vec;
 
 /// The most records that scheduling one delayed record may draw into the key index: a few reads,
 /// and less than 1 MiB.
@@ -26,6 +25,20 @@ const STEP_JOBS: usize = 1_024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyHash(pub [u64; 2]);
 
+/// The indexed records of one key.
+#[derive(Clone, Debug, Hash)]
+struct KeyQueue {
+    head: Offset,
+    /// The records that wait behind the head, in order.
+    behind: VecDeque<Offset>,
+}
+
+impl KeyQueue {
+    fn record_count(&self) -> usize {
+        1 + self.behind.len()
+    }
+}
+
 /// What is known about the keys of a partition's unfinished records.
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct KeyOrderIndex {
@@ -33,8 +46,8 @@ pub(super) struct KeyOrderIndex {
     end: Offset,
     /// The key hash of each head (the first unfinished record of a key), by offset.
     heads: BTreeMap<Offset, KeyHash>,
-    /// For each key, the records that wait behind its first unfinished record, in order.
-    queues: BTreeMap<KeyHash, VecDeque<Offset>>,
+    queues: BTreeMap<KeyHash, KeyQueue>,
+    sizes: KeySizes<KeyHash>,
     /// The total number of records in all per-key queues.
     behind: u64,
     /// The number of finished records still in the queues. Their keys are unknown, so they stay
@@ -101,24 +114,60 @@ impl KeyOrderIndex {
         self.by_place.insert(place, offset);
     }
 
-    /// Removes the finished records below `end` from a key's queue. Behind a job that runs for
-    /// hours, replaced records would otherwise fill the index.
-    pub(super) fn forget_finished(&mut self, key: KeyHash, end: Offset, unseen: &OffsetRangeSet) {
+    /// Removes the finished records of a range from a key's queue. Behind a job that runs for
+    /// hours, replaced or purged records would otherwise fill the index.
+    pub(super) fn forget_finished(
+        &mut self,
+        key: KeyHash,
+        range: OffsetRange,
+        unseen: &OffsetRangeSet,
+    ) {
         let Some(queue) = self.queues.get_mut(&key) else {
             return;
         };
+        let count_before = queue.record_count();
 
-        let count = queue.partition_point(|offset| *offset < end);
-        let is_unfinished = |offset: &Offset| unseen.contains(*offset);
-        let unfinished: Vec<Offset> = queue.drain(..count).filter(is_unfinished).collect();
-        for offset in unfinished.iter().rev() {
-            queue.push_front(*offset);
+        let behind = &mut queue.behind;
+        let [first, end] = [range.from, range.to].map(|at| behind.partition_point(|it| *it < at));
+        let mut kept_end = first;
+        for index in first..end {
+            if unseen.contains(behind[index]) || self.followers.contains_key(&behind[index]) {
+                behind.swap(kept_end, index);
+                kept_end += 1;
+            }
         }
-        queue.shrink_to(2 * queue.len());
+        behind.drain(kept_end..end);
+        if behind.capacity() > 4 * behind.len() {
+            behind.shrink_to(2 * behind.len());
+        }
 
-        let finished_count = (count - unfinished.len()) as u64;
+        let finished_count = (end - kept_end) as u64;
         self.behind -= finished_count;
         self.dropped -= finished_count;
+        self.sizes.resize(key, count_before, queue.record_count());
+    }
+
+    /// The unfinished records that are indexed with a key.
+    pub(super) fn keyed_record_count(&self) -> u64 {
+        self.heads.len() as u64 + self.behind - self.dropped
+    }
+
+    /// A key's head, and the records behind it. Some of those may be finished.
+    pub(super) fn records_of(&self, key: KeyHash) -> Option<(Offset, &VecDeque<Offset>)> {
+        let queue = self.queues.get(&key)?;
+        Some((queue.head, &queue.behind))
+    }
+
+    /// All keys with about their numbers of records, roughly from the largest down.
+    pub(super) fn sizes(&self) -> impl Iterator<Item = (Option<KeyHash>, usize)> {
+        let size_of_key = |key: KeyHash| (Some(key), self.queues[&key].record_count());
+        let several = self.sizes.largest_first().map(size_of_key);
+
+        let single = self
+            .queues
+            .iter()
+            .filter(|(_, queue)| queue.behind.is_empty());
+        several.chain(single.map(|(key, _)| (Some(*key), 1)))
     }
 
     pub(super) fn deliverable_count(&self) -> usize {
@@ -152,7 +201,7 @@ impl KeyOrderIndex {
         head: Offset,
     ) -> Option<(KeyHash, impl Iterator<Item = Offset>)> {
         let key = *self.heads.get(&head)?;
-        Some((key, self.queues[&key].iter().copied()))
+        Some((key, self.queues[&key].behind.iter().copied()))
     }
 
     /// Forgets the records of a finished range that were batched behind their key's first record.
@@ -160,10 +209,11 @@ impl KeyOrderIndex {
         while let Some((&offset, &(key, _))) = self.followers.range(run.from..run.to).next() {
             self.followers.remove(&offset);
             let queue = self.queues.get_mut(&key).expect("a follower has its queue");
-            let at = queue
-                .binary_search(&offset)
-                .expect("a follower is in its queue");
-            queue.remove(at);
+            let at = queue.behind.binary_search(&offset);
+            queue.behind.remove(at.expect("a follower is in its queue"));
+
+            let count = queue.record_count();
+            self.sizes.resize(key, count + 1, count);
             self.behind -= 1;
         }
     }
@@ -279,7 +329,9 @@ impl LeaseTable {
         if let Some(key) = key
             && let Some(key_queue) = self.keys.queues.get_mut(&key)
         {
-            key_queue.push_back(offset);
+            key_queue.behind.push_back(offset);
+            let count = key_queue.record_count();
+            self.keys.sizes.resize(key, count - 1, count);
             self.keys.behind += 1;
             // The record was scheduled, or its predecessor's ack was lost in a crash. Treat it as
             // never delivered.
@@ -291,7 +343,11 @@ impl LeaseTable {
 
         // Nothing blocks this record: it is the first of its key, or has no key.
         if let Some(key) = key {
-            self.keys.queues.insert(key, VecDeque::new());
+            let queue = KeyQueue {
+                head: offset,
+                behind: VecDeque::new(),
+            };
+            self.keys.queues.insert(key, queue);
             self.keys.heads.insert(offset, key);
         }
         if is_unseen {
@@ -334,9 +390,10 @@ impl LeaseTable {
             let keys = &mut self.keys;
             keys.heads.remove(&head);
             let queue = keys.queues.get_mut(&key).expect("a head has its queue");
+            let count_before = queue.record_count();
 
             let mut queued_offsets =
-                core::iter::from_fn(|| queue.pop_front()).inspect(|_| keys.behind -= 1);
+                core::iter::from_fn(|| queue.behind.pop_front()).inspect(|_| keys.behind -= 1);
             // An operator's command, retention or damage may have removed some of the queued
             // records.
             let is_unfinished = |next: &_| {
@@ -345,17 +402,20 @@ impl LeaseTable {
                 keys.dropped -= u64::from(!is_unfinished);
                 is_unfinished
             };
-            let Some(next) = queued_offsets.find(is_unfinished) else {
+            let next = queued_offsets.find(is_unfinished);
+            keys.sizes.resize(key, count_before, queue.record_count());
+            let Some(next) = next else {
                 keys.queues.remove(&key);
                 self.versions.follow_head(key, None);
                 continue;
             };
 
+            queue.head = next;
             keys.heads.insert(next, key);
             self.versions.follow_head(key, Some(next));
             // Give back the memory of a queue that has mostly drained.
-            if queue.capacity() > 4 * queue.len() + 4 {
-                queue.shrink_to(2 * queue.len());
+            if queue.behind.capacity() > 4 * queue.behind.len() + 4 {
+                queue.behind.shrink_to(2 * queue.behind.len());
             }
 
             // A record that was batched behind the old head has been taken before, so it is not a

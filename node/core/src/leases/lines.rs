@@ -4,141 +4,22 @@
 //! table reports every change of a stage, so a line's counts are always exact. Its queues are not:
 //! a record that leaves from the middle, as by a cancel, stays there until it reaches the front.
 //!
-//! Invariants: the front of a queue is a record that waits in it; a key without entries has no
-//! line; exactly the lines with a waiting job are in `turns`.
+//! Invariants: a key without entries has no line; exactly the lines with a waiting job are in
+//! `turns`.
 
-use super::{KeyHash, OffsetRange};
+mod records;
+
+use super::{KeyHash, KeyJobCounts, KeySizes, OffsetRange};
 use crate::budget::{MEMORY_PER_FAIR_KEY_BYTES, MEMORY_PER_FAIR_RANGE_BYTES};
 use crate::ids::Offset;
-use alloc::boxed::Box;
-use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
+use alloc::collections::{BTreeMap, BTreeSet};
+pub(super) use records::Stage;
+use records::{CHUNK_RECORDS, Entries, Entry, LineId, Queue};
 
-/// Entries lie in chunks of consecutive offsets, so that a backlog costs 10 bytes a record.
-const CHUNK_RECORDS: u64 = 32;
-/// A chunk with its share of the tree.
-const CHUNK_BYTES: u64 = size_of::<Chunk>() as u64 + 64;
-/// A queue is swept once it has so many more ranges than twice its records.
-const STALE_RANGES_MAX: usize = 16;
-
-/// What an unfinished record is doing.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Stage {
-    /// It waits in its line, and has no job in the table.
-    Fresh,
-    /// It waits in its line as a retry or a delayed job.
-    Due,
-    /// It is reserved or leased.
-    Held,
-    /// It has come back without a delay, and is about to join its line again.
-    Returned,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-struct LineId(u32);
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct Entry {
-    line: LineId,
-    stage: Stage,
-}
-
-type Chunk = [Option<Entry>; CHUNK_RECORDS as usize];
-
-#[derive(Clone, Debug, Default, Hash)]
-struct Entries(BTreeMap<u64, Box<Chunk>>);
-
-impl Entries {
-    fn get(&self, offset: Offset) -> Option<Entry> {
-        self.0.get(&(offset.0 / CHUNK_RECORDS))?[(offset.0 % CHUNK_RECORDS) as usize]
-    }
-
-    fn set(&mut self, offset: Offset, entry: Option<Entry>) {
-        let number = offset.0 / CHUNK_RECORDS;
-        let chunk = self.0.entry(number).or_default();
-        chunk[(offset.0 % CHUNK_RECORDS) as usize] = entry;
-
-        if entry.is_none() && chunk.iter().all(Option::is_none) {
-            self.0.remove(&number);
-        }
-    }
-
-    fn first_from(&self, from: Offset) -> Option<Offset> {
-        let mut chunks = self.0.range(from.0 / CHUNK_RECORDS..);
-        chunks.find_map(|(number, chunk)| {
-            let first = number * CHUNK_RECORDS;
-            let mut indexes = from.0.saturating_sub(first)..CHUNK_RECORDS;
-            let index = indexes.find(|index| chunk[*index as usize].is_some())?;
-            Some(Offset(first + index))
-        })
-    }
-
-    fn within(&self, range: OffsetRange) -> impl Iterator<Item = (Offset, Entry)> {
-        let chunks = self.0.range(range.from.0 / CHUNK_RECORDS..);
-        let slots = chunks.flat_map(|(number, chunk)| {
-            let offsets = (number * CHUNK_RECORDS..).map(Offset);
-            offsets.zip(chunk.iter())
-        });
-
-        let slots = slots.skip_while(move |(offset, _)| *offset < range.from);
-        let slots = slots.take_while(move |(offset, _)| *offset < range.to);
-        slots.filter_map(|(offset, entry)| Some((offset, (*entry)?)))
-    }
-}
-
-/// The records of one line that wait in one stage, in the order of their arrival.
-#[derive(Clone, Debug, Default, Hash)]
-struct Queue {
-    ranges: VecDeque<OffsetRange>,
-    record_count: usize,
-}
-
-impl Queue {
-    fn first(&self) -> Option<Offset> {
-        Some(self.ranges.front()?.from)
-    }
-
-    fn push(&mut self, offset: Offset) {
-        self.record_count += 1;
-        match self.ranges.back_mut() {
-            Some(last) if last.to == offset => last.to = offset.plus(1),
-            _ => self.ranges.push_back(OffsetRange::single_offset(offset)),
-        }
-    }
-
-    /// Whether a record is about among the first `count`, in a queue that is in offset order.
-    fn is_among_first(&self, offset: Offset, count: usize) -> bool {
-        if self.record_count <= count {
-            return true;
-        }
-
-        let index = self.ranges.partition_point(|range| range.to <= offset);
-        let before_range = index * self.record_count / self.ranges.len();
-        let within_range = offset.0.saturating_sub(self.ranges[index].from.0);
-        before_range as u64 + within_range < count as u64
-    }
-
-    /// Notes that a record has left. `is_waiting` tells which ones have not.
-    fn note_departure(&mut self, is_waiting: impl Fn(Offset) -> bool) {
-        self.record_count -= 1;
-
-        while let Some(front) = self.ranges.front_mut()
-            && !is_waiting(front.from)
-        {
-            front.from = front.from.plus(1);
-            if front.from == front.to {
-                self.ranges.pop_front();
-            }
-        }
-
-        if self.ranges.len() > 2 * self.record_count + STALE_RANGES_MAX {
-            let is_in_use =
-                |range: &OffsetRange| (range.from.0..range.to.0).map(Offset).any(&is_waiting);
-            self.ranges.retain(is_in_use);
-        }
-        if self.ranges.capacity() > 4 * self.ranges.len() + 4 {
-            self.ranges.shrink_to(2 * self.ranges.len());
-        }
-    }
+/// A delivery that a line has got.
+#[derive(Clone, Copy, Debug)]
+struct Turn {
+    is_retry: bool,
 }
 
 /// A line's position among the others. The lowest goes next.
@@ -170,7 +51,15 @@ impl Line {
     }
 
     fn range_count(&self) -> usize {
-        self.fresh.ranges.len() + self.due.ranges.len()
+        self.fresh.range_count() + self.due.range_count()
+    }
+
+    /// A record that an answer had no room for is due too, but no retry. It keeps its place.
+    fn count_overtaking(&mut self, turn: Turn) {
+        self.due_in_row = match turn.is_retry && self.fresh.record_count > 0 {
+            true => self.due_in_row.saturating_add(1),
+            false => 0,
+        };
     }
 
     fn next_offset(&self, due_in_row_max: u8, end: Offset) -> Option<Offset> {
@@ -202,6 +91,7 @@ pub(super) struct KeyLines {
     ids: BTreeMap<Option<KeyHash>, LineId>,
     lines: BTreeMap<LineId, Line>,
     turns: BTreeSet<(Rank, LineId)>,
+    sizes: KeySizes<LineId>,
     last_id: LineId,
     last_turn: u64,
     record_count: usize,
@@ -236,7 +126,7 @@ impl KeyLines {
     }
 
     pub(super) fn memory_bytes(&self) -> u64 {
-        self.entries.0.len() as u64 * CHUNK_BYTES
+        self.entries.memory_bytes()
             + self.lines.len() as u64 * MEMORY_PER_FAIR_KEY_BYTES
             + self.range_count as u64 * MEMORY_PER_FAIR_RANGE_BYTES
     }
@@ -253,6 +143,53 @@ impl KeyLines {
 
     pub(super) fn waiting_key_count(&self) -> usize {
         self.turns.len()
+    }
+
+    /// The key of a record that has an entry.
+    pub(super) fn key_at(&self, offset: Offset) -> Option<Option<KeyHash>> {
+        let entry = self.entries.get(offset)?;
+        Some(self.lines[&entry.line].key)
+    }
+
+    /// All keys with their numbers of jobs, roughly from the largest down.
+    pub(super) fn sizes(&self) -> impl Iterator<Item = (Option<KeyHash>, usize)> {
+        let several = self.sizes.largest_first().map(|id| &self.lines[&id]);
+        let single = self.lines.values().filter(|line| line.entry_count == 1);
+        several
+            .chain(single)
+            .map(|line| (line.key, line.entry_count))
+    }
+
+    /// The jobs of a key. If none waits in its line, one is looked for among the jobs that have
+    /// `returned`, or else among those that are `held`.
+    pub(super) fn job_counts(
+        &self,
+        key: Option<KeyHash>,
+        mut returned: impl Iterator<Item = Offset>,
+        mut held: impl Iterator<Item = Offset>,
+    ) -> Option<KeyJobCounts> {
+        let id = *self.ids.get(&key)?;
+        let line = &self.lines[&id];
+        let in_flight = u64::from(line.rank.leases);
+        let ready = line.entry_count as u64 - in_flight;
+
+        let is_own = |offset: &Offset| self.entries.get(*offset).is_some_and(|it| it.line == id);
+        let firsts = [line.fresh.first(), line.due.first()];
+        let sample = match ready {
+            0 => held.find(is_own),
+            _ => firsts
+                .into_iter()
+                .flatten()
+                .min()
+                .or_else(|| returned.find(is_own)),
+        };
+
+        Some(KeyJobCounts {
+            ready,
+            in_flight,
+            delayed: 0,
+            sample: sample?,
+        })
     }
 
     /// Whether the index has neither passed this offset, nor an entry from there on.
@@ -296,25 +233,17 @@ impl KeyLines {
         next.or_else(|| next_of(self.ids.get(&None)?))
     }
 
-    /// Sends the line of a record that is about to be reserved behind its equals.
-    pub(super) fn count_turn(&mut self, offset: Offset, is_retry: bool) {
+    /// Holds a record that is about to be reserved, and sends its line behind its equals.
+    pub(super) fn take_turn(&mut self, offset: Offset, is_retry: bool) {
         let entry = self.entries.get(offset).expect("the record is in a line");
-        let line = self
-            .lines
-            .get_mut(&entry.line)
-            .expect("an entry has its line");
-
-        // A record that an answer had no room for is due too, and must keep its place in its key.
-        let has_overtaken = is_retry && line.fresh.record_count > 0;
-        line.due_in_row = match has_overtaken {
-            true => line.due_in_row.saturating_add(1),
-            false => 0,
-        };
-
-        self.turns.remove(&(line.rank, entry.line));
-        self.last_turn += 1;
-        line.rank.turn = self.last_turn;
-        self.turns.insert((line.rank, entry.line));
+        let turn = Some(Turn { is_retry });
+        self.change(
+            offset,
+            entry.line,
+            Some(entry.stage),
+            Some(Stage::Held),
+            turn,
+        );
     }
 
     /// Adds a record that has no entry.
@@ -322,7 +251,7 @@ impl KeyLines {
         let known = self.ids.get(&key).copied();
         let id = known.unwrap_or_else(|| self.add_line(key));
 
-        self.change(offset, id, None, Some(stage));
+        self.change(offset, id, None, Some(stage), None);
     }
 
     fn add_line(&mut self, key: Option<KeyHash>) -> LineId {
@@ -345,14 +274,14 @@ impl KeyLines {
         if let Some(entry) = self.entries.get(offset)
             && entry.stage != stage
         {
-            self.change(offset, entry.line, Some(entry.stage), Some(stage));
+            self.change(offset, entry.line, Some(entry.stage), Some(stage), None);
         }
     }
 
     /// Removes a record's entry, if it has one.
     pub(super) fn forget(&mut self, offset: Offset) {
         if let Some(entry) = self.entries.get(offset) {
-            self.change(offset, entry.line, Some(entry.stage), None);
+            self.change(offset, entry.line, Some(entry.stage), None, None);
         }
     }
 
@@ -381,12 +310,20 @@ impl KeyLines {
     }
 
     /// Moves a record between two stages, where `None` stands for no entry.
-    fn change(&mut self, offset: Offset, id: LineId, from: Option<Stage>, to: Option<Stage>) {
+    fn change(
+        &mut self,
+        offset: Offset,
+        id: LineId,
+        from: Option<Stage>,
+        to: Option<Stage>,
+        turn: Option<Turn>,
+    ) {
         let entry_in = |stage| Entry { line: id, stage };
         self.entries.set(offset, to.map(entry_in));
 
         let line = self.lines.get_mut(&id).expect("an entry has its line");
         let rank_before = line.waiting_rank();
+        let entries_before = line.entry_count;
         self.range_count -= line.range_count();
         self.fresh_count -= line.fresh.record_count;
 
@@ -419,9 +356,13 @@ impl KeyLines {
         }
         self.range_count += line.range_count();
         self.fresh_count += line.fresh.record_count;
+        self.sizes.resize(id, entries_before, line.entry_count);
 
-        // A new or returning key joins behind its equals.
-        if rank_before.is_none() && line.waiting_count() > 0 {
+        if let Some(turn) = turn {
+            line.count_overtaking(turn);
+        }
+        // A key that has had its turn goes behind its equals, as does a new or returning one.
+        if turn.is_some() || (rank_before.is_none() && line.waiting_count() > 0) {
             self.last_turn += 1;
             line.rank.turn = self.last_turn;
         }

@@ -23,7 +23,7 @@ use crate::ids::{MonoMs, Offset};
 /// The due jobs that join their lines in one step: a few milliseconds of work.
 const STEP_JOBS: usize = 1_024;
 /// Jobs that lie closer together share a read, which then takes little longer than for one.
-const NEIGHBOUR_RECORDS: u64 = 128;
+pub const NEIGHBOUR_RECORDS: u64 = 128;
 
 impl LeaseTable {
     /// Tells the lines that an unfinished record has changed its state.

@@ -7,9 +7,9 @@ use super::LeaseTable;
 use super::lines::KeyLines;
 use super::rate::TokenBucket;
 use crate::budget::{
-    FEW_KEYS, IndexRoom, MEMORY_PER_LEASE_BYTES, MEMORY_PER_ORDERED_KEY_BYTES,
-    MEMORY_PER_REPLACING_KEY_BYTES, MEMORY_PER_RETRY_BYTES, MEMORY_PER_VERSION_BYTES,
-    TableAllowance, TableMemory,
+    FEW_KEYS, IndexRoom, MEMORY_PER_GAP_BYTES, MEMORY_PER_LEASE_BYTES,
+    MEMORY_PER_ORDERED_KEY_BYTES, MEMORY_PER_REPLACING_KEY_BYTES, MEMORY_PER_RETRY_BYTES,
+    MEMORY_PER_VERSION_BYTES, TableAllowance, TableMemory,
 };
 use crate::defaults::{NACK_REASON_MAX_BYTES, WAITING_RECORDS_MAX};
 
@@ -29,7 +29,7 @@ impl LeaseTable {
 
         TableMemory {
             job_bytes: self.job_bytes(),
-            index_bytes: self.key_index_bytes(),
+            index_bytes: self.key_index_bytes() + self.gap_bytes(),
             reads_ahead: self.policy.indexes_whole_log(),
             waiting_key_bytes: self.waiting_key_bytes(),
             delayed_key_bytes: delayed_count * self.waiting_job_key_bytes(),
@@ -60,6 +60,16 @@ impl LeaseTable {
         self.keys.memory_bytes()
             + self.versions.memory_bytes()
             + self.lines.as_deref().map_or(0, KeyLines::memory_bytes)
+    }
+
+    /// What it takes to tell the fresh records from those that have gone out of the log's order, as
+    /// by turns or a purge of their key. This counts as index: a limit on jobs would stop the very
+    /// deliveries that close the gaps.
+    pub fn gap_bytes(&self) -> u64 {
+        match self.policy.needs_keys() {
+            true => self.unseen.range_count().saturating_sub(1) as u64 * MEMORY_PER_GAP_BYTES,
+            false => 0,
+        }
     }
 
     const fn delayed_job_count(&self) -> u64 {

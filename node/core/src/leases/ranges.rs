@@ -26,6 +26,10 @@ impl OffsetRangeSet {
         self.offsets
     }
 
+    pub(super) fn range_count(&self) -> usize {
+        self.starts.len()
+    }
+
     pub(super) fn first_range(&self) -> Option<OffsetRange> {
         let (&to, &from) = self.starts.first_key_value()?;
         Some(OffsetRange { from, to })
@@ -67,6 +71,9 @@ impl OffsetRangeSet {
                 self.starts.insert(found.from, start);
             }
             self.offsets -= found.to.min(run.to).0 - found.from.0;
+            if run.to <= found.to {
+                return self.offsets < before;
+            }
         }
     }
 

@@ -227,8 +227,12 @@ impl LeaseTable {
         for range in OffsetRange::from_sorted_offsets(replaced).into_iter().rev() {
             self.mark_done(range);
         }
+        let before_successor = OffsetRange {
+            from: Offset(0),
+            to: successor.offset,
+        };
         self.keys
-            .forget_finished(key, successor.offset, &self.unseen);
+            .forget_finished(key, before_successor, &self.unseen);
 
         if let Some(place) = place {
             let heir = survivors.first().map_or(successor.offset, |it| it.offset);

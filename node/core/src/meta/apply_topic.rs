@@ -434,8 +434,10 @@ fn check_key_settings(settings: &TopicSettings) -> Result<(), Refusal> {
         )));
     }
 
-    let refusal = if settings.ordered && (settings.fair || bound.is_some()) {
-        "an ordered or replacing topic cannot have fair or key_max_leases: it already runs one job of a key at a time"
+    let refusal = if settings.replace_waiting && settings.takes_turns() {
+        "a topic with replace_waiting cannot have fair or key_max_leases: a record's one key cannot name both what it replaces and whose turn it is. Leave them out, since each key has one waiting job at most, or give customers who must not wait for each other a topic each"
+    } else if settings.ordered && settings.takes_turns() {
+        "an ordered topic cannot have fair or key_max_leases: it already runs one job of a key at a time. For turns and several jobs of a key at once, create a topic that is not ordered"
     } else if settings.replace_waiting && !settings.ordered {
         "replace_waiting is chosen when a topic is created, and makes it ordered"
     } else if settings.replace_waiting && settings.dedup_until_done {

@@ -360,6 +360,12 @@ impl MetaState {
 }
 
 impl Topic {
+    /// Whether `dedup_until_done` can be turned on: not in a replacing topic or a FIFO queue.
+    pub fn may_dedup_until_done(&self) -> bool {
+        let is_fifo_queue = self.settings.ordered && self.sqs_queue().is_some();
+        !self.settings.replace_waiting && !is_fifo_queue
+    }
+
     /// The partitions whose assignments differ between two versions of a topic, in order. `None`
     /// stands for a topic that does not exist.
     pub(super) fn changed_partitions(

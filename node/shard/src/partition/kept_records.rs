@@ -31,13 +31,17 @@ fn copy_bytes(record: &StoredRecord) -> u64 {
 }
 
 impl Window {
-    /// A record keeps its whole frame in memory. So the records are copied, unless they are most of
-    /// their frames.
-    fn new(records: Vec<(Offset, StoredRecord)>) -> Self {
+    /// A record keeps its whole frame in memory, until the last one of that frame is taken. So the
+    /// records are copied, unless they are most of their frames and memory `is_ample`, or are so
+    /// small that copies take twice as much.
+    fn new(records: Vec<(Offset, StoredRecord)>, is_ample: bool) -> Self {
         let frames = records.chunk_by(|(_, one), (_, next)| one.shares_memory_with(next));
         let frame_bytes: u64 = frames.map(|frame| frame[0].1.retained_bytes() as u64).sum();
         let copied_bytes: u64 = records.iter().map(|(_, record)| copy_bytes(record)).sum();
-        let has_copies = 4 * copied_bytes < 3 * frame_bytes;
+        let has_copies = match is_ample {
+            true => 4 * copied_bytes < 3 * frame_bytes,
+            false => copied_bytes < 2 * frame_bytes,
+        };
 
         let keep = |(offset, record): (Offset, StoredRecord)| match has_copies {
             true => (offset, Some(record.detached())),
@@ -60,7 +64,12 @@ impl Window {
     }
 
     fn index_of(&self, offset: Offset) -> Option<usize> {
-        let found = self.slots.binary_search_by_key(&offset, |(at, _)| *at);
+        // A window without gaps needs no search, each step of which would miss the cache.
+        let guess = offset.0.checked_sub(self.slots.front()?.0.0)? as usize;
+        let found = match self.slots.get(guess) {
+            Some((at, _)) if *at == offset => Ok(guess),
+            _ => self.slots.binary_search_by_key(&offset, |(at, _)| *at),
+        };
         found.ok().filter(|index| self.slots[*index].1.is_some())
     }
 
@@ -100,7 +109,12 @@ impl KeptRecords {
     }
 
     /// Keeps these records of a range that was read, in place of those that were kept of it.
-    pub(super) fn replace(&self, read: OffsetRange, records: Vec<(Offset, StoredRecord)>) {
+    pub(super) fn replace(
+        &self,
+        read: OffsetRange,
+        records: Vec<(Offset, StoredRecord)>,
+        is_memory_ample: bool,
+    ) {
         let mut windows = self.windows.borrow_mut();
 
         let reaches_in =
@@ -113,7 +127,7 @@ impl KeptRecords {
         }
 
         if !records.is_empty() {
-            let window = Window::new(records);
+            let window = Window::new(records, is_memory_ample);
             self.bytes.update(|sum| sum + window.bytes);
 
             let replaced = windows.insert(read.from, window);
@@ -198,7 +212,7 @@ mod tests {
         let stored = |index| StoredRecord::new(&frame, index).unwrap();
         let indexes = (0..100).step_by(step);
         let records = indexes.map(|index| (FRAME.from.plus(index as u64), stored(index)));
-        kept.replace(FRAME, records.collect());
+        kept.replace(FRAME, records.collect(), true);
     }
 
     #[test]

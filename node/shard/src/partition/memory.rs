@@ -111,6 +111,11 @@ impl Partition {
         self.memory.budget().free_bytes_for_kept_records(&own)
     }
 
+    pub(crate) fn has_room_for_gaps(&self) -> bool {
+        let gap_bytes = self.leases.borrow().gap_bytes();
+        self.memory.budget().has_room_for_gaps(gap_bytes)
+    }
+
     pub(super) fn delay_shortage(&self) -> Option<DelayShortage> {
         let own = self.memory.charge.get();
         self.memory.budget().delay_shortage(&own)

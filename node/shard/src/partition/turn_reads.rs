@@ -1,9 +1,9 @@
 //! Reads the records of a fair topic, whose turns scatter them over the log.
 //!
 //! A read fetches and verifies whole frames, which is far more than one small job. So the other
-//! jobs of those frames are [kept](super::kept_records) for their turns. Memory does not suffice for
-//! all of a large backlog, and jobs whose turns are far away would fill it. So each key keeps only
-//! its next jobs, as many as its share of the room allows.
+//! jobs of those frames are [kept](super::kept_records) for their turns. Memory does not suffice
+//! for all of a large backlog, and jobs whose turns are far away would fill it. So each key keeps
+//! only its next jobs, as many as its share of the room allows.
 //!
 //! Invariants: a failure is ignored here, since the ordinary read of the reserved record meets it
 //! again, and reports it. Only reserved records are kept beyond the room, and only until their
@@ -26,6 +26,8 @@ use std::pin::pin;
 struct TurnRead {
     span: Span,
     needed: Vec<Offset>,
+    /// The whole backlog fits in the room.
+    is_memory_ample: bool,
 }
 
 const fn record_count(range: OffsetRange) -> u64 {
@@ -33,8 +35,8 @@ const fn record_count(range: OffsetRange) -> u64 {
 }
 
 impl Partition {
-    /// Reads the front of the first of a consume's reserved ranges, which is not kept. The reads for
-    /// the next ranges go to the disk with it.
+    /// Reads the front of the first of a consume's reserved ranges, which is not kept. The reads
+    /// for the next ranges go to the disk with it.
     pub(crate) async fn read_for_turn(
         &self,
         runs: &[OffsetRange],
@@ -110,15 +112,17 @@ impl Partition {
         reads
     }
 
-    /// Chooses the records to keep of a span, and takes their size from `free_bytes`. Returns `None`
-    /// if they are too few to be worth the read.
+    /// Chooses the records to keep of a span, and takes their size from `free_bytes`. Returns
+    /// `None` if they are too few to be worth the read.
     fn plan_read_of(&self, span: Span, room_bytes: u64, free_bytes: &mut u64) -> Option<TurnRead> {
         let table = self.leases.borrow();
         let record_bytes = span.bytes() / record_count(span.offsets()).max(1);
         let kept_record_bytes = record_bytes + COPY_OVERHEAD_BYTES;
 
-        // Each turn frees a record, so a key holds less than its share on average.
-        let share_bytes = room_bytes * 3 / 2 / table.waiting_key_count().max(1) as u64;
+        // Each turn frees a record, so a key holds half of its share on average. The last quarter
+        // of the room is handed out ever more sparingly: once it is full, each job takes a read.
+        let shared_bytes = 2 * room_bytes.min(4 * *free_bytes);
+        let share_bytes = shared_bytes / table.waiting_key_count().max(1) as u64;
         let turns = usize::try_from(share_bytes / kept_record_bytes).unwrap_or(usize::MAX);
 
         let mut needed = table.offsets_needed_soon(span.offsets(), turns);
@@ -128,20 +132,25 @@ impl Partition {
         }
 
         let worth_bytes = needed.len() as u64 * (record_bytes + TURN_READ_BYTES);
-        (span.bytes() <= worth_bytes).then_some(TurnRead { span, needed })
+        (span.bytes() <= worth_bytes).then_some(TurnRead {
+            span,
+            needed,
+            is_memory_ample: table.lined_up_count() as u64 * kept_record_bytes <= room_bytes,
+        })
     }
 
-    async fn keep(&self, TurnRead { span, needed }: TurnRead) {
+    async fn keep(&self, read: TurnRead) {
+        let span = read.span;
         let Ok(mut records) = failpoint::hold_read(pin!(self.log.read_span(span))).await else {
             return;
         };
 
         let kept = &self.delivery.kept;
-        let mut needed = needed.into_iter().peekable();
+        let mut needed = read.needed.into_iter().peekable();
         records.retain(|(offset, _)| {
             while needed.next_if(|earlier| earlier < offset).is_some() {}
             needed.peek() == Some(offset) || kept.contains(*offset)
         });
-        kept.replace(span.offsets(), records);
+        kept.replace(span.offsets(), records, read.is_memory_ample);
     }
 }

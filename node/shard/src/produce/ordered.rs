@@ -67,7 +67,12 @@ pub fn ordered_partition(
                 "{}, so a record needs a key: order holds among the records of one key",
                 describe_order(topic)
             ),
-            "give it one, such as its customer's id",
+            match topic.settings.replace_waiting {
+                true => {
+                    "give it the id of the one thing that it updates, such as a page: it deletes the waiting job with the same key"
+                }
+                false => "give it one, such as its customer's id",
+            },
         )),
     }
 }

@@ -33,10 +33,13 @@ pub fn admit_run(
     if record.extras.dedup_id().is_some() && !topic.settings.dedup_until_done {
         return Err(faults::invalid(
             "a schedule with a dedup id needs a topic with dedup_until_done",
-            format!(
-                "run narad topic alter {} --dedup-until-done, or leave the id out",
-                topic.name
-            ),
+            match topic.may_dedup_until_done() {
+                true => format!(
+                    "run narad topic alter {} --dedup-until-done, or leave the id out",
+                    topic.name
+                ),
+                false => "leave the id out, since this kind of topic cannot have that".into(),
+            },
         ));
     }
 

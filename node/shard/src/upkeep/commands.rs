@@ -5,25 +5,25 @@
 //! the save is not listed either: its records are counted, and the command continues at the next
 //! owner.
 
+use super::key_purge::{KeyPurge, KeyPurgeStop};
 use super::listing;
 use crate::Shard;
-use crate::limits::{COMMAND_METADATA_WAIT_MS, CONCURRENT_LEASE_SAVES_MAX};
+use crate::limits::{COMMAND_METADATA_WAIT_MS, CONCURRENT_LEASE_SAVES_MAX, KEY_PURGE_BUDGET_MS};
 use crate::partition::Partition;
 use futures::stream::{self, StreamExt};
 use narad_base::clock::mono_ms;
 use narad_base::context::NodeContext;
-use narad_base::faults;
 use narad_base::messages::ShardAdminRequest;
 use narad_base::messages::commands::{
-    ConsumerLeaseSummary, QueueCommand, QueueCommandOutcome, QueueCommandRequest,
+    ConsumerLeaseSummary, PurgeEnds, QueueCommand, QueueCommandOutcome, QueueCommandRequest,
 };
-use narad_core::ids::{Epoch, MonoMs, Offset, PartitionIndex, PartitionKey, TopicId};
+use narad_base::{failpoint, faults};
+use narad_core::ids::{MonoMs, Offset, PartitionIndex, PartitionKey, TopicId};
 use narad_core::leases::{GiveBackError, JobState, OffsetRange, UnfinishedJob};
 use narad_wire::error::{ErrorCode, Subcode, WireFault};
 use narad_wire::runtime::cold;
 use narad_wire::runtime::slices::give_way;
 use narad_wire::view::JobAction;
-use std::collections::BTreeMap;
 use std::rc::Rc;
 
 /// Runs an operator's command on this node's shards, and merges their outcomes.
@@ -50,6 +50,33 @@ pub async fn run_on_all_shards(
     Ok(all)
 }
 
+/// Runs a purge in each partition, up to its entry in `ends`. A partition whose epoch differs from
+/// that entry's is left out.
+async fn purge_each(
+    partitions: Vec<Rc<Partition>>,
+    ends: &PurgeEnds,
+    purge: impl AsyncFn(&Rc<Partition>, Offset) -> Result<QueueCommandOutcome, WireFault>,
+) -> Result<QueueCommandOutcome, WireFault> {
+    let purges = stream::iter(partitions).map(async |partition| {
+        let (epoch, end) = *ends.get(&partition.key().partition)?;
+        let end = end.min(partition.log.hwm());
+        match epoch == partition.copy.epoch {
+            true => Some(purge(&partition, end).await),
+            false => None,
+        }
+    });
+    let results: Vec<_> = purges
+        .buffer_unordered(CONCURRENT_LEASE_SAVES_MAX)
+        .collect()
+        .await;
+
+    let mut outcome = QueueCommandOutcome::default();
+    for result in results.into_iter().flatten() {
+        outcome.merge(result?);
+    }
+    Ok(outcome)
+}
+
 /// Explains to an operator why a record cannot be given back.
 fn not_given_back(why: GiveBackError, partition: &Partition, offset: Offset) -> WireFault {
     let (problem, hint) = match why {
@@ -66,7 +93,7 @@ fn not_given_back(why: GiveBackError, partition: &Partition, offset: Offset) -> 
         }
         GiveBackError::Scheduled => (
             "waits for the time that its producer gave",
-            "produce it again without a delay, and discard this one",
+            "discard it, and then produce it again without a delay",
         ),
         GiveBackError::Exhausted => (
             "has used up its deliveries",
@@ -158,7 +185,14 @@ impl Shard {
             QueueCommand::Ingress { wait, ids_in } => {
                 outcome.records = self.count_undispatched(topic, ids_in, wait).await?
             }
-            QueueCommand::Purge { ends } => return self.purge(partitions, &ends).await,
+            QueueCommand::Purge { ends } => {
+                let purge = async |partition: &_, end| self.purge(partition, end).await;
+                return purge_each(partitions, &ends, purge).await;
+            }
+            QueueCommand::PurgeKey { ends, key, dry_run } => {
+                return self.purge_key(partitions, &ends, &key, dry_run).await;
+            }
+            QueueCommand::Keys { max } => return Ok(listing::list_keys(&partitions, max).await),
             QueueCommand::Cancel {
                 partition,
                 key,
@@ -242,45 +276,80 @@ impl Shard {
         outcome
     }
 
-    /// Acks each partition's records below its entry in `ends`. A partition whose epoch differs
-    /// from that entry's is left out.
+    /// Acks a partition's records below `end`.
     async fn purge(
         &self,
-        partitions: Vec<Rc<Partition>>,
-        ends: &BTreeMap<PartitionIndex, (Epoch, Offset)>,
+        partition: &Rc<Partition>,
+        end: Offset,
     ) -> Result<QueueCommandOutcome, WireFault> {
-        let purges = stream::iter(partitions).map(async |partition| {
-            let index = partition.key().partition;
-            let (_, end) = ends
-                .get(&index)
-                .filter(|(epoch, _)| *epoch == partition.copy.epoch)?;
+        // Wait for dead letters in flight, which would otherwise arrive after the purge has
+        // returned.
+        let dead_letter_guard = partition.delivery.dead_letter_lock().lock().await;
+        let records = partition.leases.borrow_mut().purge(end);
+        drop(dead_letter_guard);
 
-            // Wait for dead letters in flight, which would otherwise arrive after the purge has
-            // returned.
-            let dead_letter_guard = partition.delivery.dead_letter_lock().lock().await;
-            let records = partition
-                .leases
-                .borrow_mut()
-                .purge(partition.log.hwm().min(*end))?;
-            drop(dead_letter_guard);
-
-            partition.on_lease_table_changed();
-            partition.update_delayed_backpressure();
-            let has_ids = partition.dedup_window_start_offset().is_some();
-            let saved = self.save_command(&partition, records).await;
-            Some(saved.map(|outcome| QueueCommandOutcome { has_ids, ..outcome }))
-        });
-
-        let results: Vec<_> = purges
-            .buffer_unordered(CONCURRENT_LEASE_SAVES_MAX)
-            .collect()
-            .await;
-
-        let mut outcome = QueueCommandOutcome::default();
-        for result in results.into_iter().flatten() {
-            outcome.merge(result?);
+        match records {
+            Some(records) => self.save_purge(partition, records).await,
+            None => Ok(QueueCommandOutcome::default()),
         }
-        Ok(outcome)
+    }
+
+    /// Acks or counts one key's records below each partition's end.
+    async fn purge_key(
+        &self,
+        partitions: Vec<Rc<Partition>>,
+        ends: &PurgeEnds,
+        key: &[u8],
+        is_dry_run: bool,
+    ) -> Result<QueueCommandOutcome, WireFault> {
+        let budget_ms = match failpoint::should_hurry_key_purge() {
+            true => 0,
+            false => KEY_PURGE_BUDGET_MS,
+        };
+        let deadline = mono_ms().plus_ms(budget_ms);
+
+        purge_each(partitions, ends, async |partition, end| {
+            let index = partition.key().partition;
+            let purge = KeyPurge {
+                key,
+                end,
+                is_dry_run,
+                deadline,
+            };
+            let (records, result) = partition.purge_key(&purge).await;
+
+            let mut outcome = match is_dry_run {
+                true => QueueCommandOutcome {
+                    records,
+                    partitions: [index].into(),
+                    ..QueueCommandOutcome::default()
+                },
+                false => self.save_purge(partition, records).await?,
+            };
+            match result {
+                Ok(()) => return Ok(outcome),
+                // The next owner goes on, and would count these records again in a dry run.
+                Err(KeyPurgeStop::Moved) if is_dry_run => outcome.records = 0,
+                Err(KeyPurgeStop::Moved) => {}
+                Err(stop) => drop(outcome.stopped.insert(index, stop.to_string())),
+            }
+            outcome.partitions.clear();
+            Ok(outcome)
+        })
+        .await
+    }
+
+    async fn save_purge(
+        &self,
+        partition: &Rc<Partition>,
+        records: u64,
+    ) -> Result<QueueCommandOutcome, WireFault> {
+        partition.on_lease_table_changed();
+        partition.update_delayed_backpressure();
+
+        let has_ids = partition.dedup_window_start_offset().is_some();
+        let outcome = self.save_command(partition, records).await?;
+        Ok(QueueCommandOutcome { has_ids, ..outcome })
     }
 
     /// Gives back, dead-letters or discards one record, as the operator `by` has ordered.

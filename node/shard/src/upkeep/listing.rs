@@ -1,11 +1,13 @@
-//! Tells which jobs this shard's partitions of a topic have, and why they failed.
+//! Tells which jobs this shard's partitions of a topic have, why they failed, and which keys have
+//! the most.
 
 use crate::partition::Partition;
 use narad_base::clock::mono_ms;
 use narad_base::messages::commands::{LISTED_JOBS_MAX, QueueCommandOutcome, RecordPosition};
 use narad_core::ids::{Offset, PartitionIndex};
-use narad_core::leases::{JobState, OffsetRange};
+use narad_core::leases::{JobState, LISTED_KEYS_MAX, OffsetRange};
 use narad_wire::runtime::slices::give_way;
+use std::cmp::Reverse;
 use std::rc::Rc;
 
 /// Checks each partition when its turn comes, since it may have moved while the listing gave way.
@@ -59,6 +61,44 @@ pub(super) async fn list_newest_jobs(
         }
     }
 
+    outcome
+}
+
+/// Lists the `max` keys with the most jobs, and counts the jobs whose keys are not indexed.
+pub(super) async fn list_keys(partitions: &[Rc<Partition>], max: usize) -> QueueCommandOutcome {
+    let max = max.min(LISTED_KEYS_MAX);
+    let mut outcome = QueueCommandOutcome::default();
+    let mut largest = Vec::new();
+
+    for partition in still_served(partitions) {
+        let now = mono_ms();
+        partition.expire_leases(now);
+        if partition.leases.borrow_mut().catch_up(now) {
+            partition.on_lease_table_changed();
+        }
+
+        outcome.partitions.insert(partition.key().partition);
+        outcome.records += partition
+            .leases
+            .borrow()
+            .unindexed_count(partition.log.hwm());
+        let keys = partition.leases.borrow().largest_keys(max);
+        largest.extend(
+            keys.into_iter()
+                .map(|(key, job_count)| (job_count, partition, key)),
+        );
+
+        largest.sort_by_key(|(job_count, ..)| Reverse(*job_count));
+        largest.truncate(max);
+        give_way().await;
+    }
+
+    for (_, partition, key) in largest {
+        let jobs = partition.leases.borrow().job_counts_of_key(key, mono_ms());
+        let index = partition.key().partition;
+        outcome.keys.extend(jobs.map(|jobs| (index, jobs)));
+        give_way().await;
+    }
     outcome
 }
 

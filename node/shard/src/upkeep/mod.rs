@@ -15,6 +15,7 @@ pub(super) mod depth;
 pub mod describe;
 mod health;
 pub(super) mod idle_logs;
+mod key_purge;
 mod listing;
 pub(super) mod reconcile;
 pub(super) mod retention;

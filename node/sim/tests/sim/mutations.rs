@@ -166,6 +166,20 @@ fn keys_take_turns_across_partitions_and_nodes() {
 }
 
 #[test]
+fn the_purge_of_a_key_ends_its_earlier_jobs_and_no_others() {
+    use narad_sim::purging_keys::{Mutation, check};
+    let mutations = [
+        (Mutation::KeyIsIgnored, "another key's job"),
+        (Mutation::GapsAreJoined, "another key's job"),
+        (Mutation::EndIsNotKept, "a newer job"),
+        (Mutation::UnknownKeysAreNotRead, "is left"),
+        (Mutation::HeadGoesFirst, "its predecessor"),
+        (Mutation::AnswerIsNotSaved, "is left"),
+    ];
+    holds_only_with_each_rule("purging keys", check, &mutations);
+}
+
+#[test]
 fn a_source_that_went_back_in_time_loses_no_staged_or_new_record() {
     use narad_sim::rewinding::{Mutation, check};
     let mutations = [

@@ -1,11 +1,12 @@
 //! Fair topics, and the bound on each key's leases.
 
 use super::job_control::{expect, post, put, take, with_settings};
-use crate::support::commands::producing;
+use super::key_commands::{produce_keyed, wait_indexed};
 use crate::support::{Node, started, wait_for};
 use crate::{described, fails, json, move_to, partition, run, says, wait_appended, words};
 use narad_core::routing::partition_for_key;
 use serde_json::Value;
+use std::collections::BTreeMap;
 
 /// The bytes that a node's process has read from its disk.
 fn read_bytes(node: &Node) -> u64 {
@@ -17,7 +18,7 @@ fn read_bytes(node: &Node) -> u64 {
 }
 
 /// Leases what is ready now, and returns the keys.
-fn lease_keys(node: &Node, max: usize) -> Vec<String> {
+pub(super) fn lease_keys(node: &Node, max: usize) -> Vec<String> {
     let path = format!("leases?max={max}&visibility=1h&wait=0");
     let (_, body) = wait_for("the owner answers", || {
         Some(post(node, &path, "")).filter(|(status, _)| *status < 300)
@@ -153,6 +154,44 @@ fn keys_that_are_stored_in_blocks_share_their_reads() {
 }
 
 #[test]
+fn a_backlog_of_more_keys_than_memory_keeps_is_read_only_a_few_times() {
+    let mut cluster = started("fair-many", 1, &["--memory=512MiB"]);
+    let server = cluster.nodes[0].addr();
+    run(&server, "topic create t --partitions 1 --fair");
+    let value = "x".repeat(1_000);
+    let lines = (0..16_000).map(|number| format!("{}:{value}", number / 40));
+    produce_keyed(&server, "t", lines);
+    cluster.nodes[0].restart();
+    wait_indexed(&server, 16_000);
+
+    let bytes_before = read_bytes(&cluster.nodes[0]);
+    assert_eq!(run(&server, "consume t").lines().count(), 16_000);
+
+    let times_read = (read_bytes(&cluster.nodes[0]) - bytes_before) / 16_000_000;
+    assert!(times_read < 10, "{times_read}");
+}
+
+#[test]
+fn a_redrive_from_a_fair_topic_keeps_the_order_of_each_key() {
+    let (_cluster, server) = with_settings("fair-redrive", 1, "--fair");
+    let key_of = |number: u64| number * number % 23;
+    produce_keyed(
+        &server,
+        "t",
+        (0..2_000).map(|n| format!("{}:{n}", key_of(n))),
+    );
+
+    run(&server, "topic redrive t --to dead");
+
+    let mut last_of_key = BTreeMap::new();
+    for line in run(&server, "replay dead").lines() {
+        let number: u64 = line.parse().unwrap();
+        assert!(last_of_key.insert(key_of(number), number) < Some(number));
+    }
+    assert_eq!(described(&server, "dead")["partitions"][0]["hwm"], 2_000);
+}
+
+#[test]
 fn with_a_bound_a_record_waits_for_the_owner_of_its_key() {
     let (mut cluster, server) = with_settings("fair-pinned", 3, "");
     run(&server, "topic create wide --key-max-leases 1");
@@ -218,9 +257,11 @@ fn a_full_index_refuses_no_delayed_record_and_leaves_a_small_topic_fair() {
     run(&server, "topic create large --partitions 1 --fair");
     run(&server, "topic create t --partitions 1 --key-max-leases 1");
 
-    let lines = Vec::from_iter((0..60_000).map(|key| format!("{key}:job")));
-    let mut producer = producing(&server, &words("produce large --key-separator :"), &lines);
-    assert!(producer.wait().unwrap().success());
+    produce_keyed(
+        &server,
+        "large",
+        (0..60_000).map(|key| format!("{key}:job")),
+    );
     wait_for("the index is full", || {
         node.log()
             .contains("the index of keys is full")

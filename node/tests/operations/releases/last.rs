@@ -6,6 +6,7 @@ use super::{
 };
 use crate::moves::lending::move_large_partition;
 use crate::old_data::{jobs, keys_and_schedules};
+use crate::queue::key_commands::produce_keyed;
 use narad_core::features::Feature;
 use narad_wire::bulk::BulkStatus;
 
@@ -90,6 +91,25 @@ fn move_keyed_jobs(old: &str) {
 #[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn a_new_owner_reads_nothing_again_for_the_ids_and_keys_of_an_old_source() {
     recent::take_over_ids_and_keys(LAST);
+}
+
+#[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
+fn an_old_owner_of_a_fair_topic_is_served_and_never_purges_a_key() {
+    let cluster = mixed_pair("mixed-purge-key", LAST, "n1");
+    let [old, new] = [0, 1].map(|index| cluster.nodes[index].addr());
+    crate::run(&new, "topic create t --partitions 1 --fair");
+    crate::move_to(&new, "n1");
+    produce_keyed(&old, "t", ["a:1", "b:2"].map(String::from).into_iter());
+
+    for server in [&old, &new] {
+        for line in ["topic purge t --key a", "topic keys t"] {
+            let told = crate::fails(server, &crate::words(line));
+            crate::says(&told, &["release 0.21.0"]);
+        }
+    }
+
+    crate::wait_consumed(&new, "t", &["1".into(), "2".into()]);
 }
 
 #[test]

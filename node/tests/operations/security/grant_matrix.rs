@@ -34,6 +34,7 @@ async fn rpc(node: &node::Client, method: &str) -> String {
         purgeTopic { p.set_name("x") } pauseTopic { p.set_name("x") } settleJob { p.set_topic("x") }
         postpone { p.set_topic("x") } reject { p.set_topic("x") } cancel { p.set_topic("x") } purgeTopicAndIds { p.set_name("x") }
         listConsumers { p.set_topic("x") } listJobs { p.set_topic("x") } findJobs { p.set_topic("x") } redriveJob { p.set_topic("x") }
+        listKeys { p.set_topic("x") } purgeKey { p.set_topic("x"); p.set_key(b"k") }
         setSchedule { p.set_topic("x") } deleteSchedule { p.set_topic("x") } pauseSchedule { p.set_topic("x") } listSchedules { p.set_topic("x") }
         createChild { p.set_name("x"); p.init_attach().set_parent("parent") }
         attachChild { p.set_name("x"); p.init_attach().set_parent("parent") }
@@ -66,6 +67,7 @@ fn http(node: &crate::support::Node, way: &str, token: &str) -> &'static str {
         (_, "give-back" | "dead-letter" | "discard" | "redrive-one") => {
             ("?partition=0&offset=0", "")
         }
+        (_, "purge-key") => ("?key=k", ""),
         (_, "cancel") => ("?dedup_id=x", ""),
         (_, "throttle") => ("", r#"{"adaptive":true}"#),
         _ => ("", r#"{"payload":1,"receipt_handle":"0:0:0"}"#),

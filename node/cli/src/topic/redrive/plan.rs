@@ -5,6 +5,7 @@ use super::withheld::{count_blocked_records, explain_blocked_records, ignore_lim
 use super::{BATCH, RedriveArgs};
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
+use narad_core::defaults::LEASES_MAX;
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
 use narad_core::record::{Record, header};
 use narad_core::redrive::source_topic;
@@ -46,6 +47,8 @@ struct Scan {
     all: Reach,
     /// The records reachable within the topic's lease limits while skipped records stay leased.
     held: Reach,
+    /// The records that stay, and must not be requeued because they would lose their dedup ids.
+    with_live_ids: u64,
 }
 
 /// Counts of the dead letters that match the redrive's filters and go to one destination topic.
@@ -94,10 +97,18 @@ pub(super) struct RedrivePlan<'a> {
     /// Why some matching dead letters cannot be leased: the records in front of them cannot be
     /// requeued.
     pub(super) stuck: Option<CliError>,
+    /// The records that stay leased for their dedup ids can use up a partition's leases.
+    pub(super) may_stop_at_ids: bool,
 }
 
 fn fits(record: &Record, topic: &TopicView) -> bool {
     record.as_ref().content_bytes() <= topic.settings.max_record_bytes as usize
+}
+
+/// Whether a copy of the record could be neither cancelled nor told from a repeat. Within a window,
+/// the id of the original goes on counting.
+fn has_live_id(record: &Record, topic: &TopicView) -> bool {
+    topic.all_settings.dedup_until_done && record.extras.dedup_id().is_some()
 }
 
 fn listed(names: &[&str]) -> String {
@@ -169,6 +180,7 @@ impl<'a> RedrivePlan<'a> {
             requeued: 0,
             refused: None,
             stuck: None,
+            may_stop_at_ids: false,
         };
 
         let mut scans = plan.scan_all(session).await?;
@@ -282,7 +294,10 @@ impl<'a> RedrivePlan<'a> {
             .filter(|to| self.closed[*to].is_none() && fits(record, &self.to[*to]));
         if let Some(to) = to.filter(|_| offset < bounds.move_below && self.args.wants(record)) {
             RedriveRecordAction::Move(to)
-        } else if offset < bounds.requeue_below && fits(record, &self.from) {
+        } else if offset < bounds.requeue_below
+            && fits(record, &self.from)
+            && !has_live_id(record, &self.from)
+        {
             RedriveRecordAction::Requeue
         } else {
             RedriveRecordAction::Hold
@@ -322,6 +337,8 @@ impl<'a> RedrivePlan<'a> {
             for replayed in &batch.records {
                 let staying_before = scan.waiting - scan.all.moves - blocked_count;
                 scan.waiting += 1;
+                let live_id_count = u64::from(has_live_id(&replayed.record, &self.from));
+                scan.with_live_ids += live_id_count;
                 let key = replayed
                     .record
                     .key
@@ -354,6 +371,7 @@ impl<'a> RedrivePlan<'a> {
                 if let Some(key) = key {
                     held_keys.remove(&key);
                 }
+                scan.with_live_ids -= live_id_count;
                 self.shares[destination].moves += 1;
                 scan.all = Reach {
                     moves: scan.all.moves + 1,
@@ -407,6 +425,15 @@ impl<'a> RedrivePlan<'a> {
             }
             self.bounds.push(bounds);
 
+            // In a fair topic, later records may be leased before those to redrive.
+            let leases = u64::from(self.from.settings.max_leases).max(LEASES_MAX as u64);
+            let has_leases = scan.with_live_ids + partition.backlog.in_flight < leases;
+            let may_be_in_front = self.from.all_settings.fair
+                || self.from.all_settings.key_max_leases > 0
+                || !is_holding_enough;
+            self.may_stop_at_ids |=
+                scan.with_live_ids > 0 && scan.all.moves > 0 && !has_leases && may_be_in_front;
+
             let withheld = count_blocked_records(partition)
                 + partition.backlog.delayed
                 + partition.backlog.spent;
@@ -421,7 +448,7 @@ impl<'a> RedrivePlan<'a> {
 
         self.expected = match self.refused {
             Some(_) => Count::Exactly(0),
-            None if is_exact => Count::Exactly(expected_records),
+            None if is_exact && !self.may_stop_at_ids => Count::Exactly(expected_records),
             None => Count::AtMost(expected_records),
         };
     }

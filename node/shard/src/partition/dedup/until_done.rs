@@ -191,7 +191,11 @@ impl Partition {
         let rule = self.dedup_rule();
         let now = mono_ms();
         if !rule.is_until_done {
-            return Err(faults::cancel_needs_dedup_until_done());
+            let state = self.ctx.applied_metadata();
+            return Err(match state.topics.get(&self.key().topic) {
+                Some(topic) => faults::cancel_needs_dedup_until_done(topic),
+                None => faults::partition_topic_deleted(self.key()),
+            });
         }
 
         if !self.knows_ids(rule, WallMs(0)) {

@@ -1,0 +1,109 @@
+//! Ends the jobs of one key, in steps between which the partition goes on working.
+//!
+//! A purge passes once over the unfinished offsets below its end. The index tells the key of some,
+//! and the owner reads the others from the log, without indexing them. A job can enter or leave the
+//! index at any time, but its offset stays. So a pass by offsets misses none, whereas one over the
+//! index and then another over the rest would.
+//!
+//! The pass goes from the newest offset down. In an ordered topic, ending a key's head would let
+//! its next job start before the next step.
+//!
+//! # Invariants
+//!
+//! - Only single offsets whose key is known end, and none at or above the purge's end.
+//! - A table that does not accept operator commands changes nothing.
+//!
+//! `node/sim/src/purging_keys.rs` checks both, and that no job of the key is left.
+
+use super::{KeyHash, LeaseTable, OffsetRange};
+use crate::ids::{MonoMs, Offset};
+use alloc::collections::VecDeque;
+use alloc::vec::Vec;
+
+/// The most offsets in one step: about a millisecond of work.
+pub const KEY_PURGE_STEP_RECORDS: u64 = 1_024;
+
+/// The unfinished records of one range, as far as a purge has to care.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct KeyPurgeStep {
+    key: KeyHash,
+    /// What the step covers. The next one goes on below it.
+    pub offsets: OffsetRange,
+    /// The records whose keys are to be read, in offset order.
+    pub unknown: Vec<Offset>,
+    /// The records that have the key. The caller adds those that it finds among the unknown.
+    pub found: Vec<Offset>,
+}
+
+impl LeaseTable {
+    /// The step that covers the last `max_records` offsets with unfinished records before `end`.
+    /// `None` if all are done.
+    pub fn next_key_purge_step(
+        &self,
+        key: KeyHash,
+        end: Offset,
+        max_records: u64,
+    ) -> Option<KeyPurgeStep> {
+        assert!(max_records > 0, "a step has to advance");
+
+        let last = self.list_newest_jobs(None, end, 1, MonoMs(0)).pop()?.offset;
+        let from = Offset(last.plus(1).0.saturating_sub(max_records));
+        let mut step = KeyPurgeStep {
+            key,
+            offsets: OffsetRange { from, to: end },
+            unknown: Vec::new(),
+            found: Vec::new(),
+        };
+
+        let ranges = self
+            .unfinished_entries_from(from)
+            .map(|entry| entry.offset_range());
+        let offsets = ranges
+            .flat_map(|range| range.from.0..range.to.0)
+            .map(Offset);
+        for offset in offsets.take_while(|offset| *offset <= last) {
+            match self.has_key(offset, key) {
+                Some(true) => step.found.push(offset),
+                Some(false) => {}
+                None => step.unknown.push(offset),
+            }
+        }
+        Some(step)
+    }
+
+    /// Whether an unfinished record has this key, if the index knows that.
+    fn has_key(&self, offset: Offset, key: KeyHash) -> Option<bool> {
+        if let Some(lines) = &self.lines {
+            return Some(lines.key_at(offset)? == Some(key));
+        }
+
+        let is_among = |(head, behind): (Offset, &VecDeque<Offset>)| {
+            offset == head || behind.binary_search(&offset).is_ok()
+        };
+        let is_indexed = self.keys.is_indexed(offset);
+        is_indexed.then(|| self.keys.records_of(key).is_some_and(is_among))
+    }
+
+    /// Ends the records that a step has found, whatever their state, and returns how many were not
+    /// done. `None` unless the table [accepts commands](Self::accepts_operator_commands).
+    #[must_use]
+    pub fn purge_found(&mut self, step: &KeyPurgeStep) -> Option<u64> {
+        if !self.accepts_operator_commands() {
+            return None;
+        }
+
+        let mut found = step.found.clone();
+        found.retain(|offset| !self.is_done(*offset));
+        found.sort_unstable();
+        found.dedup();
+        assert!(found.last().is_none_or(|last| *last < step.offsets.to));
+
+        let record_count = found.len() as u64;
+        for range in OffsetRange::from_sorted_offsets(found).into_iter().rev() {
+            self.mark_done(range);
+        }
+        self.keys
+            .forget_finished(step.key, step.offsets, &self.unseen);
+        Some(record_count)
+    }
+}

@@ -1,0 +1,249 @@
+//! An operator purges one key while a producer, a consumer and a crash or a move go on. It checks
+//! J19: the purge ends all jobs of its key that were stored before it read the log's end, and no
+//! others. In an ordered topic, no job starts because an earlier one of its key was purged.
+//!
+//! Invariants: it follows `node/shard/src/upkeep/key_purge.rs`; the checks know the keys only from
+//! the producer, and the acks from the consumer.
+
+use crate::hash::Hash128;
+use crate::keyed::{Event, KeyedPartition, SCENARIOS, TICK_MS};
+use crate::search::explore_by;
+use narad_core::ids::{Offset, WallMs};
+use narad_core::leases::{Arrival, DeliveryPolicy, KeyHash, KeyPurgeStep, KeySummary, Settle};
+
+/// One rule that does not hold.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Mutation {
+    /// An owner of an earlier release takes the command for a purge of everything.
+    KeyIsIgnored,
+    /// The key's offsets are ended as one range.
+    GapsAreJoined,
+    /// A new owner purges up to the end that its log has then.
+    EndIsNotKept,
+    /// Only the jobs in the index are ended.
+    UnknownKeysAreNotRead,
+    /// The oldest job is ended first.
+    HeadGoesFirst,
+    /// The purge is answered before it is saved.
+    AnswerIsNotSaved,
+}
+
+const PURGED: KeyHash = KeyHash([0, 0]);
+const OTHER: KeyHash = KeyHash([1, 0]);
+/// The key of each record. The first three are there from the start.
+const KEYS: [KeyHash; 4] = [PURGED, OTHER, PURGED, PURGED];
+const CONSUMES: u8 = 2;
+/// A retry with a delay leaves the index of a fair topic.
+const OPERATIONS: [Settle; 2] = [Settle::Ack, Settle::Nack { delay_ms: TICK_MS }];
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+enum Phase {
+    NotBegun,
+    /// The next step goes on below this offset.
+    Planning(Offset),
+    Reading(KeyPurgeStep),
+    Answered,
+    /// The owner has crashed, so the outcome is unknown.
+    Lost,
+}
+
+#[derive(Clone, Debug, Hash)]
+struct State {
+    off: Option<Mutation>,
+    partition: KeyedPartition,
+    phase: Phase,
+    /// Where the log ended when the purge began.
+    end: Offset,
+    consumes: u8,
+    has_settled: bool,
+    acked: Option<Offset>,
+    broken: Option<&'static str>,
+}
+
+impl State {
+    fn produce(&mut self, is_delayed: bool) {
+        let offset = self.partition.hwm();
+        let now_ms = self.partition.now_ms;
+
+        self.partition.append(KeySummary {
+            offset,
+            key: Some(KEYS[offset.0 as usize]),
+            due: is_delayed.then_some(WallMs(now_ms + TICK_MS)),
+            arrival: Arrival::Stored(WallMs(now_ms)),
+        });
+    }
+
+    fn is_to_be_purged(&self, offset: Offset) -> bool {
+        offset < self.end && KEYS[offset.0 as usize] == PURGED
+    }
+
+    fn is_done_without_ack(&self, offset: Offset) -> bool {
+        self.partition.table.is_done(offset) && self.acked != Some(offset)
+    }
+
+    fn consume(&mut self) {
+        self.consumes += 1;
+        let lease = loop {
+            let lease = self.partition.lease();
+            if lease.is_some() || !self.partition.index() {
+                break lease;
+            }
+        };
+
+        let is_ordered = self.partition.table.policy().ordered;
+        if let Some(lease) = lease.filter(|lease| is_ordered && self.is_to_be_purged(lease.offset))
+            && (0..lease.offset.0).any(|earlier| self.is_done_without_ack(Offset(earlier)))
+        {
+            self.broken = Some("J19: a job starts because its predecessor was purged");
+        }
+    }
+
+    fn settle(&mut self, lease: usize, how: Settle) {
+        self.has_settled = true;
+        let settled = self.partition.settle(lease, how);
+        self.acked = settled.filter(|_| how == Settle::Ack);
+    }
+
+    fn begin(&mut self) {
+        self.end = self.partition.hwm();
+        self.phase = Phase::Planning(self.end);
+
+        let table = &mut self.partition.table;
+        match self.off {
+            Some(Mutation::KeyIsIgnored) => _ = table.purge(self.end),
+            Some(Mutation::HeadGoesFirst) => _ = table.purge(Offset(1)),
+            _ => {}
+        }
+    }
+
+    fn plan(&mut self, cursor: Offset, max_records: u64) {
+        let table = &self.partition.table;
+        if let Some(step) = table.next_key_purge_step(PURGED, cursor, max_records) {
+            self.phase = Phase::Reading(step);
+            return;
+        }
+
+        self.phase = Phase::Answered;
+        if self.off != Some(Mutation::AnswerIsNotSaved) {
+            self.partition.take(Event::Save, |summary| summary);
+        }
+    }
+
+    fn finish(&mut self, mut step: KeyPurgeStep) {
+        if self.off != Some(Mutation::UnknownKeysAreNotRead) {
+            let log = &self.partition.log;
+            let has_key = |offset: &&Offset| log[offset.0 as usize].key == Some(PURGED);
+            step.found.extend(step.unknown.iter().filter(has_key));
+        }
+        if self.off == Some(Mutation::GapsAreJoined) && step.found.len() > 1 {
+            step.found.push(Offset(1));
+        }
+
+        let purged = self.partition.table.purge_found(&step);
+        assert!(purged.is_some(), "a move begins the purge anew");
+        self.phase = Phase::Planning(step.offsets.from);
+    }
+
+    fn take(&mut self, event: Event) {
+        self.partition.take(event, |summary| summary);
+
+        let is_running = matches!(self.phase, Phase::Planning(_) | Phase::Reading(_));
+        match event {
+            Event::Crash if is_running => self.phase = Phase::Lost,
+            Event::Move if is_running && self.off == Some(Mutation::EndIsNotKept) => {
+                self.phase = Phase::Planning(self.partition.hwm());
+            }
+            Event::Move if is_running => self.phase = Phase::Planning(self.end),
+            _ => {}
+        }
+    }
+
+    fn next(&self) -> Vec<Self> {
+        let mut all = Vec::new();
+        let mut add = |action: &dyn Fn(&mut Self)| {
+            let mut next = self.clone();
+            action(&mut next);
+            all.push(next);
+        };
+
+        match &self.phase {
+            Phase::NotBegun => add(&Self::begin),
+            Phase::Planning(cursor) => {
+                add(&|state| state.plan(*cursor, 1));
+                add(&|state| state.plan(*cursor, 3));
+            }
+            Phase::Reading(step) => add(&|state| state.finish(step.clone())),
+            Phase::Answered | Phase::Lost => {}
+        }
+
+        if self.partition.log.len() < KEYS.len() && self.phase != Phase::NotBegun {
+            add(&|state| state.produce(false));
+        }
+        if self.consumes < CONSUMES {
+            add(&Self::consume);
+        }
+        for lease in (0..self.partition.leases.len()).filter(|_| !self.has_settled) {
+            for how in OPERATIONS {
+                add(&|state| state.settle(lease, how));
+            }
+        }
+        for event in &self.partition.events {
+            add(&|state| state.take(*event));
+        }
+        all
+    }
+
+    fn broken(&self) -> Option<&'static str> {
+        for offset in (0..self.partition.hwm().0).map(Offset) {
+            let is_to_be_purged = self.is_to_be_purged(offset);
+            let is_left = self.phase == Phase::Answered && !self.partition.table.is_done(offset);
+
+            if is_to_be_purged && is_left {
+                return Some("J19: a job of the key is left");
+            } else if !is_to_be_purged && self.is_done_without_ack(offset) {
+                return Some(match KEYS[offset.0 as usize] == PURGED {
+                    true => "J19: a newer job is purged",
+                    false => "J19: another key's job is purged",
+                });
+            }
+        }
+        self.broken
+    }
+}
+
+/// Explores the model; the number of its states.
+///
+/// # Errors
+/// What is broken, and the path to it.
+pub fn check(off: Option<Mutation>) -> Result<usize, String> {
+    let explore = |is_ordered: bool, is_delayed: bool, events: &[Event]| {
+        let policy = DeliveryPolicy {
+            ordered: is_ordered,
+            fair: !is_ordered,
+            ..DeliveryPolicy::default()
+        };
+        let mut first = State {
+            off,
+            partition: KeyedPartition::new(policy, events),
+            phase: Phase::NotBegun,
+            end: Offset(0),
+            consumes: 0,
+            has_settled: false,
+            acked: None,
+            broken: None,
+        };
+        for is_delayed in [false, false, is_delayed] {
+            first.produce(is_delayed);
+        }
+
+        explore_by(Hash128::of, first, State::next, State::broken)
+    };
+
+    let mut state_count = 0;
+    for events in SCENARIOS {
+        for [is_ordered, is_delayed] in [[true, false], [false, true]] {
+            state_count += explore(is_ordered, is_delayed, events)?;
+        }
+    }
+    Ok(state_count)
+}
