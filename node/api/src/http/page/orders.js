@@ -1,7 +1,7 @@
 // The commands that the page gives, each behind a confirmation.
 
 import { skipRates } from "./figures.js";
-import { ask, askAfter, counted, element, field, json, lines, note, request, topicPath, unreachedNotes } from "./parts.js";
+import { ask, askAfter, counted, element, field, json, keyText, lines, note, request, topicPath, unreachedNotes } from "./parts.js";
 
 const MIB = 1024 ** 2;
 const input = (tag, attributes) => element(tag, { autocapitalize: "off", autocomplete: "off", spellcheck: false, ...attributes });
@@ -42,24 +42,36 @@ export function askProduce({ name, children, settings }) {
   });
 }
 
-export const askPurge = ({ id, name, children }) => askAfter(`Purge ${name}?`, async () => {
-  const { records, unreached } = await json("POST", `${topicPath(name)}/purge?dry_run=true`);
+async function purgeQuestion({ id, name, children }, dryRunPath, path, subject) {
+  const { records, unreached } = await json("POST", `${topicPath(name)}/${dryRunPath}`);
   return {
     verb: "Purge",
     isGrave: true,
     change: { isPurge: true },
     body: [
+      subject,
       note(`This ends ${counted(records, "record")}, in whatever state, and any that arrive until you confirm. It cannot be undone.`, ""),
       children.length && note("Its children keep theirs, and still get what they are owed."),
       unreachedNotes(unreached, "so its records are not counted and would stay"),
     ],
     act: async () => {
       await checkSameTopic(name, id);
-      const purged = await json("POST", `${topicPath(name)}/purge`).finally(() => skipRates(id));
+      const purged = await json("POST", `${topicPath(name)}/${path}`).finally(() => skipRates(id));
       return note(`Purged ${counted(purged.records, "record")}.`, "good");
     },
   };
-});
+}
+
+export const askPurge = (topic) => askAfter(`Purge ${topic.name}?`, () => purgeQuestion(topic, "purge?dry_run=true", "purge"));
+
+const escapedByte = (char) => `%${char.charCodeAt(0).toString(16).padStart(2, "0")}`;
+const escapedKey = ({ key, key_encoding: encoding }) => (encoding ? [...atob(key)].map(escapedByte).join("") : encodeURIComponent(key));
+
+export function askPurgeKey(topic, row) {
+  const path = `purge-key?key=${escapedKey(row)}`;
+  const subject = note(["Only records with this key, in all partitions: ", keyText(row)], "");
+  askAfter(`Purge one key of ${topic.name}?`, () => purgeQuestion(topic, `${path}&dry_run=true`, path, subject));
+}
 
 export function askPause({ name, settings: { paused } }) {
   const verb = paused ? "Resume" : "Pause";

@@ -1,7 +1,7 @@
-// What a topic's dialog says above its records: marks, notices, settings, partitions and consumers.
+// What a topic's dialog says above its records: marks, notices, settings, partitions, consumers and keys.
 
 import { pinnedText, pinning, stateCells, states } from "./figures.js";
-import { UNKNOWN, badge, count, counted, duration, element, note, present, size, small } from "./parts.js";
+import { UNKNOWN, badge, count, counted, duration, element, keyText, note, present, size, small, table, unreachedNotes } from "./parts.js";
 
 const PINNING_MAX = 3;
 
@@ -73,5 +73,32 @@ export function consumerRow(one) {
     held ? [duration(one.oldest_lease_ms), small(finder(id, `record ${offset} of partition ${partition}`, partition, offset))] : UNKNOWN,
     address ? count(one.acks_per_s) : UNKNOWN,
     address ? `${duration(one.idle_ms)} ago` : UNKNOWN,
+  ];
+}
+
+export const indexesKeys = ({ settings }) => settings.fair || settings.key_max_leases || settings.ordered || settings.replace_waiting;
+
+const purgeButton = (index) => element("button", {
+  id: `purge-key-${index}`, class: "link", "aria-label": `Purge the key of row ${index + 1}`, "data-order": "purge-key", "data-row": index,
+}, "Purge key");
+
+function keyRow(one, index) {
+  return [
+    keyText(one),
+    String(one.partition),
+    ...[one.ready, one.in_flight, one.delayed].map(count),
+    one.ready ? duration(one.oldest_ready_ms) : UNKNOWN,
+    one.key ? purgeButton(index) : UNKNOWN,
+  ];
+}
+
+export function keysReport({ keys, unindexed, unreached }, most) {
+  const which = keys.length < most ? "The largest come first." : `These are the ${most} largest.`;
+  const none = unindexed || unreached.length ? "No key is listed." : "No record is unfinished.";
+  return [
+    keys.length && table(["Key", ">Partition", ">Ready", ">In flight", ">Delayed", ">Oldest ready", ">Action"], keys.map(keyRow)),
+    note(`As of ${new Date().toLocaleTimeString()}. ${keys.length ? which : none}`),
+    unindexed && note(`${counted(unindexed, "unfinished record is", "unfinished records are")} not indexed by key, and so left out.`, "warn"),
+    unreachedNotes(unreached, "so keys may be missing"),
   ];
 }

@@ -49,6 +49,25 @@ export const field = (label, control) => element("label", { class: "field" }, el
 export const pairs = (all) =>
   element("dl", { class: "pairs" }, all.map(([name, value]) => element("div", {}, element("dt", {}, name), element("dd", {}, value))));
 
+// A key of many kilobytes would bury the others.
+const KEY_MAX_CHARS = 120;
+// These would hide or reorder text, so that one key could pass for another.
+const UNSEEN = /(?! )[\p{C}\p{Z}\p{Default_Ignorable_Code_Point}]/u;
+
+const visible = (char) =>
+  (UNSEEN.test(char) ? element("span", { class: "warn" }, `\\u{${char.codePointAt(0).toString(16)}}`) : char);
+
+export function keyText({ key, key_encoding: encoding }) {
+  if (!key) return element("span", { class: "muted" }, key == null ? "no key" : "the empty key");
+  const chars = [...key];
+  const isCut = chars.length > KEY_MAX_CHARS;
+  const remarks = [encoding && "binary, in base64", isCut && `cut from ${count(chars.length)} characters`];
+  return [
+    element("code", { class: "key-text" }, chars.slice(0, KEY_MAX_CHARS).map(visible), isCut && "…"),
+    small(present(remarks).join(" · ")),
+  ];
+}
+
 // A button that is really disabled would lose the focus.
 export const enable = (id, isEnabled) => $(id).setAttribute("aria-disabled", !isEnabled);
 

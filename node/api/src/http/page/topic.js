@@ -1,11 +1,11 @@
 // The dialog of one topic. Its figures and consumers follow each refresh. Its records are read on request, since records
-// that scroll away cannot be read.
+// that scroll away cannot be read. So are its keys, since each row costs a read of the log.
 
 import { recordCard } from "./cards.js";
 import { STATE_HEADS, charts, states } from "./figures.js";
 import { LISTS, RECORDS_MAX, isAt, jobs, oneJob, statesOf, tail } from "./jobs.js";
-import { RECORD_ORDERS, askAboutRecord, askPause, askProduce, askPurge } from "./orders.js";
-import { consumerRow, marks, notices, partitionRow, setting } from "./overview.js";
+import { RECORD_ORDERS, askAboutRecord, askPause, askProduce, askPurge, askPurgeKey } from "./orders.js";
+import { consumerRow, indexesKeys, keysReport, marks, notices, partitionRow, setting } from "./overview.js";
 import {
   $, code, count, counted, dismiss, element, enable, gauge, getJson, note, pairs, show, sum, table, topicPath, unreachedNotes,
 } from "./parts.js";
@@ -15,6 +15,7 @@ import { schedulesReport } from "./schedules.js";
 // Partitions that the dialog shows and reads. Each read may bring 4 MiB.
 const PARTITIONS_MAX = 12;
 const CONSUMERS_MAX = 25;
+const KEYS_MAX = 20;
 // A search pauses once it holds so much, which bounds the tab's memory.
 const MATCHES_MAX = 1_000;
 const MATCHES_MAX_CHARS = 32 * 1024 ** 2;
@@ -57,6 +58,7 @@ function showFigures() {
   if (!topic) return;
   show("pause-topic", topic.settings.paused ? "Resume" : "Pause");
   $("redrive").hidden = !topic.dead_letter_sources.length;
+  $("keys-part").hidden = !indexesKeys(topic);
   show("topic-charts", charts(topic.id));
   show("settings", pairs(Object.entries(topic.settings).filter(([name]) => name !== "max_acked_ahead").map(setting)));
   const [shown, all] = [chosen(topic.partitions), topic.partitions.length];
@@ -84,6 +86,24 @@ async function readConsumers() {
   });
   asked.isAsking = false;
   if (asked === view) show("consumers", shown);
+}
+
+// --- Keys
+
+// The rows are kept with their topic, so that a purge spares one that was made anew since.
+async function readKeys() {
+  const topic = opened();
+  const reading = (view.readingKeys = Symbol());
+  if (!$("keys").hasChildNodes()) show("keys", note("Reading…"));
+  $("keys").classList.add("stale");
+
+  const answer = await getJson(`${topicPath(view.name)}/keys?max=${KEYS_MAX}`).catch((failure) => ({ failure }));
+  if (view?.readingKeys !== reading) return;
+
+  view.keys = { topic, rows: answer.keys };
+  $("keys").classList.remove("stale");
+  show("keys", answer.failure ? note(answer.failure.message, "warn") : keysReport(answer, KEYS_MAX));
+  show("read-keys", "List keys again");
 }
 
 // --- Schedules
@@ -334,6 +354,7 @@ function redriveMatches() {
 // A search may have taken minutes, so an order about one record reads only that one again.
 async function followChange({ place, isPurge }) {
   const { name, search } = view;
+  if (isPurge && view.keys) readKeys();
   if (!search || isPurge) return readRecords();
 
   const now = place && await oneJob(name, place).catch(() => null);
@@ -374,6 +395,8 @@ export function followAddress() {
   for (const id of ["consumers", "records"]) show(id, note("Reading…"));
   show("redriven");
   show("schedules");
+  show("keys");
+  show("read-keys", "List keys");
   showTopic(topics);
   $("topic").showModal();
   $("topic").scrollTop = 0;
@@ -398,6 +421,7 @@ $("close").onclick = $("topic").oncancel = () => {
 };
 $("topic").onclick = ({ target: { dataset } }) => {
   if (dataset.order in RECORD_ORDERS) orderAboutRecord(dataset);
+  if (dataset.order === "purge-key") askPurgeKey(view.keys.topic, view.keys.rows[dataset.row]);
   if (dataset.order === "stop-search") stopSearch();
   if (dataset.order === "continue-search") continueSearch();
   if (dataset.order === "redrive-matches") redriveMatches();
@@ -423,6 +447,7 @@ $("reread").onclick = () => {
   view.isRefused = false;
   readRecords();
 };
+$("read-keys").onclick = readKeys;
 $("earlier").onclick = () => turn(-1);
 $("later").onclick = () => turn(1);
 $("produce").onclick = () => askProduce(opened());

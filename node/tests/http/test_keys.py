@@ -1,0 +1,131 @@
+"""Listing keys and purging one, held against the OpenAPI document."""
+
+from typing import Any
+
+import pytest
+
+from contract import refusal
+from nodes import PASSWORD, Node
+
+KINDS = [{"fair": True}, {"key_max_leases": 2}, {"ordered": True}, {"replace_waiting": True}]
+BINARY = {"key": "/wAm", "key_encoding": "base64"}
+
+
+@pytest.fixture
+def fair(node: Node, name: str) -> str:
+    return node.create(name, fair=True, visibility_ms=3_600_000)
+
+
+def keyed(*keys: str | None) -> list[Any]:
+    return [{"payload": "job", "key": key} for key in keys]
+
+
+def ready(node: Node, topic: str, **query: Any) -> list[tuple[str | None, int]]:
+    return [(row.get("key"), row["ready"]) for row in node.get(f"{topic}/keys", **query)["keys"]]
+
+
+def purge(node: Node, topic: str, query: str) -> int:
+    answer = node.http.post(f"{topic}/purge-key?{query}").raise_for_status().json()
+    assert answer["unreached"] == []
+    return answer["records"]
+
+
+def test_every_node_lists_the_largest_keys_first(pair: tuple[Node, Node], fair: str) -> None:
+    pair[0].fill(fair, keyed("ann", "bob", None, "bob", None, "bob"))
+    for node in pair:
+        assert ready(node, fair) == [("bob", 3), (None, 2), ("ann", 1)]
+
+
+def test_a_row_counts_ready_and_running_jobs(node: Node, fair: str) -> None:
+    node.fill(fair, keyed("ann") * 3)
+    node.get(f"{fair}/consume", wait="20s")
+
+    [row] = node.get(f"{fair}/keys")["keys"]
+    del row["oldest_ready_ms"]
+    assert row == {"key": "ann", "partition": 0, "ready": 2, "in_flight": 1, "delayed": 0}
+
+
+def test_the_age_is_that_of_the_oldest_ready_job(node: Node, fair: str) -> None:
+    node.fill(fair, [{"payload": "old", "key": "ann", "timestamp_ms": 1_000}, *keyed("ann")])
+    assert node.get(f"{fair}/keys")["keys"][0]["oldest_ready_ms"] > 10**12
+
+
+def test_the_row_of_keyless_records_has_no_key(node: Node, fair: str) -> None:
+    node.fill(fair, keyed(None))
+    assert not {"key", "key_encoding"} & node.get(f"{fair}/keys")["keys"][0].keys()
+
+
+def test_a_key_has_a_row_for_each_partition(node: Node, name: str) -> None:
+    topic = node.create(name, 2, fair=True)
+    node.fill(topic, keyed("ann"), partition=0)
+    node.fill(topic, keyed("ann") * 2, partition=1)
+    assert [(row["partition"], row["ready"]) for row in node.get(f"{topic}/keys")["keys"]] == [(1, 2), (0, 1)]
+
+
+def test_delayed_jobs_of_a_fair_topic_are_unindexed(node: Node, fair: str) -> None:
+    node.fill(fair, [{"payload": "later", "key": "ann", "delay": "1h"}])
+    assert node.get(f"{fair}/keys") == {"keys": [], "unindexed": 1, "unreached": []}
+
+
+def test_max_bounds_the_rows(node: Node, fair: str) -> None:
+    node.fill(fair, keyed(*map(str, range(101))))
+    assert [len(ready(node, fair, **query)) for query in ({}, {"max": 1}, {"max": 100})] == [20, 1, 100]
+
+
+@pytest.mark.parametrize("most", ["0", "101", "-1", "many"])
+def test_max_out_of_range_is_refused(node: Node, fair: str, most: str) -> None:
+    assert refusal(node.http.get(f"{fair}/keys?max={most}")) == (400, "invalid")
+
+
+def test_a_binary_key_is_listed_in_base64_and_purged_by_its_bytes(node: Node, fair: str) -> None:
+    node.fill(fair, [{"payload": "job", **BINARY}] * 2 + keyed(BINARY["key"]))
+    assert node.get(f"{fair}/keys")["keys"][0].items() >= BINARY.items()
+
+    assert purge(node, fair, "key=%FF%00%26") == 2
+    assert ready(node, fair) == [(BINARY["key"], 1)]
+
+
+def test_a_dry_run_only_counts(node: Node, fair: str) -> None:
+    node.fill(fair, keyed("ann", "bob", "bob"))
+    assert purge(node, fair, "key=bob&dry_run=true") == 2
+    assert ready(node, fair) == [("bob", 2), ("ann", 1)]
+
+
+def test_a_purge_ends_every_state_in_every_partition(node: Node, name: str) -> None:
+    topic = node.create(name, 2, fair=True, visibility_ms=3_600_000)
+    for partition in 0, 1:
+        node.fill(topic, [*keyed("ann"), {"payload": "later", "key": "ann", "delay": "1h"}], partition=partition)
+    node.get(f"{topic}/consume", wait="20s")
+
+    assert purge(node, topic, "key=ann") == 4
+    assert node.get(f"{topic}/keys") == {"keys": [], "unindexed": 0, "unreached": []}
+
+
+@pytest.mark.parametrize("settings", KINDS, ids=str)
+def test_a_purge_leaves_other_keys_alone(node: Node, name: str, settings: dict[str, Any]) -> None:
+    topic = node.create(name, visibility_ms=3_600_000, **settings)
+    node.fill(topic, keyed("an", "ann", "anna", "Ann"))
+    assert purge(node, topic, "key=ann") == 1
+    assert [job["key"] for job in node.get(f"{topic}/jobs")["jobs"]] == ["an", "anna", "Ann"]
+
+
+@pytest.mark.parametrize("query", ["", "key=", "key=ann&forget_ids=true"])
+def test_a_purge_without_a_key_or_of_ids_is_refused(node: Node, fair: str, query: str) -> None:
+    node.fill(fair, keyed("ann", None, None))
+    assert refusal(node.http.post(f"{fair}/purge-key?{query}")) == (400, "invalid")
+    assert ready(node, fair) == [(None, 2), ("ann", 1)]
+
+
+def test_a_plain_topic_refuses_both_with_a_hint(node: Node, topic: str) -> None:
+    for answer in node.http.get(f"{topic}/keys"), node.http.post(f"{topic}/purge-key?key=ann"):
+        assert refusal(answer)[1] == "refused"
+        assert "fair" in answer.json()["error"]["hint"]
+
+
+@pytest.mark.parametrize(("action", "statuses"), [("produce", [403, 403]), ("consume", [200, 403])])
+def test_the_grants(secure: Node, name: str, action: str, statuses: list[int]) -> None:
+    topic = secure.create(name, fair=True)
+    secure.add_user(name, action, name)
+    with secure.client(auth=(name, PASSWORD)) as user:
+        answers = user.get(f"{topic}/keys"), user.post(f"{topic}/purge-key?key=ann")
+    assert [answer.status_code for answer in answers] == statuses
