@@ -10,6 +10,7 @@ import {
   asValue,
   isTransient,
   mayHaveHappened,
+  type NaradError,
   UnconfirmedError,
   UnknownOutcomeError,
   UnsentError,
@@ -153,8 +154,12 @@ export class Cluster {
     return await this.send(request, { atSuspect: "fail", trail });
   }
 
-  /** Retries for `giveUpMs`, but after an unknown outcome only what `isRepeatable`. */
-  async call(request: Request, giveUpMs: number, isRepeatable: boolean): Promise<Answer> {
+  /** Retries for `giveUpMs`, but not after an error that `isFinal`. */
+  async call(
+    request: Request,
+    giveUpMs: number,
+    isFinal?: (error: NaradError) => boolean,
+  ): Promise<Answer> {
     const endMs = performance.now() + giveUpMs;
     const plan: Plan = { atSuspect: request.method === "GET" ? "repeat" : "wait", trail: {} };
 
@@ -164,7 +169,7 @@ export class Cluster {
       if (!(answer instanceof Error)) return answer;
 
       if (!isTransient(answer)) throw answer;
-      if (performance.now() >= endMs || (!isRepeatable && mayHaveHappened(answer))) {
+      if (performance.now() >= endMs || isFinal?.(answer)) {
         const isUnnamed = mayHaveHappened(answer) && !(answer instanceof UnknownOutcomeError);
         throw isUnnamed ? new UnknownOutcomeError(answer.message, { cause: answer }) : answer;
       }

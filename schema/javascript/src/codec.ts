@@ -125,7 +125,9 @@ export function decodeData(message: Payload): unknown {
   }
 }
 
-export function decodeKey({ key, key_encoding }: Message): string | Buffer | undefined {
+export type Keyed = Pick<Message, "key" | "key_encoding">;
+
+export function decodeKey({ key, key_encoding }: Keyed): string | Buffer | undefined {
   return key !== undefined && key_encoding ? Buffer.from(key, key_encoding) : key;
 }
 

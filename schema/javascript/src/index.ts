@@ -7,11 +7,14 @@ export type {
   Handler,
   Job,
   JobOptions,
+  KeyJobs,
+  Keys,
   QueueOptions,
   Schedule,
   ScheduleOptions,
   TopicSettings,
   Topics,
+  Unreached,
   WorkerOptions,
 } from "./types.js";
 export { Worker } from "./worker/worker.js";

@@ -1,15 +1,25 @@
 import { randomUUID } from "node:crypto";
-import { checkName, checkNames, checkTimer, checkTopic } from "./checks.js";
+import { checkName, checkNames, checkTimer, checkTopic, checkWhole } from "./checks.js";
 import { type Cluster, clusterOf } from "./cluster.js";
 import { checkDedupId, encodeJob } from "./codec.js";
 import type { Answer, Request } from "./endpoint.js";
-import { asValue, BulkError, NaradError } from "./errors.js";
+import { asValue, BulkError, mayHaveHappened, NaradError } from "./errors.js";
+import {
+  checkKey,
+  decodeKeys,
+  decodePurged,
+  type KeysLine,
+  mayHavePurged,
+  PURGE_WAIT_MS,
+  type PurgedLine,
+} from "./keys.js";
 import { type NewJob, Outbox } from "./outbox.js";
 import { decodeSchedule, encodeSchedule, type ScheduleLine } from "./schedules.js";
 import type {
   Added,
   BulkJob,
   JobOptions,
+  Keys,
   QueueOptions,
   Schedule,
   ScheduleOptions,
@@ -110,11 +120,48 @@ export class Queue<Data = unknown> {
 
     // A repeat after a lost answer could end a later job with the same id.
     const request = { method: "POST", path, expects: "cancelled" } as const;
-    const answer = await this.#cluster.call(request, this.#giveUpMs, false).catch(asValue);
+    const answer = await this.#cluster
+      .call(request, this.#giveUpMs, mayHaveHappened)
+      .catch(asValue);
 
     if (!(answer instanceof NaradError)) return (answer.lines[0] as { outcome: "waiting" }).outcome;
     if (answer.code === "unknownJob") return undefined;
     throw answer;
+  }
+
+  /**
+   * The keys with the most unfinished jobs, in a fair, ordered or replacing topic. A key has a row
+   * for each of its partitions. `max` is 20 by default, and 100 at most.
+   */
+  async keys(options: { max?: number | undefined } = {}): Promise<Keys> {
+    checkNames("keys", options, ["max"]);
+    const path = `${this.#path}/keys?max=${checkWhole("max", options.max ?? 20, 1, 100)}`;
+
+    const answer = await this.#call({ method: "GET", path, expects: "keys" });
+    if (answer instanceof NaradError) throw answer;
+
+    return decodeKeys(answer.lines[0] as KeysLine);
+  }
+
+  /**
+   * Ends this key's jobs in every state, and resolves to their number. `dryRun` only counts them.
+   * It fails with `unavailable` if a node has not done its part; the others have done theirs.
+   */
+  async purgeKey(
+    key: string | Uint8Array,
+    options: { dryRun?: boolean | undefined } = {},
+  ): Promise<number> {
+    checkNames("purgeKey", options, ["dryRun"]);
+    const { dryRun = false } = options;
+    if (typeof dryRun !== "boolean") throw new TypeError("dryRun must be true or false");
+    const path = `${this.#path}/purge-key?key=${escaped(checkKey(key))}&dry_run=${dryRun}`;
+
+    // A repeat would also end the jobs that the key has got since.
+    const isFinal = dryRun ? undefined : mayHavePurged;
+    const request = { method: "POST", path, expects: "purged", waitMs: PURGE_WAIT_MS } as const;
+    const answer = await this.#cluster.call(request, this.#giveUpMs, isFinal);
+
+    return decodePurged(answer.lines[0] as PurgedLine);
   }
 
   /**
@@ -162,7 +209,7 @@ export class Queue<Data = unknown> {
   }
 
   #call(request: Request): Promise<Answer | NaradError> {
-    return this.#cluster.call(request, this.#giveUpMs, true).catch(asValue);
+    return this.#cluster.call(request, this.#giveUpMs).catch(asValue);
   }
 
   #encode(data: Data, options: JobOptions): NewJob {

@@ -15,6 +15,8 @@ interface Shape {
 const isTopic = (line: Line): boolean => typeof line.name === "string" && "partitions" in line;
 const isOutcome = (line: Line): boolean =>
   typeof line.offset === "number" || line.ok === true || problemIn(line) !== undefined;
+const isPurged = (line: Line): boolean =>
+  typeof line.records === "number" && Array.isArray(line.unreached);
 
 const SHAPES = {
   outcomes: { statuses: [200, 207], isBatch: true, fits: isOutcome },
@@ -22,6 +24,8 @@ const SHAPES = {
   topic: { statuses: [200], isBatch: false, fits: isTopic },
   created: { statuses: [201], isBatch: false, fits: isTopic },
   cancelled: { statuses: [200], isBatch: false, fits: (line) => typeof line.outcome === "string" },
+  keys: { statuses: [200], isBatch: false, fits: (line) => typeof line.unindexed === "number" },
+  purged: { statuses: [200], isBatch: false, fits: isPurged },
   schedule: { statuses: [200], isBatch: false, fits: (line) => Array.isArray(line.next_runs_ms) },
   schedules: { statuses: [200], isBatch: false, fits: (line) => Array.isArray(line.schedules) },
   owners: { statuses: [200], isBatch: false, fits: (line) => Array.isArray(line.owners) },

@@ -113,6 +113,33 @@ export interface Schedule<Data> {
   problem: string | undefined;
 }
 
+/** The unfinished jobs of one key in one partition. */
+export interface KeyJobs {
+  /** Text, or bytes that are no UTF-8. Undefined for the jobs without a key. */
+  key: string | Uint8Array | undefined;
+  partition: number;
+  ready: number;
+  inFlight: number;
+  delayed: number;
+  /** The age of its oldest ready job; 0 if none is ready. */
+  oldestReadyMs: number;
+}
+
+/** A node that has not done its part of a call. */
+export interface Unreached {
+  node: string;
+  reason: string;
+}
+
+export interface Keys {
+  /** The largest first. */
+  keys: KeyJobs[];
+  /** The unfinished jobs that are left out, because their owner has not indexed their keys. */
+  unindexed: number;
+  /** The jobs on these nodes are left out too. */
+  unreached: Unreached[];
+}
+
 /** A job that is on disk. */
 export interface Added {
   /** Undefined while the job is on its way to its owner, as is `offset`. */

@@ -147,6 +147,22 @@ class FoundJobs(View):
     skipped: int
 
 
+class KeyJobs(View):
+    #: None for the records without a key.
+    key: bytes | None
+    partition: int
+    ready: int
+    inFlight: int
+    delayed: int
+    oldestReadyMs: int
+
+
+class Keys(View):
+    keys: list[KeyJobs]
+    unindexed: int
+    unreached: list[Unreached]
+
+
 class Member(View):
     id: str
     addr: str

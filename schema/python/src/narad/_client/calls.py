@@ -41,9 +41,9 @@ from .._records import (
     read_settled,
     record_fields,
 )
-from .._views import Consumers, FoundJobs, Jobs, Member, Moves, NodeInfo, Topic, Unreached, enumerant, view
+from .._views import Consumers, FoundJobs, Jobs, Keys, Member, Moves, NodeInfo, Topic, Unreached, enumerant, view
 from .follow import PLAIN_WAIT_MAX_MS
-from .listing import JobState, read_found_jobs, read_jobs, schema_state
+from .listing import JobState, read_found_jobs, read_jobs, read_keys, schema_state
 from .schedules import ScheduleCalls
 from .sender import Unsettled
 from .settings import Rules, Setting, adopted, has_max_rate, setting_fields
@@ -349,8 +349,21 @@ class Calls(ScheduleCalls):
         Dedup ids go on counting for their window, unless `forget_ids` frees them.
         Raises `unavailable` if a node has not done its part; the others have done theirs.
         """
+        return await self._purge(
+            lambda node: (node.purgeTopicAndIds if forget_ids else node.purgeTopic)(topic, dry_run), dry_run
+        )
+
+    async def purge_key(self, topic: str, key: bytes, dry_run: bool = False) -> int:
+        """As `purge_topic`, for the records of one key. The topic must be fair or ordered, as for `keys`.
+
+        It is not repeated after an unknown outcome, since that would also end the key's newer records.
+        """
+        key = as_bytes("key", key)
+        return await self._purge(lambda node: node.purgeKey(topic=topic, key=key, dryRun=dry_run), dry_run)
+
+    async def _purge(self, send: Send, dry_run: bool) -> int:
         records, unreached = await self._call(
-            lambda node: (node.purgeTopicAndIds if forget_ids else node.purgeTopic)(topic, dry_run),
+            send,
             lambda answer: (int(answer.records), _read_unreached(answer)),
             TRANSIENT if dry_run else TRY_AGAIN,
             _PURGE_S,
@@ -373,6 +386,15 @@ class Calls(ScheduleCalls):
     async def consumers(self, topic: str) -> Consumers:
         """Those that hold records or have called lately, the oldest lease first."""
         return await self._call(lambda node: node.listConsumers(topic), partial(view, Consumers))
+
+    async def keys(self, topic: str, max_keys: int = 20) -> Keys:
+        """The keys with the most unfinished records, the largest first. A key has a row for each of its partitions.
+
+        The topic needs `fair`, `key_max_leases`, `ordered` or `replace_waiting`. `max_keys` is at most 100.
+        `unindexed` counts the records that are left out, because their owner has not indexed their keys.
+        """
+        max_keys = count("max_keys", max_keys)
+        return await self._call(lambda node: node.listKeys(topic, max_keys), read_keys)
 
     async def jobs(
         self, topic: str, state: JobState = "ready", partition: int = 0, offset: int = 0, max_records: int = 100

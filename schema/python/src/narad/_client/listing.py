@@ -1,10 +1,10 @@
-"""The states of listed jobs, and what the same job shows on the command line."""
+"""Listed jobs and keys, completed to what the command line shows of them."""
 
 from __future__ import annotations
 
 from typing import Any, Literal
 
-from .._views import FoundJobs, Job, Jobs, view
+from .._views import FoundJobs, Job, Jobs, Keys, view
 
 JobState = Literal["ready", "in_flight", "delayed", "waiting", "inFlight"]
 
@@ -33,6 +33,14 @@ def read_found_jobs(answer: Any) -> FoundJobs:
     for job in page.jobs:
         _complete(job, job.state)
     return page
+
+
+def read_keys(answer: Any) -> Keys:
+    listed = view(Keys, answer)
+    for row, struct in zip(listed.keys, answer.keys):
+        if not struct._has("key"):  # a null pointer reads as the empty key
+            row.key = None
+    return listed
 
 
 def _complete(job: Job, state: str) -> None:
