@@ -248,6 +248,8 @@ pub struct LeaseTable {
     lines: Option<Box<KeyLines>>,
     /// Set only during [`Self::with_turn_ceiling`].
     turn_ceiling: Option<u32>,
+    /// Set only during [`Self::reserve_for_redrive`].
+    ignores_turns: bool,
     policy: DeliveryPolicy,
     /// The token bucket, if the topic has a `max_rate`.
     bucket: Option<Box<TokenBucket>>,
@@ -289,6 +291,7 @@ impl LeaseTable {
             replaced_count: 0,
             lines: None,
             turn_ceiling: None,
+            ignores_turns: false,
             policy: DeliveryPolicy::default(),
             bucket: None,
             next_nonce: first_nonce.0,

@@ -27,8 +27,7 @@ pub struct PurgeView {
 
 impl PurgeView {
     /// What to do about a purge that has missed a node.
-    pub const HINT: &str =
-        "purge again when they are back; that also ends the records that have come since";
+    pub const HINT: &str = "purge again once those nodes can do their part; that also ends the records that have come since";
 
     /// An error message that lists the nodes that the purge did not reach.
     pub fn failure(&self) -> String {

@@ -100,7 +100,7 @@ impl Api {
         if key.is_empty() {
             return Err(faults::invalid(
                 "the key to purge is empty",
-                "name one that narad topic keys lists",
+                "name a key; jobs with an empty key or none can be ended one by one, with narad topic discard",
             ));
         }
 

@@ -75,14 +75,11 @@ async fn note_relatives(session: &CliSession, args: &PurgeArgs) -> CliResult {
     let topic = session.locate(name).await?.topic;
     let progress = ProgressDisplay::new(session.json);
 
-    if !args.forget_ids && !topic.all_settings.dedup_until_done {
-        let remedy = match args.key {
-            Some(_) => "",
-            None => "; --forget-ids frees them",
-        };
-        progress.print_notice(&format!(
-            "any dedup ids of purged records still count until their window ends{remedy}"
-        ));
+    // A purge of a key has no such choice to make.
+    if args.key.is_none() && !args.forget_ids && !topic.all_settings.dedup_until_done {
+        progress.print_notice(
+            "any dedup ids of purged records still count until their window ends; --forget-ids frees them",
+        );
     }
     if topic.attached {
         let parent = &topic.parent;

@@ -62,12 +62,33 @@ impl LeaseTable {
             return None;
         }
 
+        if self.ignores_turns
+            && let Some(offset) = self.oldest_in_line(lines, hwm)
+        {
+            return Some(NextInTurn { offset, level: 0 });
+        }
+
         // As in `retry_priority`, but within each key.
         let due_in_row_max = match self.bucket {
             Some(_) => 1,
             None => RETRIES_IN_ROW_MAX,
         };
         lines.next_in_turn(self.policy.key_max_leases, due_in_row_max, hwm)
+    }
+
+    /// The first due job or fresh record below `hwm` in the log's order, if it is in its line.
+    fn oldest_in_line(&self, lines: &KeyLines, hwm: Offset) -> Option<Offset> {
+        let fresh = self.unseen.first_range().map(|range| range.from);
+        let firsts = [
+            self.behind.first_offset(),
+            fresh.filter(|first| *first < hwm),
+        ];
+
+        let lined_up = firsts
+            .into_iter()
+            .flatten()
+            .filter(|first| lines.contains(*first));
+        lined_up.min()
     }
 
     /// What a fair topic's partition tells consumes, if it has this readiness.

@@ -245,7 +245,8 @@ impl LeaseTable {
     }
 
     /// As [`Self::reserve_for_delivery`], for a caller that only moves the records. The rate and
-    /// the bounds on leases are meant for workers, so they do not hold for this call.
+    /// the bounds on leases are meant for workers, so they do not hold for this call. Nor do
+    /// turns: the records that a redrive puts back at the end would come before older ones.
     pub fn reserve_for_redrive(
         &mut self,
         now: MonoMs,
@@ -256,9 +257,11 @@ impl LeaseTable {
         let own = self.policy;
         self.policy.max_leases = own.max_leases.max(LEASES_MAX as u32);
         self.policy.key_max_leases = None;
+        self.ignores_turns = true;
         let runs =
             self.without_rate(|table| table.reserve_for_delivery(now, hwm, max, batch_is_empty));
         self.policy = own;
+        self.ignores_turns = false;
         runs
     }
 

@@ -295,3 +295,26 @@ fn a_redrive_says_when_jobs_with_ids_have_stopped_it() {
     run(&server, "topic alter t --max-leases 2000");
     says(&run(&server, redrive), &["1 of 1101"]);
 }
+
+#[test]
+fn a_redrive_of_one_key_passes_more_other_keys_than_a_partition_has_leases() {
+    let (_cluster, server) = with_settings("keys-redrive-many", 1, "--fair");
+    produce_keyed(&server, "t", (0..1_100).map(|n| format!("k{n}:job")));
+    run(&server, "produce t --count 100 --size 1 --key flood");
+
+    let said = run(&server, "topic redrive t --key flood --to dead");
+
+    says(&said, &["100 of 1200"]);
+}
+
+#[test]
+fn a_purge_of_all_that_is_given_a_key_names_the_route_for_that() {
+    let (cluster, _) = with_settings("keys-http-guess", 1, "--fair");
+
+    let said = expect(&cluster.nodes[0], "purge?key=ann", 400);
+
+    assert!(
+        said.contains("purge-key") && !said.contains("leave it out"),
+        "{said}"
+    );
+}

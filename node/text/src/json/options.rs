@@ -21,6 +21,10 @@ const ADVICE: &[(&[&str], &str)] = &[
         "DELETE of a member's decommission, or of a topic's redrive, cancels it, and POST /v1/topics/{topic}/cancel a job; leave the option out",
     ),
     (
+        &["key"],
+        "it is for routes such as POST /v1/topics/{topic}/produce, and POST /v1/topics/{topic}/purge-key ends the jobs of one key; without it, this request concerns all keys",
+    ),
+    (
         &["if_empty", "if_unused"],
         "a delete has no condition; GET of the topic shows its records and children",
     ),

@@ -425,14 +425,9 @@ impl<'a> RedrivePlan<'a> {
             }
             self.bounds.push(bounds);
 
-            // In a fair topic, later records may be leased before those to redrive.
             let leases = u64::from(self.from.settings.max_leases).max(LEASES_MAX as u64);
             let has_leases = scan.with_live_ids + partition.backlog.in_flight < leases;
-            let may_be_in_front = self.from.all_settings.fair
-                || self.from.all_settings.key_max_leases > 0
-                || !is_holding_enough;
-            self.may_stop_at_ids |=
-                scan.with_live_ids > 0 && scan.all.moves > 0 && !has_leases && may_be_in_front;
+            self.may_stop_at_ids |= scan.with_live_ids > 0 && !has_leases && !is_holding_enough;
 
             let withheld = count_blocked_records(partition)
                 + partition.backlog.delayed

@@ -249,6 +249,15 @@ fn a_redrive_ignores_the_bound() {
 }
 
 #[test]
+fn a_redrive_takes_the_records_in_the_order_of_the_log() {
+    let mut log = fair(None, &[(A, 3), (B, 1), (A, 1)]);
+    log.index();
+
+    let reserved = log.table.reserve_for_redrive(MonoMs(1), Offset(5), 3, true);
+    assert_eq!(reserved, [run(0, 3)]);
+}
+
+#[test]
 fn a_retry_beyond_a_redrives_end_hides_no_earlier_one() {
     let mut log = fair(None, &[(A, 3)]);
     assert_eq!(log.take(3), [0, 1, 2]);
