@@ -1,12 +1,13 @@
 //! The times of a schedule: a cron expression in a time zone, or an interval.
 //!
-//! Only the classic five fields are accepted. What is accepted once must keep its meaning in every
-//! later release, and the library's extensions mean different things in other schedulers.
+//! Only the classic five fields and their nicknames are accepted. What is accepted once must keep
+//! its meaning in every later release, and the library's extensions mean different things in other
+//! schedulers.
 
-use croner::Cron;
 use croner::parser::{CronParser, FixedTimeRule};
-use jiff::Timestamp;
+use croner::{Cron, JobType};
 use jiff::tz::TimeZone;
+use jiff::{SignedDuration, Timestamp};
 use narad_core::ids::WallMs;
 use narad_core::meta::Timing;
 use narad_core::scheduler::next_multiple;
@@ -26,6 +27,21 @@ const NICKNAMES: [(&str, &str); 7] = [
     ("@daily", "0 0 * * *"),
     ("@midnight", "0 0 * * *"),
     ("@hourly", "0 * * * *"),
+];
+/// Places for the abbreviations that people often write as zones.
+const ABBREVIATIONS: [(&str, &str); 12] = [
+    ("PST", "America/Los_Angeles"),
+    ("PDT", "America/Los_Angeles"),
+    ("MDT", "America/Denver"),
+    ("CST", "America/Chicago or Asia/Shanghai"),
+    ("CDT", "America/Chicago"),
+    ("EDT", "America/New_York"),
+    ("BST", "Europe/London"),
+    ("CEST", "Europe/Berlin"),
+    ("IST", "Asia/Kolkata"),
+    ("JST", "Asia/Tokyo"),
+    ("AEST", "Australia/Sydney"),
+    ("AEDT", "Australia/Sydney"),
 ];
 /// The year 4960. The library searches until 5000, and forty years have every kind of day.
 const LAST_YEARS_BEGIN: WallMs = WallMs(94_355_366_400_000);
@@ -58,11 +74,9 @@ impl Timetable {
         };
 
         let second = Timestamp::from_second(i64::try_from(time.0 / 1_000).ok()?).ok()?;
-        let is_inclusive = false;
-        let next = cron.find_next_occurrence(&second.to_zoned_datetime(zone.clone()), is_inclusive);
-        u64::try_from(next.ok()?.timestamp().as_millisecond())
-            .ok()
-            .map(WallMs)
+        let next = occurrence_after(cron, second, zone.clone());
+        let next = end_of_gap_with_run(cron, zone, second, next).or(next)?;
+        u64::try_from(next.as_millisecond()).ok().map(WallMs)
     }
 
     /// The times after `time`, in order.
@@ -71,12 +85,46 @@ impl Timetable {
     }
 }
 
+fn occurrence_after(cron: &Cron, time: Timestamp, zone: TimeZone) -> Option<Timestamp> {
+    let is_inclusive = false;
+    let next = cron.find_next_occurrence(&time.to_zoned_datetime(zone), is_inclusive);
+    next.ok().map(|next| next.timestamp())
+}
+
+/// The end of the first gap between `time` and `next` in which a fixed time is left out. The
+/// library finds such a run only if the day on which the gap ends matches too, and some end at
+/// midnight.
+fn end_of_gap_with_run(
+    cron: &Cron,
+    zone: &TimeZone,
+    time: Timestamp,
+    next: Option<Timestamp>,
+) -> Option<Timestamp> {
+    let next = next.filter(|_| cron.determine_job_type() == JobType::FixedTime)?;
+    let changes = zone.following(time).map(|change| change.timestamp());
+
+    changes.take_while(|at| *at < next).find(|at| {
+        let just_before = *at - SignedDuration::from_secs(1);
+        let old_offset = zone.to_offset(just_before);
+        let gap = zone.to_offset(*at).duration_since(old_offset);
+        let unchanged = occurrence_after(cron, just_before, TimeZone::fixed(old_offset));
+        unchanged.is_some_and(|run| run.duration_since(*at) < gap)
+    })
+}
+
 /// Checks an expression and a zone, and gives them one spelling, so that setting a schedule again
-/// is seen to change nothing. An empty zone is UTC.
+/// is seen to change nothing. A nickname becomes its fields, since release 0.20.0 reads no other.
+/// An empty zone is UTC.
 ///
 /// # Errors
 /// A sentence for the user.
 pub fn cron_timing(expression: &str, zone: &str) -> Result<Timing, String> {
+    let is_named = |(name, _): &&(&str, &str)| name.eq_ignore_ascii_case(expression.trim());
+    let expression = NICKNAMES
+        .iter()
+        .find(is_named)
+        .map_or(expression, |(_, fields)| fields);
+
     let cron = parse_expression(expression)?;
     let expression = Vec::from_iter(expression.split_whitespace()).join(" ");
     let in_utc = Timetable(Times::Cron(Box::new(cron), TimeZone::UTC));
@@ -94,14 +142,18 @@ pub fn cron_timing(expression: &str, zone: &str) -> Result<Timing, String> {
 /// A time as a clock in that zone shows it, as in `2027-03-28 03:00:00 CEST`. An unknown zone
 /// stands for UTC.
 pub fn format_in_zone(time: WallMs, zone: &str) -> String {
+    format_as("%F %T %Z", time, zone).unwrap_or_else(|| format!("{time} ms after 1970"))
+}
+
+/// The weekday of a time in that zone, as in `Sun`.
+pub fn weekday_in_zone(time: WallMs, zone: &str) -> String {
+    format_as("%a", time, zone).unwrap_or_default()
+}
+
+fn format_as(format: &str, time: WallMs, zone: &str) -> Option<String> {
     let zone = jiff::tz::db().get(zone).unwrap_or(TimeZone::UTC);
-    match Timestamp::from_millisecond(time.0.try_into().unwrap_or(i64::MAX)) {
-        Ok(time) => time
-            .to_zoned_datetime(zone)
-            .strftime("%F %T %Z")
-            .to_string(),
-        Err(_) => format!("{time} ms after 1970"),
-    }
+    let time = Timestamp::from_millisecond(time.0.try_into().ok()?).ok()?;
+    Some(time.to_zoned_datetime(zone).strftime(format).to_string())
 }
 
 fn find_zone(name: &str) -> Result<TimeZone, String> {
@@ -119,14 +171,54 @@ fn find_zone(name: &str) -> Result<TimeZone, String> {
             city.eq_ignore_ascii_case(&given) || strsim::osa_distance(known, &given) == 1
         })
     };
-    let example = zones
-        .available()
-        .map(|known| known.to_string())
-        .find(is_near);
-    let example = example.as_deref().unwrap_or("Europe/Berlin");
-    Err(format!(
-        "there is no time zone {given:?}; write its name, as in {example}"
-    ))
+    let mut places = zones.available().map(|known| known.to_string());
+    let is_abbreviation = |(short, _): &&(&str, &str)| short.eq_ignore_ascii_case(&given);
+    let example = ABBREVIATIONS.iter().find(is_abbreviation);
+    let example = example
+        .map(|(_, place)| (*place).into())
+        .or_else(|| places.find(is_near));
+
+    Err(match example {
+        Some(example) => {
+            format!("there is no time zone {given:?}; write its name, as in {example}")
+        }
+        None => format!(
+            "there is no time zone {given:?}; write a place as Area/City, as timedatectl list-timezones does"
+        ),
+    })
+}
+
+/// What to write in place of an expression that another scheduler takes, if it is one.
+fn advice_for_dialect(fields: &[&str]) -> Option<String> {
+    let (first, rest) = fields.split_first()?;
+    let variable = first.split_once('=');
+    let without_marks = |fields: &[&str]| fields.join(" ").replace('?', "*");
+
+    Some(if let Some(("CRON_TZ" | "TZ", zone)) = variable {
+        format!(
+            "the zone is no part of the expression; write {:?}, and give the zone separately, as in --zone {}",
+            rest.join(" "),
+            zone.escape_debug()
+        )
+    } else if first.eq_ignore_ascii_case("@every") {
+        let interval = rest.first().unwrap_or(&"15m").escape_debug();
+        format!("@every is no cron expression; use an interval instead, as in --every {interval}")
+    } else if first.starts_with('@') {
+        let names = Vec::from_iter(NICKNAMES.map(|(name, _)| name)).join(", ");
+        format!("write five fields, or one of {names} by itself")
+    } else if matches!(fields.len(), 6 | 7) {
+        format!(
+            "a cron expression has five fields, and no seconds, year or command. If the first here is the second, write {:?}, and check the weekday: Sunday is 0 or 7. For runs within a minute, use an interval, as in --every 10s",
+            without_marks(&fields[1..6])
+        )
+    } else if fields.len() == 5 && fields.contains(&"?") {
+        format!(
+            "write * for ?, as in {:?}, and check the weekday: Sunday is 0 or 7",
+            without_marks(fields)
+        )
+    } else {
+        return None;
+    })
 }
 
 fn parse_expression(expression: &str) -> Result<Cron, String> {
@@ -135,12 +227,11 @@ fn parse_expression(expression: &str) -> Result<Cron, String> {
             "a cron expression has at most {EXPRESSION_MAX_BYTES} bytes"
         ));
     }
-    let trimmed = expression.trim();
-    if let Some((_, fields)) = NICKNAMES.iter().find(|(name, _)| *name == trimmed) {
-        return Err(format!("write {fields:?} for {trimmed}"));
-    }
 
     let fields = Vec::from_iter(expression.split_whitespace());
+    if let Some(advice) = advice_for_dialect(&fields) {
+        return Err(advice);
+    }
     let [_, _, days, _, weekdays] = fields[..] else {
         return Err(format!(
             "{expression:?} does not have the five fields of a cron expression: {}",
@@ -230,6 +321,40 @@ mod tests {
     }
 
     #[test]
+    fn a_time_in_a_gap_that_ends_at_midnight_runs_once_at_its_end() {
+        let gap_end = time("2027-03-28T01:00Z");
+
+        for (expression, runs_at_end) in [
+            ("30 23 27 3 *", true),
+            ("0 23 * * sat", true),
+            ("30 23 * * *", true),
+            ("30 23 * * sun", false),
+            ("*/10 23 * * sat", false),
+        ] {
+            let timetable =
+                Timetable::new(&cron_timing(expression, "America/Nuuk").unwrap()).unwrap();
+            let runs = timetable.times_after(time("2027-03-27T12:00Z"));
+            let early = Vec::from_iter(runs.take_while(|at| *at < time("2027-03-28T12:00Z")));
+
+            assert_eq!(
+                early,
+                Vec::from_iter(runs_at_end.then_some(gap_end)),
+                "{expression}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_nickname_is_stored_as_its_five_fields() {
+        assert_eq!(cron_timing(" @Weekly", ""), cron_timing("0 0 * * 0", ""));
+        assert!(
+            NICKNAMES
+                .iter()
+                .all(|(name, _)| cron_timing(name, "").is_ok())
+        );
+    }
+
+    #[test]
     fn a_time_that_autumn_repeats_runs_once() {
         let runs = times("30 2 * * *", "2027-10-31T00:00+02", "2027-11-01T00:00+01");
 
@@ -298,11 +423,15 @@ mod tests {
     fn extensions_and_mistakes_are_refused_with_their_cause() {
         for (expression, cause) in [
             ("", "five fields"),
-            ("0 30 2 * * *", "five fields"),
-            ("@daily", "0 0 * * *"),
+            (
+                "0 30 2 ? * 2",
+                r#"write "30 2 * * 2", and check the weekday"#,
+            ),
+            ("CRON_TZ=Asia/Tokyo 0 9 * * *", "--zone Asia/Tokyo"),
+            ("@every 90s", "--every 90s"),
             ("@reboot", "five fields"),
             ("0 0 L * *", "day of the month"),
-            ("0 0 ? * 1", "day of the month"),
+            ("0 0 ? * 1", r#"as in "0 0 * * 1""#),
             ("0 0 * * 5#2", "weekday"),
             ("0 0 * * +1", "weekday"),
             ("0 0 * * monday", "weekday"),
@@ -324,8 +453,8 @@ mod tests {
         for (zone, example) in [
             ("Asia/Tokio", "Asia/Tokyo"),
             ("paris", "Europe/Paris"),
-            ("PST", "Europe/Berlin"),
-            ("GMT+2", "Europe/Berlin"),
+            ("PST", "America/Los_Angeles"),
+            ("GMT+2", "Area/City"),
         ] {
             assert!(
                 cron_timing("0 0 * * *", zone)

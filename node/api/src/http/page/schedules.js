@@ -7,7 +7,10 @@ const VALUE_MAX_CHARS = 60;
 
 // The browser may not know a zone that is newer than itself.
 function clockTime(ms, zone) {
-  const format = (timeZone) => new Date(ms).toLocaleString("sv", { timeZone, timeZoneName: "short" });
+  const format = (timeZone) => [
+    new Date(ms).toLocaleString("sv", { timeZone, timeZoneName: "short" }),
+    small(new Date(ms).toLocaleString("en", { timeZone, weekday: "long" })),
+  ];
   if (!ms) return UNKNOWN;
   try {
     return format(zone ?? "UTC");
