@@ -137,6 +137,8 @@ struct Heartbeat {
   damagedMoves @16 :List(UInt64);    # the moves into it, stuck or not, that have met damage; bounded
   diskOverloaded @17 :Bool;    # its disk cannot keep up with its producers
   growth @18 :List(LogGrowth); # of the first partitions of partitionBytes; the others are idle
+  finalizesManually @19 :Bool; # this and the next are as in a client's Member; only shown, never acted on
+  firstRelease @20 :Text;
 }
 
 struct LogGrowth {

@@ -203,6 +203,18 @@ groups:
           summary: A schedule has owed a job for {{ $value | humanizeDuration }}
           description: The leader's log names it, and narad schedule list says why.
 
+      - alert: NaradScheduleRunSkipped
+        # A node that starts after an outage skips its runs before it is first scraped.
+        expr: |
+          sum by (job) (
+            (narad_schedule_skipped_runs_total > 0 and time() - narad_start_time_seconds < 3600)
+            or increase(narad_schedule_skipped_runs_total[1h]) > 0
+          )
+        labels: {severity: warning}
+        annotations:
+          summary: A schedule has skipped a run in the last hour
+          description: narad schedule list counts the skips, and the leader's log says why.
+
       - alert: NaradTopicPaused
         expr: max by (job, topic) (narad_topic_paused) == 1
         for: 1h

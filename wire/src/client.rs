@@ -78,9 +78,9 @@ pub use narad_core::record::{Extras, ExtrasRef};
 pub use producer::{Producer, ProducerOptions, Receipt};
 pub use replayer::Replay;
 pub use spreader::RoundRobinProducer;
-#[doc(hidden)]
-pub use upgrades::probe_before_stop;
 pub use users::{AccessKey, NewSecret};
+#[doc(hidden)]
+pub use {settings_check::release_needed_for, upgrades::probe_before_stop};
 
 // Programs written against earlier releases use these names.
 #[doc(hidden)]

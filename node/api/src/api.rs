@@ -4,6 +4,7 @@
 //! and waits for room in the memory budget.
 //! A change goes through Raft, is audited, and is answered once it is applied on this node.
 
+mod alter;
 pub(crate) mod attributes;
 pub(crate) mod backup;
 mod cancel;

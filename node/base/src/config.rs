@@ -16,6 +16,7 @@ pub use crate::process::cpus::CpuPinning;
 pub use args::{AccessControlMode, ServeArgs};
 pub use problems::{ConfigErrors, ConfigProblem};
 pub use security::SecuritySettings;
+pub use variables::warn_of_misspelt_variables;
 
 use narad_core::ids::NodeId;
 use narad_wire::bulk::CopyPath;

@@ -185,6 +185,8 @@ pub struct NodeContext {
     pub disk: u64,
     /// The data directory was a restored copy at this start.
     pub restored: bool,
+    /// The release that has made the data directory.
+    pub first_release: narad_core::release::Release,
     /// Why the data directory can lose records.
     pub disk_warning: Option<String>,
     /// The disk's free space, and whether it hangs.
@@ -306,6 +308,14 @@ impl NodeContext {
         // an idle node, which has no suspects.
         let has_leader = crate::clock::mono_ms() <= self.lease.valid_until();
         !has_leader || self.suspects.get().is_cut_off(&self.applied_metadata())
+    }
+
+    /// What this node tells about upgrades.
+    pub fn upgrade_report(&self) -> crate::messages::UpgradeReport {
+        crate::messages::UpgradeReport {
+            first_release: self.first_release,
+            finalizes_manually: !self.config.finalizes_on_use,
+        }
     }
 
     /// Whether a backup of this node runs.

@@ -63,6 +63,10 @@ pub struct NodeIdentityFile {
     /// The oldest release that may open the directory, once an upgrade has been finalised.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub oldest_release: Option<Release>,
+    /// The release that has made the directory, from 0.21.0 on. It is only shown, and earlier
+    /// releases ignore it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub first_release: Option<Release>,
     /// In an unmodified backup: its original file totals, for detecting an incomplete copy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<contents::BackupFileTotals>,
@@ -102,6 +106,11 @@ impl DataDir {
     /// The random id that the data directory got when it was created.
     pub fn disk_id(&self) -> u64 {
         self.node.disk
+    }
+
+    /// The release that has made the data directory.
+    pub fn first_release(&self) -> Release {
+        self.node.first_release.unwrap_or(Release::UNKNOWN)
     }
 
     /// The id of the cluster that the data directory belongs to, if the node has learnt it.
@@ -400,6 +409,7 @@ fn write_node(path: &Path, config: &Config) -> Result<NodeIdentityFile, DataDirE
         cluster: None,
         cluster_name: None,
         oldest_release: None,
+        first_release: Some(Release::current()),
         backup: None,
     };
     claim::set_unclaimed(path, true)?;

@@ -56,6 +56,15 @@ pub enum ProposeError {
 /// The result of a proposal: the applied command's log index and its reply.
 pub type ProposeResult = Result<(RaftIndex, Reply), ProposeError>;
 
+/// What a node tells about upgrades. It is only shown, and never acted on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct UpgradeReport {
+    /// The release that has made its data directory.
+    pub first_release: narad_core::release::Release,
+    /// Whether it refuses the requests that would finalise an upgrade.
+    pub finalizes_manually: bool,
+}
+
 /// A node's heartbeat to the leader.
 #[derive(Clone, Debug)]
 pub struct NodeHeartbeat {
@@ -75,6 +84,8 @@ pub struct NodeHeartbeat {
     pub disk_used_bytes: u64,
     /// Why the sender's disk can lose records.
     pub disk_warning: Option<String>,
+    /// What `narad cluster members` says about the sender's way back; `None` before 0.21.0.
+    pub upgrade: Option<UpgradeReport>,
     /// Whether the sender's disk hangs.
     pub is_disk_hung: bool,
     /// Whether the sender's disk cannot keep up with its producers.

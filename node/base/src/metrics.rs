@@ -122,6 +122,8 @@ declare! {
         pub wal_lost_records: Family<ShardLabel, Gauge> = "wal_lost_records";
         /// For how long the most overdue schedule has owed a job; only the leader reports it
         pub schedule_overdue_seconds: Gauge = "schedule_overdue" in Seconds;
+        /// Runs of schedules that were missed or given up while this node led
+        pub schedule_skipped_runs: Counter = "schedule_skipped_runs";
         /// Group commits
         pub commits: Counter = "commits";
         /// Time until an append is durable: its wait for the group commit, the write and the sync

@@ -14,6 +14,7 @@ mod plan;
 mod upgrades;
 
 pub(crate) use args::ClusterCommand;
+pub(crate) use upgrades::noting_finalization;
 
 use crate::connect::CliSession;
 use crate::error::CliResult;

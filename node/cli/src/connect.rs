@@ -6,6 +6,7 @@
 use crate::contexts::GlobalArgs;
 use crate::error::{CliError, CliResult};
 use crate::terminal::output::ProgressDisplay;
+use narad_core::release::Release;
 use narad_text::user_input;
 use narad_wire::client::{Client, ClientOptions, MemberView};
 use narad_wire::error::WireError;
@@ -97,6 +98,11 @@ impl CliSession {
             }),
             Some(_) | None => Ok(&member.addr),
         }
+    }
+
+    /// Whether the node that serves this session is of this release, or of a later one.
+    pub(super) async fn is_node_at_least(&self, release: Release) -> Result<bool, WireError> {
+        Ok(Release::of_version(&self.info().await?.version) >= release)
     }
 
     /// Warns that a removed node's key remains valid.

@@ -1,14 +1,17 @@
 //! `narad schedule`.
 
+use crate::cluster::noting_finalization;
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
 use crate::records::parse_header;
-use crate::terminal::output::{print_result, render_rows};
+use crate::terminal::output::{print_result, print_warning, render_rows};
 use humantime::format_duration;
+use narad_core::features::Feature;
 use narad_core::ids::WallMs;
 use narad_core::meta::ScheduledJob;
 use narad_core::record::{Extras, Fields};
-use narad_text::cron::format_in_zone;
+use narad_core::release::Release;
+use narad_text::cron::{format_in_zone, weekday_in_zone};
 use narad_text::json::schedule::{ScheduleJson, SchedulesJson};
 use narad_text::units::parse_duration_requiring_unit;
 use narad_text::wall_clock::wall_ms;
@@ -17,6 +20,8 @@ use narad_wire::view::{Schedule, ScheduleView};
 use serde_json::json;
 use std::time::Duration;
 
+/// An older node lists the schedules of only one topic at a time.
+const LISTS_ALL_SINCE: Release = Release([0, 21, 0]);
 /// How much of a value a row shows.
 const VALUE_MAX_CHARS: usize = 30;
 
@@ -29,10 +34,11 @@ pub enum ScheduleCommand {
                       Example: narad schedule set reports nightly --cron '30 2 * * *' --zone Europe/Berlin --value sales"
     )]
     Set(SetArgs),
-    /// List a topic's schedules with their next and last runs
+    /// List schedules with their next and last runs
     List {
-        /// The topic
-        topic: String,
+        /// The topic (default: all that you may see)
+        #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        topic: Option<String>,
     },
     /// Let a schedule's times pass without a run
     Pause(Named),
@@ -59,7 +65,7 @@ pub struct Named {
 pub struct SetArgs {
     #[command(flatten)]
     named: Named,
-    /// Minute, hour, day of the month, month and weekday, as in '30 2 * * *'
+    /// Minute, hour, day of the month, month and weekday, as in '30 2 * * *'; or as in @daily
     #[arg(long, value_name = "EXPRESSION", group = "timing")]
     cron: Option<String>,
     /// The time zone of --cron, as in Europe/Berlin (default: UTC)
@@ -132,6 +138,12 @@ fn time(view: &ScheduleView, ms: u64) -> String {
     }
 }
 
+/// The weekday shows at once if an expression came from a scheduler that numbers them differently.
+fn next_time(view: &ScheduleView, ms: u64) -> String {
+    let weekday = weekday_in_zone(WallMs(ms), &view.zone);
+    format!("{} ({weekday})", time(view, ms))
+}
+
 fn timing(view: &ScheduleView) -> String {
     match view.every_ms {
         0 => format!("{} {}", view.cron, view.zone),
@@ -150,7 +162,7 @@ fn next_runs(view: &ScheduleView) -> String {
     let times = view
         .next_runs_ms
         .iter()
-        .map(|ms| format!("\n  {}", time(view, *ms)));
+        .map(|ms| format!("\n  {}", next_time(view, *ms)));
     format!("its next runs are:{}", String::from_iter(times))
 }
 
@@ -167,17 +179,26 @@ fn short_value(view: &ScheduleView) -> String {
     shown.replace(char::is_control, " ")
 }
 
-fn listing(topic: &str, views: &[ScheduleView]) -> String {
+fn full_name(view: &ScheduleView) -> String {
+    format!("{}/{}", view.topic, view.name)
+}
+
+fn listing(topic: Option<&str>, views: &[ScheduleView]) -> String {
     if views.is_empty() {
-        return format!("{topic} has no schedules");
+        return match topic {
+            Some(topic) => format!("{topic} has no schedules"),
+            None => "no topic that you may see has a schedule".into(),
+        };
     }
 
     let mut rows = Vec::new();
     let mut problems = String::new();
     for view in views {
+        let name = topic.map_or_else(|| full_name(view), |_| view.name.clone());
         let next = match view.next_runs_ms.first() {
             None if view.paused => "paused".into(),
-            next => time(view, next.copied().unwrap_or(0)),
+            None => "-".into(),
+            Some(ms) => next_time(view, *ms),
         };
         // A healthy run is on its way for a moment, and is not overdue.
         let overdue_ms = match view.problem.is_empty() {
@@ -185,7 +206,7 @@ fn listing(topic: &str, views: &[ScheduleView]) -> String {
             false => view.pending_run_ms,
         };
         rows.push(vec![
-            view.name.clone(),
+            name.clone(),
             timing(view),
             next,
             time(view, overdue_ms),
@@ -195,7 +216,7 @@ fn listing(topic: &str, views: &[ScheduleView]) -> String {
             short_value(view),
         ]);
 
-        let ScheduleView { name, problem, .. } = view;
+        let problem = &view.problem;
         if overdue_ms > 0 {
             problems += &format!("\nschedule {name} failed to store a run: {problem}");
         } else if !problem.is_empty() {
@@ -214,6 +235,46 @@ fn listing(topic: &str, views: &[ScheduleView]) -> String {
         "value?",
     ];
     render_rows(&heads, &rows) + &problems
+}
+
+/// The schedules of all topics that the user may see.
+async fn list_all(session: &CliSession) -> Result<Vec<ScheduleView>, WireError> {
+    if session.is_node_at_least(LISTS_ALL_SINCE).await? {
+        return session.list_schedules("").await;
+    }
+
+    let mut views = Vec::new();
+    for topic in session.list_topics().await? {
+        views.extend(session.list_schedules(&topic.name).await?);
+    }
+    Ok(views)
+}
+
+/// For a command that only mentions schedules, and so does not fail without them.
+fn or_none(
+    session: &CliSession,
+    listed: Result<Vec<ScheduleView>, WireError>,
+) -> impl Iterator<Item = ScheduleView> + use<> {
+    // A release that does not know the call has no schedules.
+    if let Err(error) = &listed
+        && error.code() != Some(ErrorCode::Unsupported)
+    {
+        let warning = format!("which schedules this concerns is not known: {error}");
+        print_warning(&warning, session.json);
+    }
+    listed.into_iter().flatten()
+}
+
+pub(crate) async fn names_in_topic(session: &CliSession, topic: &str) -> Vec<String> {
+    let views = or_none(session, session.list_schedules(topic).await);
+    views.map(|view| view.name).collect()
+}
+
+/// The schedules whose runs need this user's grants, each with its topic.
+pub(crate) async fn names_set_by(session: &CliSession, user: &str) -> Vec<String> {
+    let views = or_none(session, list_all(session).await);
+    let own = views.filter(|view| view.user == user);
+    own.map(|view| full_name(&view)).collect()
 }
 
 async fn run_now(session: &CliSession, named: &Named) -> CliResult {
@@ -251,14 +312,20 @@ pub(super) async fn run_schedule_command(
 ) -> CliResult {
     let (view, text) = match command {
         ScheduleCommand::List { topic } => {
-            let views = session.list_schedules(&topic).await?;
+            let views = match &topic {
+                Some(topic) => session.list_schedules(topic).await?,
+                None => list_all(session).await?,
+            };
             let value = SchedulesJson::from(views.as_slice());
-            return print_result(session.json, &value, listing(&topic, &views));
+            return print_result(session.json, &value, listing(topic.as_deref(), &views));
         }
         ScheduleCommand::Run(named) => return run_now(session, &named).await,
         ScheduleCommand::Set(args) => {
             let Named { topic, name } = &args.named;
-            let view = session.set_schedule(topic, name, &args.schedule()).await?;
+            let schedule = args.schedule();
+            let setting = session.set_schedule(topic, name, &schedule);
+            let needed = Some(Feature::Schedules.since());
+            let view = noting_finalization(session, needed, setting).await?;
             let text = format!("schedule {name} is set; {}", next_runs(&view));
             (view, text)
         }

@@ -17,23 +17,30 @@ mod trim;
 
 pub(crate) use args::TopicCommand;
 
+use crate::cluster::noting_finalization;
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
 use crate::remaining::RemainingRecordCounts;
+use crate::schedule;
 use crate::terminal::interrupt::Interrupt;
 use crate::terminal::output::{BufferedStdout, ProgressDisplay, wrap_text};
 use args::{TopicAlterArgs, TopicCreateArgs};
 use narad_core::defaults::DEDUP_WINDOW_MS;
 use narad_core::meta::Setting;
 use narad_core::plural::count_with_noun;
+use narad_core::release::Release;
 use narad_core::retention::UNDELETABLE_ACKED_WARN_BYTES;
 use narad_text::units;
-use narad_wire::client::{FullTopicView, JobAction, PartitionView, TopicView};
+use narad_wire::client::{
+    FullTopicView, JobAction, PartitionView, Settings, TopicView, release_needed_for,
+};
 use narad_wire::error::{ErrorCode, code_name};
 use narad_wire::view::Count;
 use serde_json::json;
 use tables::{partitions_table, spread, topics_table};
 
+/// An older node takes new settings and new partitions only in two calls.
+const ALTER_AND_GROW_SINCE: Release = Release([0, 21, 0]);
 const ORDER_COST: &str =
     "by key: produce waits out a move's freeze, and fails while the key's owner is dead";
 
@@ -105,6 +112,14 @@ async fn describe_with_children(
         return out.write_json_line(&topic);
     }
     describe(&topic, out)?;
+    let schedules = schedule::names_in_topic(session, name).await;
+    if !schedules.is_empty() {
+        out.write_line(wrap_text(&format!(
+            "\nschedules   {}",
+            schedules.join(", ")
+        )))?;
+    }
+
     let topic = topic.topic;
     let mut fed = topic.children;
     if topic.attached && topic.parent != narad_wire::view::HIDDEN_TOPIC {
@@ -152,16 +167,12 @@ async fn create(
 
     let given = args.settings.describe();
     let (settings, _) = args.settings.named();
+    let needed = release_needed_for(&settings);
     if let Some(parent) = args.parent {
         let partitions = args.partitions.unwrap_or(0);
-        let attached = session
-            .create_child_with(
-                &args.name,
-                partitions,
-                &settings,
-                &args.feed.to_attach_request(parent),
-            )
-            .await?;
+        let attach = args.feed.to_attach_request(parent);
+        let creating = session.create_child_with(&args.name, partitions, &settings, &attach);
+        let attached = noting_finalization(session, needed, creating).await?;
         warn(&attached.topic);
         if !session.json {
             created(&attached.topic, &given, out)?;
@@ -169,14 +180,9 @@ async fn create(
         return children::print_attach_result(session, &attached, out);
     }
 
-    let topic = session
-        .create_topic_with(
-            &args.name,
-            args.partitions.unwrap_or(settings.default_partitions()),
-            None,
-            &settings,
-        )
-        .await?;
+    let partitions = args.partitions.unwrap_or(settings.default_partitions());
+    let creating = session.create_topic_with(&args.name, partitions, None, &settings);
+    let topic = noting_finalization(session, needed, creating).await?;
 
     warn(&topic);
     if session.json {
@@ -229,6 +235,33 @@ fn created(topic: &TopicView, given: &[String], out: &mut BufferedStdout) -> Cli
     ))
 }
 
+async fn send_alteration(
+    session: &CliSession,
+    name: &str,
+    partitions: Option<u32>,
+    settings: &Settings,
+    change: &[Setting],
+) -> CliResult<TopicView> {
+    Ok(match (partitions, change.is_empty()) {
+        (None, true) => {
+            let hint = "name a setting; narad topic alter --help lists them";
+            return Err(CliError::usage("nothing to change", hint));
+        }
+        (None, false) => session.alter_topic_with(name, settings, change).await?,
+        (Some(count), true) => session.grow_topic(name, count).await?,
+        (Some(count), false) if session.is_node_at_least(ALTER_AND_GROW_SINCE).await? => {
+            session
+                .alter_and_grow_topic(name, settings, change, count)
+                .await?
+        }
+        (Some(count), false) => {
+            // Add partitions last, because that cannot be undone.
+            session.alter_topic_with(name, settings, change).await?;
+            session.grow_topic(name, count).await?
+        }
+    })
+}
+
 async fn alter(session: &CliSession, args: TopicAlterArgs, out: &mut BufferedStdout) -> CliResult {
     let (new_settings, changed_settings) = args.settings.named();
     retention::refuse_unaccepted_data_loss(session, &args.name, &new_settings, args.accept_loss)
@@ -247,29 +280,19 @@ async fn alter(session: &CliSession, args: TopicAlterArgs, out: &mut BufferedStd
         ));
     }
 
-    let mut topic = None;
-    if !changed_settings.is_empty() {
-        topic = Some(
-            session
-                .alter_topic_with(&args.name, &new_settings, &changed_settings)
-                .await?,
-        );
-    }
-
-    // Add partitions last, because that cannot be undone.
+    let sending = send_alteration(
+        session,
+        &args.name,
+        args.partitions,
+        &new_settings,
+        &changed_settings,
+    );
+    let topic = noting_finalization(session, release_needed_for(&new_settings), sending).await?;
     if let Some(partitions) = args.partitions {
-        topic = Some(session.grow_topic(&args.name, partitions).await?);
         ProgressDisplay::new(session.json).print_notice(&format!(
             "keys will hash over {partitions} partitions; stored records stay where they are, and a repeat of one with a dedup id may be stored once more"
         ));
     }
-
-    let topic = topic.ok_or_else(|| {
-        CliError::usage(
-            "nothing to change",
-            "name a setting; narad topic alter --help lists them",
-        )
-    })?;
 
     warn(&topic);
     if session.json {
@@ -431,7 +454,7 @@ fn switches(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
         ),
         (
             settings.fair || settings.key_max_leases > 0,
-            "fair        the keys of a partition take turns",
+            "fair        the keys take turns",
         ),
         (
             settings.key_max_leases > 0,

@@ -255,11 +255,15 @@ async fn carry_out(session: &CliSession, command: UserCommand) -> CliResult {
             render_user(session.set_quota(&name, partitions).await?)
         }
         UserCommand::Delete { name } => {
+            let schedules = crate::schedule::names_set_by(session, &name).await;
             session.delete_user(&name).await?;
-            (
-                json!({ "deleted": name }),
-                format!("user {name} is deleted"),
-            )
+
+            let mut text = format!("user {name} is deleted");
+            if !schedules.is_empty() {
+                text += "\nthese schedules store no more jobs until another user sets them: ";
+                text += &schedules.join(", ");
+            }
+            (json!({ "deleted": name, "schedules": schedules }), text)
         }
     };
 

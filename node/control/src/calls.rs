@@ -415,7 +415,14 @@ fn read_beat(params: &peer::HeartbeatParams) -> Result<NodeHeartbeat, WireFault>
 
     let warning = beat.get_disk_warning()?.to_str()?.chars();
     let warning = String::from_iter(warning.take(DISK_WARNING_MAX_CHARS));
+    let upgrade = narad_base::messages::UpgradeReport {
+        first_release: narad_core::release::Release::of_version(
+            beat.get_first_release()?.to_str()?,
+        ),
+        finalizes_manually: beat.get_finalizes_manually(),
+    };
     Ok(NodeHeartbeat {
+        upgrade: beat.has_first_release().then_some(upgrade),
         disk_warning: Some(warning).filter(|text| !text.is_empty()),
         waiting_for,
         node: parse_node_id(beat.get_node()?.to_str()?)?,

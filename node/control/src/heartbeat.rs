@@ -337,6 +337,7 @@ fn build_heartbeat(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) -> N
         damaged_moves: core.ctx.stuck_moves.damaged(),
         partition_bytes: list_partitions(core, summaries),
         disk_warning: core.ctx.disk_warning.clone(),
+        upgrade: Some(core.ctx.upgrade_report()),
         failed_partitions: failed_partition_count(summaries),
         cluster: core.ctx.known_cluster_id(),
         waiting_for: waiting_for.into_iter().take(MEMBERS_MAX).collect(),

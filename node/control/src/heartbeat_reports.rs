@@ -5,7 +5,7 @@
 use crate::ControlCore;
 use narad_base::clock::mono_ms;
 use narad_base::limits;
-use narad_base::messages::NodeHeartbeat;
+use narad_base::messages::{NodeHeartbeat, UpgradeReport};
 use narad_core::ids::{MonoMs, MoveId, NodeId, NodeIncarnation, PartitionKey, RaftIndex};
 use narad_core::load::{Load, ReportedRates};
 use narad_core::meta::MetaState;
@@ -32,6 +32,7 @@ pub(super) struct NodeReport {
     pub(super) disk_free_bytes: u64,
     pub(super) disk_used_bytes: u64,
     pub(super) disk_warning: Option<String>,
+    pub(super) upgrade: Option<UpgradeReport>,
     disk_condition: DiskCondition,
     is_disk_overloaded: bool,
     pub(super) suspects: Vec<narad_wire::view::Unreached>,
@@ -217,6 +218,7 @@ impl HeartbeatReports {
                 disk_free_bytes: beat.disk_free_bytes,
                 disk_used_bytes: beat.disk_used_bytes,
                 disk_warning: beat.disk_warning.clone(),
+                upgrade: beat.upgrade,
                 disk_condition,
                 is_disk_overloaded: beat.is_disk_overloaded,
                 suspects: beat.suspects.clone(),
@@ -476,6 +478,7 @@ mod tests {
             disk_free_bytes,
             disk_used_bytes: 0,
             disk_warning: None,
+            upgrade: None,
             is_disk_hung: false,
             is_disk_overloaded: false,
             suspects: Vec::new(),

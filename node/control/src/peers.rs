@@ -330,6 +330,10 @@ fn write_beat(mut builder: heartbeat::Builder<'_>, beat: &NodeHeartbeat) {
     if let Some(warning) = &beat.disk_warning {
         builder.set_disk_warning(warning);
     }
+    if let Some(upgrade) = beat.upgrade {
+        builder.set_first_release(upgrade.first_release.to_string());
+        builder.set_finalizes_manually(upgrade.finalizes_manually);
+    }
     builder.set_disk_hung(beat.is_disk_hung);
     builder.set_disk_overloaded(beat.is_disk_overloaded);
     builder.set_disk_free_bytes(beat.disk_free_bytes);

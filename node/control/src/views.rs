@@ -59,6 +59,7 @@ impl ControlCore {
                     own.disk_warning = self.ctx.disk_warning.clone();
                     own.disk_hung = self.ctx.disk_watch.is_hung();
                     own.suspects = self.ctx.suspects.views();
+                    self.add_upgrade_report(&self.state(), self.id(), own);
                 }
                 Ok(view)
             }
@@ -136,6 +137,7 @@ impl ControlCore {
                 let describe = |obstacle| Fact::of_obstacle(&member.id, obstacle);
                 view.facts = obstacles.iter().map(describe).collect();
                 view.disk_warning = self.disk_warning(&state, &member.id);
+                self.add_upgrade_report(&state, &member.id, &mut view);
                 view.disk_hung = self.has_hung_disk(&state, &member.id);
                 view.suspects = self.suspects_of(&state, &member.id);
                 view.load = self
@@ -164,6 +166,22 @@ impl ControlCore {
         }
         let reports = self.heartbeat_reports.borrow();
         reports.latest_report(node, state)?.disk_warning.clone()
+    }
+
+    /// Only the leader knows what others report.
+    fn add_upgrade_report(&self, state: &MetaState, node: &NodeId, view: &mut FullMemberView) {
+        let reports = self.heartbeat_reports.borrow();
+        let report = match node == self.id() {
+            true => Some(self.ctx.upgrade_report()),
+            false => reports
+                .latest_report(node, state)
+                .and_then(|told| told.upgrade),
+        };
+
+        if let Some(report) = report {
+            view.first_release = report.first_release.to_string();
+            view.finalizes_manually = report.finalizes_manually;
+        }
     }
 
     /// The peers that a living member routes around. Only the leader knows that of others.

@@ -10,6 +10,8 @@ use serde::{Deserialize, Serialize};
 pub struct Release(pub [u32; 3]);
 
 impl Release {
+    /// Stands for an earlier release whose number is not known.
+    pub const UNKNOWN: Self = Self([0; 3]);
     /// The oldest release that a cluster can go back to if it was never finalised. Earlier ones
     /// cannot read formats that this one writes unasked.
     pub const BEFORE_FINALIZATION: Self = Self([0, 19, 0]);

@@ -15,7 +15,7 @@
 
 use crate::defaults::SCHEDULE_REWIND_MS;
 use crate::hash::stable_hash;
-use crate::ids::{NodeId, PartitionIndex, ScheduleId, WalId, WallMs};
+use crate::ids::{PartitionIndex, ScheduleId, WalId, WallMs};
 use crate::leases::ClockSnapshot;
 use crate::meta::{ClaimAction, RunClaim, Schedule, Timing, Topic};
 use crate::routing::partition_for_key;
@@ -130,12 +130,12 @@ impl Schedule {
             .is_some_and(|max_ms| late_ms > max_ms)
     }
 
-    /// The partition of the job's key or dedup id, or else any one whose owner is healthy.
+    /// The partition of the job's key or dedup id, or else any one that is healthy.
     pub fn partition_for_run(
         &self,
         topic: &Topic,
         at: WallMs,
-        is_healthy: impl Fn(&NodeId) -> bool,
+        is_healthy: impl Fn(PartitionIndex) -> bool,
     ) -> PartitionIndex {
         let count = topic.partitions.len() as u32;
         if let Some(key) = self.definition.job.routing_key() {
@@ -145,9 +145,9 @@ impl Schedule {
         // Schedules that share a time, and the times of one schedule, spread over the partitions.
         let seed = stable_hash(self.name.as_bytes()) ^ at.0;
         let first = partition_for_key(&seed.to_le_bytes(), count).0;
-        let mut in_turn = (first..count).chain(0..first);
-        let healthy = in_turn.find(|index| is_healthy(&topic.partitions[*index as usize].owner));
-        PartitionIndex(healthy.unwrap_or(first))
+        let mut in_turn = (first..count).chain(0..first).map(PartitionIndex);
+        let healthy = in_turn.find(|index| is_healthy(*index));
+        healthy.unwrap_or(PartitionIndex(first))
     }
 
     /// For how long the schedule has owed a job. `next` is its first time after [`Self::after`].

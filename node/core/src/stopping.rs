@@ -25,6 +25,20 @@ pub struct StopProbe {
     pub is_backing_up: bool,
 }
 
+/// Why the upgrade must not be finalised beside a member that has answered its probe like this.
+///
+/// The new release may just have crashed there, and a process that is starting may be of the old
+/// one. Any other trouble leaves no doubt about the release that the member runs.
+pub fn obstacle_to_finalizing(id: &str, probe: Option<StopProbe>) -> Option<StopObstacle> {
+    match probe.map(|probe| probe.trouble) {
+        None => Some(StopObstacle::NoAnswer(id.into())),
+        Some(Some(trouble @ Suspicion::NotServing)) => {
+            Some(StopObstacle::NotServing(id.into(), trouble.reason()))
+        }
+        Some(_) => None,
+    }
+}
+
 /// What is known about one member.
 #[derive(Clone, Debug)]
 pub struct MemberFacts<'a> {
@@ -253,6 +267,20 @@ mod tests {
 
         assert_eq!(serving.obstacles, [StopObstacle::NoLeader]);
         assert_eq!(silent.obstacles, []);
+    }
+
+    #[test]
+    fn only_a_member_that_is_silent_or_starting_holds_back_a_finalisation() {
+        let kind = |probe| obstacle_to_finalizing("n2", probe).map(|it| it.kind());
+        let backing_up = Some(StopProbe {
+            is_backing_up: true,
+            ..StopProbe::default()
+        });
+
+        assert_eq!(kind(None), Some("no_answer"));
+        assert_eq!(kind(reporting(Suspicion::NotServing)), Some("not_serving"));
+        assert_eq!(kind(reporting(Suspicion::DiskStalled)), None);
+        assert_eq!(kind(backing_up), None);
     }
 
     #[test]

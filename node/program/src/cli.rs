@@ -166,10 +166,13 @@ fn check(args: ServeArgs, as_json: bool) -> ExitCode {
 
         let mut out = BufferedStdout::new();
         if as_json {
-            out.write_json_line(&serde_json::json!({"node": node, "data_dir": dir, "addr": addr, "bulk_addr": bulk, "shards": shards, "oldest_release": oldest_release}))?;
+            out.write_json_line(&serde_json::json!({"node": node, "data_dir": dir, "addr": addr, "bulk_addr": bulk, "shards": shards, "oldest_release": oldest_release, "finalizes_manually": !config.finalizes_on_use}))?;
         } else {
             out.write_line(format_args!("the configuration can be used: node {node} at {addr}, bulk {bulk}, data in {dir}, shards {shards}"))?;
             out.write_line(format_args!("the oldest release that may open this data is {oldest_release}"))?;
+            if !config.finalizes_on_use {
+                out.write_line(crate::serve::MANUAL_FINALIZATION)?;
+            }
         }
         out.flush()
     });

@@ -24,6 +24,10 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
+/// What the log and `narad serve --check` say of that setting.
+pub(crate) const MANUAL_FINALIZATION: &str =
+    "NARAD_FINALIZE is manual: this node finalises only for narad cluster finalize-upgrade";
+
 /// Why `narad serve` failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
@@ -115,6 +119,7 @@ fn prepare(mut config: Config) -> Result<(Config, TlsAndLoginState, MemlockBudge
 /// The [`ServeError`] that a start would end with.
 pub fn run_startup_checks(args: ServeArgs) -> Result<(Config, Release), ServeError> {
     log::start(watch::channel(Arc::default()).1);
+    narad_base::config::warn_of_misspelt_variables();
     let (config, ..) = prepare(Config::from_args_and_file(args)?)?;
     let oldest_release = data_dir::check_can_open(&config)?;
     Ok((config, oldest_release))
@@ -128,6 +133,7 @@ pub fn run_startup_checks(args: ServeArgs) -> Result<(Config, Release), ServeErr
 pub fn run_node(args: &ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeError> {
     let metadata = watch::Sender::new(Arc::default());
     log::start(metadata.subscribe());
+    narad_base::config::warn_of_misspelt_variables();
 
     let patience = late_addresses::Patience::new();
     let (config, security, memory) = prepare(patience.resolve(args)?)?;
@@ -164,6 +170,9 @@ pub fn run_node(args: &ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeEr
         shards = config.shards,
         "starting"
     );
+    if !config.finalizes_on_use {
+        tracing::info!("{MANUAL_FINALIZATION}");
+    }
 
     let mut parts =
         NodeExecutors::start(config, security, &dir, listeners, memory, metadata, &events)?;

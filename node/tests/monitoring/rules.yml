@@ -215,6 +215,22 @@ tests:
             exp_annotations:
               summary: Node a has lost up to 1234567 accepted records
               description: See "A WAL segment is missing" in recovery.md of the manual.
+  - name: a skipped run warns for an hour, also if it came before the first scrape
+    interval: 1m
+    input_series:
+      - {series: 'narad_schedule_skipped_runs_total{job="narad",instance="a"}', values: 1x99 2x100}
+      - {series: 'narad_start_time_seconds{job="narad",instance="a"}', values: 0x200}
+    alert_rule_test:
+      - alertname: NaradScheduleRunSkipped
+        eval_time: 5m
+        exp_alerts: &skipped_run
+          - exp_labels: {job: narad, severity: warning}
+            exp_annotations:
+              summary: A schedule has skipped a run in the last hour
+              description: narad schedule list counts the skips, and the leader's log says why.
+      - {alertname: NaradScheduleRunSkipped, eval_time: 90m}
+      - {alertname: NaradScheduleRunSkipped, eval_time: 110m, exp_alerts: *skipped_run}
+      - {alertname: NaradScheduleRunSkipped, eval_time: 170m}
   - name: an overdue schedule warns without a break over a change of the leader
     interval: 1m
     input_series:

@@ -49,9 +49,9 @@ class Backoff(Case):
 
     async def test_an_old_node_does_not_drop_it_silently(self):
         async with await self.connect_to_mock(OldNode()) as client:
-            with self.assertRaisesRegex(narad.NaradError, "created, but without its retry backoff.*unsupported"):
+            with self.assertRaisesRegex(narad.NaradError, "retry_backoff needs release 0.5.0.*unsupported"):
                 await client.create_topic("old", 1, retry_backoff="1s..10m")
-            with self.assertRaisesRegex(narad.NaradError, "altered, but without its retry backoff.*unsupported"):
+            with self.assertRaisesRegex(narad.NaradError, "retry_backoff needs release 0.5.0.*unsupported"):
                 await client.alter_topic("old", retryBackoff="1s..10m")
             await client.create_topic("old", 1, retry_backoff="")
 

@@ -119,9 +119,9 @@ class Dedup(Case):
     async def test_an_old_node_drops_no_setting_silently(self):
         client = await self.connect_to_mock(OldNode())
         for words, call in (
-            ("created, but it is not ordered", lambda: client.create_topic("old", 1, ordered=True)),
-            ("created, but without its dedup window", lambda: client.create_topic("old", 1, dedup_window_ms=1_000)),
-            ("altered, but without its dedup window", lambda: client.alter_topic("old", dedup_window=timedelta(1))),
+            ("ordered needs release 0.6.0", lambda: client.create_topic("old", 1, ordered=True)),
+            ("dedup_window_ms needs release", lambda: client.create_topic("old", 1, dedup_window_ms=1_000)),
+            ("dedup_window_ms needs release", lambda: client.alter_topic("old", dedup_window=timedelta(1))),
         ):
             with self.assertRaisesRegex(narad.NaradError, f"{words}.*unsupported"):
                 await call()

@@ -59,7 +59,7 @@ class Queues(Case):
         async with await self.connect_to_mock(Mock()) as client:
             for name in "delete_acked", "feed_only", "paused":
                 for call in client.create_topic, client.alter_topic:
-                    with self.assertRaisesRegex(narad.NaradError, f"but without {name}:.*unsupported"):
+                    with self.assertRaisesRegex(narad.NaradError, f"{name} needs release 0.7.0.*unsupported"):
                         await call("old", **{name: True})
                 await client.create_topic("old", **{name: False})
             with self.assertRaisesRegex(narad.NaradError, "7 records are purged, but n2 is left out: it is dead"):

@@ -26,7 +26,7 @@ class Rate(Case):
     async def test_an_old_node_does_not_drop_the_rate_silently(self):
         async with await self.connect_to_mock(OldNode()) as client:
             for call in client.create_topic, client.alter_topic:
-                with self.assertRaisesRegex(narad.NaradError, "without max_rate.*0.16.0.*unsupported"):
+                with self.assertRaisesRegex(narad.NaradError, "max_rate needs release 0.16.0.*unsupported"):
                     await call("old", max_rate="5/s")
             await client.create_topic("old", max_rate="off")
 

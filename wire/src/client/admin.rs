@@ -5,7 +5,7 @@
 
 use super::handle::Client;
 use super::handle::answer;
-use super::settings_check::check_settings_applied;
+use super::settings_check::check_node_knows;
 use crate::convert::{
     check, list_len, read_even_out, read_full_topic, read_loss, read_node, read_topic,
     setting_to_wire, write_settings_view,
@@ -22,6 +22,15 @@ use crate::{read_fields, read_plan};
 use narad_core::ids::{ClusterId, PartitionIndex, RecoveryId};
 use narad_core::meta::Setting;
 use narad_schema::client_capnp::topic;
+
+fn write_change(
+    mut list: capnp::enum_list::Builder<'_, narad_schema::client_capnp::Setting>,
+    change: &[Setting],
+) {
+    for (index, setting) in (0u32..).zip(change) {
+        list.set(index, setting_to_wire(*setting));
+    }
+}
 
 impl<R: Runtime> Client<R> {
     /// The id, version and limits of the node that serves this call.
@@ -55,7 +64,7 @@ impl<R: Runtime> Client<R> {
     /// Creates a topic like [`Self::create_topic`], but accepts every topic setting.
     ///
     /// # Errors
-    /// As [`Self::create_topic`]; also when the node's release has left a setting out.
+    /// As [`Self::create_topic`]; also when the node's release does not know a setting.
     pub async fn create_topic_with(
         &self,
         name: &str,
@@ -63,18 +72,18 @@ impl<R: Runtime> Client<R> {
         parent: Option<&str>,
         settings: &Settings,
     ) -> Result<TopicView, WireError> {
-        let created = self
-            .call_non_idempotent(async |node, _, time| {
-                let mut request = node.create_topic_request();
-                let mut params = request.get();
-                params.set_name(name);
-                params.set_partitions(partitions);
-                params.set_parent(parent.unwrap_or_default());
-                write_settings_view(params.init_settings(), settings);
-                answer!(self, time, request, |r| read_topic(r.get_topic()?))
-            })
-            .await?;
-        check_settings_applied(settings, &created).map(|()| created)
+        self.call_non_idempotent(async |node, _, time| {
+            check_node_knows(self.runtime(), &node, time, settings).await?;
+
+            let mut request = node.create_topic_request();
+            let mut params = request.get();
+            params.set_name(name);
+            params.set_partitions(partitions);
+            params.set_parent(parent.unwrap_or_default());
+            write_settings_view(params.init_settings(), settings);
+            answer!(self, time, request, |r| read_topic(r.get_topic()?))
+        })
+        .await
     }
 
     /// Creates a topic unless it exists. One that exists is returned as it is, whatever its
@@ -95,8 +104,11 @@ impl<R: Runtime> Client<R> {
             Err(error) if error.code() == Some(ErrorCode::TopicExists) => {
                 self.describe_topic(name).await
             }
-            // A node checks the grant before it looks for the topic.
-            Err(WireError::Fault(fault)) if fault.subcode() == Some(Subcode::MissingGrant) => {
+            // The grant and the release are checked before anybody looks for the topic.
+            Err(WireError::Fault(fault))
+                if fault.subcode() == Some(Subcode::MissingGrant)
+                    || fault.code == ErrorCode::Unsupported =>
+            {
                 match self.describe_topic(name).await {
                     Err(error) if !error.is_transient() => Err(WireError::Fault(fault)),
                     described => described,
@@ -134,10 +146,31 @@ impl<R: Runtime> Client<R> {
             let mut params = request.get();
             params.set_name(name);
             write_settings_view(params.reborrow().init_settings(), settings);
-            let mut list = params.init_change(list_len(change.len()));
-            for (index, setting) in (0u32..).zip(change) {
-                list.set(index, setting_to_wire(*setting));
-            }
+            write_change(params.init_change(list_len(change.len())), change);
+            answer!(self, time, request, |r| read_topic(r.get_topic()?))
+        })
+        .await
+    }
+
+    /// [`Self::alter_topic_with`] and [`Self::grow_topic`] in one call, which does neither if one
+    /// is refused.
+    ///
+    /// # Errors
+    /// As [`Self::alter_topic`]; `unsupported` from a node before release 0.21.0.
+    pub async fn alter_and_grow_topic(
+        &self,
+        name: &str,
+        settings: &Settings,
+        change: &[Setting],
+        partitions: u32,
+    ) -> Result<TopicView, WireError> {
+        self.call_non_idempotent(async |node, _, time| {
+            let mut request = node.alter_and_grow_topic_request();
+            let mut params = request.get();
+            params.set_name(name);
+            params.set_partitions(partitions);
+            write_settings_view(params.reborrow().init_settings(), settings);
+            write_change(params.init_change(list_len(change.len())), change);
             answer!(self, time, request, |r| read_topic(r.get_topic()?))
         })
         .await

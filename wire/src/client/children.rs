@@ -2,6 +2,7 @@
 //! records, and that add partitions. [`Client::describe_topic`] lists a parent's children.
 
 use super::handle::{Client, answer};
+use super::settings_check::check_node_knows;
 use crate::convert::{read_attached, read_topic, write_attach, write_settings_view};
 use crate::error::WireError;
 use crate::runtime::Runtime;
@@ -36,17 +37,17 @@ impl<R: Runtime> Client<R> {
         settings: &Settings,
         attach: &Attach,
     ) -> Result<AttachedView, WireError> {
-        let created = self
-            .call_non_idempotent(async |node, _, time| {
-                let mut request = node.create_child_request();
-                request.get().set_name(name);
-                request.get().set_partitions(partitions);
-                write_settings_view(request.get().init_settings(), settings);
-                write_attach(request.get().init_attach(), attach);
-                answer!(self, time, request, |r| read_attached(r.get_attached()?))
-            })
-            .await?;
-        super::settings_check::check_settings_applied(settings, &created.topic).map(|()| created)
+        self.call_non_idempotent(async |node, _, time| {
+            check_node_knows(self.runtime(), &node, time, settings).await?;
+
+            let mut request = node.create_child_request();
+            request.get().set_name(name);
+            request.get().set_partitions(partitions);
+            write_settings_view(request.get().init_settings(), settings);
+            write_attach(request.get().init_attach(), attach);
+            answer!(self, time, request, |r| read_attached(r.get_attached()?))
+        })
+        .await
     }
 
     /// Attaches a topic as a child, which receives every record that the parent commits from now

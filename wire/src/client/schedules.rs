@@ -77,13 +77,18 @@ impl<R: Runtime> Client<R> {
 
     /// The schedules of a topic, by name.
     pub async fn list_schedules(&self, topic: &str) -> Result<Vec<ScheduleView>, WireError> {
-        self.call_idempotent(async |node, _, time| {
+        let listing = self.call_idempotent(async |node, _, time| {
             let mut request = node.list_schedules_request();
             request.get().set_topic(topic);
             answer!(self, time, request, |r| {
                 r.get_schedules()?.iter().map(read_schedule).collect()
             })
-        })
-        .await
+        });
+
+        let mut views: Vec<ScheduleView> = listing.await?;
+        for view in views.iter_mut().filter(|view| view.topic.is_empty()) {
+            view.topic = topic.into();
+        }
+        Ok(views)
     }
 }

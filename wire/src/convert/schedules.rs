@@ -11,7 +11,7 @@ use narad_schema::client_capnp::schedule;
 /// [`WireError::Protocol`] when the bytes are not valid.
 pub fn read_schedule(reader: schedule::Reader<'_>) -> Result<ScheduleView, WireError> {
     let mut view = crate::read_fields!(reader, ScheduleView; name, cron, zone, every_ms, max_late_ms, paused, user, next_runs_ms[],
-        pending_run_ms, last_run_ms, runs, skipped, problem);
+        pending_run_ms, last_run_ms, runs, skipped, problem, topic);
 
     if reader.has_job() {
         view.job = Some(read_full_record(reader.get_job()?)?);
@@ -22,7 +22,7 @@ pub fn read_schedule(reader: schedule::Reader<'_>) -> Result<ScheduleView, WireE
 /// Writes a [`ScheduleView`].
 pub fn write_schedule(mut builder: schedule::Builder<'_>, view: &ScheduleView) {
     crate::write_fields!(builder.reborrow(), view; name, cron, zone, every_ms, max_late_ms, paused, user, next_runs_ms[],
-        pending_run_ms, last_run_ms, runs, skipped, problem);
+        pending_run_ms, last_run_ms, runs, skipped, problem, topic);
 
     if let Some(job) = &view.job {
         write_record(builder.init_job(), job.as_ref());

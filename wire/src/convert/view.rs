@@ -273,6 +273,8 @@ pub fn read_full_member(reader: member::Reader<'_>) -> Result<FullMemberView, Wi
             .transpose()?,
         disk_hung: reader.get_disk_hung(),
         health: text(reader.get_health()?)?,
+        finalizes_manually: reader.get_finalizes_manually(),
+        first_release: text(reader.get_first_release()?)?,
         suspects: reader
             .get_suspects()?
             .iter()
@@ -290,7 +292,8 @@ pub fn write_full_member(mut builder: member::Builder<'_>, view: &FullMemberView
     if let Some(load) = &view.load {
         write_load(builder.reborrow().init_load(), load);
     }
-    write_fields!(builder.reborrow(), view; disk_hung, suspects[unreached], health, facts[fact]);
+    write_fields!(builder.reborrow(), view; disk_hung, suspects[unreached], health, facts[fact],
+        finalizes_manually, first_release);
     write_member(builder, view);
 }
 

@@ -43,6 +43,14 @@ pub struct FullMemberView {
     /// is of a release before 0.20.0, most have the kind `other`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub facts: Vec<Fact>,
+    /// Whether the node runs with `NARAD_FINALIZE=manual`; absent if not. It takes release 0.21.0
+    /// on the node, and on the leader unless the node itself is asked.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub finalizes_manually: bool,
+    /// The release that has made the node's data directory: 0.0.0 for one before 0.21.0, and empty
+    /// if the node has not reported it.
+    #[serde(skip)]
+    pub first_release: String,
 }
 
 impl From<MemberView> for FullMemberView {
@@ -55,6 +63,8 @@ impl From<MemberView> for FullMemberView {
             suspects: Vec::new(),
             load: None,
             health: String::new(),
+            finalizes_manually: false,
+            first_release: String::new(),
         }
     }
 }

@@ -83,6 +83,8 @@ impl Schedule {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ScheduleView {
+    /// Its topic. A node before release 0.21.0 leaves it empty, except in a listing.
+    pub topic: String,
     /// Its name within its topic.
     pub name: String,
     /// The cron expression; empty with an interval.

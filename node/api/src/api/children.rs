@@ -126,30 +126,8 @@ impl Api {
             .ok_or_else(unattached)
     }
 
-    /// Increases a topic's partition count.
-    pub(crate) async fn grow_topic(
-        &self,
-        name: &str,
-        partitions: u32,
-    ) -> Result<TopicView, WireFault> {
-        let _permit = self.enter(Operation::ChangeTopic, name).await?;
-        self.confirm_fan_out().await?;
-        let topic = topic_in_local_metadata(&self.ctx().applied_metadata(), name)?.id;
-        self.may_still_change(name)?;
-        self.change(Command::GrowTopic {
-            topic,
-            partitions,
-            full: Vec::new(),
-            spreads: false,
-        })
-        .await?;
-        let state = self.ctx().applied_metadata();
-        topic_in_local_metadata(&state, name)
-            .map(|topic| self.redact_topic(topic_view_from_metadata(&state, &topic)))
-    }
-
     /// Catches up with the leader, and refuses while a member could not apply these commands.
-    async fn confirm_fan_out(&self) -> Result<(), WireFault> {
+    pub(super) async fn confirm_fan_out(&self) -> Result<(), WireFault> {
         self.ctx().raft_read_barrier().await?;
         if self
             .ctx()

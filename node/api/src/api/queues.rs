@@ -357,7 +357,7 @@ impl Api {
             paused,
             ..TopicSettings::default()
         };
-        self.alter_topic(name, settings, vec![Setting::Paused])
+        self.alter_topic(name, settings, vec![Setting::Paused], None)
             .await?;
 
         let command = if paused {

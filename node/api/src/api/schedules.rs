@@ -1,5 +1,6 @@
 //! Sets, pauses, deletes and lists schedules. [`narad_core::scheduler`] explains their runs.
 
+mod failed_partitions;
 mod run;
 mod runner;
 
@@ -17,7 +18,7 @@ use narad_core::meta::{
     Timing, Topic,
 };
 use narad_core::record::{Record, Sender};
-use narad_shard::produce::scheduled::admit_run;
+use narad_shard::produce::scheduled::{admit_run, check_quota};
 use narad_text::cron::{Timetable, cron_timing};
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::runtime::slices::give_way;
@@ -155,7 +156,7 @@ impl Api {
         self.describe_schedule(&topic, name)
     }
 
-    /// The schedules of a topic, by name.
+    /// The schedules of a topic, by name. An empty name stands for all that the caller may see.
     pub(crate) async fn list_schedules(
         &self,
         topic_name: &str,
@@ -164,16 +165,23 @@ impl Api {
         // The schedule may just have been set through another node. Without a leader, what this
         // node knows is still worth showing.
         self.catch_up().await?;
-        let topic = resolve_topic(self.ctx(), topic_name).await?;
+        let only = match topic_name {
+            "" => None,
+            name => Some(resolve_topic(self.ctx(), name).await?.id),
+        };
 
         let state = self.ctx().applied_metadata();
         let mut views = Vec::new();
-        for (_, schedule) in state.schedules_of(topic.id) {
-            views.push(self.view_of_schedule(&topic, schedule));
-            give_way().await;
+        for (_, schedule) in state.schedules.iter() {
+            let topic = &state.topics[&schedule.topic];
+            let is_visible = || self.may_see_topic(topic.name.as_str());
+            if only.map_or_else(is_visible, |only| only == topic.id) {
+                views.push(self.view_of_schedule(topic, schedule));
+                give_way().await;
+            }
         }
 
-        views.sort_by(|a, b| a.name.cmp(&b.name));
+        views.sort_by(|a, b| (&a.topic, &a.name).cmp(&(&b.topic, &b.name)));
         Ok(views)
     }
 
@@ -209,6 +217,7 @@ impl Api {
     fn view_of_schedule(&self, topic: &Topic, schedule: &meta::Schedule) -> ScheduleView {
         let definition = &schedule.definition;
         let mut view = ScheduleView::default();
+        view.topic.clone_from(&topic.name.0);
         view.name.clone_from(&schedule.name);
         view.max_late_ms = definition.max_late_ms.unwrap_or(0);
         view.paused = schedule.is_paused;
@@ -217,7 +226,12 @@ impl Api {
         view.last_run_ms = schedule.last_run.unwrap_or_default().0;
         view.runs = schedule.runs;
         view.skipped = schedule.skipped;
-        view.problem = self.redact_text(schedule.problem.as_deref().unwrap_or_default());
+
+        // The metadata keeps the problem of a skipped run until another is stored, which may be a
+        // month after the cause is mended. If the cause lasts, the outlook finds it again.
+        if let (Some(_), Some(problem)) = (schedule.claim, &schedule.problem) {
+            view.problem = self.redact_text(problem);
+        }
 
         match &definition.timing {
             Timing::Every { interval_ms } => view.every_ms = *interval_ms,
@@ -235,7 +249,7 @@ impl Api {
 
         match Timetable::new(&definition.timing) {
             Err(why) => view.problem = why,
-            Ok(_) if schedule.is_paused => view.problem.clear(),
+            Ok(_) if schedule.is_paused => {}
             Ok(timetable) => self.add_outlook(&mut view, topic, schedule, &timetable),
         }
         view
@@ -286,9 +300,9 @@ impl Api {
 
         let job = &schedule.definition.job;
         let record = job.record_for_run(&schedule.name, clock.wall);
-        match admit_run(&self.ctx().applied_metadata(), topic, record, clock) {
-            Ok(_) => Ok(()),
-            Err(fault) => Err(fault.message),
-        }
+        let state = self.ctx().applied_metadata();
+        let admitted =
+            check_quota(&state, topic).and_then(|()| admit_run(&state, topic, record, clock));
+        admitted.map(drop).map_err(|fault| fault.message)
     }
 }

@@ -8,7 +8,6 @@ use narad_base::faults;
 use narad_base::lookup::resolve_topic;
 use narad_base::messages::ReplayRange;
 use narad_core::access::{AccessChange, Operation};
-use narad_core::features::Feature;
 use narad_core::ids::{
     ClusterId, NodeId, Offset, PartitionIndex, PartitionKey, RecoveryId, TopicId, TopicName, WallMs,
 };
@@ -244,7 +243,10 @@ impl Api {
 
     /// Checks that every member's release supports these settings, and that only an administrator
     /// sets a quota.
-    async fn may_name(&self, settings: impl Iterator<Item = Setting>) -> Result<(), WireFault> {
+    pub(super) async fn may_name(
+        &self,
+        settings: impl Iterator<Item = Setting>,
+    ) -> Result<(), WireFault> {
         for setting in settings {
             if setting == Setting::QuotaBytes {
                 self.authorize(Operation::Order, "").await?;
@@ -310,69 +312,6 @@ impl Api {
             .filter_map(std::future::ready)
             .collect()
             .await)
-    }
-
-    /// Changes the topic settings listed in `change` to their values in `settings`.
-    pub(crate) async fn alter_topic(
-        &self,
-        name: &str,
-        settings: TopicSettings,
-        mut change: Vec<Setting>,
-    ) -> Result<TopicView, WireFault> {
-        let _permit = self.enter(Operation::ChangeTopic, name).await?;
-        self.check_topic_settings(name, &settings).await?;
-        self.may_name(change.iter().copied()).await?;
-
-        let current = resolve_topic(self.ctx(), name).await?;
-        let topic = current.id;
-        let state = self.ctx().applied_metadata();
-
-        // Before the finalisation every topic has the default of a new setting. Naming that default
-        // changes nothing, and must not cost the way back.
-        change.retain(|setting| {
-            let is_waiting = setting
-                .feature()
-                .is_some_and(|feature| state.awaits_finalization(feature));
-            !is_waiting || settings.chosen().any(|chosen| chosen == *setting)
-        });
-
-        // `SetTopicSettings` is refused while the dead-letter topic is missing.
-        // `AlterWithoutDeadLetter` is not, but every member must know it.
-        let keeps_missing_dead_letter =
-            state.is_dead_letter_topic_missing(&current) && !change.contains(&Setting::DeadLetter);
-        let lacks_feature = keeps_missing_dead_letter
-            && !state.all_members_support(Feature::AlterWithoutDeadLetter);
-
-        let command = if keeps_missing_dead_letter && !lacks_feature {
-            Command::AlterWithoutDeadLetter {
-                topic,
-                settings,
-                change,
-            }
-        } else {
-            Command::SetTopicSettings {
-                topic,
-                settings,
-                change,
-            }
-        };
-
-        self.change(command).await.map_err(|fault| {
-            if lacks_feature && fault.code == ErrorCode::Invalid {
-                return fault.hint(
-                    "create the dead-letter topic again, or in the same change name another or none: \
-                     --dead-letter TOPIC, or --dead-letter '' --max-deliveries 0",
-                );
-            }
-            fault
-        })?;
-
-        let state = self.ctx().applied_metadata();
-        let view = state
-            .topics
-            .get(&topic)
-            .map(|topic| self.redact_topic(topic_view_from_metadata(&state, topic)));
-        view.ok_or_else(|| faults::unknown_topic(name))
     }
 
     pub(crate) async fn delete_topic(&self, name: &str) -> Result<(), WireFault> {

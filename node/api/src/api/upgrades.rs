@@ -3,12 +3,13 @@
 use super::Api;
 use futures::future::join_all;
 use narad_base::faults::refusal::applied_index_or_fault;
+use narad_control::views::member_from_metadata;
 use narad_core::access::Operation;
 use narad_core::features::Feature;
 use narad_core::ids::NodeId;
-use narad_core::meta::{Command, Refusal, Reply};
+use narad_core::meta::{Command, MetaState, Refusal, Reply};
 use narad_core::release::Release;
-use narad_core::stopping::StopProbe;
+use narad_core::stopping::{StopProbe, obstacle_to_finalizing};
 use narad_wire::client::{CanStopView, FullMembersView, MemberView, probe_before_stop};
 use narad_wire::convert::trouble_of;
 use narad_wire::error::{ErrorCode, WireFault};
@@ -87,7 +88,7 @@ impl Api {
 
         let counted = self.with_partition_quota(command.clone());
         let state = ctx.applied_metadata();
-        match state.try_as_if_finalized(release, &counted) {
+        match state.try_request(&[counted]) {
             Ok(()) => self.finalize(release).await.map(|()| None),
             Err(refusal) => Ok(Some(refusal)),
         }
@@ -97,12 +98,37 @@ impl Api {
         // The leader checks this too, but an older one could not even read the command.
         let state = self.ctx().applied_metadata();
         let reply = match state.check_can_finalize(release) {
-            Ok(()) => self.propose_audited(Command::Finalize { release }).await?,
+            Ok(()) => {
+                self.require_all_members_running(&state, release).await?;
+                self.propose_audited(Command::Finalize { release }).await?
+            }
             Err(refusal) => Reply::Refused { refusal },
         };
 
         let hint = "upgrade and start every member first; narad cluster members shows the versions";
         applied_index_or_fault(reply).map_err(|fault| fault.hint(hint))?;
         Ok(())
+    }
+
+    /// A node that has crashed counts as alive for some seconds, just when it may have to go back.
+    async fn require_all_members_running(
+        &self,
+        state: &MetaState,
+        release: Release,
+    ) -> Result<(), WireFault> {
+        let probes = state.members.values().map(async |member| {
+            let probe = self.probe(&member_from_metadata(member)).await;
+            obstacle_to_finalizing(member.id.as_str(), probe)
+        });
+        let obstacles = join_all(probes).await.into_iter().flatten();
+        let reasons = Vec::from_iter(obstacles.map(|obstacle| obstacle.to_string()));
+        if reasons.is_empty() {
+            return Ok(());
+        }
+
+        let reasons = reasons.join("; ");
+        let message = format!("the upgrade to {release} cannot be finalised now: {reasons}");
+        Err(WireFault::new(ErrorCode::Unavailable, message)
+            .hint("nothing was changed; try again once every member runs"))
     }
 }

@@ -428,7 +428,7 @@ pub(super) async fn alter(
         ));
     }
 
-    // Refuse early, or the setting would be changed and adding partitions would then fail.
+    // The stored jobs would not be in the partitions to which these settings bind their keys.
     if (settings.dedup_until_done || settings.key_max_leases.is_some())
         && let Some(partitions @ 1..) = request.partitions
         && api
@@ -444,15 +444,14 @@ pub(super) async fn alter(
         ));
     }
 
-    let mut view = None;
-    if !change.is_empty() {
-        view = Some(api.alter_topic(call.args[0], settings, change).await?);
-    }
-    if let Some(partitions) = request.partitions.filter(|count| *count > 0) {
-        view = Some(api.grow_topic(call.args[0], partitions).await?);
+    let partitions = request.partitions.filter(|count| *count > 0);
+    if change.is_empty() && partitions.is_none() {
+        return Err(Problem::unparsable_request("the body", "nothing to change"));
     }
 
-    let view = view.ok_or_else(|| Problem::unparsable_request("the body", "nothing to change"))?;
+    let view = api
+        .alter_topic(call.args[0], settings, change, partitions)
+        .await?;
     Ok(Json(Topic::from_topic_view(call, view)))
 }
 

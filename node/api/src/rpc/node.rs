@@ -34,6 +34,7 @@ impl node::Server for Api {
         list_topics => topics::list,
         describe_topic => topics::describe,
         alter_topic => topics::alter,
+        alter_and_grow_topic => topics::alter_and_grow,
         delete_topic => topics::delete,
         preview_removal => topics::preview_removal,
         create_child => children::create,

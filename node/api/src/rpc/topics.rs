@@ -6,8 +6,9 @@ use crate::limits::SETTINGS_PER_REQUEST_MAX;
 use narad_base::faults::{self, parse_node_id};
 use narad_base::methods::RpcResult;
 use narad_core::ids::{ClusterId, RecoveryId};
+use narad_core::meta::Setting;
 use narad_core::retention::Retention;
-use narad_schema::client_capnp::node;
+use narad_schema::client_capnp::{Setting as WireSetting, node};
 use narad_text::names::parse_topic_name;
 use narad_wire::convert::{
     list_len, read_settings, setting_from_wire, write_full_topic, write_topic, write_touch,
@@ -71,16 +72,7 @@ pub(super) async fn describe(
     Ok(())
 }
 
-pub(super) async fn alter(
-    api: &Api,
-    params: node::AlterTopicParams,
-    results: &mut node::AlterTopicResults,
-) -> RpcResult {
-    let params = params.get()?;
-    let name = params.get_name()?.to_str()?;
-    let settings = read_settings(params.get_settings()?).map_err(WireFault::malformed)?;
-
-    let list = params.get_change()?;
+fn read_change(list: capnp::enum_list::Reader<'_, WireSetting>) -> Result<Vec<Setting>, WireFault> {
     if list.is_empty() || list.len() > SETTINGS_PER_REQUEST_MAX {
         return Err(faults::invalid(
             format!("{} settings to change", list.len()),
@@ -92,14 +84,41 @@ pub(super) async fn alter(
         .iter()
         .map(|setting| setting.map(setting_from_wire))
         .collect();
-    let change = change.map_err(|_| {
+    change.map_err(|_| {
         faults::invalid(
             "a setting that this node does not know",
             "upgrade the node first",
         )
-    })?;
+    })
+}
 
-    let topic = api.alter_topic(name, settings, change).await?;
+pub(super) async fn alter(
+    api: &Api,
+    params: node::AlterTopicParams,
+    results: &mut node::AlterTopicResults,
+) -> RpcResult {
+    let params = params.get()?;
+    let name = params.get_name()?.to_str()?;
+    let settings = read_settings(params.get_settings()?).map_err(WireFault::malformed)?;
+    let change = read_change(params.get_change()?)?;
+
+    let topic = api.alter_topic(name, settings, change, None).await?;
+    write_topic(results.get().init_topic(), &topic);
+    Ok(())
+}
+
+pub(super) async fn alter_and_grow(
+    api: &Api,
+    params: node::AlterAndGrowTopicParams,
+    results: &mut node::AlterAndGrowTopicResults,
+) -> RpcResult {
+    let params = params.get()?;
+    let name = params.get_name()?.to_str()?;
+    let settings = read_settings(params.get_settings()?).map_err(WireFault::malformed)?;
+    let change = read_change(params.get_change()?)?;
+    let partitions = Some(params.get_partitions());
+
+    let topic = api.alter_topic(name, settings, change, partitions).await?;
     write_topic(results.get().init_topic(), &topic);
     Ok(())
 }

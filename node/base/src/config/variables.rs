@@ -1,11 +1,15 @@
-//! The settings that exist only as environment variables.
+//! The settings that exist only as environment variables, and the check of all variables' names.
 //!
 //! Release 0.19.0 refuses flags and keys that it does not know, so a node that had such a setting
 //! in its file or its command could not go back.
 
+use super::ServeArgs;
 use super::problems::ConfigProblemCollector;
-use crate::process::log::{FORMAT_VARIABLE, LogFormat};
+use crate::process::log::{FORMAT_VARIABLE, LEVELS_VARIABLE, LogFormat};
+use clap::Args;
+use narad_text::user_input::spelling::closest_known_name;
 
+const PREFIX: &str = "NARAD_";
 const FINALIZE_VARIABLE: &str = "NARAD_FINALIZE";
 
 pub(super) fn finalizes_on_use(problems: &mut ConfigProblemCollector) -> bool {
@@ -26,5 +30,26 @@ pub(super) fn check_log_format(problems: &mut ConfigProblemCollector) {
     if let Err(other) = LogFormat::from_env() {
         let message = format!("is {other:?}; it can be text or json");
         problems.add(FORMAT_VARIABLE, message);
+    }
+}
+
+/// Warns of each variable whose name is nearly that of a setting. An unknown flag or key is
+/// refused, but the environment also has variables that are meant for other commands.
+pub fn warn_of_misspelt_variables() {
+    let command = ServeArgs::augment_args(clap::Command::new("serve"));
+    let of_flags = command
+        .get_arguments()
+        .filter_map(|arg| arg.get_env()?.to_str());
+    let all = of_flags.chain([FINALIZE_VARIABLE, FORMAT_VARIABLE, LEVELS_VARIABLE]);
+    let known = Vec::from_iter(all.filter_map(|name| name.strip_prefix(PREFIX)));
+
+    for (name, value) in std::env::vars_os() {
+        if let Some(given) = name.to_str().and_then(|name| name.strip_prefix(PREFIX))
+            && !value.is_empty()
+            && !known.contains(&given)
+            && let Some(meant) = closest_known_name(given, known.iter().copied())
+        {
+            tracing::warn!("{PREFIX}{given} is not read; did you mean {PREFIX}{meant}?");
+        }
     }
 }

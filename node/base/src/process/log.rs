@@ -24,6 +24,7 @@ static LATEST: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
 const QUIET: &str = "audit=info,openraft=error,openraft::raft::raft_inner=off";
 
 pub(crate) const FORMAT_VARIABLE: &str = "NARAD_LOG_FORMAT";
+pub(crate) const LEVELS_VARIABLE: &str = "NARAD_LOG";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LogFormat {
@@ -50,7 +51,7 @@ pub fn start(metadata: watch::Receiver<Arc<MetaState>>) {
     use tracing_subscriber::EnvFilter;
     // Raft's library logs every step of an election and every message that a dead peer misses. To
     // see those, name `openraft` in `NARAD_LOG`.
-    let asked = std::env::var("NARAD_LOG").unwrap_or_default();
+    let asked = std::env::var(LEVELS_VARIABLE).unwrap_or_default();
     let asked = if asked.trim().is_empty() {
         "info"
     } else {

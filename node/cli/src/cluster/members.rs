@@ -1,7 +1,7 @@
 //! Formats the output of `narad cluster members`.
 
 use super::load::format_member_loads;
-use super::upgrades::describe_way_back;
+use super::upgrades::{describe_manual_nodes, describe_way_back};
 use crate::terminal::output::{escape_bytes, render_table, table_with_headers, wrap_text};
 use narad_core::health::Health;
 use narad_core::plural::count_with_noun;
@@ -24,6 +24,7 @@ pub(super) fn format_members(view: &FullMembersView) -> String {
     let mut notes = Vec::from_iter(view.members.iter().flat_map(notes_about));
     notes.extend(disk_warnings(view));
     notes.extend(describe_way_back(view));
+    notes.extend(describe_manual_nodes(view));
     notes.extend(outage_summary(&view.members));
 
     if view.has_leader() {

@@ -97,6 +97,43 @@ pub(super) async fn run_finalize_command(
     )
 }
 
+/// Runs a request that needs the release `needed`, and says so if it has finalised the upgrade.
+pub(crate) async fn noting_finalization<T>(
+    session: &CliSession,
+    needed: Option<Release>,
+    request: impl Future<Output = T>,
+) -> T {
+    let Some(needed) = needed.filter(|needed| *needed > Release::BEFORE_FINALIZATION) else {
+        return request.await;
+    };
+    let oldest_release = async || {
+        let view = session.full_members().await.ok()?;
+        Some(Release::of_version(&view.oldest_release))
+    };
+
+    let was_open = oldest_release().await.is_some_and(|oldest| oldest < needed);
+    let outcome = request.await;
+    if was_open && let Some(oldest) = oldest_release().await.filter(|oldest| *oldest >= needed) {
+        let notice =
+            format!("this has finalised the cluster: nodes need release {oldest} or later");
+        ProgressDisplay::new(session.json).print_notice(&notice);
+    }
+    outcome
+}
+
+/// The oldest release that has run on any member's data directory, as far as they have reported it.
+fn first_release(view: &FullMembersView, newest: Release) -> Release {
+    let firsts = view.members.iter().filter_map(|member| {
+        let is_current = Release::of_version(&member.version) == newest;
+        match is_current {
+            true if member.first_release.is_empty() => None,
+            true => Some(Release::of_version(&member.first_release)),
+            false => Some(Release::UNKNOWN),
+        }
+    });
+    firsts.min().unwrap_or(Release::UNKNOWN)
+}
+
 /// The line of `narad cluster members` that says how far nodes can go back.
 pub(super) fn describe_way_back(view: &FullMembersView) -> Option<String> {
     // An older node does not report it.
@@ -111,12 +148,79 @@ pub(super) fn describe_way_back(view: &FullMembersView) -> Option<String> {
         return Some(format!("finalised: nodes need release {oldest} or later"));
     }
 
+    let way_back = oldest.max(first_release(view, newest));
+    let waiting = view.awaits_finalization.join(", ");
+    if way_back >= newest {
+        // There is nothing to go back to, so this matters only if a request would be refused.
+        let is_manual = view.members.iter().any(|member| member.finalizes_manually);
+        return (is_manual && !waiting.is_empty())
+            .then(|| format!("these features wait for narad cluster finalize-upgrade: {waiting}"));
+    }
+
     let mut line = format!(
-        "not finalised: nodes can go back to release {oldest} until narad cluster finalize-upgrade"
+        "not finalised: nodes can go back to release {way_back} until narad cluster finalize-upgrade"
     );
-    if !view.awaits_finalization.is_empty() {
-        line += "; these features wait for that: ";
-        line += &view.awaits_finalization.join(", ");
+    if !waiting.is_empty() {
+        line += &format!("; these features wait for that: {waiting}");
     }
     Some(line)
+}
+
+/// The line of `narad cluster members` that names the nodes at which no request finalises.
+pub(super) fn describe_manual_nodes(view: &FullMembersView) -> Option<String> {
+    let manual = view
+        .members
+        .iter()
+        .filter(|member| member.finalizes_manually);
+    let ids = Vec::from_iter(manual.map(|member| member.id.as_str()));
+
+    match ids.len() {
+        0 => None,
+        count if count == view.members.len() => {
+            Some("NARAD_FINALIZE is manual on all nodes".into())
+        }
+        _ => Some(format!(
+            "NARAD_FINALIZE is known to be manual only on {}; a request to another node may finalise",
+            ids.join(", ")
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use narad_wire::view::FullMemberView;
+
+    /// Each member is its version and its first release.
+    fn way_back(members: &[(&str, &str)]) -> Option<String> {
+        let mut view = FullMembersView::default();
+        view.oldest_release = "0.19.0".into();
+        for (version, first_release) in members {
+            let mut member = FullMemberView::default();
+            member.member.version = (*version).into();
+            member.first_release = (*first_release).into();
+            view.members.push(member);
+        }
+        describe_way_back(&view)
+    }
+
+    #[test]
+    fn a_new_cluster_offers_no_way_back_even_if_a_member_is_silent() {
+        assert_eq!(way_back(&[("0.21.0", "0.21.0"), ("0.21.0", "")]), None);
+    }
+
+    #[test]
+    fn the_way_back_leads_as_far_as_any_member_has_come_from() {
+        for (other, release) in [
+            (("0.22.0", "0.0.0"), "0.19.0"),
+            (("0.20.0", ""), "0.19.0"),
+            (("0.22.0", "0.21.0"), "0.21.0"),
+        ] {
+            let line = way_back(&[("0.22.0", "0.22.0"), other]).unwrap();
+            assert!(
+                line.contains(&format!("back to release {release}")),
+                "{line}"
+            );
+        }
+    }
 }

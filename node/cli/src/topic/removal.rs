@@ -4,6 +4,7 @@
 
 use crate::connect::CliSession;
 use crate::error::CliResult;
+use crate::schedule;
 use crate::terminal::output::{ProgressDisplay, print_result};
 use narad_core::plural::count_with_noun;
 use narad_wire::error::{ErrorCode, WireError};
@@ -33,14 +34,20 @@ pub(super) async fn run_topic_delete_command(
 ) -> CliResult {
     let TopicRemovalArgs { name, dry_run } = args;
     let touches = announce(session, args, session.preview_delete(name)).await?;
+    let schedules = schedule::names_in_topic(session, name).await;
     if !dry_run {
         session.delete_topic(name).await?;
     }
+
     let is = if *dry_run { "would be" } else { "is" };
+    let with_schedules = match schedules.is_empty() {
+        true => String::new(),
+        false => format!(", with its schedules: {}", schedules.join(", ")),
+    };
     print_result(
         session.json,
-        &json!({"deleted": name, "dry_run": dry_run, "touches": touches}),
-        format_args!("topic {name} {is} deleted"),
+        &json!({"deleted": name, "dry_run": dry_run, "touches": touches, "schedules": schedules}),
+        format_args!("topic {name} {is} deleted{with_schedules}"),
     )
 }
 

@@ -88,7 +88,7 @@ operations! {
     /// [`Self::Produce`].
     ChangeTopic: RequiredPermission::Creator, [
         "alterTopic", "deleteTopic", "PATCH /v1/topics/{topic}", "DELETE /v1/topics/{topic}",
-        "trimTopic", "growTopic", "attachChild", "detachChild", "previewRemoval",
+        "trimTopic", "growTopic", "alterAndGrowTopic", "attachChild", "detachChild", "previewRemoval",
         "POST /v1/topics/{topic}/children", "DELETE /v1/topics/{topic}/children/{child}",
         "purgeTopic", "purgeTopicAndIds", "pauseTopic", "settleJob",
         "purgeKey", "POST /v1/topics/{topic}/purge-key",

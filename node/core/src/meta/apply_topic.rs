@@ -205,26 +205,10 @@ impl MetaState {
             return Ok(index);
         }
 
-        // Such a topic is ordered too, but its user has not asked for that.
-        if topic.settings.replace_waiting {
-            return Err(bad_settings_refusal(
-                "a topic with replace_waiting cannot grow: its keys would change their partitions",
-            ));
-        }
-        if topic.settings.ordered {
-            return Err(bad_settings_refusal(
-                "an ordered topic cannot grow: its keys would change their partitions",
-            ));
-        }
-        if topic.settings.dedup_until_done {
-            return Err(bad_settings_refusal(
-                "a topic with dedup_until_done cannot grow: its ids would change their partitions",
-            ));
-        }
-        if topic.settings.key_max_leases.is_some() {
-            return Err(bad_settings_refusal(
-                "a topic with key_max_leases cannot grow: its keys would change their partitions",
-            ));
+        if let Some((kind, hashed)) = topic.settings.obstacle_to_growth() {
+            return Err(bad_settings_refusal(format!(
+                "{kind} cannot grow: its {hashed} would change their partitions"
+            )));
         }
 
         self.check_partitions(topic.partitions.len(), partitions)?;

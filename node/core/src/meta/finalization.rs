@@ -69,19 +69,23 @@ impl MetaState {
         waiting.map(Feature::since).max()
     }
 
-    /// Tries `command` on a copy that is finalised at `release`. A request that is refused anyway
-    /// must not cost the way back.
+    /// Tries all commands of one request, in their order, on a copy that is finalised as far as
+    /// they need. A request that is refused must neither cost the way back, nor be done in part.
     ///
     /// # Errors
-    /// The refusal that the command would get.
-    pub fn try_as_if_finalized(&self, release: Release, command: &Command) -> Result<(), Refusal> {
+    /// The first refusal that the commands would get.
+    pub fn try_request(&self, commands: &[Command]) -> Result<(), Refusal> {
         let mut copy = self.clone();
-        copy.oldest_release = Some(release);
 
-        match copy.apply(RaftIndex(self.applied.0 + 1), command) {
-            Reply::Done { .. } => Ok(()),
-            Reply::Refused { refusal } => Err(refusal),
+        for command in commands {
+            let needed = copy.finalization_needed_for(command);
+            copy.oldest_release = copy.oldest_release.max(needed);
+
+            if let Reply::Refused { refusal } = copy.apply(RaftIndex(copy.applied.0 + 1), command) {
+                return Err(refusal);
+            }
         }
+        Ok(())
     }
 
     pub(super) fn finalize(&mut self, index: RaftIndex, release: Release) -> ApplyResult {

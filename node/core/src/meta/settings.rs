@@ -148,6 +148,23 @@ impl TopicSettings {
         self.ordered || self.key_max_leases.is_some()
     }
 
+    /// What kind of topic this is and what binds its records to their partitions, in words, if it
+    /// cannot get more partitions.
+    pub const fn obstacle_to_growth(&self) -> Option<(&'static str, &'static str)> {
+        // A replacing topic is ordered too, but its user has not asked for that.
+        if self.replace_waiting {
+            Some(("a topic with replace_waiting", "keys"))
+        } else if self.ordered {
+            Some(("an ordered topic", "keys"))
+        } else if self.dedup_until_done {
+            Some(("a topic with dedup_until_done", "ids"))
+        } else if self.key_max_leases.is_some() {
+            Some(("a topic with key_max_leases", "keys"))
+        } else {
+            None
+        }
+    }
+
     /// Whether the topic's keys take turns, which a bound implies.
     pub const fn takes_turns(&self) -> bool {
         self.fair || self.key_max_leases.is_some()

@@ -136,6 +136,7 @@ impl NodeExecutors {
             incarnation: NodeIncarnation(rand::random_range(1..limits::JSON_SAFE_INTEGER_LIMIT)),
             disk: dir.disk_id(),
             restored: dir.is_restored_copy(),
+            first_release: dir.first_release(),
             disk_warning: narad_base::data_dir::disk_warning(&config.data_dir),
             disk_watch,
             disk_gate: Arc::new(DiskGate::new(pace.clone())),

@@ -47,6 +47,13 @@ pub fn admit_run(
     validate_and_resolve_extras(record, Sender::Producer, &topic.settings, clock)
 }
 
+/// Refuses a run while its topic is at its quota.
+pub fn check_quota(state: &MetaState, topic: &Topic) -> Result<(), WireFault> {
+    let is_at_quota = state.at_quota.contains(&topic.id);
+    let refusal = is_at_quota.then(|| faults::quota::topic_at_quota(topic));
+    refusal.flatten().map_or(Ok(()), Err)
+}
+
 impl Shard {
     /// Why an owner cannot store a run now, as far as this node knows.
     pub fn owner_trouble(&self, state: &MetaState, owner: &NodeId) -> Option<&'static str> {
@@ -78,11 +85,7 @@ impl Shard {
             return Err(faults::partition_topic_deleted(key));
         };
 
-        if state.at_quota.contains(&topic.id)
-            && let Some(refusal) = faults::quota::topic_at_quota(topic)
-        {
-            return Err(refusal);
-        }
+        check_quota(&state, topic)?;
         let owner = &assignment.owner;
         if let Some(trouble) = self.owner_trouble(&state, owner) {
             let place = self.ctx.label(key);

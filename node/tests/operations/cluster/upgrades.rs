@@ -80,10 +80,6 @@ fn a_finalisation_is_audited_and_closes_every_directory_to_earlier_releases() {
     let mut cluster = started("finalize", 1, &["--snapshot-entries=32"]);
     let server = cluster.nodes[0].addr();
     run(&server, "topic create t --partitions 4");
-    says(
-        &run(&server, "cluster members"),
-        &["back to release 0.19.0"],
-    );
     assert_eq!(node_file(&cluster.nodes[0])["format"], 1);
 
     for _ in 0..2 {
@@ -138,4 +134,158 @@ fn a_mistyped_variable_is_a_wrong_setting() {
 
     assert_eq!(checked.status.code(), Some(2));
     says(&text(&checked), &["auto or manual", "text or json"]);
+}
+
+fn oldest_release(server: &str) -> Value {
+    json(server, &words("cluster members"))["oldest_release"].take()
+}
+
+#[test]
+fn only_a_cluster_that_has_run_an_earlier_release_offers_to_go_back() {
+    let mut cluster = started("way-back-offered", 3, &[]);
+    let server = cluster.nodes[0].addr();
+    assert!(!run(&server, "cluster members").contains("go back"));
+    assert_eq!(oldest_release(&server), "0.19.0");
+
+    // An earlier release would have made the directory like this.
+    let node = cluster.node("n3");
+    assert!(node.stop().success());
+    let mut file = node_file(node);
+    file.as_object_mut()
+        .unwrap()
+        .remove("first_release")
+        .unwrap();
+    std::fs::write(node.dir.join("node.json"), file.to_string()).unwrap();
+    node.start_ready();
+
+    wait_for("n1 offers it", || {
+        run(&server, "cluster members")
+            .contains("back to release 0.19.0")
+            .then_some(())
+    });
+}
+
+#[test]
+fn nothing_finalises_beside_a_lost_node_that_still_counts_as_alive() {
+    let never_dead = ["--dead-after-ms=1h", "--force-promote-after-ms=2h"];
+    let mut cluster = started("finalize-beside-crash", 3, &never_dead);
+    let server = cluster.nodes[0].addr();
+    run(&server, "topic create t");
+    cluster.node("n3").kill();
+
+    for (method, path, body) in [
+        ("PUT", "/v1/topics/t/schedules/s", r#"{"cron":"@daily"}"#),
+        ("PATCH", "/v1/topics/t", r#"{"fair":true,"partitions":4}"#),
+        ("POST", "/v1/cluster/finalize-upgrade", ""),
+    ] {
+        // An election may come first.
+        wait_for(path, || {
+            let (status, said) = cluster.nodes[0].send(method, path, "", body).unwrap();
+            assert_eq!(status, 503, "{said}");
+            said.contains("n3 does not answer").then_some(())
+        });
+    }
+    assert_eq!(oldest_release(&server), "0.19.0");
+
+    cluster.node("n3").start_ready();
+    run(&server, "schedule set t s --cron @daily");
+    assert_eq!(oldest_release(&server), "0.20.0");
+}
+
+#[test]
+fn an_alteration_that_is_refused_in_part_changes_nothing() {
+    let cluster = started("alter-whole", 1, &[]);
+    let server = cluster.nodes[0].addr();
+    run(&server, "topic create t --partitions 3");
+    let shape = || {
+        let topic = crate::described(&server, "t");
+        json!([
+            topic["settings"],
+            topic["partitions"].as_array().unwrap().len()
+        ])
+    };
+    let before = shape();
+
+    for body in [
+        r#"{"fair":true,"partitions":2}"#,
+        r#"{"visibility_ms":5,"partitions":20000}"#,
+        r#"{"fair":true,"max_deliveries":3,"partitions":4}"#,
+    ] {
+        let (status, said) = cluster.nodes[0]
+            .send("PATCH", "/v1/topics/t", "", body)
+            .unwrap();
+        assert_eq!(status, 400, "{said}");
+    }
+    let said = fails(&server, &words("topic alter t --fair --partitions 2"));
+
+    says(&said, &["can only grow"]);
+    assert_eq!(shape(), before);
+    assert_eq!(oldest_release(&server), "0.19.0");
+}
+
+#[test]
+fn one_alteration_lifts_a_bound_and_grows() {
+    let cluster = started("alter-lift-and-grow", 1, &[]);
+    let server = cluster.nodes[0].addr();
+    run(&server, "topic create t --partitions 1 --key-max-leases 1");
+
+    let said = run(&server, "topic alter t --key-max-leases 0 --partitions 2");
+
+    says(&said, &["partitions  2"]);
+}
+
+#[test]
+fn only_the_command_that_finalises_says_so() {
+    for line in [
+        "topic create u --fair",
+        "topic alter t --fair",
+        "schedule set t s --every 1h",
+    ] {
+        let cluster = started("finalize-said", 1, &[]);
+        let said = |line: &str| text(&output(&cluster.nodes[0].addr(), &words(line)));
+
+        assert!(!said("topic create t").contains("finalised"));
+        says(&said(line), &["has finalised", "0.20.0"]);
+        assert!(!said("topic create v --fair").contains("finalised"));
+    }
+}
+
+#[test]
+fn a_manual_finalisation_shows_in_the_check_the_log_and_the_members() {
+    let mut cluster = founders("finalize-manual", 3, &[]);
+    let manual = ("NARAD_FINALIZE".into(), "manual".into());
+    cluster.node("n2").env.push(manual);
+    let checked = cluster
+        .node("n2")
+        .command()
+        .arg("--check")
+        .output()
+        .unwrap();
+    cluster.start_ready();
+
+    says(&text(&checked), &["NARAD_FINALIZE is manual"]);
+    says(&cluster.node("n2").log(), &["NARAD_FINALIZE is manual"]);
+    wait_for("n1 names the node, and the features", || {
+        let members = run(&cluster.nodes[0].addr(), "cluster members");
+        (members.contains("manual only on n2") && members.contains("fair_keys")).then_some(())
+    });
+}
+
+#[test]
+fn a_misspelt_variable_gets_a_warning_with_the_right_name() {
+    let mut cluster = founders("misspelt-variables", 1, &[]);
+    let mut check = cluster.nodes[0].command();
+    check.env("NARAD_FINALISE", "manual");
+    check.env("NARAD_MEMROY", "1GiB");
+    check.env("NARAD_SERVER", "127.0.0.1:7420");
+
+    let checked = check.arg("--check").output().unwrap();
+
+    assert!(checked.status.success());
+    let said = text(&checked);
+    says(
+        &said,
+        &["did you mean NARAD_FINALIZE?", "did you mean NARAD_MEMORY?"],
+    );
+    assert!(!said.contains("NARAD_SERVER"), "{said}");
 }

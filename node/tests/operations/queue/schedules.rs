@@ -316,3 +316,31 @@ fn a_typed_queue_sets_and_deletes_a_schedule() {
 
     assert_eq!(site.jobs()[0].1, "[1,2]");
 }
+
+#[test]
+fn all_topics_are_listed_together_and_commands_name_the_schedules_of_theirs() {
+    let site = Site::alone("schedule-all");
+    site.run("topic create a");
+    site.run("schedule set t nightly --cron @daily");
+    site.run("schedule set a weekly --cron @weekly");
+
+    let listed = json(&site.servers, &words("schedule list"))["schedules"].take();
+    let row =
+        |at: usize| ["topic", "name", "cron"].map(|field| listed[at][field].as_str().unwrap());
+
+    assert_eq!(
+        [row(0), row(1)],
+        [["a", "weekly", "0 0 * * 0"], ["t", "nightly", "0 0 * * *"]]
+    );
+    says(
+        &site.run("schedule list"),
+        &["a/weekly", "(Sun)", "t/nightly"],
+    );
+    for line in ["topic describe t", "topic delete t --dry-run"] {
+        let said = site.run(line);
+        assert!(
+            said.contains("nightly") && !said.contains("weekly"),
+            "{said}"
+        );
+    }
+}

@@ -114,6 +114,25 @@ fn an_old_owner_of_a_fair_topic_is_served_and_never_purges_a_key() {
 
 #[test]
 #[ignore = "needs an earlier release: scripts/releases.sh runs it"]
+fn an_old_node_alters_and_grows_a_topic_and_lists_all_schedules() {
+    let cluster = mixed_pair("mixed-schedules", LAST, "n1");
+    let old = cluster.nodes[0].addr();
+    crate::run(&old, "topic create t --partitions 1");
+
+    let altered = crate::run(&old, "topic alter t --delete-acked --partitions 2");
+    let set = crate::narad(&old, &crate::words("schedule set t s --every 1h")).output();
+
+    crate::says(&altered, &["partitions  2"]);
+    crate::says(&crate::text(&set.unwrap()), &["has finalised"]);
+    crate::says(&crate::run(&old, "schedule list"), &["t/s"]);
+    crate::says(
+        &crate::run(&old, "cluster members"),
+        &["back to release 0.20.0"],
+    );
+}
+
+#[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn its_surface_is_listed() {
     assert_surface_listed(LAST);
 }

@@ -39,6 +39,7 @@ fn replacing_and_fairness_are_unsupported_while_one_of_its_nodes_is_a_member() {
                 &["unsupported"],
             );
         }
+        crate::says(&run(&node.addr(), "topic list"), &["no topics"]);
     }
 }
 

@@ -30,6 +30,7 @@ async fn rpc(node: &node::Client, method: &str) -> String {
         extend { p.set_topic("x"); p.set_visibility_ms(1) } moveTo { p.set_topic("x"); p.set_to("x") }
         createTopic { p.set_name("x") } describeTopic { p.set_name("x") } deleteTopic { p.set_name("x") }
         backup {} report {} trimTopic { p.set_name("x") } growTopic { p.set_name("x") } detachChild { p.set_name("x") }
+        alterAndGrowTopic { p.set_name("x"); p.set_partitions(1); p.init_change(1) }
         previewRemoval { p.set_name("x") } produceFull { p.set_topic("x") } setQuota { p.set_name("x") }
         purgeTopic { p.set_name("x") } pauseTopic { p.set_name("x") } settleJob { p.set_topic("x") }
         postpone { p.set_topic("x") } reject { p.set_topic("x") } cancel { p.set_topic("x") } purgeTopicAndIds { p.set_name("x") }

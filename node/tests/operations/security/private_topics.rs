@@ -14,6 +14,7 @@ fn a_private_topic_is_named_only_to_those_with_a_grant_on_it() {
         "topic create late --parent merger --delay 1h",
         "produce mine --count 1 --size 9",
         "produce merger --count 9 --size 9",
+        "schedule set merger s --every 365d",
     ] {
         secure.root(line);
     }
@@ -58,6 +59,7 @@ fn a_private_topic_is_named_only_to_those_with_a_grant_on_it() {
 
     for line in [
         "topic list",
+        "schedule list",
         "topic describe mine",
         "topic delete mine --dry-run",
         "topic describe merge",

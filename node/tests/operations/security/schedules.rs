@@ -69,3 +69,17 @@ fn a_revoked_grant_shows_before_the_next_run() {
     let listed = secure.root("schedule list t");
     says(&listed, &["next run will be refused", "may not produce"]);
 }
+
+#[test]
+fn deleting_a_user_names_the_schedules_that_stop() {
+    let (secure, token) = with_own_topic("schedule-user-deleted", "create:t produce:t");
+    done(&mut secure.user(&token, "schedule set t theirs --every 365d"));
+    secure.root("schedule set t other --every 365d");
+
+    let said = secure.root("user delete app");
+
+    assert!(
+        said.contains("t/theirs") && !said.contains("t/other"),
+        "{said}"
+    );
+}

@@ -131,6 +131,8 @@ impl From<&Record> for JobJson {
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "Schedule")]
 pub struct ScheduleJson {
+    #[serde(skip_serializing_if = "String::is_empty")]
+    topic: String,
     name: String,
     cron: Option<String>,
     zone: Option<String>,
@@ -151,7 +153,7 @@ pub struct ScheduleJson {
     runs: u64,
     /// The times that were missed, or whose run was given up.
     skipped: u64,
-    /// Why a run was last refused, unless one was stored since.
+    /// Why the pending run fails, or why the next will.
     problem: Option<String>,
 }
 
@@ -162,6 +164,7 @@ fn unless_default<T: Clone + Default + PartialEq>(value: &T) -> Option<T> {
 impl From<&ScheduleView> for ScheduleJson {
     fn from(view: &ScheduleView) -> Self {
         Self {
+            topic: view.topic.clone(),
             name: view.name.clone(),
             cron: unless_default(&view.cron),
             zone: unless_default(&view.zone),

@@ -288,7 +288,7 @@ interface Node {
   pauseSchedule @58 (topic :Text, name :Text, paused :Bool = true) -> (schedule :Schedule, error :Common.Error);
   # Pauses or resumes a schedule. Resuming catches nothing up. Refused as deleteSchedule.
   listSchedules @59 (topic :Text) -> (schedules :List(Schedule), error :Common.Error);
-  # By name.
+  # By name. With an empty topic, those of all topics that the caller may see, by topic; nodes before 0.21.0 refuse that.
 
   listKeys @60 (topic :Text, maxKeys :UInt32 = 20)
       -> (keys :List(KeyJobs), unindexed :UInt64, unreached :List(Unreached), error :Common.Error);
@@ -298,6 +298,10 @@ interface Node {
   purgeKey @61 (topic :Text, key :Data, dryRun :Bool = false)
       -> (records :UInt64, unreached :List(Unreached), error :Common.Error, idsStillCount :Bool);
   # As purgeTopic, for the records with this key, which must not be empty. A repeat also ends the key's newer jobs.
+
+  alterAndGrowTopic @62 (name :Text, settings :TopicSettings, change :List(Setting), partitions :UInt32)
+      -> (topic :Topic, error :Common.Error);
+  # alterTopic and growTopic in one. Both are checked first, so a refusal of one leaves the other undone. From 0.21.0 on.
 }
 
 struct KeyJobs {
@@ -325,7 +329,8 @@ struct Schedule {
   lastRunMs @10 :UInt64;   # the latest run that was stored
   runs @11 :UInt64;        # runs that were stored, or dropped by their dedup id
   skipped @12 :UInt64;     # times that were missed, or whose run was given up
-  problem @13 :Text;       # for people: why a run was last refused, unless one was stored since
+  problem @13 :Text;       # for people: why the pending run fails, or why the next will
+  topic @14 :Text;         # empty from a node before 0.21.0
 }
 
 enum CancelOutcome {
@@ -489,10 +494,10 @@ struct TopicSettings {
   paused @14 :Bool;              # nothing is delivered; see pauseTopic
   dedupUntilDone @15 :Bool;      # a dedup id counts while its record is unfinished, whatever the window; see cancel. The topic cannot grow
   maxRate @16 :Text;             # most deliveries, as in "100/s", "5/min" or "2/h"; empty or "off": no limit. Each of N partitions has 1/N of it.
-                                 # Nodes before 0.16.0 pass over it in createTopic and createChild: check the answer's settings
+                                 # Nodes before 0.16.0 pass over it in createTopic and createChild: check their version in info
   # Nodes before 0.20.0 pass over the following in the same way.
   replaceWaiting @17 :Bool;      # a record replaces the waiting job of its key. Only at creation; it implies ordered
-  fair @18 :Bool;                # the keys of a partition take turns
+  fair @18 :Bool;                # the keys take turns
   keyMaxLeases @19 :UInt32;      # leases of one key, 1 to 1024; 0: no limit. Keys then take turns, and the topic cannot grow
 }
 
@@ -609,6 +614,8 @@ struct Member {
   load @23 :Load;          # of the partitions that it owns; absent if the leader does not know it
   health @24 :Text;        # well | suspect | degraded | full | hung | unreachable | dead; empty from a node before 0.20.0
   facts @25 :List(Fact);   # what holds its removal back; a node before 0.20.0 sends only held and holds
+  finalizesManually @26 :Bool;  # it runs with NARAD_FINALIZE=manual. This and the next need 0.21.0 on it and on the leader
+  firstRelease @27 :Text;  # the release that made its data directory, or 0.0.0 for one before 0.21.0; empty: not reported
 }
 
 struct Load {

@@ -4,10 +4,11 @@
 //! proposes the new claims and the ends of old ones. All that matters is in the metadata, so the
 //! next leader goes on from any point, and two leaders at once do no harm.
 
+use super::failed_partitions::find_failed_partitions;
 use super::run::Run;
 use futures::future::{join_all, select};
 use narad_base::clock::mono_ms;
-use narad_core::ids::{MonoMs, NodeId, ScheduleId, WallMs};
+use narad_core::ids::{MonoMs, PartitionIndex, PartitionKey, ScheduleId, WallMs};
 use narad_core::leases::ClockSnapshot;
 use narad_core::meta::{
     ClaimAction, ClaimStep, Command, MetaState, RunOutcome, RunReport, Schedule, Timing,
@@ -16,7 +17,7 @@ use narad_core::scheduler::Decision;
 use narad_shard::{Shard, sleep_ms};
 use narad_text::cron::Timetable;
 use narad_wire::runtime::slices::give_way;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::rc::Rc;
 use tokio::sync::Notify;
@@ -58,6 +59,8 @@ struct Tracked {
     next: Option<WallMs>,
     run: Option<Run>,
     problem_reported: Option<MonoMs>,
+    /// The schedule's skipped runs, as far as the metric has them or an earlier leader's had.
+    skipped: u64,
 }
 
 impl Tracked {
@@ -79,10 +82,15 @@ impl Tracked {
             next: None,
             run: None,
             problem_reported: None,
+            skipped: schedule.skipped,
         }
     }
 
-    fn follow(&mut self, schedule: &Schedule) {
+    /// Returns how many runs were skipped since the last call.
+    fn follow(&mut self, schedule: &Schedule) -> u64 {
+        let skip_count = schedule.skipped.saturating_sub(self.skipped);
+        self.skipped = schedule.skipped;
+
         if self.timing != schedule.definition.timing {
             *self = Self::new(schedule);
         }
@@ -91,6 +99,7 @@ impl Tracked {
             self.after = Some(schedule.after);
         }
         self.run.take_if(|run| Some(run.claim) != schedule.claim);
+        skip_count
     }
 
     fn next_time(&self, time: WallMs) -> Option<WallMs> {
@@ -154,6 +163,8 @@ struct Runner {
     tracked: BTreeMap<ScheduleId, Tracked>,
     run_changed: Rc<Notify>,
     probed: Option<MonoMs>,
+    /// The partitions that had failed at the last probe.
+    failed: BTreeSet<PartitionKey>,
 }
 
 impl Runner {
@@ -163,6 +174,7 @@ impl Runner {
             tracked: BTreeMap::new(),
             run_changed: Rc::default(),
             probed: None,
+            failed: BTreeSet::new(),
         }
     }
 
@@ -207,6 +219,7 @@ impl Runner {
     /// Decides again after a probe. That pass counts however long it takes.
     async fn probe_and_claim(&mut self) {
         self.shard.pool.probe_all_peers().await;
+        self.failed = find_failed_partitions(&self.shard).await;
         self.probed = Some(mono_ms());
 
         let state = self.shard.ctx.applied_metadata();
@@ -240,7 +253,8 @@ impl Runner {
             .tracked
             .entry(id)
             .or_insert_with(|| Tracked::new(schedule));
-        tracked.follow(schedule);
+        let skip_count = tracked.follow(schedule);
+        shard.ctx.metrics.schedule_skipped_runs.inc_by(skip_count);
         if schedule.is_paused {
             return;
         }
@@ -263,8 +277,16 @@ impl Runner {
             return pass.reports.push(RunReport { id, seq, outcome });
         }
 
-        let is_healthy = |owner: &NodeId| shard.owner_trouble(state, owner).is_none();
-        let place = |at| schedule.partition_for_run(&state.topics[&schedule.topic], at, is_healthy);
+        let topic = &state.topics[&schedule.topic];
+        let is_healthy = |partition: PartitionIndex| {
+            let owner = &topic.partitions[partition.0 as usize].owner;
+            let key = PartitionKey {
+                topic: topic.id,
+                partition,
+            };
+            shard.owner_trouble(state, owner).is_none() && !self.failed.contains(&key)
+        };
+        let place = |at| schedule.partition_for_run(topic, at, is_healthy);
         match schedule.decide(clock, &|time| tracked.next_time(time), &place) {
             Decision::Wait => {}
             Decision::Send(claim) => {

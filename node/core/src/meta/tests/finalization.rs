@@ -114,11 +114,7 @@ fn a_new_setting_needs_its_release_finalised_and_a_default_does_not() {
 fn a_request_that_would_be_refused_is_found_out_before_the_finalisation() {
     let mut world = before_max_rate();
     world.topic("taken", 1, None);
-    let attempt = |topic| {
-        world
-            .state
-            .try_as_if_finalized(V0_20, &create_with_rate(topic))
-    };
+    let attempt = |topic| world.state.try_request(&[create_with_rate(topic)]);
 
     assert_eq!(attempt("taken"), Err(Refusal::TopicExists));
     assert_eq!(attempt("free"), Ok(()));

@@ -241,14 +241,14 @@ fn a_schedule_is_overdue_from_its_first_failed_run_until_one_is_stored() {
 }
 
 #[test]
-fn a_run_avoids_sick_owners_unless_its_key_binds_it() {
+fn a_run_avoids_sick_partitions_unless_its_key_binds_it() {
     let unbound = plain();
     let bound = Scheduled::new(minutely(Record::new("a").key("k")));
     let topic = &unbound.world.state.topics[&unbound.topic];
 
     for number in 0..20 {
-        let place = |scheduled: &Scheduled, healthy: usize| {
-            let is_healthy = |owner: &NodeId| *owner == topic.partitions[healthy].owner;
+        let place = |scheduled: &Scheduled, healthy: u32| {
+            let is_healthy = |index| index == PartitionIndex(healthy);
             scheduled
                 .get()
                 .partition_for_run(topic, minute(number), is_healthy)

@@ -217,3 +217,63 @@ fn a_node_without_a_leader_says_why_nothing_runs() {
         problem.contains("no leader")
     });
 }
+
+#[test]
+fn a_run_that_is_too_late_after_an_outage_counts_in_the_metric() {
+    let mut site = Site::alone("schedule-skip-metric");
+    site.set("0 1 * * *", "--max-late 10m");
+    site.cluster.nodes[0].kill();
+
+    site.write_clock(MONDAY_MS + 2 * HOUR_MS);
+    site.cluster.start_ready();
+    site.confirm_clocks(MONDAY_MS + 2 * HOUR_MS);
+
+    wait_for("the skip is counted", || {
+        let skipped = site.cluster.nodes[0].metric("narad_schedule_skipped_runs_total");
+        (skipped? == 1).then_some(())
+    });
+}
+
+#[test]
+fn the_problem_of_a_skipped_run_is_shown_only_while_its_cause_lasts() {
+    let mut site = Site::alone("schedule-mended");
+    site.set("0 1 * * *", "--max-late 30m --value 0123456789");
+    site.run("topic alter t --max-record-bytes 5B");
+    site.set_clock(MONDAY_MS + HOUR_MS);
+    site.wait(|schedule| schedule["pending_run_ms"].is_u64() && schedule["problem"].is_string());
+    site.set_clock(MONDAY_MS + 2 * HOUR_MS);
+    let skipped = site.wait(|schedule| schedule["skipped"] == 1);
+
+    site.run("topic alter t --max-record-bytes 1KiB");
+
+    assert!(skipped["problem"].is_string());
+    assert_eq!(site.schedules()[0]["problem"], Value::Null);
+}
+
+#[test]
+fn no_run_goes_to_a_failed_partition_while_its_owner_has_a_sound_one() {
+    let mut site = Site::alone("schedule-failed-partition");
+    site.run("produce t --partition 0 --count 1 --size 20");
+    for number in 0..30 {
+        site.run(&format!("schedule set t s{number} --cron @daily"));
+    }
+
+    // A segment that is a directory cannot be opened.
+    let node = &mut site.cluster.nodes[0];
+    assert!(node.stop().success());
+    let (_, files) = crate::cluster::disk_kinds::segments(node);
+    std::fs::remove_file(&files[0]).unwrap();
+    std::fs::create_dir(&files[0]).unwrap();
+    node.start();
+    wait_for("the leader knows of the failure", || {
+        let members = crate::narad(&site.servers, &words("cluster members")).output();
+        crate::text(&members.unwrap()).find("n1 cannot serve 1")
+    });
+
+    site.set_clock(MONDAY_MS + 24 * HOUR_MS);
+
+    wait_for("all have run", || {
+        let has_run = |schedule: &Value| schedule["runs"] == 1;
+        site.schedules().iter().all(has_run).then_some(())
+    });
+}

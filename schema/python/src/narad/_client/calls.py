@@ -46,7 +46,7 @@ from .follow import PLAIN_WAIT_MAX_MS
 from .listing import JobState, read_found_jobs, read_jobs, read_keys, schema_state
 from .schedules import ScheduleCalls
 from .sender import Unsettled
-from .settings import Rules, Setting, adopted, has_max_rate, setting_fields
+from .settings import Rules, Setting, check_node_knows, has_max_rate, log_warnings, setting_fields
 
 JobAction = Literal["giveBack", "deadLetter", "discard"]
 Cancelled = Literal["waiting", "running"]
@@ -299,11 +299,12 @@ class Calls(ScheduleCalls):
         self, topic: str, fields: Fields, exist_ok: bool, send: Send, read: Callable[[Any], Topic]
     ) -> Topic:
         try:
-            created = await self._call(send, read, TRANSIENT if exist_ok else TRY_AGAIN)
+            created = await self._call(_if_known(fields, send), read, TRANSIENT if exist_ok else TRY_AGAIN)
         except NaradError as error:
             if exist_ok and error.code == "topicExists":
                 return await self.describe_topic(topic)
-            if exist_ok and error.detail == "missing_grant":  # a node checks the grant before it looks for the topic
+            # The grant and the release are checked before anybody looks for the topic.
+            if exist_ok and (error.detail == "missing_grant" or error.code == "unsupported"):
                 try:
                     return await self.describe_topic(topic)
                 except NaradError as lookup:
@@ -311,24 +312,42 @@ class Calls(ScheduleCalls):
                         raise
             raise
         self._order.learn(topic, created.settings.ordered)
-        return adopted(created, fields, "created")
+        log_warnings(created)
+        return created
 
     async def alter_topic(self, /, topic: str, *, partitions: int | None = None, **settings: Setting) -> Topic:
         """Changes these settings and leaves the others. With `partitions` it grows, and keys hash over all of them.
 
+        A call that is refused changes nothing, except at a node before 0.21.0, which may have added the partitions.
         Unlike the command line, it does not ask before a lower retention or `feed_only` discards records.
         `describe_topic` says what a retention would delete.
         """
         fields = setting_fields(settings, ("partitions",))
-        if partitions is not None:
-            # First, since a topic with `dedup_until_done` or `key_max_leases` cannot grow.
-            partitions = count("partitions", partitions, 1)
-            grown = await self._call(lambda node: node.growTopic(topic, partitions), _read_topic)
-            if not fields:
-                return grown
+        if partitions is None:
+            altered = await self._alter(topic, fields)
+        else:
+            altered = await self._alter_and_grow(topic, fields, count("partitions", partitions, 1))
 
-        altered = await self._call(lambda node: node.alterTopic(topic, fields, list(fields)), _read_topic)
-        return adopted(altered, fields, "altered")
+        if fields:
+            log_warnings(altered)
+        return altered
+
+    async def _alter(self, topic: str, fields: Fields) -> Topic:
+        send = _if_known(fields, lambda node: node.alterTopic(topic, fields, list(fields)))
+        return await self._call(send, _read_topic)
+
+    async def _alter_and_grow(self, topic: str, fields: Fields, partitions: int) -> Topic:
+        if fields:
+            send = _if_known(fields, lambda node: node.alterAndGrowTopic(topic, fields, list(fields), partitions))
+            try:
+                return await self._call(send, _read_topic)
+            except NaradError as error:
+                if error._local_cause is not LocalCause.TOO_OLD:
+                    raise
+
+        # An older node takes two calls. A topic with `dedup_until_done` or `key_max_leases` could not grow afterwards.
+        grown = await self._call(lambda node: node.growTopic(topic, partitions), _read_topic)
+        return await self._alter(topic, fields) if fields else grown
 
     async def describe_topic(self, topic: str, *, retention_ms: Millis = 0, retention_bytes: int = 0) -> Topic:
         """Its settings, and its partitions with owners and offsets.
@@ -553,6 +572,16 @@ for _name, _method in inspect.getmembers(Calls, inspect.isfunction):
 def _check_choice(name: str, value: str, choices: object) -> None:
     if value not in get_args(choices):
         raise ValueError(f"{name} must be one of {get_args(choices)}, not {value!r}")
+
+
+def _if_known(settings: Fields, send: Send) -> Send:
+    """Checks the release of the very node that gets the call, since a retry may go to another."""
+
+    def checked(node: Any) -> Any:
+        check_node_knows(node.version, settings)
+        return send(node)
+
+    return checked
 
 
 def _explained(result: Placed | NaradError, item: Fields) -> Placed | NaradError:

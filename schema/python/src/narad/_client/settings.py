@@ -1,4 +1,4 @@
-"""A topic's settings on their way to a node, and the check that it has taken them."""
+"""A topic's settings on their way to a node, and the check that it knows them."""
 
 from __future__ import annotations
 
@@ -17,6 +17,22 @@ from .._views import Topic
 
 Setting = Union[float, str, timedelta]
 
+#: The first release that knows each setting. Every release knows the others.
+_KNOWN_SINCE: dict[str, tuple[int, ...]] = {
+    "retryBackoff": (0, 5, 0),
+    "quotaBytes": (0, 5, 0),
+    "ordered": (0, 6, 0),
+    "dedupWindowMs": (0, 6, 0),
+    "deleteAcked": (0, 7, 0),
+    "feedOnly": (0, 7, 0),
+    "paused": (0, 7, 0),
+    "dedupUntilDone": (0, 12, 0),
+    "maxRate": (0, 16, 0),
+    "replaceWaiting": (0, 20, 0),
+    "fair": (0, 20, 0),
+    "keyMaxLeases": (0, 20, 0),
+}
+
 
 class Rules(NamedTuple):
     """The settings of a topic that concern its workers."""
@@ -31,11 +47,15 @@ class Rules(NamedTuple):
         return cls(settings.retryBackoff != "", settings.maxDeliveries, settings.paused, settings.maxRate != "")
 
 
+def _keyword(field: str) -> str:
+    return re.sub("([A-Z])", r"_\1", field).lower()
+
+
 def _field_name(keyword: str, other_keywords: tuple[str, ...]) -> str:
     known = [*schema.TopicSettings.schema.fieldnames, "dedupWindow"]
     if (name := re.sub("_(.)", lambda found: found[1].upper(), keyword)) in known:
         return name
-    settings = [re.sub("([A-Z])", r"_\1", field).lower() for field in known]
+    settings = [_keyword(field) for field in known]
     nearest = difflib.get_close_matches(keyword.lower(), [*settings, *other_keywords], n=1)
     hint = f"did you mean {nearest[0]}?" if nearest else f"the settings are {', '.join(settings)}"
     raise TypeError(f"unknown keyword argument {keyword!r}; {hint}")
@@ -67,41 +87,29 @@ def has_max_rate(settings: Fields) -> bool:
     return str(settings.get("maxRate", "")).strip().lower() not in ("", "off")
 
 
-def adopted(topic: Topic, settings: Fields, done: str) -> Topic:
-    """A node of an older release drops a field that it does not know without a word. Logs the node's warnings."""
-    if settings.get("ordered") and not topic.settings.ordered:
-        message = f"the topic is {done}, but it is not ordered: the node's release does not know that setting"
-        raise NaradError("unsupported", message, "delete the topic, upgrade all nodes, and create it again")
+def _is_in_use(name: str, value: object) -> bool:
+    """Whether a setting differs from what a node does that does not know it."""
+    if name == "maxRate":
+        return has_max_rate({name: value})
+    if name == "retryBackoff":
+        return str(value).strip() not in ("", "0", "none")
+    return bool(value)
 
-    if settings.get("dedupWindowMs") and not topic.settings.dedupWindowMs:
-        message = f"the topic is {done}, but without its dedup window: the node's release does not know that setting"
-        raise NaradError("unsupported", message, "upgrade all nodes, and set it with alter_topic")
 
-    if settings.get("dedupUntilDone") and not topic.settings.dedupUntilDone:
-        message = f"the topic is {done}, but without dedup_until_done: the node's release is older than 0.12.0"
-        raise NaradError("unsupported", message, "upgrade all nodes, and set it with alter_topic")
+def check_node_knows(version: str, settings: Fields) -> None:
+    """Raises `unsupported` before a node of this version would drop a setting without a word.
 
-    if has_max_rate(settings) and not topic.settings.maxRate:
-        message = f"the topic is {done}, but without max_rate: the node's release is older than 0.16.0"
-        raise NaradError("unsupported", message, "upgrade all nodes, and set it with alter_topic")
+    A topic that was created without it could not be deleted afterwards, since it may hold jobs by then.
+    """
+    release = tuple(int(number) for number in re.findall(r"\d+", version)[:3])
+    for name, value in settings.items():
+        since = _KNOWN_SINCE.get(name, ())
+        if release < since and _is_in_use(name, value):
+            needed = ".".join(map(str, since))
+            message = f"{_keyword(name)} needs release {needed}, and the node that was asked is older"
+            raise NaradError("unsupported", message, "nothing was changed; upgrade all nodes first")
 
-    newest = {"replaceWaiting": "replace_waiting", "fair": "fair", "keyMaxLeases": "key_max_leases"}
-    if lost := [name for field, name in newest.items() if settings.get(field) and not getattr(topic.settings, field)]:
-        message = f"the topic is {done}, but without {' and '.join(lost)}: the node's release is older than 0.20.0"
-        raise NaradError("unsupported", message, "delete the topic, upgrade all nodes, and create it again")
 
-    has_backoff = str(settings.get("retryBackoff", "")).strip() not in ("", "0", "none")
-    if (has_backoff and not topic.settings.retryBackoff) or (
-        settings.get("quotaBytes") and not topic.settings.quotaBytes
-    ):
-        message = f"the topic is {done}, but without its retry backoff or quota: the node's release knows neither"
-        raise NaradError("unsupported", message, "upgrade all nodes, and set it with alter_topic")
-
-    switches = {"deleteAcked": "delete_acked", "feedOnly": "feed_only", "paused": "paused"}
-    if lost := [name for field, name in switches.items() if settings.get(field) and not getattr(topic.settings, field)]:
-        message = f"the topic is {done}, but without {' and '.join(lost)}: the node's release is older than 0.7.0"
-        raise NaradError("unsupported", message, "upgrade all nodes, and set it with alter_topic")
-
+def log_warnings(topic: Topic) -> None:
     for warning in topic.warnings:
         log(logging.WARNING, "topic %s: %s", topic.name, warning)
-    return topic

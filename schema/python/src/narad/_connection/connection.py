@@ -61,10 +61,11 @@ class _Abandoned(Failure):
 
 
 class _Node:
-    """Has the methods of the schema's `Node`."""
+    """Has the methods of the schema's `Node`, and the `version` with which the node has greeted."""
 
     def __init__(self, call: Callable[..., Question]) -> None:
         self._call = call
+        self.version = ""
 
     def __getattr__(self, name: str) -> Callable[..., Question]:
         method = vars(self)[name] = functools.partial(self._call, name)
@@ -218,6 +219,7 @@ class Connection:
 
         self.round_trip_s = min(halfway - began, time.monotonic() - halfway, _ROUND_TRIP_MAX_S)
         self.node_id = answer.info.id
+        self._node.version = answer.info.version
         self.first_condition = enumerant(answer.condition)
         self.members_stamp = answer.membersStamp
         if roster.admits(self.place, answer.info.id, answer.info.incarnation, answer.cluster):

@@ -1,0 +1,150 @@
+//! Changes a topic's settings, its number of partitions, or both.
+//!
+//! Invariants: a request for both is tried as a whole before its first command is proposed, so only
+//! a failure or another request in between can leave it half done.
+
+use super::Api;
+use narad_base::faults::{self, refusal::refusal_to_wire_fault};
+use narad_base::lookup::resolve_topic;
+use narad_core::access::Operation;
+use narad_core::features::Feature;
+use narad_core::ids::TopicId;
+use narad_core::meta::{Command, MetaState, Setting, Topic, TopicSettings};
+use narad_shard::upkeep::describe::topic_view_from_metadata;
+use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::view::TopicView;
+
+const fn growth(topic: TopicId, partitions: u32) -> Command {
+    Command::GrowTopic {
+        topic,
+        partitions,
+        full: Vec::new(),
+        spreads: false,
+    }
+}
+
+fn keeps_missing_dead_letter(state: &MetaState, topic: &Topic, change: &[Setting]) -> bool {
+    state.is_dead_letter_topic_missing(topic) && !change.contains(&Setting::DeadLetter)
+}
+
+fn alteration(
+    state: &MetaState,
+    topic: &Topic,
+    settings: TopicSettings,
+    mut change: Vec<Setting>,
+) -> Command {
+    // Before the finalisation every topic has the default of a new setting. Naming that default
+    // changes nothing, and must not cost the way back.
+    change.retain(|setting| {
+        let is_waiting = setting
+            .feature()
+            .is_some_and(|feature| state.awaits_finalization(feature));
+        !is_waiting || settings.chosen().any(|chosen| chosen == *setting)
+    });
+
+    // `SetTopicSettings` is refused while the dead-letter topic is missing.
+    // `AlterWithoutDeadLetter` is not, but every member must know it.
+    let is_without_dead_letter = keeps_missing_dead_letter(state, topic, &change)
+        && state.all_members_support(Feature::AlterWithoutDeadLetter);
+    let topic = topic.id;
+
+    match is_without_dead_letter {
+        true => Command::AlterWithoutDeadLetter {
+            topic,
+            settings,
+            change,
+        },
+        false => Command::SetTopicSettings {
+            topic,
+            settings,
+            change,
+        },
+    }
+}
+
+impl Api {
+    /// Changes the topic settings listed in `change` to their values in `settings`, and increases
+    /// the number of partitions if that is given.
+    pub(crate) async fn alter_topic(
+        &self,
+        name: &str,
+        settings: TopicSettings,
+        change: Vec<Setting>,
+        partitions: Option<u32>,
+    ) -> Result<TopicView, WireFault> {
+        let _permit = self.enter(Operation::ChangeTopic, name).await?;
+        self.check_topic_settings(name, &settings).await?;
+        self.may_name(change.iter().copied()).await?;
+        if partitions.is_some() {
+            self.confirm_fan_out().await?;
+            self.may_still_change(name)?;
+        }
+
+        let topic = resolve_topic(self.ctx(), name).await?;
+        let state = self.ctx().applied_metadata();
+        let is_dead_letter_in_way = keeps_missing_dead_letter(&state, &topic, &change)
+            && !state.all_members_support(Feature::AlterWithoutDeadLetter);
+
+        // Growing cannot be undone, so it comes last, unless the new settings would forbid it.
+        let grows_first = settings.obstacle_to_growth().is_some();
+        let mut commands = Vec::new();
+        if !change.is_empty() {
+            commands.push(alteration(&state, &topic, settings, change));
+        }
+        commands.extend(partitions.map(|partitions| growth(topic.id, partitions)));
+        if grows_first {
+            commands.reverse();
+        }
+
+        self.change_all(commands).await.map_err(|fault| {
+            if is_dead_letter_in_way && fault.code == ErrorCode::Invalid {
+                return fault.hint(
+                    "create the dead-letter topic again, or in the same change name another or none: \
+                     --dead-letter TOPIC, or --dead-letter '' --max-deliveries 0",
+                );
+            }
+            fault
+        })?;
+
+        let state = self.ctx().applied_metadata();
+        let view = state
+            .topics
+            .get(&topic.id)
+            .map(|topic| self.redact_topic(topic_view_from_metadata(&state, topic)));
+        view.ok_or_else(|| faults::unknown_topic(name))
+    }
+
+    /// Increases a topic's partition count.
+    pub(crate) async fn grow_topic(
+        &self,
+        name: &str,
+        partitions: u32,
+    ) -> Result<TopicView, WireFault> {
+        self.alter_topic(name, TopicSettings::default(), Vec::new(), Some(partitions))
+            .await
+    }
+
+    /// Proposes the commands of one request, unless one of them would be refused.
+    async fn change_all(&self, commands: Vec<Command>) -> Result<(), WireFault> {
+        if commands.len() > 1 {
+            let with_quota = |command: &Command| self.with_partition_quota(command.clone());
+            let counted = Vec::from_iter(commands.iter().map(with_quota));
+            let mut refusal = self.ctx().applied_metadata().try_request(&counted).err();
+
+            // A finalisation can be refused too, so it comes before the first command.
+            for command in &commands {
+                if refusal.is_none() {
+                    refusal = self.finalize_for(command).await?;
+                }
+            }
+            if let Some(refusal) = refusal {
+                return Err(self.redact_refusal(refusal_to_wire_fault(&refusal)));
+            }
+        }
+
+        for command in commands {
+            self.change(command).await?;
+        }
+        Ok(())
+    }
+}
