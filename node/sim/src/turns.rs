@@ -2,7 +2,7 @@
 //! job goes roughly to the key with the fewest jobs in flight.
 //!
 //! That promise is about shares, so this model does not try every order of events. It plays each
-//! [case](CASES) with several seeds, and with workers that call one node or all three.
+//! of its cases with several seeds, and with workers that call one node or all three.
 //!
 //! Invariants: the checks know only which jobs the workers have started.
 
