@@ -27,6 +27,7 @@
 //! `wire/examples/work_queue.rs` is a whole program: produce, work, give back, replay.
 
 mod admin;
+mod altering;
 mod attempts;
 pub mod calls;
 mod children;

@@ -1,7 +1,8 @@
-//! `narad topic`: create, list, describe, alter.
+//! `narad topic`: create, list and describe.
 //!
 //! Invariants: statistics that no owner has reported are shown as unknown, not as zero.
 
+mod alter;
 mod args;
 mod children;
 mod existing;
@@ -23,24 +24,18 @@ use crate::error::{CliError, CliResult};
 use crate::remaining::RemainingRecordCounts;
 use crate::schedule;
 use crate::terminal::interrupt::Interrupt;
-use crate::terminal::output::{BufferedStdout, ProgressDisplay, wrap_text};
-use args::{TopicAlterArgs, TopicCreateArgs};
+use crate::terminal::output::{BufferedStdout, wrap_text};
+use args::TopicCreateArgs;
 use narad_core::defaults::DEDUP_WINDOW_MS;
-use narad_core::meta::Setting;
 use narad_core::plural::count_with_noun;
-use narad_core::release::Release;
 use narad_core::retention::UNDELETABLE_ACKED_WARN_BYTES;
 use narad_text::units;
-use narad_wire::client::{
-    FullTopicView, JobAction, PartitionView, Settings, TopicView, release_needed_for,
-};
+use narad_wire::client::{FullTopicView, JobAction, PartitionView, TopicView, release_needed_for};
 use narad_wire::error::{ErrorCode, code_name};
 use narad_wire::view::Count;
 use serde_json::json;
 use tables::{partitions_table, spread, topics_table};
 
-/// An older node takes new settings and new partitions only in two calls.
-const ALTER_AND_GROW_SINCE: Release = Release([0, 21, 0]);
 const ORDER_COST: &str =
     "by key: produce waits out a move's freeze, and fails while the key's owner is dead";
 
@@ -61,7 +56,7 @@ pub(crate) async fn run_topic_command(
         TopicCommand::Create(args) => create(session, *args, &mut out).await?,
         TopicCommand::List => list(session, &mut out).await?,
         TopicCommand::Describe { name } => describe_with_children(session, &name, &mut out).await?,
-        TopicCommand::Alter(args) => alter(session, *args, &mut out).await?,
+        TopicCommand::Alter(args) => alter::run_alter_command(session, *args, &mut out).await?,
         TopicCommand::Attach { name, parent, feed } => {
             let attached = session
                 .attach_child(&name, &feed.to_attach_request(parent))
@@ -233,78 +228,6 @@ fn created(topic: &TopicView, given: &[String], out: &mut BufferedStdout) -> Cli
         count_with_noun(topic.partitions.len(), "partition", "partitions"),
         spread(topic)
     ))
-}
-
-async fn send_alteration(
-    session: &CliSession,
-    name: &str,
-    partitions: Option<u32>,
-    settings: &Settings,
-    change: &[Setting],
-) -> CliResult<TopicView> {
-    Ok(match (partitions, change.is_empty()) {
-        (None, true) => {
-            let hint = "name a setting; narad topic alter --help lists them";
-            return Err(CliError::usage("nothing to change", hint));
-        }
-        (None, false) => session.alter_topic_with(name, settings, change).await?,
-        (Some(count), true) => session.grow_topic(name, count).await?,
-        (Some(count), false) if session.is_node_at_least(ALTER_AND_GROW_SINCE).await? => {
-            session
-                .alter_and_grow_topic(name, settings, change, count)
-                .await?
-        }
-        (Some(count), false) => {
-            // Add partitions last, because that cannot be undone.
-            session.alter_topic_with(name, settings, change).await?;
-            session.grow_topic(name, count).await?
-        }
-    })
-}
-
-async fn alter(session: &CliSession, args: TopicAlterArgs, out: &mut BufferedStdout) -> CliResult {
-    let (new_settings, changed_settings) = args.settings.named();
-    retention::refuse_unaccepted_data_loss(session, &args.name, &new_settings, args.accept_loss)
-        .await?;
-    if changed_settings.contains(&Setting::DedupWindowMs) && new_settings.dedup_window_ms == 0 {
-        ProgressDisplay::new(session.json).print_notice(
-            "a dedup window of 0 is the default of 5m; only records without ids are never dropped",
-        );
-    }
-
-    let stops_growth = new_settings.dedup_until_done || new_settings.key_max_leases > 0;
-    if stops_growth && args.partitions.is_some() {
-        return Err(CliError::usage(
-            "a topic with --dedup-until-done or --key-max-leases cannot grow",
-            "add the partitions first, in a command of its own",
-        ));
-    }
-
-    let sending = send_alteration(
-        session,
-        &args.name,
-        args.partitions,
-        &new_settings,
-        &changed_settings,
-    );
-    let topic = noting_finalization(session, release_needed_for(&new_settings), sending).await?;
-    if let Some(partitions) = args.partitions {
-        ProgressDisplay::new(session.json).print_notice(&format!(
-            "keys will hash over {partitions} partitions; stored records stay where they are, and a repeat of one with a dedup id may be stored once more"
-        ));
-    }
-
-    warn(&topic);
-    if session.json {
-        return out.write_json_line(&FullTopicView::from(topic));
-    }
-    out.write_line(format_args!("topic {} is changed", topic.name))?;
-    out.write_line(format_args!(
-        "partitions  {}: {}",
-        topic.partitions.len(),
-        spread(&topic)
-    ))?;
-    settings(&topic, out)
 }
 
 /// Refuses a partition that the topic does not have.

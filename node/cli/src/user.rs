@@ -260,7 +260,7 @@ async fn carry_out(session: &CliSession, command: UserCommand) -> CliResult {
 
             let mut text = format!("user {name} is deleted");
             if !schedules.is_empty() {
-                text += "\nthese schedules store no more jobs until another user sets them: ";
+                text += "\nthese schedules need the grants of that name, so set them as another user or delete them: ";
                 text += &schedules.join(", ");
             }
             (json!({ "deleted": name, "schedules": schedules }), text)

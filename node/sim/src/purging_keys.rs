@@ -7,7 +7,7 @@
 
 use crate::hash::Hash128;
 use crate::keyed::{Event, KeyedPartition, SCENARIOS, TICK_MS};
-use crate::search::explore_by;
+use crate::search::{Successors, explore_by};
 use narad_core::ids::{Offset, WallMs};
 use narad_core::leases::{Arrival, DeliveryPolicy, KeyHash, KeyPurgeStep, KeySummary, Settle};
 
@@ -159,38 +159,29 @@ impl State {
     }
 
     fn next(&self) -> Vec<Self> {
-        let mut all = Vec::new();
-        let mut add = |action: &dyn Fn(&mut Self)| {
-            let mut next = self.clone();
-            action(&mut next);
-            all.push(next);
-        };
+        let mut all = Successors::of(self);
 
-        match &self.phase {
-            Phase::NotBegun => add(&Self::begin),
-            Phase::Planning(cursor) => {
-                add(&|state| state.plan(*cursor, 1));
-                add(&|state| state.plan(*cursor, 3));
-            }
-            Phase::Reading(step) => add(&|state| state.finish(step.clone())),
-            Phase::Answered | Phase::Lost => {}
+        all.offer(self.phase == Phase::NotBegun, Self::begin);
+        if let Phase::Planning(cursor) = self.phase {
+            all.offer(true, |next| next.plan(cursor, 1));
+            all.offer(true, |next| next.plan(cursor, 3));
+        }
+        if let Phase::Reading(step) = &self.phase {
+            all.offer(true, |next| next.finish(step.clone()));
         }
 
-        if self.partition.log.len() < KEYS.len() && self.phase != Phase::NotBegun {
-            add(&|state| state.produce(false));
-        }
-        if self.consumes < CONSUMES {
-            add(&Self::consume);
-        }
-        for lease in (0..self.partition.leases.len()).filter(|_| !self.has_settled) {
+        let may_produce = self.partition.log.len() < KEYS.len() && self.phase != Phase::NotBegun;
+        all.offer(may_produce, |next| next.produce(false));
+        all.offer(self.consumes < CONSUMES, Self::consume);
+        for lease in 0..self.partition.leases.len() {
             for how in OPERATIONS {
-                add(&|state| state.settle(lease, how));
+                all.offer(!self.has_settled, |next| next.settle(lease, how));
             }
         }
         for event in &self.partition.events {
-            add(&|state| state.take(*event));
+            all.offer(true, |next| next.take(*event));
         }
-        all
+        all.into_vec()
     }
 
     fn broken(&self) -> Option<&'static str> {

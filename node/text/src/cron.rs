@@ -192,6 +192,10 @@ fn find_zone(name: &str) -> Result<TimeZone, String> {
 fn advice_for_dialect(fields: &[&str]) -> Option<String> {
     let (first, rest) = fields.split_first()?;
     let variable = first.split_once('=');
+    let is_command = |sixth: &&str| {
+        let is_weekday = sixth.starts_with(|c: char| c.is_ascii_digit() || "*?".contains(c));
+        !is_weekday && !is_classic(sixth, WEEKDAYS)
+    };
     let without_marks = |fields: &[&str]| fields.join(" ").replace('?', "*");
 
     Some(if let Some(("CRON_TZ" | "TZ", zone)) = variable {
@@ -206,9 +210,14 @@ fn advice_for_dialect(fields: &[&str]) -> Option<String> {
     } else if first.starts_with('@') {
         let names = Vec::from_iter(NICKNAMES.map(|(name, _)| name)).join(", ");
         format!("write five fields, or one of {names} by itself")
+    } else if fields.get(5).is_some_and(is_command) {
+        format!(
+            "leave the command out, and write {:?}; a worker of the topic runs the job",
+            fields[..5].join(" ")
+        )
     } else if matches!(fields.len(), 6 | 7) {
         format!(
-            "a cron expression has five fields, and no seconds, year or command. If the first here is the second, write {:?}, and check the weekday: Sunday is 0 or 7. For runs within a minute, use an interval, as in --every 10s",
+            "a cron expression has five fields, and no seconds or year. If the first here is the second, write {:?}, and check the weekday: Sunday is 0 or 7. For runs within a minute, use an interval, as in --every 10s",
             without_marks(&fields[1..6])
         )
     } else if fields.len() == 5 && fields.contains(&"?") {
@@ -428,6 +437,7 @@ mod tests {
                 r#"write "30 2 * * 2", and check the weekday"#,
             ),
             ("CRON_TZ=Asia/Tokyo 0 9 * * *", "--zone Asia/Tokyo"),
+            ("0 5 * * * /bin/job -v", r#"write "0 5 * * *""#),
             ("@every 90s", "--every 90s"),
             ("@reboot", "five fields"),
             ("0 0 L * *", "day of the month"),

@@ -43,13 +43,14 @@ class Altering(Case):
 
         self.assertEqual((len(altered.partitions), altered.settings.keyMaxLeases), (9, 2))
 
-    async def test_an_older_node_grows_first_and_then_alters(self):
+    async def test_an_older_node_grows_last_unless_a_setting_would_forbid_that(self):
         node = OldNode("0.20.0")
         client = await self.connect_to_mock(node)
 
+        await client.alter_topic("known", partitions=8, fair=True)
         await client.alter_topic("known", partitions=9, key_max_leases=2)
 
-        self.assertEqual(node.changes, ["grow", "alter"])
+        self.assertEqual(node.changes, ["alter", "grow", "grow", "alter"])
 
     async def test_a_node_that_does_not_know_a_setting_creates_nothing(self):
         node = OldNode("0.19.0")

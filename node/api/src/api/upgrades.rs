@@ -15,6 +15,9 @@ use narad_wire::convert::trouble_of;
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::runtime::Glommio;
 
+/// The first release that asks every member before it finalises.
+const PROBES_SINCE: Release = Release([0, 21, 0]);
+
 impl Api {
     /// Whether a member may be stopped now.
     pub(crate) async fn can_stop(&self, id: &NodeId) -> Result<CanStopView, WireFault> {
@@ -128,7 +131,17 @@ impl Api {
 
         let reasons = reasons.join("; ");
         let message = format!("the upgrade to {release} cannot be finalised now: {reasons}");
-        Err(WireFault::new(ErrorCode::Unavailable, message)
+
+        // Clients take `unavailable` to another node, and an older one would finalise unchecked.
+        let has_older_member = state
+            .members
+            .values()
+            .any(|member| Release::of_version(&member.version) < PROBES_SINCE);
+        let code = match has_older_member {
+            true => ErrorCode::Refused,
+            false => ErrorCode::Unavailable,
+        };
+        Err(WireFault::new(code, message)
             .hint("nothing was changed; try again once every member runs"))
     }
 }

@@ -43,13 +43,44 @@ pub fn warn_of_misspelt_variables() {
     let all = of_flags.chain([FINALIZE_VARIABLE, FORMAT_VARIABLE, LEVELS_VARIABLE]);
     let known = Vec::from_iter(all.filter_map(|name| name.strip_prefix(PREFIX)));
 
-    for (name, value) in std::env::vars_os() {
-        if let Some(given) = name.to_str().and_then(|name| name.strip_prefix(PREFIX))
-            && !value.is_empty()
-            && !known.contains(&given)
-            && let Some(meant) = closest_known_name(given, known.iter().copied())
-        {
-            tracing::warn!("{PREFIX}{given} is not read; did you mean {PREFIX}{meant}?");
+    let set = std::env::vars_os().filter(|(_, value)| !value.is_empty());
+    for name in set.filter_map(|(name, _)| name.into_string().ok()) {
+        if let Some(meant) = meant_variable(&name, &known) {
+            tracing::warn!("{name} is not read; did you mean {PREFIX}{meant}?");
         }
+    }
+}
+
+/// `known` has the names without their prefix.
+fn meant_variable<'a>(name: &str, known: &[&'a str]) -> Option<&'a str> {
+    let in_capitals = name.to_ascii_uppercase();
+    let given = in_capitals.strip_prefix(PREFIX)?;
+    if in_capitals == name && known.contains(&given) {
+        return None;
+    }
+
+    // Whoever guesses this one wrong loses the way back, so any word for it counts.
+    match given.contains("FINALI") {
+        true => FINALIZE_VARIABLE.strip_prefix(PREFIX),
+        false => closest_known_name(given, known.iter().copied()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_guess_at_the_variable_for_finalising_is_recognised() {
+        let meant = |name| meant_variable(name, &["FINALIZE", "MEMORY"]);
+
+        for guess in [
+            "NARAD_FINALIZATION",
+            "NARAD_AUTO_FINALIZE",
+            "narad_finalize",
+        ] {
+            assert_eq!(meant(guess), Some("FINALIZE"), "{guess}");
+        }
+        assert_eq!(meant("NARAD_FINALIZE"), None);
     }
 }

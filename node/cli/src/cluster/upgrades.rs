@@ -115,7 +115,7 @@ pub(crate) async fn noting_finalization<T>(
     let outcome = request.await;
     if was_open && let Some(oldest) = oldest_release().await.filter(|oldest| *oldest >= needed) {
         let notice =
-            format!("this has finalised the cluster: nodes need release {oldest} or later");
+            format!("this has finalised the upgrade to {oldest}: nodes need that release or later");
         ProgressDisplay::new(session.json).print_notice(&notice);
     }
     outcome

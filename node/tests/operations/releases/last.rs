@@ -120,6 +120,8 @@ fn an_old_node_alters_and_grows_a_topic_and_lists_all_schedules() {
     crate::run(&old, "topic create t --partitions 1");
 
     let altered = crate::run(&old, "topic alter t --delete-acked --partitions 2");
+    let shrunk = crate::fails(&old, &crate::words("topic alter t --fair --partitions 1"));
+    assert!(!shrunk.contains("finalised"), "{shrunk}");
     let set = crate::narad(&old, &crate::words("schedule set t s --every 1h")).output();
 
     crate::says(&altered, &["partitions  2"]);
@@ -129,6 +131,23 @@ fn an_old_node_alters_and_grows_a_topic_and_lists_all_schedules() {
         &crate::run(&old, "cluster members"),
         &["back to release 0.20.0"],
     );
+}
+
+#[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
+fn no_client_takes_a_refused_finalisation_to_an_old_node() {
+    let mut cluster = mixed_pair("mixed-finalize", LAST, "n1");
+    let new = cluster.nodes[1].addr();
+    crate::run(&new, "topic create t --partitions 1");
+    cluster.add("n3", &[&format!("--join={new}")]);
+    cluster.node("n3").start_ready();
+    cluster.node("n3").kill();
+
+    // An election may come first, and a slow machine may mark the node dead.
+    crate::support::wait_for("the node is named", || {
+        let said = crate::fails(&new, &crate::words("schedule set t s --every 1h"));
+        said.contains("n3").then_some(())
+    });
 }
 
 #[test]

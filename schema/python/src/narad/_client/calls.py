@@ -46,7 +46,7 @@ from .follow import PLAIN_WAIT_MAX_MS
 from .listing import JobState, read_found_jobs, read_jobs, read_keys, schema_state
 from .schedules import ScheduleCalls
 from .sender import Unsettled
-from .settings import Rules, Setting, check_node_knows, has_max_rate, log_warnings, setting_fields
+from .settings import Rules, Setting, check_node_knows, has_max_rate, log_warnings, must_grow_first, setting_fields
 
 JobAction = Literal["giveBack", "deadLetter", "discard"]
 Cancelled = Literal["waiting", "running"]
@@ -318,7 +318,7 @@ class Calls(ScheduleCalls):
     async def alter_topic(self, /, topic: str, *, partitions: int | None = None, **settings: Setting) -> Topic:
         """Changes these settings and leaves the others. With `partitions` it grows, and keys hash over all of them.
 
-        A call that is refused changes nothing, except at a node before 0.21.0, which may have added the partitions.
+        A call that is refused changes nothing, except at a node before 0.21.0, which may have done a part.
         Unlike the command line, it does not ask before a lower retention or `feed_only` discards records.
         `describe_topic` says what a retention would delete.
         """
@@ -337,17 +337,25 @@ class Calls(ScheduleCalls):
         return await self._call(send, _read_topic)
 
     async def _alter_and_grow(self, topic: str, fields: Fields, partitions: int) -> Topic:
-        if fields:
-            send = _if_known(fields, lambda node: node.alterAndGrowTopic(topic, fields, list(fields), partitions))
-            try:
-                return await self._call(send, _read_topic)
-            except NaradError as error:
-                if error._local_cause is not LocalCause.TOO_OLD:
-                    raise
+        if not fields:
+            return await self._grow(topic, partitions)
 
-        # An older node takes two calls. A topic with `dedup_until_done` or `key_max_leases` could not grow afterwards.
-        grown = await self._call(lambda node: node.growTopic(topic, partitions), _read_topic)
-        return await self._alter(topic, fields) if fields else grown
+        send = _if_known(fields, lambda node: node.alterAndGrowTopic(topic, fields, list(fields), partitions))
+        try:
+            return await self._call(send, _read_topic)
+        except NaradError as error:
+            if error._local_cause is not LocalCause.TOO_OLD:
+                raise
+
+        # An older node takes two calls.
+        if must_grow_first(await self.describe_topic(topic), fields, partitions):
+            await self._grow(topic, partitions)
+            return await self._alter(topic, fields)
+        await self._alter(topic, fields)
+        return await self._grow(topic, partitions)
+
+    async def _grow(self, topic: str, partitions: int) -> Topic:
+        return await self._call(lambda node: node.growTopic(topic, partitions), _read_topic)
 
     async def describe_topic(self, topic: str, *, retention_ms: Millis = 0, retention_bytes: int = 0) -> Topic:
         """Its settings, and its partitions with owners and offsets.

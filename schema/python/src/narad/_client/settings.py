@@ -110,6 +110,14 @@ def check_node_knows(version: str, settings: Fields) -> None:
             raise NaradError("unsupported", message, "nothing was changed; upgrade all nodes first")
 
 
+def must_grow_first(topic: Topic, settings: Fields, partitions: int) -> bool:
+    """Adding partitions cannot be undone, so it comes last, unless it would be refused then or already now."""
+    current = topic.settings
+    is_bound_now = current.ordered or current.dedupUntilDone or current.keyMaxLeases
+    is_bound_then = settings.get("dedupUntilDone") or settings.get("keyMaxLeases")
+    return bool(is_bound_now or is_bound_then) or partitions < len(topic.partitions)
+
+
 def log_warnings(topic: Topic) -> None:
     for warning in topic.warnings:
         log(logging.WARNING, "topic %s: %s", topic.name, warning)

@@ -1,0 +1,109 @@
+//! `narad topic alter`.
+
+use super::args::TopicAlterArgs;
+use super::tables::spread;
+use super::{retention, settings, warn};
+use crate::cluster::noting_finalization;
+use crate::connect::CliSession;
+use crate::error::{CliError, CliResult};
+use crate::terminal::output::{BufferedStdout, ProgressDisplay};
+use narad_core::defaults::PARTITIONS_MAX;
+use narad_core::meta::{Setting, TopicSettings};
+use narad_core::release::Release;
+use narad_wire::client::{FullTopicView, Settings, TopicView, release_needed_for};
+use narad_wire::convert::settings_from_view;
+
+/// An older node takes new settings and new partitions only in two calls.
+const ALTER_AND_GROW_SINCE: Release = Release([0, 21, 0]);
+
+/// Whether a node is sure to refuse so many partitions, even after the settings in `change`.
+fn is_growth_refused(topic: &TopicView, change: &[Setting], partitions: u32) -> bool {
+    let mut kept = settings_from_view(&topic.all_settings).unwrap_or_default();
+    for setting in change {
+        kept.adopt(*setting, &TopicSettings::default());
+    }
+
+    let count = topic.partitions.len() as u32;
+    let is_bound = kept.obstacle_to_growth().is_some() && partitions != count;
+    is_bound || !(count..=PARTITIONS_MAX).contains(&partitions)
+}
+
+async fn send_alteration(
+    session: &CliSession,
+    name: &str,
+    partitions: Option<u32>,
+    settings: &Settings,
+    change: &[Setting],
+) -> CliResult<TopicView> {
+    Ok(match (partitions, change.is_empty()) {
+        (None, true) => {
+            let hint = "name a setting; narad topic alter --help lists them";
+            return Err(CliError::usage("nothing to change", hint));
+        }
+        (None, false) => session.alter_topic_with(name, settings, change).await?,
+        (Some(count), true) => session.grow_topic(name, count).await?,
+        (Some(count), false) if session.is_node_at_least(ALTER_AND_GROW_SINCE).await? => {
+            session
+                .alter_and_grow_topic(name, settings, change, count)
+                .await?
+        }
+        (Some(count), false) => {
+            // Adding partitions cannot be undone, so it comes last, unless it would be refused.
+            let topic = session.locate(name).await?.topic;
+            if is_growth_refused(&topic, change, count) {
+                session.grow_topic(name, count).await?;
+            }
+            session.alter_topic_with(name, settings, change).await?;
+            session.grow_topic(name, count).await?
+        }
+    })
+}
+
+pub(super) async fn run_alter_command(
+    session: &CliSession,
+    args: TopicAlterArgs,
+    out: &mut BufferedStdout,
+) -> CliResult {
+    let (new_settings, changed_settings) = args.settings.named();
+    retention::refuse_unaccepted_data_loss(session, &args.name, &new_settings, args.accept_loss)
+        .await?;
+    if changed_settings.contains(&Setting::DedupWindowMs) && new_settings.dedup_window_ms == 0 {
+        ProgressDisplay::new(session.json).print_notice(
+            "a dedup window of 0 is the default of 5m; only records without ids are never dropped",
+        );
+    }
+
+    let stops_growth = new_settings.dedup_until_done || new_settings.key_max_leases > 0;
+    if stops_growth && args.partitions.is_some() {
+        return Err(CliError::usage(
+            "a topic with --dedup-until-done or --key-max-leases cannot grow",
+            "add the partitions first, in a command of its own",
+        ));
+    }
+
+    let sending = send_alteration(
+        session,
+        &args.name,
+        args.partitions,
+        &new_settings,
+        &changed_settings,
+    );
+    let topic = noting_finalization(session, release_needed_for(&new_settings), sending).await?;
+    if let Some(partitions) = args.partitions {
+        ProgressDisplay::new(session.json).print_notice(&format!(
+            "keys will hash over {partitions} partitions; stored records stay where they are, and a repeat of one with a dedup id may be stored once more"
+        ));
+    }
+
+    warn(&topic);
+    if session.json {
+        return out.write_json_line(&FullTopicView::from(topic));
+    }
+    out.write_line(format_args!("topic {} is changed", topic.name))?;
+    out.write_line(format_args!(
+        "partitions  {}: {}",
+        topic.partitions.len(),
+        spread(&topic)
+    ))?;
+    settings(&topic, out)
+}
