@@ -1,7 +1,8 @@
 """Creating and altering topics: a call that fails leaves nothing half done."""
 
-import narad
 from support import Case
+
+import narad
 
 
 class OldNode(narad.schema.Node.Server):
