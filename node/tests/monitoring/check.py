@@ -145,6 +145,7 @@ def node_dies() -> None:
     fires("NodeDown", instance=n3.http)
     fires("MemberDead", job="narad")
     fires("ScheduleOverdue", job="narad")
+    fires("ScheduleRunSkipped", job="narad")
     fires("MoveStuck", instance=n1.http, reason="target_dead")
     fires("DrainStuck", node="n1", reason="paused")
     red = "Critical alerts", "Nodes down", "Dead members", "Stuck moves and drains"
