@@ -2,10 +2,12 @@
 
 import asyncio
 import contextlib
+import functools
 import os
 import signal
 import socket
 import sys
+import tempfile
 import unittest
 from collections.abc import Callable
 from pathlib import Path
@@ -168,6 +170,23 @@ class Relay:
         if what == "calls":
             self.ended += 1
             sink.close()
+
+
+@functools.cache
+def schema_before(method: str):
+    """Also returns the parser, which the schema needs for as long as it is used."""
+    parser = capnp.SchemaParser()
+    with tempfile.TemporaryDirectory() as directory:
+        for file in Path(narad.__file__).parent.glob("*.capnp"):
+            head, found, tail = file.read_text().partition(f"  {method} @")
+            Path(directory, file.name).write_text(head + tail[tail.index("\n}") :] if found else head)
+        return parser.load(f"{directory}/client.capnp"), parser
+
+
+def server_before(method: str):
+    """The base of a mock that knows neither this method nor the later ones, as an older release."""
+    schema, _ = schema_before(method)
+    return schema.Node.Server
 
 
 class Case(unittest.IsolatedAsyncioTestCase):

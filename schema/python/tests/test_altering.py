@@ -1,11 +1,11 @@
 """Creating and altering topics: a call that fails leaves nothing half done."""
 
-from support import Case
+from support import Case, server_before
 
 import narad
 
 
-class OldNode(narad.schema.Node.Server):
+class OldNode(server_before("alterAndGrowTopic")):
     """Has the topic `known`, and notes the calls that would change something."""
 
     def __init__(self, version):

@@ -3,15 +3,12 @@
 import asyncio
 import copy
 import pickle
-import tempfile
 import time
 import unittest
 from datetime import datetime, timedelta, timezone
-from pathlib import Path
 from types import SimpleNamespace
 
-import capnp
-from support import Case, numbered
+from support import Case, numbered, server_before
 
 import narad
 from narad import ProduceError, Record
@@ -170,14 +167,9 @@ class Extras(Case):
         self.assertEqual((type(expiring), expiring.records, expiring.notDue), (narad.Expiring, 3, 1))
 
     async def test_an_old_node_fails_only_the_calls_with_extras(self):
-        parser, stored = capnp.SchemaParser(), []
-        with tempfile.TemporaryDirectory() as directory:
-            for file in Path(narad.__file__).parent.glob("*.capnp"):
-                head, found, tail = file.read_text().partition("  produceFull @")
-                Path(directory, file.name).write_text(head + tail[tail.index("\n}") :] if found else head)
-            old = parser.load(f"{directory}/client.capnp")
+        stored = []
 
-        class OldNode(old.Node.Server):
+        class OldNode(server_before("produceFull")):
             async def info(self, **_):
                 pass
 

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from support import Case
+from support import Case, server_before
 
 import narad
 
@@ -32,7 +32,7 @@ class Mock(narad.schema.Node.Server):
         context.results.unreached = [{"node": "n2", "reason": "it is dead"}]
 
 
-class Older(narad.schema.Node.Server):
+class Older(server_before("listKeys")):
     async def info(self, **_):
         pass
 
