@@ -4,12 +4,12 @@
 //! a failure or another request in between can leave it half done.
 
 use super::Api;
-use narad_base::faults::{self, refusal::refusal_to_wire_fault};
+use narad_base::faults;
 use narad_base::lookup::resolve_topic;
 use narad_core::access::Operation;
 use narad_core::features::Feature;
 use narad_core::ids::TopicId;
-use narad_core::meta::{Command, MetaState, Setting, Topic, TopicSettings};
+use narad_core::meta::{Command, MetaState, Refusal, Reply, Setting, Topic, TopicSettings};
 use narad_shard::upkeep::describe::topic_view_from_metadata;
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::TopicView;
@@ -126,25 +126,32 @@ impl Api {
 
     /// Proposes the commands of one request, unless one of them would be refused.
     async fn change_all(&self, commands: Vec<Command>) -> Result<(), WireFault> {
-        if commands.len() > 1 {
-            let with_quota = |command: &Command| self.with_partition_quota(command.clone());
-            let counted = Vec::from_iter(commands.iter().map(with_quota));
-            let mut refusal = self.ctx().applied_metadata().try_request(&counted).err();
-
-            // A finalisation can be refused too, so it comes before the first command.
-            for command in &commands {
-                if refusal.is_none() {
-                    refusal = self.finalize_for(command).await?;
-                }
-            }
-            if let Some(refusal) = refusal {
-                return Err(self.redact_refusal(refusal_to_wire_fault(&refusal)));
-            }
+        if commands.len() > 1
+            && let Some(refusal) = self.prepare_request(&commands).await?
+        {
+            return self.done(Reply::Refused { refusal }).map(drop);
         }
 
         for command in commands {
             self.change(command).await?;
         }
         Ok(())
+    }
+
+    /// Returns the refusal that one of the commands would get. Otherwise it finalises the upgrade
+    /// if they need that, since a finalisation can be refused too.
+    async fn prepare_request(&self, commands: &[Command]) -> Result<Option<Refusal>, WireFault> {
+        let with_quota = |command: &Command| self.with_partition_quota(command.clone());
+        let counted = Vec::from_iter(commands.iter().map(with_quota));
+        if let Err(refusal) = self.ctx().applied_metadata().try_request(&counted) {
+            return Ok(Some(refusal));
+        }
+
+        for command in commands {
+            if let Some(refusal) = self.finalize_for(command).await? {
+                return Ok(Some(refusal));
+            }
+        }
+        Ok(None)
     }
 }

@@ -59,7 +59,7 @@ fn meant_variable<'a>(name: &str, known: &[&'a str]) -> Option<&'a str> {
         return None;
     }
 
-    // Whoever guesses this one wrong loses the way back, so any word for it counts.
+    // A wrong name for `NARAD_FINALIZE` can cost the way back, so any form of the word counts.
     match given.contains("FINALI") {
         true => FINALIZE_VARIABLE.strip_prefix(PREFIX),
         false => closest_known_name(given, known.iter().copied()),
