@@ -14,7 +14,7 @@ import capnp
 
 import narad
 from narad import _records, _views
-from narad._connection.roster import read_members
+from narad._connection.known_nodes import read_members
 from narad._protocol.frames import Frames
 from narad._protocol.session import MALFORMED, Failure, Session
 
@@ -94,7 +94,7 @@ def one_round(seed):
     """Returns how each question has ended: "read", "malformed" or "failed"."""
     draw, session = random.Random(seed), opened()
     if draw.random() < 0.1:
-        session.guest = bytes
+        session.forward_to_bridge = bytes
     questions = [(method, session.call(method, (), {})) for method in draw.sample(list(CALLS), 3)]
     messages = [answer(question, method, first_words=draw.choice([1, 8, 1_024])) for method, question in questions]
     if draw.random() < 0.3:

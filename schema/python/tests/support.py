@@ -277,8 +277,8 @@ class Case(unittest.IsolatedAsyncioTestCase):
     def hide_members(self):
         """The test's clients learn no other way to the cluster, and make no calls of their own."""
         patch = mock.patch.object(narad._connection.connection.Connection, "watch_members")
-        owners = mock.patch.object(narad._client.owners.OwnerLines, "reach", return_value=None)
-        for one in patch, owners, mock.patch.object(narad._connection.roster.Roster, "learn"):
+        owners = mock.patch.object(narad._client.owners.ChannelPool, "channel_to", return_value=None)
+        for one in patch, owners, mock.patch.object(narad._connection.known_nodes.KnownNodes, "update"):
             one.start()
             self.addCleanup(one.stop)
 

@@ -11,7 +11,7 @@ from unittest import mock
 from support import Case, numbered, until
 
 import narad
-from narad._worker.window import Window
+from narad._worker.window import PrefetchWindow
 from narad._worker.worker import Worker
 
 
@@ -32,12 +32,12 @@ class Sizes(unittest.TestCase):
         short = [(1, 0.0, 256, 256), (1, 0.0009, 11, 11), (10, 0.005, 19, 21), (2_000, 0.001, 256, 256)]
         slow = [(1, 0.011, 0, 0), (10, 0.03, 0, 0), (100, 0.1, 0, 0), (300, 60.0, 0, 0)]
         for slots, job_s, least, most in short + slow:
-            for size in self.sizes(Window(slots, 256), job_s, 50 if slots > 10 else 500):
+            for size in self.sizes(PrefetchWindow(slots, 256), job_s, 50 if slots > 10 else 500):
                 self.assertTrue(least <= size <= most, (slots, job_s, size))
-        self.assertEqual(self.sizes(Window(1, 0), 0.0, 500), (0, 0))
+        self.assertEqual(self.sizes(PrefetchWindow(1, 0), 0.0, 500), (0, 0))
 
     def test_it_closes_for_a_slow_job_and_for_retries_and_opens_again(self):
-        window = Window(1, 256)
+        window = PrefetchWindow(1, 256)
         self.assertEqual(self.sizes(window, 0.0, 32)[0], 0)
         self.assertEqual(self.sizes(window, 0.0, 10)[1], 10)
 
@@ -66,7 +66,7 @@ class Ahead(Case):
         self.patch("narad._worker.jobs._AHEAD_HOLD_S", 60)  # a busy machine must not look like a slow job
         self.patch("narad._worker.worker.ACK_WAIT_S", 60)  # each tick of this timer would be counted
         await self.client.produce(self.topic, numbered(5_000))
-        with mock.patch.object(Worker, "look", autospec=True, side_effect=Worker.look) as looks:
+        with mock.patch.object(Worker, "advance", autospec=True, side_effect=Worker.advance) as looks:
             with narad.BlockingClient(self.servers) as client:
                 client.work(self.topic, handle, concurrency=10, time_limit=timedelta(hours=1), stop=stop)
 
@@ -87,7 +87,7 @@ class Ahead(Case):
 
         held, runs, stop = [], [], asyncio.Event()
         await self.client.produce(self.topic, numbered(1_000))
-        with mock.patch.object(Worker, "look", autospec=True, side_effect=Worker.look) as looks:
+        with mock.patch.object(Worker, "advance", autospec=True, side_effect=Worker.advance) as looks:
             await self.client.work(self.topic, handle, stop=stop)
 
         # A poll can overtake a record that is on its way back.

@@ -187,18 +187,18 @@ class Idle(Case):
         for _ in range(3):
             at_it.produce(self.topic, records)
             await beside_it.produce(self.topic, records)
-        self.patch("narad._client.spread._MAX_AGE_S", 3_600)
-        self.patch("narad._client.spread._CALM_MAX_AGE_S", 3_600)
+        self.patch("narad._client.produce_router._MAX_AGE_S", 3_600)
+        self.patch("narad._client.produce_router._STABLE_MAX_AGE_S", 3_600)
 
         await run(CLUSTER, "pause", away.id)
         try:
-            await until(lambda: beside_it._line.roster.dead)
-            await until(lambda: at_it._lender.client._line.node_id != away.id)
+            await until(lambda: beside_it._channel.known_nodes.dead)
+            await until(lambda: at_it._executor.client._channel.node_id != away.id)
 
             # Its new node may hear of the death later, and until then lists the old one as alive.
-            roster = at_it._lender.client._line.roster
-            with mock.patch.object(roster, "learn", wraps=roster.learn) as learn:
-                await until(lambda: learn.called and roster.dead)
+            known_nodes = at_it._executor.client._channel.known_nodes
+            with mock.patch.object(known_nodes, "update", wraps=known_nodes.update) as learn:
+                await until(lambda: learn.called and known_nodes.dead)
 
             for _ in range(3):
                 at_it.produce(self.topic, records)
@@ -207,4 +207,4 @@ class Idle(Case):
             await run(CLUSTER, "resume", away.id)
             while {member.status for member in await beside_it.members()} != {"alive"}:
                 await asyncio.sleep(0.2)
-        self.assertEqual((at_it._lender.client.repeated, beside_it.repeated), ({}, {}))
+        self.assertEqual((at_it._executor.client.repeated, beside_it.repeated), ({}, {}))

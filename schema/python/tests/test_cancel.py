@@ -11,7 +11,7 @@ import warnings
 from support import HOSTED, PROGRAMS, Case, interrupted, numbered, until
 
 import narad
-from narad._connection.channel import Channel
+from narad._connection.transport import Transport
 
 
 class Cancels(Case):
@@ -41,7 +41,7 @@ class Cancels(Case):
         for _ in range(3):
             await self.cancel_with_the_answer_on_its_way(relay, client)
             relay.pass_answers()
-            await until(client._line.is_at_rest)
+            await until(client._channel.is_idle)
         await self.expect_first_delivery()
 
     async def test_a_client_that_ends_before_the_late_answer(self):
@@ -81,14 +81,14 @@ class Cancels(Case):
             return frame.f_code is not narad.BlockingClient.consume.__code__ and not next(lines)
 
         self.hide_members()
-        self.patch("narad._blocking.lender._CROWDED_S", 0)
-        self.patch("narad._blocking.lender._STUCK_S", 0.05)
+        self.patch("narad._blocking.executor._CONTENDED_S", 0)
+        self.patch("narad._blocking.executor._STUCK_S", 0.05)
         self.patch("narad._blocking.client._GIVE_BACK_S", 60)
         warnings.filterwarnings("ignore", "coroutine .* was never awaited")
         with narad.BlockingClient(self.servers) as plain:
             # The call stays on its thread, or passes to the event loop.
             for borrowed_s in 60, 0:
-                self.patch("narad._connection.channel.BORROWED_WAIT_S", borrowed_s)
+                self.patch("narad._connection.transport.INLINE_WAIT_S", borrowed_s)
                 for line in itertools.count(0, 5):
                     plain.produce(self.topic, numbered(1))
                     lines = itertools.count(-line)
@@ -102,17 +102,17 @@ class Cancels(Case):
 
     async def test_signals_while_a_blocking_call_waits_on_its_own_thread(self):
         def interrupt():
-            select.select([channel._socket], [], [], 60)  # the answer has come
+            select.select([transport._socket], [], [], 60)  # the answer has come
             raise KeyboardInterrupt
 
         self.hide_members()
-        self.patch("narad._blocking.lender._CROWDED_S", 0)
+        self.patch("narad._blocking.executor._CONTENDED_S", 0)
         await self.client.produce(self.topic, numbered(1))
         with narad.BlockingClient(self.servers) as plain:
             for _ in range(3):
                 plain.info()
-                channel = plain._lender.client._line._connection.channel
-                is_waiting = interrupted(lambda frame: frame.f_code is Channel.wait_here.__code__, interrupt)
+                transport = plain._executor.client._channel._connection.transport
+                is_waiting = interrupted(lambda frame: frame.f_code is Transport.wait_inline.__code__, interrupt)
                 with self.assertRaises(KeyboardInterrupt), is_waiting:
                     plain.consume(self.topic, wait_ms=60_000)
         await self.expect_first_delivery()

@@ -44,7 +44,7 @@ class Records(Case):
 
     async def test_tasks_share_a_call_but_no_errors(self) -> None:
         records = [Record("text"), Record(b"x", time_ms=1 << 60), Record(b"cancelled"), *numbered(200)]
-        await self.client._here().spread.owner_for(self.topic, [])  # the first lookup of the owners
+        await self.client._current_state().produce_router.choose_owner(self.topic, [])  # the first lookup of the owners
         with mock.patch.object(self.client, "_attempt", wraps=self.client._attempt) as calls:
             tasks = [asyncio.create_task(self.client.produce(self.topic, [one])) for one in records]
             await asyncio.sleep(0)
@@ -64,7 +64,9 @@ class Records(Case):
     async def test_threads_share_calls(self) -> None:
         records = numbered(320)
         with narad.BlockingClient(self.servers) as client, ThreadPoolExecutor(16) as threads:
-            with mock.patch.object(client._lender.client, "_attempt", wraps=client._lender.client._attempt) as calls:
+            with mock.patch.object(
+                client._executor.client, "_attempt", wraps=client._executor.client._attempt
+            ) as calls:
                 placed = list(threads.map(lambda one: client.produce(self.topic, [one])[0], records))
             log = {one.offset: one.record.value for one in client.replay(self.topic, 0)}
             client.produce(self.topic, (one.record for one in client.replay(self.topic, 0)))
@@ -216,7 +218,7 @@ class BrokenConnections(Case):
         port = int(await run(CLUSTER.replace("cluster.sh", "lib/ports.sh"), str(CERTS)))
         server = await asyncio.start_server(serve, "127.0.0.1", port, ssl=tls)
         client = self.connect([f"127.0.0.1:{port}"], give_up_s=0.3)
-        await client._here().spread.owner_for(self.topic, [])  # connects, and looks the owners up
+        await client._current_state().produce_router.choose_owner(self.topic, [])  # connects, and looks the owners up
         self.cut = True
         return client
 

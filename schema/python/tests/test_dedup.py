@@ -66,7 +66,7 @@ class Dedup(Case):
     async def stored_after_a_lost_answer(self, records, **options):
         relay = await self.start_relay()
         client = self.connect([relay.address], call_s=120, **options)
-        await client._here().spread.owner_for(self.topic, [])  # connects, and looks the owners up
+        await client._current_state().produce_router.choose_owner(self.topic, [])  # connects, and looks the owners up
         relay.lose_answers()
         producing = asyncio.create_task(client.produce(self.topic, records))
         while len(await self.stored()) < len(records) and not producing.done():

@@ -44,7 +44,7 @@ class Expiry(Case):
         self.node = SlowNode()
 
         clock = SimpleNamespace(monotonic=lambda: self.node.now_s)
-        for module in "batching", "order", "producing", "sender":
+        for module in "batching", "order", "producing", "base":
             self.patch(f"narad._client.{module}.time", clock)
 
     async def produce_each(self, records: list[Record], partition: int = -1, **options: object) -> list[str]:
@@ -70,7 +70,7 @@ class Expiry(Case):
             self.node.now_s += CALL_S
             return len(waits) <= 2
 
-        self.patch("narad._client.sender._Backoff.wait", pause_until_the_end)
+        self.patch("narad._client.base._Backoff.wait", pause_until_the_end)
         for code in "busy", "unknownOutcome":
             waits: list[None] = []
             self.node.failures = [code]
@@ -80,7 +80,7 @@ class Expiry(Case):
     async def test_no_record_overtakes_an_expired_one(self) -> None:
         client = await self.connect_to_mock(self.node, give_up_s=1.5 * CALL_S)
         calls = [client.produce("t", [Record(value, b"key")]) for value in (b"0", b"1", b"2")]
-        calls.append(client._patient().produce("t", [Record(b"3", b"key")]))
+        calls.append(client._with_endless_retries().produce("t", [Record(b"3", b"key")]))
 
         *_, expired, behind = await asyncio.gather(*calls, return_exceptions=True)
         self.assertEqual(self.node.received, [b"0", b"1"])

@@ -9,7 +9,7 @@ from support import CLUSTER, PROGRAMS, Case, Relay, numbered, run, until
 
 import narad
 from narad._client.owners import partition_for_key
-from narad._connection.roster import address
+from narad._connection.known_nodes import parse_address
 
 
 class OnePartition(Case):
@@ -94,11 +94,11 @@ class ThreePartitions(Case):
                 await self.refill(delivery.lease.partition)
 
         def is_followed():
-            line = client._here().follower.lines.by_address.get(addresses[away.owner])
-            return line and line.open_connection()
+            line = client._current_state().poll_router.channels.by_address.get(addresses[away.owner])
+            return line and line.current_connection()
 
         members = await self.client.members()
-        addresses = {one.id: address(one.addr) for one in members}
+        addresses = {one.id: parse_address(one.addr) for one in members}
         leader = next(one.id for one in members if one.role == "leader")
         away = next(one for one in (await self.client.describe_topic(self.topic)).partitions[1:] if one.owner != leader)
 
@@ -114,7 +114,7 @@ class ThreePartitions(Case):
             await worker
 
     async def test_records_with_a_key_or_an_id_go_to_their_owner(self):
-        self.patch("narad._client.owners._REACH_S", 60)  # a busy machine must not look like an owner that is away
+        self.patch("narad._client.owners._OWNER_WAIT_S", 60)  # a busy machine must not look like an owner that is away
         await self.fill(1)
         keys = [bytes([at]) * at for at in range(40)]
         records = [narad.Record(b"", key) for key in keys] + [narad.Record(b"", dedup_id=key) for key in keys[1:]]

@@ -10,7 +10,7 @@ from unittest import mock
 from support import PROGRAMS, Case, Relay, numbered, until
 
 import narad
-from narad._connection.roster import Known, Roster
+from narad._connection.known_nodes import KnownNode, KnownNodes
 
 
 class Stops(Case):
@@ -62,7 +62,7 @@ class Members(Case):
         client = self.connect([relay.address])
         await client.produce(self.topic, numbered(1))
         (held,) = await client.consume(self.topic, wait_ms=30_000)
-        await until(lambda: client._line.roster.others(1))
+        await until(lambda: client._channel.known_nodes.next_discovered(1))
         relay.refuse()
         await asyncio.sleep(0)
         self.assertEqual(await client.ack(self.topic, [held]), [])
@@ -70,18 +70,20 @@ class Members(Case):
 
 
 class Admission(unittest.TestCase):
-    def roster(self, cluster):
-        roster = Roster([("a", 1)])
-        self.assertTrue(roster.admits(("a", 1), "n1", 1, cluster))
-        roster.learn([Known(f"n{at}", f"a:{at}", at) for at in (1, 2)], is_whole=True)
-        return roster
+    def known_nodes(self, cluster):
+        known_nodes = KnownNodes([("a", 1)])
+        self.assertTrue(known_nodes.try_register(("a", 1), "n1", 1, cluster))
+        known_nodes.update([KnownNode(f"n{at}", f"a:{at}", at) for at in (1, 2)], is_complete=True)
+        return known_nodes
 
     def test_a_learned_address_must_show_the_cluster_or_else_an_incarnation(self):
-        self.assertEqual([self.roster(7).admits(("a", 2), "n2", 12, cluster) for cluster in (7, 8)], [True, False])
-        self.assertEqual([self.roster(0).admits(("a", 2), "n2", life, 0) for life in (2, 12)], [True, False])
+        self.assertEqual(
+            [self.known_nodes(7).try_register(("a", 2), "n2", 12, cluster) for cluster in (7, 8)], [True, False]
+        )
+        self.assertEqual([self.known_nodes(0).try_register(("a", 2), "n2", life, 0) for life in (2, 12)], [True, False])
 
     def test_the_given_address_leads_to_a_new_cluster_unless_its_node_has_left_the_old_one(self):
-        anew, drained = self.roster(7), self.roster(7)
-        drained.learn([Known("n2", "a:2", 2)], is_whole=True)
-        self.assertEqual([one.admits(("a", 1), "n1", 11, 8) for one in (anew, drained)], [True, False])
+        anew, drained = self.known_nodes(7), self.known_nodes(7)
+        drained.update([KnownNode("n2", "a:2", 2)], is_complete=True)
+        self.assertEqual([one.try_register(("a", 1), "n1", 11, 8) for one in (anew, drained)], [True, False])
         self.assertEqual([anew.others(2), drained.others(2)], [[], [("a", 2)]])

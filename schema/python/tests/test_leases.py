@@ -70,7 +70,7 @@ class LostLeases(Leases):
         self.assertEqual((len(log), begun[1].lease_lost, await self.frontier()), (1, False, 1))
 
     async def test_the_node_is_away_for_longer_than_the_lease(self):
-        self.patch("narad._connection.dialler.NEXT_DIAL_S", 600)  # the first address wins
+        self.patch("narad._connection.connector.NEXT_DIAL_S", 600)  # the first address wins
         relay = await self.start_relay()
         client = self.connect([relay.address, self.servers[0]])
         async with self.working(client, visibility_ms=600) as ((delivery,), log):

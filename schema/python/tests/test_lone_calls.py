@@ -14,14 +14,14 @@ from unittest import mock
 from support import Case, counting, interrupted, numbered, until
 
 import narad
-from narad._blocking.background import Background
+from narad._blocking.background import BackgroundLoop
 from narad._blocking.handler_threads import HandlerThreads
-from narad._connection.channel import Channel
+from narad._connection.transport import Transport
 from narad._protocol.session import Session
 
 
 def in_write(frame):
-    return frame.f_code is Channel.write.__code__
+    return frame.f_code is Transport.write.__code__
 
 
 def in_call(frame):
@@ -33,7 +33,7 @@ class Lone(Case):
     async def asyncSetUp(self):
         await super().asyncSetUp()
         self.hide_members()
-        self.patch("narad._connection.channel.BORROWED_WAIT_S", 60)  # a busy machine must not look like a long poll
+        self.patch("narad._connection.transport.INLINE_WAIT_S", 60)  # a busy machine must not look like a long poll
         self.plain = self.warmed(self.servers)
 
     def warmed(self, servers, **options):
@@ -46,7 +46,7 @@ class Lone(Case):
 
 class Calls(Lone):
     async def test_blocking_calls_stay_on_their_thread(self):
-        with counting(Background, "run") as hops:
+        with counting(BackgroundLoop, "run") as hops:
             for _ in range(5):
                 self.plain.produce(self.topic, numbered(1))
                 self.assertEqual(self.plain.ack(self.topic, self.plain.consume(self.topic, wait_ms=60_000)), [])
@@ -76,19 +76,19 @@ class Calls(Lone):
         records = [narad.Record(bytes([at]) * 1_000_000) for at in range(4)]
 
         # Left alone, Linux grows a send buffer to 4 MiB, which can take the whole call at once.
-        channel = client._lender.client._line._connection.channel
-        channel._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 17)
+        transport = client._executor.client._channel._connection.transport
+        transport._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 17)
         relay.limit_receive_buffers(1 << 17)
 
         # The relay runs on this thread, so it reads nothing until the client has tried to write.
         written = threading.Event()
 
         def write(data):
-            Channel.write(channel, data)
+            Transport.write(transport, data)
             if len(data) > 1_000_000:
                 written.set()
 
-        with counting(Channel, "_write_backlog") as backlogs, mock.patch.object(channel, "write", write):
+        with counting(Transport, "_drain_write_buffer") as backlogs, mock.patch.object(transport, "write", write):
             producing = asyncio.get_running_loop().run_in_executor(None, client.produce, self.topic, records)
             self.assertTrue(written.wait(60))
             await producing
@@ -99,18 +99,18 @@ class Calls(Lone):
     async def test_the_end_of_an_idle_connection_leaves_no_call_in_doubt(self):
         relay = await self.start_relay()
         client = await asyncio.to_thread(self.warmed, [relay.address])
-        channel = client._lender.client._line._connection.channel
+        transport = client._executor.client._channel._connection.transport
         relay.cut()
-        await until(lambda: channel._is_closed or select.select([channel._socket], [], [], 0)[0])
+        await until(lambda: transport._is_closed or select.select([transport._socket], [], [], 0)[0])
 
         await asyncio.to_thread(client.produce, self.topic, numbered(1))
-        self.assertEqual(client._lender.client.repeated, {})
+        self.assertEqual(client._executor.client.repeated, {})
 
     async def test_a_silent_node_ends_a_call_that_a_borrower_began(self):
         relay = await self.start_relay()
         client = await asyncio.to_thread(self.warmed, [relay.address], give_up_s=0)
-        client._lender.client._line.call_s = 0.1
-        self.patch("narad._connection.channel.BORROWED_WAIT_S", 0.01)
+        client._executor.client._channel.call_s = 0.1
+        self.patch("narad._connection.transport.INLINE_WAIT_S", 0.01)
         relay.silence()
         self.assertRaisesRegex(narad.NaradError, "no answer in time.*unknownOutcome", client.info)
 
@@ -126,8 +126,8 @@ class Interruptions(Lone):
         def interrupt():
             raise TimeoutError("of a signal handler")
 
-        self.patch("narad._blocking.lender._STUCK_S", 0.05)
-        self.patch("narad._blocking.lender._CROWDED_S", 0)
+        self.patch("narad._blocking.executor._STUCK_S", 0.05)
+        self.patch("narad._blocking.executor._CONTENDED_S", 0)
         warnings.filterwarnings("ignore", "coroutine .* was never awaited", module="narad|test_lone_calls")
         checks = []
         for line in itertools.count(0, 11):
@@ -140,7 +140,7 @@ class Interruptions(Lone):
             self.plain.produce(self.topic, [narad.Record(checks[-1])])
         stored = await self.stored()
         self.assertEqual([one for one in stored if one.startswith(b"after")], checks)
-        self.assertEqual((len(set(stored)), self.plain._lender.client.repeated), (len(stored), {}))
+        self.assertEqual((len(set(stored)), self.plain._executor.client.repeated), (len(stored), {}))
         self.assertGreater(len(checks), 10)
 
     async def test_a_signal_handlers_exception_is_not_taken_for_a_wrong_argument(self):
@@ -158,13 +158,13 @@ class Interruptions(Lone):
             (thread := threading.Thread(target=produce)).start()
             thread.join()
 
-        self.patch("narad._blocking.lender._CROWDED_S", 0)
+        self.patch("narad._blocking.executor._CONTENDED_S", 0)
         for action, stuck_s in (produce, 600), (join, 0.05):
-            self.patch("narad._blocking.lender._STUCK_S", stuck_s)
-            channel = self.plain._lender.client._line._connection.channel
+            self.patch("narad._blocking.executor._STUCK_S", stuck_s)
+            transport = self.plain._executor.client._channel._connection.transport
             with interrupted(in_write, action):
                 self.plain.produce(self.topic, [narad.Record(b"outer")])
-            await until(lambda channel=channel: channel.session.ended)
+            await until(lambda transport=transport: transport.session.ended)
         self.assertEqual((await self.stored())[1:], [b"inner", b"outer"] * 2)
 
 
@@ -196,7 +196,7 @@ class Streaks(Lone):
         self.assertEqual([one.deliveries for one in await self.client.consume(self.topic)], [1])
 
     async def test_polls_that_are_left_to_the_worker_lose_nothing(self):
-        self.patch("narad._connection.channel.BORROWED_WAIT_S", 0)
+        self.patch("narad._connection.transport.INLINE_WAIT_S", 0)
         self.plain.produce(self.topic, numbered(10))
         with counting(narad._client.calls.Calls, "ack") as acks:
             self.assertEqual(self.work(id, 10), [(offset, 1) for offset in range(1, 11)])

@@ -33,7 +33,7 @@ class Ordered(Case):
                 values[record.key].append(record.value)
         return values
 
-    @mock.patch("narad._client.order._KNOWN_S", math.inf)  # so that what is lost is a produce, and no lookup
+    @mock.patch("narad._client.order._CACHE_S", math.inf)  # so that what is lost is a produce, and no lookup
     def run(self, result=None):
         return super().run(result)
 
@@ -194,7 +194,7 @@ class PartlyRefused(Case):
         self.assertEqual(node.lookups, 1, "for its owners, and not for its order")
         for node.ordered, calls in ((False, [["a0", "a1"]]), (True, [["a0"], ["a1"]])):
             node.calls = []
-            with mock.patch("narad._client.order._KNOWN_S", 0):
+            with mock.patch("narad._client.order._CACHE_S", 0):
                 await asyncio.gather(*(client.produce("t", keyed(name)) for name in ("a0", "a1")))
             self.assertEqual(node.calls, calls)
         self.assertEqual(node.lookups, 3)

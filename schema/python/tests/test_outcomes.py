@@ -13,7 +13,7 @@ from support import Case, numbered, until
 
 import narad
 from narad._errors import reason_of
-from narad._worker.handlers import is_of_killed_child, ungrouped
+from narad._worker.handlers import is_from_killed_child, unwrap_group
 
 SHORT = timedelta(milliseconds=100)
 
@@ -121,13 +121,13 @@ class Outcomes(WithOneJob):
             return builtins.ExceptionGroup("tasks", errors)
 
         short, long, never = narad.Postpone(SHORT), narad.Postpone(), narad.Reject("never")
-        self.assertIs(ungrouped(group(short, group(long, short))), long)
+        self.assertIs(unwrap_group(group(short, group(long, short))), long)
         later = narad.Retry(9, "later")
-        self.assertIs(ungrouped(group(narad.Retry(), group(later), narad.Retry(1))), later)
-        self.assertTrue(is_of_killed_child(group(KeyError(), group(subprocess.CalledProcessError(-15, "convert")))))
+        self.assertIs(unwrap_group(group(narad.Retry(), group(later), narad.Retry(1))), later)
+        self.assertTrue(is_from_killed_child(group(KeyError(), group(subprocess.CalledProcessError(-15, "convert")))))
 
         for mixed, reason in (group(short, never), "never"), (group(later, group(never, OSError())), "OSError"):
-            self.assertIs(ungrouped(mixed), mixed)
+            self.assertIs(unwrap_group(mixed), mixed)
             self.assertEqual(reason_of(mixed), reason)
 
         outcomes = [group(short), group(group(never), narad.Reject("nor this"))]

@@ -77,7 +77,7 @@ class Poison(Case):
         workers = asyncio.gather(*(self.client.work(one, handle, **options) for one in (topic, self.topic)))
         await until(lambda: begun)
         await expire()
-        await until(lambda: self.client._floor.taken)
+        await until(lambda: self.client._isolation.held)
         await self.client.produce(self.topic, [narad.Record(b"meanwhile")])
         self.assertEqual(await self.client.consume(topic, wait_ms=1_500), [], "its lease was not kept")
         finish.set()
@@ -98,7 +98,7 @@ class Poison(Case):
         worker = asyncio.create_task(self.client.work(topic, handle, concurrency=2, stop=stop))
         await until(lambda: begun)
         await expire()
-        await until(lambda: self.client._floor.taken)
+        await until(lambda: self.client._isolation.held)
         stop.set()
         await worker
         (back,) = await self.client.consume(topic)

@@ -69,7 +69,7 @@ class Protocol(unittest.TestCase):
 
             self.session.receive(answer(self.session._questions[call.call.questionId], noFinishNeeded=True))
             self.assertEqual([one["release"]["referenceCount"] for one in sent(self.session)], [1])
-            self.assertTrue(self.session.is_at_rest())
+            self.assertTrue(self.session.is_idle())
 
     def test_ids_go_round_past_those_in_use(self):
         login = self.session.call("login", ("ann", "secret"), {})

@@ -34,7 +34,7 @@ class Rate(Case):
     async def test_a_surplus_record_costs_neither_a_delivery_nor_its_turn(self):
         limited = await self.new_topic("limited")
         await self.client.alter_topic(limited, max_rate="1/s")
-        stop, answers, lease = asyncio.Event(), [], self.client._lease
+        stop, answers, lease = asyncio.Event(), [], self.client._poll_for_worker
 
         async def watched(topic, *arguments, **named):
             got = await lease(topic, *arguments, **named)
@@ -49,7 +49,7 @@ class Rate(Case):
                 await self.client.produce(limited, numbered(1))
                 await stop.wait()
 
-        with mock.patch.object(self.client, "_lease", side_effect=watched) as polls:
+        with mock.patch.object(self.client, "_poll_for_worker", side_effect=watched) as polls:
             worker = asyncio.create_task(self.client.work([self.topic, limited], handle, concurrency=2, stop=stop))
             await until(lambda: sum(call.args[2] > 1 for call in polls.call_args_list) == 2)
             await self.client.produce(self.topic, numbered(1))
@@ -70,7 +70,7 @@ class Rate(Case):
             calls = polls.call_args_list[handled_at[job] :] if job < len(handled_at) else []
             return [call.args[0] for call in calls if call.args[2] > 1]
 
-        with mock.patch.object(self.client, "_lease", wraps=self.client._lease) as polls:
+        with mock.patch.object(self.client, "_poll_for_worker", wraps=self.client._poll_for_worker) as polls:
             worker = asyncio.create_task(self.client.work([self.topic, limited], handle, concurrency=1, stop=stop))
             await until(lambda: parked_after(1))
             self.assertEqual(set(parked_after(0)), {limited})
@@ -80,7 +80,7 @@ class Rate(Case):
             await worker
         self.assertEqual(set(parked_after(2)), {self.topic})
 
-    @mock.patch.object(narad._worker.rules, "_MAX_AGE_S", 0.1)
+    @mock.patch.object(narad._worker.settings_cache, "_MAX_AGE_S", 0.1)
     async def test_a_running_worker_notices_a_new_rate_and_a_pause(self):
         later = await self.new_topic("later", numbered(1))
         stop = asyncio.Event()
@@ -89,7 +89,7 @@ class Rate(Case):
         def parked_topics():
             return [call.args[0] for call in polls.call_args_list if call.args[2] > 1]
 
-        with mock.patch.object(self.client, "_lease", wraps=self.client._lease) as polls:
+        with mock.patch.object(self.client, "_poll_for_worker", wraps=self.client._poll_for_worker) as polls:
             worker = asyncio.create_task(self.client.work([self.topic, later], handler, stop=stop))
             await until(lambda: handler.called and parked_topics())
             self.assertNotIn(later, parked_topics())

@@ -8,7 +8,7 @@ from support import Case, until
 
 import narad
 from narad import Record
-from narad._client.sender import _Backoff
+from narad._client.base import _Backoff
 
 OVERLOADED = {"code": "busy", "detail": "disk_overloaded", "retryAfterMs": 1}
 UNAVAILABLE = {"code": "unavailable"}
@@ -44,12 +44,12 @@ class RefusingNode(narad.schema.Node.Server):
 
 class Refusals(Case):
     async def test_a_held_and_refused_call_keeps_its_node_and_its_order(self) -> None:
-        self.patch("narad._connection.roster.Roster.has_several_nodes", lambda _: True)
+        self.patch("narad._connection.known_nodes.KnownNodes.has_several_nodes", lambda _: True)
         node = RefusingNode(OVERLOADED, OVERLOADED)
         node.holds = True
         client = await self.connect_to_mock(node, call_s=600)
 
-        with mock.patch.object(client._line.suspects, "add") as suspect:
+        with mock.patch.object(client._channel.suspects, "add") as suspect:
             calls = asyncio.gather(*(client.produce("t", [Record(value, b"key")]) for value in (b"0", b"1")))
             await until(lambda: node.probes >= 5)
             node.holds = False
@@ -81,7 +81,7 @@ class Refusals(Case):
         self.assertEqual((raised.exception.code, raised.exception.detail), ("busy", "disk_overloaded"))
 
     async def test_the_advised_pause_is_kept_and_varies(self) -> None:
-        with mock.patch("narad._client.sender.asyncio", sleep=mock.AsyncMock()) as module:
+        with mock.patch("narad._client.base.asyncio", sleep=mock.AsyncMock()) as module:
             for _ in range(10):
                 await _Backoff(float("inf")).wait(2_000)
 
@@ -96,7 +96,7 @@ class Refusals(Case):
             self.assertEqual(raised.exception.code, "unknownOutcome")
 
     async def connect_to_all(self, nodes: list[RefusingNode], **options: object) -> narad.Client:
-        self.patch("narad._connection.dialler.NEXT_DIAL_S", 600)  # the first address wins
+        self.patch("narad._connection.connector.NEXT_DIAL_S", 600)  # the first address wins
         servers = [await self.serve_mock(node) for node in nodes]
         return self.connect(servers, credentials=narad.Credentials(), **options)
 
@@ -109,7 +109,7 @@ class Refusals(Case):
         self.assertEqual([len(node.received) for node in nodes], [1, 3, 0])
 
     async def test_a_client_keeps_its_node_if_another_does_no_better(self) -> None:
-        self.patch("narad._connection.line._DETOUR_PAUSE_S", 600)
+        self.patch("narad._connection.channel._RETRY_ELSEWHERE_PAUSE_S", 600)
         nodes = [RefusingNode(UNAVAILABLE, UNAVAILABLE) for _ in range(3)]
         client = await self.connect_to_all(nodes)
 

@@ -7,13 +7,13 @@ from unittest import mock
 from support import CLUSTER, Case, numbered, run
 
 import narad
-from narad._client import owners, turns
+from narad._client import owners, round_robin
 
 QUARTERS = [narad.Record(bytes(1 << 18))] * 2
 
 
-@mock.patch.object(owners, "_REACH_S", 60)  # a busy machine must not look like an owner that is away
-@mock.patch.multiple(turns, _TURN_WAIT_S=600, _SLOW_CALL_S=600)  # nor like a slow one
+@mock.patch.object(owners, "_OWNER_WAIT_S", 60)  # a busy machine must not look like an owner that is away
+@mock.patch.multiple(round_robin, _TURN_WAIT_S=600, _SLOW_CALL_S=600)  # nor like a slow one
 class Spread(Case):
     partitions = 3
 
@@ -44,13 +44,13 @@ class Spread(Case):
         self.assertEqual(await self.counts(), [8, 8, 8])
 
     async def test_a_busy_owner_gets_neither_the_retry_nor_later_records(self):
-        self.patch("narad._client.turns._SKIP_MIN_S", 600)
-        self.patch("narad._client.turns._SKIP_MAX_S", 600)
-        self.client._here().spread.routes(self.topic).turns.at = 0
+        self.patch("narad._client.round_robin._SKIP_MIN_S", 600)
+        self.patch("narad._client.round_robin._SKIP_MAX_S", 600)
+        self.client._current_state().produce_router.routes(self.topic).round_robin.position = 0
         attempt = self.client._attempt
 
         async def busy_at_own_node(send, read, line, may_repeat, items):
-            if line in (None, self.client._line):
+            if line in (None, self.client._channel):
                 return [narad.NaradError("busy", "the disk is the limit")] * len(items)
             return await attempt(send, read, line, may_repeat, items)
 
@@ -59,8 +59,8 @@ class Spread(Case):
         self.assertEqual((await self.counts(), self.client.repeated), ([0, 8, 8], {"busy": 2}))
 
     async def test_automatic_ids_go_around_a_busy_owner(self):
-        self.patch("narad._client.turns._SKIP_MIN_S", 600)
-        self.patch("narad._client.turns._SKIP_MAX_S", 600)
+        self.patch("narad._client.round_robin._SKIP_MIN_S", 600)
+        self.patch("narad._client.round_robin._SKIP_MAX_S", 600)
         client = self.connect(self.servers[:1], dedup_ids=True, give_up_s=0)
         attempt = client._attempt
 
@@ -85,17 +85,17 @@ class Spread(Case):
         self.fail(await self.counts())
 
     async def test_a_long_turn_follows_its_partition(self):
-        routes = self.client._here().spread.routes(self.topic)
-        routes.turns.at = 1
+        routes = self.client._current_state().produce_router.routes(self.topic)
+        routes.round_robin.position = 1
         await self.client.produce(self.topic, numbered(1))
         await self.move(1)
 
-        routes.asked -= 60
+        routes.looked_up_at -= 60
         await self.client.produce(self.topic, numbered(1))
         self.assertEqual(routes.layout.owners[1].id, (await self.described())[1].owner)
 
     async def test_an_address_that_leads_to_another_cluster_gets_nothing(self):
-        with mock.patch.object(self.client._line.roster, "admits", return_value=False):
+        with mock.patch.object(self.client._channel.known_nodes, "try_register", return_value=False):
             await self.produce(4)
         self.assertEqual(await self.counts(), [16, 0, 0])
 

@@ -10,7 +10,7 @@ from support import CLUSTER, HOSTED, PROGRAMS, Case, counting, numbered, run, un
 import narad
 from narad._client.owners import partition_for_key
 from narad._connection.connection import Connection
-from narad._connection.roster import Known, Roster, address
+from narad._connection.known_nodes import KnownNode, KnownNodes, parse_address
 
 
 class SilentFirstAddress(Case):
@@ -24,29 +24,29 @@ class SilentFirstAddress(Case):
 
     def dial_in_sequence(self):
         """A busy machine must not let the second address win."""
-        self.patch("narad._connection.dialler.NEXT_DIAL_S", 600)
+        self.patch("narad._connection.connector.NEXT_DIAL_S", 600)
 
     async def test_only_the_dial_that_wins_logs_in(self):
-        async def greet_together(connection, roster):
-            error = await greet(connection, roster)
+        async def greet_together(connection, known_nodes):
+            error = await greet(connection, known_nodes)
             greeted.append(connection)
             if len(greeted) == 2:
                 both.set()
             await both.wait()
             return error
 
-        greet, greeted, both = Connection.greet, [], asyncio.Event()
-        with mock.patch.object(Connection, "greet", greet_together), counting(Connection, "log_in") as logins:
+        greet, greeted, both = Connection.handshake, [], asyncio.Event()
+        with mock.patch.object(Connection, "handshake", greet_together), counting(Connection, "log_in") as logins:
             await self.connect(self.addresses, call_s=600).describe_topic(self.topic)
 
-        still_open = [connection for connection in greeted if connection.takes_calls()]
+        still_open = [connection for connection in greeted if connection.is_usable()]
         self.assertEqual(len(still_open), 1)
         self.assertEqual(logins.call_args_list, [mock.call(*still_open)])
 
     async def test_a_silent_address_does_not_hide_the_others_of_its_name(self):
-        entries = [socket.getaddrinfo(*address(server), type=socket.SOCK_STREAM)[0] for server in self.addresses]
+        entries = [socket.getaddrinfo(*parse_address(server), type=socket.SOCK_STREAM)[0] for server in self.addresses]
         self.patch("socket.getaddrinfo", lambda *_, **__: entries)
-        self.patch("narad._connection.line.CONNECT_S", 600)
+        self.patch("narad._connection.channel.CONNECT_S", 600)
         self.relay.silence()
 
         client = self.connect(["queue.test"], call_s=600, give_up_s=0)
@@ -71,13 +71,13 @@ class SilentFirstAddress(Case):
     async def test_a_borrowers_call_is_repeated_and_the_stand_in_is_lent(self):
         self.dial_in_sequence()
         self.patch("narad._connection.connection._LINGER_S", 600)
-        self.patch("narad._blocking.lender._CROWDED_S", 0)
+        self.patch("narad._blocking.executor._CONTENDED_S", 0)
         client = narad.BlockingClient(self.addresses, call_s=600, give_up_s=0)
         self.addCleanup(client.close)
-        line = client._lender.client._line
+        line = client._executor.client._channel
 
         async def ask_until_lent():
-            while not line.is_lent:
+            while not line.is_detached:
                 await asyncio.to_thread(client.info)
 
         await ask_until_lent()
@@ -86,7 +86,7 @@ class SilentFirstAddress(Case):
         self.assertEqual((await asyncio.to_thread(client.info)).id, self.second)
 
         await ask_until_lent()
-        self.assertIsNone(abandoned.channel.session.ended)
+        self.assertIsNone(abandoned.transport.session.ended)
 
     async def test_event_loops_of_one_call_each_avoid_a_suspect_and_probe_it(self):
         async def ask():
@@ -98,9 +98,9 @@ class SilentFirstAddress(Case):
         self.relay.silence()
         self.assertEqual([(await client.info()).id, await ask()], [self.second] * 2)
 
-        suspects = client._line.suspects
-        self.assertIn(address(self.relay.address), suspects.by_address)
-        client._here().close()  # this event loop sends no more probes
+        suspects = client._channel.suspects
+        self.assertIn(parse_address(self.relay.address), suspects.by_address)
+        client._current_state().close()  # this event loop sends no more probes
         self.relay.cut()
         while suspects.by_address:
             self.assertEqual(await ask(), self.second)
@@ -129,7 +129,7 @@ class Queues(Case):
         away = next(owner for owner in owners[1:] if owner != leader)
         key = next(one.value for one in numbered(100) if owners[partition_for_key(one.value, 3)] == away)
 
-        self.patch("narad._client.owners._REACH_S", 60)  # a busy machine is no outage
+        self.patch("narad._client.owners._OWNER_WAIT_S", 60)  # a busy machine is no outage
         client = self.connect(self.servers, call_s=600, dedup_ids=True)
         await client.produce(self.topic, numbered(60))
         await self.until_stored(self.topic, 60)
@@ -167,13 +167,13 @@ class IdleWorker(Case):
                 await worker
 
     async def test_an_older_node_gets_long_polls_only_if_it_is_alone(self):
-        members = [Known(member.id, member.addr, 0) for member in await self.client.members()]
-        learn = Roster.learn
+        members = [KnownNode(member.id, member.addr, 0) for member in await self.client.members()]
+        learn = KnownNodes.update
         self.hide_members()
 
         for known, wait_ms in (members, 1_000), (members[:1], 10_000):
             client = self.connect(self.servers)
-            learn(client._roster, known, is_whole=True)
+            learn(client._known_nodes, known, is_complete=True)
 
             no_stamp = mock.PropertyMock(return_value=0)
             with mock.patch.object(Connection, "members_stamp", no_stamp, create=True):
@@ -184,7 +184,7 @@ class IdleWorker(Case):
     async def test_its_poll_ends_when_an_owner_is_out_of_reach(self):
         members = await self.client.members()
         away = next(one.id for one in members if one.role != "leader" and one.addr != self.servers[0])
-        self.patch("narad._worker.polls._LONE_POLL_MS", 60_000)
+        self.patch("narad._worker.polls._SINGLE_TOPIC_POLL_MS", 60_000)
 
         async with self.working(self.connect(self.servers[:1])) as waits:
             await until(lambda: waits()[-1:] == [60_000])
@@ -208,6 +208,6 @@ class IdleWorker(Case):
 
                 members = await self.client.members()
                 other = next(one.id for one in members if one.role != "leader" and one.addr != self.servers[0])
-                before = client._roster._members[other]
+                before = client._known_nodes._members[other]
                 await run(CLUSTER, "restart", other)
-                await until(lambda: client._roster._members[other] != before)
+                await until(lambda: client._known_nodes._members[other] != before)

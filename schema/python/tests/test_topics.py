@@ -10,7 +10,7 @@ from unittest import mock
 from support import Case, numbered, until
 
 import narad
-from narad._worker.topics import Schedule
+from narad._worker.topics import TopicPicker
 
 
 class Lists(unittest.TestCase):
@@ -20,12 +20,12 @@ class Lists(unittest.TestCase):
             ({"a": 0}, "weight"),
             ({"a"}, "list"),
         ]:
-            self.assertRaisesRegex(ValueError, cause, Schedule, topics)
+            self.assertRaisesRegex(ValueError, cause, TopicPicker, topics)
         self.assertRaisesRegex(TypeError, "worker of several", narad.Record, b"", priority=1)
 
     def test_an_empty_topic_saves_up_no_turns(self):
         for room in (1, 7, 50):
-            schedule = Schedule("a=3, b=2,c=1")
+            schedule = TopicPicker("a=3, b=2,c=1")
             for wanted in ({"b": 2_000, "c": 1_000}, {"a": 1_500, "b": 1_000, "c": 500}):
                 jobs = Counter()
                 while sum(jobs.values()) < 3_000:
@@ -84,7 +84,7 @@ class Several(Case):
     async def test_it_parks_no_more_polls_than_it_has_slots(self):
         topics = [self.topic, await self.new_topic("normal"), await self.new_topic("bulk")]
         for concurrency in 1, 2, 3:
-            with mock.patch.object(self.client, "_lease", wraps=self.client._lease) as polls:
+            with mock.patch.object(self.client, "_poll_for_worker", wraps=self.client._poll_for_worker) as polls:
                 stop = asyncio.Event()
                 worker = asyncio.create_task(
                     self.client.work(topics, asyncio.sleep, concurrency=concurrency, stop=stop)

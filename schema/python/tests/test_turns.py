@@ -3,7 +3,7 @@
 import unittest
 from collections import Counter
 
-from narad._client.turns import Turns
+from narad._client.round_robin import RoundRobin
 
 #: The time of a call at each owner. Powers of two add up exactly.
 QUICK_S = dict.fromkeys("abc", 1 / 64)
@@ -13,7 +13,7 @@ ONE_SLOW_S = {**QUICK_S, "a": 1 / 4}
 
 class Shares(unittest.TestCase):
     def setUp(self) -> None:
-        self.turns = Turns(0)
+        self.turns = RoundRobin(0)
         self.owners = list("abc")
         self.now_s = 0.0
 

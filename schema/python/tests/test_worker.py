@@ -60,7 +60,9 @@ class Work(Case):
         seen = []
 
         def reaches_owner() -> bool:
-            return any(line.open_connection() for line in client._here().follower.lines.by_address.values())
+            return any(
+                line.current_connection() for line in client._current_state().poll_router.channels.by_address.values()
+            )
 
         async def handle(delivery: Delivery) -> None:
             seen.append(delivery.deliveries)
@@ -72,7 +74,7 @@ class Work(Case):
 
         # A busy machine must look neither like a slow job nor like an owner that hangs.
         self.patch("narad._worker.worker.ACK_WAIT_S", 60)
-        self.patch("narad._client.follow._CALL_MAX_S", 60)
+        self.patch("narad._client.poll_router._CALL_MAX_S", 60)
 
         client = self.connect([server])
         await self.client.produce(self.topic, numbered(jobs))

@@ -12,12 +12,12 @@ from datetime import timedelta
 from typing import Any
 
 from ._client.calls import LAST_OFFSET, Calls
-from ._client.state import LoopStates, State
-from ._connection.line import Line
+from ._client.state import ClientState, LoopStates
+from ._connection.channel import Channel
 from ._errors import NaradError
 from ._numbers import Millis, count
 from ._process import fork
-from ._process.signals import working
+from ._process.signals import handle_stop_signals
 from ._records import Delivery, Replayed
 from ._worker.runner import HandlerTasks
 from ._worker.topics import Topics
@@ -49,18 +49,18 @@ class Client(Calls):
         """Ends the connections of all event loops. Calls that still run fail."""
         self._state.close()
         with contextlib.suppress(RuntimeError):  # no event loop runs here
-            self._here().close()  # at once, and not in a later turn
+            self._current_state().close()  # at once, and not in a later turn
         self._states.close()
 
-    def _start_with(self, line: Line) -> None:
-        super()._start_with(line)
-        self._states = LoopStates(line)
+    def _start_with(self, channel: Channel) -> None:
+        super()._start_with(channel)
+        self._states = LoopStates(channel)
 
         # Not at the exit, since exit functions may use the client.
         self._finalizer = weakref.finalize(self, self._states.close)
         self._finalizer.atexit = False  # type: ignore[misc]
 
-    def _here(self) -> State:
+    def _current_state(self) -> ClientState:
         loop = asyncio.get_running_loop()
         if found := self._states.by_loop.get(loop):
             return found[0]
@@ -110,7 +110,7 @@ class Client(Calls):
             if not loop.is_closed():
                 loop.call_soon_threadsafe(stopping.set)
 
-        with working(on_signal if stop is None else None):
+        with handle_stop_signals(on_signal if stop is None else None):
             ending = await worker.run(stopping, lambda: worker.signalled)
         if ending is not None:
             raise ending
@@ -133,7 +133,7 @@ class Client(Calls):
     async def connected(self) -> Any:
         """pycapnp's `Node` after the login, for the schema's other calls. Nothing is retried there."""
         self._finalizer.detach()  # the node may be all that the program keeps
-        node = await self._line.guest_node()
+        node = await self._channel.raw_node()
         if isinstance(node, NaradError):
             raise copy.copy(node)
         return node

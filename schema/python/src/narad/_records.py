@@ -124,17 +124,17 @@ class Delivery(_Delivery):
     if TYPE_CHECKING:
         alone: bool
         topic: str
-        _hold: Any  # the worker's `Hold`
+        _lease_state: Any  # the worker's `LeaseState`
     #: The record may be what kills its consumers: run it while holding no other lease. Workers do that by themselves.
     alone = False
     #: Both are set by a worker.
     topic = ""
-    _hold = None
+    _lease_state = None
 
     @property
     def lease_lost(self) -> bool:
         """In a worker's handler: the record may go to another worker. After a True the worker does not ack it."""
-        return self._hold is not None and self._hold.lost()
+        return self._lease_state is not None and self._lease_state.lost()
 
     def __reduce__(self) -> tuple[Any, ...]:
         # Without the hold: a copy in another process would see no extensions.

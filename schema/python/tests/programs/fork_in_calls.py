@@ -65,4 +65,4 @@ client.produce(topic, [narad.Record(b"for the thread")])
 poller.join()
 asyncio.run(fork_in_coroutine())
 assert statuses == [0] * 4, statuses
-assert len(got) == 1 and before <= connections() and not client._lender.client.repeated
+assert len(got) == 1 and before <= connections() and not client._executor.client.repeated

@@ -11,7 +11,7 @@ import narad
 
 kind, topic = sys.argv[1:]
 stop = threading.Event()
-narad._connection.roster.Roster.learn = lambda *_, **__: None  # a relay that is cut leaves no other way
+narad._connection.known_nodes.KnownNodes.update = lambda *_, **__: None  # a relay that is cut leaves no other way
 
 
 def handle(delivery):

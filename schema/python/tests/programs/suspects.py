@@ -12,8 +12,8 @@ if sys.argv[1] == "gevent":
     monkey.patch_all()
 
 # Only the given addresses lead to the cluster, and a dial to the silent one would hang.
-narad._connection.roster.Roster.learn = lambda *_, **__: None
-narad._connection.dialler.NEXT_DIAL_S = 600
+narad._connection.known_nodes.KnownNodes.update = lambda *_, **__: None
+narad._connection.connector.NEXT_DIAL_S = 600
 narad._connection.connection._SILENT_S = 600
 
 client = narad.BlockingClient(call_s=600)
@@ -26,7 +26,7 @@ if os.fork():
 
 print(client.info().id, flush=True)
 input()
-line = client._lender.client._line
+line = client._executor.client._channel
 while line.suspects.by_address:
     line.probes.probe_suspects()
     time.sleep(0.02)

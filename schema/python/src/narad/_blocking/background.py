@@ -76,7 +76,7 @@ def _close(loop: asyncio.AbstractEventLoop) -> None:
     loop.close()
 
 
-class Background:
+class BackgroundLoop:
     def __init__(self) -> None:
         self.loop = _new_loop()
         self._thread_id: int | None = None
@@ -152,20 +152,20 @@ class Background:
 
 
 # A dict for its atomic `setdefault`. A lock could be held by a thread that a fork leaves behind.
-_started: dict[str, Background] = {}
+_started: dict[str, BackgroundLoop] = {}
 _is_exiting = False
 #: The calls under way, on any thread. Each enters before it asks for the thread, so the exit misses
 #: none.
 calls: set[object] = set()
 
 
-def background() -> Background:
+def background() -> BackgroundLoop:
     """This process's thread, which the first call starts."""
     if found := running():
         return found
     _refuse_if_finalizing()
 
-    new = Background()
+    new = BackgroundLoop()
     try:
         new.start()
     except RuntimeError:
@@ -177,13 +177,13 @@ def background() -> Background:
     return found
 
 
-def running() -> Background | None:
+def running() -> BackgroundLoop | None:
     """The thread, if it was started. Once the interpreter is being taken down, no other thread runs."""
     fork.notice()
     return None if sys.is_finalizing() else _started.get("thread")
 
 
-def usable() -> Background | None:
+def usable() -> BackgroundLoop | None:
     """As `background`, or None where a call has to do without it."""
     if not _is_exiting and (found := running()):
         return found

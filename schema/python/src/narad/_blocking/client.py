@@ -15,19 +15,19 @@ from types import CoroutineType
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from .._client.calls import LAST_OFFSET, Calls
-from .._connection.waiting import spawn, within
+from .._connection.waiting import spawn, with_timeout
 from .._credentials import Credentials
 from .._errors import NaradError
 from .._numbers import Millis, Seconds, count, seconds
 from .._process.green import native_thread_id
-from .._process.signals import working
+from .._process.signals import handle_stop_signals
 from .._records import Delivery, Record, Replayed, read_deliveries
 from .._worker.topics import Topics
 from .._worker.window import AHEAD_MAX
 from .._worker.worker import Options, Worker
 from .background import background, calls, post, run_without_thread, running, usable
+from .executor import CallExecutor, ClientOnLoop, Start, is_expected_error
 from .handler_threads import HandlerThreads
-from .lender import Lender, OnLoop, Start, is_own
 
 if TYPE_CHECKING:
     from typing_extensions import Concatenate, ParamSpec
@@ -45,8 +45,8 @@ _GIVE_BACK_S = 1.0
 class _Work:
     """One call of `BlockingClient.work`."""
 
-    def __init__(self, lender: Lender, threads: HandlerThreads, stop: threading.Event | None) -> None:
-        self._lender = lender
+    def __init__(self, executor: CallExecutor, threads: HandlerThreads, stop: threading.Event | None) -> None:
+        self._executor = executor
         self._threads = threads
         self._stop = stop
         self._pid = os.getpid()
@@ -60,8 +60,8 @@ class _Work:
         self.asked_to_stop = True
 
     async def run(self, options: Options) -> BaseException | None:
-        client = cast(Calls, OnLoop(self._lender))
-        begin = self._lender.begin if self._threads.are_native() else None
+        client = cast(Calls, ClientOnLoop(self._executor))
+        begin = self._executor.begin if self._threads.are_native() else None
         worker = Worker(client, options, self._threads, self.is_stopped, begin)
 
         self._running = True
@@ -91,8 +91,8 @@ class _Work:
 
 def _evaluated(value: Any) -> Any:
     """A caller's generator runs on the caller's thread: it may block, or use the client."""
-    is_whole = isinstance(value, (str, bytes, bytearray, memoryview, list, int, Record))
-    return list(value) if not is_whole and isinstance(value, Iterable) else value
+    is_complete = isinstance(value, (str, bytes, bytearray, memoryview, list, int, Record))
+    return list(value) if not is_complete and isinstance(value, Iterable) else value
 
 
 def _blocking(
@@ -111,28 +111,28 @@ async def _close(client: Calls) -> None:
     client.close()
 
 
-def _close_later(lender: Lender) -> None:
+def _close_later(executor: CallExecutor) -> None:
     """The garbage collector calls it, on any thread and at any moment."""
-    post(lambda: spawn(lender.run(_close)))
+    post(lambda: spawn(executor.run(_close)))
 
 
 async def _call_apart(client: Calls, start: Start[T]) -> T:
     """On connections that end with the call."""
-    apart = client._renewed()
-    apart._line.access = contextlib.AsyncExitStack
+    apart = client._with_new_connections()
+    apart._channel.loop_access = contextlib.AsyncExitStack
     try:
         return await start(apart)
     finally:
         apart.close()
 
 
-async def _give_back(lender: Lender, topic: str, leased: list[Delivery], caller: int) -> None:
+async def _give_back(executor: CallExecutor, topic: str, leased: list[Delivery], caller: int) -> None:
     """Follows an interrupted consume. Its task is cancelled by now, so `leased` no longer grows."""
     await asyncio.sleep(0)
-    lender.discard_loan_of(caller)
+    executor.discard_client_of(caller)
     if leased:
         with contextlib.suppress(NaradError, RuntimeError, asyncio.TimeoutError):  # the leases then run out
-            await within(_GIVE_BACK_S, lender.run(lambda client: client.nack(topic, leased, unread=True)))
+            await with_timeout(_GIVE_BACK_S, executor.run(lambda client: client.nack(topic, leased, unread=True)))
 
 
 class BlockingClient:
@@ -152,14 +152,14 @@ class BlockingClient:
         name: str | None = None,
         context: str | None = None,
     ) -> None:
-        self._lender = Lender(
+        self._executor = CallExecutor(
             Calls(servers, call_s, give_up_s, credentials=credentials, dedup_ids=dedup_ids, name=name, context=context)
         )
         #: The longest that a call could take if the thread ran.
         self._stall_s = seconds("call_s", call_s) + seconds("give_up_s", give_up_s)
 
         # Not at the exit, since exit functions may use the client.
-        weakref.finalize(self, _close_later, self._lender).atexit = False  # type: ignore[misc]
+        weakref.finalize(self, _close_later, self._executor).atexit = False  # type: ignore[misc]
 
     def __enter__(self) -> BlockingClient:
         return self
@@ -170,15 +170,15 @@ class BlockingClient:
     @property
     def name(self) -> str:
         """Its name among a topic's consumers."""
-        return self._lender.client.name
+        return self._executor.client.name
 
     def close(self) -> None:
         """Ends the connection. Calls that still run fail."""
         if thread := running():
             thread.check_caller()
-            thread.run(self._lender.run(_close), self._stall_s)
+            thread.run(self._executor.run(_close), self._stall_s)
         else:
-            self._lender.client.close()
+            self._executor.client.close()
 
     def consume(
         self,
@@ -200,9 +200,9 @@ class BlockingClient:
                 lambda client: client._consume(read, topic, max_records, max_bytes, wait_ms, visibility_ms)
             )
         except BaseException as error:
-            if not is_own(error) and (thread := running()):
+            if not is_expected_error(error) and (thread := running()):
                 with contextlib.suppress(NaradError):  # the thread stands still
-                    thread.run(_give_back(self._lender, topic, leased, native_thread_id()), _GIVE_BACK_S)
+                    thread.run(_give_back(self._executor, topic, leased, native_thread_id()), _GIVE_BACK_S)
             raise
 
     produce = _blocking(Calls.produce)
@@ -270,12 +270,12 @@ class BlockingClient:
         if stop is not None and not hasattr(stop, "is_set"):
             raise TypeError(f"stop must be a threading.Event, not {type(stop).__name__}")
         threads = HandlerThreads(handler)
-        work = _Work(self._lender, threads, stop)
+        work = _Work(self._executor, threads, stop)
         options = Options.checked(topic, concurrency, ahead, visibility_ms, retry_delay_ms, time_limit, stop_lost_jobs)
 
         thread = background()
         thread.check_caller()
-        with working(work.on_signal if stop is None else None):
+        with handle_stop_signals(work.on_signal if stop is None else None):
             atexit.register(work.finish)
             try:
                 ending = thread.run(work.run(options), wake_s=_STOP_CHECK_S)
@@ -289,10 +289,10 @@ class BlockingClient:
         try:
             calls.add(start)
             if not (thread := usable()):
-                return run_without_thread(_call_apart(self._lender.client, start))
+                return run_without_thread(_call_apart(self._executor.client, start))
 
             thread.check_caller()
-            begun = self._lender.begin(start)
+            begun = self._executor.begin(start)
             if not isinstance(begun, CoroutineType):
                 return cast(T, begun)
             return cast(T, thread.run(begun, self._stall_s))

@@ -18,8 +18,8 @@ from collections.abc import Callable
 from .._process import fork, green
 from .._records import Delivery
 from .._worker.handlers import NO_GENERATOR, NeverRan, Unread, WrongHandler, check_handler, check_result
-from .._worker.leases import Hold
-from .._worker.runner import Link
+from .._worker.leases import LeaseState
+from .._worker.runner import WorkerHooks
 
 _NOT_ASYNC = "the handler must be a plain function; Client takes async ones"
 
@@ -36,7 +36,7 @@ class HandlerThreads:
         self._handler = handler
         self._pid = os.getpid()
         self._mailbox = green.mailbox() if green.patched("threading") else None
-        self._link: Link | None = None
+        self._hooks: WorkerHooks | None = None
 
         #: Idle threads wait here. True has one look for jobs, and False ends one.
         self._calls = self._mailbox.queue() if self._mailbox else green.NativeQueue()
@@ -50,25 +50,27 @@ class HandlerThreads:
 
     def are_busy(self) -> bool:
         """Handlers that are past the time limit do not count, since they may never end."""
-        return self._link is not None and not all(delivery._hold.ended for delivery in self._link.jobs.in_time())
+        return self._hooks is not None and not all(
+            delivery._lease_state.ended_at for delivery in self._hooks.jobs.running_in_time()
+        )
 
-    def attach(self, link: Link) -> None:
-        self._link = link
+    def attach(self, hooks: WorkerHooks) -> None:
+        self._hooks = hooks
         self._loop = asyncio.get_running_loop()
         self._context = contextvars.copy_context()
 
     def start(self) -> None:
-        assert self._link
-        jobs = self._link.jobs
+        assert self._hooks
+        jobs = self._hooks.jobs
         try:
             while self._threads < min(len(jobs.ready) + len(jobs.running), jobs.slots):
-                self._start_thread(self._link)
+                self._start_thread(self._hooks)
         except RuntimeError as cause:
             if delivery := jobs.take():
                 error = NeverRan(f"no thread can be started for the handler: {cause}; lower concurrency")
                 error.__cause__ = cause
                 jobs.end(delivery, has_returned=False)
-                self._post(self._link.take_over, delivery, error)
+                self._post(self._hooks.take_over_job, delivery, error)
 
         if jobs.ready and not self._is_calling:
             self._is_calling = True
@@ -77,16 +79,16 @@ class HandlerThreads:
     async def interrupt(self, delivery: Delivery) -> None:
         """A thread cannot be stopped."""
 
-    def stop_lost(self, hold: Hold) -> None:
+    def stop_lost(self, lease_state: LeaseState) -> None:
         """The handler has to ask `lease_lost`."""
 
     def wind_down(self) -> None:
         """The threads ask before each job."""
 
     def cancel(self) -> None:
-        assert self._link
-        for delivery in self._link.jobs.abandon():
-            delivery._hold.leave_unsettled("the worker was interrupted while the handler ran")
+        assert self._hooks
+        for delivery in self._hooks.jobs.abandon():
+            delivery._lease_state.mark_unsettled("the worker was interrupted while the handler ran")
 
     def close(self) -> None:
         """Each thread ends after its handler."""
@@ -99,41 +101,41 @@ class HandlerThreads:
         else:
             job()
 
-    def _start_thread(self, link: Link) -> None:
+    def _start_thread(self, hooks: WorkerHooks) -> None:
         if self._mailbox:
-            self._mailbox.post(functools.partial(self._mailbox.spawn, self._serve, link))
+            self._mailbox.post(functools.partial(self._mailbox.spawn, self._serve, hooks))
         else:
             name = f"narad-handler_{self._threads}"
-            threading.Thread(target=self._serve, args=[link], name=name, daemon=True).start()
+            threading.Thread(target=self._serve, args=[hooks], name=name, daemon=True).start()
         self._threads += 1
 
     def _post(self, callback: Callable[..., None], *args: object) -> None:
         with contextlib.suppress(RuntimeError):  # the event loop is closed
             self._loop.call_soon_threadsafe(callback, *args, context=self._context)
 
-    def _ask_for_look(self, link: Link) -> None:
+    def _ask_for_look(self, hooks: WorkerHooks) -> None:
         if not self._is_look_due:
             self._is_look_due = True
-            self._post(self._look, link)
+            self._post(self._look, hooks)
 
-    def _look(self, link: Link) -> None:
+    def _look(self, hooks: WorkerHooks) -> None:
         self._is_look_due = False
-        link.look()
+        hooks.advance()
 
-    def _serve(self, link: Link) -> None:
+    def _serve(self, hooks: WorkerHooks) -> None:
         # Greenlets survive a fork, and must not take the parent's records there.
         while self._calls.get() and self._pid == os.getpid():
             self._is_calling = False
-            self._run_jobs(link)
+            self._run_jobs(hooks)
 
-    def _run_jobs(self, link: Link) -> None:
-        jobs = link.jobs
+    def _run_jobs(self, hooks: WorkerHooks) -> None:
+        jobs = hooks.jobs
         has_run = False
         while delivery := jobs.take():
             has_run = True
             if not jobs.ready:
                 if jobs.succeeded:  # a poll or their acks may be due
-                    self._ask_for_look(link)
+                    self._ask_for_look(hooks)
             elif not self._is_calling and len(jobs.running) < jobs.slots:
                 self._is_calling = True
                 self._calls.put(True)
@@ -144,16 +146,16 @@ class HandlerThreads:
                     fork.exit_child(error)
                 return
 
-            if not jobs.end(delivery, error is None, link.poll_here is not None):
-                self._post(link.take_over, delivery, error)
-            elif link.poll_here and jobs.is_polling and not link.poll_here(delivery):
-                self._ask_for_look(link)
+            if not jobs.end(delivery, error is None, hooks.poll_inline is not None):
+                self._post(hooks.take_over_job, delivery, error)
+            elif hooks.poll_inline and jobs.is_polling and not hooks.poll_inline(delivery):
+                self._ask_for_look(hooks)
 
         if has_run:
-            self._ask_for_look(link)
+            self._ask_for_look(hooks)
 
     def _call(self, delivery: Delivery) -> BaseException | None:
-        if delivery._hold.gone:
+        if delivery._lease_state.is_gone:
             return Unread()
         try:
             if (result := self._handler(delivery)) is not None:

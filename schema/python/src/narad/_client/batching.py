@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Hashable, Iterator
 from typing import Any
 
-from .._connection.line import Line
+from .._connection.channel import Channel
 from .._connection.waiting import spawn
 from .._errors import LocalCause, NaradError, with_local_cause
 from .._extras import extras_bytes
@@ -77,7 +77,7 @@ class _Queue(deque[tuple[list[Fields], int, float, "asyncio.Future[list[Any]]"]]
                 answer.set_result(expired(items))
 
 
-class Joiner:
+class Batcher:
     """One call at a time for each key; what comes meanwhile goes into the next. There is no timer.
 
     A lone caller sends by itself. A shared call has a task, so that no caller's cancellation ends it.
@@ -85,17 +85,17 @@ class Joiner:
     A batch that has expired in a queue fails when the next call is formed.
     """
 
-    def __init__(self, line: Line) -> None:
-        self._line = line
+    def __init__(self, channel: Channel) -> None:
+        self._channel = channel
         self._queues: dict[Hashable, _Queue] = {}
-        self._senders: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
         #: The caller that waits a turn of the event loop, to see whether it is alone.
         self._first: tuple[Hashable, _Queue] | None = None
         self._lone_calls = 0
         self._cautious_until_s = -math.inf
 
-    def is_at_rest(self) -> bool:
-        return not self._queues and all(sender.done() for sender in self._senders)
+    def is_idle(self) -> bool:
+        return not self._queues and all(task.done() for task in self._tasks)
 
     async def send(
         self, key: Hashable, attempt: Attempt, items: list[Fields], expires_s: float = math.inf
@@ -113,7 +113,7 @@ class Joiner:
 
         queue = self._add_queue(key, attempt)
         try:
-            if self._lone_calls <= _LONE_CALLS and not self._line.is_lent:
+            if self._lone_calls <= _LONE_CALLS and not self._channel.is_detached:
                 self._first = key, queue
                 await asyncio.sleep(0)
             if not queue.has_task:
@@ -177,14 +177,14 @@ class Joiner:
     def _begin_drain(self, key: Hashable, queue: _Queue, loop: asyncio.AbstractEventLoop) -> None:
         # A task that is cancelled before it begins runs no `finally`, and later calls would wait
         # for it.
-        def on_done(sender: asyncio.Task[None]) -> None:
-            self._senders.remove(sender)
+        def on_done(task: asyncio.Task[None]) -> None:
+            self._tasks.remove(task)
             self._end_drain(key, queue)
 
         queue.has_task = True
-        sender = spawn(self._drain(key, queue), loop)
-        sender.add_done_callback(on_done)
-        self._senders.add(sender)
+        task = spawn(self._drain(key, queue), loop)
+        task.add_done_callback(on_done)
+        self._tasks.add(task)
 
     async def _drain(self, key: Hashable, queue: _Queue) -> None:
         try:

@@ -42,11 +42,19 @@ from .._records import (
     record_fields,
 )
 from .._views import Consumers, FoundJobs, Jobs, Keys, Member, Moves, NodeInfo, Topic, Unreached, enumerant, view
-from .follow import PLAIN_WAIT_MAX_MS
+from .base import Unsettled
 from .listing import JobState, read_found_jobs, read_jobs, read_keys, schema_state
+from .poll_router import PLAIN_WAIT_MAX_MS
 from .schedules import ScheduleCalls
-from .sender import Unsettled
-from .settings import Rules, Setting, check_node_knows, has_max_rate, log_warnings, must_grow_first, setting_fields
+from .settings import (
+    Setting,
+    WorkerSettings,
+    check_node_knows,
+    has_max_rate,
+    log_warnings,
+    must_grow_first,
+    setting_fields,
+)
 
 JobAction = Literal["giveBack", "deadLetter", "discard"]
 Cancelled = Literal["waiting", "running"]
@@ -80,7 +88,7 @@ class Calls(ScheduleCalls):
         items = list(map(record_fields, records))
         if dedup_id is not None:
             give_id(items, dedup_id)
-        drawn = give_random_ids(items) if self._dedup_ids else []
+        random_id_items = give_random_ids(items) if self._dedup_ids else []
         # An older node's `produce` would drop headers, due times and ids without a word.
         method = "produceFull" if [item for item in items if "headers" in item] else "produce"
         read = read_placed if method == "produce" else read_placed_full
@@ -89,7 +97,7 @@ class Calls(ScheduleCalls):
             # The frequent calls name their arguments: for positional ones pycapnp reads the schema each time.
             return getattr(node, method)(topic=topic, records=part, partition=partition, timeoutMs=self._call_ms)
 
-        results = await self._store(topic, partition, method, send, read, items, drawn)
+        results = await self._store(topic, partition, method, send, read, items, random_id_items)
         if any_failed(results):
             raise ProduceError(list(map(_explained, results, items)) if method == "produceFull" else results)
         return results
@@ -121,8 +129,14 @@ class Calls(ScheduleCalls):
 
         return await self._call(send, read, TRANSIENT, wait_ms / 1000)
 
-    async def _lease(
-        self, topic: str, max_records: int, wait_ms: int, visibility_ms: int, again: frozenset[str], ahead: int = 0
+    async def _poll_for_worker(
+        self,
+        topic: str,
+        max_records: int,
+        wait_ms: int,
+        visibility_ms: int,
+        retry_codes: frozenset[str],
+        ahead: int = 0,
     ) -> list[Delivery]:
         """A worker's poll."""
 
@@ -130,7 +144,9 @@ class Calls(ScheduleCalls):
             consume = partial(node.consume, untilUnreached=True) if wait_ms > PLAIN_WAIT_MAX_MS else node.consume
             return self._send_poll(topic, max_records, ahead, _POLL_BYTES, visibility_ms, wait_ms, consume)
 
-        return await self._retry(partial(self._here().follower.poll, topic, send, wait_ms), again, wait_ms / 1000)
+        return await self._retry(
+            partial(self._current_state().poll_router.poll, topic, send, wait_ms), retry_codes, wait_ms / 1000
+        )
 
     def _send_poll(
         self, topic: str, max_records: int, ahead: int, max_bytes: int, visibility_ms: int, wait_ms: int, consume: Any
@@ -311,7 +327,7 @@ class Calls(ScheduleCalls):
                     if lookup.code in TRANSIENT:
                         raise
             raise
-        self._order.learn(topic, created.settings.ordered)
+        self._order.remember(topic, created.settings.ordered)
         log_warnings(created)
         return created
 
@@ -514,8 +530,8 @@ class Calls(ScheduleCalls):
         self, topic: str, done: list[Delivery], max_records: int, ahead: int, wait_ms: int, visibility_ms: int
     ) -> Polled:
         """One attempt, at the owner of the last of `done`."""
-        follower = self._here().follower
-        answer = await follower.poll_with_acks(
+        poll_router = self._current_state().poll_router
+        answer = await poll_router.poll_with_acks(
             topic,
             done[-1].lease[0],
             lambda node: node.consume(
@@ -533,17 +549,17 @@ class Calls(ScheduleCalls):
             return [], None
 
         if answer[0] and (error := answer[0][-1]) and error.code == "notOwner":
-            follower.note_refusal(topic)
+            poll_router.note_refusal(topic)
         return answer
 
     async def _ack_at_owner(self, topic: str, done: list[Delivery]) -> Unsettled:
         """As `ack`, for records of one partition. The first attempt goes to its owner."""
-        follower = self._here().follower
-        if not follower.is_followed(topic):
+        poll_router = self._current_state().poll_router
+        if not poll_router.routes_to_owners(topic):
             return await self.ack(topic, done)
 
-        line = await follower.line_to_follow(topic, done[0].lease[0])
-        results = await line.attempt(
+        channel = await poll_router.channel_to_partition(topic, done[0].lease[0])
+        results = await channel.attempt(
             lambda node: node.ack(topic=topic, leases=list(map(lease_fields, done))),
             lambda answer: list(map(read_settled, answer.results)),
         )
@@ -551,8 +567,10 @@ class Calls(ScheduleCalls):
             done = [delivery for delivery, error in zip(done, results) if error]
         return await self.ack(topic, done)
 
-    async def _rules(self, topic: str) -> Rules:
-        return await self._call(lambda node: node.locate(topic), lambda answer: Rules.read(answer.topic.settings))
+    async def _fetch_worker_settings(self, topic: str) -> WorkerSettings:
+        return await self._call(
+            lambda node: node.locate(topic), lambda answer: WorkerSettings.read(answer.topic.settings)
+        )
 
     async def _page(
         self, topic: str, partition: int, start: int, end: int, from_time_ms: int

@@ -7,15 +7,15 @@ import time
 from dataclasses import dataclass
 from typing import Any
 
-from .._connection.dialler import NEXT_DIAL_S
-from .._connection.line import Line
-from .._connection.roster import Address, Known, read_members
+from .._connection.channel import Channel
+from .._connection.connector import NEXT_DIAL_S
+from .._connection.known_nodes import Address, KnownNode, read_members
 from .._connection.suspects import PROBE_INTERVAL_S
-from .._connection.waiting import to_event_loop
+from .._connection.waiting import switch_to_event_loop
 from .._errors import NaradError
 
 #: How long calls wait for an owner's answer to a dial or a probe, from when that began.
-_REACH_S = NEXT_DIAL_S
+_OWNER_WAIT_S = NEXT_DIAL_S
 _UINT64 = (1 << 64) - 1
 
 
@@ -31,11 +31,11 @@ def partition_for_key(key: bytes, partitions: int) -> int:
 
 
 @dataclass(frozen=True)
-class Layout:
+class TopicLayout:
     """What a node has said about a topic."""
 
     #: By partition.
-    owners: tuple[Known, ...] = ()
+    owners: tuple[KnownNode, ...] = ()
     #: The ids of the owners that are dead, or that the node routes around.
     avoided: frozenset[str] = frozenset()
     is_ordered: bool = False
@@ -43,11 +43,11 @@ class Layout:
     repeat_window_s: float = 0.0
 
 
-def _read_layout(answer: Any) -> tuple[list[Known], Layout]:
+def _read_layout(answer: Any) -> tuple[list[KnownNode], TopicLayout]:
     members = read_members(answer.nodes)
     by_id = {member.id: member for member in members}
     owner_ids = [partition.owner for partition in answer.topic.partitions]
-    owners = tuple(by_id.get(node_id) or Known(node_id, "", 0, is_dead=True) for node_id in owner_ids)
+    owners = tuple(by_id.get(node_id) or KnownNode(node_id, "", 0, is_dead=True) for node_id in owner_ids)
 
     routed_around = set(answer.avoided)
     avoided = frozenset(owner.id for owner in owners if owner.is_dead or owner.id in routed_around)
@@ -55,79 +55,87 @@ def _read_layout(answer: Any) -> tuple[list[Known], Layout]:
     # With `dedup_until_done`, a late original could run a finished or cancelled job again.
     settings = answer.topic.settings
     window_ms = 0 if settings.ordered or settings.dedupUntilDone else settings.dedupWindowMs
-    return members, Layout(owners, avoided, settings.ordered, window_ms / 1000)
+    return members, TopicLayout(owners, avoided, settings.ordered, window_ms / 1000)
 
 
-async def look_up(own: Line, topic: str) -> Layout | None:
-    found = await own.attempt(lambda node: node.locate(topic), _read_layout)
+async def look_up_layout(main: Channel, topic: str) -> TopicLayout | None:
+    found = await main.attempt(lambda node: node.locate(topic), _read_layout)
     if isinstance(found, NaradError):
         return None
 
     members, layout = found
-    own.roster.learn(members, is_whole=False)
+    main.known_nodes.update(members, is_complete=False)
     return layout
 
 
-class OwnerLines:
+class ChannelPool:
     """Lines to other nodes than the client's own. A suspect is never dialled or waited for."""
 
-    def __init__(self, own: Line, call_max_s: float) -> None:
-        self._own = own
+    def __init__(self, main: Channel, call_max_s: float) -> None:
+        self._main = main
         self._call_max_s = call_max_s
-        self.by_address: dict[Address, Line] = {}
+        self.by_address: dict[Address, Channel] = {}
 
     def is_suspect(self, node_id: str) -> bool:
         """Whether the node itself is, and not only a learned address. If so, it is probed."""
-        place = self._own.roster.address_of(node_id)
-        if place is None or not self._steers_around(place, node_id):
+        address = self._main.known_nodes.address_of(node_id)
+        if address is None or not self._steers_around(address, node_id):
             return False
-        return self._own.roster.is_given(place) or self._own.suspects.of_node(node_id) is not None
+        return self._main.known_nodes.is_seed(address) or self._main.suspects.for_node(node_id) is not None
 
-    async def reach(self, node_id: str, *, waits: bool = True, is_doubted: bool = False) -> Line | None:
+    async def channel_to(self, node_id: str, *, waits: bool = True, verify: bool = False) -> Channel | None:
         """A line whose connection is open. Otherwise that is dialled, for later calls.
 
         A doubted node must have answered lately. Then it is used even if it is said to be dead.
         """
-        own = self._own
-        if own.node_id == node_id and own.open_connection():
-            return own
+        main = self._main
+        if main.node_id == node_id and main.current_connection():
+            return main
 
-        place = own.roster.address_of(node_id)
-        if place is None or (place in own.roster.dead and not is_doubted) or self._steers_around(place, node_id):
+        address = main.known_nodes.address_of(node_id)
+        if (
+            address is None
+            or (address in main.known_nodes.dead and not verify)
+            or self._steers_around(address, node_id)
+        ):
             return None
 
-        if place not in self.by_address:
-            self.by_address[place] = own.beside(place, self._call_max_s)
-        line = self.by_address[place]
-        if self._is_ready(line, place, is_doubted):
-            return line
-        if own.is_lent:
-            await to_event_loop()
+        if address not in self.by_address:
+            self.by_address[address] = main.add_node_channel(address, self._call_max_s)
+        channel = self.by_address[address]
+        if self._is_ready(channel, address, verify):
+            return channel
+        if main.is_detached:
+            await switch_to_event_loop()
 
         # Later calls wait too, since they would overtake the first. None waits beyond this time.
-        answering = line.dial_or_probe()
-        left_s = line.asked_at + _REACH_S + own.probes.allowance_s - time.monotonic()
+        answering = channel.dial_or_probe()
+        left_s = channel.asked_at + _OWNER_WAIT_S + main.probes.latency_margin_s - time.monotonic()
         if answering and waits and left_s > 0:
             await asyncio.wait([answering], timeout=left_s)
-        return line if self._is_ready(line, place, is_doubted) and not self._steers_around(place, node_id) else None
+        return (
+            channel if self._is_ready(channel, address, verify) and not self._steers_around(address, node_id) else None
+        )
 
-    async def detour(self, turn: int) -> Line | None:
+    async def channel_for_retry(self, failures: int) -> Channel | None:
         """After `turn` failures of a call: each other node in turn, and then the own one."""
-        own = self._own
-        others = [node_id for node_id in own.roster.ids() if node_id != own.node_id and not self.is_suspect(node_id)]
-        at = turn % (len(others) + 1)
-        return await self.reach(others[at - 1], is_doubted=True) if at else None
+        main = self._main
+        next_discovered = [
+            node_id for node_id in main.known_nodes.ids() if node_id != main.node_id and not self.is_suspect(node_id)
+        ]
+        at = failures % (len(next_discovered) + 1)
+        return await self.channel_to(next_discovered[at - 1], verify=True) if at else None
 
-    def _steers_around(self, place: Address, node_id: str) -> bool:
-        suspects = self._own.suspects
-        if not suspects.by_address or not suspects.at(place, node_id):
+    def _steers_around(self, address: Address, node_id: str) -> bool:
+        suspects = self._main.suspects
+        if not suspects.by_address or not suspects.for_address(address, node_id):
             return False
 
-        self._own.probes.probe_suspects(node_id)
-        self._own.probes.probe_if_due(place)
+        self._main.probes.probe_suspects(node_id)
+        self._main.probes.probe_if_due(address)
         return True
 
-    def _is_ready(self, line: Line, place: Address, is_doubted: bool) -> bool:
-        if is_doubted and time.monotonic() - self._own.suspects.contact(place).answered_at > PROBE_INTERVAL_S:
+    def _is_ready(self, channel: Channel, address: Address, verify: bool) -> bool:
+        if verify and time.monotonic() - self._main.suspects.contact(address).answered_at > PROBE_INTERVAL_S:
             return False
-        return line.open_connection() is not None
+        return channel.current_connection() is not None

@@ -20,16 +20,16 @@ from collections.abc import Awaitable, Callable, Hashable
 from functools import partial
 from typing import Any, NamedTuple, Optional
 
-from .._connection.line import Line
-from .._connection.waiting import to_event_loop
+from .._connection.channel import Channel
+from .._connection.waiting import switch_to_event_loop
 from .._errors import TRANSIENT, any_failed, errors_of
 from .._records import Fields, Placed
 from .batching import Attempt
-from .spread import Routes
-from .state import State
+from .produce_router import TopicRoutes
+from .state import ClientState
 
 #: Sends records on a line, or on the client's own. The flag lets them be repeated early.
-SendRecords = Callable[[Optional[Line], bool, list[Fields]], Awaitable[list[Any]]]
+SendRecords = Callable[[Optional[Channel], bool, list[Fields]], Awaitable[list[Any]]]
 
 #: The result of a record that was sent to another node than its owner.
 _ON_ITS_WAY = Placed()
@@ -50,13 +50,19 @@ class Route(NamedTuple):
     is_direct: bool
 
 
-class Producing:
+class ProduceCall:
     """Routes the attempts of one `produce`. The caller decides which records to retry, and when."""
 
     __slots__ = ("_drawn", "_method", "_partition", "_send", "_state", "_topic", "expires_s", "give_up_at_s")
 
     def __init__(
-        self, state: State, topic: str, partition: int, method: str, send: SendRecords, drawn: list[Fields]
+        self,
+        state: ClientState,
+        topic: str,
+        partition: int,
+        method: str,
+        send: SendRecords,
+        random_id_items: list[Fields],
     ) -> None:
         self._state = state
         self._topic = topic
@@ -65,44 +71,44 @@ class Producing:
         self._method = method
         self._send = send
         #: The records whose ids the client has drawn.
-        self._drawn = drawn
+        self._drawn = random_id_items
 
     def start_clock(self, give_up_s: float) -> None:
         now_s = time.monotonic()
         self.give_up_at_s = now_s + give_up_s
 
         # `give_up_s=0` asks for a single attempt, which may have to wait for the call before it.
-        self.expires_s = now_s + max(give_up_s, self._state.line.call_s)
+        self.expires_s = now_s + max(give_up_s, self._state.channel.call_s)
 
     def attempt(self, items: list[Fields], failures: int) -> Awaitable[list[Any]]:
         """Sends the records once, after `failures` failed attempts. Returns a result for each."""
-        joiner = self._state.joiner
+        batcher = self._state.batcher
         if self._partition >= 0:
             is_first = failures == 0
             key = self._topic, self._method, self._partition, is_first
-            return joiner.send(key, partial(self._to_partition, is_first), items, self.expires_s)
+            return batcher.send(key, partial(self._to_partition, is_first), items, self.expires_s)
 
         for item in items:
             if "key" in item or "dedupId" in item:
                 return self._by_owner(items, failures)
 
         # Every second attempt goes to our own node, which may reach owners that we cannot.
-        if failures % 2 and not self._state.spread.skips_own_node(self._topic):
-            return joiner.send(
+        if failures % 2 and not self._state.produce_router.skips_own_node(self._topic):
+            return batcher.send(
                 (self._topic, self._method, "own"), partial(self._send, None, False), items, self.expires_s
             )
-        return joiner.send((self._topic, self._method), self._in_turn, items, self.expires_s)
+        return batcher.send((self._topic, self._method), self._in_turn, items, self.expires_s)
 
     async def _in_turn(self, items: list[Fields]) -> list[Any]:
-        spread = self._state.spread
-        turn, line = await spread.owner_for(self._topic, items)
+        produce_router = self._state.produce_router
+        turn, channel = await produce_router.choose_owner(self._topic, items)
 
         began_s = time.monotonic()
-        results = await self._send(line, False, items)
+        results = await self._send(channel, False, items)
 
         # An owner that is slow or fails is left out of later turns for a while.
         if turn.owner:
-            spread.routes(self._topic).turns.note(turn, began_s, time.monotonic(), _has_failed(results))
+            produce_router.routes(self._topic).round_robin.note(turn, began_s, time.monotonic(), _has_failed(results))
         return results
 
     async def _to_partition(self, is_first: bool, items: list[Fields]) -> list[Any]:
@@ -110,18 +116,18 @@ class Producing:
             return await self._send(None, False, items)
 
         # The line is not needed. Asking for it refreshes the layout, which `_may_repeat` reads.
-        routes = self._state.spread.routes(self._topic)
-        await self._state.spread.line_to(self._topic, routes, "")
+        routes = self._state.produce_router.routes(self._topic)
+        await self._state.produce_router.channel_to_owner(self._topic, routes, "")
         return await self._send(None, self._may_repeat(routes, items), items)
 
     async def _by_owner(self, items: list[Fields], failures: int) -> list[Any]:
         state = self._state
-        routes = state.spread.routes(self._topic)
-        avoided = state.spread.avoided(routes)
+        routes = state.produce_router.routes(self._topic)
+        avoided = state.produce_router.avoided(routes)
 
         # A failed attempt may have stored its records, and new ids would then store them twice.
         may_redraw = self._drawn and failures == 0
-        if may_redraw and (avoided or routes.turns.slow) and avoided != routes.owner_ids:
+        if may_redraw and (avoided or routes.round_robin.slow) and avoided != routes.owner_ids:
             self._redraw_ids(routes, avoided, items)
 
         # With a single owner, no key has to be hashed.
@@ -131,7 +137,7 @@ class Producing:
         else:
             owner = next(iter(groups or routes.owner_ids), "")
             key, attempt = self._queue(routes, owner, avoided, failures)
-            results = await state.joiner.send(key, attempt, items, self.expires_s)
+            results = await state.batcher.send(key, attempt, items, self.expires_s)
 
         # Each further round needs a new suspect or a new lookup, and those are a second apart.
         if None in results:
@@ -141,17 +147,22 @@ class Producing:
         return results
 
     async def _to_several(
-        self, routes: Routes, avoided: frozenset[str], groups: dict[str, list[int]], items: list[Fields], failures: int
+        self,
+        routes: TopicRoutes,
+        avoided: frozenset[str],
+        groups: dict[str, list[int]],
+        items: list[Fields],
+        failures: int,
     ) -> list[Any]:
         # A blocking client may be running this on its caller's thread, but concurrent requests need
         # the event loop.
-        if self._state.line.is_lent:
-            await to_event_loop()
+        if self._state.channel.is_detached:
+            await switch_to_event_loop()
 
         calls = []
         for owner, indexes in groups.items():
             key, attempt = self._queue(routes, owner, avoided, failures)
-            calls.append(self._state.joiner.submit(key, attempt, [items[at] for at in indexes], self.expires_s))
+            calls.append(self._state.batcher.submit(key, attempt, [items[at] for at in indexes], self.expires_s))
 
         results = [None] * len(items)
         for indexes, answers in zip(groups.values(), await asyncio.gather(*calls)):
@@ -159,18 +170,20 @@ class Producing:
                 results[at] = answer
         return results
 
-    def _redraw_ids(self, routes: Routes, avoided: frozenset[str], items: list[Fields]) -> None:
+    def _redraw_ids(self, routes: TopicRoutes, avoided: frozenset[str], items: list[Fields]) -> None:
         # A slow owner is still better than one that is away.
-        if routes.owner_ids - avoided - routes.turns.slow:
-            avoided |= routes.turns.slow
+        if routes.owner_ids - avoided - routes.round_robin.slow:
+            avoided |= routes.round_robin.slow
 
         # The user's own ids must stay. A key decides the partition whatever the id is.
-        drawn = set(map(id, self._drawn))
+        random_id_items = set(map(id, self._drawn))
         for item in items:
-            if id(item) in drawn and "key" not in item:
+            if id(item) in random_id_items and "key" not in item:
                 routes.redraw_id(item, avoided)
 
-    def _queue(self, routes: Routes, owner: str, avoided: frozenset[str], failures: int) -> tuple[Hashable, Attempt]:
+    def _queue(
+        self, routes: TopicRoutes, owner: str, avoided: frozenset[str], failures: int
+    ) -> tuple[Hashable, Attempt]:
         """Returns the key of the owner's queue, and the function that sends its requests."""
         # Retries alternate between the owner and our own node, since either may be unreachable.
         route = Route(
@@ -178,33 +191,33 @@ class Producing:
         )
         return (self._topic, self._method, route), partial(self._to_owner, routes, route)
 
-    async def _to_owner(self, routes: Routes, route: Route, items: list[Fields]) -> list[Any]:
+    async def _to_owner(self, routes: TopicRoutes, route: Route, items: list[Fields]) -> list[Any]:
         """The results are None if the records have to be routed again."""
-        spread = self._state.spread
-        line = await spread.line_to(self._topic, routes, route.owner if route.is_direct else "")
+        produce_router = self._state.produce_router
+        channel = await produce_router.channel_to_owner(self._topic, routes, route.owner if route.is_direct else "")
 
-        is_newly_avoided = not route.was_avoided and route.owner in spread.avoided(routes)
+        is_newly_avoided = not route.was_avoided and route.owner in produce_router.avoided(routes)
         if routes.version != route.version or is_newly_avoided:
             return [None] * len(items)
 
         began_s = time.monotonic()
-        results = await self._send(line, route.is_first and self._may_repeat(routes, items), items)
+        results = await self._send(channel, route.is_first and self._may_repeat(routes, items), items)
 
-        if self._drawn and route.is_first and routes.takers:
-            owners = routes.owner_ids - spread.avoided(routes)
-            routes.turns.note_drawn(route.owner, owners, began_s, time.monotonic(), _has_failed(results))
+        if self._drawn and route.is_first and routes.live_owners:
+            owners = routes.owner_ids - produce_router.avoided(routes)
+            routes.round_robin.note_random_id_call(route.owner, owners, began_s, time.monotonic(), _has_failed(results))
 
         # The node has passed a record on, so its partition may have moved.
         if _ON_ITS_WAY in results:
             routes.is_stale = True
         return results
 
-    def _may_repeat(self, routes: Routes, items: list[Fields]) -> bool:
+    def _may_repeat(self, routes: TopicRoutes, items: list[Fields]) -> bool:
         """Whether the owner would recognise a repeat that is sent before this request times out."""
         for item in items:
             if "dedupId" not in item:
                 return False
-        return routes.layout.repeat_window_s > self._state.line.call_s
+        return routes.layout.repeat_window_s > self._state.channel.call_s
 
 
 def _has_failed(results: list[Any]) -> bool:

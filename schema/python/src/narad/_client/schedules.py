@@ -9,10 +9,10 @@ from .._errors import NaradError
 from .._numbers import UINT64_MAX, duration, millis
 from .._records import Record, record_fields
 from .._views import Schedule, view
-from .sender import Sender
+from .base import BaseClient
 
 
-class ScheduleCalls(Sender):
+class ScheduleCalls(BaseClient):
     async def set_schedule(
         self,
         topic: str,

@@ -34,7 +34,7 @@ _KNOWN_SINCE: dict[str, tuple[int, ...]] = {
 }
 
 
-class Rules(NamedTuple):
+class WorkerSettings(NamedTuple):
     """The settings of a topic that concern its workers."""
 
     has_backoff: bool = False
@@ -43,7 +43,7 @@ class Rules(NamedTuple):
     has_rate: bool = False
 
     @classmethod
-    def read(cls, settings: Any) -> Rules:
+    def read(cls, settings: Any) -> WorkerSettings:
         return cls(settings.retryBackoff != "", settings.maxDeliveries, settings.paused, settings.maxRate != "")
 
 

@@ -11,73 +11,73 @@ import contextlib
 import math
 import os
 
-from .._connection.line import Line
+from .._connection.channel import Channel
 from .._process.green import native_thread_id
-from .batching import Joiner
-from .floor import Floor
-from .follow import Follower
-from .order import Order
-from .owners import OwnerLines
-from .spread import Spread
+from .batching import Batcher
+from .isolation import IsolationLock
+from .order import KeyOrder
+from .owners import ChannelPool
+from .poll_router import PollRouter
+from .produce_router import ProduceRouter
 
 
-class State:
+class ClientState:
     """A client's connections, and the calls that wait for one another."""
 
-    def __init__(self, line: Line, floor: Floor | None = None) -> None:
-        self.line = line
-        self.owner_lines = OwnerLines(line, math.inf)
-        self.spread = Spread(line, self.owner_lines)
-        self.follower = Follower(line, self.owner_lines)
-        self.joiner = Joiner(line)
-        self.order = Order()
-        self.floor = floor or Floor()
+    def __init__(self, channel: Channel, isolation: IsolationLock | None = None) -> None:
+        self.channel = channel
+        self.channel_pool = ChannelPool(channel, math.inf)
+        self.produce_router = ProduceRouter(channel, self.channel_pool)
+        self.poll_router = PollRouter(channel, self.channel_pool)
+        self.batcher = Batcher(channel)
+        self.order = KeyOrder()
+        self.isolation = isolation or IsolationLock()
 
-        line.on_abandon = self.joiner.bypass_open_calls
-        line.has_workers = lambda: bool(self.floor.workers)
+        channel.on_abandon = self.batcher.bypass_open_calls
+        channel.has_workers = lambda: bool(self.isolation.workers)
 
-    def _lines(self) -> list[Line]:
-        return [self.line, *self.line.sides]
+    def _channels(self) -> list[Channel]:
+        return [self.channel, *self.channel.node_channels]
 
     def close(self) -> None:
-        for line in self._lines():
+        for channel in self._channels():
             with contextlib.suppress(RuntimeError):  # the event loop is closed, and wakes no call
-                line.close()
+                channel.close()
 
-    def is_at_rest(self) -> bool:
+    def is_idle(self) -> bool:
         """No call is under way, and nothing is left of a cancelled one."""
-        return self.joiner.is_at_rest() and all(line.is_at_rest() for line in self._lines())
+        return self.batcher.is_idle() and all(channel.is_idle() for channel in self._channels())
 
-    def lend(self) -> None:
-        for line in self._lines():
-            line.lend()
+    def detach(self) -> None:
+        for channel in self._channels():
+            channel.detach()
 
-    def take_back(self) -> None:
-        for line in self._lines():
-            line.take_back()
+    def attach(self) -> None:
+        for channel in self._channels():
+            channel.attach()
 
 
 class LoopStates:
     """The states of a client for asyncio. Any thread may use it."""
 
-    def __init__(self, line: Line) -> None:
+    def __init__(self, channel: Channel) -> None:
         #: Each with the thread that its event loop ran on.
-        self.by_loop: dict[asyncio.AbstractEventLoop, tuple[State, int]] = {}
+        self.by_loop: dict[asyncio.AbstractEventLoop, tuple[ClientState, int]] = {}
         #: A new state begins at the server that this line has come to.
-        self._latest = line
-        self._is_closed = line.is_closed
+        self._latest = channel
+        self._is_closed = channel.is_closed
         self._pid = os.getpid()
 
-    def add(self, loop: asyncio.AbstractEventLoop) -> State:
+    def add(self, loop: asyncio.AbstractEventLoop) -> ClientState:
         """Also ends the states of former event loops, which would pile up at one for each request."""
         for other, (state, thread) in self.by_loop.copy().items():
-            if other.is_closed() or (_rests_here(other, thread) and state.is_at_rest()):
+            if other.is_closed() or (_rests_here(other, thread) and state.is_idle()):
                 self._end(other)
 
-        state = State(self._latest.again())
-        self._latest = state.line
+        state = ClientState(self._latest.clone())
+        self._latest = state.channel
         self.by_loop[loop] = state, native_thread_id()
-        state.line.is_closed = self._is_closed  # after the entry, which a close on another thread may have missed
+        state.channel.is_closed = self._is_closed  # after the entry, which a close on another thread may have missed
         return state
 
     def close(self) -> None:

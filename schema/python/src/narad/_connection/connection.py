@@ -14,14 +14,14 @@ from typing import Any, NamedTuple, TypeVar
 import capnp
 
 from .._errors import LocalCause, NaradError, raise_if_foreign, with_local_cause
-from .._protocol.session import MALFORMED, Failure, Goodbye, Question, Silence, Unimplemented, words
+from .._protocol.session import MALFORMED, Failure, Goodbye, Question, Silence, Unimplemented, error_text
 from .._views import enumerant
-from .channel import Channel
-from .guest import Guest
-from .roster import Address, Roster, address_text, read_members
+from .bridge import RpcBridge
+from .known_nodes import Address, KnownNodes, format_address, read_members
 from .stream import CLOSED
 from .suspects import CONDITIONS, Cause
-from .waiting import NO_ANSWER, spawn, to_event_loop, within
+from .transport import Transport
+from .waiting import NO_ANSWER, spawn, switch_to_event_loop, with_timeout
 
 T = TypeVar("T")
 #: Makes one call on a `Node`, whose methods take their arguments as pycapnp's do.
@@ -72,22 +72,22 @@ class _Node:
         return method
 
 
-class Watch(NamedTuple):
+class MemberWatch(NamedTuple):
     """What a connection needs to look after its client, also while that is idle."""
 
-    roster: Roster
+    known_nodes: KnownNodes
     #: Surrounds the use of the connection, and ends a loan.
-    access: Callable[[], AbstractAsyncContextManager[object]]
+    loop_access: Callable[[], AbstractAsyncContextManager[object]]
     on_silence: Callable[[], object]
 
 
 class Connection:
-    def __init__(self, channel: Channel, place: Address, login: tuple[str, str] | None) -> None:
-        self.channel = channel
-        self.place = place
+    def __init__(self, transport: Transport, address: Address, login: tuple[str, str] | None) -> None:
+        self.transport = transport
+        self.address = address
         #: These three are from the greeting.
         self.node_id = ""
-        self.first_condition = ""
+        self.initial_condition = ""
         self.round_trip_s = 0.0
         #: That of the latest `info`. A node that has none cannot end a poll at a cut either.
         self.members_stamp = 0
@@ -95,8 +95,8 @@ class Connection:
         self._listed_stamp: int | None = None
         #: Its line sets these. The second gets what an empty poll has said against the node.
         self.on_late: Callable[[Connection], object] = lambda _: None
-        self.on_sick: Callable[[Connection, Cause], object] = lambda _, __: None
-        self._session = channel.session
+        self.on_unhealthy: Callable[[Connection, Cause], object] = lambda _, __: None
+        self._session = transport.session
         self._node = _Node(self._call)
         #: For each attempt under way: its deadline, its beginning, the time after which it is
         #: late, and whether its caller lets it be repeated. A named tuple would slow every call.
@@ -111,13 +111,13 @@ class Connection:
         self._retired = False
         self._watching: asyncio.Task[None] | asyncio.TimerHandle | None = None
         self._login = login
-        self._guest: Guest | None = None
-        channel.on_close(self._cancel_helpers)
+        self._bridge: RpcBridge | None = None
+        transport.on_close(self._cancel_helpers)
 
     def close(self) -> None:
-        self.channel.close()
-        if self._guest:
-            self._guest.close()
+        self.transport.close()
+        if self._bridge:
+            self._bridge.close()
 
     def _cancel_helpers(self) -> None:
         for helper in self._timer, self._watching, self._lingering:
@@ -140,10 +140,10 @@ class Connection:
             if question.outcome is None and question.on_outcome and (may_repeat or question.method in _REPEATABLE):
                 self._session.cancel(question)
                 question.on_outcome()
-        self.channel.flush()
+        self.transport.flush()
 
-        if not self._session.is_at_rest():
-            self._lingering = self.channel.loop.call_later(_LINGER_S, self._stop_lingering)
+        if not self._session.is_idle():
+            self._lingering = self.transport.loop.call_later(_LINGER_S, self._stop_lingering)
         self.retire()
         return bool(self._open)
 
@@ -154,23 +154,23 @@ class Connection:
     def has_open_calls(self) -> bool:
         return bool(self._open)
 
-    def takes_calls(self) -> bool:
+    def is_usable(self) -> bool:
         return not self._session.ended and not self._retired
 
-    def is_at_rest(self) -> bool:
-        return not self._open and self.channel.can_be_lent()
+    def is_idle(self) -> bool:
+        return not self._open and self.transport.can_detach()
 
-    def catch_up(self) -> None:
+    def read_if_idle(self) -> None:
         """Reads an end that came while nobody looked. A call that was sent after it would have an unknown outcome."""
         if not self._open and time.monotonic() - self._used > _FRESH_S:
-            self.channel.read()
+            self.transport.read()
 
-    def watch_members(self, watch: Watch) -> None:
+    def watch_members(self, watch: MemberWatch) -> None:
         """Keeps the roster fresh while this connection lasts, and notices when its node falls silent."""
         # The probes of an idle worker do both already, unless the members have changed.
         is_probed = time.monotonic() - self._stamp_probed_at < _MEMBERS_S
         if is_probed and self.members_stamp == self._listed_stamp:
-            self._watching = self.channel.loop.call_later(_MEMBERS_S, self.watch_members, watch)
+            self._watching = self.transport.loop.call_later(_MEMBERS_S, self.watch_members, watch)
         else:
             self._watching = spawn(self._watch(watch))
 
@@ -179,38 +179,38 @@ class Connection:
             self.members_stamp = members_stamp
             self._stamp_probed_at = time.monotonic()
 
-    async def _watch(self, watch: Watch) -> None:
+    async def _watch(self, watch: MemberWatch) -> None:
         is_local = False
-        async with watch.access():
+        async with watch.loop_access():
             # A failure here must not end the connection under the program's calls.
             with contextlib.suppress(Failure, *MALFORMED):
-                if not self.channel.is_lent:  # else a borrower is stuck with it
+                if not self.transport.is_detached:  # else a borrower is stuck with it
                     is_local = await self._learn_members(watch)
 
-        if self.takes_calls():
+        if self.is_usable():
             pause_s = _MEMBERS_S if is_local else _MEMBERS_SLOW_S
-            self._watching = self.channel.loop.call_later(pause_s, self.watch_members, watch)
+            self._watching = self.transport.loop.call_later(pause_s, self.watch_members, watch)
 
-    async def _learn_members(self, watch: Watch) -> bool:
+    async def _learn_members(self, watch: MemberWatch) -> bool:
         """Whether the node has answered from its own metadata."""
-        arrivals = self.channel.arrivals
+        read_count = self.transport.read_count
         stamp_before = self.members_stamp
-        late = self.channel.loop.call_later(PROBE_AFTER_S, self._report_late)
+        late = self.transport.loop.call_later(PROBE_AFTER_S, self._report_late)
         try:
-            answer = await within(_SILENT_S, self._answer(self._node.members(local=True)))
+            answer = await with_timeout(_SILENT_S, self._answer(self._node.members(local=True)))
         except asyncio.TimeoutError:
-            self.channel.read()  # it may be the event loop that stood still
-            if self.channel.arrivals == arrivals and self.takes_calls():
+            self.transport.read()  # it may be the event loop that stood still
+            if self.transport.read_count == read_count and self.is_usable():
                 watch.on_silence()
             return False
         finally:
             late.cancel()
 
-        watch.roster.learn(read_members(answer.members), is_whole=True)
+        watch.known_nodes.update(read_members(answer.members), is_complete=True)
         self._listed_stamp = stamp_before if answer.local else None
         return bool(answer.local)
 
-    async def greet(self, roster: Roster) -> NaradError | None:
+    async def handshake(self, known_nodes: KnownNodes) -> NaradError | None:
         # In TLS 1.3 a client learns only from its first read that its certificate was refused.
         began = time.monotonic()
         await self._answer(self._session.bootstrap())
@@ -220,23 +220,23 @@ class Connection:
         self.round_trip_s = min(halfway - began, time.monotonic() - halfway, _ROUND_TRIP_MAX_S)
         self.node_id = answer.info.id
         self._node.version = answer.info.version
-        self.first_condition = enumerant(answer.condition)
+        self.initial_condition = enumerant(answer.condition)
         self.members_stamp = answer.membersStamp
-        if roster.admits(self.place, answer.info.id, answer.info.incarnation, answer.cluster):
+        if known_nodes.try_register(self.address, answer.info.id, answer.info.incarnation, answer.cluster):
             return None
 
         why = f"node {answer.info.id} answers there, and is no known member of this cluster"
-        return NaradError("unavailable", f"{address_text(self.place)}: {why}")
+        return NaradError("unavailable", f"{format_address(self.address)}: {why}")
 
     def ask_for_info(self) -> asyncio.Future[Any]:
         """The result is the answer or a `Failure`. There is no deadline."""
-        answer = self.channel.loop.create_future()
+        answer = self.transport.loop.create_future()
         question = self._node.info()
         question.on_outcome = lambda: answer.set_result(question.outcome)
         if question.outcome is not None:
             question.on_outcome()
 
-        self.channel.flush()
+        self.transport.flush()
         return answer
 
     async def log_in(self) -> NaradError | None:
@@ -245,13 +245,13 @@ class Connection:
         answer = await self._answer(self._node.login(*self._login))
         return NaradError.read(answer.error) if answer._has("error") else None
 
-    async def guest_node(self, limit_s: float) -> Any:
+    async def raw_node(self, limit_s: float) -> Any:
         """pycapnp's `Node` on this connection, or a `NaradError`."""
-        self._guest = self._guest or Guest(self.channel, self._login, limit_s)
+        self._bridge = self._bridge or RpcBridge(self.transport, self._login, limit_s)
         try:
-            node = await self._guest.entered()
+            node = await self._bridge.entered()
         except RuntimeError:  # a later call may find the thread free
-            self._guest = None
+            self._bridge = None
             raise
         if isinstance(node, NaradError):
             self.retire()
@@ -266,7 +266,7 @@ class Connection:
             question = send(self._node)
         except (capnp.KjException, AttributeError, OverflowError, TypeError, ValueError) as cause:
             raise_if_foreign(cause)
-            raise TypeError(f"an argument does not fit: {words(cause)}") from None
+            raise TypeError(f"an argument does not fit: {error_text(cause)}") from None
         if not isinstance(question, Question):  # the released example makes its own answers
             return read(await question)
 
@@ -274,7 +274,7 @@ class Connection:
         limit_s = call_s + wait_s
         late_s = PROBE_AFTER_S + min(wait_s, _QUIET_WAIT_S) if wait_s else PROBE_AFTER_S
         self._open[question] = now + limit_s, now, late_s, may_repeat
-        if not self.channel.is_lent and (due := now + (late_s if late_s < limit_s else limit_s)) < self._timer_at:
+        if not self.transport.is_detached and (due := now + (late_s if late_s < limit_s else limit_s)) < self._timer_at:
             self._set_timer(due)
 
         try:
@@ -283,12 +283,12 @@ class Connection:
             if question.topic is not None:
                 # On the event loop no wait, and so no cancellation, comes before the return.
                 self._session.confirm(question)
-                self.channel.flush()
-                if self.channel.is_lent and self.channel.has_backlog():
-                    await to_event_loop()
+                self.transport.flush()
+                if self.transport.is_detached and self.transport.has_unwritten():
+                    await switch_to_event_loop()
 
                 if not result and (sickness := CONDITIONS.get(enumerant(answer.condition))):
-                    self.on_sick(self, sickness)
+                    self.on_unhealthy(self, sickness)
             return result
         except (Failure, *MALFORMED) as cause:
             return self._lost(cause)
@@ -302,25 +302,25 @@ class Connection:
         return self._session.call(name, args, named)
 
     async def _answer(self, question: Question) -> Any:
-        channel = self.channel
-        channel.flush()
+        transport = self.transport
+        transport.flush()
         try:
-            if channel.is_lent:
-                channel.wait_here(question)
-                if question.outcome is None or channel.has_backlog():
-                    await to_event_loop()
+            if transport.is_detached:
+                transport.wait_inline(question)
+                if question.outcome is None or transport.has_unwritten():
+                    await switch_to_event_loop()
                     self._check_deadlines()
             if question.outcome is None:
-                answered = channel.loop.create_future()
+                answered = transport.loop.create_future()
                 question.on_outcome = lambda: None if answered.done() else answered.set_result(None)
                 await answered
                 if question.is_cancelled:
                     raise _Abandoned
         except asyncio.CancelledError:
             self._session.cancel(question)
-            channel.flush()
+            transport.flush()
             if self._session.ended:
-                channel.close()
+                transport.close()
             raise
         if isinstance(question.outcome, Failure):
             raise type(question.outcome)(*question.outcome.args)  # calls share the reason of an end
@@ -332,18 +332,18 @@ class Connection:
         self._timer = None
         self._timer_at = deadline
         if deadline < math.inf:
-            self._timer = self.channel.loop.call_later(deadline - time.monotonic(), self._check_deadlines)
+            self._timer = self.transport.loop.call_later(deadline - time.monotonic(), self._check_deadlines)
 
     def _check_deadlines(self) -> None:
-        if self.channel.is_lent or not self._open:
+        if self.transport.is_detached or not self._open:
             return self._set_timer(math.inf)
 
         now = time.monotonic()
         deadline = min(deadline for deadline, _, _, _ in self._open.values())
         if deadline <= now:
             # The event loop may have been blocked, so the calls first get the answers that have come.
-            self.channel.read()
-            self.channel.loop.call_soon(self._expire, deadline)
+            self.transport.read()
+            self.transport.loop.call_soon(self._expire, deadline)
             return
 
         if self._next_probe_at() <= now:
@@ -356,12 +356,12 @@ class Connection:
 
     def _report_late(self) -> None:
         self._probed_at = time.monotonic()
-        if not self._is_abandoned and not self._session.is_at_rest():
+        if not self._is_abandoned and not self._session.is_idle():
             self.on_late(self)
 
     def _expire(self, deadline: float) -> None:
-        if not self.channel.is_lent and any(times[0] == deadline for times in self._open.values()):
-            self.channel.close(NO_ANSWER, Silence)
+        if not self.transport.is_detached and any(times[0] == deadline for times in self._open.values()):
+            self.transport.close(NO_ANSWER, Silence)
         else:
             self._check_deadlines()
 
@@ -374,9 +374,9 @@ class Connection:
         if isinstance(cause, Goodbye):
             self.retire()
             return NaradError("shuttingDown", "this node is shutting down", "use another node")
-        self.channel.close(CLOSED)
+        self.transport.close(CLOSED)
         self.close()
-        message = f"the answer of a node was lost: {words(cause) or CLOSED}"
+        message = f"the answer of a node was lost: {error_text(cause) or CLOSED}"
         error = NaradError("unknownOutcome", message, "look at the state before you try again")
         return with_local_cause(error, LocalCause.SILENT) if isinstance(cause, Silence) else error
 

@@ -32,11 +32,11 @@ def resolve(
     path = Path(os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"), "narad", "contexts.toml")
     try:
         saved = _find(_read(path), name)
-        own = _split(",".join(saved.pop("server", [])))
+        main = _split(",".join(saved.pop("server", [])))
         if servers is None:
-            if not (servers := listed or own):
+            if not (servers := listed or main):
                 raise ValueError("it has no server")
-            if not set(servers) <= set(own):
+            if not set(servers) <= set(main):
                 log(logging.WARNING, "NARAD_SERVER overrides the context %r: this goes to %s", name, ",".join(servers))
         return servers, credentials or _credentials(saved, is_argument=context is not None)
     except (OSError, ValueError) as cause:

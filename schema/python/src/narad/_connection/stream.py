@@ -12,7 +12,7 @@ from typing import Any
 from .._credentials import NODE_NAME
 from .._process import fork, green
 from .._process.green import NativeSocket, native_getaddrinfo
-from .waiting import resolve
+from .waiting import set_result_threadsafe
 
 if sys.platform == "linux":
     import fcntl
@@ -79,13 +79,13 @@ def unacknowledged_bytes(connection: socket.socket) -> int:
 
 async def open_stream(entry: Any, context: ssl.SSLContext | None) -> tuple[socket.socket, Tls | None]:
     """`entry` is one of `addresses_of`."""
-    family, kind, protocol, _, place = entry
+    family, kind, protocol, _, address = entry
     connection: socket.socket = NativeSocket(family, kind, protocol)
     try:
         fork.withhold(connection)
         connection.setblocking(False)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        await asyncio.get_running_loop().sock_connect(connection, place)
+        await asyncio.get_running_loop().sock_connect(connection, address)
 
         if tls := Tls(context) if context else None:
             await tls.shake_hands(connection)
@@ -102,9 +102,9 @@ async def _look_up(host: str, port: int) -> Any:
 
     def run() -> None:
         try:
-            resolve(answer, getaddrinfo(host, port, type=socket.SOCK_STREAM))
+            set_result_threadsafe(answer, getaddrinfo(host, port, type=socket.SOCK_STREAM))
         except Exception as error:
-            resolve(answer, error)
+            set_result_threadsafe(answer, error)
 
     if fork.comes_without_hooks():
         run()
@@ -119,7 +119,7 @@ async def _look_up(host: str, port: int) -> Any:
     return found
 
 
-async def addresses_of(host: str, port: int) -> list[Any]:
+async def resolve_host(host: str, port: int) -> list[Any]:
     """The entries of `getaddrinfo`."""
     try:
         return list(native_getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST))

@@ -11,7 +11,7 @@ import time
 from dataclasses import dataclass
 from typing import Literal
 
-from .roster import Address
+from .known_nodes import Address
 
 Cause = Literal["silent", "unreachable", "not_serving", "disk_full", "disk_stalled"]
 
@@ -61,47 +61,49 @@ class Suspects:
         self.by_address: dict[Address, Suspicion] = {}
         self._contacts: dict[Address, Contact] = {}
 
-    def contact(self, place: Address) -> Contact:
+    def contact(self, address: Address) -> Contact:
         if len(self._contacts) > _ADDRESSES_MAX:
             self._contacts = {}
             self.by_address = {}
-        return self._contacts.get(place) or self._contacts.setdefault(place, Contact())
+        return self._contacts.get(address) or self._contacts.setdefault(address, Contact())
 
-    def of_node(self, node_id: str | None) -> Suspicion | None:
+    def for_node(self, node_id: str | None) -> Suspicion | None:
         if node_id is not None:
             for suspicion in self.by_address.values():
                 if suspicion.node_id == node_id:
                     return suspicion
         return None
 
-    def at(self, place: Address, node_id: str | None) -> Suspicion | None:
+    def for_address(self, address: Address, node_id: str | None) -> Suspicion | None:
         """What speaks against this address, or against the node that is expected there."""
-        return self.by_address.get(place) or self.of_node(node_id)
+        return self.by_address.get(address) or self.for_node(node_id)
 
-    def add(self, place: Address, node_id: str | None, cause: Cause, probe_in_s: float = 0.0) -> None:
+    def add(self, address: Address, node_id: str | None, cause: Cause, probe_in_s: float = 0.0) -> None:
         # A change of the cause begins no new episode.
-        suspicion = self.at(place, node_id) or Suspicion(node_id, cause)
+        suspicion = self.for_address(address, node_id) or Suspicion(node_id, cause)
         suspicion.node_id = node_id
         suspicion.cause = cause
-        self.by_address = {**self.by_address, place: suspicion}
+        self.by_address = {**self.by_address, address: suspicion}
 
-        contact = self.contact(place)
+        contact = self.contact(address)
         contact.next_probe_at = max(contact.next_probe_at, time.monotonic() + probe_in_s)
 
-    def note_question(self, place: Address) -> float:
+    def note_request(self, address: Address) -> float:
         """A dial or probe begins. Returns since when the address owes an answer."""
-        contact = self.contact(place)
+        contact = self.contact(address)
         now = time.monotonic()
         if now - contact.asked_at > SLOW_PROBE_INTERVAL_S:  # an older one may have been cancelled
             contact.asked_at = now
         return contact.asked_at
 
-    def note_answer(self, place: Address, node_id: str, condition: str) -> None:
+    def note_answer(self, address: Address, node_id: str, condition: str) -> None:
         """A node has answered a greeting or a probe. Nothing else ends a suspicion."""
         now = time.monotonic()
-        self._contacts[place] = Contact(node_id, answered_at=now)
+        self._contacts[address] = Contact(node_id, answered_at=now)
 
         if cause := CONDITIONS.get(condition):
-            self.add(place, node_id, cause, PROBE_INTERVAL_S)
-        elif self.at(place, node_id):
-            self.by_address = {at: one for at, one in self.by_address.items() if at != place and one.node_id != node_id}
+            self.add(address, node_id, cause, PROBE_INTERVAL_S)
+        elif self.for_address(address, node_id):
+            self.by_address = {
+                at: one for at, one in self.by_address.items() if at != address and one.node_id != node_id
+            }

@@ -13,7 +13,7 @@ T = TypeVar("T")
 NO_ANSWER = "no answer in time"
 
 
-async def to_event_loop() -> None:
+async def switch_to_event_loop() -> None:
     """Comes before any use of the event loop by a call that may have begun on a borrower's thread."""
     await asyncio.sleep(0)
 
@@ -40,7 +40,7 @@ def spawn(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop | None =
     return task
 
 
-def resolve(future: asyncio.Future[T], result: T) -> None:
+def set_result_threadsafe(future: asyncio.Future[T], result: T) -> None:
     """Sets a result from another thread, unless the future is cancelled or its event loop is closed."""
 
     def set_result() -> None:
@@ -51,7 +51,7 @@ def resolve(future: asyncio.Future[T], result: T) -> None:
         future.get_loop().call_soon_threadsafe(set_result)
 
 
-async def within(seconds: float, work: Awaitable[T]) -> T:
+async def with_timeout(seconds: float, work: Awaitable[T]) -> T:
     """`asyncio.wait_for`, which before Python 3.12 can swallow a cancellation."""
     if sys.version_info >= (3, 11, 3):
         async with asyncio.timeout(seconds):  # saves a task for each call

@@ -71,7 +71,7 @@ def _on_signal(number: int, _: object) -> None:
 
 
 @contextlib.contextmanager
-def working(stop: Job | None) -> Iterator[None]:
+def handle_stop_signals(stop: Job | None) -> Iterator[None]:
     """Surrounds a worker. With `stop`, the first stop signal calls that, and after the worker the program's handler.
 
     A SIGINT or SIGTERM a second later does what it did before. A signal that the program ignores stays ignored.

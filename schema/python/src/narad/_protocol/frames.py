@@ -51,18 +51,20 @@ def _measure(data: memoryview) -> tuple[int, list[memoryview]]:
     """The size of the first message, as far as `data` tells it, and its segments."""
     if len(data) < _WORD_BYTES:
         return _WORD_BYTES, []
-    others, first_words = _first_word(data)
-    if others >= _SEGMENTS_MAX:
+    more_segments, first_words = _first_word(data)
+    if more_segments >= _SEGMENTS_MAX:
         raise ProtocolError("the peer does not speak Cap'n Proto")
-    if not others and (end := (first_words + 1) * _WORD_BYTES) <= MESSAGE_MAX_BYTES:  # nearly every small message
+    if (
+        not more_segments and (end := (first_words + 1) * _WORD_BYTES) <= MESSAGE_MAX_BYTES
+    ):  # nearly every small message
         return end, [data[_WORD_BYTES:end]]
-    end = (others + 3) // 2 * _WORD_BYTES
+    end = (more_segments + 3) // 2 * _WORD_BYTES
     if len(data) < end:
         return end, []
     segments = []
-    for words in struct.unpack_from(f"<{others + 1}I", data, 4):
+    for size_words in struct.unpack_from(f"<{more_segments + 1}I", data, 4):
         start = end
-        end += words * _WORD_BYTES
+        end += size_words * _WORD_BYTES
         segments.append(data[start:end])
     if end > MESSAGE_MAX_BYTES:
         raise ProtocolError(f"a message is larger than {MESSAGE_MAX_BYTES >> 20} MiB")

@@ -132,7 +132,7 @@ class Session:
         self._blanks: dict[str, tuple[_Method, Any]] = {}
         self._echoes = 0
         #: Gets the messages that are about none of these questions.
-        self.guest: Callable[[memoryview], object] | None = None
+        self.forward_to_bridge: Callable[[memoryview], object] | None = None
         self.ended: Failure | None = None
 
     def take_unsent(self) -> bytes:
@@ -185,7 +185,7 @@ class Session:
             self._next_id = _FIRST_ID + (self._next_id + 1) % (_END_ID - _FIRST_ID)
         return question
 
-    def is_at_rest(self) -> bool:
+    def is_idle(self) -> bool:
         """No answer is to come. That of a cancelled consume may have records to give back."""
         return not self._questions
 
@@ -218,7 +218,7 @@ class Session:
             table = question.payload.capTable
             releases = [_release(entry.senderHosted) for entry in table if entry._has("senderHosted")]
         except MALFORMED as cause:
-            return self.end(Failure(words(cause)))
+            return self.end(Failure(error_text(cause)))
 
         def release() -> None:
             self._giving_back -= 1
@@ -259,7 +259,7 @@ class Session:
                     return
                 self._handle(whole, segments)
         except (ProtocolError, *MALFORMED) as cause:
-            self.end(Failure(words(cause)))
+            self.end(Failure(error_text(cause)))
 
     def _handle(self, whole: memoryview, segments: list[memoryview]) -> None:
         message = rpc.Message.from_segments(segments, len(whole) // 8 * _READS_PER_WORD)
@@ -267,16 +267,16 @@ class Session:
             answer = message._get_by_field(_RETURN)
             if (number := answer._get_by_field(_ANSWER_ID)) in self._questions:
                 return self._answer(number, answer)
-            if number >= _FIRST_ID or not self.guest:
+            if number >= _FIRST_ID or not self.forward_to_bridge:
                 raise ProtocolError("an answer has no question")
-        if self.guest:
-            self.guest(whole)
+        if self.forward_to_bridge:
+            self.forward_to_bridge(whole)
         if message._has_by_field(_ABORT):
             failure = _failure(message.abort)
             self.end(failure if isinstance(failure, Goodbye) else Failure(*failure.args))
         elif message._has("unimplemented"):
             raise ProtocolError("the peer takes no calls")
-        elif not self.guest:
+        elif not self.forward_to_bridge:
             self._echo(message, len(whole))
 
     def _answer(self, number: int, answer: Any) -> None:
@@ -332,7 +332,7 @@ def _failure(exception: Any) -> Failure:
     return Unimplemented(reason) if kind == _UNIMPLEMENTED else Failure(reason)
 
 
-def words(cause: BaseException) -> str:
+def error_text(cause: BaseException) -> str:
     """An exception's first line, without C++ files, assertions and stacks."""
     text = cause.description if isinstance(cause, capnp.KjException) else str(cause)
     return re.sub(r"\S+\.(c\+\+|h):\d+: (failed: )?|\bexpected [^;]+; ", "", text.partition("\n")[0][:1_000])

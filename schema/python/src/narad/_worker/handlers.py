@@ -52,7 +52,7 @@ def check_result(result: object, if_coroutine: str, error: type[WrongHandler] = 
         raise error(NO_GENERATOR)
 
 
-def ungrouped(error: BaseException) -> BaseException:
+def unwrap_group(error: BaseException) -> BaseException:
     """A group of only `Postpone` or only `Retry` stands for the longest, and one of only `Reject` for the first.
 
     Any other group is an ordinary failure, which neither loses the job nor repeats it uncounted.
@@ -70,7 +70,7 @@ def asks_to_exit(error: BaseException) -> bool:
     return any(isinstance(leaf, (SystemExit, KeyboardInterrupt)) for leaf in leaves(error))
 
 
-def is_of_killed_child(error: BaseException | None) -> bool:
+def is_from_killed_child(error: BaseException | None) -> bool:
     return error is not None and any(map(_tells_of_killed_child, leaves(error)))
 
 

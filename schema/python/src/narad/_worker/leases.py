@@ -14,7 +14,7 @@ from collections import defaultdict
 from collections.abc import Callable
 
 from .._client.calls import Calls
-from .._connection.waiting import spawn, within
+from .._connection.waiting import spawn, with_timeout
 from .._errors import LEASE_GONE, NaradError
 from .._process.green import log
 from .._records import Delivery
@@ -28,32 +28,32 @@ _STOPPING_INTERVAL_MAX_S = 2.0
 _WHY_LOST = "it ran out, or an operator or a cancel has ended it"
 
 
-class Hold:
+class LeaseState:
     """What a worker knows about one lease. The handler's thread uses it too."""
 
     __slots__ = (
-        *("_logged", "_pid", "_warned", "began", "ended", "gone", "is_abandoned", "name"),
-        *("is_interrupted", "start_by", "timed_out", "told", "trouble", "until"),
+        *("_logged", "_pid", "_warned", "began_at", "ended_at", "is_gone", "is_abandoned", "name"),
+        *("is_interrupted", "start_by", "is_timed_out", "was_told", "extend_error", "expires_at"),
     )
 
-    def __init__(self, name: tuple[str, int, int], until: float, pid: int) -> None:
+    def __init__(self, name: tuple[str, int, int], expires_at: float, pid: int) -> None:
         self.name = name
         self._pid = pid
         self._logged = self._warned = False
         #: Of the monotonic clock. It passes only if the worker stands still, or its extensions are refused.
-        self.until = until
+        self.expires_at = expires_at
         #: The lease is certainly of no use. One that is only past `until` counts until another consumer has it.
-        self.gone = False
+        self.is_gone = False
         #: The handler has learnt of the loss, and so may have left its work undone.
-        self.told = False
+        self.was_told = False
         #: The handler has passed the time limit, so its result is ignored.
-        self.timed_out = False
+        self.is_timed_out = False
         #: Why the latest extension was refused.
-        self.trouble = ""
+        self.extend_error = ""
         #: A record that was fetched ahead goes back at this time, unless it has started.
         self.start_by = math.inf
         #: When its handler began and ended; 0 until then.
-        self.began = self.ended = 0.0
+        self.began_at = self.ended_at = 0.0
         #: The worker was cancelled, and the handler's thread goes on.
         self.is_abandoned = False
         #: The worker has cancelled the handler, because the owner has ended the lease.
@@ -61,20 +61,20 @@ class Hold:
 
     def lost(self) -> bool:
         # Reads the clock, because the event loop may not have run since a stall. A child sees no extensions.
-        if self.gone or (time.monotonic() >= self.until and self._pid == os.getpid()):
-            self.told = True
-        return self.told or self.timed_out
+        if self.is_gone or (time.monotonic() >= self.expires_at and self._pid == os.getpid()):
+            self.was_told = True
+        return self.was_told or self.is_timed_out
 
     def log(self, level: int, what: str, error: BaseException | None = None) -> None:
         log(level, "%s/%d@%d %s", *self.name, what, error=error)
 
     def lose(self, why: str) -> None:
-        self.gone = True
+        self.is_gone = True
         fate = ", and is stopped" if self.is_interrupted else ""
         self._report(f"has lost its lease{fate}: {why}")
 
-    def leave_unsettled(self, why: object) -> None:
-        self.gone = True
+    def mark_unsettled(self, why: object) -> None:
+        self.is_gone = True
         if isinstance(why, NaradError) and why.code in LEASE_GONE:
             # The client asks again after a lost answer, and then finds the lease settled.
             self._report("has no lease any more: it ran out, or an operator, a cancel or an earlier try has ended it")
@@ -82,7 +82,7 @@ class Hold:
             self._report(f"is not settled, and may be delivered again: {why}")
 
     def report_overdue(self) -> None:
-        why = self.trouble or "this process or its event loop stood still"
+        why = self.extend_error or "this process or its event loop stood still"
         self._report(f"has lost its lease: it was not extended in time: {why}")
 
     def report_unanswered(self) -> None:
@@ -90,8 +90,8 @@ class Hold:
             self._warned = True
             self.log(logging.WARNING, "cannot have its lease extended, still trying")
 
-    def settled(self) -> None:
-        self.until = math.inf
+    def mark_settled(self) -> None:
+        self.expires_at = math.inf
 
     def _report(self, what: str) -> None:
         if not self._logged:
@@ -99,11 +99,11 @@ class Hold:
             self.log(logging.WARNING, what)
 
 
-class Keeper:
+class LeaseKeeper:
     """Its client repeats a call until that is cancelled. `stop_handler` is given if the worker stops lost jobs."""
 
     def __init__(
-        self, client: Calls, topic: str, visibility_ms: int, stop_handler: Callable[[Hold], None] | None = None
+        self, client: Calls, topic: str, visibility_ms: int, stop_handler: Callable[[LeaseState], None] | None = None
     ) -> None:
         self._client = client
         self._topic = topic
@@ -113,22 +113,22 @@ class Keeper:
         self._interval_s = min(visibility_ms / 1000 / _EXTENSIONS_PER_LEASE, interval_max_s)
         self._pid = os.getpid()
         #: By partition and offset.
-        self._held: dict[tuple[int, int], tuple[Delivery, Hold]] = {}
+        self._held: dict[tuple[int, int], tuple[Delivery, LeaseState]] = {}
 
-    def hold(self, delivery: Delivery) -> Hold:
+    def track(self, delivery: Delivery) -> LeaseState:
         place = delivery.lease[:2]
         if former := self._held.get(place):
             self._revoke(former[1], "this worker has received it again")
-        until = time.monotonic() + self._visibility_ms / 1000
-        hold = delivery._hold = Hold((self._topic, *place), until, self._pid)
-        self._held[place] = delivery, hold
-        return hold
+        expires_at = time.monotonic() + self._visibility_ms / 1000
+        lease_state = delivery._lease_state = LeaseState((self._topic, *place), expires_at, self._pid)
+        self._held[place] = delivery, lease_state
+        return lease_state
 
-    def _revoke(self, hold: Hold, why: str) -> None:
+    def _revoke(self, lease_state: LeaseState, why: str) -> None:
         """For a lease that its owner has certainly ended."""
-        if self._stop_handler and not hold.is_interrupted:
-            self._stop_handler(hold)
-        hold.lose(why)
+        if self._stop_handler and not lease_state.is_interrupted:
+            self._stop_handler(lease_state)
+        lease_state.lose(why)
 
     def release(self, delivery: Delivery) -> None:
         place = delivery.lease[:2]
@@ -147,44 +147,44 @@ class Keeper:
                 now = time.monotonic()
                 # A call for each partition: an owner that is away must not hold up the answer for other leases.
                 partitions = defaultdict(list)
-                for delivery, hold in list(self._held.values()):  # handlers' threads change it meanwhile
-                    if not hold.gone:
-                        partitions[delivery.lease.partition].append((delivery, hold))
-                        if not hold.trouble and now < hold.until:
-                            hold.until = now + self._visibility_ms / 1000
-                        elif hold.trouble and now >= hold.until:
-                            hold.report_overdue()
+                for delivery, lease_state in list(self._held.values()):  # handlers' threads change it meanwhile
+                    if not lease_state.is_gone:
+                        partitions[delivery.lease.partition].append((delivery, lease_state))
+                        if not lease_state.extend_error and now < lease_state.expires_at:
+                            lease_state.expires_at = now + self._visibility_ms / 1000
+                        elif lease_state.extend_error and now >= lease_state.expires_at:
+                            lease_state.report_overdue()
                 calls = {call for call in calls if not call.done()}
                 calls.update(spawn(self._extend(held)) for held in partitions.values())
         finally:
             for call in calls:
                 call.cancel()
 
-    async def _extend(self, held: list[tuple[Delivery, Hold]]) -> None:
-        until = time.monotonic() + self._visibility_ms / 1000
+    async def _extend(self, held: list[tuple[Delivery, LeaseState]]) -> None:
+        expires_at = time.monotonic() + self._visibility_ms / 1000
         deliveries = [delivery for delivery, _ in held]
         errors: dict[object, Exception]
         try:
             call = self._client.extend(self._topic, deliveries, self._visibility_ms)
-            unsettled = await within(self._interval_s * _EXTENSIONS_PER_LEASE, call)
+            unsettled = await with_timeout(self._interval_s * _EXTENSIONS_PER_LEASE, call)
             errors = {delivery.lease: error for delivery, error in unsettled}
         except asyncio.TimeoutError:  # later calls have taken over
-            for delivery, hold in held:
+            for delivery, lease_state in held:
                 if self._holds(delivery):
-                    hold.report_unanswered()
+                    lease_state.report_unanswered()
             return
         except (NaradError, RuntimeError) as failure:  # the latter: the client is closed
             errors = {delivery.lease: failure for delivery in deliveries}
 
-        for delivery, hold in held:
+        for delivery, lease_state in held:
             if not self._holds(delivery):  # its own ack may have overtaken the extension
                 continue
             if (error := errors.get(delivery.lease)) is None:
-                hold.until = max(hold.until, until)
-                hold.trouble = ""
+                lease_state.expires_at = max(lease_state.expires_at, expires_at)
+                lease_state.extend_error = ""
             elif isinstance(error, NaradError) and error.code == "staleLease":
-                self._revoke(hold, _WHY_LOST)
+                self._revoke(lease_state, _WHY_LOST)
             elif isinstance(error, NaradError) and error.code in LEASE_GONE:
-                hold.lose(_WHY_LOST)
+                lease_state.lose(_WHY_LOST)
             else:
-                hold.trouble = str(error)
+                lease_state.extend_error = str(error)

@@ -17,22 +17,22 @@ import time
 from typing import Protocol
 
 from .._client.calls import Calls
-from .._client.follow import BRIEF_MS
+from .._client.poll_router import BRIEF_WAIT_MS
 from .._connection.waiting import spawn
 from .._errors import TRANSIENT, NaradError
 from .._process.green import log
 from .._records import Delivery
-from .acks import Acks
-from .jobs import Jobs
-from .rules import TopicRules
+from .acks import AckSender
+from .jobs import JobTable
+from .settings_cache import SettingsCache
 from .settling import Task
-from .topics import Schedule
-from .window import Window
+from .topics import TopicPicker
+from .window import PrefetchWindow
 
 #: A parked poll keeps its slot from other topics so long.
 _POLL_MS = 1_000
 #: With one topic that does not matter, and idle workers should cost their node little.
-_LONE_POLL_MS = 10_000
+_SINGLE_TOPIC_POLL_MS = 10_000
 #: The interval of probes at topics without a parked poll. It grows with the topics, to about 50 calls a second.
 _PROBE_MS = 200
 _PROBE_PER_TOPIC_MS = 20
@@ -53,37 +53,37 @@ class Receiver(Protocol):
 
     def may_poll(self) -> bool: ...
 
-    def admit(self, topic: str, deliveries: list[Delivery], room: int) -> None: ...
+    def admit(self, topic: str, deliveries: list[Delivery], free_slots: int) -> None: ...
 
     def refuse(self, topic: str, deliveries: list[Delivery]) -> list[Task]: ...
 
-    def look(self) -> None: ...
+    def advance(self) -> None: ...
 
 
-class Polls:
+class Poller:
     def __init__(
         self,
         client: Calls,
-        schedule: Schedule,
+        topic_picker: TopicPicker,
         visibility_ms: int,
         worker: Receiver,
-        jobs: Jobs,
-        acks: Acks,
-        window: Window,
-        rules: TopicRules,
+        jobs: JobTable,
+        acks: AckSender,
+        window: PrefetchWindow,
+        settings_cache: SettingsCache,
     ) -> None:
         self._client = client
-        self._schedule = schedule
+        self._topic_picker = topic_picker
         self._visibility_ms = visibility_ms
         self._worker = worker
         self._jobs = jobs
         self._acks = acks
         self._window = window
-        self._rules = rules
+        self._settings_cache = settings_cache
 
         self._latest_topic = ""
         self._cut_off: set[str] = set()
-        self._hurry_until = dict.fromkeys(schedule.names, 0.0)
+        self._hurry_until = dict.fromkeys(topic_picker.names, 0.0)
         self._returning: list[Task] = []
         self._is_idle = False
         #: The open ones, by topic. The result is False after an error, or an empty answer that came at once.
@@ -100,42 +100,44 @@ class Polls:
 
     def send_acks_left_behind(self) -> None:
         """Without a window they keep their slots, so that no job starts before the last one's ack is answered."""
-        self._acks.send_detoured()
-        if len(self._schedule.names) > 1 and not self._window.size():
-            self._acks.send_queued(but_of=self._schedule.plan(1)[0][0])
+        self._acks.send_separate()
+        if len(self._topic_picker.names) > 1 and not self._window.size():
+            self._acks.send_queued(but_of=self._topic_picker.plan(1)[0][0])
 
-    async def fetch(self, room: int) -> None:
+    async def fetch(self, free_slots: int) -> None:
         """Leases records for `room` slots, which are free and not reserved, and for the window."""
-        topics = self._schedule.names
-        if len(self._rules.known) < len(topics):
+        topics = self._topic_picker.names
+        if len(self._settings_cache.known) < len(topics):
             # All come before the first poll, since a busy topic would hide a misspelt later one.
-            await self._rules.look_up(topics[len(self._rules.known)])
+            await self._settings_cache.look_up(topics[len(self._settings_cache.known)])
         elif len(topics) == 1:
-            await self._poll_only(topics[0], room)
-        elif not await self._probe_all(room):
-            self._acks.close()
-            await self._idle(room + len(self.long_polls))
+            await self._poll_only(topics[0], free_slots)
+        elif not await self._probe_all(free_slots):
+            self._acks.stop_waiting()
+            await self._idle(free_slots + len(self.long_polls))
 
-    async def _poll_only(self, topic: str, room: int) -> None:
+    async def _poll_only(self, topic: str, free_slots: int) -> None:
         ahead = self._window.size()
         if acks := self._jobs.take_succeeded():
-            self._acks.is_open = True
-            poll = self._client._ack_and_consume(topic, acks, room, ahead, BRIEF_MS, self._visibility_ms)
-            got = await self._acks.carry(acks, poll)
+            self._acks.waits_for_poll = True
+            poll = self._client._ack_and_consume(topic, acks, free_slots, ahead, BRIEF_WAIT_MS, self._visibility_ms)
+            got = await self._acks.finish_poll(acks, poll)
         else:
-            self._acks.close()
-            got = await self._client._lease(topic, room, _LONE_POLL_MS, self._visibility_ms, TRANSIENT, ahead=ahead)
+            self._acks.stop_waiting()
+            got = await self._client._poll_for_worker(
+                topic, free_slots, _SINGLE_TOPIC_POLL_MS, self._visibility_ms, TRANSIENT, ahead=ahead
+            )
             self.report_outage(topic, None)
 
         if got:
-            self._worker.admit(topic, got, room)
+            self._worker.admit(topic, got, free_slots)
         else:
-            self._rules.note_empty(topic)
+            self._settings_cache.note_empty(topic)
 
-    async def _probe_all(self, room: int) -> bool:
+    async def _probe_all(self, free_slots: int) -> bool:
         """False if all topics are empty."""
-        self._acks.is_open = True
-        for topic, records in self._schedule.plan(room):
+        self._acks.waits_for_poll = True
+        for topic, records in self._topic_picker.plan(free_slots):
             if self._returning:  # a probe would miss these records, so the round begins anew
                 returning = self._returning
                 self._returning = []
@@ -144,31 +146,33 @@ class Polls:
             if not self._worker.may_poll():
                 return True
 
-            ahead = self._schedule.share_of(topic, self._window.size())
+            ahead = self._topic_picker.share_of(topic, self._window.size())
             if deliveries := await self._probe(topic, records, ahead):
-                self._schedule.charge(topic, len(deliveries))
+                self._topic_picker.charge(topic, len(deliveries))
                 self._latest_topic = topic
                 self._acks.send_queued()
-                self._worker.admit(topic, deliveries, room)
+                self._worker.admit(topic, deliveries, free_slots)
                 return True
-            self._rules.note_empty(topic)
+            self._settings_cache.note_empty(topic)
         return False
 
     async def _probe(self, topic: str, records: int, ahead: int) -> list[Delivery]:
         """Asks all owners. A topic that cannot be read counts as empty, so that it does not stop the others."""
-        began = time.monotonic()
+        began_at = time.monotonic()
         # A node waits a second for a silent owner, but only briefly in a poll that may park.
-        wait_ms = BRIEF_MS if began < self._hurry_until[topic] else 0
+        wait_ms = BRIEF_WAIT_MS if began_at < self._hurry_until[topic] else 0
 
         got = None
         if acks := self._jobs.take_succeeded(lambda delivery: delivery.topic == topic):
             poll = self._client._ack_and_consume(topic, acks, records, ahead, wait_ms, self._visibility_ms)
-            got = await self._acks.carry(acks, poll)
+            got = await self._acks.finish_poll(acks, poll)
 
         try:
             if got is None:
-                again = TRANSIENT - {_UNREADABLE}
-                got = await self._client._lease(topic, records, wait_ms, self._visibility_ms, again, ahead=ahead)
+                retry_codes = TRANSIENT - {_UNREADABLE}
+                got = await self._client._poll_for_worker(
+                    topic, records, wait_ms, self._visibility_ms, retry_codes, ahead=ahead
+                )
             self.report_outage(topic, None)
         except NaradError as error:
             if error.code != _UNREADABLE:
@@ -176,14 +180,14 @@ class Polls:
             self.report_outage(topic, error)
             got = []
 
-        if time.monotonic() - began >= _SLOW_PROBE_S:
-            self._hurry_until[topic] = began + _HURRY_S
+        if time.monotonic() - began_at >= _SLOW_PROBE_S:
+            self._hurry_until[topic] = began_at + _HURRY_S
         return got
 
     async def _idle(self, slots: int) -> None:
         """Returns when a record has come, or the topics without a parked poll are to be probed."""
-        topics = [topic for topic, _ in self._schedule.plan(slots)]
-        topics.sort(key=lambda topic: not (topic == self._latest_topic and self._rules.known[topic].has_rate))
+        topics = [topic for topic, _ in self._topic_picker.plan(slots)]
+        topics.sort(key=lambda topic: not (topic == self._latest_topic and self._settings_cache.known[topic].has_rate))
         parks_all = slots >= len(topics)
         wait_ms = _POLL_MS if parks_all else max(_PROBE_MS, _PROBE_PER_TOPIC_MS * len(topics))
         self._is_idle = True
@@ -192,8 +196,8 @@ class Polls:
                 for topic in topics:
                     if topic not in self.long_polls and len(self.long_polls) < slots:
                         self.long_polls[topic] = spawn(self._long_poll(topic, wait_ms))
-                ended, _ = await asyncio.wait(self.long_polls.values(), return_when=asyncio.FIRST_COMPLETED)
-                if not all(poll.result() for poll in ended):
+                ended_at, _ = await asyncio.wait(self.long_polls.values(), return_when=asyncio.FIRST_COMPLETED)
+                if not all(poll.result() for poll in ended_at):
                     self._is_idle = False
                     await asyncio.sleep(_PAUSE_S)
                 self._is_idle &= parks_all
@@ -202,14 +206,14 @@ class Polls:
 
     async def _long_poll(self, topic: str, wait_ms: int) -> bool:
         """Leaves errors to the next probes: after an outage, the first topic to answer need not be the most urgent."""
-        began = time.monotonic()
+        began_at = time.monotonic()
         try:
-            deliveries = await self._client._lease(topic, 1, wait_ms, self._visibility_ms, frozenset())
+            deliveries = await self._client._poll_for_worker(topic, 1, wait_ms, self._visibility_ms, frozenset())
         except (NaradError, RuntimeError):  # the latter: the client is closed
             return False
         finally:
             del self.long_polls[topic]
-            self._worker.look()
+            self._worker.advance()
 
         if deliveries and self._is_idle:
             self._latest_topic = topic
@@ -218,5 +222,5 @@ class Polls:
         elif deliveries:
             self._returning += self._worker.refuse(topic, deliveries)
         else:
-            self._rules.note_empty(topic)
-        return bool(deliveries) or time.monotonic() - began >= _PAUSE_S
+            self._settings_cache.note_empty(topic)
+        return bool(deliveries) or time.monotonic() - began_at >= _PAUSE_S

@@ -15,32 +15,32 @@ from .._connection.waiting import spawn
 from .._process.fork import exit_child
 from .._records import Delivery
 from .handlers import NeverRan, Unread, WrongHandler, check_handler, check_result
-from .jobs import Jobs
-from .leases import Hold
+from .jobs import JobTable
+from .leases import LeaseState
 
 #: How long a cancelled handler may clean up before its record goes back.
 CLEANUP_S = 1.0
 
 
-class Link(NamedTuple):
+class WorkerHooks(NamedTuple):
     """What a runner needs of its worker."""
 
-    jobs: Jobs
+    jobs: JobTable
     may_start: Callable[[Delivery], bool]
     #: On the event loop: no job is ready, or none may start.
-    look: Callable[[], None]
+    advance: Callable[[], None]
     #: On the event loop: takes a job whose end is no plain success.
-    take_over: Callable[[Delivery, BaseException | None], None]
+    take_over_job: Callable[[Delivery, BaseException | None], None]
     #: After each handler on the event loop, if there is a time limit.
-    check_time: Callable[[Hold], None] | None
+    check_time: Callable[[LeaseState], None] | None
     #: On the only handler's thread, while `jobs.is_polling`. None if that thread cannot poll.
-    poll_here: Callable[[Delivery], bool] | None
+    poll_inline: Callable[[Delivery], bool] | None
 
 
 class Runner(Protocol):
     """Its methods are called on the event loop."""
 
-    def attach(self, link: Link) -> None: ...
+    def attach(self, hooks: WorkerHooks) -> None: ...
 
     def start(self) -> None:
         """Has the ready jobs started, as far as slots are free."""
@@ -48,7 +48,7 @@ class Runner(Protocol):
     async def interrupt(self, delivery: Delivery) -> BaseException | None:
         """Tries to stop a handler that is past the time limit. Returns how that has ended."""
 
-    def stop_lost(self, hold: Hold) -> None:
+    def stop_lost(self, lease_state: LeaseState) -> None:
         """Tries to stop a handler whose lease has ended, and does not wait for it."""
 
     def wind_down(self) -> None:
@@ -65,26 +65,30 @@ class HandlerTasks:
         check_handler(handler)
         self._handler = handler
         self._pid = os.getpid()
-        self._tasks: dict[Hold, asyncio.Task[BaseException | None]] = {}
+        self._tasks: dict[LeaseState, asyncio.Task[BaseException | None]] = {}
 
-    def attach(self, link: Link) -> None:
-        self._link = link
-        self._jobs = link.jobs
+    def attach(self, hooks: WorkerHooks) -> None:
+        self._hooks = hooks
+        self._jobs = hooks.jobs
         self._loop = asyncio.get_running_loop()
         self._context = contextvars.copy_context()
 
     def start(self) -> None:
         while delivery := self._jobs.take():
-            self._tasks[delivery._hold] = self._context.run(spawn, self._run(delivery), self._loop)
+            self._tasks[delivery._lease_state] = self._context.run(spawn, self._run(delivery), self._loop)
 
     async def _run(self, delivery: Delivery) -> BaseException | None:
         """Returns what the handler raises, since a task that raises SystemExit would end the event loop."""
-        hold = delivery._hold
+        lease_state = delivery._lease_state
         error = None
         try:
             # Other handlers may have run since it was taken.
-            hold.began = time.monotonic()
-            if hold.gone or hold.began >= hold.start_by or not self._link.may_start(delivery):
+            lease_state.began_at = time.monotonic()
+            if (
+                lease_state.is_gone
+                or lease_state.began_at >= lease_state.start_by
+                or not self._hooks.may_start(delivery)
+            ):
                 raise Unread
 
             work = self._handler(delivery)
@@ -94,50 +98,50 @@ class HandlerTasks:
             if (result := await work) is not None:
                 check_result(result, "the handler has returned a coroutine that never ran; await it")
         except BaseException as raised:
-            if isinstance(raised, GeneratorExit) and asyncio.current_task(self._loop) is not self._tasks[hold]:
+            if isinstance(raised, GeneratorExit) and asyncio.current_task(self._loop) is not self._tasks[lease_state]:
                 raise  # from the garbage collector, and not from the handler
             error = raised
 
         if self._pid != os.getpid():
             exit_child(error)
-        if self._link.check_time and not isinstance(error, Unread):
-            self._link.check_time(hold)
+        if self._hooks.check_time and not isinstance(error, Unread):
+            self._hooks.check_time(lease_state)
         self._end(delivery, error)
         return error
 
     def _end(self, delivery: Delivery, error: BaseException | None) -> None:
-        del self._tasks[delivery._hold]
+        del self._tasks[delivery._lease_state]
         if not self._jobs.end(delivery, error is None):
-            return self._link.take_over(delivery, error)
+            return self._hooks.take_over_job(delivery, error)
 
         if self._jobs.ready:
             self.start()
         if not self._jobs.ready:
-            self._link.look()
+            self._hooks.advance()
 
     async def interrupt(self, delivery: Delivery) -> BaseException | None:
-        if not (task := self._tasks.get(delivery._hold)):
+        if not (task := self._tasks.get(delivery._lease_state)):
             return None
 
         task.cancel()
         await asyncio.wait([task], timeout=CLEANUP_S)
         return task.result() if task.done() and not task.cancelled() else None
 
-    def stop_lost(self, hold: Hold) -> None:
+    def stop_lost(self, lease_state: LeaseState) -> None:
         # One that is past the time limit has been cancelled already, and may be cleaning up.
-        if (task := self._tasks.get(hold)) and not hold.timed_out:
-            hold.is_interrupted = True
-            task.add_done_callback(partial(self._end_unbegun, hold))
+        if (task := self._tasks.get(lease_state)) and not lease_state.is_timed_out:
+            lease_state.is_interrupted = True
+            task.add_done_callback(partial(self._end_unbegun, lease_state))
             task.cancel()
 
     def wind_down(self) -> None:
         # A task that is cancelled before it begins reports nothing, and the worker would wait for it.
-        for hold, task in self._tasks.items():
-            task.add_done_callback(partial(self._end_unbegun, hold))
+        for lease_state, task in self._tasks.items():
+            task.add_done_callback(partial(self._end_unbegun, lease_state))
 
-    def _end_unbegun(self, hold: Hold, _: object) -> None:
-        if hold in self._tasks:
-            self._end(self._jobs.running[hold], Unread())
+    def _end_unbegun(self, lease_state: LeaseState, _: object) -> None:
+        if lease_state in self._tasks:
+            self._end(self._jobs.running[lease_state], Unread())
 
     def cancel(self) -> None:
         for task in self._tasks.values():

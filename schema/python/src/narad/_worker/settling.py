@@ -7,7 +7,7 @@ import math
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
-from .._client.sender import Unsettled
+from .._client.base import Unsettled
 from .._connection.waiting import spawn
 from .._errors import NaradError
 from .._records import Delivery
@@ -36,19 +36,19 @@ async def settle(deliveries: list[Delivery], call: Awaitable[Unsettled]) -> None
         errors = {delivery.lease: error for delivery, error in await call}
     except asyncio.CancelledError:
         for delivery in deliveries:
-            delivery._hold.leave_unsettled(NO_ANSWER)
+            delivery._lease_state.mark_unsettled(NO_ANSWER)
         raise
     except (NaradError, RuntimeError) as error:  # the latter: the client is closed
         errors = {delivery.lease: error for delivery in deliveries}
 
     for delivery in deliveries:
         if errors and delivery.lease in errors:
-            delivery._hold.leave_unsettled(errors[delivery.lease])
+            delivery._lease_state.mark_unsettled(errors[delivery.lease])
         else:
-            delivery._hold.settled()
+            delivery._lease_state.mark_settled()
 
 
-class Settling:
+class SettleTasks:
     def __init__(
         self, give_up_s: float, on_change: Callable[[], None], on_fault: Callable[[BaseException], None]
     ) -> None:
@@ -74,7 +74,7 @@ class Settling:
     def are_all_slow(self) -> bool:
         return self.tasks() <= self._slow
 
-    def kept_slots(self) -> int:
+    def occupied_slots(self) -> int:
         if not self._outcomes:
             return 0
         return len(self._outcomes) - min(len(self._slow & self._outcomes), _SLOW_MAX)
@@ -124,12 +124,12 @@ class Settling:
         self._grace_s = min(grace_s, self._grace_s)
         self._left_s = {task: min(left_s, grace_s) for task, left_s in self._left_s.items()}
 
-    def begin_doubt(self, task: Task) -> None:
+    def begin_stop_wait(self, task: Task) -> None:
         self._doubting.add(task)
         self._slow.add(task)
         self._on_change()
 
-    def end_doubt(self, task: Task) -> None:
+    def end_stop_wait(self, task: Task) -> None:
         self._doubting.discard(task)
 
     def _tick(self) -> None:

@@ -11,7 +11,7 @@ STOP_GRACE_S = 3.0
 CANCEL_GRACE_S = 0.5
 
 
-class Stop:
+class StopState:
     def __init__(self, is_asked: Callable[[], bool]) -> None:
         #: Any thread may call it.
         self._is_asked = is_asked
@@ -19,8 +19,8 @@ class Stop:
         #: The handlers were cancelled.
         self.is_cancelled = False
         #: What the worker raises at its end.
-        self.ending: BaseException | None = None
+        self.error: BaseException | None = None
 
-    def is_wanted(self) -> bool:
+    def should_continue(self) -> bool:
         """Whether the worker goes on."""
         return not (self.begun.done() or self._is_asked())

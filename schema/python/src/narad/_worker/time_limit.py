@@ -8,12 +8,12 @@ import time
 from collections.abc import Callable
 from datetime import timedelta
 
-from .._connection.waiting import within
+from .._connection.waiting import with_timeout
 from .._errors import NaradError, TimeLimitExceeded
 from .._numbers import WrongArgument, duration, format_duration
 from .._records import Delivery
-from .jobs import Jobs
-from .leases import Hold
+from .jobs import JobTable
+from .leases import LeaseState
 from .runner import CLEANUP_S, Runner
 
 #: A worker whose slots are all held past the limit waits so many limits for one, since a handler may only be slow.
@@ -31,7 +31,7 @@ class TimeLimit:
         self._limit_s = limit.total_seconds()
         self._reason = f"ran longer than {format_duration(limit)}"
 
-    async def watch(self, jobs: Jobs, on_overrun: Callable[[Delivery], None]) -> None:
+    async def watch(self, jobs: JobTable, on_overrun: Callable[[Delivery], None]) -> None:
         while True:
             late, next_began = jobs.time_out(time.monotonic() - self._limit_s)
             for delivery in late:
@@ -44,15 +44,15 @@ class TimeLimit:
         error = TimeLimitExceeded(self._reason)
         error.__cause__ = await runner.interrupt(delivery)  # the log then shows where the handler hung
 
-        if not delivery._hold.ended:
+        if not delivery._lease_state.ended_at:
             message = "is past its time limit, but its handler cannot be stopped, and keeps its slot until it ends"
-            delivery._hold.log(logging.WARNING, message)
+            delivery._lease_state.log(logging.WARNING, message)
         return error
 
-    def report_if_missed(self, hold: Hold) -> None:
+    def report_if_missed(self, lease_state: LeaseState) -> None:
         """For a handler on the event loop, when it has ended."""
-        if time.monotonic() - hold.began > self._limit_s + CLEANUP_S and not hold.timed_out:
-            hold.log(logging.WARNING, "ran past its time limit, since the event loop was blocked")
+        if time.monotonic() - lease_state.began_at > self._limit_s + CLEANUP_S and not lease_state.is_timed_out:
+            lease_state.log(logging.WARNING, "ran past its time limit, since the event loop was blocked")
 
     async def wait_for_slot(self, changed: asyncio.Event, is_hung: Callable[[], bool]) -> None:
         """For a worker whose slots are all overrunning. Only a new process gets rid of handlers that hang."""
@@ -63,7 +63,7 @@ class TimeLimit:
                 await changed.wait()
 
         try:
-            await within(min(_HUNG_LIMITS * self._limit_s, _HUNG_MAX_S), wait())
+            await with_timeout(min(_HUNG_LIMITS * self._limit_s, _HUNG_MAX_S), wait())
         except asyncio.TimeoutError:
             message = "every slot is held by a handler that is past its time limit and cannot be stopped"
             hint = "restart the process, and give the handler's calls timeouts"

@@ -25,7 +25,7 @@ def _entry(text: str) -> tuple[str, object]:
     return name, int(weight) if re.fullmatch(r"\+?\d+", weight) else weight if has_weight else 1
 
 
-class Schedule:
+class TopicPicker:
     """Shares jobs among topics by stride scheduling.
 
     Each job advances its topic's virtual time by the inverse of the weight, and the earliest topic is asked first.
@@ -60,14 +60,14 @@ class Schedule:
         self._times = {name: draw.randrange(UINT64_MAX // weight) for name, weight in self._weights.items()}
         self._times[draw.choices(self.names, list(self._weights.values()))[0]] = 0
 
-    def plan(self, room: int) -> list[tuple[str, int]]:
+    def plan(self, free_slots: int) -> list[tuple[str, int]]:
         """Each topic, with the records to ask it for if the topics before it are empty."""
         if not self._has_weights:
-            return [(name, room) for name in self.names]
+            return [(name, free_slots) for name in self.names]
         plan = []
         total = sum(self._weights.values())
         for name in sorted(self.names, key=self._times.__getitem__):
-            plan.append((name, -(-room * self._weights[name] // total)))
+            plan.append((name, -(-free_slots * self._weights[name] // total)))
             total -= self._weights[name]
         return plan
 

@@ -18,7 +18,7 @@ _PROOF_JOBS = 32
 _RETRY_POLLS = 64
 
 
-class Window:
+class PrefetchWindow:
     def __init__(self, slots: int, most: int) -> None:
         self._slots = slots
         self._most = most

@@ -12,7 +12,7 @@ import logging
 import time
 
 from .._client.calls import Calls
-from .._client.settings import Rules
+from .._client.settings import WorkerSettings
 from .._connection.waiting import spawn
 from .._errors import NaradError
 from .._process.green import log
@@ -21,20 +21,20 @@ from .._process.green import log
 _MAX_AGE_S = 5.0
 
 
-class TopicRules:
+class SettingsCache:
     def __init__(self, client: Calls) -> None:
         self._client = client
         self._asked_at: dict[str, float] = {}
-        self.known: dict[str, Rules] = {}
+        self.known: dict[str, WorkerSettings] = {}
         self.lookups: dict[str, asyncio.Task[None]] = {}
 
     async def look_up(self, topic: str) -> None:
         self._asked_at[topic] = time.monotonic()
-        rules = await self._client._rules(topic)
+        settings_cache = await self._client._fetch_worker_settings(topic)
 
-        if rules.is_paused and not self.known.get(topic, Rules()).is_paused:
+        if settings_cache.is_paused and not self.known.get(topic, WorkerSettings()).is_paused:
             log(logging.WARNING, "%s is paused; nothing comes until narad topic resume", topic)
-        self.known[topic] = rules
+        self.known[topic] = settings_cache
 
     def refresh(self, topic: str) -> asyncio.Task[None]:
         """Callers at the same time share a call."""

@@ -46,9 +46,9 @@ class Turn:
         return now_s < self.answered_s + skip_s
 
 
-class Turns:
-    def __init__(self, at: int) -> None:
-        self.at = at
+class RoundRobin:
+    def __init__(self, position: int) -> None:
+        self.position = position
         self.current = Turn("")
         #: By owner, the turn of its last answer.
         self._latest: dict[str, Turn] = {}
@@ -58,13 +58,13 @@ class Turns:
     def take(self, owners: list[str], size_bytes: int, now_s: float) -> Turn:
         """The turn that a call belongs to. `owners` has an entry for each partition."""
         is_over = self.current.is_over()
-        self.at += is_over
+        self.position += is_over
 
-        if is_over or owners[self.at % len(owners)] != self.current.owner:
+        if is_over or owners[self.position % len(owners)] != self.current.owner:
             skipped = self.skipped(owners, now_s)
-            while owners[self.at % len(owners)] in skipped:
-                self.at += 1
-            self.current = Turn(owners[self.at % len(owners)])
+            while owners[self.position % len(owners)] in skipped:
+                self.position += 1
+            self.current = Turn(owners[self.position % len(owners)])
 
         self.current.taken_bytes += size_bytes
         return self.current
@@ -77,7 +77,9 @@ class Turns:
         turn.has_failed |= has_failed
         self._latest[turn.owner] = turn
 
-    def note_drawn(self, owner: str, owners: Iterable[str], began_s: float, now_s: float, has_failed: bool) -> None:
+    def note_random_id_call(
+        self, owner: str, owners: Iterable[str], began_s: float, now_s: float, has_failed: bool
+    ) -> None:
         """Automatic ids choose their owners by chance, so each of their calls counts as a turn."""
         self.note(Turn(owner), began_s, now_s, has_failed)
         if self.slow or has_failed or now_s - began_s > _SLOW_CALL_S:
@@ -85,8 +87,8 @@ class Turns:
 
     def skipped(self, owners: Iterable[str], now_s: float) -> set[str]:
         """Never all of them. An owner that has had no turn counts as quick."""
-        turns = [self._latest.get(owner) for owner in set(owners)]
-        quickest_s = min((turn.mean_call_s() if turn else 0.0 for turn in turns), default=0.0)
+        latest_turns = [self._latest.get(owner) for owner in set(owners)]
+        quickest_s = min((turn.mean_call_s() if turn else 0.0 for turn in latest_turns), default=0.0)
 
         slow_s = max(_SLOW_FACTOR * quickest_s, _SLOW_CALL_S)
-        return {turn.owner for turn in turns if turn and turn.mean_call_s() > slow_s and turn.is_recent(now_s)}
+        return {turn.owner for turn in latest_turns if turn and turn.mean_call_s() > slow_s and turn.is_recent(now_s)}

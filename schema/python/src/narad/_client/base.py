@@ -14,21 +14,21 @@ from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from .._connection.channel import Channel, should_try_other_node
 from .._connection.connection import ABANDONED, Send
 from .._connection.contexts import resolve
-from .._connection.line import Line, sends_elsewhere
-from .._connection.waiting import to_event_loop
+from .._connection.waiting import switch_to_event_loop
 from .._credentials import Credentials
 from .._errors import TRANSIENT, UNKNOWN, LocalCause, NaradError, any_failed, errors_of
 from .._numbers import UINT32_MAX, Seconds, seconds
 from .._process import fork
 from .._records import Delivery, Fields, lease_fields, read_settled
 from .batching import CALL_MAX_BYTES, Attempt, size_bytes, split
-from .floor import Floor
+from .isolation import IsolationLock
 from .name import chosen_name, process_name
-from .order import Order, unsent
-from .producing import Producing
-from .state import State
+from .order import KeyOrder, not_sent_error
+from .producing import ProduceCall
+from .state import ClientState
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -57,13 +57,13 @@ class _Backoff:
 
         # Both vary, so that clients which were refused together do not return together.
         pause_s = max(self._pause_s * random.uniform(0.5, 1), advice_ms / 1000 * random.uniform(1, 1.5))
-        await to_event_loop()
+        await switch_to_event_loop()
         await asyncio.sleep(min(left_s, pause_s))
         self._pause_s = min(self._pause_s * 2, _PAUSE_MAX_S)
         return True
 
 
-class Sender:
+class BaseClient:
     def __init__(
         self,
         servers: Sequence[str] | None = None,
@@ -76,11 +76,11 @@ class Sender:
         context: str | None = None,
     ) -> None:
         self._chosen_name = chosen_name(name)
-        line = Line(*resolve(servers, credentials, context), seconds("call_s", call_s))
-        self._start_with(line)
-        self._roster = line.roster
+        channel = Channel(*resolve(servers, credentials, context), seconds("call_s", call_s))
+        self._start_with(channel)
+        self._known_nodes = channel.known_nodes
         #: A produce tells the node, which refuses in time what its disk cannot take.
-        self._call_ms = max(1, int(min(line.call_s * 1000, UINT32_MAX)))
+        self._call_ms = max(1, int(min(channel.call_s * 1000, UINT32_MAX)))
         self._give_up_s = seconds("give_up_s", give_up_s)
         self._dedup_ids = dedup_ids
         #: Calls and records that were sent again, by error code.
@@ -99,35 +99,35 @@ class Sender:
         """Ends the connections. Calls that still run fail."""
         self._state.close()
 
-    def _patient(self) -> Self:
+    def _with_endless_retries(self) -> Self:
         """This client, on the same connection, for a caller that bounds the time of its calls by itself."""
         patient = copy.copy(self)
         patient._give_up_s = math.inf
         return patient
 
-    def _start_with(self, line: Line) -> None:
-        self._state = State(line)
+    def _start_with(self, channel: Channel) -> None:
+        self._state = ClientState(channel)
 
-    def _here(self) -> State:
+    def _current_state(self) -> ClientState:
         """The state that the running call has to use."""
         return self._state
 
     @property
-    def _line(self) -> Line:
-        return self._here().line
+    def _channel(self) -> Channel:
+        return self._current_state().channel
 
     @property
-    def _order(self) -> Order:
-        return self._here().order
+    def _order(self) -> KeyOrder:
+        return self._current_state().order
 
     @property
-    def _floor(self) -> Floor:
-        return self._here().floor
+    def _isolation(self) -> IsolationLock:
+        return self._current_state().isolation
 
-    def _renewed(self) -> Self:
+    def _with_new_connections(self) -> Self:
         """A client with the same settings, which makes connections of its own."""
         renewed = copy.copy(self)
-        renewed._state = State(self._line.again(), self._floor)
+        renewed._state = ClientState(self._channel.clone(), self._isolation)
         _clients.add(renewed)
         return renewed
 
@@ -139,10 +139,10 @@ class Sender:
         send: SendItems,
         read: Callable[[Any], object],
         items: list[Fields],
-        drawn: list[Fields],
+        random_id_items: list[Fields],
     ) -> list[Any]:
-        state = self._here()
-        producing = Producing(state, topic, partition, method, partial(self._attempt, send, read), drawn)
+        state = self._current_state()
+        producing = ProduceCall(state, topic, partition, method, partial(self._attempt, send, read), random_id_items)
         producing.start_clock(self._give_up_s)
 
         store = partial(self._store_part, producing)
@@ -150,7 +150,7 @@ class Sender:
             return await self._store_keyed(topic, keys, items, store, producing.expires_s)
         return await _in_parts(items, store)
 
-    async def _store_part(self, producing: Producing, items: list[Fields]) -> list[Any]:
+    async def _store_part(self, producing: ProduceCall, items: list[Fields]) -> list[Any]:
         results = await self._repeat(producing.attempt, self.repeated, items, producing.give_up_at_s, stores=True)
 
         # Each part gets the whole time, so that a call can store any number of records.
@@ -161,42 +161,46 @@ class Sender:
         self, topic: str, keys: set[bytes], items: list[Fields], store: Attempt, expires_s: float
     ) -> list[Any]:
         # The turn is taken before anything is awaited, so it is that of the call of `produce`.
-        with self._order.turn(topic, keys) as turn:
+        with self._order.ticket(topic, keys) as ticket:
             answer: bool | NaradError | None = self._order.is_ordered(topic)
             if answer is None:
-                ask = partial(self._here().joiner.send, (topic, "locate"), partial(self._ask_if_ordered, topic))
+                ask = partial(
+                    self._current_state().batcher.send, (topic, "locate"), partial(self._ask_if_ordered, topic)
+                )
                 (answer,) = await self._repeat(lambda callers, _: ask(callers), self.repeated, [{}])
             if isinstance(answer, NaradError):
-                turn.note(items, [answer] * len(items))
+                ticket.note_results(items, [answer] * len(items))
                 return [answer] * len(items)
             if answer:
-                await turn.come_first(expires_s)
-                results = await _in_parts(items, partial(turn.send, store))
-                turn.note(items, results)  # also the parts that were left out
+                await ticket.wait_until_first(expires_s)
+                results = await _in_parts(items, partial(ticket.send, store))
+                ticket.note_results(items, results)  # also the parts that were left out
                 return results
         return await _in_parts(items, store)
 
     async def _ask_if_ordered(self, topic: str, callers: list[Fields]) -> list[Any]:
-        answer = await self._line.attempt(lambda node: node.locate(topic), lambda got: got.topic.settings.ordered)
+        answer = await self._channel.attempt(lambda node: node.locate(topic), lambda got: got.topic.settings.ordered)
         if isinstance(answer, NaradError):
-            answer = unsent("its topic could not be looked up", answer) if answer.code in UNKNOWN else answer
+            answer = not_sent_error("its topic could not be looked up", answer) if answer.code in UNKNOWN else answer
             answer.whole_call = True
         else:
-            self._order.learn(topic, answer)
+            self._order.remember(topic, answer)
         return [answer] * len(callers)
 
     def _call(
-        self, send: Send, read: Callable[[Any], T], again: frozenset[str] = TRANSIENT, wait_s: float = 0.0
+        self, send: Send, read: Callable[[Any], T], retry_codes: frozenset[str] = TRANSIENT, wait_s: float = 0.0
     ) -> Awaitable[T]:
-        return self._retry(partial(self._here().line.attempt, send, read, wait_s), again, wait_s)
+        return self._retry(partial(self._current_state().channel.attempt, send, read, wait_s), retry_codes, wait_s)
 
-    async def _retry(self, attempt: Callable[[], Awaitable[T | NaradError]], again: frozenset[str], wait_s: float) -> T:
+    async def _retry(
+        self, attempt: Callable[[], Awaitable[T | NaradError]], retry_codes: frozenset[str], wait_s: float
+    ) -> T:
         backoff = _Backoff(time.monotonic() + self._give_up_s + wait_s)
         while True:
             result = await attempt()
             if not isinstance(result, NaradError):
                 return result
-            if result.code not in again or not await backoff.wait(result.retry_after_ms):
+            if result.code not in retry_codes or not await backoff.wait(result.retry_after_ms):
                 raise copy.copy(result)  # callers share the error of a dial
             self.repeated[result.code] += 1
 
@@ -218,38 +222,43 @@ class Sender:
         self, send: SendItems, topic: str, join: Hashable, leases: list[Fields], failures: int
     ) -> list[Any]:
         """Retries try other nodes, which may reach an owner that the client's own cannot."""
-        state = self._here()
-        line = None
+        state = self._current_state()
+        channel = None
         if failures:
-            line = await state.owner_lines.detour(failures)
-        elif state.follower.is_cut(topic):
-            line = await state.follower.line_across_cut(topic, leases[0]["partition"])
+            channel = await state.channel_pool.channel_for_retry(failures)
+        elif state.poll_router.is_split(topic):
+            channel = await state.poll_router.channel_across_split(topic, leases[0]["partition"])
 
-        attempt = partial(self._attempt, send, read_settled, line or state.line, False)
+        attempt = partial(self._attempt, send, read_settled, channel or state.channel, False)
         if not join:
             return await attempt(leases)
 
         # Only calls for the same partitions are joined: an owner that is away must not hold up
         # other leases.
         partitions = frozenset([lease["partition"] for lease in leases])
-        return await state.joiner.send((topic, join, partitions, line), attempt, leases)
+        return await state.batcher.send((topic, join, partitions, channel), attempt, leases)
 
     async def _attempt(
-        self, send: SendItems, read: Callable[[Any], object], line: Line | None, may_repeat: bool, items: list[Fields]
+        self,
+        send: SendItems,
+        read: Callable[[Any], object],
+        channel: Channel | None,
+        may_repeat: bool,
+        items: list[Fields],
     ) -> list[Any]:
-        line = line or self._here().line
+        channel = channel or self._current_state().channel
         if len(items) == 1 and size_bytes(items) > CALL_MAX_BYTES:  # it might end the connection
             return [NaradError("tooLarge", "the record is larger than a call may be", "split it")]
 
-        results = await line.attempt(
+        results = await channel.attempt(
             lambda node: send(node, items), lambda answer: list(map(read, answer.results)), 0.0, may_repeat
         )
         if not isinstance(results, NaradError):
             if len(results) == len(items):
                 # The error of a lease is its owner's, and says nothing about this node.
                 if read is not read_settled and any_failed(results):
-                    if refusal := next(filter(sends_elsewhere, errors_of(results, TRANSIENT).values()), None):
-                        line.note_failure(refusal)
+                    if refusal := next(filter(should_try_other_node, errors_of(results, TRANSIENT).values()), None):
+                        channel.note_failure(refusal)
                 return results
             results = NaradError("internal", "the node did not answer every item", "see its log")
         elif may_repeat and results.detail == ABANDONED:
@@ -301,7 +310,7 @@ class Sender:
         return results
 
 
-_clients: weakref.WeakSet[Sender] = weakref.WeakSet()
+_clients: weakref.WeakSet[BaseClient] = weakref.WeakSet()
 
 
 @fork.in_child
@@ -309,7 +318,7 @@ def _start_anew() -> None:
     """An inherited client makes a connection of its own, and sends nothing that the parent had queued."""
     for client in _clients:
         fork.inherited.append(copy.copy(client))
-        client._start_with(client._state.line.again())
+        client._start_with(client._state.channel.clone())
 
 
 def _in_parts(items: list[Fields], store: Attempt) -> Awaitable[list[Any]]:

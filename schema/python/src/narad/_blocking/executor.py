@@ -26,7 +26,7 @@ T = TypeVar("T")
 Start = Callable[[Calls], Coroutine[Any, Any, T]]
 
 #: After calls have overlapped, the client stays on the event loop so long. Each loan could hold the next call up.
-_CROWDED_S = 0.1
+_CONTENDED_S = 0.1
 #: A borrower that keeps the client so long is in a signal handler or a debugger, and may wait for the other callers.
 _STUCK_S = 1.0
 
@@ -55,16 +55,16 @@ class _Loan:
         self.borrower = None
         self._free.append(None)
 
-    def lend(self) -> None:
-        self.client._state.lend()
+    def detach(self) -> None:
+        self.client._state.detach()
         self.is_on_loop = False
         self.free()
 
-    def take_back(self) -> None:
+    def attach(self) -> None:
         self.borrower = None
         self.is_stuck = False
         self.is_on_loop = True
-        self.client._state.take_back()
+        self.client._state.attach()
 
 
 class _Rest(Generic[T]):
@@ -77,16 +77,16 @@ class _Rest(Generic[T]):
         return self._work.__await__()
 
 
-def is_own(error: BaseException) -> bool:
+def is_expected_error(error: BaseException) -> bool:
     """The package has raised it where it meant to, so the client is whole."""
     return not is_foreign(error) and isinstance(error, (NaradError, TypeError, ValueError, RuntimeError))
 
 
-class Lender:
+class CallExecutor:
     """`begin` runs on the callers' threads, and all else on the event loop."""
 
     def __init__(self, client: Calls) -> None:
-        client._line.access = self._access
+        client._channel.loop_access = self._access
         self._start_with(client)
         _lenders.add(self)
 
@@ -116,7 +116,7 @@ class Lender:
             result: T = end.value
             return result
         except BaseException as error:
-            if is_own(error):
+            if is_expected_error(error):
                 self._give_back(loan)
             else:
                 post(self._discard, loan)
@@ -132,7 +132,7 @@ class Lender:
         self._calls += 1
         try:
             if self._calls > 1 or self._loan.borrower:
-                self._crowded_until = time.monotonic() + _CROWDED_S
+                self._crowded_until = time.monotonic() + _CONTENDED_S
             loan = await self._enter()
             try:
                 return await start(loan.client)
@@ -142,13 +142,13 @@ class Lender:
             self._calls -= 1
 
     async def _go_on(self, loan: _Loan, work: Coroutine[Any, Any, T]) -> T:
-        loan.take_back()
+        loan.attach()
         loan.users += 1
         self._users += 1
         self._calls += 1
         self._wake()
         try:
-            if self.client._line.is_closed:
+            if self.client._channel.is_closed:
                 loan.client.close()
             return await _Rest(work)
         finally:
@@ -169,7 +169,7 @@ class Lender:
         try:
             while not (loan := self._loan).is_on_loop:
                 if loan.take():
-                    loan.take_back()
+                    loan.attach()
                 elif loan.is_stuck or (left_s := stuck_at - time.monotonic()) <= 0:
                     self._replace()
                 else:
@@ -186,8 +186,8 @@ class Lender:
         if loan is not self._loan:
             if not loan.users:
                 loan.client.close()
-        elif not self._users and time.monotonic() >= self._crowded_until and loan.client._state.is_at_rest():
-            loan.lend()
+        elif not self._users and time.monotonic() >= self._crowded_until and loan.client._state.is_idle():
+            loan.detach()
 
     async def _wait(self, limit_s: float) -> None:
         self._waiting.add(changed := asyncio.get_running_loop().create_future())
@@ -209,7 +209,7 @@ class Lender:
         """Further calls get a connection of their own. The borrower's is closed when its call has ended."""
         # A borrower that was interrupted at the wrong moment never gives it back.
         weakref.finalize(self._loan, post, self.client.close).atexit = False  # type: ignore[misc]
-        self._loan = _Loan(self.client._renewed())
+        self._loan = _Loan(self.client._with_new_connections())
         self._wake()
 
     def _discard(self, loan: _Loan) -> None:
@@ -218,39 +218,41 @@ class Lender:
             self._replace()
         loan.client.close()
 
-    def discard_loan_of(self, thread: int) -> None:
+    def discard_client_of(self, thread: int) -> None:
         """For a caller that was interrupted while it passed its call, or the client, to the event loop."""
         if self._loan.borrower == thread:
             self._discard(self._loan)
 
 
-class OnLoop:
+class ClientOnLoop:
     """Stands for the lender's client in a worker, whose calls all begin on the event loop."""
 
-    def __init__(self, lender: Lender, *, is_patient: bool = False) -> None:
-        self._lender = lender
+    def __init__(self, executor: CallExecutor, *, is_patient: bool = False) -> None:
+        self._executor = executor
         self._is_patient = is_patient
-        self._floor = lender.client._floor
-        self._roster = lender.client._roster
-        self._give_up_s = lender.client._give_up_s
+        self._isolation = executor.client._isolation
+        self._known_nodes = executor.client._known_nodes
+        self._give_up_s = executor.client._give_up_s
 
-    def _patient(self) -> OnLoop:
-        return OnLoop(self._lender, is_patient=True)
+    def _with_endless_retries(self) -> ClientOnLoop:
+        return ClientOnLoop(self._executor, is_patient=True)
 
     def __getattr__(self, name: str) -> Callable[..., Coroutine[Any, Any, Any]]:
         def call(*args: object, **named: object) -> Coroutine[Any, Any, Any]:
-            return self._lender.run(
-                lambda client: getattr(client._patient() if self._is_patient else client, name)(*args, **named)
+            return self._executor.run(
+                lambda client: getattr(client._with_endless_retries() if self._is_patient else client, name)(
+                    *args, **named
+                )
             )
 
         return call
 
 
-_lenders: weakref.WeakSet[Lender] = weakref.WeakSet()
+_lenders: weakref.WeakSet[CallExecutor] = weakref.WeakSet()
 
 
 @fork.in_child
 def _end_loans() -> None:
     """The parent's borrowers and calls are gone. Each client has started anew by itself."""
-    for lender in _lenders:
-        lender._start_with(lender.client)
+    for executor in _lenders:
+        executor._start_with(executor.client)

@@ -19,17 +19,17 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeVar
 
+from .._connection.channel import Channel
 from .._connection.connection import Send
-from .._connection.line import Line
 from .._errors import NaradError
 from .._process.green import log
 from .._records import Delivery, read_deliveries, read_unreached_owners
-from .owners import Layout, OwnerLines, look_up
+from .owners import ChannelPool, TopicLayout, look_up_layout
 
 T = TypeVar("T")
 
 #: A poll with acks waits so long. With no wait at all, a hanging owner would hold the answer up.
-BRIEF_MS = 1
+BRIEF_WAIT_MS = 1
 #: Only a poll's answer tells that its node is cut off from an owner. So a poll waits longer than
 #: this only if the node will end it at a cut.
 PLAIN_WAIT_MAX_MS = 1_000
@@ -46,59 +46,59 @@ _CUT_MAX_AGE_S = 1.0
 
 @dataclass
 class _Topic:
-    layout: Layout = field(default_factory=Layout)
-    asked: float = -math.inf
+    layout: TopicLayout = field(default_factory=TopicLayout)
+    looked_up_at: float = -math.inf
     is_stale: bool = True
-    is_followed: bool = False
+    routes_to_owners: bool = False
     #: The owners that the latest answer has named, and the node that gave it.
     unreached: list[str] = field(default_factory=list)
     named_by: str = ""
     #: From the first visit until the client's own node names nobody.
-    is_cut: bool = False
+    is_split: bool = False
     was_visit: bool = False
     had_records: bool = False
 
 
-class Follower:
-    def __init__(self, own: Line, patient_lines: OwnerLines) -> None:
-        self._own = own
-        self._patient_lines = patient_lines
-        self.lines = OwnerLines(own, _CALL_MAX_S)
+class PollRouter:
+    def __init__(self, main: Channel, shared_pool: ChannelPool) -> None:
+        self._main = main
+        self._shared_pool = shared_pool
+        self.channels = ChannelPool(main, _CALL_MAX_S)
         #: Those of the client's workers.
         self._topics: defaultdict[str, _Topic] = defaultdict(_Topic)
 
     def note_refusal(self, topic: str) -> None:
         """A node has not taken an ack that seemed to be for it."""
-        self._topics[topic].is_followed = True
+        self._topics[topic].routes_to_owners = True
         self._topics[topic].is_stale = True
 
-    def is_followed(self, topic: str) -> bool:
-        return self._topics[topic].is_followed and not self.is_cut(topic)
+    def routes_to_owners(self, topic: str) -> bool:
+        return self._topics[topic].routes_to_owners and not self.is_split(topic)
 
-    def is_cut(self, topic: str) -> bool:
-        return topic in self._topics and self._topics[topic].is_cut
+    def is_split(self, topic: str) -> bool:
+        return topic in self._topics and self._topics[topic].is_split
 
     async def poll(self, topic: str, send: Callable[[int, Any], Any], wait_ms: int) -> list[Delivery] | NaradError:
         """One attempt of a poll without acks. `send` takes its wait, and the node."""
         known = self._topics[topic]
         visited = await self._line_to_visit(known) if known.unreached else None
-        if visited and visited is not self._own and not known.is_cut:
-            known.is_cut = True
+        if visited and visited is not self._main and not known.is_split:
+            known.is_split = True
             log(logging.WARNING, "%s cannot reach %s, so this worker polls both", known.named_by, visited.node_id)
             await self._refresh(topic, known)  # the first acks must find the owners known
 
         # An idle side must not slow down the jobs of a busy one.
         if visited or known.was_visit:
-            wait_ms = min(wait_ms, BRIEF_MS if known.had_records else _VISIT_WAIT_MS)
+            wait_ms = min(wait_ms, BRIEF_WAIT_MS if known.had_records else _VISIT_WAIT_MS)
         elif wait_ms > PLAIN_WAIT_MAX_MS and (known.unreached or not self._will_hear_of_cut()):
             wait_ms = PLAIN_WAIT_MAX_MS
         known.was_visit = visited is not None
         known.unreached = []
 
-        line = visited or self._own
-        read = partial(self._read, known, line, read_deliveries)
-        result: list[Delivery] | NaradError = await line.attempt(partial(send, wait_ms), read, wait_ms / 1000)
-        if isinstance(result, NaradError) and line is not self._own:
+        channel = visited or self._main
+        read = partial(self._read, known, channel, read_deliveries)
+        result: list[Delivery] | NaradError = await channel.attempt(partial(send, wait_ms), read, wait_ms / 1000)
+        if isinstance(result, NaradError) and channel is not self._main:
             result = []  # a node that is cut off may not know the topic or the user yet
         known.had_records = isinstance(result, list) and bool(result)
         return result
@@ -109,43 +109,43 @@ class Follower:
         if known.unreached and await self._line_to_visit(known):
             return None
 
-        line = await self.line_to_follow(topic, partition) if known.is_followed else self._own
-        result: T | NaradError = await line.attempt(send, partial(self._read, known, line, read))
+        channel = await self.channel_to_partition(topic, partition) if known.routes_to_owners else self._main
+        result: T | NaradError = await channel.attempt(send, partial(self._read, known, channel, read))
         return None if isinstance(result, NaradError) else result
 
-    async def line_to_follow(self, topic: str, partition: int) -> Line:
+    async def channel_to_partition(self, topic: str, partition: int) -> Channel:
         """To the partition's owner if that can be reached at once, or else the own line."""
         owner = await self._owner(topic, partition, math.inf)
-        if owner == self._own.node_id:
-            return self._own
-        return await self.lines.reach(owner, waits=False) or self._own
+        if owner == self._main.node_id:
+            return self._main
+        return await self.channels.channel_to(owner, waits=False) or self._main
 
-    async def line_across_cut(self, topic: str, partition: int) -> Line | None:
+    async def channel_across_split(self, topic: str, partition: int) -> Channel | None:
         owner = await self._owner(topic, partition, _CUT_MAX_AGE_S)
-        return await self._patient_lines.reach(owner, is_doubted=True)
+        return await self._shared_pool.channel_to(owner, verify=True)
 
     def _will_hear_of_cut(self) -> bool:
-        connection = self._own.open_connection()
-        return bool(connection and connection.members_stamp) or self._own.roster.is_single_node()
+        connection = self._main.current_connection()
+        return bool(connection and connection.members_stamp) or self._main.known_nodes.is_single_node()
 
-    async def _line_to_visit(self, known: _Topic) -> Line | None:
+    async def _line_to_visit(self, known: _Topic) -> Channel | None:
         for node_id in random.sample(known.unreached, len(known.unreached)):
-            if line := await self._patient_lines.reach(node_id, is_doubted=True):
-                return line
+            if channel := await self._shared_pool.channel_to(node_id, verify=True):
+                return channel
         return None
 
-    def _read(self, known: _Topic, line: Line, read: Callable[[Any], T], answer: Any) -> T:
+    def _read(self, known: _Topic, channel: Channel, read: Callable[[Any], T], answer: Any) -> T:
         known.unreached = read_unreached_owners(answer)
         if known.unreached:
-            known.named_by = line.node_id or self._own.node_id
-        elif line is self._own:
-            known.is_cut = False
+            known.named_by = channel.node_id or self._main.node_id
+        elif channel is self._main:
+            known.is_split = False
         return read(answer)
 
     async def _owner(self, topic: str, partition: int, max_age_s: float) -> str:
         """Its id, or "" if that is not known."""
         known = self._topics[topic]
-        if time.monotonic() - known.asked >= (_LOOKUP_PAUSE_S if known.is_stale else max_age_s):
+        if time.monotonic() - known.looked_up_at >= (_LOOKUP_PAUSE_S if known.is_stale else max_age_s):
             await self._refresh(topic, known)
 
         owners = known.layout.owners
@@ -153,5 +153,5 @@ class Follower:
 
     async def _refresh(self, topic: str, known: _Topic) -> None:
         known.is_stale = False
-        known.asked = time.monotonic()
-        known.layout = await look_up(self._own, topic) or known.layout
+        known.looked_up_at = time.monotonic()
+        known.layout = await look_up_layout(self._main, topic) or known.layout

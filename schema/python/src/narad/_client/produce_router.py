@@ -12,18 +12,18 @@ import time
 from collections import defaultdict
 from dataclasses import dataclass, field
 
-from .._connection.line import Line
-from .._connection.waiting import to_event_loop
+from .._connection.channel import Channel
+from .._connection.waiting import switch_to_event_loop
 from .._extras import random_id
 from .._records import Fields
 from .batching import size_bytes
-from .owners import Layout, OwnerLines, look_up, partition_for_key
-from .turns import Turn, Turns
+from .owners import ChannelPool, TopicLayout, look_up_layout, partition_for_key
+from .round_robin import RoundRobin, Turn
 
 #: The owners are looked up again after this long, since no answer of an old owner tells of a new one.
 _MAX_AGE_S = 1.0
 #: The same within a turn and for records with a key, while there is no sign of trouble.
-_CALM_MAX_AGE_S = 30.0
+_STABLE_MAX_AGE_S = 30.0
 #: To hash a longer key here takes more time than the detour does.
 _KEY_MAX_BYTES = 256
 #: Beyond so many topics the turns start anew, which forgets the deleted ones.
@@ -33,24 +33,24 @@ _ID_DRAWS_MAX = 64
 
 
 @dataclass
-class Routes:
+class TopicRoutes:
     """Where the records of one topic go."""
 
-    layout: Layout = field(default_factory=Layout)
+    layout: TopicLayout = field(default_factory=TopicLayout)
     #: Counts the changes of the layout.
     version: int = 0
     owner_ids: frozenset[str] = frozenset()
     #: The ids of the owners that live, by partition; none if there is only one.
-    takers: list[str] = field(default_factory=list)
+    live_owners: list[str] = field(default_factory=list)
     #: Processes that seed `random` alike must still begin at different owners.
-    turns: Turns = field(default_factory=lambda: Turns(random.SystemRandom().getrandbits(16)))
-    asked: float | None = None
+    round_robin: RoundRobin = field(default_factory=lambda: RoundRobin(random.SystemRandom().getrandbits(16)))
+    looked_up_at: float | None = None
     #: A record with a key was not stored by the node that it was sent to.
     is_stale: bool = False
     #: Calls wait for the first lookup in their order.
     first_lookup: asyncio.Lock | None = None
 
-    def adopt(self, layout: Layout) -> None:
+    def adopt(self, layout: TopicLayout) -> None:
         self.layout = layout
         self.version += 1
         self.owner_ids = frozenset(owner.id for owner in layout.owners)
@@ -58,7 +58,7 @@ class Routes:
         # With one owner there is nothing to spread, and a change of route would let records
         # overtake others.
         living = [owner.id for owner in layout.owners if not owner.is_dead]
-        self.takers = living if len(set(living)) > 1 else []
+        self.live_owners = living if len(set(living)) > 1 else []
 
     def by_owner(self, items: list[Fields], avoided: frozenset[str]) -> dict[str, list[int]]:
         """The indexes of each owner's records, in order. Those under "" can go to any node."""
@@ -83,66 +83,70 @@ class Routes:
             item["dedupId"] = random_id()
 
 
-class Spread:
-    def __init__(self, own: Line, lines: OwnerLines) -> None:
-        self._own = own
-        self._lines = lines
-        self._topics: dict[str, Routes] = {}
+class ProduceRouter:
+    def __init__(self, main: Channel, channels: ChannelPool) -> None:
+        self._main = main
+        self._channels = channels
+        self._topics: dict[str, TopicRoutes] = {}
 
-    def routes(self, topic: str) -> Routes:
+    def routes(self, topic: str) -> TopicRoutes:
         if len(self._topics) > _TOPICS_MAX:
             self._topics.clear()
-        return self._topics.get(topic) or self._topics.setdefault(topic, Routes())
+        return self._topics.get(topic) or self._topics.setdefault(topic, TopicRoutes())
 
-    def avoided(self, routes: Routes) -> frozenset[str]:
+    def avoided(self, routes: TopicRoutes) -> frozenset[str]:
         """The owners that this client or its node steers around."""
-        if not self._own.suspects.by_address:
+        if not self._main.suspects.by_address:
             return routes.layout.avoided
-        return routes.layout.avoided.union(filter(self._lines.is_suspect, routes.owner_ids))
+        return routes.layout.avoided.union(filter(self._channels.is_suspect, routes.owner_ids))
 
     def skips_own_node(self, topic: str) -> bool:
         routes = self.routes(topic)
-        return self._own.node_id in routes.turns.skipped(routes.takers, time.monotonic())
+        return self._main.node_id in routes.round_robin.skipped(routes.live_owners, time.monotonic())
 
-    async def owner_for(self, topic: str, items: list[Fields]) -> tuple[Turn, Line | None]:
+    async def choose_owner(self, topic: str, items: list[Fields]) -> tuple[Turn, Channel | None]:
         """For records without key and id. None stands for the client's own line."""
         routes = self.routes(topic)
 
         # A turn of rare records can last for days, and its partition may move meanwhile.
-        is_calm = not routes.turns.current.is_over() and not routes.layout.avoided
-        await self._refresh(topic, routes, _CALM_MAX_AGE_S if is_calm else _MAX_AGE_S)
+        is_calm = not routes.round_robin.current.is_over() and not routes.layout.avoided
+        await self._refresh(topic, routes, _STABLE_MAX_AGE_S if is_calm else _MAX_AGE_S)
 
         # A single owner has turns too, since their ends bring the lookups that find a second one.
-        turn = routes.turns.take(routes.takers or [""], size_bytes(items), time.monotonic())
+        turn = routes.round_robin.take(routes.live_owners or [""], size_bytes(items), time.monotonic())
         if not turn.owner or turn.owner in routes.layout.avoided:
             return turn, None
-        return turn, await self._lines.reach(turn.owner)
+        return turn, await self._channels.channel_to(turn.owner)
 
-    async def line_to(self, topic: str, routes: Routes, owner: str) -> Line | None:
+    async def channel_to_owner(self, topic: str, routes: TopicRoutes, owner: str) -> Channel | None:
         """For records with a key or an id. It also keeps `routes` fresh."""
-        await self._refresh(topic, routes, _MAX_AGE_S if routes.is_stale or routes.layout.avoided else _CALM_MAX_AGE_S)
+        await self._refresh(
+            topic, routes, _MAX_AGE_S if routes.is_stale or routes.layout.avoided else _STABLE_MAX_AGE_S
+        )
         if not owner:
             return None
 
         # The client's own node may be cut off, so an avoided owner is used if it answers.
         is_avoided = owner in routes.layout.avoided
-        return await self._lines.reach(owner, waits=not is_avoided or routes.layout.is_ordered, is_doubted=is_avoided)
+        return await self._channels.channel_to(
+            owner, waits=not is_avoided or routes.layout.is_ordered, verify=is_avoided
+        )
 
-    async def _refresh(self, topic: str, routes: Routes, max_age_s: float) -> None:
-        if routes.asked is None:
-            if self._own.is_lent:
-                await to_event_loop()
+    async def _refresh(self, topic: str, routes: TopicRoutes, max_age_s: float) -> None:
+        if routes.looked_up_at is None:
+            if self._main.is_detached:
+                await switch_to_event_loop()
             routes.first_lookup = routes.first_lookup or asyncio.Lock()
             async with routes.first_lookup:
-                if routes.asked is None:
+                if routes.looked_up_at is None:
                     await self._look_up(topic, routes)
-        elif time.monotonic() - routes.asked >= max_age_s:
-            routes.asked = time.monotonic()
+        elif time.monotonic() - routes.looked_up_at >= max_age_s:
+            routes.looked_up_at = time.monotonic()
             await self._look_up(topic, routes)
 
-    async def _look_up(self, topic: str, routes: Routes) -> None:
-        layout = await look_up(self._own, topic)
-        routes.asked = time.monotonic()
+    async def _look_up(self, topic: str, routes: TopicRoutes) -> None:
+        layout = await look_up_layout(self._main, topic)
+        routes.looked_up_at = time.monotonic()
         routes.is_stale = layout is None
         if layout is not None and layout != routes.layout:
             routes.adopt(layout)

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 
 
-class Floor:
+class IsolationLock:
     """Shared by the workers of a client. Not by those of a process, so that handlers can wait for another's jobs."""
 
     def __init__(self) -> None:
@@ -14,15 +14,15 @@ class Floor:
         #: since records that are on their way are leased meanwhile.
         self.workers: list[Callable[[], bool]] = []
         #: While a job has the floor: done when it leaves. No poll and no other handler may begin before that.
-        self.taken: asyncio.Future[None] | None = None
+        self.held: asyncio.Future[None] | None = None
 
-    def take(self) -> None:
-        self.taken = asyncio.get_running_loop().create_future()
+    def acquire(self) -> None:
+        self.held = asyncio.get_running_loop().create_future()
 
-    def leave(self) -> None:
-        if self.taken is not None:
-            self.taken.cancel()
-            self.taken = None
+    def release(self) -> None:
+        if self.held is not None:
+            self.held.cancel()
+            self.held = None
 
-    def is_clear(self) -> bool:
+    def are_workers_idle(self) -> bool:
         return not any(is_busy() for is_busy in self.workers)

@@ -19,13 +19,13 @@ from typing import Any
 
 from .._credentials import Credentials, certificate_error, load
 from .._errors import NaradError
-from .._protocol.session import MALFORMED, Failure, Unimplemented, words
-from .channel import Channel
+from .._protocol.session import MALFORMED, Failure, Unimplemented, error_text
 from .connection import Connection
-from .roster import Address, Roster, address_text
-from .stream import CLOSED, addresses_of, open_stream
+from .known_nodes import Address, KnownNodes, format_address
+from .stream import CLOSED, open_stream, resolve_host
 from .suspects import PROBE_INTERVAL_S, SLOW_PROBE_INTERVAL_S, Cause, Suspects
-from .waiting import NO_ANSWER, spawn, within
+from .transport import Transport
+from .waiting import NO_ANSWER, spawn, with_timeout
 
 #: How long a dial is waited for before another way is tried beside it.
 NEXT_DIAL_S = 0.25
@@ -39,30 +39,32 @@ _FAILURES = (OSError, asyncio.TimeoutError, Failure, *MALFORMED)
 Errors = dict[Address, NaradError]
 
 
-class Dialler:
+class Connector:
     """Notes every outcome in `suspects`. A client's event loops share it."""
 
-    def __init__(self, roster: Roster, suspects: Suspects, credentials: Credentials, call_s: float) -> None:
-        self.roster = roster
+    def __init__(self, known_nodes: KnownNodes, suspects: Suspects, credentials: Credentials, call_s: float) -> None:
+        self.known_nodes = known_nodes
         self.suspects = suspects
         self._credentials = credentials
         self._call_s = call_s
 
-    def is_suspect(self, place: Address) -> bool:
-        return self.suspects.at(place, self.roster.node_at(place)) is not None
+    def is_suspect(self, address: Address) -> bool:
+        return self.suspects.for_address(address, self.known_nodes.node_at(address)) is not None
 
-    def is_hearsay(self, place: Address) -> bool:
+    def is_unverified(self, address: Address) -> bool:
         """Whether the address is a learned one that has never answered."""
-        return not self.roster.is_given(place) and self.suspects.contact(place).node_id is None
+        return not self.known_nodes.is_seed(address) and self.suspects.contact(address).node_id is None
 
-    def probe_interval_s(self, place: Address) -> float:
-        return SLOW_PROBE_INTERVAL_S if self.is_hearsay(place) else PROBE_INTERVAL_S
+    def probe_interval_s(self, address: Address) -> float:
+        return SLOW_PROBE_INTERVAL_S if self.is_unverified(address) else PROBE_INTERVAL_S
 
-    async def connect(self, places: Sequence[Address], connect_s: float, *, takes_sick: bool) -> Connection | Errors:
+    async def connect(
+        self, addresses: Sequence[Address], connect_s: float, *, allow_unhealthy: bool
+    ) -> Connection | Errors:
         """Logs in at the first healthy node that answers. With `takes_sick`, else at a sick one."""
         errors: Errors = {}
-        while left := [place for place in places if place not in errors]:
-            connection = await self._race(left, connect_s, takes_sick, errors)
+        while left := [address for address in addresses if address not in errors]:
+            connection = await self._race(left, connect_s, allow_unhealthy, errors)
             if connection is None:
                 break
 
@@ -71,53 +73,53 @@ class Dialler:
                 return connection
 
             # A probe does not log in, so it would end this suspicion at once.
-            self.suspects.add(connection.place, None, "unreachable", SLOW_PROBE_INTERVAL_S)
+            self.suspects.add(connection.address, None, "unreachable", SLOW_PROBE_INTERVAL_S)
 
             # The other nodes would refuse the secret too. But a learned address may lead to another
             # cluster by now, so its refusal is not final.
-            if error.detail == "wrong_secret" and self.roster.is_given(connection.place):
-                return {connection.place: error}
-            errors[connection.place] = error
+            if error.detail == "wrong_secret" and self.known_nodes.is_seed(connection.address):
+                return {connection.address: error}
+            errors[connection.address] = error
         return errors
 
     async def _race(
-        self, places: list[Address], connect_s: float, takes_sick: bool, errors: Errors
+        self, addresses: list[Address], connect_s: float, allow_unhealthy: bool, errors: Errors
     ) -> Connection | None:
         """A dial has to be answered to win, since the kernel of a paused node still accepts it."""
         answered: list[Connection] = []
         dials: dict[Address, asyncio.Task[None]] = {}
 
-        async def dial(place: Address) -> None:
-            is_spare = len(places) > 1 and not self.roster.is_given(place)
+        async def dial(address: Address) -> None:
+            is_spare = len(addresses) > 1 and not self.known_nodes.is_seed(address)
             limit_s = min(connect_s, BRIEF_CONNECT_S) if is_spare else connect_s
-            result = await self.greet(place, limit_s, self._call_s)
+            result = await self.handshake(address, limit_s, self._call_s)
             if isinstance(result, NaradError):
-                errors[place] = result
+                errors[address] = result
             else:
                 answered.append(result)
 
-        waiting = list(places)
+        waiting = list(addresses)
         try:
             while waiting or dials:
                 if waiting:
-                    place = waiting.pop(0)
-                    dials[place] = spawn(dial(place))
+                    address = waiting.pop(0)
+                    dials[address] = spawn(dial(address))
 
                 ended, _ = await asyncio.wait(dials.values(), timeout=NEXT_DIAL_S, return_when=asyncio.FIRST_COMPLETED)
 
                 # A dial puts the failures that it expects into `errors`. This raises any other.
                 for task in ended:
                     task.result()
-                dials = {place: task for place, task in dials.items() if task not in ended}
+                dials = {address: task for address, task in dials.items() if task not in ended}
 
                 for at, connection in enumerate(answered):
-                    if not self.suspects.of_node(connection.node_id):
+                    if not self.suspects.for_node(connection.node_id):
                         return answered.pop(at)
 
                 # Only sick nodes have answered, if any. One is taken unless a healthy node may
                 # still answer. Dials that were silent for this whole wait are not counted on.
                 candidates = [*waiting, *dials] if ended else waiting
-                if answered and takes_sick and all(map(self.is_suspect, candidates)):
+                if answered and allow_unhealthy and all(map(self.is_suspect, candidates)):
                     return answered.pop(0)
             return None
         finally:
@@ -127,18 +129,18 @@ class Dialler:
             for connection in answered:
                 connection.close()
 
-    async def greet(self, place: Address, connect_s: float, answer_s: float) -> Connection | NaradError:
+    async def handshake(self, address: Address, connect_s: float, answer_s: float) -> Connection | NaradError:
         """A connection whose node has said who it is. No secret is sent."""
-        self.suspects.note_question(place)
+        self.suspects.note_request(address)
         tls = None
         node_id = None
         cause: Cause = "unreachable"
 
         async def greet_at(entry: object) -> Connection:
-            stream = await within(connect_s, open_stream(entry, tls))
-            connection = Connection(Channel(*stream), place, login)
+            stream = await with_timeout(connect_s, open_stream(entry, tls))
+            connection = Connection(Transport(*stream), address, login)
             try:
-                if stranger := await within(answer_s, connection.greet(self.roster)):
+                if stranger := await with_timeout(answer_s, connection.handshake(self.known_nodes)):
                     raise stranger
                 return connection
             except BaseException:
@@ -148,20 +150,20 @@ class Dialler:
 
         try:
             tls, login = load(self._credentials)
-            connection = await _first_greeted(await within(connect_s, addresses_of(*place)), greet_at)
-            self.suspects.note_answer(place, connection.node_id, connection.first_condition)
+            connection = await _first_greeted(await with_timeout(connect_s, resolve_host(*address)), greet_at)
+            self.suspects.note_answer(address, connection.node_id, connection.initial_condition)
             return connection
         except NaradError as refusal:
             error = refusal
         except _FAILURES as failure:
-            error = certificate_error(address_text(place), _why(failure), tls) or _dial_error(place, failure)
+            error = certificate_error(format_address(address), _why(failure), tls) or _dial_error(address, failure)
 
             # The failure counts against the node that last answered at this address.
-            node_id = self.suspects.contact(place).node_id
+            node_id = self.suspects.contact(address).node_id
             if isinstance(failure, asyncio.TimeoutError):
                 cause = "silent"
 
-        self.suspects.add(place, node_id, cause, self.probe_interval_s(place))
+        self.suspects.add(address, node_id, cause, self.probe_interval_s(address))
         return error
 
     async def _log_in(self, connection: Connection) -> NaradError | None:
@@ -169,26 +171,26 @@ class Dialler:
         with contextlib.ExitStack() as unless_logged_in:
             unless_logged_in.callback(connection.close)
             try:
-                error = await within(self._call_s, connection.log_in())
+                error = await with_timeout(self._call_s, connection.log_in())
             except _FAILURES as failure:
-                return _dial_error(connection.place, failure)
+                return _dial_error(connection.address, failure)
 
             if error is None:
                 unless_logged_in.pop_all()
             return error
 
 
-async def _first_greeted(entries: list[Any], greet: Callable[[Any], Coroutine[Any, Any, Connection]]) -> Connection:
+async def _first_greeted(entries: list[Any], handshake: Callable[[Any], Coroutine[Any, Any, Connection]]) -> Connection:
     """Tries the addresses of one name with overlap, so that a silent one does not hide the rest."""
     if len(entries) == 1:
-        return await greet(entries[0])
+        return await handshake(entries[0])
 
     dials: set[asyncio.Task[Connection]] = set()
     failures: list[BaseException] = []
     try:
         while entries or dials:
             if entries:
-                dials.add(spawn(greet(entries.pop(0))))
+                dials.add(spawn(handshake(entries.pop(0))))
 
             ended, _ = await asyncio.wait(dials, timeout=NEXT_DIAL_S, return_when=asyncio.FIRST_COMPLETED)
             for dial in ended:
@@ -208,11 +210,11 @@ async def _first_greeted(entries: list[Any], greet: Callable[[Any], Coroutine[An
 
 
 def _why(failure: BaseException) -> str:
-    return words(failure) or (NO_ANSWER if isinstance(failure, asyncio.TimeoutError) else CLOSED)
+    return error_text(failure) or (NO_ANSWER if isinstance(failure, asyncio.TimeoutError) else CLOSED)
 
 
-def _dial_error(place: Address, failure: BaseException) -> NaradError:
-    server = address_text(place)
+def _dial_error(address: Address, failure: BaseException) -> NaradError:
+    server = format_address(address)
     if isinstance(failure, Unimplemented):
         return NaradError("unsupported", f"{server} is too old for logins", "upgrade it")
     return NaradError("unavailable", f"{server}: {_why(failure)}")

@@ -16,18 +16,18 @@ from .._errors import NaradError
 from .._process import fork
 from .._process.green import NativeLocal
 from .._protocol.frames import Frames, ProtocolError
-from .._protocol.session import words
+from .._protocol.session import error_text
 from .._records import schema
-from .channel import Channel
 from .stream import CLOSED
-from .waiting import NO_ANSWER, spawn, within
+from .transport import Transport
+from .waiting import NO_ANSWER, spawn, with_timeout
 
 
 class _Thread(NativeLocal):  # type: ignore[misc]
     def __init__(self) -> None:
         self.loop: object = None
         self.kj: Any = None
-        self.guests: weakref.WeakSet[Guest] = weakref.WeakSet()
+        self.guests: weakref.WeakSet[RpcBridge] = weakref.WeakSet()
 
 
 _thread = _Thread()
@@ -47,7 +47,7 @@ async def _start_kj() -> None:
         return
     # A second one on a thread aborts the process, and event loops that are run by hand leave theirs behind.
     if hasattr(_thread.loop, "_kj_loop"):
-        if any(guest.node is not None for guest in _thread.guests):
+        if any(bridge.node is not None for bridge in _thread.guests):
             raise RuntimeError("another event loop of this thread has an open client; close that first")
         await _thread.kj.__aexit__(None, None, None)
     _thread.kj = capnp.kj_loop()
@@ -55,16 +55,16 @@ async def _start_kj() -> None:
     await _thread.kj.__aenter__()
 
 
-class Guest(asyncio.Protocol):
+class RpcBridge(asyncio.Protocol):
     """pycapnp's objects must be freed on their own thread. So errors are returned: a traceback would keep them."""
 
-    def __init__(self, channel: Channel, login: tuple[str, str] | None, limit_s: float) -> None:
-        self._channel = channel
+    def __init__(self, transport: Transport, login: tuple[str, str] | None, limit_s: float) -> None:
+        self._transport = transport
         self._frames = Frames()
         self.node: Any = None
         self._rpc: Any = None
         self._stream: Any = None
-        self._transport: asyncio.Transport | None = None
+        self._pipe: asyncio.Transport | None = None
         self._ended: asyncio.Future[None] | None = None
         self._entering = spawn(self._enter_within(login, limit_s))
 
@@ -79,26 +79,26 @@ class Guest(asyncio.Protocol):
         self._entering.cancel()
         if self._ended:
             self._ended.cancel()
-        for end in self._stream, self._transport:
+        for end in self._stream, self._pipe:
             if end:
                 end.close()
-        self.node = self._rpc = self._stream = self._transport = None
+        self.node = self._rpc = self._stream = self._pipe = None
 
     async def _enter_within(self, login: tuple[str, str] | None, limit_s: float) -> NaradError | None:
         try:
-            return await within(limit_s, self._enter(login))
+            return await with_timeout(limit_s, self._enter(login))
         except (asyncio.TimeoutError, capnp.KjException) as cause:
-            return NaradError("unavailable", words(cause) or NO_ANSWER, "try again")
+            return NaradError("unavailable", error_text(cause) or NO_ANSWER, "try again")
 
     async def _enter(self, login: tuple[str, str] | None) -> NaradError | None:
         await _start_kj()
         ours, theirs = socket.socketpair()
         fork.withhold(ours)
         fork.withhold(theirs)
-        self._transport, _ = await self._channel.loop.create_connection(lambda: self, sock=ours)
-        self._channel.session.guest = self._transport.write
+        self._pipe, _ = await self._transport.loop.create_connection(lambda: self, sock=ours)
+        self._transport.session.forward_to_bridge = self._pipe.write
         # pycapnp still reads what was passed on, such as a goodbye, and then the end of its stream.
-        self._channel.on_close(self._transport.close)
+        self._transport.on_close(self._pipe.close)
         self._stream = await capnp.AsyncIoStream.create_connection(sock=theirs)
         self._rpc = capnp.TwoPartyClient(self._stream)
         self.node = self._rpc.bootstrap().cast_as(schema.Node)
@@ -117,9 +117,9 @@ class Guest(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         try:
             if messages := b"".join(whole for whole, _ in self._frames.feed(data)):
-                self._channel.write(messages)
+                self._transport.write(messages)
         except ProtocolError as cause:  # a node would end the connection for such a message too
-            self._channel.close(str(cause))
+            self._transport.close(str(cause))
 
     def connection_lost(self, _: Exception | None) -> None:
-        self._channel.close()
+        self._transport.close()
