@@ -86,4 +86,4 @@ class Admission(unittest.TestCase):
         anew, drained = self.known_nodes(7), self.known_nodes(7)
         drained.update([KnownNode("n2", "a:2", 2)], is_complete=True)
         self.assertEqual([one.try_register(("a", 1), "n1", 11, 8) for one in (anew, drained)], [True, False])
-        self.assertEqual([anew.others(2), drained.others(2)], [[], [("a", 2)]])
+        self.assertEqual([anew.next_discovered(2), drained.next_discovered(2)], [[], [("a", 2)]])

@@ -109,7 +109,7 @@ class Refusals(Case):
         self.assertEqual([len(node.received) for node in nodes], [1, 3, 0])
 
     async def test_a_client_keeps_its_node_if_another_does_no_better(self) -> None:
-        self.patch("narad._connection.channel._RETRY_ELSEWHERE_PAUSE_S", 600)
+        self.patch("narad._connection.failover._RETRY_ELSEWHERE_PAUSE_S", 600)
         nodes = [RefusingNode(UNAVAILABLE, UNAVAILABLE) for _ in range(3)]
         client = await self.connect_to_all(nodes)
 

@@ -19,10 +19,11 @@ from ._numbers import Millis, count
 from ._process import fork
 from ._process.signals import handle_stop_signals
 from ._records import Delivery, Replayed
+from ._worker.options import Options
 from ._worker.runner import HandlerTasks
 from ._worker.topics import Topics
 from ._worker.window import AHEAD_MAX
-from ._worker.worker import Options, Worker
+from ._worker.worker import Worker
 
 
 class Client(Calls):
@@ -53,17 +54,21 @@ class Client(Calls):
         self._states.close()
 
     def _start_with(self, channel: Channel) -> None:
+        """Starts afresh from `channel`, with no state for any event loop."""
         super()._start_with(channel)
         self._states = LoopStates(channel)
 
-        # Not at the exit, since exit functions may use the client.
+        # The finalizer does not run at the exit, since exit functions may use the client.
         self._finalizer = weakref.finalize(self, self._states.close)
         self._finalizer.atexit = False  # type: ignore[misc]
 
     def _current_state(self) -> ClientState:
+        """Returns the state of the running event loop, and creates it at that loop's first call."""
         loop = asyncio.get_running_loop()
-        if found := self._states.by_loop.get(loop):
-            return found[0]
+        entry = self._states.by_loop.get(loop)
+        if entry:
+            state, _ = entry
+            return state
 
         fork.notice()
         return self._states.add(loop)
@@ -106,14 +111,15 @@ class Client(Calls):
         worker: Worker = Worker(self, options, runner, lambda: worker.signalled or stopping.is_set())
 
         def on_signal() -> None:
+            """Asks the worker to stop. It runs in a signal handler."""
             worker.signalled = True
             if not loop.is_closed():
                 loop.call_soon_threadsafe(stopping.set)
 
         with handle_stop_signals(on_signal if stop is None else None):
-            ending = await worker.run(stopping, lambda: worker.signalled)
-        if ending is not None:
-            raise ending
+            error = await worker.run(stopping, lambda: worker.signalled)
+        if error is not None:
+            raise error
 
     async def replay(
         self, topic: str, partition: int, start: int = 0, end: int = LAST_OFFSET, from_time_ms: int = 0
@@ -125,7 +131,7 @@ class Client(Calls):
         start = count("start", start, most=LAST_OFFSET)
         end = count("end", end, most=LAST_OFFSET)
         while start < end:
-            page, start = await self._page(topic, partition, start, end, from_time_ms)
+            page, start = await self._replay_page(topic, partition, start, end, from_time_ms)
             from_time_ms = 0
             for replayed in page:
                 yield replayed

@@ -134,10 +134,10 @@ class Delivery(_Delivery):
     @property
     def lease_lost(self) -> bool:
         """In a worker's handler: the record may go to another worker. After a True the worker does not ack it."""
-        return self._lease_state is not None and self._lease_state.lost()
+        return self._lease_state is not None and self._lease_state.check_lost()
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # Without the hold: a copy in another process would see no extensions.
+        # Without the lease's state: a copy in another process would see no extensions.
         return type(self), tuple(self), {key: value for key, value in vars(self).items() if key in ("alone", "topic")}
 
 
@@ -149,6 +149,7 @@ class Replayed(NamedTuple):
 
 
 def as_bytes(name: str, value: object) -> bytes:
+    """Returns a bytes-like value as bytes, and refuses anything else."""
     # pycapnp would take a str for base64, and store what that decodes to.
     if not isinstance(value, (bytes, bytearray, memoryview)):
         raise TypeError(f"{name} must be bytes, not {type(value).__name__}; text needs .encode()")
@@ -156,7 +157,11 @@ def as_bytes(name: str, value: object) -> bytes:
 
 
 def record_fields(record: Record) -> Fields:
-    """Checks everything, so that one caller's mistake cannot fail the call that it shares with others."""
+    """Converts a record to the schema's fields.
+
+    It checks everything, so that one caller's mistake cannot fail the call that it shares with
+    others.
+    """
     if type(record) is Record:
         value, key, time_ms = record  # faster than three attributes
         extras = record._extras
@@ -182,6 +187,7 @@ def record_fields(record: Record) -> Fields:
 
 
 def lease_fields(delivery: Delivery) -> Fields:
+    """Converts a delivery's lease to the schema's fields."""
     if not isinstance(delivery, Delivery):
         raise TypeError("deliveries must be a list of what consume has returned")
     partition, offset, nonce = delivery.lease
@@ -203,6 +209,7 @@ _LEASE_ERROR = schema.LeaseResult.schema.fields["error"]
 
 
 def read_record(record: Any) -> Record:
+    """Converts the schema's `Record`."""
     get = record._get_by_field
     has = record._has_by_field
     read = _new(Record, (get(_VALUE), get(_KEY) if has(_KEY) else None, get(_TIME_MS)))
@@ -216,6 +223,7 @@ def read_record(record: Any) -> Record:
 
 
 def _read_delivery(delivery: Any) -> Delivery:
+    """Converts the schema's `Delivery`."""
     get = delivery._get_by_field
     of_lease = get(_LEASE)._get_by_field
     lease = _new(Lease, (of_lease(_PARTITION), of_lease(_OFFSET), of_lease(_NONCE)))
@@ -223,6 +231,7 @@ def _read_delivery(delivery: Any) -> Delivery:
 
 
 def read_deliveries(answer: Any) -> list[Delivery]:
+    """Returns the records in the answer of a consume."""
     records = answer._get_by_field(_RECORDS)
     deliveries = [_read_delivery(delivery) for delivery in records]
     if len(deliveries) == 1 and records[0]._get_by_field(_ALONE):  # such a record comes without others
@@ -231,14 +240,17 @@ def read_deliveries(answer: Any) -> list[Delivery]:
 
 
 def read_acked_and_deliveries(answer: Any) -> tuple[list[NaradError | None], list[Delivery]]:
+    """Returns the results of the acks that a consume has carried, and its records."""
     return list(map(read_settled, answer._get_by_field(_ACKED))), read_deliveries(answer)
 
 
 def read_unreached_owners(answer: Any) -> list[str]:
+    """Returns the ids of the owners that the node could not reach for a consume."""
     return list(answer.unreached) if answer._has_by_field(_UNREACHED) else []
 
 
 def read_placed(result: Any) -> Placed | NaradError:
+    """Converts the result of producing one record."""
     if result._has_by_field(_COMMITTED):
         get = result._get_by_field(_COMMITTED)._get_by_field
         return _new(Placed, (get(_IN_PARTITION), get(_AT_OFFSET)))
@@ -246,7 +258,10 @@ def read_placed(result: Any) -> Placed | NaradError:
 
 
 def read_placed_full(result: Any) -> Placed | NaradError:
-    """Apart, so that plain records do not pay for the look at `duplicate`."""
+    """Converts the result of `produceFull` for one record, including `duplicate`.
+
+    It is apart from `read_placed`, so that plain records do not pay for reading that field.
+    """
     placed = read_placed(result)
     if type(placed) is Placed and placed.offset is not None:
         if result._get_by_field(_COMMITTED)._get_by_field(_DUPLICATE):
@@ -255,4 +270,5 @@ def read_placed_full(result: Any) -> Placed | NaradError:
 
 
 def read_settled(result: Any) -> NaradError | None:
+    """Returns the error of an ack or nack of one lease, or None if it has succeeded."""
     return NaradError.read(result.error) if result._has_by_field(_LEASE_ERROR) else None

@@ -1,4 +1,7 @@
-"""The client for plain code: the calls of `Client` on the caller's thread, or on one that a process shares."""
+"""The blocking client.
+
+It runs the calls of `Client` inline, or on the process's background thread.
+"""
 
 from __future__ import annotations
 
@@ -22,10 +25,18 @@ from .._numbers import Millis, Seconds, count, seconds
 from .._process.green import native_thread_id
 from .._process.signals import handle_stop_signals
 from .._records import Delivery, Record, Replayed, read_deliveries
+from .._worker.options import Options
 from .._worker.topics import Topics
 from .._worker.window import AHEAD_MAX
-from .._worker.worker import Options, Worker
-from .background import background, calls, post, run_without_thread, running, usable
+from .._worker.worker import Worker
+from .background import (
+    call_in_background,
+    ensure_background,
+    open_calls,
+    run_without_thread,
+    running_background,
+    usable_background,
+)
 from .executor import CallExecutor, ClientOnLoop, Start, is_expected_error
 from .handler_threads import HandlerThreads
 
@@ -35,36 +46,39 @@ if TYPE_CHECKING:
     P = ParamSpec("P")
 T = TypeVar("T")
 
-#: How often a worker looks at its `threading.Event`, which asyncio cannot wait for.
+#: How often a worker checks its `threading.Event`, which asyncio cannot wait for.
 _STOP_CHECK_S = 0.05
-#: How long an interrupted consume waits for its records to go back: enough for a node that is
-#: there.
+#: How long an interrupted consume waits for its records to be given back. It is enough for a
+#: healthy node.
 _GIVE_BACK_S = 1.0
 
 
-class _Work:
-    """One call of `BlockingClient.work`."""
+class _WorkerRun:
+    """The state of one call of `BlockingClient.work`, shared by its caller and the event loop."""
 
     def __init__(self, executor: CallExecutor, threads: HandlerThreads, stop: threading.Event | None) -> None:
         self._executor = executor
         self._threads = threads
         self._stop = stop
         self._pid = os.getpid()
-        self._running = False
+        self._is_running = False
         self._is_signalled = False
-        #: Set by a signal or by the interpreter's exit. Not an event: a signal handler must take no lock.
+        #: Set by a signal or by the interpreter's exit. It is no event, since a signal handler must
+        #: take no lock.
         self.asked_to_stop = False
 
     def on_signal(self) -> None:
+        """Asks the worker to stop. It runs in a signal handler."""
         self._is_signalled = True
         self.asked_to_stop = True
 
     async def run(self, options: Options) -> BaseException | None:
+        """Runs the worker on the event loop, and returns what `Worker.run` returns."""
         client = cast(Calls, ClientOnLoop(self._executor))
-        begin = self._executor.begin if self._threads.are_native() else None
-        worker = Worker(client, options, self._threads, self.is_stopped, begin)
+        begin_inline = self._executor.begin if self._threads.are_native() else None
+        worker = Worker(client, options, self._threads, self.is_stopped, begin_inline)
 
-        self._running = True
+        self._is_running = True
         stopping = asyncio.Event()
         task = spawn(worker.run(stopping, lambda: self._is_signalled))
         try:
@@ -77,62 +91,81 @@ class _Work:
             task.cancel()
             await asyncio.wait([task])
             self._threads.close()
-            self._running = False
+            self._is_running = False
 
     def is_stopped(self) -> bool:
+        """Returns whether a signal, the exit or the caller's event has asked for a stop."""
         return self.asked_to_stop or (self._stop is not None and self._stop.is_set())
 
-    def finish(self) -> None:
-        """At the interpreter's exit, which would cut running handlers off."""
+    def stop_at_exit(self) -> None:
+        """Stops the worker and waits for its handlers, which the exit would cut off."""
         self.asked_to_stop = True
-        while self._pid == os.getpid() and (self._running or self._threads.are_busy()):
-            threading.Event().wait(_STOP_CHECK_S)  # a sleep that lets the handlers run if they are greenlets
+        while self._pid == os.getpid() and (self._is_running or self._threads.are_busy()):
+            # This way to sleep lets the handlers run if they are greenlets.
+            threading.Event().wait(_STOP_CHECK_S)
 
 
-def _evaluated(value: Any) -> Any:
-    """A caller's generator runs on the caller's thread: it may block, or use the client."""
-    is_complete = isinstance(value, (str, bytes, bytearray, memoryview, list, int, Record))
-    return list(value) if not is_complete and isinstance(value, Iterable) else value
+def _materialize(value: Any) -> Any:
+    """Turns an iterable argument into a list, and returns any other argument as it is.
+
+    A caller's generator has to run on the caller's thread, since it may block or use the client.
+    """
+    if isinstance(value, (str, bytes, bytearray, memoryview, list, int, Record)):
+        return value
+    if isinstance(value, Iterable):
+        return list(value)
+    return value
 
 
 def _blocking(
     method: Callable[Concatenate[Calls, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[BlockingClient, P], T]:
+    """Wraps an async method of `Calls` as a blocking method of `BlockingClient`."""
+
     @functools.wraps(method)
     def call(self: BlockingClient, /, *args: Any, **named: Any) -> T:
-        given = list(map(_evaluated, args))
-        named = {name: _evaluated(value) for name, value in named.items()}
+        given = list(map(_materialize, args))
+        named = {name: _materialize(value) for name, value in named.items()}
         return self._call(lambda client: method(client, *given, **named))
 
     return call
 
 
 async def _close(client: Calls) -> None:
+    """Closes the client. It is a coroutine so that `CallExecutor.run` can run it."""
     client.close()
 
 
 def _close_later(executor: CallExecutor) -> None:
-    """The garbage collector calls it, on any thread and at any moment."""
-    post(lambda: spawn(executor.run(_close)))
+    """Has the background thread close the client.
+
+    The garbage collector calls this, on any thread and at any moment.
+    """
+    call_in_background(lambda: spawn(executor.run(_close)))
 
 
-async def _call_apart(client: Calls, start: Start[T]) -> T:
-    """On connections that end with the call."""
-    apart = client._with_new_connections()
-    apart._channel.loop_access = contextlib.AsyncExitStack
+async def _call_on_new_connections(client: Calls, start: Start[T]) -> T:
+    """Runs a call on a copy of the client, whose connections end with the call."""
+    temporary = client._with_new_connections()
+    temporary._channel.loop_access = contextlib.AsyncExitStack
     try:
-        return await start(apart)
+        return await start(temporary)
     finally:
-        apart.close()
+        temporary.close()
 
 
-async def _give_back(executor: CallExecutor, topic: str, leased: list[Delivery], caller: int) -> None:
-    """Follows an interrupted consume. Its task is cancelled by now, so `leased` no longer grows."""
+async def _give_back(executor: CallExecutor, topic: str, leased: list[Delivery], caller_thread_id: int) -> None:
+    """Cleans up after an interrupted `consume`, and gives back the records that it has leased."""
+    # After this, the task of the consume has been cancelled, so `leased` does not grow any more.
     await asyncio.sleep(0)
-    executor.discard_client_of(caller)
-    if leased:
-        with contextlib.suppress(NaradError, RuntimeError, asyncio.TimeoutError):  # the leases then run out
-            await with_timeout(_GIVE_BACK_S, executor.run(lambda client: client.nack(topic, leased, unread=True)))
+    executor.discard_client_of(caller_thread_id)
+    if not leased:
+        return
+
+    # The leases then run out.
+    with contextlib.suppress(NaradError, RuntimeError, asyncio.TimeoutError):
+        nack = executor.run(lambda client: client.nack(topic, leased, unread=True))
+        await with_timeout(_GIVE_BACK_S, nack)
 
 
 class BlockingClient:
@@ -152,14 +185,16 @@ class BlockingClient:
         name: str | None = None,
         context: str | None = None,
     ) -> None:
-        self._executor = CallExecutor(
-            Calls(servers, call_s, give_up_s, credentials=credentials, dedup_ids=dedup_ids, name=name, context=context)
+        client = Calls(
+            servers, call_s, give_up_s, credentials=credentials, dedup_ids=dedup_ids, name=name, context=context
         )
-        #: The longest that a call could take if the thread ran.
+        self._executor = CallExecutor(client)
+        #: The longest that a call can take while the background thread is running.
         self._stall_s = seconds("call_s", call_s) + seconds("give_up_s", give_up_s)
 
-        # Not at the exit, since exit functions may use the client.
-        weakref.finalize(self, _close_later, self._executor).atexit = False  # type: ignore[misc]
+        # The finalizer does not run at the exit, since exit functions may use the client.
+        finalizer = weakref.finalize(self, _close_later, self._executor)
+        finalizer.atexit = False  # type: ignore[misc]
 
     def __enter__(self) -> BlockingClient:
         return self
@@ -174,7 +209,8 @@ class BlockingClient:
 
     def close(self) -> None:
         """Ends the connection. Calls that still run fail."""
-        if thread := running():
+        thread = running_background()
+        if thread:
             thread.check_caller()
             thread.run(self._executor.run(_close), self._stall_s)
         else:
@@ -200,10 +236,16 @@ class BlockingClient:
                 lambda client: client._consume(read, topic, max_records, max_bytes, wait_ms, visibility_ms)
             )
         except BaseException as error:
-            if not is_expected_error(error) and (thread := running()):
-                with contextlib.suppress(NaradError):  # the thread stands still
-                    thread.run(_give_back(self._executor, topic, leased, native_thread_id()), _GIVE_BACK_S)
+            if not is_expected_error(error):
+                self._clean_up_consume(topic, leased)
             raise
+
+    def _clean_up_consume(self, topic: str, leased: list[Delivery]) -> None:
+        """Has the background thread give back the records of an interrupted `consume`."""
+        thread = running_background()
+        if thread:
+            with contextlib.suppress(NaradError):  # the thread is stalled
+                thread.run(_give_back(self._executor, topic, leased, native_thread_id()), _GIVE_BACK_S)
 
     produce = _blocking(Calls.produce)
     ack = _blocking(Calls.ack)
@@ -235,7 +277,7 @@ class BlockingClient:
     move_to = _blocking(Calls.move_to)
     moves = _blocking(Calls.moves)
     info = _blocking(Calls.info)
-    _page = _blocking(Calls._page)
+    _replay_page = _blocking(Calls._replay_page)
 
     def replay(
         self, topic: str, partition: int, start: int = 0, end: int = LAST_OFFSET, from_time_ms: int = 0
@@ -244,7 +286,7 @@ class BlockingClient:
         start = count("start", start, most=LAST_OFFSET)
         end = count("end", end, most=LAST_OFFSET)
         while start < end:
-            page, start = self._page(topic, partition, start, end, from_time_ms)
+            page, start = self._replay_page(topic, partition, start, end, from_time_ms)
             from_time_ms = 0
             yield from page
 
@@ -270,31 +312,40 @@ class BlockingClient:
         if stop is not None and not hasattr(stop, "is_set"):
             raise TypeError(f"stop must be a threading.Event, not {type(stop).__name__}")
         threads = HandlerThreads(handler)
-        work = _Work(self._executor, threads, stop)
+        work = _WorkerRun(self._executor, threads, stop)
         options = Options.checked(topic, concurrency, ahead, visibility_ms, retry_delay_ms, time_limit, stop_lost_jobs)
 
-        thread = background()
+        thread = ensure_background()
         thread.check_caller()
-        with handle_stop_signals(work.on_signal if stop is None else None):
-            atexit.register(work.finish)
+
+        on_signal = work.on_signal if stop is None else None
+        with handle_stop_signals(on_signal):
+            atexit.register(work.stop_at_exit)
             try:
-                ending = thread.run(work.run(options), wake_s=_STOP_CHECK_S)
+                error = thread.run(work.run(options), wake_s=_STOP_CHECK_S)
             finally:
-                if work.asked_to_stop or not threads.are_busy():  # a second signal waits for no handler
-                    atexit.unregister(work.finish)
-        if ending is not None:
-            raise ending
+                # After a second signal, the exit waits for no handler.
+                if work.asked_to_stop or not threads.are_busy():
+                    atexit.unregister(work.stop_at_exit)
+        if error is not None:
+            raise error
 
     def _call(self, start: Start[T]) -> T:
+        """Runs the coroutine that `start` makes, and returns its result.
+
+        It runs inline if it can, and else on the background thread. Where there can be no such
+        thread, it runs on a temporary event loop.
+        """
         try:
-            calls.add(start)
-            if not (thread := usable()):
-                return run_without_thread(_call_apart(self._executor.client, start))
+            open_calls.add(start)
+            thread = usable_background()
+            if thread is None:
+                return run_without_thread(_call_on_new_connections(self._executor.client, start))
 
             thread.check_caller()
-            begun = self._executor.begin(start)
-            if not isinstance(begun, CoroutineType):
-                return cast(T, begun)
-            return cast(T, thread.run(begun, self._stall_s))
+            result_or_rest = self._executor.begin(start)
+            if isinstance(result_or_rest, CoroutineType):
+                return cast(T, thread.run(result_or_rest, self._stall_s))
+            return cast(T, result_or_rest)
         finally:
-            calls.discard(start)
+            open_calls.discard(start)

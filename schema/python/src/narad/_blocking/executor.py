@@ -1,11 +1,11 @@
 """Decides on which thread a blocking call runs.
 
-A caller that is alone borrows the client, and runs its call's coroutine on its own thread. A call that needs the event
-loop, for a dial, a pause or a long wait, moves there in mid-run. Calls that overlap run on the event loop, which joins
-them.
+A caller that is alone takes the client for itself, and runs its call's coroutine *inline*, on its
+own thread. A call that needs the event loop, for a dial, a pause or a long wait, moves there in
+mid-run. Calls that overlap run on the event loop, which batches them.
 
-A borrower touches nothing but its client, and no other call is under way there. So an exception from a signal handler
-can tear only that client's state, which is then replaced.
+An inline call touches nothing but its client, and no other call is under way there. So an exception
+from a signal handler can corrupt only that client's state, and the client is then replaced.
 """
 
 from __future__ import annotations
@@ -20,55 +20,64 @@ from typing import Any, Generic, TypeVar
 from .._client.calls import Calls
 from .._errors import NaradError, is_foreign
 from .._process import fork, green
-from .background import post
+from .background import call_in_background
 
 T = TypeVar("T")
+#: A function that begins a call on a client, and returns its coroutine.
 Start = Callable[[Calls], Coroutine[Any, Any, T]]
 
-#: After calls have overlapped, the client stays on the event loop so long. Each loan could hold the next call up.
+#: After calls have overlapped, the client stays on the event loop for this long, since each inline
+#: call could hold up the next call.
 _CONTENDED_S = 0.1
-#: A borrower that keeps the client so long is in a signal handler or a debugger, and may wait for the other callers.
+#: An inline call that keeps the client this long is in a signal handler or a debugger, and may be
+#: waiting for the other callers.
 _STUCK_S = 1.0
 
 
-class _Loan:
-    """A client is on the event loop, with a borrower, or free."""
+class _SharedClient:
+    """A client, and who has it: the event loop, one inline caller, or nobody."""
 
     def __init__(self, client: Calls) -> None:
         self.client = client
         self.is_on_loop = True
-        #: The calls on the event loop that use it.
+        #: How many calls and background tasks on the event loop are using the client.
         self.users = 0
-        self.borrower: int | None = None
+        #: The thread that is running a call inline, if any.
+        self.inline_thread_id: int | None = None
         self.is_stuck = False
-        #: Has an item while the client is free. `pop` is atomic, and a lock could not be abandoned.
-        self._free: list[None] = []
+        #: Holds one item while the client is free. `pop` is atomic, and a lock could not be left
+        #: behind by an interrupted call.
+        self._token: list[None] = []
 
-    def take(self) -> bool:
+    def try_acquire(self) -> bool:
+        """Takes the client if it is free, and returns whether it was. It never blocks."""
         try:
-            self._free.pop()
+            self._token.pop()
         except IndexError:
             return False
         return True
 
-    def free(self) -> None:
-        self.borrower = None
-        self._free.append(None)
+    def release(self) -> None:
+        """Makes the client free for the next caller, or for the event loop."""
+        self.inline_thread_id = None
+        self._token.append(None)
 
     def detach(self) -> None:
+        """Takes the client off the event loop, and makes it free for inline calls."""
         self.client._state.detach()
         self.is_on_loop = False
-        self.free()
+        self.release()
 
     def attach(self) -> None:
-        self.borrower = None
+        """Puts the client on the event loop. The caller must have acquired it."""
+        self.inline_thread_id = None
         self.is_stuck = False
         self.is_on_loop = True
         self.client._state.attach()
 
 
-class _Rest(Generic[T]):
-    """Awaits a coroutine that has already begun, which `await` itself refuses."""
+class _Resumed(Generic[T]):
+    """Lets a coroutine that has already begun be awaited, which `await` itself refuses."""
 
     def __init__(self, work: Coroutine[Any, Any, T]) -> None:
         self._work = work
@@ -78,181 +87,247 @@ class _Rest(Generic[T]):
 
 
 def is_expected_error(error: BaseException) -> bool:
-    """The package has raised it where it meant to, so the client is whole."""
+    """Returns whether the package has raised this on purpose, so that the client is intact."""
     return not is_foreign(error) and isinstance(error, (NaradError, TypeError, ValueError, RuntimeError))
 
 
 class CallExecutor:
-    """`begin` runs on the callers' threads, and all else on the event loop."""
+    """Runs the calls of one blocking client, inline or on the event loop.
+
+    `begin` and `_release` run on the callers' threads, and all other methods on the event loop.
+    """
 
     def __init__(self, client: Calls) -> None:
-        client._channel.loop_access = self._access
+        client._channel.loop_access = self._loop_access
         self._start_with(client)
-        _lenders.add(self)
+        _executors.add(self)
 
     def _start_with(self, client: Calls) -> None:
-        self._loan = _Loan(client)
-        #: Whatever uses the client on the event loop or waits for it, and the calls among that.
-        self._users = self._calls = 0
-        self._waiting: set[asyncio.Future[None]] = set()
-        self._crowded_until = 0.0
+        """Starts afresh with `client` on the event loop, and no call under way."""
+        self._shared = _SharedClient(client)
+        #: How many calls and background tasks use the client on the event loop, or wait for it.
+        self._loop_users = 0
+        #: How many of those are calls.
+        self._loop_calls = 0
+        self._waiters: set[asyncio.Future[None]] = set()
+        self._contended_until = 0.0
 
     @property
     def client(self) -> Calls:
-        return self._loan.client
+        """The current client. It changes when an interrupted or stuck one is replaced."""
+        return self._shared.client
 
     def begin(self, start: Start[T]) -> T | Coroutine[Any, Any, T]:
-        """The call's result, or a coroutine that the event loop has to run at once."""
-        loan = self._loan
-        if self._users or green.mailbox() or not loan.take():  # a greenlet must not block its thread
-            loan.is_stuck |= loan.borrower == green.native_thread_id()  # a signal handler has interrupted a call
+        """Runs a call inline as far as it can.
+
+        Returns the call's result, or else a coroutine for all or the rest of it, which the caller
+        must have the event loop run at once.
+        """
+        shared = self._shared
+
+        # A greenlet never runs a call inline, since it must not block its thread.
+        if self._loop_users or green.mailbox() or not shared.try_acquire():
+            # If this thread has the client already, a signal handler has interrupted that call.
+            if shared.inline_thread_id == green.native_thread_id():
+                shared.is_stuck = True
             return self.run(start)
+
         try:
-            loan.borrower = green.native_thread_id()
-            work = start(loan.client)
+            shared.inline_thread_id = green.native_thread_id()
+            work = start(shared.client)
             work.send(None)
-        except StopIteration as end:
-            self._give_back(loan)
+        except StopIteration as end:  # the call has finished without the event loop
+            self._release(shared)
             result: T = end.value
             return result
         except BaseException as error:
             if is_expected_error(error):
-                self._give_back(loan)
+                self._release(shared)
             else:
-                post(self._discard, loan)
+                call_in_background(self._discard, shared)
             raise
-        return self._go_on(loan, work)
+        return self._continue_on_loop(shared, work)
 
-    def _give_back(self, loan: _Loan) -> None:
-        loan.free()
-        if self._users or loan is not self._loan:
-            post(self._on_return, loan)
+    def _release(self, shared: _SharedClient) -> None:
+        """Frees the client after an inline call, and tells the event loop if need be."""
+        shared.release()
+        if self._loop_users or shared is not self._shared:
+            call_in_background(self._on_released, shared)
 
     async def run(self, start: Start[T]) -> T:
-        self._calls += 1
+        """Runs a whole call on the event loop, once the client is there."""
+        self._loop_calls += 1
         try:
-            if self._calls > 1 or self._loan.borrower:
-                self._crowded_until = time.monotonic() + _CONTENDED_S
-            loan = await self._enter()
+            if self._loop_calls > 1 or self._shared.inline_thread_id:
+                self._contended_until = time.monotonic() + _CONTENDED_S
+            shared = await self._acquire_for_loop()
             try:
-                return await start(loan.client)
+                return await start(shared.client)
             finally:
-                self._leave(loan)
+                self._release_from_loop(shared)
         finally:
-            self._calls -= 1
+            self._loop_calls -= 1
 
-    async def _go_on(self, loan: _Loan, work: Coroutine[Any, Any, T]) -> T:
-        loan.attach()
-        loan.users += 1
-        self._users += 1
-        self._calls += 1
-        self._wake()
+    async def _continue_on_loop(self, shared: _SharedClient, work: Coroutine[Any, Any, T]) -> T:
+        """Moves the client to the event loop, and runs the rest of an inline call there."""
+        shared.attach()
+        shared.users += 1
+        self._loop_users += 1
+        self._loop_calls += 1
+        self._wake_waiters()
         try:
             if self.client._channel.is_closed:
-                loan.client.close()
-            return await _Rest(work)
+                shared.client.close()
+            return await _Resumed(work)
         finally:
-            self._calls -= 1
-            self._leave(loan)
+            self._loop_calls -= 1
+            self._release_from_loop(shared)
 
     @contextlib.asynccontextmanager
-    async def _access(self) -> AsyncIterator[None]:
-        loan = await self._enter()
+    async def _loop_access(self) -> AsyncIterator[None]:
+        """Keeps the client on the event loop for a block of background work, such as a probe."""
+        shared = await self._acquire_for_loop()
         try:
             yield
         finally:
-            self._leave(loan)
+            self._release_from_loop(shared)
 
-    async def _enter(self) -> _Loan:
-        self._users += 1
+    async def _acquire_for_loop(self) -> _SharedClient:
+        """Brings the client to the event loop, counts the caller as a user, and returns the client.
+
+        It waits for an inline call to end, and replaces the client if that call is stuck.
+        """
+        self._loop_users += 1
         stuck_at = time.monotonic() + _STUCK_S
         try:
-            while not (loan := self._loan).is_on_loop:
-                if loan.take():
-                    loan.attach()
-                elif loan.is_stuck or (left_s := stuck_at - time.monotonic()) <= 0:
-                    self._replace()
+            while not self._shared.is_on_loop:
+                shared = self._shared
+                if shared.try_acquire():
+                    shared.attach()
+                    continue
+
+                left_s = stuck_at - time.monotonic()
+                if shared.is_stuck or left_s <= 0:
+                    self._replace_client()
                 else:
-                    await self._wait(left_s)
+                    await self._wait_for_change(left_s)
         except BaseException:
-            self._users -= 1
+            self._loop_users -= 1
             raise
-        loan.users += 1
-        return loan
 
-    def _leave(self, loan: _Loan) -> None:
-        loan.users -= 1
-        self._users -= 1
-        if loan is not self._loan:
-            if not loan.users:
-                loan.client.close()
-        elif not self._users and time.monotonic() >= self._crowded_until and loan.client._state.is_idle():
-            loan.detach()
+        shared = self._shared
+        shared.users += 1
+        return shared
 
-    async def _wait(self, limit_s: float) -> None:
-        self._waiting.add(changed := asyncio.get_running_loop().create_future())
+    def _release_from_loop(self, shared: _SharedClient) -> None:
+        """Ends one use of the client on the event loop.
+
+        After the last use, a client that was replaced is closed. The current one is detached for
+        inline calls, if it is idle and calls have not overlapped lately.
+        """
+        shared.users -= 1
+        self._loop_users -= 1
+
+        if shared is not self._shared:
+            if not shared.users:
+                shared.client.close()
+            return
+
+        if self._loop_users or time.monotonic() < self._contended_until:
+            return
+        if shared.client._state.is_idle():
+            shared.detach()
+
+    async def _wait_for_change(self, limit_s: float) -> None:
+        """Waits until the client is released, moved or replaced, for `limit_s` at most."""
+        changed = asyncio.get_running_loop().create_future()
+        self._waiters.add(changed)
         try:
             await asyncio.wait([changed], timeout=limit_s)
         finally:
-            self._waiting.discard(changed)
+            self._waiters.discard(changed)
 
-    def _wake(self) -> None:
-        while self._waiting:
-            self._waiting.pop().set_result(None)
+    def _wake_waiters(self) -> None:
+        """Wakes everything that is in `_wait_for_change`."""
+        while self._waiters:
+            waiter = self._waiters.pop()
+            waiter.set_result(None)
 
-    def _on_return(self, loan: _Loan) -> None:
-        if loan is not self._loan and loan.take():
-            loan.client.close()
-        self._wake()
+    def _on_released(self, shared: _SharedClient) -> None:
+        """Wakes those who wait for a released client, and closes it if it was replaced."""
+        if shared is not self._shared and shared.try_acquire():
+            shared.client.close()
+        self._wake_waiters()
 
-    def _replace(self) -> None:
-        """Further calls get a connection of their own. The borrower's is closed when its call has ended."""
-        # A borrower that was interrupted at the wrong moment never gives it back.
-        weakref.finalize(self._loan, post, self.client.close).atexit = False  # type: ignore[misc]
-        self._loan = _Loan(self.client._with_new_connections())
-        self._wake()
+    def _replace_client(self) -> None:
+        """Gives further calls a client with new connections.
 
-    def _discard(self, loan: _Loan) -> None:
-        """The end of the connection also cancels the interrupted call, and gives back what that has leased."""
-        if loan is self._loan:
-            self._replace()
-        loan.client.close()
+        The old one is closed when its call has ended.
+        """
+        # An inline call that was interrupted at the wrong moment never releases its client, so that
+        # is also closed when nothing refers to it any more.
+        finalizer = weakref.finalize(self._shared, call_in_background, self.client.close)
+        finalizer.atexit = False  # type: ignore[misc]
 
-    def discard_client_of(self, thread: int) -> None:
-        """For a caller that was interrupted while it passed its call, or the client, to the event loop."""
-        if self._loan.borrower == thread:
-            self._discard(self._loan)
+        self._shared = _SharedClient(self.client._with_new_connections())
+        self._wake_waiters()
+
+    def _discard(self, shared: _SharedClient) -> None:
+        """Replaces and closes a client whose inline call was interrupted.
+
+        The end of its connection also cancels that call, and gives back what it has leased.
+        """
+        if shared is self._shared:
+            self._replace_client()
+        shared.client.close()
+
+    def discard_client_of(self, thread_id: int) -> None:
+        """Discards the client if this thread still has it.
+
+        That happens if a caller is interrupted while it passes its call, or the client, to the
+        event loop.
+        """
+        if self._shared.inline_thread_id == thread_id:
+            self._discard(self._shared)
 
 
 class ClientOnLoop:
-    """Stands for the lender's client in a worker, whose calls all begin on the event loop."""
+    """Stands in for the client in a blocking worker, whose calls all begin on the event loop."""
 
-    def __init__(self, executor: CallExecutor, *, is_patient: bool = False) -> None:
+    def __init__(self, executor: CallExecutor, *, retries_endlessly: bool = False) -> None:
         self._executor = executor
-        self._is_patient = is_patient
+        self._retries_endlessly = retries_endlessly
         self._isolation = executor.client._isolation
         self._known_nodes = executor.client._known_nodes
         self._give_up_s = executor.client._give_up_s
 
     def _with_endless_retries(self) -> ClientOnLoop:
-        return ClientOnLoop(self._executor, is_patient=True)
+        """Returns a proxy whose calls never give up retrying."""
+        return ClientOnLoop(self._executor, retries_endlessly=True)
 
     def __getattr__(self, name: str) -> Callable[..., Coroutine[Any, Any, Any]]:
+        """Returns a function that runs the client's method `name` through the executor."""
+
         def call(*args: object, **named: object) -> Coroutine[Any, Any, Any]:
-            return self._executor.run(
-                lambda client: getattr(client._with_endless_retries() if self._is_patient else client, name)(
-                    *args, **named
-                )
-            )
+            return self._executor.run(lambda client: self._method(client, name)(*args, **named))
 
         return call
 
+    def _method(self, client: Calls, name: str) -> Any:
+        """Returns the method `name` of the client, or of its copy with endless retries."""
+        if self._retries_endlessly:
+            client = client._with_endless_retries()
+        return getattr(client, name)
 
-_lenders: weakref.WeakSet[CallExecutor] = weakref.WeakSet()
+
+_executors: weakref.WeakSet[CallExecutor] = weakref.WeakSet()
 
 
 @fork.in_child
-def _end_loans() -> None:
-    """The parent's borrowers and calls are gone. Each client has started anew by itself."""
-    for executor in _lenders:
+def _reset_executors() -> None:
+    """Resets each executor in a forked child, where the parent's calls do not run.
+
+    Each client has already reset its own state.
+    """
+    for executor in _executors:
         executor._start_with(executor.client)

@@ -1,7 +1,8 @@
-"""The threads on which a blocking worker calls its handler. They go from job to job without the event loop.
+"""The threads on which a blocking worker calls its handler.
 
-Not a `ThreadPoolExecutor`: that refuses work once the main thread has ended, makes the children that its threads fork
-exit with an error, and is waited for after a second Ctrl-C.
+They go from job to job without the event loop. A `ThreadPoolExecutor` would not do: it refuses work
+once the main thread has ended, makes the children that its threads fork exit with an error, and is
+waited for even after a second Ctrl-C.
 """
 
 from __future__ import annotations
@@ -25,7 +26,10 @@ _NOT_ASYNC = "the handler must be a plain function; Client takes async ones"
 
 
 class HandlerThreads:
-    """Starts a thread whenever all are busy; the slots bound their number. Patched threads are greenlets."""
+    """A `Runner` that calls the handler on threads, which are greenlets if `threading` is patched.
+
+    It starts a thread whenever all are busy. The slots bound their number.
+    """
 
     def __init__(self, handler: Callable[[Delivery], object]) -> None:
         check_handler(handler)
@@ -38,127 +42,170 @@ class HandlerThreads:
         self._mailbox = green.mailbox() if green.patched("threading") else None
         self._hooks: WorkerHooks | None = None
 
-        #: Idle threads wait here. True has one look for jobs, and False ends one.
-        self._calls = self._mailbox.queue() if self._mailbox else green.NativeQueue()
-        self._threads = 0
-        #: A call is on its way. Each thread calls the next, so quick jobs wake few threads.
-        self._is_calling = False
-        self._is_look_due = False
+        #: Idle threads wait at this queue. True has one of them look for jobs, and False ends one.
+        self._wakeups = self._mailbox.queue() if self._mailbox else green.NativeQueue()
+        self._thread_count = 0
+        #: Whether a thread is being woken. Each thread wakes the next, so quick jobs wake few
+        #: threads.
+        self._is_wakeup_pending = False
+        self._is_advance_pending = False
 
     def are_native(self) -> bool:
+        """Returns whether the handlers run on real threads, and not in greenlets."""
         return self._mailbox is None
 
     def are_busy(self) -> bool:
-        """Handlers that are past the time limit do not count, since they may never end."""
-        return self._hooks is not None and not all(
-            delivery._lease_state.ended_at for delivery in self._hooks.jobs.running_in_time()
-        )
+        """Returns whether any handler is running.
+
+        Handlers that are past the time limit do not count, since they may never end.
+        """
+        if self._hooks is None:
+            return False
+
+        running = self._hooks.jobs.running_in_time()
+        return any(not delivery._lease_state.ended_at for delivery in running)
 
     def attach(self, hooks: WorkerHooks) -> None:
+        """Connects the runner to its worker, and captures the context for callbacks."""
         self._hooks = hooks
         self._loop = asyncio.get_running_loop()
         self._context = contextvars.copy_context()
 
     def start(self) -> None:
+        """Starts as many threads as the jobs need, and wakes one if a job is ready.
+
+        If no thread can be started, one job fails with an error that ends the worker.
+        """
         assert self._hooks
         jobs = self._hooks.jobs
         try:
-            while self._threads < min(len(jobs.ready) + len(jobs.running), jobs.slots):
+            while self._thread_count < min(len(jobs.ready) + len(jobs.running), jobs.slots):
                 self._start_thread(self._hooks)
         except RuntimeError as cause:
-            if delivery := jobs.take():
+            delivery = jobs.take()
+            if delivery:
                 error = NeverRan(f"no thread can be started for the handler: {cause}; lower concurrency")
                 error.__cause__ = cause
                 jobs.end(delivery, has_returned=False)
-                self._post(self._hooks.take_over_job, delivery, error)
+                self._call_on_loop(self._hooks.take_over_job, delivery, error)
 
-        if jobs.ready and not self._is_calling:
-            self._is_calling = True
-            self._from_loop(functools.partial(self._calls.put, True))
+        if jobs.ready and not self._is_wakeup_pending:
+            self._is_wakeup_pending = True
+            self._run_for_handlers(functools.partial(self._wakeups.put, True))
 
     async def interrupt(self, delivery: Delivery) -> None:
-        """A thread cannot be stopped."""
+        """Does nothing, since a thread cannot be stopped."""
 
     def stop_lost(self, lease_state: LeaseState) -> None:
-        """The handler has to ask `lease_lost`."""
+        """Does nothing. The handler has to check `lease_lost` itself."""
 
     def wind_down(self) -> None:
-        """The threads ask before each job."""
+        """Does nothing, since the threads check for a stop before each job."""
 
     def cancel(self) -> None:
+        """Abandons the running handlers, since threads cannot be ended.
+
+        Their leases will run out.
+        """
         assert self._hooks
         for delivery in self._hooks.jobs.abandon():
             delivery._lease_state.mark_unsettled("the worker was interrupted while the handler ran")
 
     def close(self) -> None:
-        """Each thread ends after its handler."""
-        for _ in range(self._threads):
-            self._from_loop(functools.partial(self._calls.put, False))
+        """Tells each thread to end once its handler has returned."""
+        for _ in range(self._thread_count):
+            self._run_for_handlers(functools.partial(self._wakeups.put, False))
 
-    def _from_loop(self, job: green.Job) -> None:
+    def _run_for_handlers(self, action: green.Job) -> None:
+        """Runs `action` at once, or on the greenlets' thread if handlers are greenlets."""
         if self._mailbox:
-            self._mailbox.post(job)
+            self._mailbox.post(action)
         else:
-            job()
+            action()
 
     def _start_thread(self, hooks: WorkerHooks) -> None:
+        """Starts one more thread or greenlet for handlers."""
         if self._mailbox:
             self._mailbox.post(functools.partial(self._mailbox.spawn, self._serve, hooks))
         else:
-            name = f"narad-handler_{self._threads}"
+            name = f"narad-handler_{self._thread_count}"
             threading.Thread(target=self._serve, args=[hooks], name=name, daemon=True).start()
-        self._threads += 1
+        self._thread_count += 1
 
-    def _post(self, callback: Callable[..., None], *args: object) -> None:
+    def _call_on_loop(self, callback: Callable[..., None], *args: object) -> None:
+        """Has the event loop call `callback` soon, in the worker's context."""
         with contextlib.suppress(RuntimeError):  # the event loop is closed
             self._loop.call_soon_threadsafe(callback, *args, context=self._context)
 
-    def _ask_for_look(self, hooks: WorkerHooks) -> None:
-        if not self._is_look_due:
-            self._is_look_due = True
-            self._post(self._look, hooks)
+    def _request_advance(self, hooks: WorkerHooks) -> None:
+        """Has the event loop advance the worker, unless such a request is pending already."""
+        if not self._is_advance_pending:
+            self._is_advance_pending = True
+            self._call_on_loop(self._advance, hooks)
 
-    def _look(self, hooks: WorkerHooks) -> None:
-        self._is_look_due = False
+    def _advance(self, hooks: WorkerHooks) -> None:
+        """Advances the worker for `_request_advance`, on the event loop."""
+        self._is_advance_pending = False
         hooks.advance()
 
     def _serve(self, hooks: WorkerHooks) -> None:
-        # Greenlets survive a fork, and must not take the parent's records there.
-        while self._calls.get() and self._pid == os.getpid():
-            self._is_calling = False
+        """Runs jobs each time that it is woken, until it is told to end.
+
+        This is a thread's main function.
+        """
+        while self._wakeups.get():
+            # Greenlets survive a fork, and must not take the parent's jobs.
+            if self._pid != os.getpid():
+                return
+            self._is_wakeup_pending = False
             self._run_jobs(hooks)
 
     def _run_jobs(self, hooks: WorkerHooks) -> None:
+        """Runs one ready job after another on this thread, until none may start."""
         jobs = hooks.jobs
         has_run = False
+
         while delivery := jobs.take():
             has_run = True
-            if not jobs.ready:
-                if jobs.succeeded:  # a poll or their acks may be due
-                    self._ask_for_look(hooks)
-            elif not self._is_calling and len(jobs.running) < jobs.slots:
-                self._is_calling = True
-                self._calls.put(True)
+            if jobs.ready:
+                # Another thread can take the next job while this one is busy.
+                if not self._is_wakeup_pending and len(jobs.running) < jobs.slots:
+                    self._is_wakeup_pending = True
+                    self._wakeups.put(True)
+            elif jobs.succeeded:  # their acks, or a poll, may be due
+                self._request_advance(hooks)
 
-            error = self._call(delivery)
+            error = self._call_handler(delivery)
+
             if self._pid != os.getpid():
+                # This is a forked child. It exits if this handler has forked it. Other greenlets,
+                # which survive a fork too, just end.
                 if not self._mailbox or fork.forked_by == threading.get_ident():
                     fork.exit_child(error)
                 return
 
-            if not jobs.end(delivery, error is None, hooks.poll_inline is not None):
-                self._post(hooks.take_over_job, delivery, error)
-            elif hooks.poll_inline and jobs.is_polling and not hooks.poll_inline(delivery):
-                self._ask_for_look(hooks)
+            is_success = jobs.end(delivery, error is None, hooks.poll_inline is not None)
+            if not is_success:
+                self._call_on_loop(hooks.take_over_job, delivery, error)
+            elif hooks.poll_inline and jobs.is_polling:
+                is_handled = hooks.poll_inline(delivery)
+                if not is_handled:
+                    self._request_advance(hooks)
 
         if has_run:
-            self._ask_for_look(hooks)
+            self._request_advance(hooks)
 
-    def _call(self, delivery: Delivery) -> BaseException | None:
+    def _call_handler(self, delivery: Delivery) -> BaseException | None:
+        """Calls the handler, and returns what it has raised, or None.
+
+        A job without a lease is skipped.
+        """
         if delivery._lease_state.is_gone:
             return Unread()
+
         try:
-            if (result := self._handler(delivery)) is not None:
+            result = self._handler(delivery)
+            if result is not None:
                 check_result(result, _NOT_ASYNC, NeverRan)
         except BaseException as raised:
             return raised

@@ -1,1 +1,1 @@
-"""The calls that both clients offer, and how they are joined, ordered, spread and sent again."""
+"""The calls that both clients offer, and how they are batched, ordered, routed and retried."""

@@ -1,4 +1,4 @@
-"""What a client keeps between its calls, and when those are sent again."""
+"""The base class of the clients: it holds their settings, and retries their calls."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from .._connection.channel import Channel, should_try_other_node
+from .._connection.channel import Channel
 from .._connection.connection import ABANDONED, Send
 from .._connection.contexts import resolve
+from .._connection.suspects import should_try_other_node
 from .._connection.waiting import switch_to_event_loop
 from .._credentials import Credentials
 from .._errors import TRANSIENT, UNKNOWN, LocalCause, NaradError, any_failed, errors_of
@@ -35,28 +36,37 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 SendItems = Callable[[Any, list[Fields]], Any]
-#: Sends items that have failed so many times before.
+#: A function that sends items, given how many times they have failed before.
 Retriable = Callable[[list[Fields], int], Awaitable[list[Any]]]
 Unsettled = list[tuple[Delivery, NaradError]]
 
-#: Between attempts: a freeze is over by the first, and a node that is back is found within the longest.
+#: The first and the longest pause between attempts. A move's freeze is over after the first, and a
+#: node that is back is found within the longest.
 _PAUSE_S = 0.05
 _PAUSE_MAX_S = 1.0
 
 
 class _Backoff:
-    def __init__(self, end: float) -> None:
-        self._end = end
+    """The growing pauses between the attempts of one call, until a deadline."""
+
+    def __init__(self, deadline: float) -> None:
+        self._deadline = deadline
         self._pause_s = _PAUSE_S
 
-    async def wait(self, advice_ms: int) -> bool:
-        """False when the time is over."""
-        left_s = self._end - time.monotonic()
+    async def wait(self, retry_after_ms: int) -> bool:
+        """Sleeps before the next attempt, as long as the node has asked or longer.
+
+        Returns False if time is up.
+        """
+        left_s = self._deadline - time.monotonic()
         if left_s <= 0:
             return False
 
-        # Both vary, so that clients which were refused together do not return together.
-        pause_s = max(self._pause_s * random.uniform(0.5, 1), advice_ms / 1000 * random.uniform(1, 1.5))
+        # Both have jitter, so that clients which were refused together do not return together.
+        own_pause_s = self._pause_s * random.uniform(0.5, 1)
+        advised_pause_s = retry_after_ms / 1000 * random.uniform(1, 1.5)
+        pause_s = max(own_pause_s, advised_pause_s)
+
         await switch_to_event_loop()
         await asyncio.sleep(min(left_s, pause_s))
         self._pause_s = min(self._pause_s * 2, _PAUSE_MAX_S)
@@ -64,6 +74,8 @@ class _Backoff:
 
 
 class BaseClient:
+    """Holds a client's settings and state, and sends its calls with retries."""
+
     def __init__(
         self,
         servers: Sequence[str] | None = None,
@@ -76,17 +88,22 @@ class BaseClient:
         context: str | None = None,
     ) -> None:
         self._chosen_name = chosen_name(name)
-        channel = Channel(*resolve(servers, credentials, context), seconds("call_s", call_s))
+        servers, credentials = resolve(servers, credentials, context)
+        channel = Channel(servers, credentials, seconds("call_s", call_s))
         self._start_with(channel)
+
         self._known_nodes = channel.known_nodes
-        #: A produce tells the node, which refuses in time what its disk cannot take.
-        self._call_ms = max(1, int(min(channel.call_s * 1000, UINT32_MAX)))
+        call_ms = min(channel.call_s * 1000, UINT32_MAX)
+        #: The timeout that a produce tells the node, so that it refuses in time what its disk
+        #: cannot take.
+        self._call_ms = max(1, int(call_ms))
         self._give_up_s = seconds("give_up_s", give_up_s)
         self._dedup_ids = dedup_ids
         #: Calls and records that were sent again, by error code.
         self.repeated: Counter[str] = Counter()
-        #: The same for leases.
+        #: Leases whose ack, nack or other call was sent again, by error code.
         self.settled_again: Counter[str] = Counter()
+
         fork.notice()
         _clients.add(self)
 
@@ -100,32 +117,42 @@ class BaseClient:
         self._state.close()
 
     def _with_endless_retries(self) -> Self:
-        """This client, on the same connection, for a caller that bounds the time of its calls by itself."""
-        patient = copy.copy(self)
-        patient._give_up_s = math.inf
-        return patient
+        """Returns a copy of this client, on the same connections, that never gives up retrying.
+
+        It is for callers that bound the time of their calls by themselves.
+        """
+        client = copy.copy(self)
+        client._give_up_s = math.inf
+        return client
 
     def _start_with(self, channel: Channel) -> None:
+        """Gives the client a fresh state, with `channel` as its main channel."""
         self._state = ClientState(channel)
 
     def _current_state(self) -> ClientState:
-        """The state that the running call has to use."""
+        """Returns the state that the running call has to use.
+
+        `Client` has one for each event loop.
+        """
         return self._state
 
     @property
     def _channel(self) -> Channel:
+        """The main channel of the running call's state."""
         return self._current_state().channel
 
     @property
     def _order(self) -> KeyOrder:
+        """The key order of the running call's state."""
         return self._current_state().order
 
     @property
     def _isolation(self) -> IsolationLock:
+        """The isolation lock of the running call's state."""
         return self._current_state().isolation
 
     def _with_new_connections(self) -> Self:
-        """A client with the same settings, which makes connections of its own."""
+        """Returns a client with the same settings, which makes connections of its own."""
         renewed = copy.copy(self)
         renewed._state = ClientState(self._channel.clone(), self._isolation)
         _clients.add(renewed)
@@ -141,87 +168,143 @@ class BaseClient:
         items: list[Fields],
         random_id_items: list[Fields],
     ) -> list[Any]:
+        """Stores the records of one `produce`, and returns a `Placed` or an error for each."""
         state = self._current_state()
-        producing = ProduceCall(state, topic, partition, method, partial(self._attempt, send, read), random_id_items)
-        producing.start_clock(self._give_up_s)
+        send_records = partial(self._attempt, send, read)
+        produce_call = ProduceCall(state, topic, partition, method, send_records, random_id_items)
+        produce_call.start_clock(self._give_up_s)
+        store = partial(self._store_part, produce_call)
 
-        store = partial(self._store_part, producing)
-        if state.order.is_ordered(topic) is not False and (keys := {item["key"] for item in items if "key" in item}):
-            return await self._store_keyed(topic, keys, items, store, producing.expires_s)
-        return await _in_parts(items, store)
+        may_be_ordered = state.order.is_ordered(topic) is not False
+        if may_be_ordered:
+            keys = {item["key"] for item in items if "key" in item}
+            if keys:
+                return await self._store_keyed(topic, keys, items, store, produce_call.expires_at)
 
-    async def _store_part(self, producing: ProduceCall, items: list[Fields]) -> list[Any]:
-        results = await self._repeat(producing.attempt, self.repeated, items, producing.give_up_at_s, stores=True)
+        return await _send_in_parts(items, store)
+
+    async def _store_part(self, produce_call: ProduceCall, items: list[Fields]) -> list[Any]:
+        """Stores records that fit one call, with retries, and restarts the clock."""
+        results = await self._retry_items(
+            produce_call.attempt, self.repeated, items, produce_call.give_up_at, stores=True
+        )
 
         # Each part gets the whole time, so that a call can store any number of records.
-        producing.start_clock(self._give_up_s)
+        produce_call.start_clock(self._give_up_s)
         return results
 
     async def _store_keyed(
-        self, topic: str, keys: set[bytes], items: list[Fields], store: Attempt, expires_s: float
+        self, topic: str, keys: set[bytes], items: list[Fields], store: Attempt, expires_at: float
     ) -> list[Any]:
-        # The turn is taken before anything is awaited, so it is that of the call of `produce`.
-        with self._order.ticket(topic, keys) as ticket:
-            answer: bool | NaradError | None = self._order.is_ordered(topic)
-            if answer is None:
-                ask = partial(
-                    self._current_state().batcher.send, (topic, "locate"), partial(self._ask_if_ordered, topic)
-                )
-                (answer,) = await self._repeat(lambda callers, _: ask(callers), self.repeated, [{}])
-            if isinstance(answer, NaradError):
-                ticket.note_results(items, [answer] * len(items))
-                return [answer] * len(items)
-            if answer:
-                await ticket.wait_until_first(expires_s)
-                results = await _in_parts(items, partial(ticket.send, store))
-                ticket.note_results(items, results)  # also the parts that were left out
-                return results
-        return await _in_parts(items, store)
+        """Stores records with keys.
 
-    async def _ask_if_ordered(self, topic: str, callers: list[Fields]) -> list[Any]:
+        In an ordered topic it first waits for earlier calls with those keys.
+        """
+        # The ticket is taken before anything is awaited, so tickets are in the order of the
+        # `produce` calls.
+        with self._order.ticket(topic, keys) as ticket:
+            is_ordered: bool | NaradError | None = self._order.is_ordered(topic)
+            if is_ordered is None:
+                is_ordered = await self._look_up_ordered(topic)
+
+            if isinstance(is_ordered, NaradError):
+                errors = [is_ordered] * len(items)
+                ticket.note_results(items, errors)
+                return errors
+
+            if is_ordered:
+                await ticket.wait_until_first(expires_at)
+                results = await _send_in_parts(items, partial(ticket.send, store))
+                ticket.note_results(items, results)  # this includes the parts that were not sent
+                return results
+
+        return await _send_in_parts(items, store)
+
+    async def _look_up_ordered(self, topic: str) -> bool | NaradError:
+        """Asks a node whether the topic is ordered, with retries. Returns the error if that fails.
+
+        Concurrent callers share one call: each passes a placeholder item through the batcher.
+        """
+        batcher = self._current_state().batcher
+        ask = partial(self._ask_if_ordered, topic)
+
+        def attempt(placeholders: list[Fields], _failures: int) -> Awaitable[list[Any]]:
+            return batcher.send((topic, "locate"), ask, placeholders)
+
+        results: list[bool | NaradError] = await self._retry_items(attempt, self.repeated, [{}])
+        return results[0]
+
+    async def _ask_if_ordered(self, topic: str, placeholders: list[Fields]) -> list[Any]:
+        """Asks once whether the topic is ordered, and returns the outcome for each caller."""
         answer = await self._channel.attempt(lambda node: node.locate(topic), lambda got: got.topic.settings.ordered)
+
         if isinstance(answer, NaradError):
-            answer = not_sent_error("its topic could not be looked up", answer) if answer.code in UNKNOWN else answer
+            if answer.code in UNKNOWN:
+                answer = not_sent_error("its topic could not be looked up", answer)
             answer.whole_call = True
         else:
             self._order.remember(topic, answer)
-        return [answer] * len(callers)
+        return [answer] * len(placeholders)
 
     def _call(
         self, send: Send, read: Callable[[Any], T], retry_codes: frozenset[str] = TRANSIENT, wait_s: float = 0.0
     ) -> Awaitable[T]:
-        return self._retry(partial(self._current_state().channel.attempt, send, read, wait_s), retry_codes, wait_s)
+        """Makes a call on the main channel, and retries it after the errors in `retry_codes`.
+
+        `send` makes the call on a node, and `read` converts its answer. `wait_s` is how long the
+        node may wait on purpose, as in a long poll.
+        """
+        attempt = partial(self._current_state().channel.attempt, send, read, wait_s)
+        return self._retry(attempt, retry_codes, wait_s)
 
     async def _retry(
         self, attempt: Callable[[], Awaitable[T | NaradError]], retry_codes: frozenset[str], wait_s: float
     ) -> T:
+        """Returns the first result of `attempt` that is no error.
+
+        It raises an error whose code is not in `retry_codes`, and any error once `give_up_s` plus
+        `wait_s` is over.
+        """
         backoff = _Backoff(time.monotonic() + self._give_up_s + wait_s)
         while True:
             result = await attempt()
             if not isinstance(result, NaradError):
                 return result
-            if result.code not in retry_codes or not await backoff.wait(result.retry_after_ms):
-                raise copy.copy(result)  # callers share the error of a dial
+
+            will_retry = result.code in retry_codes and await backoff.wait(result.retry_after_ms)
+            if not will_retry:
+                raise copy.copy(result)  # a copy, since callers share the error of a dial
             self.repeated[result.code] += 1
 
     async def _settle(
-        self, deliveries: Iterable[Delivery], send: SendItems, topic: str = "", join: Hashable = None
+        self, deliveries: Iterable[Delivery], send: SendItems, topic: str = "", batch_key: Hashable = None
     ) -> Unsettled:
+        """Sends an ack or another call about leases, and returns the deliveries that failed.
+
+        The call is retried after transient errors. Concurrent calls with the same `batch_key` can
+        be joined. If a call fails as a whole, its error is raised.
+        """
         deliveries = list(deliveries)
         leases = [lease_fields(delivery) for delivery in deliveries]
-        attempt = partial(self._settle_once, send, topic, join)
-        results = await _in_parts(leases, partial(self._repeat, attempt, self.settled_again))
+
+        attempt = partial(self._settle_once, send, topic, batch_key)
+        send_with_retries = partial(self._retry_items, attempt, self.settled_again)
+        results = await _send_in_parts(leases, send_with_retries)
         if not any(results):
             return []
+
         for error in results:
             if error and error.whole_call:
                 raise copy.copy(error)
         return [(delivery, error) for delivery, error in zip(deliveries, results) if error]
 
     async def _settle_once(
-        self, send: SendItems, topic: str, join: Hashable, leases: list[Fields], failures: int
+        self, send: SendItems, topic: str, batch_key: Hashable, leases: list[Fields], failures: int
     ) -> list[Any]:
-        """Retries try other nodes, which may reach an owner that the client's own cannot."""
+        """Makes one attempt of a call about leases, and returns None or an error for each.
+
+        Retries go to other nodes, which may reach an owner that the main channel's node cannot.
+        """
         state = self._current_state()
         channel = None
         if failures:
@@ -230,13 +313,13 @@ class BaseClient:
             channel = await state.poll_router.channel_across_split(topic, leases[0]["partition"])
 
         attempt = partial(self._attempt, send, read_settled, channel or state.channel, False)
-        if not join:
+        if not batch_key:
             return await attempt(leases)
 
         # Only calls for the same partitions are joined: an owner that is away must not hold up
         # other leases.
         partitions = frozenset([lease["partition"] for lease in leases])
-        return await state.batcher.send((topic, join, partitions, channel), attempt, leases)
+        return await state.batcher.send((topic, batch_key, partitions, channel), attempt, leases)
 
     async def _attempt(
         self,
@@ -246,67 +329,87 @@ class BaseClient:
         may_repeat: bool,
         items: list[Fields],
     ) -> list[Any]:
+        """Sends items once, on `channel` or else the main channel, and returns a result for each.
+
+        If the call fails as a whole, every item gets that error.
+        """
         channel = channel or self._current_state().channel
-        if len(items) == 1 and size_bytes(items) > CALL_MAX_BYTES:  # it might end the connection
+        # Sending an oversized record might end the connection.
+        if len(items) == 1 and size_bytes(items) > CALL_MAX_BYTES:
             return [NaradError("tooLarge", "the record is larger than a call may be", "split it")]
 
         results = await channel.attempt(
             lambda node: send(node, items), lambda answer: list(map(read, answer.results)), 0.0, may_repeat
         )
-        if not isinstance(results, NaradError):
-            if len(results) == len(items):
-                # The error of a lease is its owner's, and says nothing about this node.
-                if read is not read_settled and any_failed(results):
-                    if refusal := next(filter(should_try_other_node, errors_of(results, TRANSIENT).values()), None):
-                        channel.note_failure(refusal)
-                return results
-            results = NaradError("internal", "the node did not answer every item", "see its log")
-        elif may_repeat and results.detail == ABANDONED:
-            return await self._repeat_early(send, read, items)
 
-        results.whole_call = True
-        return [results] * len(items)
+        if isinstance(results, NaradError):
+            if may_repeat and results.detail == ABANDONED:
+                return await self._repeat_early(send, read, items)
+            return _fail_all(items, results)
+
+        if len(results) != len(items):
+            return _fail_all(items, NaradError("internal", "the node did not answer every item", "see its log"))
+
+        # The error of a lease comes from its owner, and says nothing about this node.
+        if read is not read_settled and any_failed(results):
+            _note_refusal(channel, results)
+        return results
 
     async def _repeat_early(self, send: SendItems, read: Callable[[Any], object], items: list[Fields]) -> list[Any]:
-        """Also after `give_up_s`, since the abandoned attempt might still have succeeded."""
+        """Sends records again at once, after their call was abandoned at a suspect.
+
+        It does so even after `give_up_s`, since the abandoned attempt might still have succeeded.
+        """
         self.repeated["unknownOutcome"] += len(items)
         results = await self._attempt(send, read, None, False, items)
-        return [_in_doubt(result) if type(result) is NaradError else result for result in results]
+        return [_as_unknown_outcome(result) if type(result) is NaradError else result for result in results]
 
-    async def _repeat(
+    async def _retry_items(
         self,
         attempt: Retriable,
         repeated: Counter[str],
         items: list[Fields],
-        give_up_at_s: float | None = None,
+        give_up_at: float | None = None,
         *,
         stores: bool = False,
     ) -> list[Any]:
-        """Sends `items`, and again those whose error allows it, until the time is over."""
-        give_up_at_s = give_up_at_s or time.monotonic() + self._give_up_s
+        """Sends `items`, and returns a result for each.
+
+        Those with a transient error are sent again until `give_up_at`. Retries are counted in
+        `repeated`. `stores` says that the items are records and not leases.
+        """
+        if not give_up_at:
+            give_up_at = time.monotonic() + self._give_up_s
+
         results = await attempt(items, 0)
         if not any_failed(results):
             return results
 
-        backoff = _Backoff(give_up_at_s)
+        backoff = _Backoff(give_up_at)
         failures = 0
         in_doubt: set[int] = set()
-        while left := errors_of(results, TRANSIENT):
-            in_doubt.update(at for at, error in left.items() if error.code in UNKNOWN)
-            if not await backoff.wait(max(error.retry_after_ms for error in left.values())):
+        while pending := errors_of(results, TRANSIENT):
+            in_doubt.update(index for index, error in pending.items() if error.code in UNKNOWN)
+            retry_after_ms = max(error.retry_after_ms for error in pending.values())
+            if not await backoff.wait(retry_after_ms):
                 break
 
             failures += 1
-            repeated.update(error.code for error in left.values())
-            for at, result in zip(left, await attempt([items[at] for at in left], failures)):
-                # If a retry was never sent, the node's last error says more.
-                if type(result) is not NaradError or result._local_cause is not LocalCause.EXPIRED:
-                    results[at] = result
+            repeated.update(error.code for error in pending.values())
+            retried = await attempt([items[index] for index in pending], failures)
 
-        # A record's refusal would promise that it is not stored. That of a lease promises nothing.
-        for at in in_doubt:
-            if type(results[at]) is NaradError and (stores or at in left):
-                results[at] = _in_doubt(results[at])
+            for index, result in zip(pending, retried):
+                # If a retry was never sent, the node's last error says more.
+                was_never_sent = type(result) is NaradError and result._local_cause is LocalCause.EXPIRED
+                if not was_never_sent:
+                    results[index] = result
+
+        # An attempt whose answer was lost may have succeeded, so a later refusal must not promise
+        # that a record is not stored. The final refusal of a lease promises nothing, and stays as
+        # it is.
+        for index in in_doubt:
+            if type(results[index]) is NaradError and (stores or index in pending):
+                results[index] = _as_unknown_outcome(results[index])
         return results
 
 
@@ -314,32 +417,59 @@ _clients: weakref.WeakSet[BaseClient] = weakref.WeakSet()
 
 
 @fork.in_child
-def _start_anew() -> None:
-    """An inherited client makes a connection of its own, and sends nothing that the parent had queued."""
+def _reset_clients() -> None:
+    """Gives each inherited client a fresh state in a forked child.
+
+    The child then makes connections of its own, and sends nothing that the parent had queued.
+    """
     for client in _clients:
         fork.inherited.append(copy.copy(client))
         client._start_with(client._state.channel.clone())
 
 
-def _in_parts(items: list[Fields], store: Attempt) -> Awaitable[list[Any]]:
-    """A single item skips the loop, which would show in the time of a lone call."""
-    return store(items) if len(items) == 1 else _each(split(items), store)
+def _send_in_parts(items: list[Fields], store: Attempt) -> Awaitable[list[Any]]:
+    """Sends the items in as many calls as their size needs, and returns a result for each."""
+    if len(items) == 1:  # the loop over the parts would show in the time of a lone call
+        return store(items)
+    return _send_each_part(split(items), store)
 
 
-async def _each(parts: Iterable[list[Fields]], store: Attempt) -> list[Any]:
+async def _send_each_part(parts: Iterable[list[Fields]], store: Attempt) -> list[Any]:
+    """Sends the parts one after another.
+
+    After a call has failed as a whole, the rest get its error.
+    """
     results: list[Any] = []
     for part in parts:
-        if results and isinstance(results[-1], NaradError) and results[-1].whole_call:
-            results += results[-1:] * len(part)  # the rest would only fail as slowly
+        last = results[-1] if results else None
+        if isinstance(last, NaradError) and last.whole_call:
+            results += [last] * len(part)  # sending this part would only fail as slowly
         else:
             results += await store(part)
     return results
 
 
-def _in_doubt(error: NaradError) -> NaradError:
-    """The last attempt's "not done" says nothing about an earlier one whose answer was lost."""
+def _fail_all(items: list[Fields], error: NaradError) -> list[Any]:
+    """Marks `error` as that of a whole call, and returns it as the result of each item."""
+    error.whole_call = True
+    return [error] * len(items)
+
+
+def _note_refusal(channel: Channel, results: list[Any]) -> None:
+    """Tells the channel of the first result by which its node has said that it cannot store."""
+    for error in errors_of(results, TRANSIENT).values():
+        if should_try_other_node(error):
+            channel.note_failure(error)
+            return
+
+
+def _as_unknown_outcome(error: NaradError) -> NaradError:
+    """Returns a copy of `error` with the code `unknownOutcome`.
+
+    That the last attempt was refused says nothing about an earlier one whose answer was lost.
+    """
     error = copy.copy(error)
     error.code = "unknownOutcome"
-    if error.detail == "disk_overloaded":  # which promises that nothing is stored
+    if error.detail == "disk_overloaded":  # this detail promises that nothing is stored
         error.detail = ""
     return error

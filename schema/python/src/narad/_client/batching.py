@@ -1,4 +1,4 @@
-"""Cuts large batches to the size of a call, and joins small ones that are sent at the same time."""
+"""Splits large batches to the size of a call, and joins small concurrent ones."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import math
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Hashable, Iterator
+from functools import partial
 from typing import Any
 
 from .._connection.channel import Channel
@@ -15,157 +16,216 @@ from .._errors import LocalCause, NaradError, with_local_cause
 from .._extras import extras_bytes
 from .._records import Fields
 
-#: Sends items once, and returns a result for each.
+#: A function that sends items once, and returns a result for each.
 Attempt = Callable[[list[Fields]], Awaitable[list[Any]]]
 
-#: What a node takes in one call.
+#: The most items and bytes that a node takes in one call.
 CALL_MAX_ITEMS = 10_000
 CALL_MAX_BYTES = 4 << 20
-#: From either size on, a call's own cost hardly counts, and a batch does not wait for company.
+#: A batch of this many items or bytes is sent by itself, since joining it would save little.
 _LARGE_ITEMS = 64
 _LARGE_BYTES = 256 << 10
-#: After a node was too slow for a call, joined calls are smaller for a while. A node writes a call
-#: whole, so a large one on a slow disk can outlast its timeout, and holds up that disk's workers.
-_CAUTIOUS_CALL_BYTES = 768 << 10
-_CAUTIOUS_S = 60.0
-#: After so many calls in a row without company, a caller no longer waits a turn of the event loop for it.
+#: After a node was too slow for a call, joined calls are kept this small for a while. A node writes
+#: a call as a whole, so a large one on a slow disk can outlast its timeout, and holds up the
+#: workers of that disk.
+_SMALL_CALL_BYTES = 768 << 10
+_SMALL_CALLS_S = 60.0
+#: After this many calls in a row that nobody has joined, callers stop yielding to the event loop to
+#: wait for others.
 _LONE_CALLS = 8
 
 EXPIRED = "not sent, since its time ran out behind earlier calls of this client"
 
 
 def size_bytes(items: list[Fields]) -> int:
+    """Returns how many bytes these records count towards the size of a call. Leases count as 0."""
     total_bytes = 0
     for item in items:
-        if "value" in item:
-            total_bytes += len(item["value"])
-            if len(item) > 1:
-                total_bytes += len(item.get("key", b"")) + (extras_bytes(item) if "headers" in item else 0)
+        if "value" not in item:
+            continue
+
+        total_bytes += len(item["value"])
+        if len(item) > 1:
+            total_bytes += len(item.get("key", b""))
+            if "headers" in item:
+                total_bytes += extras_bytes(item)
     return total_bytes
 
 
 def split(items: list[Fields]) -> Iterator[list[Fields]]:
-    """Parts that fit a call, in order. An item that is too large for any is alone."""
-    if len(items) > CALL_MAX_ITEMS or (len(items) > 1 and size_bytes(items) > CALL_MAX_BYTES):
-        yield from split(items[: len(items) // 2])
-        yield from split(items[len(items) // 2 :])
-    elif items:
+    """Yields the items in order, in parts that fit a call.
+
+    An item that fits no call is a part by itself.
+    """
+    if not items:
+        return
+
+    fits = len(items) <= CALL_MAX_ITEMS and (len(items) == 1 or size_bytes(items) <= CALL_MAX_BYTES)
+    if fits:
         yield items
+        return
+
+    middle = len(items) // 2
+    yield from split(items[:middle])
+    yield from split(items[middle:])
 
 
-def expired(items: list[Fields]) -> list[Any]:
+def expired_results(items: list[Fields]) -> list[Any]:
+    """Returns an error for each item, which says that its time ran out before it was sent."""
     error = NaradError("unavailable", EXPIRED, "make fewer calls at once, or raise give_up_s")
     error.whole_call = True
     return [with_local_cause(error, LocalCause.EXPIRED)] * len(items)
 
 
 def _shows_slow_node(result: object) -> bool:
+    """Returns whether this result suggests that the node was too slow for the call."""
     return isinstance(result, NaradError) and (result.detail == "disk_overloaded" or result.code == "unknownOutcome")
 
 
 class _Queue(deque[tuple[list[Fields], int, float, "asyncio.Future[list[Any]]"]]):
-    """The batches that wait behind one call, with their bytes, expiry and callers' futures."""
+    """The batches that wait for the next call with one key.
+
+    Each entry has a batch's items, its size in bytes, when it expires, and the future of its
+    caller.
+    """
 
     __slots__ = ("attempt", "has_task")
     attempt: Attempt
     has_task: bool
 
-    def fail_expired(self, now_s: float) -> None:
-        """Looks at all, since a retry stands behind batches that have more time left."""
-        for items, _, expires_s, answer in self:
-            if expires_s <= now_s and not answer.done():
-                answer.set_result(expired(items))
+    def fail_expired(self, now: float) -> None:
+        """Fails the batches whose time has run out.
+
+        It checks all of them, since a retry is queued behind batches that have more time left.
+        """
+        for items, _, expires_at, answer in self:
+            if expires_at <= now and not answer.done():
+                answer.set_result(expired_results(items))
 
 
 class Batcher:
-    """One call at a time for each key; what comes meanwhile goes into the next. There is no timer.
+    """Joins the batches of concurrent callers into shared calls.
 
-    A lone caller sends by itself. A shared call has a task, so that no caller's cancellation ends it.
-    Callers wait for their results, which bounds the queues, and retry by themselves, which holds up nobody else.
-    A batch that has expired in a queue fails when the next call is formed.
+    There is one call at a time for each key, and batches that come meanwhile go into the next.
+    There is no timer. A lone caller sends its batch itself. A shared call runs in a task, so that
+    no caller's cancellation ends it.
+
+    Callers wait for their results, which bounds the queues. They also retry by themselves, which
+    holds up nobody else. A batch that has expired in a queue fails when the next call is formed.
     """
 
     def __init__(self, channel: Channel) -> None:
         self._channel = channel
         self._queues: dict[Hashable, _Queue] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        #: The caller that waits a turn of the event loop, to see whether it is alone.
-        self._first: tuple[Hashable, _Queue] | None = None
-        self._lone_calls = 0
-        self._cautious_until_s = -math.inf
+        #: The key and queue of the caller that is yielding to the event loop, to see whether others
+        #: come.
+        self._yielding: tuple[Hashable, _Queue] | None = None
+        self._lone_call_count = 0
+        self._small_calls_until = -math.inf
 
     def is_idle(self) -> bool:
+        """Returns whether no batch is queued or being sent."""
         return not self._queues and all(task.done() for task in self._tasks)
 
     async def send(
-        self, key: Hashable, attempt: Attempt, items: list[Fields], expires_s: float = math.inf
+        self, key: Hashable, attempt: Attempt, items: list[Fields], expires_at: float = math.inf
     ) -> list[Any]:
-        if len(items) >= _LARGE_ITEMS or (size := size_bytes(items)) >= _LARGE_BYTES:
+        """Sends `items`, joined with other batches of this key, and returns their results."""
+        if len(items) >= _LARGE_ITEMS:
             return await attempt(items)
-        if self._first:
-            self._join_first()
+        size = size_bytes(items)
+        if size >= _LARGE_BYTES:
+            return await attempt(items)
+
+        if self._yielding:
+            self._share_yielding_call()
+
+        if self._queues:
+            self._lone_call_count = 0
+        else:
+            self._lone_call_count += 1
 
         answer: asyncio.Future[list[Any]]
-        self._lone_calls = 0 if self._queues else self._lone_calls + 1
         if key in self._queues:
-            self._queues[key].append((items, size, expires_s, answer := asyncio.Future()))
+            answer = asyncio.Future()
+            self._queues[key].append((items, size, expires_at, answer))
             return await answer
 
+        # This is the first caller of its key. It yields once so that others can join it, and sends
+        # by itself if nobody does.
         queue = self._add_queue(key, attempt)
         try:
-            if self._lone_calls <= _LONE_CALLS and not self._channel.is_detached:
-                self._first = key, queue
+            if self._lone_call_count <= _LONE_CALLS and not self._channel.is_detached:
+                self._yielding = key, queue
                 await asyncio.sleep(0)
             if not queue.has_task:
-                self._first = None
+                self._yielding = None
                 return await attempt(items)
         finally:
             if not queue.has_task:
-                self._pass_on(key, queue)
+                self._hand_over(key, queue)
 
-        queue.appendleft((items, size, expires_s, answer := asyncio.Future()))
+        # Another caller has come, so a task sends the queue. This batch was there first.
+        answer = asyncio.Future()
+        queue.appendleft((items, size, expires_at, answer))
         return await answer
 
     def submit(
-        self, key: Hashable, attempt: Attempt, items: list[Fields], expires_s: float
+        self, key: Hashable, attempt: Attempt, items: list[Fields], expires_at: float
     ) -> asyncio.Future[list[Any]]:
-        """As `send`, for a caller with several batches. Each is queued at once."""
-        if len(items) >= _LARGE_ITEMS or (size := size_bytes(items)) >= _LARGE_BYTES:
+        """Queues a batch at once, and returns a future for its results.
+
+        It is the form of `send` for a caller that has several batches.
+        """
+        if len(items) >= _LARGE_ITEMS:
             return spawn(self.send(key, attempt, items))
-        self._join_first()
+        size = size_bytes(items)
+        if size >= _LARGE_BYTES:
+            return spawn(self.send(key, attempt, items))
+
+        self._share_yielding_call()
 
         answer: asyncio.Future[list[Any]] = asyncio.Future()
         if key not in self._queues:
-            self._begin_drain(key, self._add_queue(key, attempt), answer.get_loop())
-        self._queues[key].append((items, size, expires_s, answer))
+            queue = self._add_queue(key, attempt)
+            self._begin_drain(key, queue, answer.get_loop())
+        self._queues[key].append((items, size, expires_at, answer))
         return answer
 
     def bypass_open_calls(self) -> None:
-        """Lets what is queued, and what comes later, go on beside the calls that are open now.
+        """Lets queued and later batches be sent without waiting for the open calls.
 
-        Some of those are stuck at a suspect. For the others it costs one call more.
+        It is called when some of those calls are stuck at a suspect. For the other keys it costs
+        one more call.
         """
         for key, stuck in list(self._queues.items()):
             queue = self._add_queue(key, stuck.attempt)
             queue.extend(stuck)
             stuck.clear()
-            self._pass_on(key, queue)
+            self._hand_over(key, queue)
 
     def _add_queue(self, key: Hashable, attempt: Attempt) -> _Queue:
-        queue = self._queues[key] = _Queue()
+        """Creates an empty queue for `key`, in place of any former one."""
+        queue = _Queue()
+        self._queues[key] = queue
         queue.attempt = attempt
         queue.has_task = False
         return queue
 
-    def _join_first(self) -> None:
-        if first := self._first:
-            self._first = None
-            self._begin_drain(*first, asyncio.get_running_loop())
+    def _share_yielding_call(self) -> None:
+        """Starts a task for the queue of the yielding caller, if any, as it is not alone."""
+        if self._yielding:
+            key, queue = self._yielding
+            self._yielding = None
+            self._begin_drain(key, queue, asyncio.get_running_loop())
 
-    def _pass_on(self, key: Hashable, queue: _Queue) -> None:
-        """Ends a lone caller's turn."""
-        if self._first and self._first[1] is queue:  # it was cancelled before it could send
-            self._first = None
+    def _hand_over(self, key: Hashable, queue: _Queue) -> None:
+        """Starts a task for the batches behind a lone caller, or removes the empty queue."""
+        # The caller was cancelled before it could send.
+        if self._yielding and self._yielding[1] is queue:
+            self._yielding = None
+
         for _, _, _, answer in queue:
             if not answer.done():
                 self._begin_drain(key, queue, answer.get_loop())
@@ -175,18 +235,23 @@ class Batcher:
             del self._queues[key]
 
     def _begin_drain(self, key: Hashable, queue: _Queue, loop: asyncio.AbstractEventLoop) -> None:
-        # A task that is cancelled before it begins runs no `finally`, and later calls would wait
-        # for it.
-        def on_done(task: asyncio.Task[None]) -> None:
-            self._tasks.remove(task)
-            self._end_drain(key, queue)
-
+        """Starts the task that sends the queue's batches."""
         queue.has_task = True
         task = spawn(self._drain(key, queue), loop)
-        task.add_done_callback(on_done)
+        task.add_done_callback(partial(self._on_drain_done, key, queue))
         self._tasks.add(task)
 
+    def _on_drain_done(self, key: Hashable, queue: _Queue, task: asyncio.Task[None]) -> None:
+        """Cleans up after a queue's task.
+
+        A task that is cancelled before it begins runs no `finally`, and later callers would wait
+        for it.
+        """
+        self._tasks.remove(task)
+        self._end_drain(key, queue)
+
     async def _drain(self, key: Hashable, queue: _Queue) -> None:
+        """Sends calls until the queue is empty."""
         try:
             while queue:
                 await self._send_next(queue)
@@ -194,29 +259,34 @@ class Batcher:
             self._end_drain(key, queue)
 
     def _end_drain(self, key: Hashable, queue: _Queue) -> None:
+        """Removes the queue, and cancels the callers that still wait in it."""
         if self._queues.get(key) is queue:
             del self._queues[key]
         for _, _, _, answer in queue:
             answer.cancel()
 
     async def _send_next(self, queue: _Queue) -> None:
-        now_s = time.monotonic()
-        queue.fail_expired(now_s)
-        max_bytes = _CAUTIOUS_CALL_BYTES if now_s < self._cautious_until_s else CALL_MAX_BYTES
+        """Sends as many queued batches as fit one call, and gives each its results."""
+        now = time.monotonic()
+        queue.fail_expired(now)
+        max_bytes = _SMALL_CALL_BYTES if now < self._small_calls_until else CALL_MAX_BYTES
 
+        # No queued batch is large, so one more always fits while the call is within these bounds.
         shares = []
-        joined_bytes = 0
         joined: list[Fields] = []
+        joined_bytes = 0
         while queue and len(joined) <= CALL_MAX_ITEMS - _LARGE_ITEMS and joined_bytes <= max_bytes - _LARGE_BYTES:
             items, size, _, answer = queue.popleft()
             if not answer.done():
-                shares.append((answer, slice(len(joined), len(joined) + len(items))))
+                share = slice(len(joined), len(joined) + len(items))
+                shares.append((answer, share))
                 joined += items
                 joined_bytes += size
+
         try:
             results = await queue.attempt(joined) if joined else []
             if results and _shows_slow_node(results[0]):
-                self._cautious_until_s = time.monotonic() + _CAUTIOUS_S
+                self._small_calls_until = time.monotonic() + _SMALL_CALLS_S
 
             for answer, share in shares:
                 if not answer.done():
@@ -226,5 +296,6 @@ class Batcher:
                 if not answer.done():
                     answer.set_exception(error)
         finally:
+            # If this task was cancelled, its callers must not go on waiting.
             for answer, _ in shares:
                 answer.cancel()

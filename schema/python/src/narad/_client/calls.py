@@ -59,14 +59,14 @@ from .settings import (
 JobAction = Literal["giveBack", "deadLetter", "discard"]
 Cancelled = Literal["waiting", "running"]
 ReadDeliveries = Callable[[Any], list[Delivery]]
-#: The results of a poll's acks, and its records. There are no results from a node before 0.9.0, and None for the
-#: records if the poll has failed.
+#: The results of a poll's acks, and its records. A node before 0.9.0 gives no results. The records
+#: are None if the poll has failed.
 Polled = tuple[list[Optional[NaradError]], Optional[list[Delivery]]]
 
 LAST_OFFSET = UINT64_MAX
 #: How long a node may wait for the others during a purge.
 _PURGE_S = 15.0
-#: The most that a worker's poll asks for: the schema's default.
+#: The most bytes that a worker's poll asks for. It is the schema's default.
 _POLL_BYTES = 1 << 20
 
 
@@ -89,17 +89,25 @@ class Calls(ScheduleCalls):
         if dedup_id is not None:
             give_id(items, dedup_id)
         random_id_items = give_random_ids(items) if self._dedup_ids else []
-        # An older node's `produce` would drop headers, due times and ids without a word.
-        method = "produceFull" if [item for item in items if "headers" in item] else "produce"
+
+        # An older node's `produce` would silently drop headers, due times and ids. A record with
+        # any of those has the field `headers`.
+        method = "produce"
+        for item in items:
+            if "headers" in item:
+                method = "produceFull"
+                break
         read = read_placed if method == "produce" else read_placed_full
 
         def send(node: Any, part: list[Fields]) -> Any:
-            # The frequent calls name their arguments: for positional ones pycapnp reads the schema each time.
+            # Frequent calls name their arguments, as positional ones cost pycapnp a lookup.
             return getattr(node, method)(topic=topic, records=part, partition=partition, timeoutMs=self._call_ms)
 
         results = await self._store(topic, partition, method, send, read, items, random_id_items)
         if any_failed(results):
-            raise ProduceError(list(map(_explained, results, items)) if method == "produceFull" else results)
+            if method == "produceFull":
+                results = list(map(_explain_too_old, results, items))
+            raise ProduceError(results)
         return results
 
     async def consume(
@@ -119,6 +127,7 @@ class Calls(ScheduleCalls):
     async def _consume(
         self, read: ReadDeliveries, topic: str, max_records: int, max_bytes: int, wait_ms: Millis, visibility_ms: Millis
     ) -> list[Delivery]:
+        """Does the work of `consume`, with `read` to convert the answer."""
         max_records = count("max_records", max_records)
         max_bytes = count("max_bytes", max_bytes)
         wait_ms = millis("wait_ms", wait_ms, most=UINT32_MAX)
@@ -138,19 +147,25 @@ class Calls(ScheduleCalls):
         retry_codes: frozenset[str],
         ahead: int = 0,
     ) -> list[Delivery]:
-        """A worker's poll."""
+        """Leases records for a worker, at the node that the poll router chooses.
+
+        It asks for `ahead` records beyond `max_records`, and retries after the errors in
+        `retry_codes`.
+        """
 
         def send(wait_ms: int, node: Any) -> Any:
-            consume = partial(node.consume, untilUnreached=True) if wait_ms > PLAIN_WAIT_MAX_MS else node.consume
+            consume = node.consume
+            if wait_ms > PLAIN_WAIT_MAX_MS:  # the node has to end the poll if it loses an owner
+                consume = partial(consume, untilUnreached=True)
             return self._send_poll(topic, max_records, ahead, _POLL_BYTES, visibility_ms, wait_ms, consume)
 
-        return await self._retry(
-            partial(self._current_state().poll_router.poll, topic, send, wait_ms), retry_codes, wait_ms / 1000
-        )
+        attempt = partial(self._current_state().poll_router.poll, topic, send, wait_ms)
+        return await self._retry(attempt, retry_codes, wait_ms / 1000)
 
     def _send_poll(
         self, topic: str, max_records: int, ahead: int, max_bytes: int, visibility_ms: int, wait_ms: int, consume: Any
     ) -> Any:
+        """Calls `consume`, a node's method, with the arguments of a poll and this client's name."""
         return consume(
             topic=topic,
             maxRecords=max_records,
@@ -195,7 +210,8 @@ class Calls(ScheduleCalls):
 
     async def postpone(self, topic: str, deliveries: Iterable[Delivery], delay: timedelta) -> Unsettled:
         """Gives these back, for delivery after `delay`. This delivery does not count. Returns as `ack`."""
-        delay_ms = millis("delay", remaining_ms("delay", duration("delay", delay)))
+        left_ms = remaining_ms("delay", duration("delay", delay))
+        delay_ms = millis("delay", left_ms)
         return await self._settle(
             deliveries,
             lambda node, leases: node.postpone(topic=topic, leases=leases, delayMs=delay_ms),
@@ -229,9 +245,13 @@ class Calls(ScheduleCalls):
         `key` and `partition` are those of its produce. Returns "waiting", "running" (its lease is lost, which stops
         it only in a worker with `stop_lost_jobs`), or None if there is no such record.
         """
-        fields = {"dedupId": id_bytes(dedup_id) or b"", "partition": count("partition", partition, -1, UINT32_MAX >> 1)}
+        fields = {
+            "dedupId": id_bytes(dedup_id) or b"",
+            "partition": count("partition", partition, -1, UINT32_MAX >> 1),
+        }
         if key is not None:
             fields["key"] = as_bytes("key", key)
+
         outcome = await self._call(
             lambda node: node.cancel(topic=topic, **fields), lambda answer: enumerant(answer.outcome), TRY_AGAIN
         )
@@ -314,19 +334,29 @@ class Calls(ScheduleCalls):
     async def _create(
         self, topic: str, fields: Fields, exist_ok: bool, send: Send, read: Callable[[Any], Topic]
     ) -> Topic:
+        """Creates a topic with `send`.
+
+        With `exist_ok`, returns the existing topic instead of failing.
+        """
+        retry_codes = TRANSIENT if exist_ok else TRY_AGAIN
         try:
-            created = await self._call(_if_known(fields, send), read, TRANSIENT if exist_ok else TRY_AGAIN)
+            created = await self._call(_with_version_check(fields, send), read, retry_codes)
         except NaradError as error:
-            if exist_ok and error.code == "topicExists":
+            if not exist_ok:
+                raise
+            if error.code == "topicExists":
                 return await self.describe_topic(topic)
-            # The grant and the release are checked before anybody looks for the topic.
-            if exist_ok and (error.detail == "missing_grant" or error.code == "unsupported"):
+
+            # The grant and the release are checked first, so the topic may exist despite these
+            # errors.
+            if error.detail == "missing_grant" or error.code == "unsupported":
                 try:
                     return await self.describe_topic(topic)
-                except NaradError as lookup:
-                    if lookup.code in TRANSIENT:
+                except NaradError as lookup_error:
+                    if lookup_error.code in TRANSIENT:
                         raise
             raise
+
         self._order.remember(topic, created.settings.ordered)
         log_warnings(created)
         return created
@@ -349,14 +379,16 @@ class Calls(ScheduleCalls):
         return altered
 
     async def _alter(self, topic: str, fields: Fields) -> Topic:
-        send = _if_known(fields, lambda node: node.alterTopic(topic, fields, list(fields)))
+        """Changes these settings of a topic."""
+        send = _with_version_check(fields, lambda node: node.alterTopic(topic, fields, list(fields)))
         return await self._call(send, _read_topic)
 
     async def _alter_and_grow(self, topic: str, fields: Fields, partitions: int) -> Topic:
+        """Changes settings and adds partitions, in one call if the node can do that."""
         if not fields:
             return await self._grow(topic, partitions)
 
-        send = _if_known(fields, lambda node: node.alterAndGrowTopic(topic, fields, list(fields), partitions))
+        send = _with_version_check(fields, lambda node: node.alterAndGrowTopic(topic, fields, list(fields), partitions))
         try:
             return await self._call(send, _read_topic)
         except NaradError as error:
@@ -371,6 +403,7 @@ class Calls(ScheduleCalls):
         return await self._grow(topic, partitions)
 
     async def _grow(self, topic: str, partitions: int) -> Topic:
+        """Raises the number of a topic's partitions to `partitions`."""
         return await self._call(lambda node: node.growTopic(topic, partitions), _read_topic)
 
     async def describe_topic(self, topic: str, *, retention_ms: Millis = 0, retention_bytes: int = 0) -> Topic:
@@ -392,9 +425,9 @@ class Calls(ScheduleCalls):
         Dedup ids go on counting for their window, unless `forget_ids` frees them.
         Raises `unavailable` if a node has not done its part; the others have done theirs.
         """
-        return await self._purge(
-            lambda node: (node.purgeTopicAndIds if forget_ids else node.purgeTopic)(topic, dry_run), dry_run
-        )
+        if forget_ids:
+            return await self._purge(lambda node: node.purgeTopicAndIds(topic, dry_run), dry_run)
+        return await self._purge(lambda node: node.purgeTopic(topic, dry_run), dry_run)
 
     async def purge_key(self, topic: str, key: bytes, dry_run: bool = False) -> int:
         """As `purge_topic`, for the records of one key. The topic must be fair or ordered, as for `keys`.
@@ -405,16 +438,14 @@ class Calls(ScheduleCalls):
         return await self._purge(lambda node: node.purgeKey(topic=topic, key=key, dryRun=dry_run), dry_run)
 
     async def _purge(self, send: Send, dry_run: bool) -> int:
-        records, unreached = await self._call(
-            send,
-            lambda answer: (int(answer.records), _read_unreached(answer)),
-            TRANSIENT if dry_run else TRY_AGAIN,
-            _PURGE_S,
-        )
+        """Makes a purge call, and returns the number of records. Raises if a node was left out."""
+        retry_codes = TRANSIENT if dry_run else TRY_AGAIN
+        records, unreached = await self._call(send, _read_purged, retry_codes, _PURGE_S)
+
         if unreached:
-            done = "counted" if dry_run else "purged"
+            verb = "counted" if dry_run else "purged"
             missing = "; ".join(f"{missed.node} is left out: {missed.reason}" for missed in unreached)
-            message = f"{counted(records, 'record is', 'records are')} {done}, but {missing}"
+            message = f"{counted(records, 'record is', 'records are')} {verb}, but {missing}"
             raise NaradError("unavailable", message, "repeat it later")
         return records
 
@@ -527,65 +558,80 @@ class Calls(ScheduleCalls):
         return await self._call(lambda node: node.info(), lambda answer: view(NodeInfo, answer.info))
 
     async def _ack_and_consume(
-        self, topic: str, done: list[Delivery], max_records: int, ahead: int, wait_ms: int, visibility_ms: int
+        self, topic: str, finished: list[Delivery], max_records: int, ahead: int, wait_ms: int, visibility_ms: int
     ) -> Polled:
-        """One attempt, at the owner of the last of `done`."""
+        """Acks `finished` and polls for more records, in one attempt of one call.
+
+        The call goes to the owner of the last of `finished`. Returns the results of the acks, and
+        the new records.
+        """
         poll_router = self._current_state().poll_router
-        answer = await poll_router.poll_with_acks(
-            topic,
-            done[-1].lease[0],
-            lambda node: node.consume(
+
+        def send(node: Any) -> Any:
+            return node.consume(
                 topic=topic,
                 maxRecords=max_records,
                 ahead=ahead,
                 waitMs=wait_ms,
                 visibilityMs=visibility_ms,
                 consumer=self.name,
-                acks=list(map(lease_fields, done)),
-            ),
-            read_acked_and_deliveries,
-        )
-        if answer is None:
+                acks=list(map(lease_fields, finished)),
+            )
+
+        partition = finished[-1].lease.partition
+        polled = await poll_router.poll_with_acks(topic, partition, send, read_acked_and_deliveries)
+        if polled is None:
             return [], None
 
-        if answer[0] and (error := answer[0][-1]) and error.code == "notOwner":
+        ack_results, _ = polled
+        last_error = ack_results[-1] if ack_results else None
+        if last_error and last_error.code == "notOwner":
             poll_router.note_refusal(topic)
-        return answer
+        return polled
 
-    async def _ack_at_owner(self, topic: str, done: list[Delivery]) -> Unsettled:
-        """As `ack`, for records of one partition. The first attempt goes to its owner."""
+    async def _ack_at_owner(self, topic: str, finished: list[Delivery]) -> Unsettled:
+        """Acks records of one partition as `ack` does, but sends the first attempt to its owner."""
         poll_router = self._current_state().poll_router
         if not poll_router.routes_to_owners(topic):
-            return await self.ack(topic, done)
+            return await self.ack(topic, finished)
 
-        channel = await poll_router.channel_to_partition(topic, done[0].lease[0])
+        channel = await poll_router.channel_to_partition(topic, finished[0].lease.partition)
         results = await channel.attempt(
-            lambda node: node.ack(topic=topic, leases=list(map(lease_fields, done))),
+            lambda node: node.ack(topic=topic, leases=list(map(lease_fields, finished))),
             lambda answer: list(map(read_settled, answer.results)),
         )
-        if not isinstance(results, NaradError) and len(results) == len(done):
-            done = [delivery for delivery, error in zip(done, results) if error]
-        return await self.ack(topic, done)
+
+        # What the owner has not settled takes the usual way, with retries.
+        unsettled = finished
+        if not isinstance(results, NaradError) and len(results) == len(finished):
+            unsettled = [delivery for delivery, error in zip(finished, results) if error]
+        return await self.ack(topic, unsettled)
 
     async def _fetch_worker_settings(self, topic: str) -> WorkerSettings:
+        """Asks a node for the settings of a topic that concern its workers."""
         return await self._call(
             lambda node: node.locate(topic), lambda answer: WorkerSettings.read(answer.topic.settings)
         )
 
-    async def _page(
+    async def _replay_page(
         self, topic: str, partition: int, start: int, end: int, from_time_ms: int
     ) -> tuple[list[Replayed], int]:
-        """Records, and where to go on: `end` after the last."""
+        """Returns a page of a replay and the next page's offset, or `end` after the last."""
         partition = count("partition", partition)
-        if isinstance(from_time_ms, float) and 0 < from_time_ms < FLOAT_MS_MIN:
-            message = f"from_time_ms counts milliseconds since 1970, and {from_time_ms} looks like seconds"
-            warn(message)
-        whole_ms = from_time_ms // 1 if isinstance(from_time_ms, float) else from_time_ms
+
+        whole_ms: float = from_time_ms
+        if isinstance(from_time_ms, float):
+            if 0 < from_time_ms < FLOAT_MS_MIN:
+                message = f"from_time_ms counts milliseconds since 1970, and {from_time_ms} looks like seconds"
+                warn(message)
+            whole_ms = from_time_ms // 1
         from_time_ms = count("from_time_ms", whole_ms, most=UINT64_MAX)
 
         def read(answer: Any) -> tuple[list[Replayed], int]:
             page = [Replayed(stored.offset, read_record(stored.record)) for stored in answer.records]
-            return page, answer.next if start < answer.next < answer.hwm else end
+            has_more = start < answer.next < answer.hwm
+            next_offset = answer.next if has_more else end
+            return page, next_offset
 
         return await self._call(lambda node: node.replay(topic, partition, start, end, fromTimeMs=from_time_ms), read)
 
@@ -596,12 +642,16 @@ for _name, _method in inspect.getmembers(Calls, inspect.isfunction):
 
 
 def _check_choice(name: str, value: str, choices: object) -> None:
+    """Raises `ValueError` unless `value` is one of the `Literal` type `choices`."""
     if value not in get_args(choices):
         raise ValueError(f"{name} must be one of {get_args(choices)}, not {value!r}")
 
 
-def _if_known(settings: Fields, send: Send) -> Send:
-    """Checks the release of the very node that gets the call, since a retry may go to another."""
+def _with_version_check(settings: Fields, send: Send) -> Send:
+    """Wraps `send` so that it raises if the node is too old for one of the settings.
+
+    The check is made for the very node that gets the call, since a retry may go to another.
+    """
 
     def checked(node: Any) -> Any:
         check_node_knows(node.version, settings)
@@ -610,8 +660,8 @@ def _if_known(settings: Fields, send: Send) -> Send:
     return checked
 
 
-def _explained(result: Placed | NaradError, item: Fields) -> Placed | NaradError:
-    """Says what a node without `produceFull` is too old for."""
+def _explain_too_old(result: Placed | NaradError, item: Fields) -> Placed | NaradError:
+    """Rewords the error of a node without `produceFull`, to name the missing feature."""
     if isinstance(result, NaradError) and result._local_cause is LocalCause.TOO_OLD:
         what = "dedup ids" if "dedupId" in item else "headers or delays"
         result = NaradError("unsupported", f"the node's release knows no {what}", "upgrade all nodes")
@@ -620,8 +670,15 @@ def _explained(result: Placed | NaradError, item: Fields) -> Placed | NaradError
 
 
 def _read_unreached(answer: Any) -> list[Unreached]:
+    """Returns the nodes that an answer lists as not reached."""
     return [view(Unreached, missed) for missed in answer.unreached]
 
 
+def _read_purged(answer: Any) -> tuple[int, list[Unreached]]:
+    """Returns how many records a purge has found, and the nodes that it has not reached."""
+    return int(answer.records), _read_unreached(answer)
+
+
 def _read_topic(answer: Any) -> Topic:
+    """Returns the topic that an answer describes."""
     return view(Topic, answer.topic)

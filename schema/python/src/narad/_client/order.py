@@ -1,7 +1,7 @@
-"""Keeps each key's order on the way to an ordered topic.
+"""Keeps the order of each key's records on their way to an ordered topic.
 
-A key is in one call at a time, until that is answered for good. Within a call the node keeps the order, and after it
-has failed to store a record, it stores no later one of its key.
+A key is in only one call at a time, until that call has its final answer. Within a call the node
+keeps the order: after it has failed to store a record, it stores no later one of the same key.
 """
 
 from __future__ import annotations
@@ -16,86 +16,119 @@ from typing import Any
 
 from .._errors import UNKNOWN, NaradError
 from .._records import Fields
-from .batching import Attempt, expired
+from .batching import Attempt, expired_results
 
-#: How long it is believed that a topic is ordered, or is not. Only a new topic of the same name can differ.
+#: How long it is remembered whether a topic is ordered. Only a new topic of the same name can
+#: differ.
 _CACHE_S = 10.0
-#: Such a record can never be stored, so the later ones of its key need not wait for it.
-_HOPELESS = frozenset({"invalid", "tooLarge"})
+#: A record with such an error can never be stored, so the later ones of its key need not wait for
+#: it.
+_PERMANENT_ERRORS = frozenset({"invalid", "tooLarge"})
 
 
 class Ticket:
-    """One `produce`, in the queue of each of its keys."""
+    """The place of one `produce` call in the queue of each of its keys."""
 
     def __init__(self) -> None:
         self.queues: dict[bytes, deque[Ticket]] = {}
-        #: Those of its queues in which it is not the first.
-        self.waits_in = 0
-        self._first: asyncio.Event | None = None
+        #: The number of its queues in which another ticket is ahead of it.
+        self.queues_behind = 0
+        self._became_first: asyncio.Event | None = None
         self._is_expired = False
-        #: The keys of which an earlier record has failed, with the result for the later ones.
-        self._held: dict[bytes | None, NaradError] = {}
+        #: The keys of which an earlier record has failed, each with the error for its later
+        #: records.
+        self._failed_keys: dict[bytes | None, NaradError] = {}
 
-    async def wait_until_first(self, expires_s: float) -> None:
-        """If that takes too long, nothing of it is sent."""
-        if self.waits_in:
-            self._first = asyncio.Event()
-            await self._first.wait()
-            self._is_expired = time.monotonic() >= expires_s
+    async def wait_until_first(self, expires_at: float) -> None:
+        """Waits until this ticket is the first in all its queues.
+
+        If that lasts until `expires_at`, the ticket expires, and none of its records is sent.
+        """
+        if self.queues_behind:
+            self._became_first = asyncio.Event()
+            await self._became_first.wait()
+            self._is_expired = time.monotonic() >= expires_at
 
     def move_up(self) -> None:
-        """It has become the first in one more queue."""
-        self.waits_in -= 1
-        if self._first and not self.waits_in:
-            self._first.set()
+        """Records that this ticket is first in one more queue, and wakes it if in all."""
+        self.queues_behind -= 1
+        if self._became_first and not self.queues_behind:
+            self._became_first.set()
 
     async def send(self, store: Attempt, items: list[Fields]) -> list[Any]:
-        """Stores those that would not overtake a record which has failed."""
-        held = [self._held.get(item.get("key")) for item in items]
-        free = [item for item, error in zip(items, held) if error is None]
-        stored = iter(await store(free) if free and not self._is_expired else expired(free))
-        results = [error or next(stored) for error in held]
+        """Stores the records that would not overtake a failed one of their key.
+
+        Returns a result for each.
+        """
+        errors = [self._failed_keys.get(item.get("key")) for item in items]
+        sendable = [item for item, error in zip(items, errors) if error is None]
+
+        if sendable and not self._is_expired:
+            sent_results = await store(sendable)
+        else:
+            sent_results = expired_results(sendable)
+
+        remaining = iter(sent_results)
+        results = [error or next(remaining) for error in errors]
         self.note_results(items, results)
         return results
 
     def note_results(self, items: list[Fields], results: list[Any]) -> None:
-        """Fails what waits behind a failure, so that it can be produced again in order, and waits no longer."""
+        """Marks the key of each failed record as failed, in this ticket and in those behind it.
+
+        Their records of that key then fail without waiting, so that the caller can produce them
+        again in order.
+        """
         for item, result in zip(items, results):
-            if type(result) is NaradError and result.code not in _HOPELESS:
-                if (key := item.get("key")) in self.queues and key not in self._held:
-                    error = not_sent_error("an earlier record of its key has failed", result)
-                    queue = self.queues[key]
-                    for ticket in islice(queue, queue.index(self), None):
-                        ticket._held[key] = error
+            if type(result) is not NaradError or result.code in _PERMANENT_ERRORS:
+                continue
+
+            key = item.get("key")
+            if key not in self.queues or key in self._failed_keys:
+                continue
+
+            error = not_sent_error("an earlier record of its key has failed", result)
+            queue = self.queues[key]
+            for ticket in islice(queue, queue.index(self), None):
+                ticket._failed_keys[key] = error
 
 
 class KeyOrder:
-    """What a client knows about the order of its topics and keys."""
+    """Remembers which topics are ordered, and queues the `produce` calls that share a key."""
 
     def __init__(self) -> None:
-        self._known: dict[str, bool] = {}
-        self._known_until = 0.0
-        #: Callers wait for their results, which bounds these.
+        self._is_ordered: dict[str, bool] = {}
+        self._cache_expires_at = 0.0
+        #: The tickets for each topic and key. Callers wait for their results, which bounds the
+        #: queues.
         self._queues: dict[tuple[str, bytes], deque[Ticket]] = {}
 
     def is_ordered(self, topic: str) -> bool | None:
-        """None: a node has to be asked."""
-        return self._known.get(topic) if time.monotonic() < self._known_until else None
+        """Returns whether the topic is ordered, or None if a node has to be asked."""
+        return self._is_ordered.get(topic) if time.monotonic() < self._cache_expires_at else None
 
     def remember(self, topic: str, is_ordered: bool) -> None:
-        if (now := time.monotonic()) >= self._known_until:
-            self._known = {}
-            self._known_until = now + _CACHE_S
-        self._known[topic] = is_ordered
+        """Caches whether the topic is ordered. All entries of the cache expire together."""
+        now = time.monotonic()
+        if now >= self._cache_expires_at:
+            self._is_ordered = {}
+            self._cache_expires_at = now + _CACHE_S
+        self._is_ordered[topic] = is_ordered
 
     @contextlib.contextmanager
     def ticket(self, topic: str, keys: set[bytes]) -> Iterator[Ticket]:
-        """Joins all queues at once, so that no two turns can wait for each other."""
+        """Puts a new ticket at the end of each key's queue, and removes it when the block ends.
+
+        It joins all its queues at once, so that no two tickets can wait for each other.
+        """
         ticket = Ticket()
         for key in keys:
-            queue = ticket.queues[key] = self._queues.setdefault((topic, key), deque())
-            ticket.waits_in += bool(queue)
+            queue = self._queues.setdefault((topic, key), deque())
+            ticket.queues[key] = queue
+            if queue:
+                ticket.queues_behind += 1
             queue.append(ticket)
+
         try:
             yield ticket
         finally:
@@ -108,7 +141,11 @@ class KeyOrder:
                     queue[0].move_up()
 
 
-def not_sent_error(why: str, cause: NaradError) -> NaradError:
-    """The result of a record that has not left the client, so that its outcome is known."""
+def not_sent_error(reason: str, cause: NaradError) -> NaradError:
+    """Returns the error for a record that was not sent because of `cause`.
+
+    The record has not left the client, so its outcome is known even if that of `cause` is not.
+    """
     code = "unavailable" if cause.code in UNKNOWN else cause.code
-    return NaradError(code, f"not sent, since {why}: {cause.message}", cause.hint, cause.retry_after_ms, cause.detail)
+    message = f"not sent, since {reason}: {cause.message}"
+    return NaradError(code, message, cause.hint, cause.retry_after_ms, cause.detail)

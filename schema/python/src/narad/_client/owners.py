@@ -1,4 +1,4 @@
-"""The owners of a topic's partitions, and the lines to them."""
+"""The owners of a topic's partitions, and the channels to them."""
 
 from __future__ import annotations
 
@@ -14,13 +14,17 @@ from .._connection.suspects import PROBE_INTERVAL_S
 from .._connection.waiting import switch_to_event_loop
 from .._errors import NaradError
 
-#: How long calls wait for an owner's answer to a dial or a probe, from when that began.
+#: How long calls wait for an owner to answer a dial or a probe, counted from the start of that.
 _OWNER_WAIT_S = NEXT_DIAL_S
 _UINT64 = (1 << 64) - 1
 
 
 def partition_for_key(key: bytes, partitions: int) -> int:
-    """As nodes do it: FNV-1a, the finaliser of MurmurHash3, and then the high bits."""
+    """Returns the partition of a key, computed as the nodes do it.
+
+    The hash is FNV-1a followed by the finaliser of MurmurHash3, and its high bits choose the
+    partition.
+    """
     value = 0xCBF29CE484222325
     for byte in key:
         value = (value ^ byte) * 0x100000001B3 & _UINT64
@@ -32,22 +36,29 @@ def partition_for_key(key: bytes, partitions: int) -> int:
 
 @dataclass(frozen=True)
 class TopicLayout:
-    """What a node has said about a topic."""
+    """A topic's owners, and the settings that matter for routing, as a node has reported them."""
 
-    #: By partition.
+    #: The owner of each partition, by its number.
     owners: tuple[KnownNode, ...] = ()
     #: The ids of the owners that are dead, or that the node routes around.
     avoided: frozenset[str] = frozenset()
     is_ordered: bool = False
-    #: How long a record with an id may be on two ways at once, and the later one does no harm.
+    #: For how long a record with a dedup id may be sent twice at once without harm. It is 0 where
+    #: that is never safe.
     repeat_window_s: float = 0.0
 
 
 def _read_layout(answer: Any) -> tuple[list[KnownNode], TopicLayout]:
+    """Converts the answer of `locate` into the nodes that it lists and the topic's layout."""
     members = read_members(answer.nodes)
     by_id = {member.id: member for member in members}
-    owner_ids = [partition.owner for partition in answer.topic.partitions]
-    owners = tuple(by_id.get(node_id) or KnownNode(node_id, "", 0, is_dead=True) for node_id in owner_ids)
+
+    owners = []
+    for partition in answer.topic.partitions:
+        owner = by_id.get(partition.owner)
+        if owner is None:
+            owner = KnownNode(partition.owner, "", 0, is_dead=True)
+        owners.append(owner)
 
     routed_around = set(answer.avoided)
     avoided = frozenset(owner.id for owner in owners if owner.is_dead or owner.id in routed_around)
@@ -55,10 +66,14 @@ def _read_layout(answer: Any) -> tuple[list[KnownNode], TopicLayout]:
     # With `dedup_until_done`, a late original could run a finished or cancelled job again.
     settings = answer.topic.settings
     window_ms = 0 if settings.ordered or settings.dedupUntilDone else settings.dedupWindowMs
-    return members, TopicLayout(owners, avoided, settings.ordered, window_ms / 1000)
+    return members, TopicLayout(tuple(owners), avoided, settings.ordered, window_ms / 1000)
 
 
 async def look_up_layout(main: Channel, topic: str) -> TopicLayout | None:
+    """Asks the main channel's node for a topic's layout. Returns None if that one attempt fails.
+
+    The owners in the answer are added to the known nodes.
+    """
     found = await main.attempt(lambda node: node.locate(topic), _read_layout)
     if isinstance(found, NaradError):
         return None
@@ -69,35 +84,44 @@ async def look_up_layout(main: Channel, topic: str) -> TopicLayout | None:
 
 
 class ChannelPool:
-    """Lines to other nodes than the client's own. A suspect is never dialled or waited for."""
+    """Keeps a channel to each node other than the main channel's.
+
+    It never dials or waits for a suspect.
+    """
 
     def __init__(self, main: Channel, call_max_s: float) -> None:
         self._main = main
         self._call_max_s = call_max_s
         self.by_address: dict[Address, Channel] = {}
 
-    def is_suspect(self, node_id: str) -> bool:
-        """Whether the node itself is, and not only a learned address. If so, it is probed."""
-        address = self._main.known_nodes.address_of(node_id)
-        if address is None or not self._steers_around(address, node_id):
+    def check_suspect(self, node_id: str) -> bool:
+        """Returns whether the node itself is a suspect, and not only its discovered address.
+
+        In either case it starts the probes that are due.
+        """
+        main = self._main
+        address = main.known_nodes.address_of(node_id)
+        if address is None or not self._probe_if_avoided(address, node_id):
             return False
-        return self._main.known_nodes.is_seed(address) or self._main.suspects.for_node(node_id) is not None
+        return main.known_nodes.is_seed(address) or main.suspects.for_node(node_id) is not None
 
     async def channel_to(self, node_id: str, *, waits: bool = True, verify: bool = False) -> Channel | None:
-        """A line whose connection is open. Otherwise that is dialled, for later calls.
+        """Returns a connected channel to this node, or None if there is none in time.
 
-        A doubted node must have answered lately. Then it is used even if it is said to be dead.
+        A missing connection is dialled, which also serves later calls. With `waits`, this call
+        waits briefly for that. With `verify`, the node must have answered lately, and is then used
+        even if the cluster lists it as dead.
         """
         main = self._main
         if main.node_id == node_id and main.current_connection():
             return main
 
         address = main.known_nodes.address_of(node_id)
-        if (
-            address is None
-            or (address in main.known_nodes.dead and not verify)
-            or self._steers_around(address, node_id)
-        ):
+        if address is None:
+            return None
+        if address in main.known_nodes.dead and not verify:
+            return None
+        if self._probe_if_avoided(address, node_id):
             return None
 
         if address not in self.by_address:
@@ -105,28 +129,39 @@ class ChannelPool:
         channel = self.by_address[address]
         if self._is_ready(channel, address, verify):
             return channel
+
         if main.is_detached:
             await switch_to_event_loop()
 
-        # Later calls wait too, since they would overtake the first. None waits beyond this time.
+        # Later calls wait too, or they would overtake the first. All of them share one deadline.
         answering = channel.dial_or_probe()
-        left_s = channel.asked_at + _OWNER_WAIT_S + main.probes.latency_margin_s - time.monotonic()
+        deadline = channel.asked_at + _OWNER_WAIT_S + main.probes.latency_margin_s
+        left_s = deadline - time.monotonic()
         if answering and waits and left_s > 0:
             await asyncio.wait([answering], timeout=left_s)
-        return (
-            channel if self._is_ready(channel, address, verify) and not self._steers_around(address, node_id) else None
-        )
+
+        if self._is_ready(channel, address, verify) and not self._probe_if_avoided(address, node_id):
+            return channel
+        return None
 
     async def channel_for_retry(self, failures: int) -> Channel | None:
-        """After `turn` failures of a call: each other node in turn, and then the own one."""
-        main = self._main
-        next_discovered = [
-            node_id for node_id in main.known_nodes.ids() if node_id != main.node_id and not self.is_suspect(node_id)
-        ]
-        at = failures % (len(next_discovered) + 1)
-        return await self.channel_to(next_discovered[at - 1], verify=True) if at else None
+        """Returns the channel for a call that has failed so often, or None for the main one.
 
-    def _steers_around(self, address: Address, node_id: str) -> bool:
+        Retries go to each of the other healthy nodes in turn, and then to the main channel again.
+        """
+        main = self._main
+        others = []
+        for node_id in main.known_nodes.ids():
+            if node_id != main.node_id and not self.check_suspect(node_id):
+                others.append(node_id)
+
+        position = failures % (len(others) + 1)
+        if position == 0:
+            return None
+        return await self.channel_to(others[position - 1], verify=True)
+
+    def _probe_if_avoided(self, address: Address, node_id: str) -> bool:
+        """Returns whether the address or node is a suspect, and if so starts due probes."""
         suspects = self._main.suspects
         if not suspects.by_address or not suspects.for_address(address, node_id):
             return False
@@ -136,6 +171,9 @@ class ChannelPool:
         return True
 
     def _is_ready(self, channel: Channel, address: Address, verify: bool) -> bool:
-        if verify and time.monotonic() - self._main.suspects.contact(address).answered_at > PROBE_INTERVAL_S:
-            return False
+        """Returns whether the channel is connected and, with `verify`, answered lately."""
+        if verify:
+            silent_s = time.monotonic() - self._main.suspects.contact(address).answered_at
+            if silent_s > PROBE_INTERVAL_S:
+                return False
         return channel.current_connection() is not None

@@ -1,10 +1,12 @@
 """Chooses the node for each poll of a worker.
 
-Acks and the next poll go to the owner of the last records, so that they take no second hop. A topic
-is followed only after a node has refused an ack. So with one node, nothing is looked up or dialled.
+Acks and the next poll go to the owner of the last records, so that they take no second hop. This
+routing to owners begins only after a node has refused an ack. So with one node, nothing is looked
+up or dialled.
 
-If an answer names owners that its node cannot reach, the next poll visits one of them. That one
-names the first in turn, so the worker alternates between both sides of a cut until it has healed.
+In a network *split*, a poll's answer names the owners that its node cannot reach. The next poll
+then *visits* one of them. That node names the first one in turn, so the worker alternates between
+both sides until the split has healed.
 """
 
 from __future__ import annotations
@@ -28,24 +30,29 @@ from .owners import ChannelPool, TopicLayout, look_up_layout
 
 T = TypeVar("T")
 
-#: A poll with acks waits so long. With no wait at all, a hanging owner would hold the answer up.
+#: The wait of a poll that carries acks. With no wait at all, an owner that hangs would hold up the
+#: answer.
 BRIEF_WAIT_MS = 1
 #: Only a poll's answer tells that its node is cut off from an owner. So a poll waits longer than
-#: this only if the node will end it at a cut.
+#: this only if the node will end it when the network splits.
 PLAIN_WAIT_MAX_MS = 1_000
-#: How long a poll waits at one side of a cut, and so how long a job can wait at the other.
+#: How long a poll waits at one side of a split, and so how long a job can wait at the other.
 _VISIT_WAIT_MS = 250
-#: A worker's one poll must not hang with an owner that is too old to report its stalled disk. Its
-#: lines are its own, since such a timeout ends the connection.
+#: The timeout for polls at owners. A worker's only poll must not hang at an owner that is too old
+#: to report its stalled disk. These polls have channels of their own, since such a timeout ends the
+#: connection.
 _CALL_MAX_S = 2.0
 #: The least time between two lookups of a topic's owners.
 _LOOKUP_PAUSE_S = 0.1
-#: During a cut no poll carries acks, so no refusal tells of a move. The owners are trusted so long.
-_CUT_MAX_AGE_S = 1.0
+#: How long the known owners are trusted during a split. No poll carries acks then, so no refusal
+#: tells of a move.
+_SPLIT_MAX_AGE_S = 1.0
 
 
 @dataclass
-class _Topic:
+class _TopicState:
+    """What the polls of one topic have found out about its owners."""
+
     layout: TopicLayout = field(default_factory=TopicLayout)
     looked_up_at: float = -math.inf
     is_stale: bool = True
@@ -53,105 +60,141 @@ class _Topic:
     #: The owners that the latest answer has named, and the node that gave it.
     unreached: list[str] = field(default_factory=list)
     named_by: str = ""
-    #: From the first visit until the client's own node names nobody.
+    #: True from the first visit until the main channel's node names no unreached owner.
     is_split: bool = False
     was_visit: bool = False
     had_records: bool = False
 
 
 class PollRouter:
+    """Sends each poll of a client's workers to the node that is best placed to answer it."""
+
     def __init__(self, main: Channel, shared_pool: ChannelPool) -> None:
         self._main = main
         self._shared_pool = shared_pool
         self.channels = ChannelPool(main, _CALL_MAX_S)
-        #: Those of the client's workers.
-        self._topics: defaultdict[str, _Topic] = defaultdict(_Topic)
+        #: The topics of the client's workers.
+        self._topics: defaultdict[str, _TopicState] = defaultdict(_TopicState)
 
     def note_refusal(self, topic: str) -> None:
-        """A node has not taken an ack that seemed to be for it."""
+        """Records that a node has refused an ack, so that the owners are looked up."""
         self._topics[topic].routes_to_owners = True
         self._topics[topic].is_stale = True
 
     def routes_to_owners(self, topic: str) -> bool:
+        """Returns whether this topic's acks should go straight to their owners."""
         return self._topics[topic].routes_to_owners and not self.is_split(topic)
 
     def is_split(self, topic: str) -> bool:
+        """Returns whether this topic's polls alternate between the sides of a split."""
         return topic in self._topics and self._topics[topic].is_split
 
     async def poll(self, topic: str, send: Callable[[int, Any], Any], wait_ms: int) -> list[Delivery] | NaradError:
-        """One attempt of a poll without acks. `send` takes its wait, and the node."""
-        known = self._topics[topic]
-        visited = await self._line_to_visit(known) if known.unreached else None
-        if visited and visited is not self._main and not known.is_split:
-            known.is_split = True
-            log(logging.WARNING, "%s cannot reach %s, so this worker polls both", known.named_by, visited.node_id)
-            await self._refresh(topic, known)  # the first acks must find the owners known
+        """Makes one attempt of a poll without acks. `send` takes the wait in ms, and the node."""
+        state = self._topics[topic]
+        visited = None
+        if state.unreached:
+            visited = await self._channel_to_visit(state)
 
-        # An idle side must not slow down the jobs of a busy one.
-        if visited or known.was_visit:
-            wait_ms = min(wait_ms, BRIEF_WAIT_MS if known.had_records else _VISIT_WAIT_MS)
-        elif wait_ms > PLAIN_WAIT_MAX_MS and (known.unreached or not self._will_hear_of_cut()):
-            wait_ms = PLAIN_WAIT_MAX_MS
-        known.was_visit = visited is not None
-        known.unreached = []
+        if visited and visited is not self._main and not state.is_split:
+            state.is_split = True
+            log(logging.WARNING, "%s cannot reach %s, so this worker polls both", state.named_by, visited.node_id)
+            await self._refresh(topic, state)  # the first acks need to know the owners
+
+        if visited or state.was_visit:
+            # A wait at an idle side must not slow down the jobs of a busy one.
+            wait_max_ms = BRIEF_WAIT_MS if state.had_records else _VISIT_WAIT_MS
+            wait_ms = min(wait_ms, wait_max_ms)
+        elif wait_ms > PLAIN_WAIT_MAX_MS:
+            if state.unreached or not self._will_hear_of_split():
+                wait_ms = PLAIN_WAIT_MAX_MS
+        state.was_visit = visited is not None
+        state.unreached = []
 
         channel = visited or self._main
-        read = partial(self._read, known, channel, read_deliveries)
+        read = partial(self._read_poll, state, channel, read_deliveries)
         result: list[Delivery] | NaradError = await channel.attempt(partial(send, wait_ms), read, wait_ms / 1000)
         if isinstance(result, NaradError) and channel is not self._main:
             result = []  # a node that is cut off may not know the topic or the user yet
-        known.had_records = isinstance(result, list) and bool(result)
+
+        state.had_records = isinstance(result, list) and bool(result)
         return result
 
     async def poll_with_acks(self, topic: str, partition: int, send: Send, read: Callable[[Any], T]) -> T | None:
-        """One attempt. None if it has failed, or a visit is due, which carries no acks."""
-        known = self._topics[topic]
-        if known.unreached and await self._line_to_visit(known):
+        """Makes one attempt of a poll that carries acks for `partition`.
+
+        Returns None if the poll has failed, or was not sent because a visit is due. A visit carries
+        no acks.
+        """
+        state = self._topics[topic]
+        if state.unreached and await self._channel_to_visit(state):
             return None
 
-        channel = await self.channel_to_partition(topic, partition) if known.routes_to_owners else self._main
-        result: T | NaradError = await channel.attempt(send, partial(self._read, known, channel, read))
+        channel = self._main
+        if state.routes_to_owners:
+            channel = await self.channel_to_partition(topic, partition)
+
+        result: T | NaradError = await channel.attempt(send, partial(self._read_poll, state, channel, read))
         return None if isinstance(result, NaradError) else result
 
     async def channel_to_partition(self, topic: str, partition: int) -> Channel:
-        """To the partition's owner if that can be reached at once, or else the own line."""
-        owner = await self._owner(topic, partition, math.inf)
+        """Returns a connected channel to the partition's owner, or else the main channel."""
+        owner = await self._owner_id(topic, partition, math.inf)
         if owner == self._main.node_id:
             return self._main
-        return await self.channels.channel_to(owner, waits=False) or self._main
+
+        channel = await self.channels.channel_to(owner, waits=False)
+        return channel or self._main
 
     async def channel_across_split(self, topic: str, partition: int) -> Channel | None:
-        owner = await self._owner(topic, partition, _CUT_MAX_AGE_S)
+        """Returns a channel to the partition's owner, or None if that does not answer."""
+        owner = await self._owner_id(topic, partition, _SPLIT_MAX_AGE_S)
         return await self._shared_pool.channel_to(owner, verify=True)
 
-    def _will_hear_of_cut(self) -> bool:
+    def _will_hear_of_split(self) -> bool:
+        """Returns whether the node would end a long poll at a split, or is the only node."""
         connection = self._main.current_connection()
-        return bool(connection and connection.members_stamp) or self._main.known_nodes.is_single_node()
+        if connection and connection.members_stamp:
+            return True
+        return self._main.known_nodes.is_single_node()
 
-    async def _line_to_visit(self, known: _Topic) -> Channel | None:
-        for node_id in random.sample(known.unreached, len(known.unreached)):
-            if channel := await self._shared_pool.channel_to(node_id, verify=True):
+    async def _channel_to_visit(self, state: _TopicState) -> Channel | None:
+        """Returns a channel to any unreached owner that answers this client, or None."""
+        shuffled = random.sample(state.unreached, len(state.unreached))
+        for node_id in shuffled:
+            channel = await self._shared_pool.channel_to(node_id, verify=True)
+            if channel:
                 return channel
         return None
 
-    def _read(self, known: _Topic, channel: Channel, read: Callable[[Any], T], answer: Any) -> T:
-        known.unreached = read_unreached_owners(answer)
-        if known.unreached:
-            known.named_by = channel.node_id or self._main.node_id
+    def _read_poll(self, state: _TopicState, channel: Channel, read: Callable[[Any], T], answer: Any) -> T:
+        """Records which owners a poll's answer names as unreached, and returns `read(answer)`."""
+        state.unreached = read_unreached_owners(answer)
+        if state.unreached:
+            state.named_by = channel.node_id or self._main.node_id
         elif channel is self._main:
-            known.is_split = False
+            state.is_split = False
         return read(answer)
 
-    async def _owner(self, topic: str, partition: int, max_age_s: float) -> str:
-        """Its id, or "" if that is not known."""
-        known = self._topics[topic]
-        if time.monotonic() - known.looked_up_at >= (_LOOKUP_PAUSE_S if known.is_stale else max_age_s):
-            await self._refresh(topic, known)
+    async def _owner_id(self, topic: str, partition: int, max_age_s: float) -> str:
+        """Returns the id of the partition's owner, or "" if that is not known.
 
-        owners = known.layout.owners
+        The owners are looked up first if they are stale, or older than `max_age_s`.
+        """
+        state = self._topics[topic]
+        if state.is_stale:
+            max_age_s = _LOOKUP_PAUSE_S
+        if time.monotonic() - state.looked_up_at >= max_age_s:
+            await self._refresh(topic, state)
+
+        owners = state.layout.owners
         return owners[partition].id if partition < len(owners) else ""
 
-    async def _refresh(self, topic: str, known: _Topic) -> None:
-        known.is_stale = False
-        known.looked_up_at = time.monotonic()
-        known.layout = await look_up_layout(self._main, topic) or known.layout
+    async def _refresh(self, topic: str, state: _TopicState) -> None:
+        """Looks up the topic's owners. If that fails, the former ones stay."""
+        state.is_stale = False
+        state.looked_up_at = time.monotonic()
+
+        layout = await look_up_layout(self._main, topic)
+        if layout:
+            state.layout = layout

@@ -1,7 +1,8 @@
-"""Sends records to their topic's owners, so that a cluster takes what its nodes take.
+"""Sends records straight to their topic's owners, so that throughput grows with the nodes.
 
-A record with a key or an id goes to its partition's owner. The others take turns, which begin at any owner, for
-producers that send little. The client's own line takes the share of every owner that it cannot reach.
+A record with a key or a dedup id goes to its partition's owner. Other records go to the owners in
+turn. The turns begin at a random owner, so that producers which send little are spread too. The
+main channel takes the share of every owner that the client cannot reach.
 """
 
 from __future__ import annotations
@@ -20,15 +21,17 @@ from .batching import size_bytes
 from .owners import ChannelPool, TopicLayout, look_up_layout, partition_for_key
 from .round_robin import RoundRobin, Turn
 
-#: The owners are looked up again after this long, since no answer of an old owner tells of a new one.
+#: The owners are looked up again after this long, since no answer of an old owner tells of a new
+#: one.
 _MAX_AGE_S = 1.0
-#: The same within a turn and for records with a key, while there is no sign of trouble.
+#: The same time while there is no sign of trouble, within a turn and for records with a key.
 _STABLE_MAX_AGE_S = 30.0
-#: To hash a longer key here takes more time than the detour does.
+#: Hashing a longer key here takes more time than a hop through the main channel's node.
 _KEY_MAX_BYTES = 256
-#: Beyond so many topics the turns start anew, which forgets the deleted ones.
+#: Beyond this many topics all routes are cleared, which forgets the deleted topics.
 _TOPICS_MAX = 4_096
-#: With a tenth of the partitions left, one id in a thousand still finds none of them.
+#: The most random ids that are tried for one record. With a tenth of the partitions usable, one
+#: record in a thousand still finds none of them.
 _ID_DRAWS_MAX = 64
 
 
@@ -40,17 +43,20 @@ class TopicRoutes:
     #: Counts the changes of the layout.
     version: int = 0
     owner_ids: frozenset[str] = frozenset()
-    #: The ids of the owners that live, by partition; none if there is only one.
+    #: The id of each partition's owner, without the dead ones. It is empty if only one owner lives.
     live_owners: list[str] = field(default_factory=list)
-    #: Processes that seed `random` alike must still begin at different owners.
+    #: It starts by the system's generator, since processes that seed `random` alike must still
+    #: begin at different owners.
     round_robin: RoundRobin = field(default_factory=lambda: RoundRobin(random.SystemRandom().getrandbits(16)))
     looked_up_at: float | None = None
-    #: A record with a key was not stored by the node that it was sent to.
+    #: Whether the last lookup has failed, or a record with a key was not stored by the node it was
+    #: sent to.
     is_stale: bool = False
-    #: Calls wait for the first lookup in their order.
+    #: Calls wait at this lock for the first lookup, so that they keep their order.
     first_lookup: asyncio.Lock | None = None
 
-    def adopt(self, layout: TopicLayout) -> None:
+    def set_layout(self, layout: TopicLayout) -> None:
+        """Takes over a new layout, and derives the owners from it."""
         self.layout = layout
         self.version += 1
         self.owner_ids = frozenset(owner.id for owner in layout.owners)
@@ -61,92 +67,132 @@ class TopicRoutes:
         self.live_owners = living if len(set(living)) > 1 else []
 
     def by_owner(self, items: list[Fields], avoided: frozenset[str]) -> dict[str, list[int]]:
-        """The indexes of each owner's records, in order. Those under "" can go to any node."""
+        """Groups the records by owner, and returns the indexes of each group in order.
+
+        The records under "" can go to any node.
+        """
         owners = self.layout.owners
         groups = defaultdict(list)
-        may_wait = self.layout.is_ordered or avoided
+
+        # Where a record may have to wait for its owner, even a long key is hashed, so that it waits
+        # in that owner's queue.
+        hashes_long_keys = self.layout.is_ordered or avoided
 
         for index, item in enumerate(items):
             key = item.get("key", item.get("dedupId"))
-            if key is not None and (len(key) <= _KEY_MAX_BYTES or may_wait):
-                groups[owners[partition_for_key(key, len(owners))].id].append(index)
+            if key is not None and (len(key) <= _KEY_MAX_BYTES or hashes_long_keys):
+                partition = partition_for_key(key, len(owners))
+                groups[owners[partition].id].append(index)
             else:
                 groups[""].append(index)
         return groups
 
-    def redraw_id(self, item: Fields, avoided: frozenset[str]) -> None:
-        """An id pins its record to a partition, so only one that was never sent may change."""
+    def replace_random_id(self, item: Fields, avoided: frozenset[str]) -> None:
+        """Gives the record new random ids until one leads to an owner that is not avoided.
+
+        An id pins its record to a partition, so only a record that was never sent may be passed.
+        """
         owners = self.layout.owners
         for _ in range(_ID_DRAWS_MAX):
-            if owners[partition_for_key(item["dedupId"], len(owners))].id not in avoided:
+            partition = partition_for_key(item["dedupId"], len(owners))
+            if owners[partition].id not in avoided:
                 return
             item["dedupId"] = random_id()
 
 
 class ProduceRouter:
-    def __init__(self, main: Channel, channels: ChannelPool) -> None:
+    """Keeps each topic's routes up to date, and chooses the channel for each request."""
+
+    def __init__(self, main: Channel, pool: ChannelPool) -> None:
         self._main = main
-        self._channels = channels
+        self._pool = pool
         self._topics: dict[str, TopicRoutes] = {}
 
     def routes(self, topic: str) -> TopicRoutes:
+        """Returns the topic's routes, which are empty until its first lookup."""
         if len(self._topics) > _TOPICS_MAX:
             self._topics.clear()
-        return self._topics.get(topic) or self._topics.setdefault(topic, TopicRoutes())
+
+        routes = self._topics.get(topic)
+        if routes is None:
+            routes = self._topics.setdefault(topic, TopicRoutes())
+        return routes
 
     def avoided(self, routes: TopicRoutes) -> frozenset[str]:
-        """The owners that this client or its node steers around."""
+        """Returns the owners that this client suspects, or that its node routes around."""
         if not self._main.suspects.by_address:
             return routes.layout.avoided
-        return routes.layout.avoided.union(filter(self._channels.is_suspect, routes.owner_ids))
 
-    def skips_own_node(self, topic: str) -> bool:
+        suspects = filter(self._pool.check_suspect, routes.owner_ids)
+        return routes.layout.avoided.union(suspects)
+
+    def skips_main_node(self, topic: str) -> bool:
+        """Returns whether the round robin is skipping the main channel's node."""
         routes = self.routes(topic)
-        return self._main.node_id in routes.round_robin.skipped(routes.live_owners, time.monotonic())
+        skipped = routes.round_robin.skipped(routes.live_owners, time.monotonic())
+        return self._main.node_id in skipped
 
     async def choose_owner(self, topic: str, items: list[Fields]) -> tuple[Turn, Channel | None]:
-        """For records without key and id. None stands for the client's own line."""
+        """Returns the turn for records without key and id, and the channel to that turn's owner.
+
+        None stands for the main channel.
+        """
         routes = self.routes(topic)
 
-        # A turn of rare records can last for days, and its partition may move meanwhile.
-        is_calm = not routes.round_robin.current.is_over() and not routes.layout.avoided
-        await self._refresh(topic, routes, _STABLE_MAX_AGE_S if is_calm else _MAX_AGE_S)
+        # The layout expires even within a turn: with rare records that can last for days, and its
+        # partition may move meanwhile.
+        is_stable = not routes.round_robin.current.is_over() and not routes.layout.avoided
+        max_age_s = _STABLE_MAX_AGE_S if is_stable else _MAX_AGE_S
+        await self._refresh(topic, routes, max_age_s)
 
-        # A single owner has turns too, since their ends bring the lookups that find a second one.
-        turn = routes.round_robin.take(routes.live_owners or [""], size_bytes(items), time.monotonic())
+        # A single owner has turns too, since their ends cause the lookups that find a second one.
+        owners = routes.live_owners or [""]
+        turn = routes.round_robin.take(owners, size_bytes(items), time.monotonic())
         if not turn.owner or turn.owner in routes.layout.avoided:
             return turn, None
-        return turn, await self._channels.channel_to(turn.owner)
+
+        channel = await self._pool.channel_to(turn.owner)
+        return turn, channel
 
     async def channel_to_owner(self, topic: str, routes: TopicRoutes, owner: str) -> Channel | None:
-        """For records with a key or an id. It also keeps `routes` fresh."""
-        await self._refresh(
-            topic, routes, _MAX_AGE_S if routes.is_stale or routes.layout.avoided else _STABLE_MAX_AGE_S
-        )
+        """Returns the channel for records with a key or id, or None for the main channel.
+
+        It also keeps `routes` up to date.
+        """
+        is_stable = not routes.is_stale and not routes.layout.avoided
+        max_age_s = _STABLE_MAX_AGE_S if is_stable else _MAX_AGE_S
+        await self._refresh(topic, routes, max_age_s)
         if not owner:
             return None
 
-        # The client's own node may be cut off, so an avoided owner is used if it answers.
+        # It may be the main channel's node that is cut off, so an avoided owner is used if it
+        # answers.
         is_avoided = owner in routes.layout.avoided
-        return await self._channels.channel_to(
-            owner, waits=not is_avoided or routes.layout.is_ordered, verify=is_avoided
-        )
+        waits = not is_avoided or routes.layout.is_ordered
+        return await self._pool.channel_to(owner, waits=waits, verify=is_avoided)
 
     async def _refresh(self, topic: str, routes: TopicRoutes, max_age_s: float) -> None:
+        """Looks up the topic's layout if there is none yet, or if it is older than `max_age_s`.
+
+        All calls wait for the first lookup. For a later one, only the call that makes it waits.
+        """
         if routes.looked_up_at is None:
             if self._main.is_detached:
                 await switch_to_event_loop()
-            routes.first_lookup = routes.first_lookup or asyncio.Lock()
+            if routes.first_lookup is None:
+                routes.first_lookup = asyncio.Lock()
+
             async with routes.first_lookup:
                 if routes.looked_up_at is None:
-                    await self._look_up(topic, routes)
+                    await self._update_layout(topic, routes)
         elif time.monotonic() - routes.looked_up_at >= max_age_s:
             routes.looked_up_at = time.monotonic()
-            await self._look_up(topic, routes)
+            await self._update_layout(topic, routes)
 
-    async def _look_up(self, topic: str, routes: TopicRoutes) -> None:
+    async def _update_layout(self, topic: str, routes: TopicRoutes) -> None:
+        """Looks up the topic's layout, and takes it over if it has changed."""
         layout = await look_up_layout(self._main, topic)
         routes.looked_up_at = time.monotonic()
         routes.is_stale = layout is None
         if layout is not None and layout != routes.layout:
-            routes.adopt(layout)
+            routes.set_layout(layout)

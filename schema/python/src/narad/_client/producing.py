@@ -1,15 +1,16 @@
 """Takes the records of one `produce` through their owners' queues.
 
-Concurrent calls wait in queues, and the *joiner* sends the records of one queue as one request.
-Each owner has its own queue, also behind a proxy, so an owner that is away delays only its records.
+Concurrent calls wait in queues, and the `Batcher` sends the records of one queue as one request.
+Each owner has its own queue, also behind a proxy, so an owner that is away delays only its own
+records.
 
 A record with a key or a dedup id belongs to one partition, and goes to that partition's owner.
-Other records go to the owners in turn. The client's *own node*, to which it is connected anyway,
-can pass any record on, and so is the fallback.
+Other records go to the owners in turn. The main channel's node can pass any record on, and so is
+the fallback.
 
-The *line*, a connection to one node, is chosen when a request leaves its queue. If the owners have
-changed by then, nothing is sent, and the records are routed again. A dedup id that the client has
-*drawn* at random can then be drawn anew, which steers its record away from a suspect owner.
+The channel is chosen when a request leaves its queue. If the owners have changed by then, nothing
+is sent, and the records are routed again. A random dedup id that the client has generated can then
+be replaced, which moves its record away from an owner that is a suspect.
 """
 
 from __future__ import annotations
@@ -28,32 +29,33 @@ from .batching import Attempt
 from .produce_router import TopicRoutes
 from .state import ClientState
 
-#: Sends records on a line, or on the client's own. The flag lets them be repeated early.
+#: A function that sends records on a channel, or with None on the main channel. Its flag allows an
+#: early repeat if the node becomes a suspect.
 SendRecords = Callable[[Optional[Channel], bool, list[Fields]], Awaitable[list[Any]]]
 
-#: The result of a record that was sent to another node than its owner.
-_ON_ITS_WAY = Placed()
+#: The result of a record that a node has accepted and will pass on to its owner.
+_PASSED_ON = Placed()
 
 
 class Route(NamedTuple):
     """How a request reaches an owner. Calls share a queue only if their routes are equal."""
 
-    #: Empty if any node will do.
+    #: The owner's id. It is empty if any node will do.
     owner: str
     #: The version of the topic's layout by which the owner was chosen.
     version: int
-    #: The owner was avoided even then, so routing the records again would not help.
+    #: Whether the owner was already avoided when it was chosen. Routing again would then not help.
     was_avoided: bool
-    #: No attempt has failed yet.
+    #: Whether no attempt has failed yet.
     is_first: bool
-    #: The request goes to the owner itself, and not through our own node.
+    #: Whether the request goes to the owner itself, and not through the main channel's node.
     is_direct: bool
 
 
 class ProduceCall:
     """Routes the attempts of one `produce`. The caller decides which records to retry, and when."""
 
-    __slots__ = ("_drawn", "_method", "_partition", "_send", "_state", "_topic", "expires_s", "give_up_at_s")
+    __slots__ = ("_method", "_partition", "_random_id_items", "_send", "_state", "_topic", "expires_at", "give_up_at")
 
     def __init__(
         self,
@@ -70,15 +72,16 @@ class ProduceCall:
         #: Each method has its own queues, so a node without `produceFull` fails no plain records.
         self._method = method
         self._send = send
-        #: The records whose ids the client has drawn.
-        self._drawn = random_id_items
+        #: The records whose dedup ids the client has generated.
+        self._random_id_items = random_id_items
 
     def start_clock(self, give_up_s: float) -> None:
-        now_s = time.monotonic()
-        self.give_up_at_s = now_s + give_up_s
+        """Sets when retries end, and when records expire that are still queued."""
+        now = time.monotonic()
+        self.give_up_at = now + give_up_s
 
         # `give_up_s=0` asks for a single attempt, which may have to wait for the call before it.
-        self.expires_s = now_s + max(give_up_s, self._state.channel.call_s)
+        self.expires_at = now + max(give_up_s, self._state.channel.call_s)
 
     def attempt(self, items: list[Fields], failures: int) -> Awaitable[list[Any]]:
         """Sends the records once, after `failures` failed attempts. Returns a result for each."""
@@ -86,67 +89,75 @@ class ProduceCall:
         if self._partition >= 0:
             is_first = failures == 0
             key = self._topic, self._method, self._partition, is_first
-            return batcher.send(key, partial(self._to_partition, is_first), items, self.expires_s)
+            return batcher.send(key, partial(self._send_to_partition, is_first), items, self.expires_at)
 
         for item in items:
             if "key" in item or "dedupId" in item:
-                return self._by_owner(items, failures)
+                return self._send_by_owner(items, failures)
 
-        # Every second attempt goes to our own node, which may reach owners that we cannot.
-        if failures % 2 and not self._state.produce_router.skips_own_node(self._topic):
-            return batcher.send(
-                (self._topic, self._method, "own"), partial(self._send, None, False), items, self.expires_s
-            )
-        return batcher.send((self._topic, self._method), self._in_turn, items, self.expires_s)
+        # Every second attempt goes to the main channel's node, which may reach owners that this
+        # client cannot.
+        if failures % 2 == 1 and not self._state.produce_router.skips_main_node(self._topic):
+            send_on_main = partial(self._send, None, False)
+            return batcher.send((self._topic, self._method, "main"), send_on_main, items, self.expires_at)
 
-    async def _in_turn(self, items: list[Fields]) -> list[Any]:
+        return batcher.send((self._topic, self._method), self._send_round_robin, items, self.expires_at)
+
+    async def _send_round_robin(self, items: list[Fields]) -> list[Any]:
+        """Sends records without key and id to the owner whose turn it is."""
         produce_router = self._state.produce_router
         turn, channel = await produce_router.choose_owner(self._topic, items)
 
-        began_s = time.monotonic()
+        began_at = time.monotonic()
         results = await self._send(channel, False, items)
 
         # An owner that is slow or fails is left out of later turns for a while.
         if turn.owner:
-            produce_router.routes(self._topic).round_robin.note(turn, began_s, time.monotonic(), _has_failed(results))
+            produce_router.routes(self._topic).round_robin.note(turn, began_at, time.monotonic(), _has_failed(results))
         return results
 
-    async def _to_partition(self, is_first: bool, items: list[Fields]) -> list[Any]:
+    async def _send_to_partition(self, is_first: bool, items: list[Fields]) -> list[Any]:
+        """Sends records for which the caller has named a partition, on the main channel."""
         if not is_first or "dedupId" not in items[0]:
             return await self._send(None, False, items)
 
-        # The line is not needed. Asking for it refreshes the layout, which `_may_repeat` reads.
+        # The channel is not needed. Asking for it refreshes the layout, which `_may_repeat` reads.
         routes = self._state.produce_router.routes(self._topic)
         await self._state.produce_router.channel_to_owner(self._topic, routes, "")
         return await self._send(None, self._may_repeat(routes, items), items)
 
-    async def _by_owner(self, items: list[Fields], failures: int) -> list[Any]:
+    async def _send_by_owner(self, items: list[Fields], failures: int) -> list[Any]:
+        """Sends each record to the owner of its key or id, and returns the results in order."""
         state = self._state
         routes = state.produce_router.routes(self._topic)
         avoided = state.produce_router.avoided(routes)
 
         # A failed attempt may have stored its records, and new ids would then store them twice.
-        may_redraw = self._drawn and failures == 0
-        if may_redraw and (avoided or routes.round_robin.slow) and avoided != routes.owner_ids:
-            self._redraw_ids(routes, avoided, items)
+        if self._random_id_items and failures == 0:
+            has_bad_owners = avoided or routes.round_robin.slow
+            if has_bad_owners and avoided != routes.owner_ids:
+                self._replace_random_ids(routes, avoided, items)
 
         # With a single owner, no key has to be hashed.
         groups = routes.by_owner(items, avoided) if len(routes.owner_ids) > 1 else {}
         if len(groups) > 1:
-            results = await self._to_several(routes, avoided, groups, items, failures)
+            results = await self._send_to_several(routes, avoided, groups, items, failures)
         else:
-            owner = next(iter(groups or routes.owner_ids), "")
-            key, attempt = self._queue(routes, owner, avoided, failures)
-            results = await state.batcher.send(key, attempt, items, self.expires_s)
+            owners = groups or routes.owner_ids  # there is one at most
+            owner = next(iter(owners), "")
+            key, attempt = self._queue_for(routes, owner, avoided, failures)
+            results = await state.batcher.send(key, attempt, items, self.expires_at)
 
-        # Each further round needs a new suspect or a new lookup, and those are a second apart.
-        if None in results:
-            unsent = [item for item, result in zip(items, results) if result is None]
-            rerouted = iter(await self._by_owner(unsent, failures))
-            return [next(rerouted) if result is None else result for result in results]
-        return results
+        if None not in results:
+            return results
 
-    async def _to_several(
+        # Records without a result were not sent, and are routed again. This ends, since each
+        # further round needs a new suspect or a new lookup, and those are a second apart.
+        unsent = [item for item, result in zip(items, results) if result is None]
+        rerouted = iter(await self._send_by_owner(unsent, failures))
+        return [next(rerouted) if result is None else result for result in results]
+
+    async def _send_to_several(
         self,
         routes: TopicRoutes,
         avoided: frozenset[str],
@@ -154,66 +165,89 @@ class ProduceCall:
         items: list[Fields],
         failures: int,
     ) -> list[Any]:
-        # A blocking client may be running this on its caller's thread, but concurrent requests need
-        # the event loop.
+        """Sends each group of records to its owner, all at once.
+
+        Returns the results in the order of `items`.
+        """
+        # A blocking client may be running this inline, but concurrent requests need the event loop.
         if self._state.channel.is_detached:
             await switch_to_event_loop()
 
         calls = []
         for owner, indexes in groups.items():
-            key, attempt = self._queue(routes, owner, avoided, failures)
-            calls.append(self._state.batcher.submit(key, attempt, [items[at] for at in indexes], self.expires_s))
+            key, attempt = self._queue_for(routes, owner, avoided, failures)
+            group = [items[index] for index in indexes]
+            calls.append(self._state.batcher.submit(key, attempt, group, self.expires_at))
+        results_by_group = await asyncio.gather(*calls)
 
         results = [None] * len(items)
-        for indexes, answers in zip(groups.values(), await asyncio.gather(*calls)):
-            for at, answer in zip(indexes, answers):
-                results[at] = answer
+        for indexes, group_results in zip(groups.values(), results_by_group):
+            for index, result in zip(indexes, group_results):
+                results[index] = result
         return results
 
-    def _redraw_ids(self, routes: TopicRoutes, avoided: frozenset[str], items: list[Fields]) -> None:
-        # A slow owner is still better than one that is away.
-        if routes.owner_ids - avoided - routes.round_robin.slow:
+    def _replace_random_ids(self, routes: TopicRoutes, avoided: frozenset[str], items: list[Fields]) -> None:
+        """Replaces the generated ids that lead to an avoided or slow owner."""
+        # Slow owners are avoided only if a good one remains. They are still better than one that is
+        # away.
+        good_owners = routes.owner_ids - avoided - routes.round_robin.slow
+        if good_owners:
             avoided |= routes.round_robin.slow
 
         # The user's own ids must stay. A key decides the partition whatever the id is.
-        random_id_items = set(map(id, self._drawn))
+        replaceable = set(map(id, self._random_id_items))
         for item in items:
-            if id(item) in random_id_items and "key" not in item:
-                routes.redraw_id(item, avoided)
+            if id(item) in replaceable and "key" not in item:
+                routes.replace_random_id(item, avoided)
 
-    def _queue(
+    def _queue_for(
         self, routes: TopicRoutes, owner: str, avoided: frozenset[str], failures: int
     ) -> tuple[Hashable, Attempt]:
         """Returns the key of the owner's queue, and the function that sends its requests."""
-        # Retries alternate between the owner and our own node, since either may be unreachable.
+        # Retries alternate between the owner and the main channel's node, since either may be
+        # unreachable.
         route = Route(
-            owner, routes.version, was_avoided=owner in avoided, is_first=failures == 0, is_direct=failures % 2 == 0
+            owner,
+            routes.version,
+            was_avoided=owner in avoided,
+            is_first=failures == 0,
+            is_direct=failures % 2 == 0,
         )
-        return (self._topic, self._method, route), partial(self._to_owner, routes, route)
+        key = self._topic, self._method, route
+        return key, partial(self._send_to_owner, routes, route)
 
-    async def _to_owner(self, routes: TopicRoutes, route: Route, items: list[Fields]) -> list[Any]:
-        """The results are None if the records have to be routed again."""
-        produce_router = self._state.produce_router
-        channel = await produce_router.channel_to_owner(self._topic, routes, route.owner if route.is_direct else "")
+    async def _send_to_owner(self, routes: TopicRoutes, route: Route, items: list[Fields]) -> list[Any]:
+        """Sends one request along `route`, and returns a result for each record.
 
-        is_newly_avoided = not route.was_avoided and route.owner in produce_router.avoided(routes)
+        If the owners have changed since the route was chosen, nothing is sent, and every result is
+        None.
+        """
+        router = self._state.produce_router
+        target = route.owner if route.is_direct else ""
+        channel = await router.channel_to_owner(self._topic, routes, target)
+
+        is_newly_avoided = not route.was_avoided and route.owner in router.avoided(routes)
         if routes.version != route.version or is_newly_avoided:
             return [None] * len(items)
 
-        began_s = time.monotonic()
-        results = await self._send(channel, route.is_first and self._may_repeat(routes, items), items)
+        began_at = time.monotonic()
+        may_repeat = route.is_first and self._may_repeat(routes, items)
+        results = await self._send(channel, may_repeat, items)
 
-        if self._drawn and route.is_first and routes.live_owners:
-            owners = routes.owner_ids - produce_router.avoided(routes)
-            routes.round_robin.note_random_id_call(route.owner, owners, began_s, time.monotonic(), _has_failed(results))
+        # The call's time shows whether later random ids should avoid this owner.
+        if self._random_id_items and route.is_first and routes.live_owners:
+            owners = routes.owner_ids - router.avoided(routes)
+            routes.round_robin.note_random_id_call(
+                route.owner, owners, began_at, time.monotonic(), _has_failed(results)
+            )
 
         # The node has passed a record on, so its partition may have moved.
-        if _ON_ITS_WAY in results:
+        if _PASSED_ON in results:
             routes.is_stale = True
         return results
 
     def _may_repeat(self, routes: TopicRoutes, items: list[Fields]) -> bool:
-        """Whether the owner would recognise a repeat that is sent before this request times out."""
+        """Returns whether the owner would recognise a repeat within this request's timeout."""
         for item in items:
             if "dedupId" not in item:
                 return False
@@ -221,5 +255,8 @@ class ProduceCall:
 
 
 def _has_failed(results: list[Any]) -> bool:
-    """Not only `busy` counts, or an owner that fails at once would seem the quickest."""
+    """Returns whether any record has a transient error.
+
+    Errors other than `busy` count too, or an owner that fails at once would seem the quickest.
+    """
     return any_failed(results) and bool(errors_of(results, TRANSIENT))

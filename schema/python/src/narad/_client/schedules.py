@@ -13,6 +13,8 @@ from .base import BaseClient
 
 
 class ScheduleCalls(BaseClient):
+    """The methods of both clients that manage a topic's schedules."""
+
     async def set_schedule(
         self,
         topic: str,
@@ -37,13 +39,13 @@ class ScheduleCalls(BaseClient):
                 raise TypeError(f"{parameter} must be a str, not {type(text).__name__}")
 
         return await self._call(
-            lambda node: node.setSchedule(topic, name, fields, cron, zone, every_ms, max_late_ms), _read_one
+            lambda node: node.setSchedule(topic, name, fields, cron, zone, every_ms, max_late_ms), _read_schedule_answer
         )
 
     async def delete_schedule(self, topic: str, name: str) -> Schedule | None:
         """Returns the schedule as it was, or None if there is none. Its jobs stay."""
         try:
-            return await self._call(lambda node: node.deleteSchedule(topic, name), _read_one)
+            return await self._call(lambda node: node.deleteSchedule(topic, name), _read_schedule_answer)
         except NaradError as error:
             if error.detail != "unknown_schedule":
                 raise
@@ -51,7 +53,7 @@ class ScheduleCalls(BaseClient):
 
     async def pause_schedule(self, topic: str, name: str, paused: bool = True) -> Schedule:
         """With `paused=False` it resumes the schedule, which catches nothing up."""
-        return await self._call(lambda node: node.pauseSchedule(topic, name, paused), _read_one)
+        return await self._call(lambda node: node.pauseSchedule(topic, name, paused), _read_schedule_answer)
 
     async def list_schedules(self, topic: str) -> list[Schedule]:
         """The topic's schedules with their next and last runs, by name."""
@@ -61,16 +63,23 @@ class ScheduleCalls(BaseClient):
 
 
 def _optional_ms(name: str, given: timedelta | None) -> int:
-    """A node takes 0 for none, so a time of 0 is refused here."""
-    return 0 if given is None else millis(name, duration(name, given), least=1, most=UINT64_MAX)
+    """Converts an optional time to ms, with 0 for None.
+
+    A node takes 0 to mean that none was given, so a time of 0 is refused here.
+    """
+    if given is None:
+        return 0
+    return millis(name, duration(name, given), least=1, most=UINT64_MAX)
 
 
 def _read_schedule(struct: Any) -> Schedule:
+    """Converts the schema's `Schedule`. Its `job` is None if the node has left that out."""
     schedule = view(Schedule, struct)
     if not struct._has("job"):
         schedule.job = None
     return schedule
 
 
-def _read_one(answer: Any) -> Schedule:
+def _read_schedule_answer(answer: Any) -> Schedule:
+    """Returns the schedule that an answer describes."""
     return _read_schedule(answer.schedule)

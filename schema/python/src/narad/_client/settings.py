@@ -1,4 +1,4 @@
-"""A topic's settings on their way to a node, and the check that it knows them."""
+"""Converts a topic's settings for a node, and checks that the node's release knows them."""
 
 from __future__ import annotations
 
@@ -44,51 +44,80 @@ class WorkerSettings(NamedTuple):
 
     @classmethod
     def read(cls, settings: Any) -> WorkerSettings:
-        return cls(settings.retryBackoff != "", settings.maxDeliveries, settings.paused, settings.maxRate != "")
+        """Picks these settings from the schema's `TopicSettings`."""
+        return cls(
+            has_backoff=settings.retryBackoff != "",
+            max_deliveries=settings.maxDeliveries,
+            is_paused=settings.paused,
+            has_rate=settings.maxRate != "",
+        )
 
 
 def _keyword(field: str) -> str:
+    """Returns the Python keyword for a field of the schema: `retention_ms` for `retentionMs`."""
     return re.sub("([A-Z])", r"_\1", field).lower()
 
 
 def _field_name(keyword: str, other_keywords: tuple[str, ...]) -> str:
-    known = [*schema.TopicSettings.schema.fieldnames, "dedupWindow"]
-    if (name := re.sub("_(.)", lambda found: found[1].upper(), keyword)) in known:
+    """Returns the schema's field for a keyword.
+
+    Raises `TypeError` with a suggestion if there is none.
+    """
+    known_fields = [*schema.TopicSettings.schema.fieldnames, "dedupWindow"]
+    name = re.sub("_(.)", lambda found: found[1].upper(), keyword)
+    if name in known_fields:
         return name
-    settings = [_keyword(field) for field in known]
+
+    settings = [_keyword(field) for field in known_fields]
     nearest = difflib.get_close_matches(keyword.lower(), [*settings, *other_keywords], n=1)
-    hint = f"did you mean {nearest[0]}?" if nearest else f"the settings are {', '.join(settings)}"
+    if nearest:
+        hint = f"did you mean {nearest[0]}?"
+    else:
+        hint = f"the settings are {', '.join(settings)}"
     raise TypeError(f"unknown keyword argument {keyword!r}; {hint}")
 
 
 def setting_fields(settings: dict[str, Setting], other_keywords: tuple[str, ...] = ()) -> Fields:
-    """`other_keywords` are those of the calling method, which a misspelt name may also have meant."""
+    """Checks a caller's keyword arguments, and converts them to fields of `TopicSettings`.
+
+    `other_keywords` are those of the calling method, which a misspelt name may also have meant.
+    """
     fields = {_field_name(name, other_keywords): value for name, value in settings.items()}
     if fields.get("replaceWaiting") and not fields.get("ordered", True):
         raise WrongArgument("a topic with replace_waiting is always ordered; leave ordered out")
+
     if "dedupWindow" in fields:
-        fields["dedupWindowMs"] = span_ms("dedup_window", fields.pop("dedupWindow"), fields.get("dedupWindowMs"))
-    for name, value in fields.items():
-        if name.endswith("Ms"):
-            fields[name] = millis(name, value, most=UINT64_MAX)
-        elif name == "maxRate":
-            if not isinstance(value, str):
-                raise WrongArgument(
-                    f'max_rate must be text with a unit, as in "100/s", "5/min" or "off", not {value!r}'
-                )
-        elif name.endswith("Bytes") or name.startswith("max") or name == "keyMaxLeases":
-            fields[name] = count(name, value, most=UINT64_MAX)
-        elif name == "retryBackoff" and isinstance(value, timedelta):
-            fields[name] = f"{millis(name, value)}ms"
-    return fields
+        window = fields.pop("dedupWindow")
+        fields["dedupWindowMs"] = span_ms("dedup_window", window, fields.get("dedupWindowMs"))
+
+    return {name: _field_value(name, value) for name, value in fields.items()}
+
+
+def _field_value(name: str, value: Setting) -> Setting:
+    """Checks the value of one setting, and returns it in the form that the schema takes."""
+    if name.endswith("Ms"):
+        return millis(name, value, most=UINT64_MAX)
+
+    if name == "maxRate":
+        if not isinstance(value, str):
+            raise WrongArgument(f'max_rate must be text with a unit, as in "100/s", "5/min" or "off", not {value!r}')
+        return value
+
+    if name.endswith("Bytes") or name.startswith("max") or name == "keyMaxLeases":
+        return count(name, value, most=UINT64_MAX)
+
+    if name == "retryBackoff" and isinstance(value, timedelta):
+        return f"{millis(name, value)}ms"
+    return value
 
 
 def has_max_rate(settings: Fields) -> bool:
+    """Returns whether these settings limit the rate of deliveries."""
     return str(settings.get("maxRate", "")).strip().lower() not in ("", "off")
 
 
 def _is_in_use(name: str, value: object) -> bool:
-    """Whether a setting differs from what a node does that does not know it."""
+    """Returns whether this value differs from what a node without the setting does."""
     if name == "maxRate":
         return has_max_rate({name: value})
     if name == "retryBackoff":
@@ -97,9 +126,10 @@ def _is_in_use(name: str, value: object) -> bool:
 
 
 def check_node_knows(version: str, settings: Fields) -> None:
-    """Raises `unsupported` before a node of this version would drop a setting without a word.
+    """Raises `unsupported` if a node of this version would silently drop one of the settings.
 
-    A topic that was created without it could not be deleted afterwards, since it may hold jobs by then.
+    The check comes first because a topic that was created without a setting could not simply be
+    deleted again: it may hold jobs by then.
     """
     release = tuple(int(number) for number in re.findall(r"\d+", version)[:3])
     for name, value in settings.items():
@@ -111,13 +141,20 @@ def check_node_knows(version: str, settings: Fields) -> None:
 
 
 def must_grow_first(topic: Topic, settings: Fields, partitions: int) -> bool:
-    """Adding partitions cannot be undone, so it comes last, unless it would be refused then or already now."""
+    """Returns whether to add partitions before changing settings, if that takes two calls.
+
+    Adding partitions cannot be undone, so it normally comes last. It comes first if the new
+    settings would forbid it, or if the node may refuse it even with the current ones.
+    """
     current = topic.settings
-    is_bound_now = current.ordered or current.dedupUntilDone or current.keyMaxLeases
-    is_bound_then = settings.get("dedupUntilDone") or settings.get("keyMaxLeases")
-    return bool(is_bound_now or is_bound_then) or partitions < len(topic.partitions)
+    if current.ordered or current.dedupUntilDone or current.keyMaxLeases:
+        return True
+    if settings.get("dedupUntilDone") or settings.get("keyMaxLeases"):
+        return True
+    return partitions < len(topic.partitions)
 
 
 def log_warnings(topic: Topic) -> None:
+    """Logs what the node has said against the topic's settings."""
     for warning in topic.warnings:
         log(logging.WARNING, "topic %s: %s", topic.name, warning)

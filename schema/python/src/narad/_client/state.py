@@ -22,7 +22,7 @@ from .produce_router import ProduceRouter
 
 
 class ClientState:
-    """A client's connections, and the calls that wait for one another."""
+    """A client's channels and routers, and the queues in which its calls wait for one another."""
 
     def __init__(self, channel: Channel, isolation: IsolationLock | None = None) -> None:
         self.channel = channel
@@ -36,68 +36,87 @@ class ClientState:
         channel.on_abandon = self.batcher.bypass_open_calls
         channel.has_workers = lambda: bool(self.isolation.workers)
 
-    def _channels(self) -> list[Channel]:
+    def _all_channels(self) -> list[Channel]:
+        """Returns the main channel and its node channels."""
         return [self.channel, *self.channel.node_channels]
 
     def close(self) -> None:
-        for channel in self._channels():
+        """Closes all channels."""
+        for channel in self._all_channels():
             with contextlib.suppress(RuntimeError):  # the event loop is closed, and wakes no call
                 channel.close()
 
     def is_idle(self) -> bool:
-        """No call is under way, and nothing is left of a cancelled one."""
-        return self.batcher.is_idle() and all(channel.is_idle() for channel in self._channels())
+        """Returns whether no call is under way, and nothing is left of a cancelled one."""
+        return self.batcher.is_idle() and all(channel.is_idle() for channel in self._all_channels())
 
     def detach(self) -> None:
-        for channel in self._channels():
+        """Takes all channels off the event loop, so that a blocking caller can use them inline."""
+        for channel in self._all_channels():
             channel.detach()
 
     def attach(self) -> None:
-        for channel in self._channels():
+        """Gives all channels back to the event loop."""
+        for channel in self._all_channels():
             channel.attach()
 
 
 class LoopStates:
-    """The states of a client for asyncio. Any thread may use it."""
+    """The states of an asyncio client, one for each event loop. Any thread may use it."""
 
     def __init__(self, channel: Channel) -> None:
-        #: Each with the thread that its event loop ran on.
+        #: The state of each event loop, with the id of the thread that the loop ran on.
         self.by_loop: dict[asyncio.AbstractEventLoop, tuple[ClientState, int]] = {}
-        #: A new state begins at the server that this line has come to.
+        #: The newest main channel. A new state begins at the server that this one is using.
         self._latest = channel
         self._is_closed = channel.is_closed
         self._pid = os.getpid()
 
     def add(self, loop: asyncio.AbstractEventLoop) -> ClientState:
-        """Also ends the states of former event loops, which would pile up at one for each request."""
-        for other, (state, thread) in self.by_loop.copy().items():
-            if other.is_closed() or (_rests_here(other, thread) and state.is_idle()):
-                self._end(other)
+        """Creates the state for a new event loop, and returns it.
+
+        It also closes the states of former event loops. They would pile up in a server that makes
+        an event loop for each request.
+        """
+        for other_loop, (state, thread_id) in self.by_loop.copy().items():
+            if other_loop.is_closed():
+                self._close_state(other_loop)
+            elif _is_stopped_on_this_thread(other_loop, thread_id) and state.is_idle():
+                self._close_state(other_loop)
 
         state = ClientState(self._latest.clone())
         self._latest = state.channel
         self.by_loop[loop] = state, native_thread_id()
-        state.channel.is_closed = self._is_closed  # after the entry, which a close on another thread may have missed
+
+        # This comes after the entry is added, since a `close` on another thread may have missed
+        # that entry.
+        state.channel.is_closed = self._is_closed
         return state
 
     def close(self) -> None:
+        """Closes the states of all event loops, and any that are added later."""
         self._is_closed = True
         if self._pid == os.getpid():  # else the sockets are the parent's
             for loop in self.by_loop.copy():
-                self._end(loop)
+                self._close_state(loop)
 
-    def _end(self, loop: asyncio.AbstractEventLoop) -> None:
-        if not (found := self.by_loop.pop(loop, None)):
+    def _close_state(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Removes and closes an event loop's state, on the loop's thread if it may run."""
+        entry = self.by_loop.pop(loop, None)
+        if entry is None:
             return
-        state, thread = found
+        state, thread_id = entry
 
-        if not _rests_here(loop, thread):
+        if not _is_stopped_on_this_thread(loop, thread_id):
             with contextlib.suppress(RuntimeError):  # the event loop is closed
                 loop.call_soon_threadsafe(state.close)
                 return
         state.close()
 
 
-def _rests_here(loop: asyncio.AbstractEventLoop, thread: int) -> bool:
-    """It cannot run while this thread touches its objects."""
-    return thread == native_thread_id() and not loop.is_running()
+def _is_stopped_on_this_thread(loop: asyncio.AbstractEventLoop, thread_id: int) -> bool:
+    """Returns whether the event loop belongs to this thread and is not running.
+
+    It then cannot run while this thread touches its objects.
+    """
+    return thread_id == native_thread_id() and not loop.is_running()

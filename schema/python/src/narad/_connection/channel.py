@@ -1,9 +1,10 @@
-"""One connection at a time, to whichever server answers.
+"""A channel holds one connection at a time, and reconnects to whichever server answers.
 
-A client has one main line, and side lines to single nodes. The main line is the stand-in for every
-suspect. If its own node is one, it keeps that connection until a healthy node has answered. Only
-then are open calls abandoned. So with one node, behind a proxy, or when all nodes are sick, a
-suspicion changes nothing.
+A client has one *main channel*, which may connect to any node, and *node channels*, each of which
+leads to one particular node. The main channel takes over the calls that would go to a suspect. If
+its own node becomes a suspect, it *fails over*: it keeps its connection until a healthy node has
+answered, and only then are open calls abandoned. So a suspicion changes nothing with a single node,
+behind a proxy, or when all nodes are unhealthy.
 """
 
 from __future__ import annotations
@@ -12,9 +13,8 @@ import asyncio
 import contextlib
 import copy
 import logging
-import time
 import weakref
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from operator import methodcaller
 from typing import Any, TypeVar
@@ -24,30 +24,34 @@ from .._errors import TRANSIENT, LocalCause, NaradError
 from .._process.green import log
 from .connection import ABANDONED, Connection, MemberWatch, Send
 from .connector import CONNECT_S, Connector
+from .failover import Failover
 from .known_nodes import Address, KnownNodes, format_address, parse_address
-from .probes import PROBE_TIMEOUT_S, ROUND_TRIPS, Probes
-from .suspects import EXPLANATIONS, PROBE_INTERVAL_S, SLOW_PROBE_INTERVAL_S, Cause, Suspects
-from .waiting import NO_ANSWER, spawn, switch_to_event_loop, with_timeout
+from .probes import ROUND_TRIPS, Probes
+from .suspects import (
+    EXPLANATIONS,
+    PROBE_INTERVAL_S,
+    REFUSALS,
+    SLOW_PROBE_INTERVAL_S,
+    Cause,
+    Suspects,
+    should_try_other_node,
+)
+from .waiting import NO_ANSWER, is_running, spawn, switch_to_event_loop
 
 T = TypeVar("T")
 
-#: Learned addresses that a round of dials tries. Behind a proxy none of them answers.
-_LEARNED_DIALS = 2
-#: The least time between two detours, each of which costs a dial and a login.
-_RETRY_ELSEWHERE_PAUSE_S = 3.0
-#: The logins of one call. A playbook may set the same password once for each of its hosts.
+#: How many discovered addresses a round of dials tries. Behind a proxy none of them answers.
+_DISCOVERED_DIALS = 2
+#: The most logins for one call. Setting a password ends its logins, and a playbook may set the same
+#: password once for each of its hosts.
 _LOGINS_MAX = 16
-#: The codes and details with which a node says that it cannot store.
-_REFUSALS: dict[str, Cause] = {"diskFull": "disk_full", "shuttingDown": "not_serving", "disk_hangs": "disk_stalled"}
-
-
-def should_try_other_node(error: NaradError) -> bool:
-    """Whether another node may do better than the one that has answered so."""
-    return error.code in _REFUSALS or error.detail in _REFUSALS or error.code == "internal"
 
 
 class Channel:
-    """Replaces its connection when that has ended: at one of the given servers, or else at another member."""
+    """Makes calls on one connection, and replaces that when it has ended.
+
+    It reconnects to one of the user's servers, or else to another member of the cluster.
+    """
 
     def __init__(self, servers: Sequence[str], credentials: Credentials, call_s: float) -> None:
         if isinstance(servers, str) or not all(isinstance(server, str) for server in servers):
@@ -60,44 +64,49 @@ class Channel:
         self.suspects = Suspects()
         self.call_s = call_s
         self.is_closed = False
-        #: Surrounds what a connection does by itself on the event loop.
+        #: Returns a context in which the channel is attached to the event loop. Background work,
+        #: such as listing the members, runs in it.
         self.loop_access: Callable[[], AbstractAsyncContextManager[object]] = contextlib.AsyncExitStack
         self._credentials = credentials
         self._connector = Connector(self.known_nodes, self.suspects, credentials, call_s)
-        self._start_anew()
+        self._reset()
 
-    def _start_anew(self) -> None:
-        #: That of the latest connection.
+    def _reset(self) -> None:
+        """Gives the channel the state of one that has never connected, and keeps its settings."""
+        #: The id of the node of the latest connection.
         self.node_id = ""
-        #: A blocking caller uses the line on its own thread.
+        #: Whether the channel is off the event loop, so that a blocking caller can use it inline.
         self.is_detached = False
-        #: Since when its node owes an answer to `dial_or_probe`.
+        #: Since when the node has owed an answer to `dial_or_probe`.
         self.asked_at = 0.0
         self.node_channels: list[Channel] = []
-        self.probes = Probes(self._connector, self._on_verdict)
-        #: Called when calls are left behind at a suspect.
+        self.probes = Probes(self._connector, self._after_probe)
+        #: Called when open calls are abandoned at a suspect.
         self.on_abandon: Callable[[], object] = lambda: None
         self.has_workers: Callable[[], bool] = lambda: False
 
         self._main = self
         self._connection: Connection | None = None
-        self._retiring: weakref.WeakSet[Connection] = weakref.WeakSet()
-        self._dialling: asyncio.Task[Connection | NaradError] | None = None
-        #: The search for a stand-in, and until when calls wait for it.
-        self._leaving: asyncio.Task[None] | None = None
-        self._leaving_until = 0.0
-        self._is_on_detour = False
-        self._next_detour_at = 0.0
-        self._outage_logged = False
+        #: Former connections that still have open calls.
+        self.retiring: weakref.WeakSet[Connection] = weakref.WeakSet()
+        self._dial_task: asyncio.Task[Connection | NaradError] | None = None
+        self._failover = Failover(self, self._connector)
+        self._is_outage_logged = False
 
     def clone(self) -> Channel:
-        """A line with the same settings that dials the same server first, so that no record overtakes another."""
+        """Returns an unconnected channel with the same settings.
+
+        It dials the same server first, so that no record overtakes another.
+        """
         channel = copy.copy(self)
-        channel._start_anew()
+        channel._reset()
         return channel
 
     def add_node_channel(self, address: Address, call_max_s: float) -> Channel:
-        """A side line to one other node. This line takes over while that has no connection."""
+        """Creates a channel to the node at `address`, whose attempts take at most `call_max_s`.
+
+        While the new channel has no connection, this one takes its calls.
+        """
         channel = self.clone()
         channel._servers = [address]
         channel._main = self
@@ -107,139 +116,115 @@ class Channel:
         return channel
 
     def current_connection(self) -> Connection | None:
-        if connection := self._connection:
-            connection.read_if_idle()
-            if connection.is_usable():
-                return connection
-        return None
+        """Returns the connection if it is still usable, or else None. It never dials."""
+        connection = self._connection
+        if connection is None:
+            return None
+
+        connection.read_if_idle()
+        return connection if connection.is_usable() else None
+
+    def is_using(self, connection: Connection) -> bool:
+        """Returns whether this is the connection that new calls go to."""
+        return connection is self._connection
 
     def is_idle(self) -> bool:
-        """No call, dial or write is under way, so the line can be lent."""
-        is_dialling = _runs(self._dialling) or _runs(self._leaving) or self._is_on_detour
-        return not is_dialling and (self._connection is None or self._connection.is_idle())
+        """Returns whether no call, dial or write is under way, so that it can be detached."""
+        if is_running(self._dial_task) or self._failover.is_under_way():
+            return False
+        return self._connection is None or self._connection.is_idle()
 
     def detach(self) -> None:
+        """Takes the channel off the event loop, so that a blocking caller can use it inline."""
         self.is_detached = True
         if self._connection:
             self._connection.transport.detach()
 
     def attach(self) -> None:
+        """Gives the channel back to the event loop."""
         self.is_detached = False
         if self._connection:
             self._connection.transport.attach()
 
     def close(self) -> None:
+        """Closes the channel's connections for good, and cancels its dials and probes."""
         self.is_closed = True
-        for connection in [self._connection, *self._retiring]:
+        for connection in [self._connection, *self.retiring]:
             if connection:
                 connection.close()
 
-        for task in self._dialling, self._leaving:
-            if task and not task.done():
-                task.cancel()
+        if self._dial_task and not self._dial_task.done():
+            self._dial_task.cancel()
+        self._failover.cancel()
         self.probes.close()
 
     def _retire(self, connection: Connection) -> None:
-        self._retiring.add(connection)
+        """Has the connection close after its open calls, and keeps track of it until then."""
+        self.retiring.add(connection)
         connection.retire()
 
     async def attempt(
         self, send: Send, read: Callable[[Any], T], wait_s: float = 0.0, may_repeat: bool = False
     ) -> T | NaradError:
-        """A poll, lookup or ack that is abandoned at a suspect is repeated here.
+        """Makes one attempt of a call, and returns its result or error. It connects if it has to.
 
-        With `may_repeat` any call can be abandoned, and its caller has to repeat it.
+        The call is sent again here if its login has ended, and once if it is a poll, lookup or ack
+        that was abandoned at a suspect. With `may_repeat` any call can be abandoned, and the caller
+        has to repeat it.
         """
         main = self._main
-        is_repeated = False
+        was_repeated = False
+
         for _ in range(_LOGINS_MAX):
             if self.suspects.by_address and self.suspects.for_node(self.node_id):
                 if self is not main:
                     return await main.attempt(send, read, wait_s, may_repeat)
-                await self._await_stand_in()
+                await self._wait_for_failover()
 
-            connection: Connection | NaradError | None = self.current_connection()
-            if connection is None and self is not main:
-                return await main.attempt(send, read, wait_s, may_repeat)
-            connection = connection or await self.ensure_connected()
-            if isinstance(connection, NaradError):
-                return connection
+            connection = self.current_connection()
+            if connection is None:
+                if self is not main:
+                    return await main.attempt(send, read, wait_s, may_repeat)
+                dialled = await self.ensure_connected()
+                if isinstance(dialled, NaradError):
+                    return dialled
+                connection = dialled
 
             result = await connection.ask(send, read, self.call_s, wait_s, may_repeat)
-            if isinstance(result, NaradError) and self._is_detour_due(result, connection):
-                ask = methodcaller("ask", send, read, self.call_s, wait_s, may_repeat)
-                connection, result = await self._detour(connection, ask) or (connection, result)
             if not isinstance(result, NaradError):
                 return result
 
+            if self is main and self._failover.should_retry_elsewhere(result, connection):
+                ask = methodcaller("ask", send, read, self.call_s, wait_s, may_repeat)
+                retried: tuple[Connection, T | NaradError] | None
+                retried = await self._failover.retry_elsewhere(connection, ask)
+                if retried:
+                    connection, result = retried
+                if not isinstance(result, NaradError):
+                    return result
+
             error = explain_no_login(result, self._credentials)
-            if error.detail == "login_ended":  # the secret may be the same, or the file may have the new one
+            if error.detail == "login_ended":
+                # A new login may succeed: the secret may be the same, or its file may be new.
                 self._retire(connection)
-            elif error.detail != ABANDONED or may_repeat:
+                continue
+
+            if error.detail != ABANDONED or may_repeat:
                 self.note_failure(error, connection)
-                break
-            elif is_repeated:
-                break
-            else:
-                is_repeated = True
+                return error
+
+            if was_repeated:
+                return error
+            was_repeated = True
+
         return error
 
-    def _is_detour_due(self, error: NaradError, connection: Connection) -> bool:
-        if error.code != "unavailable" or should_try_other_node(error) or self is not self._main:
-            return False
-
-        is_free = not self._is_on_detour and time.monotonic() >= self._next_detour_at
-        return is_free and connection.is_usable() and self.known_nodes.has_several_nodes()
-
-    async def _detour(
-        self, refuser: Connection, ask: Callable[[Connection], Awaitable[T | NaradError]]
-    ) -> tuple[Connection, T | NaradError] | None:
-        """Asks one other node, and stays there only if it does better. None if there is no other.
-
-        A node that is cut off from its peers answers probes, and says `unavailable`. So does every
-        healthy node while an owner or the leader is away, and only a comparison tells them apart.
-        """
-        other = None
-        self._is_on_detour = True
-        try:
-            await switch_to_event_loop()
-            other = await self._dial_other_than(refuser.node_id)
-            if other is None or other.node_id == refuser.node_id or self.is_closed:
-                return None
-
-            self._retiring.add(other)  # so that it is closed or abandoned like the others
-            other.on_late = self._probe
-            result = await ask(other)
-
-            is_better = not isinstance(result, NaradError) or result.code not in TRANSIENT
-            if is_better and refuser.is_usable() and other.is_usable():
-                self._retiring.remove(other)
-                self._adopt(other)
-            return other, result
-        finally:
-            self._is_on_detour = False
-            self._next_detour_at = time.monotonic() + _RETRY_ELSEWHERE_PAUSE_S
-            if other and other is not self._connection:
-                other.retire()
-
-    async def _dial_other_than(self, node_id: str) -> Connection | None:
-        # That node's own address comes last, since a load balancer there may lead to another.
-        addresses = [address for address in self._places() if not self._connector.is_suspect(address)]
-        addresses.sort(key=lambda address: self.known_nodes.node_at(address) == node_id)
-
-        try:
-            result = await with_timeout(
-                self.call_s, self._connector.connect(addresses, CONNECT_S, allow_unhealthy=False)
-            )
-        except asyncio.TimeoutError:
-            return None
-        return result if isinstance(result, Connection) else None
-
     def note_failure(self, error: NaradError, connection: Connection | None = None) -> None:
-        """After a refusal the next call dials anew, and begins at the next address.
+        """Reacts to a refusal or a lost connection: retires it, and has its node probed.
 
-        A node may only have passed an owner's refusal on, so a probe decides whether it is suspect.
-        A node before 0.18.0 tells a probe nothing. Its refusals and timeouts count by themselves.
+        After a refusal the next call dials again, beginning at the next address. The node may only
+        have passed on an owner's refusal, so a probe decides whether it is a suspect. A node before
+        0.18.0 tells a probe nothing, so its refusals and timeouts make it a suspect directly.
         """
         connection = connection or self._connection
         if connection is None or error.detail == ABANDONED:
@@ -250,205 +235,248 @@ class Channel:
         elif not connection.transport.session.ended:
             return
 
-        cause = "silent" if error._local_cause is LocalCause.SILENT else _REFUSALS.get(error.code)
+        cause = REFUSALS.get(error.code)
+        if error._local_cause is LocalCause.SILENT:
+            cause = "silent"
+
         if cause and connection.initial_condition == "unreported":
             self.suspects.add(connection.address, connection.node_id, cause, SLOW_PROBE_INTERVAL_S)
         else:
             self.probes.probe_if_due(connection.address)
 
     async def ensure_connected(self) -> Connection | NaradError:
+        """Returns a usable connection, or the error of the dial.
+
+        It waits for a dial at most `call_s`.
+        """
         while not self.is_closed:
-            if connection := self.current_connection():
+            connection = self.current_connection()
+            if connection:
                 return connection
+
             if self.is_detached:
                 await switch_to_event_loop()
                 continue
 
             # The dial goes on for later calls, since it may take longer than an attempt.
-            dialling = self.begin_dial()
-            await asyncio.wait([dialling], timeout=self.call_s)
-            if not dialling.done():
-                return self._no_node([NaradError("unavailable", f"{format_address(self._servers[0])}: {NO_ANSWER}")])
-            if not dialling.cancelled():
-                return dialling.result()
+            dial = self.begin_dial()
+            await asyncio.wait([dial], timeout=self.call_s)
+            if not dial.done():
+                server = format_address(self._servers[0])
+                return self._report_outage([NaradError("unavailable", f"{server}: {NO_ANSWER}")])
+            if not dial.cancelled():
+                return dial.result()
+
         raise RuntimeError("the client is closed")
 
     async def raw_node(self) -> Any:
-        """pycapnp's `Node` on this line's connection, or a `NaradError`."""
+        """Returns pycapnp's own `Node` on this channel's connection, or a `NaradError`."""
         connection = await self.ensure_connected()
-        return connection if isinstance(connection, NaradError) else await connection.raw_node(self.call_s)
+        if isinstance(connection, NaradError):
+            return connection
+        return await connection.raw_node(self.call_s)
 
     def begin_dial(self) -> asyncio.Task[Connection | NaradError]:
-        """Calls share it, so that a wrong password is tried once and not by each of them."""
-        if self._dialling is None or self._dialling.done():
-            if self._leaving:
-                self._leaving.cancel()
-            self._dialling = spawn(self._dial_any())
-        return self._dialling
+        """Starts a dial unless one is running, and returns its task.
+
+        Calls share the task, so that a wrong password is tried once and not by each of them.
+        """
+        if self._dial_task is None or self._dial_task.done():
+            self._failover.cancel()
+            self._dial_task = spawn(self._dial_any())
+        return self._dial_task
 
     def dial_or_probe(self) -> asyncio.Task[Any] | None:
-        """For a side line. The task ends when its node has answered, or is suspect."""
+        """Checks whether a node channel's node answers, by a probe or else by a dial.
+
+        Returns a task that ends when the node has answered or has become a suspect, or None if
+        there is nothing to wait for.
+        """
         if self.is_closed:
             return None
-        if not _runs(self._dialling):
+        if not is_running(self._dial_task):
             self.asked_at = self.suspects.note_request(self._servers[0])
 
         connection = self.current_connection()
-        return self._main._probe(connection) if connection else self.begin_dial()
+        if connection:
+            return self._main.probe(connection)
+        return self.begin_dial()
 
-    def _places(self) -> list[Address]:
-        """Where a round of dials goes, in order. The last connection's server comes late."""
+    def _addresses_to_dial(self) -> list[Address]:
+        """Returns the addresses for a round of dials, in the order in which to try them.
+
+        The user's servers come first, with that of the last connection at their end, and then a few
+        discovered addresses. Suspects and dead nodes go behind all others.
+        """
         if self is not self._main:
             return self._servers
 
-        given = self._servers
-        if self._connection and self._connection.address == given[0]:
-            given = given[1:] + given[:1]
+        seeds = self._servers
+        if self._connection and self._connection.address == seeds[0]:
+            seeds = seeds[1:] + seeds[:1]
 
         is_suspect = self._connector.is_suspect
-        addresses = dict.fromkeys(given + self.known_nodes.next_discovered(_LEARNED_DIALS, is_suspect))
+        discovered = self.known_nodes.next_discovered(_DISCOVERED_DIALS, is_suspect)
+        addresses = dict.fromkeys(seeds + discovered)  # drops duplicates, and keeps the order
         return sorted(addresses, key=lambda address: is_suspect(address) or address in self.known_nodes.dead)
 
+    def healthy_addresses(self) -> list[Address]:
+        """Returns the addresses for a round of dials, without those of suspects."""
+        return [address for address in self._addresses_to_dial() if not self._connector.is_suspect(address)]
+
     async def _dial_any(self) -> Connection | NaradError:
+        """Runs one round of dials. Returns the channel's new connection, or why there is none."""
         if self is self._main:
-            # Now, since an event loop that serves one request would end before a later probe.
+            # Suspects are probed at once, since an event loop that serves a single request would
+            # end before a later probe.
             self.probes.loop = asyncio.get_running_loop()
             self.probes.probe_suspects()
 
-        # The first round leaves a silent address within an attempt. Later ones wait for a slow one.
-        connect_s = CONNECT_S if self._outage_logged else min(CONNECT_S, self.call_s)
-        result = await self._connector.connect(self._places(), connect_s, allow_unhealthy=True)
+        # The first round gives up on a silent address within one attempt. Later rounds wait longer,
+        # in case the address is only slow.
+        connect_s = CONNECT_S if self._is_outage_logged else min(CONNECT_S, self.call_s)
+        result = await self._connector.connect(self._addresses_to_dial(), connect_s, allow_unhealthy=True)
         if isinstance(result, Connection):
-            self._adopt(result)
+            self.use_connection(result)
             return result
+
         if self is not self._main:
-            self._main._steer()
+            self._main._avoid_suspects()
 
-        # What is wrong with the others is not told: the user has not chosen them.
+        # The errors of discovered addresses are left out, since the user has not chosen those.
         errors = [result[address] for address in self._servers if address in result]
-        # One node's bad certificate is no reason to give up while another may come back.
-        return self._no_node(errors) if any(error.code in TRANSIENT for error in errors) else errors[0]
 
-    def _adopt(self, connection: Connection) -> None:
+        # One node's bad certificate is no reason to give up while another may come back.
+        if any(error.code in TRANSIENT for error in errors):
+            return self._report_outage(errors)
+        return errors[0]
+
+    def use_connection(self, connection: Connection) -> None:
+        """Makes `connection` the channel's connection, and retires the former one."""
         if self._connection:
             self._retire(self._connection)
         self._connection = connection
         self.node_id = connection.node_id
-        self._outage_logged = False
-        connection.on_late = self._main._probe
-        connection.on_unhealthy = self._note_sickness
+        self._is_outage_logged = False
+        connection.on_late = self._main.probe
+        connection.on_unhealthy = self._note_unhealthy
 
         if connection.address in self._servers:
-            at = self._servers.index(connection.address)
-            self._servers = self._servers[at:] + self._servers[:at]
+            # The list is rotated so that it begins with the server in use.
+            index = self._servers.index(connection.address)
+            self._servers = self._servers[index:] + self._servers[:index]
 
         if self is self._main and connection.is_usable():
             self.probes.latency_margin_s = ROUND_TRIPS * connection.round_trip_s
             connection.watch_members(MemberWatch(self.known_nodes, self.loop_access, self._redial))
-        self._main._steer()
+        self._main._avoid_suspects()
 
     def _redial(self) -> None:
-        """Dials now, so that the next call does not have to wait for a silent node."""
+        """Replaces the connection at once, so that no call waits for a silent node."""
         self.begin_dial()
         if self._connection:
             self._retire(self._connection)
 
-    def _no_node(self, errors: list[NaradError]) -> NaradError:
+    def _report_outage(self, errors: list[NaradError]) -> NaradError:
+        """Returns the error "no node answers", and logs it once for each outage."""
         message = "no node answers: " + "; ".join(error.message for error in errors)
 
-        # Once for each outage: calls are retried for a minute, and would be silent until then.
-        if self is self._main and not self._outage_logged:
+        # Calls are retried for a minute, and without this the user would see nothing until then.
+        if self is self._main and not self._is_outage_logged:
             log(logging.WARNING, "%s", message)
-            self._outage_logged = True
+            self._is_outage_logged = True
 
-        advice_ms = max(error.retry_after_ms for error in errors)
-        return NaradError("unavailable", message, "are the addresses and the TLS settings right?", advice_ms)
+        retry_after_ms = max(error.retry_after_ms for error in errors)
+        return NaradError("unavailable", message, "are the addresses and the TLS settings right?", retry_after_ms)
 
-    def _connections(self) -> list[Connection]:
-        """Also those of the side lines."""
-        return [
-            one for channel in (self, *self.node_channels) for one in {channel._connection, *channel._retiring} if one
-        ]
+    def _all_connections(self) -> list[Connection]:
+        """Returns the current and retiring connections, also of the node channels."""
+        connections = []
+        for channel in self, *self.node_channels:
+            for connection in {channel._connection, *channel.retiring}:
+                if connection:
+                    connections.append(connection)
+        return connections
 
-    def _probe(self, connection: Connection) -> asyncio.Task[None] | None:
-        siblings = [one for one in self._connections() if one.node_id == connection.node_id]
+    def probe(self, connection: Connection) -> asyncio.Task[None] | None:
+        """Probes the node of `connection`, and returns the probe's task if one is running."""
+        siblings = [other for other in self._all_connections() if other.node_id == connection.node_id]
         probe = self.probes.probe(connection, siblings)
+
         if self.suspects.for_node(self.node_id):
-            self.probes.probe_suspects()  # one of them may have become fit to stand in
+            self.probes.probe_suspects()  # one of them may have recovered, and can take over
         return probe
 
-    def _note_sickness(self, connection: Connection, cause: Cause) -> None:
+    def _note_unhealthy(self, connection: Connection, cause: Cause) -> None:
+        """Makes a suspect of a node that has reported itself as unhealthy."""
         self.suspects.add(connection.address, connection.node_id, cause, PROBE_INTERVAL_S)
 
-    async def _on_verdict(self) -> None:
+    async def _after_probe(self) -> None:
+        """Acts on what a probe has found out about the suspects."""
         async with self.loop_access():
-            if not self.is_detached:  # else a borrower is stuck with it
-                self._steer()
+            if not self.is_detached:  # else a stuck inline call still has it
+                self._avoid_suspects()
 
-    async def _await_stand_in(self) -> None:
-        """Comes before a call that would go to a suspect."""
+    async def _wait_for_failover(self) -> None:
+        """Gives a failover a short time to succeed, before a call goes to a suspect after all."""
         if not self.known_nodes.has_several_nodes():
             return
         if self.is_detached:
             await switch_to_event_loop()
 
         self.probes.probe_suspects()
-        self._steer()
-        left_s = self._leaving_until - time.monotonic()
-        if self._leaving and not self._leaving.done() and left_s > 0:
-            await asyncio.wait([self._leaving], timeout=left_s)
+        self._avoid_suspects()
+        await self._failover.wait()
 
-    def _steer(self) -> None:
-        """Leaves the suspects if this line can stand in for them, or else seeks a stand-in."""
+    def _avoid_suspects(self) -> None:
+        """Moves calls away from suspects, or first looks for a healthy node to move them to.
+
+        Without a connection it dials, if any call is open. If its own node is a suspect, it begins
+        a failover. Otherwise this channel can take the calls, so those at suspects are abandoned.
+        """
         if self.is_closed or not self.suspects.by_address:
             return
 
         if not self.current_connection():
-            if any(connection.has_open_calls() for connection in self._connections()):
+            if any(connection.has_open_calls() for connection in self._all_connections()):
                 self.begin_dial()
         elif self.suspects.for_node(self.node_id):
-            self._begin_leaving()
+            self._failover.begin()
         else:
             for channel in self, *self.node_channels:
                 channel._abandon_suspects()
             if self.has_workers():
                 self._log_suspects()
 
-    def _begin_leaving(self) -> None:
-        """An address that fails becomes suspect, so only an answered probe brings a new try."""
-
-        async def leave(addresses: list[Address]) -> None:
-            result = await self._connector.connect(addresses, CONNECT_S, allow_unhealthy=False)
-            if isinstance(result, Connection):
-                self._adopt(result)
-
-        if _runs(self._leaving):
-            return
-        if addresses := [address for address in self._places() if not self._connector.is_suspect(address)]:
-            self._leaving = spawn(leave(addresses))
-            self._leaving_until = time.monotonic() + min(PROBE_TIMEOUT_S + self.probes.latency_margin_s, self.call_s)
-
     def _abandon_suspects(self) -> None:
-        # The connection stays on the event loop without its line, so that the line can be lent.
+        """Gives up the connections to suspects, so that their calls go elsewhere."""
+        # The connection stays on the event loop apart from the channel, so that the channel can
+        # still be detached.
         if self._connection and self.suspects.for_node(self.node_id):
-            self._retiring.add(self._connection)
+            self.retiring.add(self._connection)
             self._connection = None
             self.node_id = ""
 
-        for connection in list(self._retiring):
+        for connection in list(self.retiring):
             suspicion = self.suspects.for_node(connection.node_id)
-            if suspicion and suspicion.cause == "disk_full":  # it still answers
+            if not suspicion:
+                continue
+
+            if suspicion.cause == "disk_full":  # such a node still answers its open calls
                 connection.retire()
-            elif suspicion and connection.abandon():
+                continue
+
+            had_open_calls = connection.abandon()
+            if had_open_calls:
                 self._main.on_abandon()
 
     def _log_suspects(self) -> None:
+        """Warns once of each suspect, except of discovered addresses that have never answered."""
         for address, suspicion in self.suspects.by_address.items():
-            if not suspicion.is_logged and not self._connector.is_unverified(address):
-                suspicion.is_logged = True
-                name = suspicion.node_id or self.known_nodes.node_at(address) or format_address(address)
-                log(logging.WARNING, "avoiding %s: %s", name, EXPLANATIONS[suspicion.cause])
+            if suspicion.is_logged or self._connector.is_unverified(address):
+                continue
 
-
-def _runs(task: asyncio.Task[Any] | None) -> bool:
-    return task is not None and not task.done()
+            suspicion.is_logged = True
+            node_id = suspicion.node_id or self.known_nodes.node_at(address)
+            name = node_id or format_address(address)
+            log(logging.WARNING, "avoiding %s: %s", name, EXPLANATIONS[suspicion.cause])

@@ -1,4 +1,7 @@
-"""One connection to a node: its greeting, and single attempts of calls with their deadlines."""
+"""One connection to a node: its handshake, and single attempts of calls with their deadlines.
+
+A `Question` is Cap'n Proto's term for a call that was sent and awaits its answer.
+"""
 
 from __future__ import annotations
 
@@ -24,35 +27,38 @@ from .transport import Transport
 from .waiting import NO_ANSWER, spawn, switch_to_event_loop, with_timeout
 
 T = TypeVar("T")
-#: Makes one call on a `Node`, whose methods take their arguments as pycapnp's do.
+#: A function that makes one call on a `Node`. The methods of that take their arguments as pycapnp's
+#: do.
 Send = Callable[[Any], Question]
 
-#: The message for a method that the node lacks.
-#: How often the members are asked for: sooner than a node can join and another be drained.
+#: How often the members are listed. It is less than the time in which one node can join and another
+#: be drained.
 _MEMBERS_S = 2.0
-#: The same after a failure, and at a node before 0.10.0, which asks the leader.
+#: The interval after a failed listing, and at a node before 0.10.0, which has to ask the leader.
 _MEMBERS_SLOW_S = 10.0
-#: A node that sends nothing for so long after that question is left even without a stand-in,
-#: since a proxy may lead the next connection elsewhere.
+#: A node that sends nothing for this long after it was asked for the members is left, even if no
+#: other node is known. A proxy may lead the next connection elsewhere.
 _SILENT_S = 5.0
-#: A connection that was read so lately is as fresh as one whose end is still on its way.
+#: A connection that was used within this time is not checked for a close. The risk is no greater
+#: than that of a close which is still on its way.
 _FRESH_S = 0.001
-#: A call that is open for so long has its node probed, and again after the same time.
+#: When a call has been open for this long, its node is probed, and again after each such interval.
 PROBE_AFTER_S = 0.2
-#: So much of a long poll's wait comes on top.
+#: A long poll's wait is added to `PROBE_AFTER_S`, up to this much.
 _QUIET_WAIT_S = 1.0
-#: A longer round trip was measured while one of the two ends stood still.
+#: The bound for a measured round trip. A longer one means that one of the two ends was stalled.
 _ROUND_TRIP_MAX_S = 0.5
-#: How long an abandoned connection stays open, to give back what its polls bring. After that, its
-#: farewell tells the node the same.
+#: How long an abandoned connection stays open to give back the records that its polls bring. After
+#: that it closes, and its farewell message has the node take them back.
 _LINGER_S = 10.0
-#: The methods that do no harm if they arrive after their repeat: polls, lookups, and those that
-#: name a lease.
+#: The methods that do no harm if the original call arrives after its repeat: polls, lookups, and
+#: calls that name a lease.
 _REPEATABLE = frozenset(
     {"consume", "ack", "nack", "extend", "postpone", "reject"}
     | {"info", "locate", "members", "moves", "describeTopic", "replay", "listConsumers", "listJobs", "findJobs"}
 )
-#: The `detail` of a call that no longer waits for a suspect, and is to be repeated elsewhere.
+#: The error `detail` of a call that has stopped waiting for a suspect, and should be repeated at
+#: another node.
 ABANDONED = "abandoned"
 
 
@@ -61,175 +67,213 @@ class _Abandoned(Failure):
 
 
 class _Node:
-    """Has the methods of the schema's `Node`, and the `version` with which the node has greeted."""
+    """A proxy with the methods of the schema's `Node`, and the `version` from the handshake."""
 
     def __init__(self, call: Callable[..., Question]) -> None:
         self._call = call
         self.version = ""
 
     def __getattr__(self, name: str) -> Callable[..., Question]:
+        """Returns a function that calls the node's method `name`, and caches it as an attribute."""
         method = vars(self)[name] = functools.partial(self._call, name)
         return method
 
 
 class MemberWatch(NamedTuple):
-    """What a connection needs to look after its client, also while that is idle."""
+    """What a connection needs to keep the known nodes up to date, even while its client is idle."""
 
     known_nodes: KnownNodes
-    #: Surrounds the use of the connection, and ends a loan.
+    #: Returns a context in which the connection is attached to the event loop.
     loop_access: Callable[[], AbstractAsyncContextManager[object]]
     on_silence: Callable[[], object]
 
 
 class Connection:
+    """Makes calls at one node, and enforces their deadlines. It never reconnects."""
+
     def __init__(self, transport: Transport, address: Address, login: tuple[str, str] | None) -> None:
         self.transport = transport
         self.address = address
-        #: These three are from the greeting.
+        #: The node's id. It and the next two attributes come from the handshake.
         self.node_id = ""
         self.initial_condition = ""
         self.round_trip_s = 0.0
-        #: That of the latest `info`. A node that has none cannot end a poll at a cut either.
+        #: A number from the latest `info` that changes with the members. It is 0 at an older node,
+        #: which also cannot end a long poll when the network splits.
         self.members_stamp = 0
         self._stamp_probed_at = -math.inf
         self._listed_stamp: int | None = None
-        #: Its line sets these. The second gets what an empty poll has said against the node.
+        #: The channel sets both callbacks. `on_late` is called when a call takes long, and
+        #: `on_unhealthy` when an empty poll reports that the node is unhealthy.
         self.on_late: Callable[[Connection], object] = lambda _: None
         self.on_unhealthy: Callable[[Connection, Cause], object] = lambda _, __: None
         self._session = transport.session
         self._node = _Node(self._call)
-        #: For each attempt under way: its deadline, its beginning, the time after which it is
-        #: late, and whether its caller lets it be repeated. A named tuple would slow every call.
-        self._open: dict[Question, tuple[float, float, float, bool]] = {}
+        #: For each attempt under way: its deadline, its start, the time after which it counts as
+        #: late, and whether its caller allows a repeat. A named tuple would slow every call down.
+        self._open_calls: dict[Question, tuple[float, float, float, bool]] = {}
         self._probed_at = -math.inf
         self._is_abandoned = False
-        self._lingering: asyncio.TimerHandle | None = None
-        #: The attempts share it. It is set anew only when it fires or is too late.
+        self._linger_timer: asyncio.TimerHandle | None = None
+        #: One timer serves all attempts. It is set again only when it has fired, or would fire too
+        #: late.
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
-        self._used = 0.0
-        self._retired = False
-        self._watching: asyncio.Task[None] | asyncio.TimerHandle | None = None
+        self._last_used_at = 0.0
+        self._is_retired = False
+        self._member_watch: asyncio.Task[None] | asyncio.TimerHandle | None = None
         self._login = login
         self._bridge: RpcBridge | None = None
-        transport.on_close(self._cancel_helpers)
+        transport.on_close(self._cancel_timers)
 
     def close(self) -> None:
+        """Closes the connection at once. Calls that are still open fail."""
         self.transport.close()
         if self._bridge:
             self._bridge.close()
 
-    def _cancel_helpers(self) -> None:
-        for helper in self._timer, self._watching, self._lingering:
+    def _cancel_timers(self) -> None:
+        """Cancels the connection's timers, and its watch of the members."""
+        for helper in self._timer, self._member_watch, self._linger_timer:
             if helper:
                 helper.cancel()
 
     def retire(self) -> None:
-        """Closes after the calls under way have their answers. Closing at once would leave their outcome unknown."""
-        self._retired = True
-        if not self._open and not self._lingering:
+        """Takes no more calls, and closes the connection once the open ones are answered.
+
+        Closing at once would leave their outcome unknown.
+        """
+        self._is_retired = True
+        if not self._open_calls and not self._linger_timer:
             self.close()
 
     def abandon(self) -> bool:
-        """Retires, and ends the calls that may be repeated. Returns whether any call was open."""
+        """Retires the connection, and stops waiting for the calls that can be repeated elsewhere.
+
+        Returns whether any call was open.
+        """
         if self._is_abandoned or self._session.ended:
             return False
         self._is_abandoned = True
 
-        for question, (_, _, _, may_repeat) in self._open.items():
-            if question.outcome is None and question.on_outcome and (may_repeat or question.method in _REPEATABLE):
+        for question, (_, _, _, may_repeat) in self._open_calls.items():
+            is_awaited = question.outcome is None
+            can_repeat = may_repeat or question.method in _REPEATABLE
+            if is_awaited and can_repeat and question.on_outcome:
                 self._session.cancel(question)
                 question.on_outcome()
         self.transport.flush()
 
         if not self._session.is_idle():
-            self._lingering = self.transport.loop.call_later(_LINGER_S, self._stop_lingering)
+            self._linger_timer = self.transport.loop.call_later(_LINGER_S, self._stop_lingering)
         self.retire()
-        return bool(self._open)
+        return bool(self._open_calls)
 
     def _stop_lingering(self) -> None:
-        self._lingering = None
+        """Stops waiting for the answers to abandoned calls, so that the connection can close."""
+        self._linger_timer = None
         self.retire()
 
     def has_open_calls(self) -> bool:
-        return bool(self._open)
+        return bool(self._open_calls)
 
     def is_usable(self) -> bool:
-        return not self._session.ended and not self._retired
+        """Returns whether the connection takes new calls."""
+        return not self._session.ended and not self._is_retired
 
     def is_idle(self) -> bool:
-        return not self._open and self.transport.can_detach()
+        """Returns whether no call is open, so that the connection can be detached."""
+        return not self._open_calls and self.transport.can_detach()
 
     def read_if_idle(self) -> None:
-        """Reads an end that came while nobody looked. A call that was sent after it would have an unknown outcome."""
-        if not self._open and time.monotonic() - self._used > _FRESH_S:
+        """Reads from a connection that has been idle, to see if the node has closed it.
+
+        A call that was sent after such a close would have an unknown outcome.
+        """
+        if not self._open_calls and time.monotonic() - self._last_used_at > _FRESH_S:
             self.transport.read()
 
     def watch_members(self, watch: MemberWatch) -> None:
-        """Keeps the roster fresh while this connection lasts, and notices when its node falls silent."""
-        # The probes of an idle worker do both already, unless the members have changed.
-        is_probed = time.monotonic() - self._stamp_probed_at < _MEMBERS_S
-        if is_probed and self.members_stamp == self._listed_stamp:
-            self._watching = self.transport.loop.call_later(_MEMBERS_S, self.watch_members, watch)
+        """Lists the members periodically for as long as the connection lasts.
+
+        That keeps the known nodes up to date, and shows when the node falls silent. The probes of
+        an idle worker do both already, so a listing is skipped while they report no change of the
+        members.
+        """
+        was_probed_lately = time.monotonic() - self._stamp_probed_at < _MEMBERS_S
+        if was_probed_lately and self.members_stamp == self._listed_stamp:
+            self._member_watch = self.transport.loop.call_later(_MEMBERS_S, self.watch_members, watch)
         else:
-            self._watching = spawn(self._watch(watch))
+            self._member_watch = spawn(self._run_member_watch(watch))
 
     def note_probed_stamp(self, members_stamp: int) -> None:
+        """Stores the members' stamp from a probe's answer, if the node has sent one."""
         if members_stamp:
             self.members_stamp = members_stamp
             self._stamp_probed_at = time.monotonic()
 
-    async def _watch(self, watch: MemberWatch) -> None:
+    async def _run_member_watch(self, watch: MemberWatch) -> None:
+        """Lists the members once, and schedules the next listing."""
         is_local = False
         async with watch.loop_access():
             # A failure here must not end the connection under the program's calls.
             with contextlib.suppress(Failure, *MALFORMED):
-                if not self.transport.is_detached:  # else a borrower is stuck with it
+                if not self.transport.is_detached:  # else a stuck inline call still has it
                     is_local = await self._learn_members(watch)
 
         if self.is_usable():
             pause_s = _MEMBERS_S if is_local else _MEMBERS_SLOW_S
-            self._watching = self.transport.loop.call_later(pause_s, self.watch_members, watch)
+            self._member_watch = self.transport.loop.call_later(pause_s, self.watch_members, watch)
 
     async def _learn_members(self, watch: MemberWatch) -> bool:
-        """Whether the node has answered from its own metadata."""
-        read_count = self.transport.read_count
+        """Asks the node for the members, and updates the known nodes.
+
+        Returns whether the node has answered from its own metadata. If it sends nothing at all in
+        time, `watch.on_silence` is called.
+        """
+        read_count_before = self.transport.read_count
         stamp_before = self.members_stamp
-        late = self.transport.loop.call_later(PROBE_AFTER_S, self._report_late)
+        late_timer = self.transport.loop.call_later(PROBE_AFTER_S, self._report_late)
         try:
-            answer = await with_timeout(_SILENT_S, self._answer(self._node.members(local=True)))
+            answer = await with_timeout(_SILENT_S, self._await_answer(self._node.members(local=True)))
         except asyncio.TimeoutError:
-            self.transport.read()  # it may be the event loop that stood still
-            if self.transport.read_count == read_count and self.is_usable():
+            self.transport.read()  # the event loop may have stalled, and not the node
+            if self.transport.read_count == read_count_before and self.is_usable():
                 watch.on_silence()
             return False
         finally:
-            late.cancel()
+            late_timer.cancel()
 
         watch.known_nodes.update(read_members(answer.members), is_complete=True)
         self._listed_stamp = stamp_before if answer.local else None
         return bool(answer.local)
 
     async def handshake(self, known_nodes: KnownNodes) -> NaradError | None:
-        # In TLS 1.3 a client learns only from its first read that its certificate was refused.
-        began = time.monotonic()
-        await self._answer(self._session.bootstrap())
-        halfway = time.monotonic()
-        answer = await self._answer(self._node.info())
+        """Asks the node who it is, and measures the round trip.
 
-        self.round_trip_s = min(halfway - began, time.monotonic() - halfway, _ROUND_TRIP_MAX_S)
+        Returns an error if the node does not belong to this client's cluster.
+        """
+        # In TLS 1.3 a client learns only from its first read that its certificate was refused.
+        began_at = time.monotonic()
+        await self._await_answer(self._session.bootstrap())
+        halfway_at = time.monotonic()
+        answer = await self._await_answer(self._node.info())
+        ended_at = time.monotonic()
+
+        self.round_trip_s = min(halfway_at - began_at, ended_at - halfway_at, _ROUND_TRIP_MAX_S)
         self.node_id = answer.info.id
         self._node.version = answer.info.version
         self.initial_condition = enumerant(answer.condition)
         self.members_stamp = answer.membersStamp
+
         if known_nodes.try_register(self.address, answer.info.id, answer.info.incarnation, answer.cluster):
             return None
 
-        why = f"node {answer.info.id} answers there, and is no known member of this cluster"
-        return NaradError("unavailable", f"{format_address(self.address)}: {why}")
+        reason = f"node {answer.info.id} answers there, and is no known member of this cluster"
+        return NaradError("unavailable", f"{format_address(self.address)}: {reason}")
 
     def ask_for_info(self) -> asyncio.Future[Any]:
-        """The result is the answer or a `Failure`. There is no deadline."""
+        """Calls `info` without a deadline, and returns a future for the answer or `Failure`."""
         answer = self.transport.loop.create_future()
         question = self._node.info()
         question.on_outcome = lambda: answer.set_result(question.outcome)
@@ -240,19 +284,27 @@ class Connection:
         return answer
 
     async def log_in(self) -> NaradError | None:
+        """Logs in if the client has a secret. Returns the node's refusal, or None."""
         if self._login is None:
             return None
-        answer = await self._answer(self._node.login(*self._login))
-        return NaradError.read(answer.error) if answer._has("error") else None
+
+        answer = await self._await_answer(self._node.login(*self._login))
+        if answer._has("error"):
+            return NaradError.read(answer.error)
+        return None
 
     async def raw_node(self, limit_s: float) -> Any:
-        """pycapnp's `Node` on this connection, or a `NaradError`."""
-        self._bridge = self._bridge or RpcBridge(self.transport, self._login, limit_s)
+        """Returns pycapnp's own `Node` on this connection, or a `NaradError`."""
+        if self._bridge is None:
+            self._bridge = RpcBridge(self.transport, self._login, limit_s)
+
         try:
-            node = await self._bridge.entered()
-        except RuntimeError:  # a later call may find the thread free
+            node = await self._bridge.wait_for_node()
+        except RuntimeError:
+            # Another event loop of this thread is using pycapnp. A later call may find it free.
             self._bridge = None
             raise
+
         if isinstance(node, NaradError):
             self.retire()
         return node
@@ -260,8 +312,14 @@ class Connection:
     async def ask(
         self, send: Send, read: Callable[[Any], T], call_s: float, wait_s: float, may_repeat: bool
     ) -> T | NaradError:
+        """Makes one attempt of a call, and returns what `read` makes of the answer, or the error.
+
+        The attempt may take `call_s`, plus the `wait_s` of a long poll. With `may_repeat`, it is
+        abandoned if the node becomes a suspect, whatever its method.
+        """
         if self._session.ended:
             return NaradError("unavailable", CLOSED, "try again")
+
         try:
             question = send(self._node)
         except (capnp.KjException, AttributeError, OverflowError, TypeError, ValueError) as cause:
@@ -272,47 +330,69 @@ class Connection:
 
         now = time.monotonic()
         limit_s = call_s + wait_s
-        late_s = PROBE_AFTER_S + min(wait_s, _QUIET_WAIT_S) if wait_s else PROBE_AFTER_S
-        self._open[question] = now + limit_s, now, late_s, may_repeat
-        if not self.transport.is_detached and (due := now + (late_s if late_s < limit_s else limit_s)) < self._timer_at:
-            self._set_timer(due)
+        late_s = PROBE_AFTER_S
+        if wait_s:
+            late_s += min(wait_s, _QUIET_WAIT_S)
+        self._open_calls[question] = now + limit_s, now, late_s, may_repeat
+
+        if not self.transport.is_detached:
+            check_in_s = late_s if late_s < limit_s else limit_s
+            if now + check_in_s < self._timer_at:
+                self._set_timer(now + check_in_s)
 
         try:
-            answer = await self._answer(question)
+            answer = await self._await_answer(question)
             result = NaradError.read(answer.error) if _has_error(answer) else read(answer)
-            if question.topic is not None:
-                # On the event loop no wait, and so no cancellation, comes before the return.
+
+            is_poll = question.topic is not None
+            if is_poll:
+                # On the event loop nothing is awaited from here on, so no cancellation can come
+                # between the confirmation and the return.
                 self._session.confirm(question)
                 self.transport.flush()
                 if self.transport.is_detached and self.transport.has_unwritten():
                     await switch_to_event_loop()
 
-                if not result and (sickness := CONDITIONS.get(enumerant(answer.condition))):
-                    self.on_unhealthy(self, sickness)
+                if not result:
+                    self._report_condition(answer)
             return result
         except (Failure, *MALFORMED) as cause:
-            return self._lost(cause)
+            return self._handle_failure(cause)
         finally:
-            del self._open[question]
-            self._used = time.monotonic()
-            if self._retired:
+            del self._open_calls[question]
+            self._last_used_at = time.monotonic()
+            if self._is_retired:
                 self.retire()
 
+    def _report_condition(self, answer: Any) -> None:
+        """Tells the channel if the answer to an empty poll says that the node is unhealthy."""
+        cause = CONDITIONS.get(enumerant(answer.condition))
+        if cause:
+            self.on_unhealthy(self, cause)
+
     def _call(self, name: str, /, *args: object, **named: object) -> Question:
+        """Queues a call of the node's method `name` in the session."""
         return self._session.call(name, args, named)
 
-    async def _answer(self, question: Question) -> Any:
+    async def _await_answer(self, question: Question) -> Any:
+        """Sends what is queued, and returns the answer to `question` or raises a `Failure`.
+
+        An inline call first waits on its own thread, and moves to the event loop if that takes
+        long. If the caller is cancelled, the node is told to end the call.
+        """
         transport = self.transport
         transport.flush()
+
         try:
             if transport.is_detached:
                 transport.wait_inline(question)
                 if question.outcome is None or transport.has_unwritten():
                     await switch_to_event_loop()
                     self._check_deadlines()
+
             if question.outcome is None:
                 answered = transport.loop.create_future()
-                question.on_outcome = lambda: None if answered.done() else answered.set_result(None)
+                question.on_outcome = functools.partial(_wake, answered)
                 await answered
                 if question.is_cancelled:
                     raise _Abandoned
@@ -322,11 +402,18 @@ class Connection:
             if self._session.ended:
                 transport.close()
             raise
-        if isinstance(question.outcome, Failure):
-            raise type(question.outcome)(*question.outcome.args)  # calls share the reason of an end
-        return question.outcome
+
+        outcome = question.outcome
+        if isinstance(outcome, Failure):
+            # All calls of an ended connection share one exception, so each raises a copy.
+            raise type(outcome)(*outcome.args)
+        return outcome
 
     def _set_timer(self, deadline: float) -> None:
+        """Has `_check_deadlines` called at `deadline` and no earlier.
+
+        Infinity turns the timer off.
+        """
         if self._timer:
             self._timer.cancel()
         self._timer = None
@@ -335,54 +422,85 @@ class Connection:
             self._timer = self.transport.loop.call_later(deadline - time.monotonic(), self._check_deadlines)
 
     def _check_deadlines(self) -> None:
-        if self.transport.is_detached or not self._open:
-            return self._set_timer(math.inf)
+        """Deals with the calls that are overdue or late, and sets the timer for the next check."""
+        if self.transport.is_detached or not self._open_calls:
+            self._set_timer(math.inf)
+            return
 
         now = time.monotonic()
-        deadline = min(deadline for deadline, _, _, _ in self._open.values())
-        if deadline <= now:
-            # The event loop may have been blocked, so the calls first get the answers that have come.
+        first_deadline = min(deadline for deadline, _, _, _ in self._open_calls.values())
+        if first_deadline <= now:
+            # The event loop may have been blocked, so the calls first get the answers that have
+            # come.
             self.transport.read()
-            self.transport.loop.call_soon(self._expire, deadline)
+            self.transport.loop.call_soon(self._close_if_overdue, first_deadline)
             return
 
         if self._next_probe_at() <= now:
             self._report_late()
-        self._set_timer(min(deadline, self._next_probe_at()))
+        self._set_timer(min(first_deadline, self._next_probe_at()))
 
     def _next_probe_at(self) -> float:
-        unanswered = (times for question, times in self._open.items() if question.outcome is None)
-        return min((max(began, self._probed_at) + late_s for _, began, late_s, _ in unanswered), default=math.inf)
+        """Returns when the next unanswered call becomes late, or infinity if there is none.
+
+        A call's time counts from its start or from the last probe, whichever is later.
+        """
+        next_probe_at = math.inf
+        for question, (_, began_at, late_s, _) in self._open_calls.items():
+            if question.outcome is None:
+                late_at = max(began_at, self._probed_at) + late_s
+                next_probe_at = min(next_probe_at, late_at)
+        return next_probe_at
 
     def _report_late(self) -> None:
+        """Tells the channel that an answer is overdue, so that it probes the node."""
         self._probed_at = time.monotonic()
         if not self._is_abandoned and not self._session.is_idle():
             self.on_late(self)
 
-    def _expire(self, deadline: float) -> None:
-        if not self.transport.is_detached and any(times[0] == deadline for times in self._open.values()):
+    def _close_if_overdue(self, deadline: float) -> None:
+        """Closes the connection if the call with this deadline is still open.
+
+        Otherwise checks the others.
+        """
+        open_deadlines = (call_deadline for call_deadline, _, _, _ in self._open_calls.values())
+        if not self.transport.is_detached and deadline in open_deadlines:
             self.transport.close(NO_ANSWER, Silence)
         else:
             self._check_deadlines()
 
-    def _lost(self, cause: Exception) -> NaradError:
+    def _handle_failure(self, cause: Exception) -> NaradError:
+        """Returns the error for an unanswered call, and ends the connection if it is broken."""
         if isinstance(cause, _Abandoned):
             return NaradError("unknownOutcome", f"node {self.node_id}: {NO_ANSWER}", "try again", detail=ABANDONED)
+
         if isinstance(cause, Unimplemented):
             error = NaradError("unsupported", "the node is too old for this call", "upgrade it")
             return with_local_cause(error, LocalCause.TOO_OLD)
+
         if isinstance(cause, Goodbye):
             self.retire()
             return NaradError("shuttingDown", "this node is shutting down", "use another node")
+
         self.transport.close(CLOSED)
         self.close()
+
         message = f"the answer of a node was lost: {error_text(cause) or CLOSED}"
         error = NaradError("unknownOutcome", message, "look at the state before you try again")
-        return with_local_cause(error, LocalCause.SILENT) if isinstance(cause, Silence) else error
+        if isinstance(cause, Silence):
+            return with_local_cause(error, LocalCause.SILENT)
+        return error
 
 
 def _has_error(answer: Any) -> bool:
+    """Returns whether the answer carries an error."""
     try:
         return bool(answer._has("error"))
     except (capnp.KjException, AttributeError):  # `info` has no such field
         return False
+
+
+def _wake(waiter: asyncio.Future[None]) -> None:
+    """Completes the future, unless it is done or cancelled already."""
+    if not waiter.done():
+        waiter.set_result(None)

@@ -1,7 +1,8 @@
-"""The members that a client has learned, and whether the node behind an address belongs to its cluster.
+"""The nodes that a client knows of, and whether the node at an address belongs to its cluster.
 
-Behind a tunnel, or after a node has left, a member's address can lead to another cluster with the same names of nodes
-and topics. So its node must show the cluster's id or, in releases before 0.10.0, a member's incarnation.
+Behind a tunnel, or after a node has left, a member's address can lead to another cluster with the
+same names of nodes and topics. So the node there must show the cluster's id or, in releases before
+0.10.0, the incarnation of a known member.
 """
 
 from __future__ import annotations
@@ -16,22 +17,36 @@ from .._views import enumerant
 Address = tuple[str, int]
 
 _DEFAULT_PORT = 7420
-#: More than a cluster has.
+_ADDRESS = re.compile(
+    r"(?:\[(?P<ipv6>[\w:.%]+)\]"
+    r"|(?P<name>(?:[\w-]{1,63}\.)*[\w-]{1,63}\.?))"
+    r"(?::(?P<port>\d{1,5}))?"
+)
+#: The most members that are remembered. No cluster has as many.
 _MEMBERS_MAX = 256
 
 
 def parse_address(server: str) -> Address:
-    found = re.fullmatch(r"(?:\[([\w:.%]+)\]|((?:[\w-]{1,63}\.)*[\w-]{1,63}\.?))(?::(\d{1,5}))?", server.strip())
-    if not found or not 0 < (port := int(found[3] or _DEFAULT_PORT)) < 1 << 16:
-        raise ValueError(f"{server!r} is not HOST:PORT")
-    return found[1] or found[2], port
+    """Splits "host:port" or "[ipv6]:port" into host and port. The port may be left out."""
+    found = _ADDRESS.fullmatch(server.strip())
+    if found:
+        host = found["ipv6"] or found["name"]
+        port = int(found["port"] or _DEFAULT_PORT)
+        if 0 < port < 1 << 16:
+            return host, port
+
+    raise ValueError(f"{server!r} is not HOST:PORT")
 
 
 def format_address(address: Address) -> str:
-    return f"{address[0]}:{address[1]}"
+    """Returns the address as "host:port"."""
+    host, port = address
+    return f"{host}:{port}"
 
 
 class KnownNode(NamedTuple):
+    """A member of the cluster, as a node has listed it."""
+
     id: str
     addr: str
     incarnation: int
@@ -39,89 +54,155 @@ class KnownNode(NamedTuple):
 
 
 def read_members(members: Any) -> list[KnownNode]:
-    return [
-        KnownNode(member.id, member.addr, member.incarnation, enumerant(member.status) == "dead") for member in members
-    ]
+    """Converts the schema's list of members."""
+    nodes = []
+    for member in members:
+        is_dead = enumerant(member.status) == "dead"
+        nodes.append(KnownNode(member.id, member.addr, member.incarnation, is_dead))
+    return nodes
 
 
 class KnownNodes:
-    """The lines of several threads share it, so its tables are replaced, and never grow in place."""
+    """The seed addresses that the user has named, and the members that nodes have listed.
 
-    def __init__(self, given: list[Address]) -> None:
-        #: The user's addresses, each with the node that has answered there last.
-        self._given: dict[Address, str | None] = dict.fromkeys(given)
+    The channels of several threads share it. So its tables are replaced, and never grow in place.
+    """
+
+    def __init__(self, seeds: list[Address]) -> None:
+        #: The addresses that the user has named, each with the node that last answered there.
+        self._seeds: dict[Address, str | None] = dict.fromkeys(seeds)
+        #: The address and the incarnation of each member, by its id.
         self._members: dict[str, tuple[Address, int]] = {}
-        #: The members are all there are, and not only the owners of some topics.
-        self._is_whole = False
-        self._cluster = 0
-        self._turn = 0
-        #: Where a call would only wait for its deadline.
+        #: Whether `_members` is the whole cluster, and not only the owners of some topics.
+        self._is_complete = False
+        self._cluster_id = 0
+        self._rotation = 0
+        #: The addresses of dead members, where a call would only wait for its deadline.
         self.dead: frozenset[Address] = frozenset()
 
     def update(self, members: list[KnownNode], is_complete: bool) -> None:
-        is_complete = is_complete and bool(members)  # a node that is joining knows nobody yet
-        known = {} if is_complete else self._members.copy()
-        dead: set[Address] = set() if is_complete else set(self.dead)
-        alive: set[Address] = set()
+        """Adds these members, or replaces all members if the list `is_complete`."""
+        if not members:  # a node that is joining knows nobody yet
+            is_complete = False
 
+        known: dict[str, tuple[Address, int]] = {}
+        dead: set[Address] = set()
+        if not is_complete:
+            known = self._members.copy()
+            dead = set(self.dead)
+
+        alive: set[Address] = set()
         for member in members:
-            if member.id in known or len(known) < _MEMBERS_MAX:
-                with contextlib.suppress(ValueError):  # after a restore a member has no address
-                    address = parse_address(member.addr)
-                    known[member.id] = address, member.incarnation
-                    (dead if member.is_dead else alive).add(address)
+            if member.id not in known and len(known) >= _MEMBERS_MAX:
+                continue
+
+            with contextlib.suppress(ValueError):  # after a restore a member has no address
+                address = parse_address(member.addr)
+                known[member.id] = address, member.incarnation
+                if member.is_dead:
+                    dead.add(address)
+                else:
+                    alive.add(address)
 
         self._members = known
-        self._is_whole |= is_complete
+        self._is_complete |= is_complete
         self.dead = frozenset(dead - alive)
 
     def is_seed(self, address: Address) -> bool:
-        return address in self._given
+        """Returns whether the user has named this address."""
+        return address in self._seeds
 
     def has_several_nodes(self) -> bool:
-        return len(self._members) > 1 or len({node_id or address for address, node_id in self._given.items()}) > 1
+        """Returns whether there may be more than one node to choose from."""
+        if len(self._members) > 1:
+            return True
+
+        # A seed that has never answered counts as a node of its own.
+        seed_nodes = {node_id or address for address, node_id in self._seeds.items()}
+        return len(seed_nodes) > 1
 
     def is_single_node(self) -> bool:
-        """False until the members are known."""
-        return self._is_whole and len(self._members) == 1
+        """Returns whether the cluster has exactly one member.
+
+        It is False until the members are known.
+        """
+        return self._is_complete and len(self._members) == 1
 
     def ids(self) -> list[str]:
+        """Returns the ids of the known members."""
         return list(self._members)
 
     def address_of(self, node_id: str) -> Address | None:
+        """Returns the address that a member advertises, or None if it is not known."""
         member = self._members.get(node_id)
         return member[0] if member else None
 
     def node_at(self, address: Address) -> str | None:
-        members_there = (node_id for node_id, (at, _) in self._members.items() if at == address)
-        return self._given.get(address) or next(members_there, None)
+        """Returns the id of the node that is expected at this address, or None."""
+        last_answered = self._seeds.get(address)
+        if last_answered:
+            return last_answered
 
-    def next_discovered(self, most: int, is_suspect: Callable[[Address], bool] = lambda _: False) -> list[Address]:
-        """The next few of the learned addresses, the dead and the suspect ones last."""
-        learned = [address for address, _ in self._members.values() if address not in self._given]
-        at = self._turn % (len(learned) or 1)
-        self._turn += most
-        return sorted(learned[at:] + learned[:at], key=lambda address: (is_suspect(address), address in self.dead))[
-            :most
-        ]
+        for node_id, (member_address, _) in self._members.items():
+            if member_address == address:
+                return node_id
+        return None
 
-    def try_register(self, address: Address, node_id: str, incarnation: int, cluster: int) -> bool:
-        """Whether the node that has answered there may be used. `cluster` is what it has told, or 0."""
-        if cluster and self._cluster:
-            is_ours = cluster == self._cluster
-        else:
-            known = self._members.values()
-            is_known = any(number == incarnation for _, number in known)
-            is_ours = is_known or not any(at == address and number for at, number in known)
-        if address not in self._given:
+    def next_discovered(self, max_count: int, is_suspect: Callable[[Address], bool] = lambda _: False) -> list[Address]:
+        """Returns up to `max_count` discovered addresses, and moves on to others for the next call.
+
+        Dead members come after the living ones, and suspects last.
+        """
+        discovered = [address for address, _ in self._members.values() if address not in self._seeds]
+        start = self._rotation % max(len(discovered), 1)
+        self._rotation += max_count
+
+        rotated = discovered[start:] + discovered[:start]
+        rotated.sort(key=lambda address: (is_suspect(address), address in self.dead))
+        return rotated[:max_count]
+
+    def try_register(self, address: Address, node_id: str, incarnation: int, cluster_id: int) -> bool:
+        """Records the node that has answered at `address`. Returns False if it must not be used.
+
+        `cluster_id` is the id that the node has reported, or 0. A node of another cluster is
+        refused at a discovered address. At a seed it is accepted and the old members are forgotten,
+        since the user's address says which cluster is meant. The exception is a seed whose node has
+        left our cluster.
+        """
+        is_ours = self._is_of_our_cluster(address, incarnation, cluster_id)
+        if address not in self._seeds:
             return is_ours
-        # The user's address says which cluster is meant, unless its node has left that cluster.
-        has_left = self._is_whole and self._given[address] not in (None, *self._members)
-        if not is_ours and self._cluster and has_left:
-            return False
-        if cluster and self._cluster and not is_ours:
-            self._members = {}
-            self._is_whole = False
-        self._given[address] = node_id
-        self._cluster = cluster or self._cluster
+
+        if not is_ours and self._cluster_id:
+            if self._has_seed_left(address):
+                return False
+            if cluster_id:
+                self._members = {}
+                self._is_complete = False
+
+        self._seeds[address] = node_id
+        if cluster_id:
+            self._cluster_id = cluster_id
         return True
+
+    def _is_of_our_cluster(self, address: Address, incarnation: int, cluster_id: int) -> bool:
+        """Returns whether a node with this incarnation and cluster id can be one of our members.
+
+        Without cluster ids to compare, it can unless another incarnation is expected at its
+        address.
+        """
+        if cluster_id and self._cluster_id:
+            return cluster_id == self._cluster_id
+
+        is_other_expected = False
+        for member_address, member_incarnation in self._members.values():
+            if member_incarnation == incarnation:
+                return True
+            if member_address == address and member_incarnation:
+                is_other_expected = True
+        return not is_other_expected
+
+    def _has_seed_left(self, address: Address) -> bool:
+        """Returns whether the node that last answered at this seed has left the cluster."""
+        node_id = self._seeds[address]
+        return self._is_complete and node_id is not None and node_id not in self._members

@@ -1,4 +1,4 @@
-"""Opens a socket that never blocks, and does TLS on it without an event loop, so that any thread can use it."""
+"""Opens non-blocking sockets, and does TLS in memory, so that any thread can use them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if sys.platform == "linux":
     import fcntl
     import termios
 
-#: Below the size from which an allocation maps pages of its own.
+#: The size of one read. It is below the size from which an allocation maps pages of its own.
 READ_BYTES = 120 << 10
 #: The most that a TLS record holds.
 _RECORD_BYTES = 16 << 10
@@ -26,81 +26,106 @@ CLOSED = "the connection was closed"
 
 
 class Tls:
-    """TLS in memory. There is no orderly shutdown: messages have their own lengths, so an abrupt end hides nothing."""
+    """Encrypts and decrypts the bytes of one connection in memory.
+
+    There is no orderly TLS shutdown. Messages carry their own lengths, so an abrupt end hides
+    nothing.
+    """
 
     def __init__(self, context: ssl.SSLContext) -> None:
-        self._in = ssl.MemoryBIO()
-        self._out = ssl.MemoryBIO()
-        self._tls = context.wrap_bio(self._in, self._out, server_hostname=NODE_NAME)
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
+        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=NODE_NAME)
 
-    async def shake_hands(self, connection: socket.socket) -> None:
+    async def handshake(self, sock: socket.socket) -> None:
+        """Does the TLS handshake on a connected socket."""
         loop = asyncio.get_running_loop()
         while True:
             try:
                 self._tls.do_handshake()
-                return  # the last flight leaves with the first call
+                return  # the handshake's last bytes are sent with the first call
             except ssl.SSLWantReadError:
-                await loop.sock_sendall(connection, self._out.read())
+                await loop.sock_sendall(sock, self._outgoing.read())
             except ssl.SSLError:
                 with contextlib.suppress(OSError):
-                    connection.send(self._out.read())  # the alert tells the node's log why
+                    sock.send(self._outgoing.read())  # the alert lets the node log the reason
                 raise
-            if not (data := await loop.sock_recv(connection, READ_BYTES)):
+
+            data = await loop.sock_recv(sock, READ_BYTES)
+            if not data:
                 raise ConnectionError(CLOSED)
-            self._in.write(data)
+            self._incoming.write(data)
 
     def encrypt(self, data: bytes) -> bytes:
+        """Returns the TLS records to send for `data`."""
         self._tls.write(data)
-        return self._out.read()
+        return self._outgoing.read()
 
     def decrypt(self, data: bytes) -> tuple[bytes, str | None]:
-        """The clear text, and why the stream ends after it, if it does."""
-        self._in.write(data)
+        """Returns the clear text of `data`, and the reason if the stream ends after it."""
+        self._incoming.write(data)
         pieces = []
-        end = None
+        end_reason = None
+
         try:
-            while self._in.pending and not end:
-                pieces.append(self._tls.read(_RECORD_BYTES))
-                end = None if pieces[-1] else CLOSED
-        except ssl.SSLWantReadError:
+            while self._incoming.pending:
+                piece = self._tls.read(_RECORD_BYTES)
+                if not piece:
+                    end_reason = CLOSED
+                    break
+                pieces.append(piece)
+        except ssl.SSLWantReadError:  # the rest of a record has yet to arrive
             pass
+        except ssl.SSLZeroReturnError:
+            end_reason = CLOSED
         except ssl.SSLError as cause:
-            end = CLOSED if isinstance(cause, ssl.SSLZeroReturnError) else str(cause)
-        return b"".join(pieces), end
+            end_reason = str(cause)
+
+        return b"".join(pieces), end_reason
 
 
-def unacknowledged_bytes(connection: socket.socket) -> int:
-    """What the kernel has taken and not yet delivered, or 0 where it does not tell."""
-    if sys.platform == "linux" and (number := connection.fileno()) >= 0:
-        with contextlib.suppress(OSError):
-            return int.from_bytes(fcntl.ioctl(number, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
+def unacknowledged_bytes(sock: socket.socket) -> int:
+    """Returns the bytes in the kernel's send queue, or 0 where the kernel does not tell."""
+    if sys.platform == "linux":
+        fileno = sock.fileno()
+        if fileno >= 0:
+            with contextlib.suppress(OSError):
+                queued = fcntl.ioctl(fileno, termios.TIOCOUTQ, bytes(4))
+                return int.from_bytes(queued, sys.byteorder)
     return 0
 
 
 async def open_stream(entry: Any, context: ssl.SSLContext | None) -> tuple[socket.socket, Tls | None]:
-    """`entry` is one of `addresses_of`."""
+    """Connects a socket to one entry of `resolve_host`, with TLS if there is a `context`."""
     family, kind, protocol, _, address = entry
-    connection: socket.socket = NativeSocket(family, kind, protocol)
+    sock: socket.socket = NativeSocket(family, kind, protocol)
     try:
-        fork.withhold(connection)
-        connection.setblocking(False)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        await asyncio.get_running_loop().sock_connect(connection, address)
+        fork.withhold(sock)
+        sock.setblocking(False)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        await asyncio.get_running_loop().sock_connect(sock, address)
 
-        if tls := Tls(context) if context else None:
-            await tls.shake_hands(connection)
-        return connection, tls
+        tls = None
+        if context:
+            tls = Tls(context)
+            await tls.handshake(sock)
+        return sock, tls
     except BaseException:
-        connection.close()
+        sock.close()
         raise
 
 
-async def _look_up(host: str, port: int) -> Any:
-    """On a thread of its own: the event loop's executor may be full, made of greenlets, or ended by the exit."""
+async def _look_up_name(host: str, port: int) -> Any:
+    """Resolves a host name, on a thread of its own where one can be started.
+
+    The event loop's executor is not used, since it may be full, consist of greenlets, or have been
+    shut down by the interpreter's exit.
+    """
     getaddrinfo = native_getaddrinfo if green.patched("socket") else socket.getaddrinfo
     answer = asyncio.get_running_loop().create_future()
 
     def run() -> None:
+        """Does the lookup, and passes its entries or its exception to the event loop."""
         try:
             set_result_threadsafe(answer, getaddrinfo(host, port, type=socket.SOCK_STREAM))
         except Exception as error:
@@ -114,14 +139,15 @@ async def _look_up(host: str, port: int) -> Any:
         except RuntimeError:  # as in an exit function of Python 3.12.0
             run()
 
-    if isinstance(found := await answer, Exception):
+    found = await answer
+    if isinstance(found, Exception):
         raise found
     return found
 
 
 async def resolve_host(host: str, port: int) -> list[Any]:
-    """The entries of `getaddrinfo`."""
+    """Returns the `getaddrinfo` entries for a host name or a numeric address."""
     try:
         return list(native_getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST))
     except OSError:  # a name, not an address
-        return list(await _look_up(host, port))
+        return list(await _look_up_name(host, port))

@@ -1,8 +1,8 @@
-"""The nodes that a client steers around, and when each may be probed again.
+"""The nodes that a client avoids, and when each may be probed again.
 
-A suspicion is noted under the address where it arose, and holds for the node that has answered
-there, under all its addresses. An address that has never answered says nothing about its node:
-behind a proxy, no member's own address does.
+A suspicion is recorded under the address where it arose. It applies to the node that has answered
+there, under all addresses of that node. An address that has never answered says nothing about its
+node: behind a proxy, no member's own address ever answers.
 """
 
 from __future__ import annotations
@@ -11,12 +11,15 @@ import time
 from dataclasses import dataclass
 from typing import Literal
 
+from .._errors import NaradError
 from .known_nodes import Address
 
 Cause = Literal["silent", "unreachable", "not_serving", "disk_full", "disk_stalled"]
 
-#: By the schema's `NodeCondition`.
+#: The cause of suspicion for each unhealthy `NodeCondition` of the schema.
 CONDITIONS: dict[str, Cause] = {"notServing": "not_serving", "diskFull": "disk_full", "diskStalled": "disk_stalled"}
+#: The error codes and details with which a node says that it cannot store, and their causes.
+REFUSALS: dict[str, Cause] = {"diskFull": "disk_full", "shuttingDown": "not_serving", "disk_hangs": "disk_stalled"}
 EXPLANATIONS: dict[Cause, str] = {
     "silent": "it does not answer",
     "unreachable": "connections to it fail",
@@ -27,15 +30,23 @@ EXPLANATIONS: dict[Cause, str] = {
 
 #: The least time between two probes of a suspect, and how long an answer counts as fresh.
 PROBE_INTERVAL_S = 1.0
-#: The same where a probe is unlikely to be answered, or its answer would not show the trouble.
+#: The interval where a probe is unlikely to be answered, or its answer would not show the trouble.
 SLOW_PROBE_INTERVAL_S = 10.0
-#: More than a cluster has. Beyond it the table starts anew, which forgets former members.
+#: More addresses than a cluster has. Beyond this the tables are cleared, which forgets former
+#: members.
 _ADDRESSES_MAX = 1_024
+
+
+def should_try_other_node(error: NaradError) -> bool:
+    """Returns whether another node may succeed where one has answered with this error."""
+    return error.code in REFUSALS or error.detail in REFUSALS or error.code == "internal"
 
 
 @dataclass
 class Suspicion:
-    #: None: only the address is suspect.
+    """Why an address or a node is avoided."""
+
+    #: None if only the address is suspect, and no node.
     node_id: str | None
     cause: Cause
     is_logged: bool = False
@@ -43,31 +54,41 @@ class Suspicion:
 
 @dataclass
 class Contact:
-    """What has happened at an address. The times are of the monotonic clock."""
+    """The latest exchanges with one address. The times are of the monotonic clock."""
 
-    #: Who has answered there last, and when.
+    #: The node that last answered there, and when.
     node_id: str | None = None
     answered_at: float = float("-inf")
-    #: The beginning of the oldest dial or probe since then.
+    #: When the oldest dial or probe began that is still unanswered.
     asked_at: float = float("-inf")
     next_probe_at: float = float("-inf")
 
 
 class Suspects:
-    """A client's event loops share it, and forks inherit it. So it holds no task or lock."""
+    """The table of suspect addresses and nodes.
+
+    A client's event loops share it, and forked children inherit it. So it holds no task or lock.
+    """
 
     def __init__(self) -> None:
-        #: It is replaced, and never changes its size in place.
+        #: Readers may iterate over this on any thread, so it is replaced and never resized in
+        #: place.
         self.by_address: dict[Address, Suspicion] = {}
         self._contacts: dict[Address, Contact] = {}
 
     def contact(self, address: Address) -> Contact:
+        """Returns the contact for this address, and creates it if there is none."""
         if len(self._contacts) > _ADDRESSES_MAX:
             self._contacts = {}
             self.by_address = {}
-        return self._contacts.get(address) or self._contacts.setdefault(address, Contact())
+
+        contact = self._contacts.get(address)
+        if contact is None:
+            contact = self._contacts.setdefault(address, Contact())
+        return contact
 
     def for_node(self, node_id: str | None) -> Suspicion | None:
+        """Returns the suspicion against this node, under any of its addresses, or None."""
         if node_id is not None:
             for suspicion in self.by_address.values():
                 if suspicion.node_id == node_id:
@@ -75,11 +96,15 @@ class Suspects:
         return None
 
     def for_address(self, address: Address, node_id: str | None) -> Suspicion | None:
-        """What speaks against this address, or against the node that is expected there."""
+        """Returns the suspicion against this address or the node expected there, or None."""
         return self.by_address.get(address) or self.for_node(node_id)
 
     def add(self, address: Address, node_id: str | None, cause: Cause, probe_in_s: float = 0.0) -> None:
-        # A change of the cause begins no new episode.
+        """Makes a suspect of the address and its node.
+
+        The next probe comes in `probe_in_s` at the earliest.
+        """
+        # An existing suspicion is reused, so that a change of its cause is not logged again.
         suspicion = self.for_address(address, node_id) or Suspicion(node_id, cause)
         suspicion.node_id = node_id
         suspicion.cause = cause
@@ -89,7 +114,10 @@ class Suspects:
         contact.next_probe_at = max(contact.next_probe_at, time.monotonic() + probe_in_s)
 
     def note_request(self, address: Address) -> float:
-        """A dial or probe begins. Returns since when the address owes an answer."""
+        """Records that a dial or probe begins.
+
+        Returns since when the address has owed an answer.
+        """
         contact = self.contact(address)
         now = time.monotonic()
         if now - contact.asked_at > SLOW_PROBE_INTERVAL_S:  # an older one may have been cancelled
@@ -97,13 +125,19 @@ class Suspects:
         return contact.asked_at
 
     def note_answer(self, address: Address, node_id: str, condition: str) -> None:
-        """A node has answered a greeting or a probe. Nothing else ends a suspicion."""
-        now = time.monotonic()
-        self._contacts[address] = Contact(node_id, answered_at=now)
+        """Records a node's answer to a handshake or a probe, and the condition that it reports.
 
-        if cause := CONDITIONS.get(condition):
+        A healthy condition ends the suspicions against the address and the node. Nothing else ends
+        a suspicion.
+        """
+        self._contacts[address] = Contact(node_id, answered_at=time.monotonic())
+
+        cause = CONDITIONS.get(condition)
+        if cause:
             self.add(address, node_id, cause, PROBE_INTERVAL_S)
         elif self.for_address(address, node_id):
             self.by_address = {
-                at: one for at, one in self.by_address.items() if at != address and one.node_id != node_id
+                other: suspicion
+                for other, suspicion in self.by_address.items()
+                if other != address and suspicion.node_id != node_id
             }

@@ -1,4 +1,8 @@
-"""Moves the bytes between a socket and its session: on the event loop, or on a thread that has borrowed it."""
+"""Moves bytes between a socket and its RPC session.
+
+Normally the event loop reads and writes the socket. A blocking client can *detach* the transport
+from the event loop, so that a caller runs its call *inline*, on its own thread.
+"""
 
 from __future__ import annotations
 
@@ -13,107 +17,156 @@ from .._protocol.session import Failure, Question, Session
 from .stream import CLOSED, READ_BYTES, Tls, unacknowledged_bytes
 from .waiting import spawn
 
-#: How long a borrower waits for an answer before it leaves its call to the event loop. Other callers wait meanwhile,
-#: and beside a longer wait the change of threads hardly counts.
+#: How long an inline call waits for its answer before it moves to the event loop. Other callers are
+#: held up meanwhile, and after a longer wait the switch of threads costs little in comparison.
 INLINE_WAIT_S = 0.01
-#: Reads for one turn of the event loop, so that a large answer takes few turns and a flood stalls no other task.
+#: The most reads in one iteration of the event loop. A large answer then takes few iterations, and
+#: a flood of bytes stalls no other task.
 _READS_MAX = 16
-#: A backlog is written in such pieces, so that its progress shows.
+#: The write buffer is sent in pieces of this size, so that its progress can be seen.
 _PIECE_BYTES = 128 << 10
-#: Less than this in the kernel's queue is no upload. A paused node's kernel takes small calls too.
+#: The kernel's send queue must hold more than this to count as an upload. Small calls leave the
+#: queue even if the node is paused, since its kernel still takes them.
 _UPLOAD_MIN_BYTES = 4 << 10
 
 
 class Transport:
-    """While it is lent, the event loop leaves it alone, and its methods leave the event loop alone."""
+    """A socket, its TLS state and the RPC session that runs over it.
 
-    def __init__(self, connection: socket.socket, tls: Tls | None) -> None:
+    While it is detached, the event loop does not touch it, and its methods do not touch the event
+    loop.
+    """
+
+    def __init__(self, sock: socket.socket, tls: Tls | None) -> None:
         self.session = Session()
         self.loop = asyncio.get_running_loop()
         self.is_detached = False
-        #: How often bytes have come.
+        #: How many times bytes have arrived.
         self.read_count = 0
         self._upload_steps = 0
         self._queued_bytes = 0
-        self._socket = connection
-        self._number = connection.fileno()
+        self._socket = sock
+        self._fileno = sock.fileno()
         self._tls = tls
         self._is_closed = False
-        #: What the socket has not taken yet. The callers wait for their answers, which bounds it.
+        #: The bytes that the socket has not taken yet. Callers wait for their answers, which bounds
+        #: the size.
         self._write_buffer: list[bytes] = []
-        self._writing: asyncio.Task[None] | None = None
+        self._write_task: asyncio.Task[None] | None = None
         self._poll = native_poll() if native_poll else None
         if self._poll:
-            self._poll.register(self._number, POLLIN)
+            self._poll.register(self._fileno, POLLIN)
         try:
-            self.loop.add_reader(self._number, self.read)
+            self.loop.add_reader(self._fileno, self.read)
             self._has_reader = True
         except NotImplementedError:  # the default event loop of Windows
             self._has_reader = False
-        self._living = spawn(self._live())
+        self._lifetime_task = spawn(self._run_until_closed())
         self.on_close(self.close)
 
-    async def _live(self) -> None:
-        """`asyncio.run` cancels this at its end, which closes the socket."""
+    async def _run_until_closed(self) -> None:
+        """Runs for as long as the transport is open, and reads if the event loop has no readers.
+
+        `asyncio.run` cancels this task when it ends, and that closes the socket.
+        """
         if self._has_reader:
             await self.loop.create_future()
         with contextlib.suppress(OSError):
             while not self._is_closed:
-                self._received(await self.loop.sock_recv(self._socket, READ_BYTES))
+                self._handle_data(await self.loop.sock_recv(self._socket, READ_BYTES))
 
-    def close(self, why: str | None = None, kind: type[Failure] = Failure) -> None:
-        """Without `why` nothing has failed, so the node is told that what is still leased here was never read."""
+    def close(self, reason: str | None = None, failure_type: type[Failure] = Failure) -> None:
+        """Closes the socket, and fails the unanswered calls with `failure_type(reason)`.
+
+        Without a reason this is an orderly close. The node is then told that no caller has read the
+        records of unconfirmed polls, so that their deliveries do not count.
+        """
         if self._is_closed:
             return
         self._is_closed = True
 
-        if why is None and not self._write_buffer and not self._writing and (farewell := self.session.farewell()):
-            with contextlib.suppress(OSError):  # the node then sees a lost connection
-                self._socket.send(self._tls.encrypt(farewell) if self._tls else farewell)
+        if reason is None and not self._write_buffer and not self._write_task:
+            self._send_farewell()
 
         with contextlib.suppress(RuntimeError):  # the event loop is closed
-            if self.is_detached:
-                self.loop.call_soon_threadsafe(self._living.cancel)
-            else:
-                if self._has_reader:
-                    self.loop.remove_reader(self._number)
-                if self._writing:
-                    if self._has_reader:
-                        self.loop.remove_writer(self._number)  # the number may be another socket's by the next turn
-                    self._writing.cancel()
-                self._living.cancel()
+            self._stop_tasks()
+
         self._socket.close()
-        self.session.end(kind(why or CLOSED))
+        self.session.end(failure_type(reason or CLOSED))
+
+    def _send_farewell(self) -> None:
+        """Sends the session's last message, if it has one and the socket takes it."""
+        farewell = self.session.farewell()
+        if not farewell:
+            return
+
+        with contextlib.suppress(OSError):  # the node then sees a lost connection
+            if self._tls:
+                farewell = self._tls.encrypt(farewell)
+            self._socket.send(farewell)
+
+    def _stop_tasks(self) -> None:
+        """Removes the socket from the event loop, and cancels the transport's tasks."""
+        if self.is_detached:
+            self.loop.call_soon_threadsafe(self._lifetime_task.cancel)
+            return
+
+        if self._has_reader:
+            self.loop.remove_reader(self._fileno)
+        if self._write_task:
+            # The writer is removed at once: by the event loop's next iteration, the descriptor may
+            # belong to another socket.
+            if self._has_reader:
+                self.loop.remove_writer(self._fileno)
+            self._write_task.cancel()
+        self._lifetime_task.cancel()
 
     def on_close(self, callback: Callable[[], object]) -> None:
-        """The event loop calls it soon after the end."""
-        self._living.add_done_callback(lambda _: callback())
+        """Has the event loop call `callback` soon after the transport has closed."""
+        self._lifetime_task.add_done_callback(lambda _: callback())
 
     def can_detach(self) -> bool:
-        return self._poll is not None and self._writing is None and self.session.is_idle()
+        """Returns whether nothing is being written and no answer is awaited.
+
+        It is always False on a platform without `select.poll`, which an inline call waits with.
+        """
+        return self._poll is not None and self._write_task is None and self.session.is_idle()
 
     def detach(self) -> None:
+        """Takes the socket away from the event loop, so that a caller's thread can use it."""
         if not self._is_closed:
-            self.loop.remove_reader(self._number)
+            self.loop.remove_reader(self._fileno)
         self.is_detached = True
 
     def attach(self) -> None:
+        """Gives the socket back to the event loop, which then sends what is still buffered."""
         self.is_detached = False
         if not self._is_closed:
-            self.loop.add_reader(self._number, self.read)
-            self._write_later()
+            self.loop.add_reader(self._fileno, self.read)
+            self._start_draining()
 
     def wait_inline(self, question: Question) -> None:
-        """Blocks the borrower until the answer has come, or `BORROWED_WAIT_S` is over."""
+        """Reads on the caller's thread until `question` is answered, for `INLINE_WAIT_S` at most.
+
+        It does not wait while bytes are unwritten, since only the event loop can send those.
+        """
         assert self._poll
         left_s = INLINE_WAIT_S
-        end = time.monotonic() + left_s
-        while question.outcome is None and not self._write_buffer and left_s > 0 and self._poll.poll(left_s * 1000):
+        deadline = time.monotonic() + left_s
+
+        while question.outcome is None and not self._write_buffer and left_s > 0:
+            is_readable = self._poll.poll(left_s * 1000)
+            if not is_readable:
+                return
             self.read()
-            left_s = end - time.monotonic()
+            left_s = deadline - time.monotonic()
 
     def sample_activity(self) -> int:
-        """A count that grows when bytes come, or an upload gets on. A probe waits behind that."""
+        """Returns a counter that grows when bytes arrive or an upload makes progress.
+
+        Progress is measured since the previous sample. It counts as a sign of life because a probe
+        has to wait behind the upload.
+        """
         queued_bytes = unacknowledged_bytes(self._socket)
         if self._queued_bytes > max(queued_bytes, _UPLOAD_MIN_BYTES):
             self._upload_steps += 1
@@ -121,10 +174,11 @@ class Transport:
         return self.read_count + self._upload_steps
 
     def has_unwritten(self) -> bool:
+        """Returns whether bytes are waiting for the socket to take them."""
         return bool(self._write_buffer)
 
     def read(self) -> None:
-        """Takes what has come, without waiting."""
+        """Passes the bytes that have arrived to the session, without waiting for more."""
         for _ in range(_READS_MAX):
             if self._is_closed or not self._has_reader:
                 return
@@ -133,68 +187,94 @@ class Transport:
             except BlockingIOError:
                 return
             except OSError as cause:
-                return self.close(_of_socket(cause))
-            self._received(data)
+                self.close(_socket_error_text(cause))
+                return
+            self._handle_data(data)
             if len(data) < READ_BYTES:
                 return
 
-    def _received(self, data: bytes) -> None:
+    def _handle_data(self, data: bytes) -> None:
+        """Decrypts received bytes and feeds them to the session.
+
+        Empty data is the end of the stream.
+        """
         self.read_count += 1
-        end = None if data else CLOSED
-        if data and self._tls:
-            data, end = self._tls.decrypt(data)
+
+        end_reason = None
+        if not data:
+            end_reason = CLOSED
+        elif self._tls:
+            data, end_reason = self._tls.decrypt(data)
+
         self.session.receive(data)
-        if end or self.session.ended:
-            self.close(end or CLOSED)
+        if end_reason or self.session.ended:
+            self.close(end_reason or CLOSED)
         else:
             self.flush()
 
     def flush(self) -> None:
+        """Writes the messages that the session has queued."""
         if data := self.session.take_unsent():
             self.write(data)
 
     def write(self, data: bytes) -> None:
-        """Sends whole messages."""
+        """Sends `data`, which must be whole messages. What the socket does not take is buffered."""
         if self._is_closed:
             return
+
+        sent_bytes = 0
         try:
-            data = self._tls.encrypt(data) if self._tls else data
-            sent_bytes = 0 if self._write_buffer or self._writing else self._socket.send(data)
+            if self._tls:
+                data = self._tls.encrypt(data)
+            if not self._write_buffer and not self._write_task:  # earlier bytes go first
+                sent_bytes = self._socket.send(data)
         except BlockingIOError:
-            sent_bytes = 0
+            pass
         except OSError as cause:
-            return self._break(_of_socket(cause))
+            self._close_after_write_error(_socket_error_text(cause))
+            return
+
         if sent_bytes < len(data):
             self._write_buffer.append(data[sent_bytes:])
-            self._write_later()
+            self._start_draining()
 
-    def _write_later(self) -> None:
-        if self._write_buffer and not self._writing and not self.is_detached:
-            self._writing = spawn(self._drain_write_buffer(), self.loop)
+    def _start_draining(self) -> None:
+        """Starts the task that sends the write buffer, if one is needed and may run."""
+        if self._write_buffer and not self._write_task and not self.is_detached:
+            self._write_task = spawn(self._drain_write_buffer(), self.loop)
 
     async def _drain_write_buffer(self) -> None:
+        """Sends the write buffer in pieces, and closes the transport if that fails."""
         try:
             while self._write_buffer:
                 data = memoryview(b"".join(self._write_buffer))
                 self._write_buffer = []
-                for at in range(0, len(data), _PIECE_BYTES):
-                    await self.loop.sock_sendall(self._socket, data[at : at + _PIECE_BYTES])
+                for start in range(0, len(data), _PIECE_BYTES):
+                    await self.loop.sock_sendall(self._socket, data[start : start + _PIECE_BYTES])
                     self._upload_steps += 1
         except OSError as cause:
-            self._break(str(cause))
-        except asyncio.CancelledError:  # a part of a message may have left
+            self._close_after_write_error(str(cause))
+        except asyncio.CancelledError:  # half a message may have been sent
             self.close()
             raise
         finally:
-            self._writing = None
+            self._write_task = None
 
-    def _break(self, why: str) -> None:
-        """A goodbye or a TLS alert may have come before the write failed, and says more."""
+    def _close_after_write_error(self, reason: str) -> None:
+        """Reads what has arrived, and then closes the transport.
+
+        The node may have sent a goodbye or a TLS alert before the write failed, and that explains
+        the failure better.
+        """
         self.read()
-        self.close(why)
+        self.close(reason)
 
 
-def _of_socket(cause: OSError) -> str:
-    if cause.errno is None:  # a signal handler has raised it, as a `TimeoutError`
+def _socket_error_text(cause: OSError) -> str:
+    """Returns the text of a socket's error, and raises any other `OSError` again.
+
+    An error without an errno comes from the program's signal handler, as a `TimeoutError` can.
+    """
+    if cause.errno is None:
         raise cause
     return str(cause)

@@ -1,4 +1,4 @@
-"""Ways to wait that all layers share."""
+"""Helpers for tasks, futures and timeouts that all layers share."""
 
 from __future__ import annotations
 
@@ -14,34 +14,38 @@ NO_ANSWER = "no answer in time"
 
 
 async def switch_to_event_loop() -> None:
-    """Comes before any use of the event loop by a call that may have begun on a borrower's thread."""
+    """Moves an inline call from its caller's thread to the event loop, by suspending it once.
+
+    A call that may have begun inline must await this before it uses the event loop in any way.
+    """
     await asyncio.sleep(0)
 
 
 def spawn(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop | None = None) -> asyncio.Task[T]:
-    """Makes a task that begins in a later turn, also on an event loop with eager tasks.
+    """Creates a task that begins later, even on an event loop with eager tasks.
 
-    Every task of the package is made here, since its maker notes it down before it may run.
+    Every task of the package is created here, since its creator has to record it before it may run.
     """
     loop = loop or asyncio.get_running_loop()
     if loop.get_task_factory() is None:
         return loop.create_task(work)
 
     async def begin_later() -> T:
-        if not is_made:
+        """Awaits `work`, but first yields once if the task was started eagerly."""
+        if not is_created:
             await asyncio.sleep(0)
         return await work
 
-    is_made = False
+    is_created = False
     task = loop.create_task(begin_later())
-    is_made = True
+    is_created = True
 
     task.add_done_callback(lambda _: work.close())  # it may have been cancelled before it began
     return task
 
 
 def set_result_threadsafe(future: asyncio.Future[T], result: T) -> None:
-    """Sets a result from another thread, unless the future is cancelled or its event loop is closed."""
+    """Sets a future's result from any thread, unless it is cancelled or its loop is closed."""
 
     def set_result() -> None:
         if not future.done():
@@ -52,10 +56,14 @@ def set_result_threadsafe(future: asyncio.Future[T], result: T) -> None:
 
 
 async def with_timeout(seconds: float, work: Awaitable[T]) -> T:
-    """`asyncio.wait_for`, which before Python 3.12 can swallow a cancellation."""
+    """Awaits `work`, and raises `asyncio.TimeoutError` if that takes longer than `seconds`.
+
+    It replaces `asyncio.wait_for`, which before Python 3.12 can swallow a cancellation.
+    """
     if sys.version_info >= (3, 11, 3):
         async with asyncio.timeout(seconds):  # saves a task for each call
             return await work
+
     task = asyncio.ensure_future(work)
     try:
         await asyncio.wait([task], timeout=seconds)
@@ -64,4 +72,10 @@ async def with_timeout(seconds: float, work: Awaitable[T]) -> T:
         return task.result()
     finally:
         task.cancel()
-        del task, work  # the task holds its exception, and that this frame
+        # This breaks a cycle: the task holds its exception, whose traceback holds this frame.
+        del task, work
+
+
+def is_running(task: asyncio.Task[Any] | None) -> bool:
+    """Returns whether there is a task, and it has not ended."""
+    return task is not None and not task.done()

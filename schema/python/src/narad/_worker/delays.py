@@ -1,4 +1,4 @@
-"""How long a failed job waits: in the worker, and then for its retry."""
+"""How long a failed job waits: in the worker, in case a stop is coming, and then for its retry."""
 
 from __future__ import annotations
 
@@ -6,27 +6,39 @@ from .._numbers import LEASE_MAX_MS
 from .._records import Delivery
 from .handlers import is_from_killed_child
 
-#: The first delay of a failed record, where neither the caller nor the topic names one.
+#: The first retry delay of a failed record, if neither the caller nor the topic names one.
 _RETRY_DELAY_MS = 1_000
-#: That delay grows to about four minutes.
+#: How often that delay doubles, which takes it to about four minutes.
 _DOUBLINGS_MAX = 8
 #: The shortest delay that a nack can name, since 0 asks for the topic's backoff.
 AT_ONCE_MS = 1
-#: How long a failure waits for a stop that may have caused it, since a service manager's signal can reach a handler's
-#: child first. That is taken off its delay. The wait is shorter before the topic's backoff, which it prolongs, and
-#: longer where a dead letter would follow, or a child has died of such a signal.
-_DOUBT_MS = 500
-_DOUBT_BACKOFF_MS = 100
+#: How long a failure waits for a stop that may have caused it. A service manager's signal can reach
+#: a handler's child process before it reaches the worker. The wait is taken off the retry delay.
+_STOP_WAIT_MS = 500
+#: The wait if the topic's backoff follows. It is shorter, since it cannot be taken off that.
+_STOP_WAIT_BACKOFF_MS = 100
+#: The wait if the failure would make a dead letter.
 STOP_WAIT_LAST_MS = 1_000
+#: The wait if a child process has died of a stop signal.
 STOP_WAIT_SIGNAL_MS = 2_000
 
 
 def backoff_delay_ms(first_ms: int | None, delivery: Delivery) -> int:
-    doublings = min(max(delivery.deliveries - 1, 0), _DOUBLINGS_MAX)
-    return min((_RETRY_DELAY_MS if first_ms is None else first_ms) << doublings, LEASE_MAX_MS)
+    """Returns the retry delay for this delivery: `first_ms`, doubled for each earlier delivery."""
+    if first_ms is None:
+        first_ms = _RETRY_DELAY_MS
+
+    earlier_deliveries = max(delivery.deliveries - 1, 0)
+    doublings = min(earlier_deliveries, _DOUBLINGS_MAX)
+    return min(first_ms << doublings, LEASE_MAX_MS)
 
 
-def stop_wait_ms(error: BaseException, delay_ms: int, *, is_last: bool, by_topic: bool) -> int:
+def stop_wait_ms(error: BaseException, delay_ms: int, *, is_last: bool, uses_topic_backoff: bool) -> int:
+    """Returns how long a failure waits to see whether a stop of the worker has caused it."""
     if is_from_killed_child(error):
         return STOP_WAIT_SIGNAL_MS
-    return STOP_WAIT_LAST_MS if is_last else _DOUBT_BACKOFF_MS if by_topic else min(delay_ms, _DOUBT_MS)
+    if is_last:
+        return STOP_WAIT_LAST_MS
+    if uses_topic_backoff:
+        return _STOP_WAIT_BACKOFF_MS
+    return min(delay_ms, _STOP_WAIT_MS)

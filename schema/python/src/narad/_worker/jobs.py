@@ -1,7 +1,7 @@
-"""A worker's jobs from their arrival until their handlers end, and the successes until their acks leave.
+"""Holds a worker's jobs until their handlers end, and successes until their acks are sent.
 
-Handlers' threads share it with the event loop, and so go from job to job by themselves. All that is
-not a plain success is left to the event loop.
+The handlers' threads share the table with the event loop, so they can go from job to job by
+themselves. Any outcome other than a plain success is left to the event loop.
 """
 
 from __future__ import annotations
@@ -16,11 +16,13 @@ from .._records import Delivery
 from .leases import LeaseKeeper, LeaseState
 from .window import PrefetchWindow
 
-#: How long a record that was fetched ahead waits for a slot, so that it is back within 50 ms.
+#: How long a prefetched record may wait for a slot, so that it is given back within 50 ms.
 _AHEAD_HOLD_S = 0.04
 
 
 class JobTable:
+    """A worker's ready, running and succeeded jobs, guarded by one lock."""
+
     def __init__(
         self,
         slots: int,
@@ -33,28 +35,38 @@ class JobTable:
         self._keepers = keepers
         self._may_start = may_start
         self._lock = native_lock()
+        #: The jobs that wait for a slot.
         self.ready: deque[Delivery] = deque()
-        #: In the order of their starts. A job that has failed stays until the event loop takes it.
+        #: The jobs in the order of their starts. One that has failed stays until the event loop
+        #: takes it.
         self.running: dict[LeaseState, Delivery] = {}
+        #: The jobs whose acks have not been sent yet.
         self.succeeded: list[Delivery] = []
-        #: The slots of failed jobs that are being settled.
+        #: The slots that failed jobs keep while they are being settled.
         self.settling_slots = 0
-        #: The only handler's thread keeps its slot, to poll for the next job by itself.
+        #: Whether the only handler's thread is keeping its slot, to poll for the next job inline.
         self.is_polling = False
 
     def free_slots(self) -> int:
+        """Returns how many more records could start at once.
+
+        It is negative if some were prefetched.
+        """
         with self._lock:
             return self.slots - len(self.running) - len(self.ready) - self.settling_slots - self.is_polling
 
     def track(self, topic: str, deliveries: list[Delivery]) -> None:
-        """From here on their leases are extended."""
+        """Sets the topic of these new deliveries, and has their leases extended from here on."""
         keeper = self._keepers[topic]
         for delivery in deliveries:
             delivery.topic = topic
             keeper.track(delivery)
 
     def add(self, deliveries: list[Delivery], free_slots: int) -> None:
-        """The first `room` have a slot. The others were fetched ahead."""
+        """Queues deliveries as ready.
+
+        The first `free_slots` have a slot, and the others were prefetched.
+        """
         start_by = time.monotonic() + _AHEAD_HOLD_S
         for delivery in deliveries[free_slots:]:
             delivery._lease_state.start_by = start_by
@@ -65,21 +77,21 @@ class JobTable:
                 self._window.note_retries()
 
     def take(self) -> Delivery | None:
-        """The next job, if it may start now."""
+        """Marks the next ready job as running and returns it. Returns None if no job may start."""
         with self._lock:
             if not self.ready:
                 return None
             delivery = self.ready[0]
             lease_state = delivery._lease_state
 
-            # A handler may have blocked the event loop, and with it the timer that gives records back.
+            was_prefetched = lease_state.start_by < math.inf
+            if was_prefetched and len(self.running) + self.settling_slots >= self.slots:
+                return None
+
+            # The deadline is checked here too, since a handler may have blocked the event loop, and
+            # with it the timer that gives records back.
             now = time.monotonic()
-            is_full = len(self.running) + self.settling_slots >= self.slots
-            if (
-                (is_full and lease_state.start_by < math.inf)
-                or now >= lease_state.start_by
-                or not self._may_start(delivery)
-            ):
+            if now >= lease_state.start_by or not self._may_start(delivery):
                 return None
 
             lease_state.began_at = now
@@ -88,11 +100,17 @@ class JobTable:
             return delivery
 
     def end(self, delivery: Delivery, has_returned: bool, may_poll: bool = False) -> bool:
-        """Whether its ack is queued. If not, the job stays until `remove`."""
+        """Records that a handler has ended. A plain success queues its ack and returns True.
+
+        Any other job stays among the running ones until `remove`. With `may_poll`, the caller keeps
+        its slot to poll inline if no job is ready.
+        """
         lease_state = delivery._lease_state
         with self._lock:
             lease_state.ended_at = time.monotonic()
-            if not has_returned or lease_state.is_gone or lease_state.was_told or lease_state.is_timed_out:
+            if not has_returned:
+                return False
+            if lease_state.is_gone or lease_state.was_told or lease_state.is_timed_out:
                 return False
 
             self._keepers[delivery.topic].release(delivery)
@@ -103,10 +121,12 @@ class JobTable:
             return True
 
     def remove(self, delivery: Delivery) -> None:
+        """Removes a job that `end` has left among the running ones."""
         with self._lock:
             del self.running[delivery._lease_state]
 
     def take_succeeded(self, is_wanted: Callable[[Delivery], bool] | None = None) -> list[Delivery]:
+        """Removes and returns the jobs with unsent acks: all, or those that `is_wanted`."""
         with self._lock:
             taken = self.succeeded
             if is_wanted is None:
@@ -117,7 +137,7 @@ class JobTable:
             return list(filter(is_wanted, taken))
 
     def take_unstartable(self) -> list[Delivery]:
-        """The records that are overdue, or may not start."""
+        """Removes and returns the ready jobs that have waited too long, or may not start."""
         now = time.monotonic()
         with self._lock:
             kept: deque[Delivery] = deque()
@@ -135,52 +155,65 @@ class JobTable:
             return taken
 
     def has_unstartable(self) -> bool:
-        """Whether `take_back` has something to do."""
+        """Returns whether the next ready job has waited too long for a slot, or may not start."""
         with self._lock:
             if not self.ready:
                 return False
-            return time.monotonic() >= self.ready[0]._lease_state.start_by or not self._may_start(self.ready[0])
+
+            delivery = self.ready[0]
+            is_overdue = time.monotonic() >= delivery._lease_state.start_by
+            return is_overdue or not self._may_start(delivery)
 
     def oldest_success_at(self) -> float:
-        """When the oldest success ended whose ack has not left."""
+        """Returns when the oldest job with an unsent ack ended, or infinity if there is none."""
         with self._lock:
             return self.succeeded[0]._lease_state.ended_at if self.succeeded else math.inf
 
     def first_start_by(self) -> float:
+        """Returns by when the next ready job has to start, or infinity if it has no deadline."""
         with self._lock:
             return self.ready[0]._lease_state.start_by if self.ready else math.inf
 
     def running_in_time(self) -> list[Delivery]:
-        """The running jobs, apart from those that are past the time limit and may never end."""
+        """Returns the running jobs, except those past the time limit, which may never end."""
         with self._lock:
             return [delivery for lease_state, delivery in self.running.items() if not lease_state.is_timed_out]
 
     def is_empty(self) -> bool:
-        """Handlers that are past the time limit or abandoned do not count, since they may never end."""
+        """Returns whether no job is ready, running or unacked, and no inline poll is open.
+
+        Handlers that are past the time limit or abandoned do not count, since they may never end.
+        """
         with self._lock:
-            is_running = any(
-                not lease_state.is_timed_out and not lease_state.is_abandoned for lease_state in self.running
-            )
-            return not (is_running or self.ready or self.succeeded or self.is_polling)
+            if self.ready or self.succeeded or self.is_polling:
+                return False
+            return all(lease_state.is_timed_out or lease_state.is_abandoned for lease_state in self.running)
 
     def are_all_overrunning(self) -> bool:
+        """Returns whether every slot is held by a handler that is past the time limit."""
         with self._lock:
             return len(self.running) >= self.slots and all(lease_state.is_timed_out for lease_state in self.running)
 
     def abandon(self) -> list[Delivery]:
-        """Marks the handlers that still run, so that their ends are ignored."""
+        """Marks the handlers that still run as abandoned, so that their ends are ignored.
+
+        Returns their jobs.
+        """
+        abandoned = []
         with self._lock:
-            left = [
-                delivery
-                for lease_state, delivery in self.running.items()
-                if not lease_state.is_timed_out and not lease_state.ended_at
-            ]
-            for delivery in left:
-                delivery._lease_state.is_abandoned = delivery._lease_state.is_gone = True
-            return left
+            for lease_state, delivery in self.running.items():
+                if not lease_state.is_timed_out and not lease_state.ended_at:
+                    lease_state.is_abandoned = True
+                    lease_state.is_gone = True
+                    abandoned.append(delivery)
+        return abandoned
 
     def time_out(self, began_before: float) -> tuple[list[Delivery], float]:
-        """Marks the handlers that have run since then. Also returns the next start among the others."""
+        """Marks the running handlers that began before `began_before` as timed out.
+
+        Returns their jobs, and when the oldest of the other handlers began. If there is no other,
+        that is the present time.
+        """
         late: list[Delivery] = []
         with self._lock:
             for lease_state, delivery in self.running.items():

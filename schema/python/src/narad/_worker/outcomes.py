@@ -1,4 +1,9 @@
-"""Settles a job that has not plainly succeeded: it has failed, is postponed or rejected, or has lost its lease."""
+"""Settles the jobs that have not plainly succeeded: failed, postponed, rejected or lost ones.
+
+A failure may be caused by the worker's own stop, as when the stop signal also kills a handler's
+child process. So a failure briefly waits for a stop. If one comes, the record is given back, and
+its delivery does not count.
+"""
 
 from __future__ import annotations
 
@@ -21,16 +26,29 @@ from .settings_cache import SettingsCache
 from .settling import NO_ANSWER, TICK_S, SettleTasks, running_task, settle
 from .stop import StopState
 
-#: How long a failure waits to hear whether the topic has a backoff: enough to find another node.
+#: How long a failure waits to hear whether the topic has a backoff. It is enough to find another
+#: node.
 _LOOKUP_S = 2.0
 
 
 def _failure_line(delivery: Delivery, error: BaseException) -> str:
-    """It says nothing of a retry or a dead letter, since the job may have been cancelled."""
+    """Returns the log message for a failed job.
+
+    It says nothing of a retry or a dead letter, since the job may have been cancelled.
+    """
     return f"failed in delivery {delivery.deliveries}: {reason_of(error)}"
 
 
+def _log_uncounted(lease_state: LeaseState, error: BaseException | None) -> None:
+    """Logs that a job goes back uncounted because of the stop, unless its lease is gone anyway."""
+    reason = "the worker was stopped" if error is None else reason_of(error)
+    if not lease_state.is_gone:
+        lease_state.log(logging.WARNING, f"goes back uncounted because of the stop: {reason}", error)
+
+
 class OutcomeSettler:
+    """Turns the way in which a handler has ended into a nack, a postpone or a reject."""
+
     def __init__(
         self,
         client: Calls,
@@ -48,40 +66,53 @@ class OutcomeSettler:
         self._stop = stop
         self._end_worker = end_worker
         self._retry_delay_ms = retry_delay_ms
-        self._has_warned_of_postpone = self._has_warned_of_delay = False
+        self._has_warned_of_postpone = False
+        self._has_warned_of_delay = False
 
     async def settle(self, delivery: Delivery, error: BaseException | None) -> None:
-        """`error` is None if the handler has returned after the loss of its lease."""
+        """Settles a job according to `error`, which its handler has raised.
+
+        `error` is None if the handler has returned after the loss of its lease.
+        """
         lease_state = delivery._lease_state
         was_cancelled = isinstance(error, asyncio.CancelledError)
-        if was_cancelled and lease_state.is_interrupted:  # the worker has caused this, so it is no failure
-            return self._keepers[delivery.topic].release(delivery)
+        # The worker has caused this, so it is no failure.
+        if was_cancelled and lease_state.is_interrupted:
+            self._keepers[delivery.topic].release(delivery)
+            return
         if was_cancelled:
-            await asyncio.sleep(0)  # `asyncio.run` cancels all tasks at once, and the worker may hear of it later
+            # `asyncio.run` cancels all tasks at once, and the worker's own task may hear of it
+            # later.
+            await asyncio.sleep(0)
 
+        delay_ms = 0
         try:
-            if isinstance(error, (Postpone, Reject)) and await self._obey(delivery, lease_state, error):
-                return
-            delay_ms = 0 if error is None else await self._failed(delivery, lease_state, error)
+            if isinstance(error, (Postpone, Reject)):
+                is_finished = await self._postpone_or_reject(delivery, lease_state, error)
+                if is_finished:
+                    return
+            if error is not None:
+                delay_ms = await self._handle_failure(delivery, lease_state, error)
         except Unread as unread:
-            shown = None if was_cancelled else error
-            reason = "the worker was stopped" if shown is None else reason_of(shown)
-            if not lease_state.is_gone:
-                lease_state.log(logging.WARNING, f"goes back uncounted because of the stop: {reason}", shown)
-            delay_ms = 0
+            _log_uncounted(lease_state, None if was_cancelled else error)
             error = unread
         finally:
             self._keepers[delivery.topic].release(delivery)
 
-        # An ack might succeed, for work that the handler has dropped.
+        # A handler that was told of a loss may have dropped its work. So its job is nacked even if
+        # it has returned, since an ack might still succeed.
         if lease_state.was_told and not lease_state.is_gone:
             lease_state.report_overdue()
         if not lease_state.is_gone:
             await self._nack(delivery, delay_ms, error)
         if was_cancelled:
-            lease_state.is_gone = True  # for a thread that the handler has left running
+            lease_state.is_gone = True  # this tells a thread that the handler has left running
 
     async def _nack(self, delivery: Delivery, delay_ms: int, raised: BaseException | None) -> None:
+        """Nacks the delivery, with the reason and the trace of what its handler has raised.
+
+        The delivery does not count if that shows that no handler has worked on it.
+        """
         unread = isinstance(raised, (Unread, NeverRan))
         failure = None if unread else raised
         reason = "" if failure is None else reason_of(failure)
@@ -89,49 +120,65 @@ class OutcomeSettler:
         call = self._client.nack(delivery.topic, [delivery], delay_ms, unread=unread, reason=reason, detail=failure)
         await settle([delivery], call)
 
-    async def _obey(self, delivery: Delivery, lease_state: LeaseState, wish: Postpone | Reject) -> bool:
-        """Postpones or rejects the record. False if the node refuses a reject, so that a nack has to follow."""
-        if is_from_killed_child(wish.__context__):
-            await self._doubt(STOP_WAIT_SIGNAL_MS)
+    async def _postpone_or_reject(
+        self, delivery: Delivery, lease_state: LeaseState, request: Postpone | Reject
+    ) -> bool:
+        """Postpones or rejects the record, as its handler has asked.
+
+        Returns False if the node refuses a reject, so that a nack has to follow.
+        """
+        if is_from_killed_child(request.__context__):
+            await self._wait_for_stop(STOP_WAIT_SIGNAL_MS)
         self._keepers[delivery.topic].release(delivery)
-        reason = reason_of(wish)
+        reason = reason_of(request)
 
         try:
-            if isinstance(wish, Postpone):
-                delay_ms = self._bounded(lease_state, wish.delay_ms)
+            if isinstance(request, Postpone):
+                delay_ms = self._bounded_delay_ms(lease_state, request.delay_ms)
                 delay = timedelta(milliseconds=delay_ms)
                 unsettled = await self._client.postpone(delivery.topic, [delivery], delay)
             else:
-                unsettled = await self._client.reject(delivery.topic, [delivery], reason, detail=wish)
+                unsettled = await self._client.reject(delivery.topic, [delivery], reason, detail=request)
             if unsettled:
-                raise unsettled[0][1]
+                _, refusal = unsettled[0]
+                raise refusal
         except asyncio.CancelledError:
             lease_state.mark_unsettled(NO_ANSWER)
             raise
-        except (NaradError, RuntimeError) as error:  # the latter: the client is closed
-            if isinstance(error, NaradError) and error.code not in LEASE_GONE:
-                if isinstance(wish, Postpone):
-                    if not lease_state.is_gone:
-                        await self._hold_postponed(delivery, delay_ms, error)
-                    return True
+        except (NaradError, RuntimeError) as error:  # RuntimeError: the client is closed
+            if not isinstance(error, NaradError) or error.code in LEASE_GONE:
+                lease_state.mark_unsettled(error)
+                return True
+
+            if not isinstance(request, Postpone):
                 lease_state.log(logging.ERROR, f"cannot be rejected ({reason}), so it is retried: {error}")
                 return False
-            lease_state.mark_unsettled(error)
-        else:
-            lease_state.mark_settled()
-            if isinstance(wish, Reject):
-                lease_state.log(logging.WARNING, f"is rejected, and becomes a dead letter: {reason}")
+
+            if not lease_state.is_gone:
+                await self._postpone_locally(delivery, delay_ms, error)
+            return True
+
+        lease_state.mark_settled()
+        if isinstance(request, Reject):
+            lease_state.log(logging.WARNING, f"is rejected, and becomes a dead letter: {reason}")
         return True
 
-    def _bounded(self, lease_state: LeaseState, delay_ms: int) -> int:
-        """A handler's delay, as a node takes it."""
+    def _bounded_delay_ms(self, lease_state: LeaseState, delay_ms: int) -> int:
+        """Returns a handler's delay within the bounds that a node takes.
+
+        Warns once if it is too long.
+        """
         if delay_ms > LEASE_MAX_MS and not self._has_warned_of_delay:
             self._has_warned_of_delay = True
             lease_state.log(logging.WARNING, "asks for a delay of more than 12h; such delays are shortened to 12h")
         return min(max(delay_ms, AT_ONCE_MS), LEASE_MAX_MS)
 
-    async def _hold_postponed(self, delivery: Delivery, delay_ms: int, refusal: NaradError) -> None:
-        """Keeps the lease and the slot for the delay, or until a stop. A nack with a delay would use up a delivery."""
+    async def _postpone_locally(self, delivery: Delivery, delay_ms: int, refusal: NaradError) -> None:
+        """Holds a job for its delay, or until a stop, and then gives it back uncounted.
+
+        This is for a cluster that refuses to postpone. The job keeps its lease and its slot
+        meanwhile, since a nack with a delay would use up a delivery.
+        """
         task = running_task()
         keeper = self._keepers[delivery.topic]
         if not self._has_warned_of_postpone:
@@ -141,9 +188,12 @@ class OutcomeSettler:
 
         self._settling.stop_clock(task)
         lease_state = keeper.track(delivery)
-        end = time.monotonic() + delay_ms / 1000
-        with contextlib.suppress(asyncio.CancelledError):  # by `asyncio.run`, which ends all tasks
-            while self._stop.should_continue() and not lease_state.is_gone and (left_s := end - time.monotonic()) > 0:
+        due_at = time.monotonic() + delay_ms / 1000
+        with contextlib.suppress(asyncio.CancelledError):  # `asyncio.run` cancels all tasks
+            while self._stop.should_continue() and not lease_state.is_gone:
+                left_s = due_at - time.monotonic()
+                if left_s <= 0:
+                    break
                 await asyncio.sleep(min(left_s, TICK_S))
         keeper.release(delivery)
 
@@ -151,56 +201,78 @@ class OutcomeSettler:
         if not lease_state.is_gone:
             await self._nack(delivery, 0, Unread())
 
-    async def _failed(self, delivery: Delivery, lease_state: LeaseState, error: BaseException) -> int:
-        """Logs how a handler has ended, and returns the delay for its nack. Raises `Unread` if a stop may be why."""
+    async def _handle_failure(self, delivery: Delivery, lease_state: LeaseState, error: BaseException) -> int:
+        """Logs a failure, and returns the delay for its nack, or 0 for the topic's backoff.
+
+        It ends the worker if the error calls for that. It raises `Unread` if a stop may have caused
+        the failure.
+        """
         if isinstance(error, Unread):
             return 0
         if isinstance(error, asyncio.CancelledError) and self._stop.is_cancelled:
             raise Unread
         if isinstance(error, Retry):
-            return await self._retried(delivery, lease_state, error)
+            return await self._handle_retry(delivery, lease_state, error)
 
-        ends = isinstance(error, WrongHandler) or asks_to_exit(error)
-        was_wanted = self._stop.should_continue()
-        if ends:
+        ends_worker = isinstance(error, WrongHandler) or asks_to_exit(error)
+        was_stopping = not self._stop.should_continue()
+        if ends_worker:
             self._end_worker(error)
-        if not was_wanted:
+        if was_stopping:
             raise Unread
 
         first_ms = 0 if isinstance(error, WrongHandler) else self._retry_delay_ms
         delay_ms = backoff_delay_ms(first_ms, delivery)
-        if not ends:
-            await self._look_up_backoff(delivery.topic)
-        is_last = self._is_last(delivery)
-        by_topic = first_ms is None and (is_last or self._settings_cache.known[delivery.topic].has_backoff)
-        doubt_ms = 0 if ends else stop_wait_ms(error, delay_ms, is_last=is_last, by_topic=by_topic)
-        if not ends:
-            await self._doubt(doubt_ms)
+        if not ends_worker:
+            await self._refresh_settings(delivery.topic)
+        uses_topic_backoff = first_ms is None and self._does_topic_decide(delivery)
+
+        waited_ms = 0
+        if not ends_worker:
+            is_last = self._is_last_delivery(delivery)
+            waited_ms = stop_wait_ms(error, delay_ms, is_last=is_last, uses_topic_backoff=uses_topic_backoff)
+            await self._wait_for_stop(waited_ms)
 
         lease_state.log(logging.ERROR, _failure_line(delivery, error), error)
-        return 0 if by_topic or isinstance(error, NeverRan) else max(delay_ms - doubt_ms, AT_ONCE_MS)
+        if uses_topic_backoff or isinstance(error, NeverRan):
+            return 0
+        return max(delay_ms - waited_ms, AT_ONCE_MS)
 
-    async def _retried(self, delivery: Delivery, lease_state: LeaseState, retry: Retry) -> int:
-        """The handler's wish holds in a stop, unless a dead letter would follow, or the signal is its reason."""
+    async def _handle_retry(self, delivery: Delivery, lease_state: LeaseState, retry: Retry) -> int:
+        """Logs a `Retry`, and returns the delay for its nack, or 0 for the topic's backoff.
+
+        A `Retry` is obeyed even during a stop. The exceptions are a last delivery, which would
+        become a dead letter, and a `Retry` that was raised because of a killed child. Those raise
+        `Unread` if a stop comes.
+        """
         if is_from_killed_child(retry.__context__):
-            await self._doubt(STOP_WAIT_SIGNAL_MS)
+            await self._wait_for_stop(STOP_WAIT_SIGNAL_MS)
         else:
-            await self._look_up_backoff(delivery.topic)
-            if self._is_last(delivery):
-                await self._doubt(STOP_WAIT_LAST_MS)
+            await self._refresh_settings(delivery.topic)
+            if self._is_last_delivery(delivery):
+                await self._wait_for_stop(STOP_WAIT_LAST_MS)
+
         lease_state.log(logging.INFO, _failure_line(delivery, retry))
         if retry._names_delay or retry.delay_ms:
-            return self._bounded(lease_state, retry.delay_ms)
-        by_topic = self._is_last(delivery) or self._settings_cache.known[delivery.topic].has_backoff
-        return 0 if by_topic else backoff_delay_ms(self._retry_delay_ms, delivery)
+            return self._bounded_delay_ms(lease_state, retry.delay_ms)
+        if self._does_topic_decide(delivery):
+            return 0
+        return backoff_delay_ms(self._retry_delay_ms, delivery)
 
-    def _is_last(self, delivery: Delivery) -> bool:
-        return 0 < self._settings_cache.known[delivery.topic].max_deliveries <= delivery.deliveries
+    def _is_last_delivery(self, delivery: Delivery) -> bool:
+        """Returns whether the record has used up the deliveries that its topic allows."""
+        max_deliveries = self._settings_cache.known[delivery.topic].max_deliveries
+        return 0 < max_deliveries <= delivery.deliveries
 
-    async def _doubt(self, time_ms: int) -> None:
-        """Raises `Unread` if a stop comes in this time. The job leaves its place meanwhile.
+    def _does_topic_decide(self, delivery: Delivery) -> bool:
+        """Returns whether a failure leads to the topic's own backoff, or to a dead letter."""
+        return self._is_last_delivery(delivery) or self._settings_cache.known[delivery.topic].has_backoff
 
-        After a killed child it leaves only when it is slow, or the next job would start before the signal is handled.
+    async def _wait_for_stop(self, time_ms: int) -> None:
+        """Waits up to `time_ms` for a stop of the worker, and raises `Unread` if there is one.
+
+        The job frees its slot meanwhile. After a killed child process it keeps the slot until it
+        counts as slow, or the next job would start before the signal is handled.
         """
         task = running_task()
         if time_ms and self._stop.should_continue():
@@ -213,6 +285,9 @@ class OutcomeSettler:
         if not self._stop.should_continue():
             raise Unread
 
-    async def _look_up_backoff(self, topic: str) -> None:
-        """For each failure, since the setting can change."""
+    async def _refresh_settings(self, topic: str) -> None:
+        """Looks up the topic's settings again, and waits briefly for the answer.
+
+        This happens for each failure, since the backoff can change.
+        """
         await asyncio.wait([self._settings_cache.refresh(topic)], timeout=_LOOKUP_S)

@@ -1,12 +1,14 @@
-"""How a worker leases records.
+"""Leases records for a worker.
 
-With one topic it has one poll in flight. Several it probes in order, without parking. When all are empty, it parks
-polls for one record each, and takes the first record that comes. The other polls are left to end, and their records go
-back uncounted.
+With one topic, the worker has one poll in flight. With several, it asks them in order with *short
+polls*, which do not wait for records. When all are empty, it opens long polls for one record each,
+and takes the first record that comes. The other long polls are left to end, and their records are
+given back uncounted.
 
-A handler that keeps the interpreter's lock, or blocks the event loop, would keep those records from going back. So
-every parked poll reserves a slot. With fewer free slots than topics, the later topics are probed at short intervals.
-A topic with a rate saves up less than such an interval, so while it gives the jobs, its poll is parked first.
+A handler that keeps the interpreter's lock, or blocks the event loop, would keep those records from
+being given back. So every long poll reserves a slot. With fewer free slots than topics, the later
+topics get short polls at short intervals. A topic with a rate saves up deliveries for less than
+such an interval, so while the jobs come from it, it gets the first long poll.
 """
 
 from __future__ import annotations
@@ -29,38 +31,48 @@ from .settling import Task
 from .topics import TopicPicker
 from .window import PrefetchWindow
 
-#: A parked poll keeps its slot from other topics so long.
+#: The wait of a long poll, and so how long it keeps its slot from other topics.
 _POLL_MS = 1_000
-#: With one topic that does not matter, and idle workers should cost their node little.
+#: The wait with one topic. No other topic needs the slot, and idle workers should cost their node
+#: little.
 _SINGLE_TOPIC_POLL_MS = 10_000
-#: The interval of probes at topics without a parked poll. It grows with the topics, to about 50 calls a second.
-_PROBE_MS = 200
-_PROBE_PER_TOPIC_MS = 20
-#: The code that stands for an empty answer while a partition cannot be read.
+#: How often the topics without a long poll are asked. The interval grows with the number of topics,
+#: so that there are about 50 calls a second at most.
+_SHORT_POLL_INTERVAL_MS = 200
+_SHORT_POLL_INTERVAL_PER_TOPIC_MS = 20
+#: The error code that a node gives instead of an empty answer while a partition cannot be read.
 _UNREADABLE = "closed"
-#: A probe that takes this long has waited for a silent owner.
-_SLOW_PROBE_S = 1.0
-#: How long probes then pass over slow owners, so that such waits take a tenth of the time.
-_HURRY_S = 10.0
-#: How long probes wait for a record that is going back: enough for an owner that is there.
+#: A short poll that takes this long has waited for a silent owner.
+_SLOW_POLL_S = 1.0
+#: How long short polls then pass over slow owners, so that such waits take a tenth of the time.
+_SKIP_SLOW_OWNERS_S = 10.0
+#: How long short polls wait for a record that is being given back. It is enough for a healthy
+#: owner.
 _RETURN_S = 1.0
-#: A node that ends long polls at once must not be asked in a tight loop.
+#: The pause after a long poll that has ended at once, so that its node is not asked in a tight
+#: loop.
 _PAUSE_S = 0.05
 
 
 class Receiver(Protocol):
-    """The worker, as its polls see it."""
+    """The methods of the worker that its `Poller` calls."""
 
-    def may_poll(self) -> bool: ...
+    def may_poll(self) -> bool:
+        """Returns whether the worker may lease more records."""
 
-    def admit(self, topic: str, deliveries: list[Delivery], free_slots: int) -> None: ...
+    def admit(self, topic: str, deliveries: list[Delivery], free_slots: int) -> None:
+        """Takes the records of a poll as jobs. The first `free_slots` have a slot."""
 
-    def refuse(self, topic: str, deliveries: list[Delivery]) -> list[Task]: ...
+    def refuse(self, topic: str, deliveries: list[Delivery]) -> list[Task]:
+        """Gives the records of a poll back, and returns the tasks that do it."""
 
-    def advance(self) -> None: ...
+    def advance(self) -> None:
+        """Reacts to a change, such as the end of a long poll."""
 
 
 class Poller:
+    """Polls a worker's topics, and passes the records to the worker."""
+
     def __init__(
         self,
         client: Calls,
@@ -82,63 +94,95 @@ class Poller:
         self._settings_cache = settings_cache
 
         self._latest_topic = ""
-        self._cut_off: set[str] = set()
-        self._hurry_until = dict.fromkeys(topic_picker.names, 0.0)
+        self._unavailable_topics: set[str] = set()
+        self._skip_slow_owners_until = dict.fromkeys(topic_picker.names, 0.0)
+        #: The tasks that give back the records of long polls which came too late.
         self._returning: list[Task] = []
-        self._is_idle = False
-        #: The open ones, by topic. The result is False after an error, or an empty answer that came at once.
+        #: Whether the next record that a long poll brings is taken, and not given back.
+        self._wants_record = False
+        #: The open long polls, by topic. A task's result is False after an error, or after an empty
+        #: answer that came at once.
         self.long_polls: dict[str, asyncio.Task[bool]] = {}
 
     def report_outage(self, topic: str, error: NaradError | None) -> None:
-        """Warns once when a topic can no longer be consumed, and once when it can be again."""
-        if error and topic not in self._cut_off:
-            self._cut_off.add(topic)
+        """Warns once when a topic cannot be consumed, and once when it can again.
+
+        `error` is None after a poll that has succeeded.
+        """
+        if error and topic not in self._unavailable_topics:
+            self._unavailable_topics.add(topic)
             log(logging.WARNING, "cannot consume %s, still trying: %s", topic, error)
-        elif not error and topic in self._cut_off:
-            self._cut_off.remove(topic)
+        elif not error and topic in self._unavailable_topics:
+            self._unavailable_topics.remove(topic)
             log(logging.WARNING, "%s can be consumed again", topic)
 
-    def send_acks_left_behind(self) -> None:
-        """Without a window they keep their slots, so that no job starts before the last one's ack is answered."""
+    def send_uncarried_acks(self) -> None:
+        """Sends the queued acks that the next poll will not carry.
+
+        Without prefetching, that includes the acks of other topics than the next one. They keep
+        their slots while they are under way, so that no job starts before the last one's ack is
+        answered.
+        """
         self._acks.send_separate()
-        if len(self._topic_picker.names) > 1 and not self._window.size():
-            self._acks.send_queued(but_of=self._topic_picker.plan(1)[0][0])
+
+        has_several_topics = len(self._topic_picker.names) > 1
+        if has_several_topics and not self._window.size():
+            next_topic, _ = self._topic_picker.plan(1)[0]
+            self._acks.send_queued(except_topic=next_topic)
 
     async def fetch(self, free_slots: int) -> None:
-        """Leases records for `room` slots, which are free and not reserved, and for the window."""
-        topics = self._topic_picker.names
-        if len(self._settings_cache.known) < len(topics):
-            # All come before the first poll, since a busy topic would hide a misspelt later one.
-            await self._settings_cache.look_up(topics[len(self._settings_cache.known)])
-        elif len(topics) == 1:
-            await self._poll_only(topics[0], free_slots)
-        elif not await self._probe_all(free_slots):
-            self._acks.stop_waiting()
-            await self._idle(free_slots + len(self.long_polls))
+        """Takes one step towards leasing records for `free_slots` and for the prefetch window.
 
-    async def _poll_only(self, topic: str, free_slots: int) -> None:
+        The slots must not be reserved by long polls. The first steps only look up each topic's
+        settings.
+        """
+        topics = self._topic_picker.names
+
+        # All lookups come before the first poll, since a busy topic would hide a misspelt later
+        # one.
+        looked_up = len(self._settings_cache.known)
+        if looked_up < len(topics):
+            await self._settings_cache.look_up(topics[looked_up])
+            return
+
+        if len(topics) == 1:
+            await self._poll_single_topic(topics[0], free_slots)
+            return
+
+        may_have_records = await self._poll_each_topic(free_slots)
+        if not may_have_records:
+            self._acks.stop_waiting()
+            await self._wait_for_record(free_slots + len(self.long_polls))
+
+    async def _poll_single_topic(self, topic: str, free_slots: int) -> None:
+        """Polls the only topic once: briefly if there are acks to carry, else with a long poll."""
         ahead = self._window.size()
-        if acks := self._jobs.take_succeeded():
+        acks = self._jobs.take_succeeded()
+        if acks:
             self._acks.waits_for_poll = True
             poll = self._client._ack_and_consume(topic, acks, free_slots, ahead, BRIEF_WAIT_MS, self._visibility_ms)
-            got = await self._acks.finish_poll(acks, poll)
+            deliveries = await self._acks.finish_poll(acks, poll)
         else:
             self._acks.stop_waiting()
-            got = await self._client._poll_for_worker(
+            deliveries = await self._client._poll_for_worker(
                 topic, free_slots, _SINGLE_TOPIC_POLL_MS, self._visibility_ms, TRANSIENT, ahead=ahead
             )
             self.report_outage(topic, None)
 
-        if got:
-            self._worker.admit(topic, got, free_slots)
+        if deliveries:
+            self._worker.admit(topic, deliveries, free_slots)
         else:
             self._settings_cache.note_empty(topic)
 
-    async def _probe_all(self, free_slots: int) -> bool:
-        """False if all topics are empty."""
+    async def _poll_each_topic(self, free_slots: int) -> bool:
+        """Makes a short poll at each topic in order, until one has records.
+
+        Returns False if all are empty.
+        """
         self._acks.waits_for_poll = True
-        for topic, records in self._topic_picker.plan(free_slots):
-            if self._returning:  # a probe would miss these records, so the round begins anew
+        for topic, max_records in self._topic_picker.plan(free_slots):
+            if self._returning:
+                # A poll would miss the records that are being given back, so the round starts over.
                 returning = self._returning
                 self._returning = []
                 await asyncio.wait(returning, timeout=_RETURN_S)
@@ -147,80 +191,107 @@ class Poller:
                 return True
 
             ahead = self._topic_picker.share_of(topic, self._window.size())
-            if deliveries := await self._probe(topic, records, ahead):
+            deliveries = await self._short_poll(topic, max_records, ahead)
+            if deliveries:
                 self._topic_picker.charge(topic, len(deliveries))
                 self._latest_topic = topic
                 self._acks.send_queued()
                 self._worker.admit(topic, deliveries, free_slots)
                 return True
+
             self._settings_cache.note_empty(topic)
         return False
 
-    async def _probe(self, topic: str, records: int, ahead: int) -> list[Delivery]:
-        """Asks all owners. A topic that cannot be read counts as empty, so that it does not stop the others."""
-        began_at = time.monotonic()
-        # A node waits a second for a silent owner, but only briefly in a poll that may park.
-        wait_ms = BRIEF_WAIT_MS if began_at < self._hurry_until[topic] else 0
+    async def _short_poll(self, topic: str, max_records: int, ahead: int) -> list[Delivery]:
+        """Asks all owners of a topic for records without waiting, and carries its acks.
 
-        got = None
-        if acks := self._jobs.take_succeeded(lambda delivery: delivery.topic == topic):
-            poll = self._client._ack_and_consume(topic, acks, records, ahead, wait_ms, self._visibility_ms)
-            got = await self._acks.finish_poll(acks, poll)
+        A topic that cannot be read counts as empty, so that it does not stop the others.
+        """
+        # A node waits a second for a silent owner, but only briefly in a poll that has a wait.
+        began_at = time.monotonic()
+        wait_ms = BRIEF_WAIT_MS if began_at < self._skip_slow_owners_until[topic] else 0
+
+        deliveries = None
+        acks = self._jobs.take_succeeded(lambda delivery: delivery.topic == topic)
+        if acks:
+            poll = self._client._ack_and_consume(topic, acks, max_records, ahead, wait_ms, self._visibility_ms)
+            deliveries = await self._acks.finish_poll(acks, poll)
 
         try:
-            if got is None:
+            if deliveries is None:
                 retry_codes = TRANSIENT - {_UNREADABLE}
-                got = await self._client._poll_for_worker(
-                    topic, records, wait_ms, self._visibility_ms, retry_codes, ahead=ahead
+                deliveries = await self._client._poll_for_worker(
+                    topic, max_records, wait_ms, self._visibility_ms, retry_codes, ahead=ahead
                 )
             self.report_outage(topic, None)
         except NaradError as error:
             if error.code != _UNREADABLE:
                 raise
             self.report_outage(topic, error)
-            got = []
+            deliveries = []
 
-        if time.monotonic() - began_at >= _SLOW_PROBE_S:
-            self._hurry_until[topic] = began_at + _HURRY_S
-        return got
+        if time.monotonic() - began_at >= _SLOW_POLL_S:
+            self._skip_slow_owners_until[topic] = began_at + _SKIP_SLOW_OWNERS_S
+        return deliveries
 
-    async def _idle(self, slots: int) -> None:
-        """Returns when a record has come, or the topics without a parked poll are to be probed."""
+    async def _wait_for_record(self, slots: int) -> None:
+        """Keeps up to `slots` long polls open, one for each topic.
+
+        It returns when a record has come, a poll has failed, or the topics without a long poll are
+        due for a short one.
+        """
         topics = [topic for topic, _ in self._topic_picker.plan(slots)]
-        topics.sort(key=lambda topic: not (topic == self._latest_topic and self._settings_cache.known[topic].has_rate))
-        parks_all = slots >= len(topics)
-        wait_ms = _POLL_MS if parks_all else max(_PROBE_MS, _PROBE_PER_TOPIC_MS * len(topics))
-        self._is_idle = True
+        latest = self._latest_topic
+        if latest in topics and self._settings_cache.known[latest].has_rate:
+            topics.remove(latest)
+            topics.insert(0, latest)
+
+        covers_all_topics = slots >= len(topics)
+        if covers_all_topics:
+            wait_ms = _POLL_MS
+        else:
+            wait_ms = max(_SHORT_POLL_INTERVAL_MS, _SHORT_POLL_INTERVAL_PER_TOPIC_MS * len(topics))
+
+        self._wants_record = True
         try:
-            while self._is_idle and self._worker.may_poll():
+            while self._wants_record and self._worker.may_poll():
                 for topic in topics:
                     if topic not in self.long_polls and len(self.long_polls) < slots:
                         self.long_polls[topic] = spawn(self._long_poll(topic, wait_ms))
-                ended_at, _ = await asyncio.wait(self.long_polls.values(), return_when=asyncio.FIRST_COMPLETED)
-                if not all(poll.result() for poll in ended_at):
-                    self._is_idle = False
+
+                ended, _ = await asyncio.wait(self.long_polls.values(), return_when=asyncio.FIRST_COMPLETED)
+                if not all(poll.result() for poll in ended):
+                    self._wants_record = False
                     await asyncio.sleep(_PAUSE_S)
-                self._is_idle &= parks_all
+                if not covers_all_topics:
+                    return
         finally:
-            self._is_idle = False
+            self._wants_record = False
 
     async def _long_poll(self, topic: str, wait_ms: int) -> bool:
-        """Leaves errors to the next probes: after an outage, the first topic to answer need not be the most urgent."""
+        """Waits for one record and passes it to the worker, or gives it back if it is too late.
+
+        Returns False after an error, or an empty answer that came at once. Errors are left to the
+        next short polls, since after an outage the first topic to answer need not be the most
+        urgent.
+        """
         began_at = time.monotonic()
         try:
             deliveries = await self._client._poll_for_worker(topic, 1, wait_ms, self._visibility_ms, frozenset())
-        except (NaradError, RuntimeError):  # the latter: the client is closed
+        except (NaradError, RuntimeError):  # RuntimeError: the client is closed
             return False
         finally:
             del self.long_polls[topic]
             self._worker.advance()
 
-        if deliveries and self._is_idle:
-            self._latest_topic = topic
-            self._is_idle = False
-            self._worker.admit(topic, deliveries, 1)
-        elif deliveries:
-            self._returning += self._worker.refuse(topic, deliveries)
-        else:
+        if not deliveries:
             self._settings_cache.note_empty(topic)
-        return bool(deliveries) or time.monotonic() - began_at >= _PAUSE_S
+            return time.monotonic() - began_at >= _PAUSE_S
+
+        if self._wants_record:
+            self._latest_topic = topic
+            self._wants_record = False
+            self._worker.admit(topic, deliveries, 1)
+        else:
+            self._returning += self._worker.refuse(topic, deliveries)
+        return True

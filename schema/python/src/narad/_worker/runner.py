@@ -1,4 +1,7 @@
-"""What runs a worker's handlers. Here they are tasks; a blocking client has threads."""
+"""Runs a worker's handlers.
+
+The asyncio client runs them as tasks; the blocking client has threads.
+"""
 
 from __future__ import annotations
 
@@ -18,48 +21,53 @@ from .handlers import NeverRan, Unread, WrongHandler, check_handler, check_resul
 from .jobs import JobTable
 from .leases import LeaseState
 
-#: How long a cancelled handler may clean up before its record goes back.
+#: How long a cancelled handler may clean up before its record is given back.
 CLEANUP_S = 1.0
 
 
 class WorkerHooks(NamedTuple):
-    """What a runner needs of its worker."""
+    """The parts of a worker that its runner uses."""
 
     jobs: JobTable
+    #: Returns whether this job may start. Any thread may call it.
     may_start: Callable[[Delivery], bool]
-    #: On the event loop: no job is ready, or none may start.
+    #: Called on the event loop when no job is ready, or none may start.
     advance: Callable[[], None]
-    #: On the event loop: takes a job whose end is no plain success.
+    #: Called on the event loop with a job that has ended in anything but a plain success.
     take_over_job: Callable[[Delivery, BaseException | None], None]
-    #: After each handler on the event loop, if there is a time limit.
+    #: Called after each handler that ran on the event loop. None without a time limit.
     check_time: Callable[[LeaseState], None] | None
-    #: On the only handler's thread, while `jobs.is_polling`. None if that thread cannot poll.
+    #: Called on the only handler's thread while `jobs.is_polling`. None if that thread cannot poll.
     poll_inline: Callable[[Delivery], bool] | None
 
 
 class Runner(Protocol):
-    """Its methods are called on the event loop."""
+    """Calls the handler for the jobs of a `JobTable`. Its methods are called on the event loop."""
 
-    def attach(self, hooks: WorkerHooks) -> None: ...
+    def attach(self, hooks: WorkerHooks) -> None:
+        """Connects the runner to its worker, before any other method is called."""
 
     def start(self) -> None:
-        """Has the ready jobs started, as far as slots are free."""
+        """Starts the ready jobs, as far as slots are free."""
 
     async def interrupt(self, delivery: Delivery) -> BaseException | None:
-        """Tries to stop a handler that is past the time limit. Returns how that has ended."""
+        """Tries to stop a handler that is past the time limit.
+
+        Returns what the handler has raised, if any.
+        """
 
     def stop_lost(self, lease_state: LeaseState) -> None:
         """Tries to stop a handler whose lease has ended, and does not wait for it."""
 
     def wind_down(self) -> None:
-        """No further job starts."""
+        """Prepares for the worker's stop, after which no further job starts."""
 
     def cancel(self) -> None:
         """Ends the handlers, or gives up those that cannot be ended."""
 
 
 class HandlerTasks:
-    """Each job gets a task of its own, with a copy of the worker's context."""
+    """A `Runner` that gives each job a task of its own, with a copy of the worker's context."""
 
     def __init__(self, handler: Callable[[Delivery], Awaitable[object]]) -> None:
         check_handler(handler)
@@ -68,51 +76,64 @@ class HandlerTasks:
         self._tasks: dict[LeaseState, asyncio.Task[BaseException | None]] = {}
 
     def attach(self, hooks: WorkerHooks) -> None:
+        """Connects the runner to its worker, and captures the context that handlers will run in."""
         self._hooks = hooks
         self._jobs = hooks.jobs
         self._loop = asyncio.get_running_loop()
         self._context = contextvars.copy_context()
 
     def start(self) -> None:
+        """Creates a task for each job that may start."""
         while delivery := self._jobs.take():
-            self._tasks[delivery._lease_state] = self._context.run(spawn, self._run(delivery), self._loop)
+            task = self._context.run(spawn, self._run(delivery), self._loop)
+            self._tasks[delivery._lease_state] = task
 
     async def _run(self, delivery: Delivery) -> BaseException | None:
-        """Returns what the handler raises, since a task that raises SystemExit would end the event loop."""
+        """Runs the handler for one job, and then ends the job.
+
+        It returns what the handler has raised, since a task that raises `SystemExit` would end the
+        event loop.
+        """
         lease_state = delivery._lease_state
         error = None
         try:
-            # Other handlers may have run since it was taken.
+            # The job is checked again, since other handlers may have run since it was taken.
             lease_state.began_at = time.monotonic()
-            if (
-                lease_state.is_gone
-                or lease_state.began_at >= lease_state.start_by
-                or not self._hooks.may_start(delivery)
-            ):
+            is_overdue = lease_state.began_at >= lease_state.start_by
+            if lease_state.is_gone or is_overdue or not self._hooks.may_start(delivery):
                 raise Unread
 
             work = self._handler(delivery)
             if not inspect.isawaitable(work):
                 check_result(work, "", NeverRan)
                 raise WrongHandler("the handler must be async; BlockingClient takes plain functions")
-            if (result := await work) is not None:
+
+            result = await work
+            if result is not None:
                 check_result(result, "the handler has returned a coroutine that never ran; await it")
         except BaseException as raised:
             if isinstance(raised, GeneratorExit) and asyncio.current_task(self._loop) is not self._tasks[lease_state]:
-                raise  # from the garbage collector, and not from the handler
+                raise  # it comes from the garbage collector, and not from the handler
             error = raised
 
-        if self._pid != os.getpid():
+        if self._pid != os.getpid():  # the handler has forked, and this is its child
             exit_child(error)
         if self._hooks.check_time and not isinstance(error, Unread):
             self._hooks.check_time(lease_state)
+
         self._end(delivery, error)
         return error
 
     def _end(self, delivery: Delivery, error: BaseException | None) -> None:
+        """Records how a job has ended.
+
+        After a success it starts the next job, or lets the worker poll.
+        """
         del self._tasks[delivery._lease_state]
-        if not self._jobs.end(delivery, error is None):
-            return self._hooks.take_over_job(delivery, error)
+        is_success = self._jobs.end(delivery, error is None)
+        if not is_success:
+            self._hooks.take_over_job(delivery, error)
+            return
 
         if self._jobs.ready:
             self.start()
@@ -120,29 +141,41 @@ class HandlerTasks:
             self._hooks.advance()
 
     async def interrupt(self, delivery: Delivery) -> BaseException | None:
-        if not (task := self._tasks.get(delivery._lease_state)):
+        """Cancels a handler, waits briefly for its cleanup, and returns what it has raised."""
+        task = self._tasks.get(delivery._lease_state)
+        if task is None:
             return None
 
         task.cancel()
         await asyncio.wait([task], timeout=CLEANUP_S)
-        return task.result() if task.done() and not task.cancelled() else None
+        if task.done() and not task.cancelled():
+            return task.result()
+        return None
 
     def stop_lost(self, lease_state: LeaseState) -> None:
-        # One that is past the time limit has been cancelled already, and may be cleaning up.
-        if (task := self._tasks.get(lease_state)) and not lease_state.is_timed_out:
+        """Cancels the handler of a job whose lease has ended."""
+        task = self._tasks.get(lease_state)
+
+        # A handler that is past the time limit has been cancelled already, and may be cleaning up.
+        if task and not lease_state.is_timed_out:
             lease_state.is_interrupted = True
-            task.add_done_callback(partial(self._end_unbegun, lease_state))
+            task.add_done_callback(partial(self._end_if_never_begun, lease_state))
             task.cancel()
 
     def wind_down(self) -> None:
-        # A task that is cancelled before it begins reports nothing, and the worker would wait for it.
-        for lease_state, task in self._tasks.items():
-            task.add_done_callback(partial(self._end_unbegun, lease_state))
+        """Makes sure that every job ends, even if its task is cancelled before it begins.
 
-    def _end_unbegun(self, lease_state: LeaseState, _: object) -> None:
+        Such a task reports nothing by itself, and the worker would wait for it.
+        """
+        for lease_state, task in self._tasks.items():
+            task.add_done_callback(partial(self._end_if_never_begun, lease_state))
+
+    def _end_if_never_begun(self, lease_state: LeaseState, _: object) -> None:
+        """Ends the job of a finished task as unread, if the task was cancelled before it began."""
         if lease_state in self._tasks:
             self._end(self._jobs.running[lease_state], Unread())
 
     def cancel(self) -> None:
+        """Cancels all handlers."""
         for task in self._tasks.values():
             task.cancel()

@@ -1,7 +1,7 @@
 """What a worker knows of its topics' settings, which can change while it runs.
 
-The backoff and `max_deliveries` matter when a job fails, and a rate or a pause when a topic gives nothing. The settings
-are looked up again at those times, so jobs that succeed cost no lookup.
+The backoff and `max_deliveries` matter when a job fails, and a rate or a pause when a topic is
+empty. The settings are looked up again at those times, so jobs that succeed cost no lookup.
 """
 
 from __future__ import annotations
@@ -17,11 +17,13 @@ from .._connection.waiting import spawn
 from .._errors import NaradError
 from .._process.green import log
 
-#: How often the settings of a topic that gives nothing are looked up.
+#: How often the settings of a topic are looked up while its polls are empty.
 _MAX_AGE_S = 5.0
 
 
 class SettingsCache:
+    """Holds the latest settings of each topic of a worker."""
+
     def __init__(self, client: Calls) -> None:
         self._client = client
         self._asked_at: dict[str, float] = {}
@@ -29,25 +31,30 @@ class SettingsCache:
         self.lookups: dict[str, asyncio.Task[None]] = {}
 
     async def look_up(self, topic: str) -> None:
+        """Fetches and stores the topic's settings, and warns if the topic has become paused."""
         self._asked_at[topic] = time.monotonic()
-        settings_cache = await self._client._fetch_worker_settings(topic)
+        settings = await self._client._fetch_worker_settings(topic)
 
-        if settings_cache.is_paused and not self.known.get(topic, WorkerSettings()).is_paused:
+        was_paused = topic in self.known and self.known[topic].is_paused
+        if settings.is_paused and not was_paused:
             log(logging.WARNING, "%s is paused; nothing comes until narad topic resume", topic)
-        self.known[topic] = settings_cache
+        self.known[topic] = settings
 
     def refresh(self, topic: str) -> asyncio.Task[None]:
-        """Callers at the same time share a call."""
-
-        async def ask() -> None:
-            # The last answer stays, and the next poll or nack reports the error.
-            with contextlib.suppress(NaradError, RuntimeError):
-                await self.look_up(topic)
-
+        """Starts a lookup in the background unless one is running, and returns its task."""
         if topic not in self.lookups or self.lookups[topic].done():
-            self.lookups[topic] = spawn(ask())
+            self.lookups[topic] = spawn(self._look_up_quietly(topic))
         return self.lookups[topic]
 
+    async def _look_up_quietly(self, topic: str) -> None:
+        """Looks the settings up, and keeps the former ones if that fails.
+
+        The next poll or nack reports the error.
+        """
+        with contextlib.suppress(NaradError, RuntimeError):
+            await self.look_up(topic)
+
     def note_empty(self, topic: str) -> None:
+        """Refreshes the settings after an empty poll, if they are old."""
         if time.monotonic() - self._asked_at[topic] >= _MAX_AGE_S:
             self.refresh(topic)

@@ -1,4 +1,7 @@
-"""A worker's time limit for its handlers. One timer serves all, since one for each would show in every job's time."""
+"""A worker's time limit for its handlers.
+
+One timer serves all handlers, since a timer for each would show in the time of every job.
+"""
 
 from __future__ import annotations
 
@@ -16,15 +19,18 @@ from .jobs import JobTable
 from .leases import LeaseState
 from .runner import CLEANUP_S, Runner
 
-#: A worker whose slots are all held past the limit waits so many limits for one, since a handler may only be slow.
+#: When all slots are held past the limit, the worker waits this many limits for one to come free,
+#: since a handler may only be slow.
 _HUNG_LIMITS = 10
-#: The most that it waits, since no job runs meanwhile.
+#: The longest such wait, since no job runs meanwhile.
 _HUNG_MAX_S = 60.0
-#: The shortest time between two looks, so that a tiny limit makes no busy loop.
-_LOOK_MIN_S = 0.001
+#: The shortest time between two checks, so that a tiny limit makes no busy loop.
+_CHECK_MIN_S = 0.001
 
 
 class TimeLimit:
+    """Finds the handlers that run longer than a limit, and tries to stop them."""
+
     def __init__(self, limit: timedelta) -> None:
         if duration("time_limit", limit) <= timedelta(0):
             raise WrongArgument(f"time_limit must be a timedelta above zero, or None, not {limit!r}")
@@ -32,17 +38,23 @@ class TimeLimit:
         self._reason = f"ran longer than {format_duration(limit)}"
 
     async def watch(self, jobs: JobTable, on_overrun: Callable[[Delivery], None]) -> None:
+        """Calls `on_overrun` once for each job that passes the limit, until it is cancelled."""
         while True:
-            late, next_began = jobs.time_out(time.monotonic() - self._limit_s)
+            late, oldest_began_at = jobs.time_out(time.monotonic() - self._limit_s)
             for delivery in late:
                 on_overrun(delivery)
 
-            await asyncio.sleep(max(next_began + self._limit_s - time.monotonic(), _LOOK_MIN_S))
+            left_s = oldest_began_at + self._limit_s - time.monotonic()
+            await asyncio.sleep(max(left_s, _CHECK_MIN_S))
 
     async def interrupt(self, delivery: Delivery, runner: Runner) -> TimeLimitExceeded:
-        """The job's failure. A handler that goes on keeps its slot."""
+        """Tries to stop a handler that is past the limit, and returns the failure for its job.
+
+        A handler that goes on keeps its slot.
+        """
         error = TimeLimitExceeded(self._reason)
-        error.__cause__ = await runner.interrupt(delivery)  # the log then shows where the handler hung
+        # The log then shows where the handler hung.
+        error.__cause__ = await runner.interrupt(delivery)
 
         if not delivery._lease_state.ended_at:
             message = "is past its time limit, but its handler cannot be stopped, and keeps its slot until it ends"
@@ -50,21 +62,27 @@ class TimeLimit:
         return error
 
     def report_if_missed(self, lease_state: LeaseState) -> None:
-        """For a handler on the event loop, when it has ended."""
-        if time.monotonic() - lease_state.began_at > self._limit_s + CLEANUP_S and not lease_state.is_timed_out:
+        """Warns if a handler has run past the limit while the event loop was blocked."""
+        ran_s = time.monotonic() - lease_state.began_at
+        if ran_s > self._limit_s + CLEANUP_S and not lease_state.is_timed_out:
             lease_state.log(logging.WARNING, "ran past its time limit, since the event loop was blocked")
 
     async def wait_for_slot(self, changed: asyncio.Event, is_hung: Callable[[], bool]) -> None:
-        """For a worker whose slots are all overrunning. Only a new process gets rid of handlers that hang."""
+        """Waits while all slots are held past the limit, and raises if that lasts too long.
 
-        async def wait() -> None:
-            while is_hung():
-                changed.clear()
-                await changed.wait()
-
+        The error ends the worker, since only a new process gets rid of handlers that hang.
+        """
+        wait_s = min(_HUNG_LIMITS * self._limit_s, _HUNG_MAX_S)
         try:
-            await with_timeout(min(_HUNG_LIMITS * self._limit_s, _HUNG_MAX_S), wait())
+            await with_timeout(wait_s, _wait_while(is_hung, changed))
         except asyncio.TimeoutError:
             message = "every slot is held by a handler that is past its time limit and cannot be stopped"
             hint = "restart the process, and give the handler's calls timeouts"
             raise NaradError("refused", message, hint, detail="handlers_hung") from None
+
+
+async def _wait_while(condition: Callable[[], bool], changed: asyncio.Event) -> None:
+    """Returns once `condition` is false. It checks again each time that `changed` is set."""
+    while condition():
+        changed.clear()
+        await changed.wait()

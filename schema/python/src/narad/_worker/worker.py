@@ -1,4 +1,4 @@
-"""The worker loop: leases records for its free slots, and a few more while jobs are short."""
+"""The worker's main loop, which leases records for its free slots and its prefetch window."""
 
 from __future__ import annotations
 
@@ -8,21 +8,19 @@ import contextvars
 import logging
 import time
 from collections.abc import Callable, Coroutine
-from datetime import timedelta
-from typing import Any, NamedTuple, Union
+from typing import Any, Union
 
-from .._client.batching import CALL_MAX_ITEMS
 from .._client.calls import Calls, Polled
 from .._client.poll_router import BRIEF_WAIT_MS
 from .._connection.waiting import spawn, with_timeout
 from .._errors import TRANSIENT, NaradError
-from .._numbers import Millis, WrongArgument, count, millis
 from .._process.green import log
 from .._records import Delivery
 from .acks import ACK_WAIT_S, AckSender
 from .handlers import unwrap_group
 from .jobs import JobTable
 from .leases import LeaseKeeper
+from .options import Options
 from .outcomes import OutcomeSettler
 from .polls import Poller
 from .runner import Runner, WorkerHooks
@@ -30,66 +28,33 @@ from .settings_cache import SettingsCache
 from .settling import SettleTasks, Task
 from .stop import CANCEL_GRACE_S, STOP_GRACE_S, StopState
 from .time_limit import TimeLimit
-from .topics import TopicPicker, Topics
-from .window import AHEAD_MAX, PrefetchWindow
+from .window import PrefetchWindow
 
-#: After a poll has given up, so that a short `give_up_s` makes no busy loop.
+#: The pause after a poll has given up, so that a short `give_up_s` makes no busy loop.
 _OUTAGE_PAUSE_S = 1.0
-#: How long the last poll stays open, so that records on their way go back before the client is
-#: closed.
+#: How long the last poll stays open, so that records on their way are given back before the client
+#: is closed.
 _LAST_POLL_S = 0.2
-#: How often a worker that stops names the handlers that it waits for: once before a supervisor's 10 s are over.
+#: How often a stopping worker logs the handlers that it waits for. That is once before a
+#: supervisor's 10 s are over.
 _STOP_REPORT_S = 5.0
-#: The records that such a line names.
+#: The most records that such a message names.
 _REPORTED_MAX = 10
-#: A worker with shorter leases fetches nothing ahead: they could run out while they wait.
-_AHEAD_VISIBILITY_MIN_MS = 1_000
-#: How often a record that runs alone looks whether the others have ended. Such records are rare.
-_ALONE_LOOK_S = 0.01
+#: How often a job that must run alone checks whether the others have ended. Such jobs are rare.
+_ALONE_CHECK_S = 0.01
 
-#: A poll's result, or the rest of that poll, which the event loop has to run.
+#: The result of a poll that was begun inline, or the rest of it, which the event loop has to run.
 InlinePoll = Union[Polled, Coroutine[Any, Any, Polled]]
-#: Begins a call on the caller's thread.
+#: A function that begins a poll inline, on its caller's thread.
 BeginInline = Callable[[Callable[[Calls], Coroutine[Any, Any, Polled]]], InlinePoll]
 
 
-class Options(NamedTuple):
-    topic_picker: TopicPicker
-    concurrency: int
-    ahead: int
-    visibility_ms: int
-    retry_delay_ms: int | None
-    time_limit: TimeLimit | None
-    stop_lost_jobs: bool
-
-    @classmethod
-    def checked(
-        cls,
-        topic: Topics,
-        concurrency: int,
-        ahead: int,
-        visibility_ms: Millis,
-        retry_delay_ms: Millis | None,
-        time_limit: timedelta | None,
-        stop_lost_jobs: bool,
-    ) -> Options:
-        """From a user's arguments."""
-        if not isinstance(stop_lost_jobs, bool):
-            raise WrongArgument(f"stop_lost_jobs must be True or False, not {stop_lost_jobs!r}")
-
-        limit = None if time_limit is None else TimeLimit(time_limit)
-        retry_ms = None if retry_delay_ms is None else millis("retry_delay_ms", retry_delay_ms)
-        concurrency = count("concurrency", concurrency, 1, CALL_MAX_ITEMS)
-        visibility_ms = millis("visibility_ms", visibility_ms, 1)
-
-        ahead = count("ahead", ahead, 0, AHEAD_MAX)
-        if visibility_ms < _AHEAD_VISIBILITY_MIN_MS:
-            ahead = 0
-        return cls(TopicPicker(topic), concurrency, ahead, visibility_ms, retry_ms, limit, stop_lost_jobs)
-
-
 class Worker:
-    """It is made on its event loop. `is_stopped` may be asked on any thread."""
+    """One run of `work`: it connects the poller, the runner and the settling of jobs.
+
+    It must be created on its event loop. `is_stopped` may be called on any thread. With
+    `begin_inline`, a worker with one slot and one topic polls on its handler's thread.
+    """
 
     def __init__(
         self,
@@ -97,15 +62,16 @@ class Worker:
         options: Options,
         runner: Runner,
         is_stopped: Callable[[], bool],
-        begin: BeginInline | None = None,
+        begin_inline: BeginInline | None = None,
     ) -> None:
         self._options = options
         self._runner = runner
-        self._begin = begin
+        self._begin_inline = begin_inline
         self._isolation = client._isolation
         self._loop = asyncio.get_running_loop()
         self._context = contextvars.copy_context()
-        #: A stop signal has come, so a KeyboardInterrupt in a handler is the second one.
+        #: Whether a stop signal has come, so that a `KeyboardInterrupt` in a handler is the second
+        #: one.
         self.signalled = False
 
         patient = client._with_endless_retries()
@@ -141,21 +107,27 @@ class Worker:
         self._changed = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
         self._is_fetching = False
-        #: The task of a record that has the floor, and that record once it may start.
-        self._isolating: Task | None = None
-        self._alone: Delivery | None = None
+        #: The task of a job that holds the isolation lock, and that job once it may start.
+        self._isolation_task: Task | None = None
+        self._isolated_job: Delivery | None = None
 
-        polls_here = begin and options.concurrency == len(topics) == 1
+        polls_inline = begin_inline and options.concurrency == 1 and len(topics) == 1
         check_time = options.time_limit.report_if_missed if options.time_limit else None
-        poll_inline = self._poll_inline if polls_here else None
-        runner.attach(WorkerHooks(self._jobs, self._may_start, self.advance, self._take_over, check_time, poll_inline))
+        poll_inline = self._poll_inline if polls_inline else None
+        runner.attach(
+            WorkerHooks(self._jobs, self._may_start, self.advance, self._take_over_job, check_time, poll_inline)
+        )
 
     async def run(self, stop: asyncio.Event, is_signalled: Callable[[], bool]) -> BaseException | None:
-        """Returns what a handler has ended the worker with. Raising a SystemExit would end the event loop too."""
+        """Works until it is stopped. Returns the exception that has ended it, if any.
+
+        That is returned and not raised, since a `SystemExit` would end the event loop too.
+        """
         helpers: list[Task] = [spawn(keeper.run()) for keeper in self._keepers.values()]
-        if limit := self._options.time_limit:
-            helpers.append(spawn(limit.watch(self._jobs, self._overrun)))
-        fetching = spawn(self._fetch())
+        time_limit = self._options.time_limit
+        if time_limit:
+            helpers.append(spawn(time_limit.watch(self._jobs, self._on_overrun)))
+        fetching = spawn(self._fetch_until_stopped())
         stop_requested = spawn(stop.wait())
 
         self._isolation.workers.append(self._is_busy)
@@ -167,62 +139,79 @@ class Worker:
                 log(logging.WARNING, "stopping the worker of %s at a signal; running jobs may finish", topics)
 
             self._wind_down(STOP_GRACE_S)
-            await self._await_handlers()
+            await self._wait_for_handlers()
         finally:
-            await self._finish(fetching, [*helpers, stop_requested])
+            await self._shut_down(fetching, [*helpers, stop_requested])
 
         if self._stop.error is None and not fetching.cancelled():
-            fetching.result()
+            fetching.result()  # this raises the error of a poll that has failed for good
         return self._stop.error
 
-    async def _finish(self, fetching: Task, helpers: list[Task]) -> None:
+    async def _shut_down(self, fetching: Task, helpers: list[Task]) -> None:
+        """Cancels the remaining handlers, settles what it can, and ends the worker's tasks."""
         self._cancel_handlers()
         polls: list[Task] = [fetching, *self._poller.long_polls.values()]
         try:
-            await self._until_settled()
+            await self._wait_until_settled()
             await asyncio.wait(polls, timeout=_LAST_POLL_S)
             for poll in polls:
                 poll.cancel()
-            await self._until_settled()  # what the last poll has brought
+            await self._wait_until_settled()  # the last poll may have brought records to give back
         finally:
             self._isolation.workers.remove(self._is_busy)
             self._runner.cancel()
-            helpers += [*polls, *self._settling.tasks(), *self._settings_cache.lookups.values()]
-            helpers += [self._isolating] if self._isolating else []
-            for helper in helpers:
-                helper.cancel()
-            await asyncio.gather(*helpers, return_exceptions=True)
 
-    async def _until_settled(self) -> None:
-        while not self._jobs.is_empty() or self._isolating or self._settling.tasks():
+            tasks = [*helpers, *polls, *self._settling.tasks(), *self._settings_cache.lookups.values()]
+            if self._isolation_task:
+                tasks.append(self._isolation_task)
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _wait_until_settled(self) -> None:
+        """Waits until the worker has no job left, and no ack or nack is under way."""
+        while not self._jobs.is_empty() or self._isolation_task or self._settling.tasks():
             self._changed.clear()
             await self._changed.wait()
 
-    async def _await_handlers(self) -> None:
-        """A handler may never end, as when the stop signal has also killed the processes of its pool."""
+    async def _wait_for_handlers(self) -> None:
+        """Waits until all jobs are settled, and periodically logs the handlers that still run.
+
+        A handler may never end, as when the stop signal has also killed the processes of its pool.
+        """
         began_at = time.monotonic()
         while True:
             with contextlib.suppress(asyncio.TimeoutError):
-                return await with_timeout(_STOP_REPORT_S, self._until_settled())
+                await with_timeout(_STOP_REPORT_S, self._wait_until_settled())
+                return
 
-            if busy := self._jobs.running_in_time():
-                records = ", ".join(f"{job.topic}/{job.lease[0]}@{job.lease[1]}" for job in busy[:_REPORTED_MAX])
+            running = self._jobs.running_in_time()
+            if running:
+                names = [f"{job.topic}/{job.lease.partition}@{job.lease.offset}" for job in running[:_REPORTED_MAX]]
                 message = "stopping for %d s; handlers that still run: %d, for %s"
-                log(logging.WARNING, message, time.monotonic() - began_at, len(busy), records)
+                log(logging.WARNING, message, time.monotonic() - began_at, len(running), ", ".join(names))
 
     def _wind_down(self, grace_s: float) -> None:
-        """From here on no handler starts, and no ack or nack takes longer than `grace_s`."""
+        """Begins the stop.
+
+        From here on no handler starts, and no ack or nack takes longer than `grace_s`.
+        """
         self._stop.begun.cancel()
         self._settling.shorten(grace_s)
         self._runner.wind_down()
         self.advance()
 
     def _cancel_handlers(self) -> None:
+        """Cancels the running handlers, and leaves acks and nacks only a short time."""
         self._stop.is_cancelled = True
         self._wind_down(CANCEL_GRACE_S)
         self._runner.cancel()
 
     def _end_with(self, error: BaseException) -> None:
+        """Stops the worker because of `error`, which `run` returns if it is the first.
+
+        A `KeyboardInterrupt` after a stop signal is a second signal, and also cancels the handlers.
+        """
         if self._stop.error is None:
             self._stop.error = error
         self._wind_down(STOP_GRACE_S)
@@ -230,13 +219,21 @@ class Worker:
             self._cancel_handlers()
 
     def may_poll(self) -> bool:
+        """Returns whether the worker may poll: it is not stopping, and no job runs alone."""
         return self._isolation.held is None and self._stop.should_continue()
 
     def _may_start(self, delivery: Delivery) -> bool:
-        return (self._isolation.held is None or delivery is self._alone) and self._stop.should_continue()
+        """Returns whether the job may start: there is no stop, and no other job runs alone."""
+        if self._isolation.held is not None and delivery is not self._isolated_job:
+            return False
+        return self._stop.should_continue()
 
     def advance(self) -> None:
-        """Follows any change of the jobs: starts what can start, and sends what cannot wait."""
+        """Reacts to a change of the jobs: starts what can start, and sends what cannot wait.
+
+        It also sets the timer for the acks and prefetched jobs that are left waiting, and wakes the
+        poll loop.
+        """
         jobs = self._jobs
         jobs.settling_slots = self._settling.occupied_slots()
         if jobs.ready:
@@ -244,83 +241,116 @@ class Worker:
                 self._give_back(jobs.take_unstartable())
             self._runner.start()
 
-        if jobs.succeeded and not (self._acks.waits_for_poll and self.may_poll()):
-            self._acks.send_queued()
+        if jobs.succeeded:
+            will_poll_carry_acks = self._acks.waits_for_poll and self.may_poll()
+            if not will_poll_carry_acks:
+                self._acks.send_queued()
+
         if self._timer is None and (jobs.ready or jobs.succeeded):
             now = time.monotonic()
-            due = min(min(jobs.oldest_success_at(), now) + ACK_WAIT_S, jobs.first_start_by())
-            self._timer = self._loop.call_later(due - now, self._tick, context=self._context)
+            acks_due_at = min(jobs.oldest_success_at(), now) + ACK_WAIT_S
+            due_at = min(acks_due_at, jobs.first_start_by())
+            self._timer = self._loop.call_later(due_at - now, self._tick, context=self._context)
+
         self._changed.set()
 
     def _tick(self) -> None:
+        """Sends the acks that have waited too long for a poll, and advances the worker."""
         self._timer = None
         if time.monotonic() >= self._jobs.oldest_success_at() + ACK_WAIT_S:
             self._acks.send_queued()
         self.advance()
 
     def _give_back(self, deliveries: list[Delivery]) -> list[Task]:
+        """Gives back records that no handler has seen, and returns the tasks that do it."""
         for delivery in deliveries:
             self._keepers[delivery.topic].release(delivery)
         return self._acks.give_back(deliveries)
 
     def refuse(self, topic: str, deliveries: list[Delivery]) -> list[Task]:
-        """Gives back records for which the worker has no slot."""
+        """Gives back polled records that have no slot, and returns the tasks that do it."""
         self._jobs.track(topic, deliveries)
         return self._give_back(deliveries)
 
     def admit(self, topic: str, deliveries: list[Delivery], free_slots: int) -> None:
+        """Takes the records of a poll as jobs.
+
+        A record that is marked `alone` takes the isolation lock.
+        """
         self._jobs.track(topic, deliveries)
-        if deliveries[0].alone and self.may_poll():
+
+        first = deliveries[0]
+        if first.alone and self.may_poll():
             self._isolation.acquire()
-            self._isolating = spawn(self._run_alone(deliveries[0]))
-            self._isolating.add_done_callback(lambda _: self._leave_floor(deliveries[0]))
+            self._isolation_task = spawn(self._run_alone(first))
+            self._isolation_task.add_done_callback(lambda _: self._end_isolation(first))
         else:
             self._jobs.add(deliveries, free_slots)
         self.advance()
 
     async def _run_alone(self, delivery: Delivery) -> None:
-        """Keeps the floor until the record is settled, or that is slow."""
+        """Waits until no other job of the client is leased, and then runs this one.
+
+        It returns when the job is settled, or settling it has become slow. The isolation lock is
+        held until then.
+        """
         while not self._isolation.are_workers_idle():
             if not self._stop.should_continue():
                 return
-            await asyncio.sleep(_ALONE_LOOK_S)
+            await asyncio.sleep(_ALONE_CHECK_S)
 
-        self._alone = delivery
+        self._isolated_job = delivery
         self._jobs.add([delivery], 1)
         self.advance()
         while not self._jobs.is_empty() or not self._settling.are_all_slow():
-            await asyncio.sleep(_ALONE_LOOK_S)
+            await asyncio.sleep(_ALONE_CHECK_S)
 
-    def _leave_floor(self, delivery: Delivery) -> None:
-        if self._alone is not delivery:
+    def _end_isolation(self, delivery: Delivery) -> None:
+        """Releases the isolation lock, and gives the record back if it has never been started."""
+        if self._isolated_job is not delivery:
             self._give_back([delivery])
-        self._alone = self._isolating = None
+
+        self._isolated_job = None
+        self._isolation_task = None
         self._isolation.release()
         self.advance()
 
     def _is_busy(self) -> bool:
-        is_polling = self._is_fetching or bool(self._poller.long_polls)
-        return is_polling or not self._jobs.is_empty() or bool(self._settling.tasks())
+        """Returns whether this worker holds a lease or polls, so that no job can run alone."""
+        if self._is_fetching or self._poller.long_polls:
+            return True
+        return not self._jobs.is_empty() or bool(self._settling.tasks())
 
-    def _take_over(self, delivery: Delivery, error: BaseException | None) -> None:
+    def _take_over_job(self, delivery: Delivery, error: BaseException | None) -> None:
+        """Takes a job that has not plainly succeeded from its runner, and starts to settle it.
+
+        A job that has timed out or is abandoned has been dealt with already.
+        """
         lease_state = delivery._lease_state
         if not lease_state.is_timed_out and not lease_state.is_abandoned:
-            self._settling.add_outcome(self._outcomes.settle(delivery, None if error is None else unwrap_group(error)))
+            if error is not None:
+                error = unwrap_group(error)
+            self._settling.add_outcome(self._outcomes.settle(delivery, error))
 
-        # In this order, no thread finds the slot free in between.
+        # The slot is counted as settling before the job is removed, so no thread finds it free in
+        # between.
         self._jobs.settling_slots = self._settling.occupied_slots()
         self._jobs.remove(delivery)
         self.advance()
 
-    def _overrun(self, delivery: Delivery) -> None:
-        async def fail(limit: TimeLimit) -> None:
-            await self._outcomes.settle(delivery, await limit.interrupt(delivery, self._runner))
-
+    def _on_overrun(self, delivery: Delivery) -> None:
+        """Starts to fail a job whose handler has passed the time limit."""
         assert self._options.time_limit
-        self._settling.add_outcome(fail(self._options.time_limit))
+        self._settling.add_outcome(self._fail_overrun(delivery, self._options.time_limit))
         self.advance()
 
-    async def _fetch(self) -> None:
+    async def _fail_overrun(self, delivery: Delivery, time_limit: TimeLimit) -> None:
+        """Tries to stop a handler that is past the time limit, and settles its job as failed."""
+        error = await time_limit.interrupt(delivery, self._runner)
+        await self._outcomes.settle(delivery, error)
+
+    async def _fetch_until_stopped(self) -> None:
+        """Keeps the slots filled until the worker stops, or a poll fails for good."""
         try:
             while self._stop.should_continue():
                 await self._fill_slots()
@@ -333,15 +363,21 @@ class Worker:
             self._changed.set()
 
     async def _fill_slots(self) -> None:
-        """A poll needs a free slot, since only a slot can take a retry."""
+        """Polls once if a slot is free, or else waits until something changes.
+
+        Even a poll that only prefetches needs a free slot, since only a slot can take a retry.
+        """
         if self._isolation.held is not None:
             self._acks.stop_waiting()
             await asyncio.wait([self._isolation.held, self._stop.begun], return_when=asyncio.FIRST_COMPLETED)
             return
 
-        self._poller.send_acks_left_behind()
+        self._poller.send_uncarried_acks()
         free_slots = self._jobs.free_slots() - len(self._poller.long_polls)
-        if under_way := self._settling.records_under_way():
+
+        # Records whose acks are under way take up the prefetch window first, and then slots.
+        under_way = self._settling.records_under_way()
+        if under_way:
             free_slots -= max(under_way - self._window.size(), 0)
 
         if free_slots > 0:
@@ -354,13 +390,19 @@ class Worker:
             await self._changed.wait()
 
     def _is_hung(self) -> bool:
+        """Returns whether the worker is stuck, with all its handlers past the time limit."""
         return self._jobs.are_all_overrunning() and not self._settling.tasks() and self._stop.should_continue()
 
     async def _poll(self, free_slots: int) -> None:
+        """Has the poller fetch records. After a transient error it logs the outage and pauses.
+
+        Any other error is raised, unless the worker is stopping anyway.
+        """
         self._is_fetching = True
         try:
-            return await self._poller.fetch(free_slots)
-        except (NaradError, RuntimeError) as error:  # the latter: the client is closed
+            await self._poller.fetch(free_slots)
+            return
+        except (NaradError, RuntimeError) as error:  # RuntimeError: the client is closed
             if self._stop.begun.done():
                 return
             if not isinstance(error, NaradError) or error.code not in TRANSIENT:
@@ -372,49 +414,59 @@ class Worker:
         self._acks.stop_waiting()
         await asyncio.sleep(_OUTAGE_PAUSE_S)
 
-    def _poll_inline(self, done: Delivery) -> bool:
-        """On the only handler's thread: acks, and leases the next jobs. Returns whether the event loop need not look.
+    def _poll_inline(self, finished: Delivery) -> bool:
+        """Acks the finished jobs and leases the next, on the only handler's thread.
 
-        Whatever is not plain is left to the event loop.
+        Anything but a plain answer is left to the event loop. Returns False if the caller has to
+        ask the event loop to `advance`.
         """
-        assert self._begin
+        assert self._begin_inline
         jobs = self._jobs
-        acks = jobs.take_succeeded() if self.may_poll() and not self._acks.is_sent_separately(done) else []
+
+        acks: list[Delivery] = []
+        if self.may_poll() and not self._acks.is_sent_separately(finished):
+            acks = jobs.take_succeeded()
         if not acks:
             jobs.is_polling = False
             return False
 
+        topic = finished.topic
         ahead = self._window.size()
         visibility_ms = self._options.visibility_ms
-        begun: InlinePoll
+        poll: InlinePoll
         try:
-            begun = self._begin(
-                lambda client: client._ack_and_consume(done.topic, acks, 1, ahead, BRIEF_WAIT_MS, visibility_ms)
+            poll = self._begin_inline(
+                lambda client: client._ack_and_consume(topic, acks, 1, ahead, BRIEF_WAIT_MS, visibility_ms)
             )
-        except RuntimeError:  # the client is closed, which the acks report
-            begun = [], None
+        except RuntimeError:  # the client is closed, which is logged when the acks are sent again
+            poll = [], None
 
-        if isinstance(begun, tuple) and begun[0] == [None] * len(acks) and (got := begun[1]) and not got[0].alone:
-            for delivery in acks:
-                delivery._lease_state.mark_settled()
-            jobs.track(done.topic, got)
-            jobs.add(got, 1)
-            jobs.is_polling = False
-            return len(got) == 1
+        if isinstance(poll, tuple):
+            ack_results, deliveries = poll
+            are_all_acked = ack_results == [None] * len(acks)
+            if are_all_acked and deliveries and not deliveries[0].alone:
+                for delivery in acks:
+                    delivery._lease_state.mark_settled()
+                jobs.track(topic, deliveries)
+                jobs.add(deliveries, 1)
+                jobs.is_polling = False
+                return len(deliveries) == 1  # prefetched jobs need the event loop's timer
 
-        self._loop.call_soon_threadsafe(self._take_over_poll, acks, begun, context=self._context)
+        self._loop.call_soon_threadsafe(self._take_over_poll, acks, poll, context=self._context)
         return True
 
-    def _take_over_poll(self, acks: list[Delivery], begun: InlinePoll) -> None:
-        async def finish() -> None:
-            try:
-                got = await self._acks.finish_poll(acks, begun)
-            finally:
-                # Before the next job starts, whose thread may set it again.
-                self._jobs.is_polling = False
-                self._changed.set()
+    def _take_over_poll(self, acks: list[Delivery], poll: InlinePoll) -> None:
+        """Starts the task that finishes an inline poll on the event loop."""
+        self._inline_poll_task = spawn(self._finish_inline_poll(acks, poll))
 
-            if got:
-                self.admit(acks[0].topic, got, 1)
+    async def _finish_inline_poll(self, acks: list[Delivery], poll: InlinePoll) -> None:
+        """Handles the answer of a poll that was begun inline, and admits its records."""
+        try:
+            deliveries = await self._acks.finish_poll(acks, poll)
+        finally:
+            # This is cleared before the next job starts, whose thread may set it again.
+            self._jobs.is_polling = False
+            self._changed.set()
 
-        self._finishing = spawn(finish())
+        if deliveries:
+            self.admit(acks[0].topic, deliveries, 1)
