@@ -87,7 +87,10 @@ class Credentials:
 
 
 def load(credentials: Credentials) -> tuple[ssl.SSLContext | None, tuple[str, str] | None]:
-    """What to shake hands with, and the arguments of `login`."""
+    """Reads the credentials' files. Returns the TLS context and the arguments of `login`.
+
+    Each is None if it is not needed.
+    """
     login = _login(credentials)
     holder = None if login else credentials.user
     if credentials.tls is False or not credentials.certs_dir:
@@ -104,6 +107,7 @@ def load(credentials: Credentials) -> tuple[ssl.SSLContext | None, tuple[str, st
 
 
 def _content(path: Path) -> bytes:
+    """Returns the bytes of a certificate's or key's file, or raises a `NaradError`."""
     try:
         return _read(path)[0]
     except OSError as cause:
@@ -112,7 +116,10 @@ def _content(path: Path) -> bytes:
 
 @functools.lru_cache(_CONTEXTS_MAX)
 def _context(directory: Path, holder: str | None, _contents: tuple[bytes, ...]) -> ssl.SSLContext:
-    """Parsing blocks the event loop, so it is repeated only when the files' contents change."""
+    """Builds the TLS context from ca.crt, and from the certificate of the user `holder`, if any.
+
+    Parsing blocks the event loop, so the result is cached until the files' contents change.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.hostname_checks_common_name = False
@@ -134,7 +141,7 @@ def _context(directory: Path, holder: str | None, _contents: tuple[bytes, ...]) 
 
 
 def _read(path: Path) -> tuple[bytes, str]:
-    """The bytes of a file of certificates, and its text."""
+    """Returns the bytes of a file of certificates, and its text."""
     with path.open("rb") as file:
         data = file.read(_AUTHORITIES_MAX_BYTES)
     is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
@@ -142,7 +149,11 @@ def _read(path: Path) -> tuple[bytes, str]:
 
 
 def _identify(context: ssl.SSLContext, path: Path, user: str) -> None:
-    """Loads a user's chain in either order. OpenSSL takes the first certificate for the user's, and only files."""
+    """Loads a user's key and chain of certificates, which may be in either order.
+
+    OpenSSL takes the first certificate for the user's, and reads only files. So a chain in the
+    other order is sorted into a temporary file.
+    """
     key = path.with_suffix(".key")
     uri = f"narad:user:{user}".encode()
     chain = [base64.b64decode(block) for block in _PEM_CERTIFICATE.findall(_read(path)[1])]
@@ -157,7 +168,10 @@ def _identify(context: ssl.SSLContext, path: Path, user: str) -> None:
 
 
 def _trust(context: ssl.SSLContext, path: Path) -> None:
-    """Reads ca.crt in every form that the command line does: PEM in any encoding, with text around it, or DER."""
+    """Loads ca.crt in every form that the command line reads.
+
+    That is PEM in any encoding and with text around it, or DER.
+    """
     data, text = _read(path)
     if re.search("-----BEGIN (TRUSTED|X509) ", text):
         context.load_verify_locations(path)  # only OpenSSL reads these
@@ -170,11 +184,12 @@ def _trust(context: ssl.SSLContext, path: Path) -> None:
 
 
 def _refuse_passphrase() -> NoReturn:
+    """Raises, so that OpenSSL does not ask for the passphrase of an encrypted key."""
     raise ValueError("the key is encrypted; openssl pkey writes it without the passphrase")
 
 
 def certificate_error(server: str, why: str, context: ssl.SSLContext | None) -> NaradError | None:
-    """What is wrong with a certificate, if that is why a connection broke."""
+    """Returns what is wrong with a certificate if that is why a connection broke, or None."""
     whose = "our certificate" if " alert " in why else "the node's certificate"
     for words, detail, message, hint in _FAULTS:
         if "[SSL" in why and re.search(words, why):
@@ -187,17 +202,23 @@ def certificate_error(server: str, why: str, context: ssl.SSLContext | None) -> 
 
 
 def _authority_out_of_date(context: ssl.SSLContext, detail: str) -> str | None:
-    """The subject of an authority that has the fault `expired` or `not_yet_valid`."""
+    """Returns the subject of an authority with the fault `expired` or `not_yet_valid`, or None."""
     authorities: list[Any] = context.get_ca_certs()
     for authority in authorities:
-        start, end = (ssl.cert_time_to_seconds(authority[field]) for field in ("notBefore", "notAfter"))
-        if {"expired": end < time.time(), "not_yet_valid": start > time.time()}.get(detail):
+        start = ssl.cert_time_to_seconds(authority["notBefore"])
+        end = ssl.cert_time_to_seconds(authority["notAfter"])
+        is_expired = detail == "expired" and end < time.time()
+        is_early = detail == "not_yet_valid" and start > time.time()
+        if is_expired or is_early:
             return ", ".join(value for names in authority["subject"] for _, value in names)
     return None
 
 
 def explain_no_login(error: NaradError, credentials: Credentials) -> NaradError:
-    """A node takes a certificate that names no user for none at all."""
+    """Rewords `no_login` if the user's certificate is the cause. Other errors stay as they are.
+
+    A node treats a certificate that names no user as no certificate at all.
+    """
     user = credentials.user
     has_secret = credentials.password or credentials.password_file or credentials.token or credentials.token_file
     if error.detail != "no_login" or not user or has_secret:
@@ -207,11 +228,13 @@ def explain_no_login(error: NaradError, credentials: Credentials) -> NaradError:
 
 
 def _no_certificate(why: str) -> NaradError:
+    """Returns the error for a certificate that is missing or cannot be read."""
     hint = "set NARAD_CERTS_DIR or certs_dir to the files that narad cert has made"
     return NaradError("refused", f"no certificate: {why}", hint, detail="no_certificate")
 
 
 def _login(credentials: Credentials) -> tuple[str, str] | None:
+    """Returns the user and secret to log in with, or None. A token has an empty user."""
     password = _secret(credentials.password_file) or credentials.password
     if credentials.user and password:
         return credentials.user, password
@@ -223,6 +246,7 @@ def _login(credentials: Credentials) -> tuple[str, str] | None:
 
 
 def _secret(path: str | Path | None) -> str | None:
+    """Returns the one line of a file that holds a password or token, or None without a path."""
     if not path:
         return None
     try:

@@ -10,7 +10,7 @@ from ._errors import telling_exception
 
 #: What a node keeps of a detail.
 _MAX_BYTES = 4_096
-#: What the beginning of a long message or text keeps, however much else there is.
+#: How much of the beginning of a long message or text is kept, however much else there is.
 _HEAD_BYTES = 1_024
 _GAP = b"\n[...]\n"
 #: A frame of the code that calls handlers. In an exception group, bars come before it.
@@ -18,20 +18,30 @@ _WORKER_FRAME = re.compile(rf'[ |]*File "{re.escape(os.path.dirname(__file__))}.
 
 
 def read_detail(given: object, reason: object = None) -> str:
-    """The text that a node keeps of anything that is given as a detail. None stands for the reason's trace."""
+    """Converts anything that is given as a detail to the text that a node keeps.
+
+    None stands for the trace of `reason`. A long text loses its middle.
+    """
     if given is None:
         return trace_of(reason) if isinstance(reason, BaseException) else ""
     if isinstance(given, BaseException):
         return trace_of(given)
 
-    text = _encoded(given.decode(errors="backslashreplace") if isinstance(given, (bytes, bytearray)) else str(given))
+    if isinstance(given, (bytes, bytearray)):
+        given = given.decode(errors="backslashreplace")
+    text = _encoded(str(given))
+
     if len(text) > _MAX_BYTES:
-        text = text[:_HEAD_BYTES] + _GAP + text[_HEAD_BYTES + len(_GAP) - _MAX_BYTES :]
+        tail_bytes = _MAX_BYTES - _HEAD_BYTES - len(_GAP)
+        text = text[:_HEAD_BYTES] + _GAP + text[-tail_bytes:]
     return text.decode(errors="ignore")
 
 
 def trace_of(error: BaseException) -> str:
-    """As Python prints it. It is empty for an exception that was never raised and has no cause."""
+    """Returns an exception's trace as Python prints it, cut to what a node keeps.
+
+    It is empty for an exception that was never raised and has no cause.
+    """
     try:
         if error.__traceback__ is None and error.__cause__ is None:
             return ""
@@ -45,7 +55,7 @@ def trace_of(error: BaseException) -> str:
 
 
 def _shortened(error: BaseException) -> bytes:
-    """The innermost frames that fit, and then the beginning of the message."""
+    """Returns the innermost frames of a trace that fit, and then the beginning of its message."""
     parts = _parts(error)
     message_at = len(parts) - len(traceback.format_exception_only(type(error), error))
     frames = _joined(parts[:message_at])
@@ -59,6 +69,7 @@ def _shortened(error: BaseException) -> bytes:
 
 
 def _parts(error: BaseException) -> list[str]:
+    """Returns the formatted parts of a trace, without the frames of the worker itself."""
     parts = traceback.format_exception(type(error), error, error.__traceback__)
     return [part for part in parts if not _WORKER_FRAME.match(part)]
 
@@ -68,5 +79,8 @@ def _joined(parts: list[str]) -> bytes:
 
 
 def _encoded(text: str) -> bytes:
-    """Surrogates become escapes, and so does the zero byte, which would end the schema's text."""
+    """Encodes text for the schema, with escapes for surrogates.
+
+    The zero byte is escaped too, since it would end the schema's text.
+    """
     return text.replace("\0", "\\x00").encode(errors="backslashreplace")

@@ -37,24 +37,24 @@ _REASONS = (str, bytes, bytearray, BaseException)
 
 
 def counted(count: int, singular: str, plural: str) -> str:
-    """A count with the words that agree with it, as in "1 record is" and "2 records are"."""
+    """Returns a count with the words that agree with it, as in "1 record is"."""
     return f"{count} {singular if count == 1 else plural}"
 
 
 def is_foreign(error: BaseException) -> bool:
-    """The program's own code has raised it, as a signal handler can in the middle of a call."""
+    """Returns whether the program's own code has raised this, as a signal handler can in a call."""
     frame, _ = list(traceback.walk_tb(error.__traceback__))[-1]
     return frame.f_globals.get("__name__", "").partition(".")[0] not in ("narad", "capnp")
 
 
 def raise_if_foreign(error: BaseException) -> None:
-    """Keeps a clause for a common type of exception from replacing one of the program's."""
+    """Raises the error again if it is the program's, so that an `except` does not replace it."""
     if is_foreign(error):
         raise error
 
 
 def warn(message: str) -> None:
-    """Names the line that has called the package, if that is on this thread."""
+    """Issues a warning that names the line which has called the package, if on this thread."""
     names = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(sys._getframe())]
     own_frames = next((at for at, name in enumerate(names) if not name.startswith("narad.")), 0)
     warnings.warn(message, stacklevel=own_frames + 1)
@@ -90,12 +90,15 @@ class NaradError(Exception):
 
 
 def errors_of(results: list[Any], codes: frozenset[str]) -> dict[int, NaradError]:
-    """The errors with one of these codes, by their index."""
+    """Returns the errors among the results that have one of these codes, by their index."""
     return {at: result for at, result in enumerate(results) if type(result) is NaradError and result.code in codes}
 
 
 def any_failed(results: list[Any]) -> bool:
-    """Faster than a loop in Python, which would show in the time of every record."""
+    """Returns whether any result is an error.
+
+    This form is faster than a loop in Python, which would show in the time of every record.
+    """
     return NaradError in set(map(type, results))
 
 
@@ -201,7 +204,7 @@ class TimeLimitExceeded(Exception):
 
 
 def read_reason(given: object) -> str:
-    """The text that a node keeps of anything that is given as a reason."""
+    """Converts anything that is given as a reason to the text that a node keeps."""
     if isinstance(given, BaseException):
         return reason_of(given)
     if isinstance(given, (bytes, bytearray)):
@@ -210,12 +213,15 @@ def read_reason(given: object) -> str:
 
 
 def cut_reason(reason: str) -> str:
-    """Whole characters that a node keeps, with surrogates as escapes."""
+    """Cuts a reason to the whole characters that a node keeps, with surrogates as escapes."""
     return reason[:_REASON_MAX_BYTES].encode(errors="backslashreplace")[:_REASON_MAX_BYTES].decode(errors="ignore")
 
 
 def leaves(error: BaseException) -> list[BaseException]:
-    """The exceptions in a group and its nested groups, in order. Any other exception is its own leaf."""
+    """Returns the exceptions in a group and its nested groups, in order.
+
+    Any other exception is its own leaf.
+    """
     found = []
     seen = set()
     stack = [error]
@@ -232,6 +238,7 @@ def leaves(error: BaseException) -> list[BaseException]:
 
 
 def _members(error: Any) -> list[BaseException]:
+    """Returns the direct members of an exception group, or nothing for another exception."""
     # The name also finds the groups of the package `exceptiongroup`, which programs use before Python 3.11.
     if not any(kind.__name__ == "BaseExceptionGroup" for kind in type(error).__mro__):
         return []
@@ -243,12 +250,18 @@ def _members(error: Any) -> list[BaseException]:
 
 
 def telling_exception(error: BaseException) -> BaseException:
-    """The leaf that best says what went wrong: the first real error, else a `Retry` or `Reject`."""
+    """Returns the leaf that best says what went wrong.
+
+    That is the first real error, or else a `Retry` or `Reject`.
+    """
     return min(leaves(error), key=lambda leaf: (isinstance(leaf, Postpone), isinstance(leaf, (Retry, Reject))))
 
 
 def reason_of(error: BaseException) -> str:
-    """Why a handler has failed: the reason of a `Retry` or `Reject`, or else as in `ValueError: first line`."""
+    """Returns why a handler has failed, in one line.
+
+    That is the reason of a `Retry` or `Reject`, or else as in `ValueError: first line`.
+    """
     error = telling_exception(error)
     name = type(error).__name__
     try:
@@ -263,4 +276,5 @@ def reason_of(error: BaseException) -> str:
 
 
 def _plain_line(text: str) -> str:
+    """Removes escape sequences and control characters, and cuts the text to a reason's size."""
     return cut_reason(_CONTROLS.sub(" ", _ESCAPES.sub("", text)).strip())

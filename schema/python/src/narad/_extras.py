@@ -46,7 +46,7 @@ class Options(TypedDict, total=False):
 
 
 class Extras(NamedTuple):
-    """Never changed, so records can share it."""
+    """A record's headers, due time and dedup id. It is immutable, so records can share it."""
 
     headers: dict[str, bytes] = {}
     delay_ms: int = 0
@@ -59,7 +59,7 @@ class Extras(NamedTuple):
     id_was_read: bool = False
 
     def changed(self, options: Options) -> Extras:
-        """With the headers, the due time and the id that are named in place of the old ones."""
+        """Returns a copy in which `options` replace the headers, due time or id that they name."""
         if unknown := options.keys() - Options.__optional_keys__:
             raise TypeError(_NO_PRIORITY if "priority" in unknown else f"Record has no argument {min(unknown)!r}")
         extras = self
@@ -74,7 +74,7 @@ class Extras(NamedTuple):
         return extras
 
     def fields(self) -> dict[str, Any]:
-        """What is produced of them: nothing, or fields among which is `headers`."""
+        """Returns the fields to produce. If there are any, `headers` is among them."""
         headers = [
             {"name": name, "value": value}
             for name, value in self.headers.items()
@@ -94,19 +94,23 @@ NO_EXTRAS = Extras()
 
 
 def extras_bytes(item: dict[str, Any]) -> int:
-    """Their part in the size of a call; never less than the node counts."""
+    """Returns how much a record's extras add to a call. It is never less than the node counts."""
     sizes = [len(header["name"].encode()) + len(header["value"]) + _HEADER_COST_BYTES for header in item["headers"]]
     return sum(sizes) + len(item.get("dedupId", b"")) + _RECORD_COST_BYTES
 
 
 def id_bytes(given: object) -> bytes | None:
+    """Converts a dedup id to bytes. None stays None."""
     if isinstance(given, bool):
         raise TypeError("dedup_id must be the id itself; Client(dedup_ids=True) gives random ones")
     return None if given is None else _text_bytes("dedup_id", given)
 
 
 def _text_bytes(what: str, given: object) -> bytes:
-    """Numbers and bools become the text that JSON has for them, as in the node's other interfaces."""
+    """Converts a header's value or a dedup id to bytes.
+
+    Numbers and bools become the text that JSON has for them, as in the node's other interfaces.
+    """
     if isinstance(given, (bytes, bytearray, memoryview)):
         return bytes(given)
     if isinstance(given, bool):
@@ -123,21 +127,25 @@ def _text_bytes(what: str, given: object) -> bytes:
 
 
 def give_id(items: list[dict[str, Any]], dedup_id: object) -> None:
+    """Sets the dedup id of the only record in `items`."""
     if len(items) != 1 or "dedupId" in items[0]:
         raise ValueError("dedup_id is for one record without an id; in a batch, give each Record its own")
     items[0] = {"headers": [], **items[0], "dedupId": id_bytes(dedup_id)}
 
 
 def give_random_ids(items: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Returns the records that had none. The system draws, since `random` may be seeded."""
-    drawn = []
+    """Gives a random dedup id to each record without one, and returns those records.
+
+    The ids come from the system, since the program may have seeded `random`.
+    """
+    changed_items = []
     digits = os.urandom(len(items) * _RANDOM_ID_BYTES // 2).hex().encode()
     for at, item in zip(range(0, len(digits), _RANDOM_ID_BYTES), items):
         if "dedupId" not in item:
             item["dedupId"] = digits[at : at + _RANDOM_ID_BYTES]
             item.setdefault("headers", [])
-            drawn.append(item)
-    return drawn
+            changed_items.append(item)
+    return changed_items
 
 
 def random_id() -> bytes:
@@ -145,6 +153,7 @@ def random_id() -> bytes:
 
 
 def _headers(given: object) -> dict[str, bytes]:
+    """Checks a dict or a list of pairs, and returns it as headers with values in bytes."""
     if given is None:
         return {}
     if isinstance(given, (list, tuple)) and all(isinstance(pair, (list, tuple)) and len(pair) == 2 for pair in given):
@@ -165,11 +174,12 @@ def _headers(given: object) -> dict[str, bytes]:
 
 
 def span_ms(name: str, span: object, given_ms: object) -> int:
-    """Of a pair of keywords such as `delay` and `delay_ms`; 0 without either."""
+    """Returns the ms of a pair of keywords such as `delay` and `delay_ms`, or 0 without either."""
     return _ms(name, _delay_ms(name, span), given_ms)
 
 
 def _delay_ms(name: str, delay: object) -> int | None:
+    """Converts a timedelta to ms. None stays None."""
     if delay is None:
         return None
     if not isinstance(delay, timedelta):
@@ -178,16 +188,20 @@ def _delay_ms(name: str, delay: object) -> int | None:
 
 
 def _at_ms(at: object) -> int | None:
+    """Converts an aware datetime to ms since 1970, rounded up. None stays None."""
     if at is None:
         return None
     if not isinstance(at, datetime):
         raise TypeError(f"at must be a datetime, not {type(at).__name__}; at_ms takes a number")
     if at.utcoffset() is None:
         raise ValueError("at must have a time zone, as datetime.now(timezone.utc) has")
-    return max(-((_EPOCH - at) // _MS), 1)  # 0 would be no time, where the node should refuse one so early
+
+    at_ms = -((_EPOCH - at) // _MS)
+    return max(at_ms, 1)  # 0 would mean no time, but the node should refuse one so early
 
 
 def _ms(name: str, converted_ms: int | None, given_ms: object) -> int:
+    """Returns the ms of whichever of `name` and `name_ms` was given, or 0. Both are refused."""
     if converted_ms is not None and given_ms is not None:
         raise TypeError(f"give {name} or {name}_ms, not both")
     ms = converted_ms if given_ms is None else given_ms

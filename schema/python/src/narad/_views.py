@@ -223,10 +223,12 @@ _KINDS = {kind.__name__: kind for kind in View.__subclasses__()}
 
 
 def view(kind: type[V], struct: Any) -> V:
+    """Copies a struct of the schema into a plain object of the class `kind`, without `error`."""
     return kind(**{name: _copy(getattr(struct, name)) for name in struct.schema.fieldnames if name != "error"})
 
 
 def _copy(value: Any) -> Any:
+    """Copies any value of the schema into plain Python values."""
     if isinstance(value, (int, float, str, bytes)):
         return value
     if hasattr(value, "__len__"):
@@ -238,6 +240,7 @@ def _copy(value: Any) -> Any:
 
 
 def enumerant(value: Any) -> str:
+    """Returns the name of an enum's value, or "unknown" for one that this schema lacks."""
     try:
         return str(value)
     except RuntimeError as cause:  # a newer node may know more of them

@@ -1,4 +1,4 @@
-"""What a forked child does with the parent's connections and handlers: it leaves them to the parent."""
+"""Makes a forked child leave the parent's connections and handlers to the parent."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ import weakref
 from collections.abc import Callable
 from typing import Any, NoReturn
 
-#: The parent's objects. A child never frees them: tasks would complain, and pycapnp aborts off its objects' thread.
+#: The parent's objects, which a child must never free. Tasks would complain, and pycapnp aborts if
+#: its objects are freed on another thread.
 inherited: list[object] = []
 #: The thread or greenlet that has forked this process.
 forked_by: int | None = None
@@ -30,7 +31,10 @@ def in_child(reset: Callable[[], None]) -> Callable[[], None]:
 
 
 def notice() -> None:
-    """Runs the resets after a fork. Calls do this too: a server written in C may fork without Python's hooks."""
+    """Runs the registered resets if this process has been forked since the last call.
+
+    The clients call this too, since a server written in C may fork without Python's hooks.
+    """
     global _pid, forked_by
     if _pid != os.getpid():
         forked_by = threading.get_ident()
@@ -44,7 +48,7 @@ if hasattr(os, "register_at_fork"):
 
 
 def comes_without_hooks() -> bool:
-    """Whether this process will fork behind Python's back, as uWSGI's master does.
+    """Returns whether this process will fork without Python's hooks, as uWSGI's master does.
 
     A child then hangs for good if another thread wanted the interpreter's lock at that moment.
     """
@@ -52,24 +56,31 @@ def comes_without_hooks() -> bool:
     return hasattr(uwsgi, "worker_id") and uwsgi.worker_id() == 0 and uwsgi.mule_id() == 0
 
 
-def withhold(connection: socket.socket) -> None:
-    """Keeps a socket from children, which could disturb it, or hold it open after the parent has ended."""
-    _inodes[connection] = os.fstat(connection.fileno()).st_ino
+def withhold(sock: socket.socket) -> None:
+    """Registers a socket that forked children have to let go of.
+
+    A child could otherwise disturb it, or hold it open after the parent has ended.
+    """
+    _inodes[sock] = os.fstat(sock.fileno()).st_ino
 
 
 @in_child
-def _disconnect() -> None:
+def _disconnect_inherited_sockets() -> None:
+    """Replaces each withheld socket with an unconnected one, in a forked child."""
     # The descriptors are replaced, not closed: the inherited objects still know their numbers.
-    for connection, inode in list(_inodes.items()):
+    for sock, inode in list(_inodes.items()):
         with contextlib.suppress(OSError):  # it is closed already
-            if os.fstat(connection.fileno()).st_ino == inode:
-                with contextlib.closing(_socket.socket()) as nothing:  # a type that no library patches
-                    os.dup2(nothing.fileno(), connection.fileno(), inheritable=False)
+            if os.fstat(sock.fileno()).st_ino == inode:
+                with contextlib.closing(_socket.socket()) as unconnected:  # no library patches it
+                    os.dup2(unconnected.fileno(), sock.fileno(), inheritable=False)
     _inodes.clear()
 
 
 def exit_child(error: BaseException | None) -> NoReturn:
-    """Ends a child that has left the handler which forked it, with the exit code that a program would have."""
+    """Ends a child that has returned from the handler which forked it.
+
+    The exit code is the one that a program would have after `error`.
+    """
     code = 1
     try:
         if error is None:

@@ -1,7 +1,8 @@
-"""Living with gevent and eventlet, which may patch the standard library before or after this package is imported.
+"""Lets the package work with gevent and eventlet.
 
-The event loop of blocking clients always has a native thread. In a greenlet it would go on in forked children, stand
-still while a handler computes, and look like a running event loop to every other greenlet.
+They may patch the standard library before or after this package is imported. The event loop of
+blocking clients always has a native thread. In a greenlet it would go on in forked children, stall
+while a handler computes, and look like a running event loop to every other greenlet.
 """
 
 from __future__ import annotations
@@ -26,20 +27,26 @@ Job = Callable[[], object]
 
 
 def patched(module: str) -> str | None:
-    """The library that has replaced `socket` or `threading`, if any."""
-    if (gevent := sys.modules.get("gevent.monkey")) and gevent.is_module_patched(module):
+    """Returns the name of the library that has replaced `socket` or `threading`, or None."""
+    gevent = sys.modules.get("gevent.monkey")
+    if gevent and gevent.is_module_patched(module):
         return "gevent"
+
     eventlet = sys.modules.get("eventlet.patcher")
-    if eventlet and eventlet.is_monkey_patched("thread" if module == "threading" else module):
+    eventlet_name = "thread" if module == "threading" else module
+    if eventlet and eventlet.is_monkey_patched(eventlet_name):
         return "eventlet"
     return None
 
 
 def _native(module: str, name: str) -> Any:
-    if gevent := sys.modules.get("gevent.monkey"):
-        if gevent.is_object_patched(module, name):
-            return gevent.get_original(module, name)
-    if (eventlet := sys.modules.get("eventlet.patcher")) and eventlet.already_patched:
+    """Returns the unpatched `name` of a standard module, or None if the platform lacks it."""
+    gevent = sys.modules.get("gevent.monkey")
+    if gevent and gevent.is_object_patched(module, name):
+        return gevent.get_original(module, name)
+
+    eventlet = sys.modules.get("eventlet.patcher")
+    if eventlet and eventlet.already_patched:
         return getattr(eventlet.original(module), name, None)
     return getattr(importlib.import_module(module), name, None)
 
@@ -60,7 +67,10 @@ native_getaddrinfo: Any = _socket.getaddrinfo
 
 
 class Mailbox:
-    """Carries jobs from the event loop to the greenlets of one thread. Only that thread may wake them."""
+    """Carries callbacks from the event loop's thread to the greenlets of one thread.
+
+    Only that thread may wake its greenlets.
+    """
 
     def __init__(self, library: str) -> None:
         self.queue = importlib.import_module(f"{library}.queue").Queue
@@ -73,7 +83,8 @@ class Mailbox:
         self._reader, self._writer = (NativeSocket(fileno=end.detach()) for end in _socket.socketpair())
         self._reader.setblocking(False)
         self._writer.setblocking(False)
-        fork.withhold(self._reader)  # a child would take it out of eventlet's epoll, which both share
+        # A child would take it out of eventlet's epoll, which both share.
+        fork.withhold(self._reader)
         self._pid = os.getpid()
         self._calls = 0
         self._serving = False
@@ -84,7 +95,11 @@ class Mailbox:
             self._writer.close()
 
     def expect(self, answer: Callable[[Any], object]) -> Callable[[Any], None]:
-        """Returns the function that ends a call from another thread. Jobs are run until every call has ended."""
+        """Registers a call, and returns the function with which another thread ends it.
+
+        That function has `answer` called on this thread. Posted callbacks are run until every
+        registered call has ended.
+        """
 
         def arrive(result: Any) -> None:
             self._calls -= 1
@@ -97,44 +112,56 @@ class Mailbox:
         return lambda result: self.post(functools.partial(arrive, result))
 
     def post(self, job: Job) -> None:
+        """Has the mailbox's thread run `job`. Any thread may call this."""
         self._jobs.append(job)
         with contextlib.suppress(BlockingIOError):  # enough wake-ups are waiting
             self._writer.send(b"!")
 
     def _serve(self) -> None:
+        """Runs the posted callbacks, in a greenlet, until no registered call is left."""
         try:
             while self._calls:
                 self._wait_readable(self._reader.fileno())
-                if self._pid != os.getpid():  # greenlets survive a fork, and the wake-ups are the parent's
+                # Greenlets survive a fork, and the wake-ups are the parent's.
+                if self._pid != os.getpid():
                     return
                 with contextlib.suppress(BlockingIOError):
                     self._reader.recv(1 << 16)
                 while self._jobs and self._pid == os.getpid():
-                    self._jobs.popleft()()
+                    job = self._jobs.popleft()
+                    job()
         finally:
             self._serving = False
 
 
 _mailboxes = NativeLocal()
-#: In the event loop's tasks: the mailbox of the greenlet that they work for.
+#: In the event loop's tasks, the mailbox of the greenlet that they work for.
 caller: ContextVar[Mailbox | None] = ContextVar("narad_caller", default=None)
 
 
 @fork.in_child
 def _forget_mailbox() -> None:
+    """Drops the parent's mailbox in a forked child."""
     fork.inherited.append(vars(_mailboxes).pop("mailbox", None))
 
 
 def mailbox() -> Mailbox | None:
-    """This thread's mailbox, or None if the caller is a plain thread, which may simply block."""
+    """Returns this thread's mailbox, or None if the caller is a plain thread, which may block."""
     if "greenlet" not in sys.modules:
         return None
-    if not (library := patched("threading")):
-        if not (library := patched("socket")):
+
+    library = patched("threading")
+    if not library:
+        library = patched("socket")
+        if not library:
             return None
-        spawned = sys.modules["greenlet"].getcurrent().parent is not None
-        if not spawned and threading.current_thread() is not threading.main_thread():
+
+        # Threads are real here. One counts as plain unless it is the main thread or runs a
+        # greenlet.
+        is_in_greenlet = sys.modules["greenlet"].getcurrent().parent is not None
+        if not is_in_greenlet and threading.current_thread() is not threading.main_thread():
             return None
+
     if not hasattr(_mailboxes, "mailbox"):
         _mailboxes.mailbox = Mailbox(library)
     found: Mailbox = _mailboxes.mailbox
@@ -145,8 +172,12 @@ _logger = logging.getLogger("narad")
 
 
 def log(level: int, message: str, *args: object, error: BaseException | None = None) -> None:
-    """Logs in a greenlet if the caller is one: the locks and sockets of its log handlers belong to its thread."""
-    if box := caller.get():
-        box.post(lambda: box.spawn(_logger.log, level, message, *args, exc_info=error))
+    """Logs to the logger `narad`, in a greenlet if the work is done for one.
+
+    The locks and sockets of such a program's log handlers belong to its greenlets' thread.
+    """
+    callers_mailbox = caller.get()
+    if callers_mailbox:
+        callers_mailbox.post(lambda: callers_mailbox.spawn(_logger.log, level, message, *args, exc_info=error))
     else:
         _logger.log(level, message, *args, exc_info=error, stacklevel=2)

@@ -1,7 +1,12 @@
-"""The questions of one connection, and the messages that ask and answer them. pycapnp is only the codec.
+"""The RPC state of one connection: the messages that make calls, and those that answer them.
 
-A consume's receipt is released when its caller takes the answer, and never with a later call: a
-disconnect in between would give back a job that runs. Records that no caller takes go back unread.
+In Cap'n Proto's terms, a call is a *question*, its answer is a *Return*, and a *Finish* tells the
+node that the client is done with it. pycapnp serves only as the codec.
+
+The answer of a consume carries a *receipt*. Until the client releases that, the node gives the
+records back if the connection ends. The receipt is released when the caller takes the answer, and
+never with a later call, since a disconnect in between would give back a job that is running.
+Records that no caller takes are given back unread.
 """
 
 from __future__ import annotations
@@ -23,22 +28,26 @@ rpc: Any = _parser.load(str(Path(__file__).with_name("rpc.capnp")))
 
 #: What pycapnp raises while it reads a malformed message.
 MALFORMED = (capnp.KjException, UnicodeDecodeError)
-#: The ids of our questions go round in this range. Those below are a guest's, and some peers reserve those above.
+#: The ids of our questions cycle through this range. Those below are the bridge's, and some peers
+#: reserve those above.
 _FIRST_ID = 1 << 30
 _END_ID = 1 << 31
-#: Words that may be read for each word of a message. Pointers that overlap could otherwise make endless work.
+#: How many words may be read for each word of a message. Overlapping pointers could otherwise cause
+#: endless work.
 _READS_PER_WORD = 8
-#: Messages of unknown kinds that are echoed. A node sends none, and a peer that does not read must not pile echoes up.
+#: How many messages of unknown kinds are echoed. A node sends none, and echoes must not pile up for
+#: a peer that does not read.
 _ECHOES_MAX = 16
 _ECHO_MAX_BYTES = 1 << 10
 _DISCONNECTED = 2
 _UNIMPLEMENTED = 3
-#: The reason with which a stopping node aborts a connection. No call that is still unanswered was started.
+#: The reason with which a stopping node aborts a connection. It has not started any call that is
+#: still unanswered.
 _GOODBYE = "narad:goodbye"
 #: The reason with which a closing client says that it has read none of the answers that it has not
 #: confirmed.
 _UNREAD = "narad:unread"
-#: Their answers have the `Node` for later calls, so they are never finished.
+#: The answers of these methods carry the `Node` for later calls, so they are never finished.
 _GRANTS_NODE = frozenset({"bootstrap", "login"})
 
 # Fields that are looked up once take a fifth of the time of pycapnp's attributes.
@@ -47,22 +56,26 @@ _QUESTION_ID, _PARAMS = map(rpc.Call.schema.fields.get, ("questionId", "params")
 _ANSWER_ID, _NO_FINISH, _RESULTS = map(rpc.Return.schema.fields.get, ("answerId", "noFinishNeeded", "results"))
 _CONTENT = rpc.Payload.schema.fields["content"]
 _NODE_ID = schema.Node.schema.node.id
-#: A message of one word: the segment table, the `Message` up to its pointer, and that word.
+#: Packs a message whose content is one word: the segment table, the `Message` up to its pointer,
+#: and that word.
 _short_message = struct.Struct("<IIQQQQ").pack
 _FINISH = 4
 _RELEASE = 6
 
 
-def _finish(number: int, *, releases: bool = True) -> bytes:
-    return _short_message(0, 4, 1 << 48 | 1 << 32, _FINISH, 1 << 32, (not releases) << 32 | number)
+def _finish_message(number: int, *, releases: bool = True) -> bytes:
+    """Returns a Finish for the question `number`. With `releases`, it also releases any receipt."""
+    keeps_flag = 0 if releases else 1 << 32
+    return _short_message(0, 4, 1 << 48 | 1 << 32, _FINISH, 1 << 32, keeps_flag | number)
 
 
-def _release(export: int) -> bytes:
+def _release_message(export: int) -> bytes:
+    """Returns a Release of one reference to the node's capability `export`."""
     return _short_message(0, 4, 1 << 48 | 1 << 32, _RELEASE, 1 << 32, 1 << 32 | export)
 
 
 class Failure(Exception):
-    """A call has no results. As the reason of a connection's end, it is that of all unanswered calls."""
+    """Why a call has no results. When a connection ends, all unanswered calls share one."""
 
 
 class Unimplemented(Failure):
@@ -78,19 +91,25 @@ class Goodbye(Failure):
 
 
 class _Method(NamedTuple):
+    """A method of `Node`: its ordinal, and the types of its parameters and results."""
+
     number: int
     params: Any
     results: Any
 
 
 @functools.cache
-def _method(name: str) -> _Method:
+def _look_up_method(name: str) -> _Method:
+    """Finds a method of `Node` in the schema."""
     node = schema.Node.schema
     return _Method(node.method_names.index(name), node.methods[name].param_type, node.methods[name].result_type)
 
 
 class Question:
-    """`outcome` is None until it is the results or a `Failure`. Then `on_outcome` is called."""
+    """A call that was sent.
+
+    `outcome` is None until it is set to the results or a `Failure`. Then `on_outcome` is called.
+    """
 
     __slots__ = ("id", "is_cancelled", "method", "on_outcome", "outcome", "payload", "results_type", "topic")
 
@@ -98,7 +117,8 @@ class Question:
         self.id = number
         self.results_type = results_type
         self.method = method
-        #: Of a consume, whose answer has to be confirmed or cancelled. None for other calls.
+        #: The topic of a consume, whose answer has to be confirmed or cancelled. It is None for
+        #: other calls.
         self.topic: object = None
         self.is_cancelled = False
         self.payload: Any = None
@@ -106,119 +126,148 @@ class Question:
         self.on_outcome: Callable[[], object] | None = None
 
     def _end(self, outcome: object) -> None:
+        """Sets the outcome, and tells whoever waits for it."""
         self.outcome = outcome
         if self.on_outcome:
             self.on_outcome()
 
 
 class Session:
-    """Its owner writes `take_unsent()` after each method. The first question is `bootstrap`."""
+    """Turns calls into bytes to send, and received bytes into the outcomes of calls.
+
+    Its owner has to write `take_unsent()` to the socket after each method. The first question must
+    be `bootstrap`.
+    """
 
     def __init__(self) -> None:
         self._frames = Frames()
         self._unsent: list[bytes] = []
-        #: Those without a Return. One comes for every question, also for a cancelled one.
+        #: The questions without a Return. One comes for every question, even for a cancelled one.
         self._questions: dict[int, Question] = {}
-        #: Ids that are answered and still in use: those that grant the `Node`, and consumes that no
-        #: caller has taken.
+        #: The ids that are answered and still in use: those that grant the `Node`, and consumes
+        #: that no caller has taken.
         self._granting: set[int] = set()
         self._unconfirmed: set[int] = set()
-        #: The nacks of unread records that have no answer yet.
+        #: How many nacks of unread records have no answer yet.
         self._giving_back = 0
         self._next_id = _FIRST_ID
         self._latest_method = ""
         self._node: int | None = None
-        #: A call of each method on that `Node`, without id and arguments. To copy it is faster than to build it.
-        self._blanks: dict[str, tuple[_Method, Any]] = {}
+        #: A call of each method on the current `Node`, without id and arguments. Copying it is
+        #: faster than building it.
+        self._templates: dict[str, tuple[_Method, Any]] = {}
         self._echoes = 0
-        #: Gets the messages that are about none of these questions.
+        #: If set, it gets the messages that concern none of this session's questions.
         self.forward_to_bridge: Callable[[memoryview], object] | None = None
         self.ended: Failure | None = None
 
     def take_unsent(self) -> bytes:
+        """Removes and returns the bytes that are waiting to be sent."""
         unsent = self._unsent
         self._unsent = []
         return b"".join(unsent)
 
     def bootstrap(self) -> Question:
+        """Asks for the node's `Node` interface, on which all later calls are made."""
         message = rpc.Message.new_message(bootstrap={"questionId": self._next_id})
-        return self._ask(message, None, "bootstrap")
+        return self._send_question(message, None, "bootstrap")
 
     def call(self, name: str, args: Sequence[object], named: Mapping[str, object]) -> Question:
         """Calls a method of `Node`. If pycapnp refuses an argument, nothing is sent."""
-        method, blank = self._blanks.get(name) or self._blank(name)
-        message = blank.copy()
+        method, template = self._templates.get(name) or self._make_template(name)
+        message = template.copy()
         call = message._get_by_field(_CALL)
         call._set_by_field(_QUESTION_ID, self._next_id)
-        put = call._get_by_field(_PARAMS)._get_by_field(_CONTENT).as_struct(method.params)._set
-        for field, value in zip(method.params.fieldnames, args) if args else ():
-            put(field, value)
+
+        content = call._get_by_field(_PARAMS)._get_by_field(_CONTENT)
+        set_param = content.as_struct(method.params)._set
+        if args:
+            for field, value in zip(method.params.fieldnames, args):
+                set_param(field, value)
         for field, value in named.items():
-            put(field, value)
+            set_param(field, value)
 
         self._latest_method = name
-        question = self._ask(message, method.results, name)
+        question = self._send_question(message, method.results, name)
         if name == "consume":
             question.topic = named.get("topic", "")
         return question
 
-    def _blank(self, name: str) -> tuple[_Method, Any]:
-        method = _method(name)
+    def _make_template(self, name: str) -> tuple[_Method, Any]:
+        """Builds and caches the message that calls of the method `name` are copied from."""
+        method = _look_up_method(name)
         call = {
             "interfaceId": _NODE_ID,
             "methodId": method.number,
             "target": {"importedCap": self._node or 0},
             "params": {},
         }
-        self._blanks[name] = method, rpc.Message.new_message(call=call)
-        return self._blanks[name]
+        self._templates[name] = method, rpc.Message.new_message(call=call)
+        return self._templates[name]
 
-    def _ask(self, message: Any, results_type: Any, method: str) -> Question:
+    def _send_question(self, message: Any, results_type: Any, method: str) -> Question:
+        """Queues a message that has the next id, and returns its question.
+
+        If the session has ended, the question has failed already.
+        """
         question = Question(self._next_id, results_type, method)
         if self.ended:
             question.outcome = self.ended
             return question
+
         self._unsent.append(message.to_bytes())
         self._questions[question.id] = question
 
+        # This finds the next id that is not in use.
         while self._next_id in self._questions or self._next_id in self._granting or self._next_id in self._unconfirmed:
             self._next_id = _FIRST_ID + (self._next_id + 1) % (_END_ID - _FIRST_ID)
         return question
 
     def is_idle(self) -> bool:
-        """No answer is to come. That of a cancelled consume may have records to give back."""
+        """Returns whether no answer is still to come.
+
+        That includes cancelled calls, since the answer of a consume may have records to give back.
+        """
         return not self._questions
 
     def confirm(self, question: Question) -> None:
-        """The caller of a consume has its records, so they stay leased when the connection ends."""
+        """Releases a consume's receipt, so that its records stay leased if the connection ends."""
         if question.id in self._unconfirmed:
             self._unconfirmed.remove(question.id)
-            self._unsent.append(_finish(question.id))
+            self._unsent.append(_finish_message(question.id))
 
     def cancel(self, question: Question) -> None:
-        """The node ends the call. What that has leased goes back, also if its answer is on the way or here."""
+        """Tells the node to end the call.
+
+        What the call has leased is given back, even if its answer is on the way or has arrived.
+        """
         is_answered = question.outcome is not None
         if self.ended or question.is_cancelled or (is_answered and question.topic is None):
             return
         question.is_cancelled = True
 
-        # The node cannot see that a Finish has crossed its answer, and would take it for a
-        # confirmation.
+        # The Finish of a consume keeps the receipt. The node cannot see that a Finish has crossed
+        # its answer, and would take a release for a confirmation.
         if not is_answered or question.id in self._unconfirmed:
             self._unconfirmed.discard(question.id)
-            self._unsent.append(_finish(question.id, releases=question.topic is None))
+            self._unsent.append(_finish_message(question.id, releases=question.topic is None))
 
         if question.payload is not None:
             self._give_back(question)
 
     def _give_back(self, question: Question) -> None:
-        """The receipt goes last: until then, the node gives the records back if the connection ends."""
+        """Nacks the records of a cancelled consume as unread, and then releases its receipt.
+
+        The receipt goes last, since until then the node gives the records back if the connection
+        ends.
+        """
         try:
             leases = [delivery.lease.to_dict() for delivery in question.outcome.records]
             table = question.payload.capTable
-            releases = [_release(entry.senderHosted) for entry in table if entry._has("senderHosted")]
+            releases = [_release_message(entry.senderHosted) for entry in table if entry._has("senderHosted")]
         except MALFORMED as cause:
-            return self.end(Failure(error_text(cause)))
+            self.end(Failure(error_text(cause)))
+            return
 
         def release() -> None:
             self._giving_back -= 1
@@ -227,19 +276,25 @@ class Session:
 
         self._giving_back += 1
         if leases:
-            self.call("nack", (), {"topic": question.topic, "leases": leases, "unread": True}).on_outcome = release
+            nack = self.call("nack", (), {"topic": question.topic, "leases": leases, "unread": True})
+            nack.on_outcome = release
         else:
             release()
 
     def farewell(self) -> bytes:
-        """The last message of a client that closes, if records may be leased to it that no caller has.
+        """Returns the message with which a closing client disowns unread records, or b"".
 
-        A consume counts until the next call, since a signal's exception may have cut it off anywhere.
+        It is needed if records may be leased to the client that no caller has. A consume counts
+        until the next call, since a signal's exception may have cut it off anywhere.
         """
-        is_open = self._giving_back or any(question.topic is not None for question in self._questions.values())
-        if self.ended or not (is_open or self._unconfirmed or self._latest_method == "consume"):
+        if self.ended:
             return b""
-        return bytes(rpc.Message.new_message(abort={"reason": _UNREAD}).to_bytes())
+
+        has_open_consume = any(question.topic is not None for question in self._questions.values())
+        if has_open_consume or self._giving_back or self._unconfirmed or self._latest_method == "consume":
+            abort = rpc.Message.new_message(abort={"reason": _UNREAD})
+            return bytes(abort.to_bytes())
+        return b""
 
     def end(self, reason: Failure) -> None:
         """Fails the unanswered questions, and all later ones."""
@@ -252,45 +307,62 @@ class Session:
                 question._end(reason)
 
     def receive(self, data: bytes) -> None:
-        """Takes any bytes. Those that make no sense end the session."""
+        """Handles received bytes. Any that make no sense end the session."""
         try:
-            for whole, segments in self._frames.feed(data):
+            for frame, segments in self._frames.feed(data):
                 if self.ended:
                     return
-                self._handle(whole, segments)
+                self._handle_message(frame, segments)
         except (ProtocolError, *MALFORMED) as cause:
             self.end(Failure(error_text(cause)))
 
-    def _handle(self, whole: memoryview, segments: list[memoryview]) -> None:
-        message = rpc.Message.from_segments(segments, len(whole) // 8 * _READS_PER_WORD)
+    def _handle_message(self, frame: memoryview, segments: list[memoryview]) -> None:
+        """Handles one received message. What concerns none of our questions goes to the bridge."""
+        traversal_limit_words = len(frame) // 8 * _READS_PER_WORD
+        message = rpc.Message.from_segments(segments, traversal_limit_words)
+
         if message._has_by_field(_RETURN):
             answer = message._get_by_field(_RETURN)
-            if (number := answer._get_by_field(_ANSWER_ID)) in self._questions:
-                return self._answer(number, answer)
+            number = answer._get_by_field(_ANSWER_ID)
+            if number in self._questions:
+                self._handle_return(number, answer)
+                return
             if number >= _FIRST_ID or not self.forward_to_bridge:
                 raise ProtocolError("an answer has no question")
+
         if self.forward_to_bridge:
-            self.forward_to_bridge(whole)
+            self.forward_to_bridge(frame)
+
         if message._has_by_field(_ABORT):
-            failure = _failure(message.abort)
-            self.end(failure if isinstance(failure, Goodbye) else Failure(*failure.args))
+            failure = _read_failure(message.abort)
+            if not isinstance(failure, Goodbye):
+                failure = Failure(*failure.args)  # an abort says nothing about any single method
+            self.end(failure)
         elif message._has("unimplemented"):
             raise ProtocolError("the peer takes no calls")
         elif not self.forward_to_bridge:
-            self._echo(message, len(whole))
+            self._echo(message, len(frame))
 
-    def _answer(self, number: int, answer: Any) -> None:
+    def _handle_return(self, number: int, answer: Any) -> None:
+        """Handles the answer to one of our questions.
+
+        A cancelled consume's records are given back.
+        """
         question = self._questions[number]
         if not question.is_cancelled:
-            outcome = self._outcome(question, answer)
+            outcome = self._read_outcome(question, answer)
             self._finish_answered(question, answer)
             question._end(outcome)
         elif question.topic is not None and answer._has_by_field(_RESULTS):
-            question.outcome = self._outcome(question, answer)
+            question.outcome = self._read_outcome(question, answer)
             self._give_back(question)
         self._questions.pop(number, None)
 
     def _finish_answered(self, question: Question, answer: Any) -> None:
+        """Queues the Finish for an answered question, unless it is not needed or has to wait.
+
+        That of a consume waits until its caller confirms or cancels it.
+        """
         if question.method in _GRANTS_NODE:
             self._granting.add(question.id)
         elif answer._get_by_field(_NO_FINISH):
@@ -298,41 +370,54 @@ class Session:
         elif question.topic is not None and question.payload is not None:
             self._unconfirmed.add(question.id)
         else:
-            self._unsent.append(_finish(question.id))
+            self._unsent.append(_finish_message(question.id))
 
-    def _outcome(self, question: Question, answer: Any) -> object:
+    def _read_outcome(self, question: Question, answer: Any) -> object:
+        """Returns the results of a Return, or its `Failure`.
+
+        It also takes over a granted `Node`.
+        """
         if not answer._has_by_field(_RESULTS):
             if not answer._has("exception"):
                 raise ProtocolError("an answer has neither results nor an exception")
-            return _failure(answer.exception)
+            return _read_failure(answer.exception)
+
         payload = answer._get_by_field(_RESULTS)
-        if question.method in _GRANTS_NODE and len(table := payload.capTable) and table[0]._has("senderHosted"):
-            self._node = table[0].senderHosted
-            self._blanks = {}
+        if question.method in _GRANTS_NODE:
+            capabilities = payload.capTable
+            if len(capabilities) > 0 and capabilities[0]._has("senderHosted"):
+                self._node = capabilities[0].senderHosted
+                self._templates = {}
         if self._node is None:
             raise ProtocolError("the peer offers no interface")
 
-        content = payload._get_by_field(_CONTENT)
-        results = content if question.results_type is None else content.as_struct(question.results_type)
+        results = payload._get_by_field(_CONTENT)
+        if question.results_type is not None:
+            results = results.as_struct(question.results_type)
         question.payload = payload
         return results
 
     def _echo(self, message: Any, size_bytes: int) -> None:
+        """Answers a message of an unknown kind with `unimplemented`, as the protocol asks."""
         self._echoes += 1
         if self._echoes > _ECHOES_MAX or size_bytes > _ECHO_MAX_BYTES:
             raise ProtocolError("the peer sends messages of unknown kinds")
         self._unsent.append(rpc.Message.new_message(unimplemented=message).to_bytes())
 
 
-def _failure(exception: Any) -> Failure:
+def _read_failure(exception: Any) -> Failure:
+    """Converts an exception of the RPC protocol to the matching `Failure`."""
     kind = exception.type
     reason = exception.reason
     if kind == _DISCONNECTED and reason.endswith(_GOODBYE):
         return Goodbye(reason)
-    return Unimplemented(reason) if kind == _UNIMPLEMENTED else Failure(reason)
+    if kind == _UNIMPLEMENTED:
+        return Unimplemented(reason)
+    return Failure(reason)
 
 
 def error_text(cause: BaseException) -> str:
-    """An exception's first line, without C++ files, assertions and stacks."""
+    """Returns the first line of an exception's text, without C++ files, assertions and stacks."""
     text = cause.description if isinstance(cause, capnp.KjException) else str(cause)
-    return re.sub(r"\S+\.(c\+\+|h):\d+: (failed: )?|\bexpected [^;]+; ", "", text.partition("\n")[0][:1_000])
+    first_line = text.partition("\n")[0][:1_000]
+    return re.sub(r"\S+\.(c\+\+|h):\d+: (failed: )?|\bexpected [^;]+; ", "", first_line)
