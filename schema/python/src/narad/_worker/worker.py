@@ -74,16 +74,18 @@ class Worker:
         #: one.
         self.signalled = False
 
-        patient = client._with_endless_retries()
+        retrying_client = client._with_endless_retries()
         topics = options.topic_picker.names
         self._settings_cache = SettingsCache(client)
         self._stop = StopState(is_stopped)
         stop_handler = runner.stop_lost if options.stop_lost_jobs else None
-        self._keepers = {topic: LeaseKeeper(patient, topic, options.visibility_ms, stop_handler) for topic in topics}
+        self._keepers = {
+            topic: LeaseKeeper(retrying_client, topic, options.visibility_ms, stop_handler) for topic in topics
+        }
         self._window = PrefetchWindow(options.concurrency, options.ahead)
         self._jobs = JobTable(options.concurrency, self._window, self._keepers, self._may_start)
         self._settling = SettleTasks(client._give_up_s, self.advance, self._end_with)
-        self._acks = AckSender(patient, self._jobs, self._settling)
+        self._acks = AckSender(retrying_client, self._jobs, self._settling)
         self._poller = Poller(
             client,
             options.topic_picker,
