@@ -24,6 +24,15 @@ class Hosts(Case):
         await asyncio.gather(*(check("gevent", when) for when in ("first", "imported", "used", "threadless")))
         await asyncio.gather(*(check("eventlet", when) for when in ("first", "imported")))
 
+    async def test_without_what_windows_lacks(self):
+        async def check(library):
+            topic = await self.new_topic(library)
+            program = await self.start(PROGRAMS / "windows.py", library, topic, **HOSTED)
+            self.assertNotIn("Traceback", await program.ended(0))
+            self.assertEqual(await self.frontier(topic), 3)
+
+        await asyncio.gather(*map(check, ("plain", "gevent", "eventlet")))
+
     async def test_under_gunicorn(self):
         async def check(kind, *options):
             topic = await self.new_topic(kind + str(len(options)))

@@ -61,7 +61,9 @@ def withhold(sock: socket.socket) -> None:
 
     A child could otherwise disturb it, or hold it open after the parent has ended.
     """
-    _inodes[sock] = os.fstat(sock.fileno()).st_ino
+    # Windows has no forks, and its `fstat` refuses a socket, which is no file descriptor there.
+    if hasattr(os, "fork"):
+        _inodes[sock] = os.fstat(sock.fileno()).st_ino
 
 
 @in_child

@@ -14,6 +14,7 @@ import functools
 import importlib
 import logging
 import os
+import socket
 import sys
 import threading
 from collections import deque
@@ -66,6 +67,14 @@ NativeQueue: Any = _queue.SimpleQueue
 native_getaddrinfo: Any = _socket.getaddrinfo
 
 
+def _native_socket_pair() -> tuple[Any, Any]:
+    """Returns two connected sockets that gevent and eventlet have not patched."""
+    # Windows has no such system call, and `socket.socketpair` connects two TCP sockets there.
+    make_pair = getattr(_socket, "socketpair", socket.socketpair)
+    first, second = make_pair()
+    return NativeSocket(fileno=first.detach()), NativeSocket(fileno=second.detach())
+
+
 class Mailbox:
     """Carries callbacks from the event loop's thread to the greenlets of one thread.
 
@@ -80,7 +89,7 @@ class Mailbox:
         else:
             self._wait_readable = functools.partial(importlib.import_module("eventlet.hubs").trampoline, read=True)
         self._jobs: deque[Job] = deque()
-        self._reader, self._writer = (NativeSocket(fileno=end.detach()) for end in _socket.socketpair())
+        self._reader, self._writer = _native_socket_pair()
         self._reader.setblocking(False)
         self._writer.setblocking(False)
         # A child would take it out of eventlet's epoll, which both share.
@@ -163,7 +172,8 @@ def mailbox() -> Mailbox | None:
             return None
 
     if not hasattr(_mailboxes, "mailbox"):
-        _mailboxes.mailbox = Mailbox(library)
+        # On Windows other greenlets can run while the sockets connect, and may be first.
+        vars(_mailboxes).setdefault("mailbox", Mailbox(library))
     found: Mailbox = _mailboxes.mailbox
     return found
 
