@@ -151,7 +151,7 @@ impl FrameScanner {
 
     /// CRC32C of all bytes fed.
     pub fn digest(&self) -> u32 {
-        crc32c::crc32c_append(self.digest, &self.carry)
+        crc::append(self.digest, &self.carry)
     }
 
     /// Offset after the last frame, intact or with at least an intact header.
@@ -288,7 +288,7 @@ impl FrameScanner {
     }
 
     fn consume(&mut self, bytes: &[u8]) {
-        self.digest = crc32c::crc32c_append(self.digest, bytes);
+        self.digest = crc::append(self.digest, bytes);
         self.pos += bytes.len() as u64;
     }
 
@@ -423,11 +423,11 @@ impl FrameScanner {
                 .copy_from_slice(&data[body_len - stamp_len..body_len]);
         }
 
-        self.digest = crc32c::crc32c_append(self.digest, &data[..body_len]);
+        self.digest = crc::append(self.digest, &data[..body_len]);
         self.pos += body_len as u64;
         *left -= body_len;
         if !is_derived(header) {
-            *crc = crc32c::crc32c_append(*crc, &data[..body_len]);
+            *crc = crc::append(*crc, &data[..body_len]);
         } else if body_len > 0 && *left == 0 {
             *crc = crc::reseed(self.digest, *crc, self.seed, header.payload_len as usize);
         }

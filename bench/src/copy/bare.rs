@@ -315,7 +315,7 @@ pub(super) fn checksum() -> f64 {
     let before = cpu::thread();
     let mut sum = 0;
     for _ in 0..PARTS {
-        sum = crc32c::crc32c_append(sum, &buffer);
+        sum = narad_storage::format::crc::append(sum, &buffer);
     }
     std::hint::black_box(sum);
     let gib = f64::from(PARTS) * CHUNK_BYTES as f64 / f64::from(1 << 30);

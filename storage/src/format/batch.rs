@@ -150,7 +150,7 @@ impl Batch {
             // Checksum the bytes while they are still in the CPU cache.
             let chunk_end = self.crc_at + CRC_STEP_BYTES;
             let chunk = &self.payload()[self.crc_at..chunk_end];
-            self.crc = crc32c::crc32c_append(self.crc, chunk);
+            self.crc = crc::append(self.crc, chunk);
             self.crc_at = chunk_end;
         }
     }
@@ -362,13 +362,13 @@ impl Batch {
     }
 
     fn plain_crc(&self) -> u32 {
-        crc32c::crc32c_append(self.crc, &self.payload()[self.crc_at..])
+        crc::append(self.crc, &self.payload()[self.crc_at..])
     }
 
     /// Continues the checksum `before` over the payload.
     pub(crate) fn crc(&self, before: u32) -> u32 {
         if self.payload_len < COMBINE_MIN_BYTES || self.crc_at == 0 {
-            return crc32c::crc32c_append(before, self.payload());
+            return crc::append(before, self.payload());
         }
         crc::join(before, self.plain_crc(), self.payload_len)
     }

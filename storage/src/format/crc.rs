@@ -1,10 +1,37 @@
-//! Combines the CRC32Cs of consecutive byte ranges.
+//! Computes CRC32Cs, and combines those of consecutive byte ranges.
 //!
-//! Invariants: the result equals the CRC of all bytes, and the cost is logarithmic in their length.
+//! Invariants: every processor computes the same sums; a combined sum equals the CRC of all bytes,
+//! and its cost is logarithmic in their length.
 //!
 //! A CRC is the remainder of the bytes as a polynomial, so appending n bytes multiplies the earlier
 //! remainder by x^8n (Peterson and Brown, Cyclic Codes for Error Detection, 1961). The powers with
 //! exponents 2^k are computed at compile time, and the bits of n select among them.
+
+/// The CRC32C of some bytes.
+#[inline]
+pub fn of(bytes: &[u8]) -> u32 {
+    append(0, bytes)
+}
+
+/// The CRC32C of earlier bytes whose CRC is `crc`, followed by `bytes`.
+///
+/// On Arm the crate crc32c calls a function for every 8 bytes, unless the whole program is compiled
+/// with `+crc`, which a manifest cannot ask for. crc-fast needs no flag, but the processor's
+/// extension for cryptography. Without that it would use tables, which are slower than those calls.
+#[inline]
+pub fn append(crc: u32, bytes: &[u8]) -> u32 {
+    #[cfg(target_arch = "aarch64")]
+    if std::arch::is_aarch64_feature_detected!("aes") {
+        use crc_fast::{CrcAlgorithm, Digest};
+
+        // A digest's state is the sum before its final inversion.
+        let mut digest = Digest::new_with_init_state(CrcAlgorithm::Crc32Iscsi, (!crc).into());
+        digest.update(bytes);
+        return digest.finalize() as u32;
+    }
+
+    crc32c::crc32c_append(crc, bytes)
+}
 
 /// The Castagnoli polynomial without its highest term, lowest power of x in the highest bit.
 const POLYNOMIAL: u32 = 0x82f6_3b78;

@@ -4,6 +4,7 @@
 //! damaged. Both CRCs are seeded with the segment's identity.
 
 use super::record::Encoding;
+use crate::format::crc;
 use crate::limits::{
     FRAME_ALIGN_BYTES, FRAME_HEADER_BYTES, MAX_FRAME_PAYLOAD_BYTES, MAX_FRAME_RECORDS, MAX_OFFSET,
 };
@@ -52,7 +53,7 @@ impl StoredHeader {
 
     fn expected_crc(&self, seed: u32) -> u32 {
         let covered = &self.as_bytes()[core::mem::offset_of!(Self, payload_len)..];
-        crc32c::crc32c_append(seed, covered)
+        crc::append(seed, covered)
     }
 
     const fn has_unknown_flags(&self) -> bool {

@@ -7,6 +7,7 @@ use super::list::MAX_END;
 use super::segment::Owner;
 use super::update::decode_update;
 use super::{put, u32_at, u64_at};
+use crate::format::crc;
 use narad_core::ids::{Epoch, Offset, WallMs};
 
 /// The files of even and of odd generations.
@@ -45,7 +46,7 @@ impl Frame {
         put(&mut bytes, 48, &self.hwm.0.to_le_bytes());
         put(&mut bytes, 56, &self.time.0.to_le_bytes());
         bytes.extend(&self.update);
-        let crc = crc32c::crc32c(&bytes[12..]);
+        let crc = crc::of(&bytes[12..]);
         put(&mut bytes, 8, &crc.to_le_bytes());
         bytes
     }
@@ -55,7 +56,7 @@ impl Frame {
     fn decode(bytes: &[u8]) -> Option<(Self, bool)> {
         let header = bytes.get(..HEADER_BYTES).filter(|h| h.starts_with(MAGIC))?;
         let bytes = bytes.get(..HEADER_BYTES + u32_at(header, 12) as usize)?;
-        if crc32c::crc32c(&bytes[12..]) != u32_at(header, 8) {
+        if crc::of(&bytes[12..]) != u32_at(header, 8) {
             return None;
         }
         let frame = Self {

@@ -8,6 +8,7 @@
 
 use super::segment::Owner;
 use super::{FormatError, put, u32_at, u64_at};
+use crate::format::crc;
 use crate::limits::{
     COMPACTED_VERSION, COMPACTED_WAL_VERSION, FORMAT_VERSION, MAX_FRAME_RECORDS, MAX_LIST_BYTES,
     MAX_MARKS, MAX_OFFSET, MAX_SEGMENT_SUM, MAX_SEGMENTS, PLAIN_VERSION,
@@ -197,7 +198,7 @@ impl SegmentList {
             position += MARK;
         }
 
-        let crc = crc32c::crc32c(&bytes[..position]);
+        let crc = crc::of(&bytes[..position]);
         put(&mut bytes, position, &crc.to_le_bytes());
         bytes
     }
@@ -225,7 +226,7 @@ impl SegmentList {
         if rest.is_none_or(|rest| rest.iter().any(|byte| *byte != 0)) {
             return Err(FormatError::Damaged("segment list has a wrong length"));
         }
-        if crc32c::crc32c(&bytes[..crc_at]) != u32_at(bytes, crc_at) {
+        if crc::of(&bytes[..crc_at]) != u32_at(bytes, crc_at) {
             return Err(FormatError::Damaged("segment list has a wrong checksum"));
         }
 
@@ -316,7 +317,7 @@ pub fn encode_footer(seed: u32, durable_len: u64, points: &[IndexPoint]) -> Vec<
         put(&mut bytes, at + 16, &point.time_before.0.to_le_bytes());
         at += POINT;
     }
-    let crc = crc32c::crc32c_append(seed, &bytes[..at]);
+    let crc = crc::append(seed, &bytes[..at]);
     put(&mut bytes, at, &crc.to_le_bytes());
     bytes
 }
@@ -343,7 +344,7 @@ pub fn decode_footer(bytes: &[u8], seed: u32, durable_len: u64) -> Option<Vec<In
     if u32_at(bytes, 8) > PLAIN_VERSION
         || bytes.len() < crc_at.checked_add(4)?
         || u64_at(bytes, 16) != durable_len
-        || crc32c::crc32c_append(seed, &bytes[..crc_at]) != u32_at(bytes, crc_at)
+        || crc::append(seed, &bytes[..crc_at]) != u32_at(bytes, crc_at)
     {
         return None;
     }

@@ -5,7 +5,7 @@
 
 pub mod acked;
 pub mod batch;
-pub(crate) mod crc;
+pub mod crc;
 pub mod frame;
 pub mod journal;
 pub mod list;

@@ -5,6 +5,7 @@
 //! CRC.
 
 use super::{FormatError, put, u32_at, u64_at};
+use crate::format::crc;
 use crate::limits::{FORMAT_VERSION, MAX_OFFSET, MAX_SEGMENTS, SEGMENT_HEADER_BYTES};
 use narad_core::ids::{Epoch, Offset, PartitionIndex, PartitionKey, TopicId, WalId};
 use narad_core::manifest::SegmentId;
@@ -83,7 +84,7 @@ impl SegmentIdent {
         self.owner.encode(&mut bytes, 8);
         put(&mut bytes, 24, &self.id.epoch.0.to_le_bytes());
         put(&mut bytes, 32, &self.id.base.0.to_le_bytes());
-        crc32c::crc32c(&bytes)
+        crc::of(&bytes)
     }
 }
 
@@ -127,7 +128,7 @@ impl SegmentHeader {
         put(&mut bytes, 32, &self.ident.id.epoch.0.to_le_bytes());
         put(&mut bytes, 40, &self.ident.id.base.0.to_le_bytes());
         put(&mut bytes, 48, &self.created_ms.to_le_bytes());
-        let crc = crc32c::crc32c(&bytes[..60]);
+        let crc = crc::of(&bytes[..60]);
         put(&mut bytes, 60, &crc.to_le_bytes());
         bytes
     }
@@ -140,7 +141,7 @@ impl SegmentHeader {
         if bytes.len() < SEGMENT_HEADER_BYTES || &bytes[..8] != MAGIC {
             return Err(FormatError::Damaged("no segment header"));
         }
-        if crc32c::crc32c(&bytes[..60]) != u32_at(bytes, 60) {
+        if crc::of(&bytes[..60]) != u32_at(bytes, 60) {
             return Err(FormatError::Damaged("segment header has a wrong checksum"));
         }
         let version = u32_at(bytes, 8);

@@ -5,6 +5,7 @@
 //! one intact. A slot starts with its magic and version, and its CRC covers all its other bytes.
 
 use super::{FormatError, put, u32_at, u64_at};
+use crate::format::crc;
 
 /// The layout of one kind of file. [`Self::new`] gives the standard layout; released formats
 /// override parts of it.
@@ -159,7 +160,7 @@ impl SlotFormat {
 }
 
 fn checksum(slot: &[u8], crc_at: usize) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&slot[..crc_at]), &slot[crc_at + 4..])
+    crc::append(crc::of(&slot[..crc_at]), &slot[crc_at + 4..])
 }
 
 #[cfg(test)]

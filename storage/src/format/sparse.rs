@@ -6,6 +6,7 @@
 use super::batch::{Batch, STAMP_BYTES, StoredRecord};
 use super::frame::FrameHeader;
 use super::record::{put_varint, unzigzag, varint, zigzag};
+use crate::format::crc;
 use crate::limits::FRAME_ALIGN_BYTES;
 use narad_core::ids::{Offset, WallMs};
 use std::sync::Arc;
@@ -73,7 +74,7 @@ impl SparseFrame {
 
         let header = FrameHeader {
             payload_len: payload.len() as u32,
-            payload_crc: crc32c::crc32c_append(seed, &payload),
+            payload_crc: crc::append(seed, &payload),
             record_count: records.len() as u32,
             base,
             durable_end: base,

@@ -6,6 +6,7 @@
 //! them.
 
 use crate::disk::read_small_blocking;
+use crate::format::crc;
 use crate::format::list::{ListEntry, SegmentList};
 use crate::format::meta::{Meta, decode_file};
 use crate::format::progress::Progress;
@@ -99,7 +100,7 @@ fn is_whole(dir: &Path, captured: &Meta) -> io::Result<bool> {
         let _ = posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_RANDOM);
         file.read_exact_at(&mut tail, from)?;
         let _ = posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
-        if crc32c::crc32c_append(digest, &tail) != entry.totals.digest {
+        if crc::append(digest, &tail) != entry.totals.digest {
             return Ok(false);
         }
 

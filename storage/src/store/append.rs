@@ -35,6 +35,7 @@ use super::{Segment, State, Store};
 use crate::disk::{self, DiskFile, PriorityWrite};
 use crate::error::{AppendError, StorageError};
 use crate::format::batch::Batch;
+use crate::format::crc;
 use crate::format::list::{IndexPoint, Totals};
 use crate::limits::{
     FIRST_EXTENT_BYTES, GROUP_BYTES, INDEX_STEP_BYTES, MAX_FRAME_PAYLOAD_BYTES, MAX_FRAME_RECORDS,
@@ -232,7 +233,7 @@ impl Store {
         // If the segment was written on a disk with smaller sectors, zeros lie between its end and
         // this group. The digest must include them, or it would not match a copy of the file.
         let gap = vec![0; (place.pos - totals.len) as usize];
-        crc32c::crc32c_append(totals.digest, &gap)
+        crc::append(totals.digest, &gap)
     }
 
     /// Chooses the segment and the position for a group. Seals the active segment if it cannot take

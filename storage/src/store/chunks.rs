@@ -3,6 +3,7 @@
 //! Invariants: they are filled in order, and a buffer that was submitted does not change.
 
 use crate::disk;
+use crate::format::crc;
 use crate::limits::PAGE_BYTES;
 use glommio::io::DmaBuffer;
 use std::ops::Range;
@@ -61,7 +62,7 @@ impl Chunks {
             let chunk = self.chunks[range.start / self.chunk_len].as_bytes();
             let rest = &chunk[range.start % self.chunk_len..];
             let bytes = &rest[..rest.len().min(range.len())];
-            before = crc32c::crc32c_append(before, bytes);
+            before = crc::append(before, bytes);
             range.start += bytes.len();
         }
         before

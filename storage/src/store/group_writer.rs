@@ -105,7 +105,7 @@ impl Store {
             chunk_bytes: self.options.io_chunk_bytes.min(GROUP_CHUNK_BYTES),
             len: layout.len,
             // A skipped gap belongs to no run, but its zeros are part of the segment.
-            digest: crc32c::crc32c_append(previous_digest, &ZEROS[..layout.skipped]),
+            digest: crc::append(previous_digest, &ZEROS[..layout.skipped]),
             positions: Vec::with_capacity(group.len()),
             queued: Vec::new(),
             queued_at: 0,
@@ -279,9 +279,9 @@ impl GroupWriter {
         // The next group may overwrite the padding beyond `self.len`, so the digest stops there.
         let digested_len = len.min(self.len - at);
         let padding_len = digested_len - FRAME_HEADER_BYTES - pending.batch.payload_len();
-        self.digest = crc32c::crc32c_append(self.digest, &header);
+        self.digest = crc::append(self.digest, &header);
         self.digest_payload(payload_crc, pending.batch.payload_len());
-        self.digest = crc32c::crc32c_append(self.digest, &ZEROS[..padding_len]);
+        self.digest = crc::append(self.digest, &ZEROS[..padding_len]);
 
         // The batch's records cannot be read from here until `finish` puts the memory back.
         let memory = pending.batch.take_frame(&header, len).share();

@@ -14,6 +14,7 @@ use super::{Segment, repair};
 use crate::disk::{self, DiskFile};
 use crate::error::StorageError;
 use crate::format::FormatError;
+use crate::format::crc;
 use crate::format::list::{IndexPoint, ListEntry, Marks, SegmentList, Totals};
 use crate::format::meta::{self, Meta};
 use crate::format::segment::{Owner, SegmentIdent, file_name};
@@ -489,7 +490,7 @@ pub(crate) fn pad(totals: Totals, block: u64) -> Totals {
     let zeros = vec![0; (len - totals.len) as usize];
     Totals {
         len,
-        digest: crc32c::crc32c_append(totals.digest, &zeros),
+        digest: crc::append(totals.digest, &zeros),
         ..totals
     }
 }

@@ -9,6 +9,7 @@
 use super::cache::{BudgetGuard, REQUESTED_BYTES, limit_bytes};
 use crate::disk::DiskFile;
 use crate::format::batch::{Batch, StoredRecord};
+use crate::format::crc;
 use crate::format::frame::FrameHeader;
 use crate::format::record::{Encoding, Records};
 use crate::limits::{FRAME_HEADER_BYTES, PAGE_BYTES, PIECE_BYTES, PIECES_MAX};
@@ -65,7 +66,7 @@ impl Piece {
         }
 
         for piece in &mut pieces {
-            piece.crc = crc32c::crc32c(&payload[piece.start as usize..][..piece.len as usize]);
+            piece.crc = crc::of(&payload[piece.start as usize..][..piece.len as usize]);
         }
         pieces
     }
@@ -82,7 +83,7 @@ impl Piece {
         let pages = (skip + len).next_multiple_of(PAGE_BYTES as usize);
         let read = file.read(pos - skip as u64, pages).await.ok()?;
         let bytes = read.get(skip..skip + len)?;
-        if crc32c::crc32c(bytes) != self.crc {
+        if crc::of(bytes) != self.crc {
             return None;
         }
         let count = (self.offsets.to.0 - self.offsets.from.0) as u32;

@@ -13,6 +13,7 @@ use super::pieces::Piece;
 use crate::disk::{self, DiskFile};
 use crate::error::StorageError;
 use crate::format::batch::{Batch, StoredRecord};
+use crate::format::crc;
 use crate::format::frame::{FRAME_MAGIC, FrameHeader};
 use crate::format::{sparse, u32_at, u64_at};
 use crate::limits::{
@@ -76,7 +77,7 @@ impl SplitFrame {
         for step in own.chunks(CRC_STEP_BYTES) {
             let payload_left = (self.header.payload_len as usize).saturating_sub(self.body.len());
             self.body.extend_from_slice(step);
-            self.crc = crc32c::crc32c_append(self.crc, &step[..step.len().min(payload_left)]);
+            self.crc = crc::append(self.crc, &step[..step.len().min(payload_left)]);
         }
         rest
     }
@@ -460,7 +461,7 @@ fn frame_at(bytes: &[u8], seed: u32) -> Step {
         return Step::Begun(header);
     }
     let body = FRAME_HEADER_BYTES..FRAME_HEADER_BYTES + header.payload_len as usize;
-    if crc32c::crc32c_append(seed, &bytes[body.clone()]) != header.payload_crc {
+    if crc::append(seed, &bytes[body.clone()]) != header.payload_crc {
         return Step::Bad(frame_bytes);
     }
     Step::Frame(header, body)

@@ -7,6 +7,7 @@ use super::WalEntry;
 use crate::disk;
 use crate::error::StorageError;
 use crate::format::batch::Batch;
+use crate::format::crc;
 use crate::format::record::{Record, RecordRef};
 use crate::format::segment::{Owner, SegmentHeader, parse_file_name};
 use crate::format::{FormatError, put, u32_at, u64_at};
@@ -76,7 +77,7 @@ pub(crate) fn encode_identity(id: WalId) -> Vec<u8> {
     put(&mut bytes, 0, IDENTITY_MAGIC);
     put(&mut bytes, 8, &PLAIN_VERSION.to_le_bytes());
     put(&mut bytes, 16, &id.0.to_le_bytes());
-    let crc = crc32c::crc32c(&bytes[..24]);
+    let crc = crc::of(&bytes[..24]);
     put(&mut bytes, 24, &crc.to_le_bytes());
     bytes
 }
@@ -85,7 +86,7 @@ pub(crate) fn decode_identity(bytes: &[u8]) -> Result<WalId, FormatError> {
     if bytes.len() != 28 || &bytes[..8] != IDENTITY_MAGIC {
         return Err(FormatError::Damaged("no identity"));
     }
-    if crc32c::crc32c(&bytes[..24]) != u32_at(bytes, 24) {
+    if crc::of(&bytes[..24]) != u32_at(bytes, 24) {
         return Err(FormatError::Damaged("identity has a wrong checksum"));
     }
     let version = u32_at(bytes, 8);

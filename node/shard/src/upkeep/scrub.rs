@@ -58,7 +58,7 @@ pub(crate) async fn run_segment_scrub_loop(shard: Rc<Shard>) {
     let every_ms = config.storage.scrub_every_ms;
     sleep_ms(SCRUB_STARTUP_DELAY_MS.min(every_ms)).await;
     // A round passes over logs that are not open, and would give up its place.
-    while !shard.has_finished_startup() {
+    while !shard.update_started() {
         sleep_ms(SCRUB_CANCEL_CHECK_MS).await;
     }
 
