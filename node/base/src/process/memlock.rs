@@ -7,13 +7,19 @@
 use narad_storage::uring::{self, UringError};
 use narad_text::units;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::unistd::{SysconfVar, sysconf};
 use std::fmt;
 
 /// The io_uring rings per executor. Its buffers count towards locked memory once for each ring.
 const RINGS: u64 = 3;
 /// Locked memory for one executor's io_uring rings, which some kernels count as well, with room to
-/// spare.
+/// spare. It holds for pages of [`SMALL_PAGE_BYTES`].
 const RINGS_BYTES: u64 = 256 << 10;
+/// The page size of x86-64. An Arm kernel may have 16 or 64 KiB instead.
+const SMALL_PAGE_BYTES: u64 = 4 << 10;
+/// The kernel rounds these areas of each ring up to whole pages: its queues, its submissions and
+/// the registered buffers.
+const AREAS_PER_RING: u64 = 3;
 /// The registered io_uring buffers of an executor. Larger buffers are better left unregistered: the
 /// kernel may describe registered memory to the disk in small pages, even if it lies on huge ones.
 const BUFFERS_BYTES: u64 = 256 << 10;
@@ -44,6 +50,7 @@ pub struct MemlockBudget {
     /// How many of the executors are movers, which copy partitions.
     movers: u64,
     limit_bytes: u64,
+    page_bytes: u64,
     exempt: bool,
 }
 
@@ -59,6 +66,7 @@ impl MemlockBudget {
             executors: executors.into(),
             movers: 1,
             limit_bytes: if raised.is_ok() { hard } else { soft },
+            page_bytes: page_bytes(),
             exempt: capabilities().is_some_and(|has| has & MAY_LOCK != 0),
         };
         match uring::check() {
@@ -88,7 +96,8 @@ impl MemlockBudget {
     }
 
     const fn needed_bytes(self) -> u64 {
-        self.executors * (RINGS_BYTES + RINGS * BUFFERS_BYTES)
+        let rounding_bytes = AREAS_PER_RING * self.page_bytes.saturating_sub(SMALL_PAGE_BYTES);
+        self.executors * (RINGS_BYTES + RINGS * (BUFFERS_BYTES + rounding_bytes))
     }
 
     /// Whether the locked-memory limit is too low. Executors then register minimal buffers, and may
@@ -122,6 +131,11 @@ impl fmt::Display for MemlockBudget {
     }
 }
 
+fn page_bytes() -> u64 {
+    let size = sysconf(SysconfVar::PAGE_SIZE).ok().flatten();
+    size.map_or(SMALL_PAGE_BYTES, |bytes| bytes as u64)
+}
+
 fn capabilities() -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     let bits = status
@@ -135,6 +149,20 @@ mod tests {
     use super::*;
 
     #[test]
+    fn larger_pages_need_more_locked_memory() {
+        for (page_kib, needed_kib) in [(4, 1_024), (16, 1_132), (64, 1_564)] {
+            let budget = MemlockBudget {
+                executors: 1,
+                movers: 1,
+                limit_bytes: 0,
+                page_bytes: page_kib << 10,
+                exempt: false,
+            };
+            assert_eq!(budget.needed_bytes(), needed_kib << 10);
+        }
+    }
+
+    #[test]
     fn what_is_registered_leaves_room_for_all_rings() {
         for executors in [3, 8, 17, 66] {
             for limit_bytes in (executors..600).map(|mib| mib << 20) {
@@ -142,6 +170,7 @@ mod tests {
                     executors,
                     movers: 1,
                     limit_bytes,
+                    page_bytes: SMALL_PAGE_BYTES,
                     exempt: false,
                 }
                 .with_movers_that_fit(4);
