@@ -27,8 +27,6 @@ mod socket;
 mod tokio_runtime;
 
 pub(crate) use erased::AnyRuntime;
-#[cfg(feature = "glommio")]
-pub(crate) use glommio_runtime::connect_tcp;
 pub(crate) use host_names::first_to_connect;
 pub use tokio_runtime::Tokio;
 #[cfg(feature = "glommio")]
@@ -44,6 +42,8 @@ pub use {
     },
     socket::Socket,
 };
+#[cfg(feature = "glommio")]
+pub(crate) use {glommio_runtime::connect_tcp, socket::set_stream_options};
 
 /// The default runtime of clients and connection pools.
 #[cfg(feature = "glommio")]
@@ -55,11 +55,9 @@ pub type DefaultRuntime = Tokio;
 /// Sets TCP_NODELAY, and the keep-alive probes and timeout that detect a vanished peer. The timeout
 /// also ends a connection whose peer reads nothing. A caller wants that, since its retries would
 /// pile up; a server lifts it.
-pub(crate) fn set_socket_options(stream: &impl std::os::fd::AsRawFd) -> std::io::Result<()> {
+pub(crate) fn set_socket_options(socket: &socket2::Socket) -> std::io::Result<()> {
     use crate::limits;
-    // SAFETY: the descriptor belongs to `stream`, which is borrowed for longer than `fd` is used.
-    let fd = unsafe { std::os::fd::BorrowedFd::borrow_raw(stream.as_raw_fd()) };
-    let socket = socket2::SockRef::from(&fd);
+
     let probes = socket2::TcpKeepalive::new()
         .with_time(Duration::from_secs(limits::KEEPALIVE_IDLE_S.into()))
         .with_interval(Duration::from_secs(limits::KEEPALIVE_INTERVAL_S.into()))

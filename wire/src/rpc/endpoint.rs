@@ -54,7 +54,7 @@ impl Endpoint {
             message: error.to_string(),
         };
         // Set the socket options before waiting, because a peer may vanish without sending a byte.
-        crate::runtime::set_socket_options(stream).map_err(ended)?;
+        crate::runtime::set_stream_options(stream).map_err(ended)?;
         let mut first = [0];
         let got = narad_hooks::wakers::bounded(stream.peek(&mut first)).await;
         if got.map_err(|error| ended(error.into()))? == 0 {

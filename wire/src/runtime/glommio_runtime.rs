@@ -1,7 +1,7 @@
 //! [`Runtime`] on glommio.
 
 use super::host_names::{connect_by_name, resolve};
-use super::{Runtime, Socket, set_socket_options};
+use super::{Runtime, Socket, set_stream_options};
 use futures::future::{FutureExt, LocalBoxFuture};
 use glommio::net::TcpStream;
 use narad_hooks::tasks;
@@ -44,6 +44,6 @@ pub(crate) async fn connect_tcp(addr: &str, deadline: Duration) -> io::Result<Tc
     // A dial that loses is dropped, and glommio's `connect_timeout` could leave its timer queued.
     let dial = |numeric: SocketAddr| async move { Ok(bounded(TcpStream::connect(numeric)).await?) };
     let stream = connect_by_name(&Glommio, addr, deadline, dial).await?;
-    set_socket_options(&stream)?;
+    set_stream_options(&stream)?;
     Ok(stream)
 }

@@ -4,12 +4,13 @@
 //! write timeout, which these connections do not set.
 
 use super::peer_watch::PeerWatch;
+use super::set_socket_options;
 use futures::io::{AsyncRead, AsyncWrite};
 use glommio::net::TcpStream;
 use nix::errno::Errno;
 use nix::sys::socket::{MsgFlags, sendmsg};
 use std::io::{self, IoSlice};
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
@@ -28,11 +29,18 @@ impl Socket {
     /// # Errors
     /// If a socket option cannot be set.
     pub fn tuned(stream: TcpStream) -> io::Result<Self> {
-        super::set_socket_options(&stream)?;
+        set_stream_options(&stream)?;
         // SAFETY: the stream outlives the watch.
         let _watch = Some(unsafe { PeerWatch::start(stream.as_raw_fd()) }?);
         Ok(Self { _watch, stream })
     }
+}
+
+/// Calls [`set_socket_options`] for a stream of glommio, which offers only its raw descriptor.
+pub(crate) fn set_stream_options(stream: &TcpStream) -> io::Result<()> {
+    // SAFETY: the descriptor belongs to `stream`, which is borrowed for longer than `fd` is used.
+    let fd = unsafe { BorrowedFd::borrow_raw(stream.as_raw_fd()) };
+    set_socket_options(&socket2::SockRef::from(&fd))
 }
 
 impl From<TcpStream> for Socket {

@@ -24,7 +24,7 @@ impl Runtime for Tokio {
         let addr = addr.to_owned();
         async move {
             let stream = connect_by_name(&Self, &addr, deadline, TcpStream::connect).await?;
-            set_socket_options(&stream)?;
+            set_socket_options(&socket2::SockRef::from(&stream))?;
             Ok(stream.compat())
         }
         .boxed_local()
