@@ -24,6 +24,10 @@ die() {
   exit 1
 }
 
+# This comes first, because the rest needs the tools of Linux and a newer bash than a Mac has.
+[[ "$(uname -s)" == Linux ]] ||
+  die "a Narad node needs Linux, and this is $(uname -s)" "run this in a Linux virtual machine"
+
 # wrong_usage MESSAGE: ends the script with exit code 2.
 wrong_usage() {
   printf '%s: %s\n%s: see %s --help\n' "$SCRIPT_NAME" "$1" "$SCRIPT_NAME" "$SCRIPT_NAME" >&2

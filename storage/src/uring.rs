@@ -15,11 +15,13 @@ pub enum UringError {
          kernel.io_uring_disabled=0`, or set it to 1 and put this user into kernel.io_uring_group"
     )]
     Disabled(u8),
-    /// A seccomp filter or a security module forbids io_uring, or the kernel lacks it.
+    /// A seccomp filter or a security module forbids io_uring, or the kernel or an emulator lacks
+    /// it. The error does not tell which, since a filter can answer with any.
     #[error(
-        "io_uring is forbidden to this process ({0}), as in Docker's default seccomp profile: on Linux 5.8 or newer \
-         allow io_uring_setup, io_uring_enter and io_uring_register (`--security-opt seccomp=PROFILE` or \
-         `seccomp=unconfined`; under systemd `SystemCallFilter=@aio`)"
+        "io_uring is forbidden to this process, or missing ({0}). Docker's default seccomp profile forbids it: on \
+         Linux 5.8 or newer allow io_uring_setup, io_uring_enter and io_uring_register (`--security-opt \
+         seccomp=PROFILE` or `seccomp=unconfined`; under systemd `SystemCallFilter=@aio`). An emulator lacks it, as \
+         for an x86-64 container on Arm: use a build for the machine's own processor"
     )]
     Forbidden(io::Error),
     /// The limit of locked memory is reached.

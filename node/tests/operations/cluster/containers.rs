@@ -24,7 +24,10 @@ fn without_io_uring_a_node_says_the_cure_and_clients_work() {
         (libc::SYS_io_uring_register, libc::EPERM),
     ] {
         let ended = without(call, errno, cluster.nodes[0].command());
-        says(&text(&ended), &["io_uring is forbidden", "seccomp"]);
+        says(
+            &text(&ended),
+            &["io_uring is forbidden", "seccomp", "emulator"],
+        );
         assert_eq!(
             (ended.status.code(), text(&ended).lines().count()),
             (Some(1), 1)
