@@ -29,6 +29,20 @@ fn switch(flag: clap::Arg) -> clap::Arg {
         .hide_possible_values(true)
 }
 
+/// The section of the help that lists a setting.
+const fn heading(setting: Setting) -> &'static str {
+    use Setting::*;
+
+    match setting {
+        VisibilityMs | MaxLeases | MaxAckedAhead | MaxRate | Paused | MaxDeliveries
+        | DeadLetter | RetryBackoff | FeedOnly => "Delivery",
+        RetentionMs | RetentionBytes | MaxRecordBytes | QuotaBytes | DeleteAcked => "Storage",
+        Ordered | ReplaceWaiting | Fair | KeyMaxLeases | DedupWindowMs | DedupUntilDone => {
+            "Keys and dedup ids"
+        }
+    }
+}
+
 macro_rules! parser {
     (MS, $sent:ty) => {
         parse_ms::<$sent>
@@ -108,7 +122,7 @@ macro_rules! flags {
         )]
         pub struct TopicSettingArgs { $(
             $(#[$doc])*
-            #[arg(long, value_name = stringify!($unit), value_parser = parser!($unit, $sent))]
+            #[arg(long, value_name = stringify!($unit), value_parser = parser!($unit, $sent), help_heading = heading(Setting::$variant))]
             pub $field: Option<$sent>,
         )* }
 

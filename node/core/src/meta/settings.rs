@@ -20,8 +20,7 @@ macro_rules! topic_settings {
             VisibilityMs visibility_ms: u64 = VISIBILITY_MS, u64, MS;
             /// Delete records at this age: ms, or as in 7d (default: keep all)
             RetentionMs retention_ms: Option<u64> = None, u64, MS;
-            /// Delete records once newer ones fill this size in a partition, as in 10GiB; about an
-            /// eighth more is kept (default: keep all)
+            /// Delete old records beyond about this size a partition, as in 10GiB
             RetentionBytes retention_bytes: Option<u64> = None, u64, SIZE;
             /// Largest key and value, as in 64KiB (default, and at most: 1MiB)
             MaxRecordBytes max_record_bytes: u32 = RECORD_MAX_BYTES, u32, SIZE;
@@ -29,8 +28,7 @@ macro_rules! topic_settings {
             MaxDeliveries max_deliveries: Option<u32> = None, u32, N;
             /// The dead-letter topic; "" for none
             DeadLetter dead_letter: Option<TopicName> = None, String, TOPIC;
-            /// Records of a partition that consumers hold at a time; below the default of 1024,
-            /// retries count too
+            /// Leases in a partition (default: 1024; below it, retries count too)
             MaxLeases max_leases: u32 = LEASES_MAX as u32, u32, N;
             /// Has no effect
             MaxAckedAhead max_acked_ahead: u32 = ACKED_AHEAD_MAX as u32, u32, N;
@@ -38,10 +36,9 @@ macro_rules! topic_settings {
             RetryBackoff retry_backoff: Option<Backoff> = None, String, RANGE;
             /// Refuse produce at this size, as in 50GiB; for administrators
             QuotaBytes quota_bytes: Option<u64> = None, u64, SIZE;
-            /// How long a dedup id is remembered: ms, or as in 10m (default: 5m; at most 24h)
+            /// How long an id counts (default: 5m)
             DedupWindowMs dedup_window_ms: u64 = DEDUP_WINDOW_MS, u64, MS;
-            /// Deliver each key's records in order. Only at creation; produce then waits out a
-            /// move's freeze, and fails while the owner is dead
+            /// Keep each key's order; only at creation. Produce needs the owner
             Ordered ordered: bool = false, bool, BOOL;
             /// Delete records once they are acked and every child has them
             DeleteAcked delete_acked: bool = false, bool, BOOL;
@@ -51,8 +48,7 @@ macro_rules! topic_settings {
             Paused paused: bool = false, bool, BOOL;
             /// Keep a dedup id until its job is done, and allow cancels by id
             DedupUntilDone dedup_until_done: bool = false, bool, BOOL;
-            /// Rate limit of deliveries, retries included, as in 100/s, 5/min or 1/h; each
-            /// partition has an equal share (default: off)
+            /// Most deliveries, as in 100/s or 5/min, split among the partitions
             MaxRate max_rate: Option<Rate> = None, String, RATE;
             /// A record replaces the waiting job of its key; only at creation
             ReplaceWaiting replace_waiting: bool = false, bool, BOOL;
