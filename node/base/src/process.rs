@@ -13,4 +13,5 @@ pub mod memlock;
 pub mod memory;
 pub mod notify;
 pub mod panics;
+pub(crate) mod ports;
 pub mod signals;

@@ -102,7 +102,7 @@ fn prepare(mut config: Config) -> Result<(Config, TlsAndLoginState, MemlockBudge
         tracing::warn!(
             wanted,
             movers,
-            "running fewer movers than configured: each needs 1 MiB more of locked memory; raise \
+            "running fewer movers than configured: each needs about 1 MiB more of locked memory; raise \
              the limit (ulimit -l)"
         );
         config.movers = movers;

@@ -167,36 +167,6 @@ fn a_port_that_is_taken_is_named() {
 }
 
 #[test]
-fn a_listener_that_would_share_its_port_is_seen() {
-    use nix::sys::socket::{
-        AddressFamily, Backlog, SockFlag, SockType, SockaddrIn, bind, getsockname, listen,
-        setsockopt, socket, sockopt,
-    };
-    use std::os::fd::AsRawFd;
-
-    let shared = socket(
-        AddressFamily::Inet,
-        SockType::Stream,
-        SockFlag::SOCK_CLOEXEC,
-        None,
-    )
-    .unwrap();
-    setsockopt(&shared, sockopt::ReusePort, &true).unwrap();
-    bind(shared.as_raw_fd(), &SockaddrIn::new(127, 0, 0, 1, 0)).unwrap();
-    let addr: SockaddrIn = getsockname(shared.as_raw_fd()).unwrap();
-    let addr = SocketAddr::from((addr.ip(), addr.port()));
-
-    assert!(
-        ports::check_port_free(addr).is_ok(),
-        "bound, but nobody listens"
-    );
-
-    listen(&shared, Backlog::new(8).unwrap()).unwrap();
-    let error = ports::check_port_free(addr).unwrap_err();
-    assert_eq!(error.kind(), std::io::ErrorKind::AddrInUse);
-}
-
-#[test]
 fn the_cluster_is_noted_once_and_stays() {
     let place = Place::new();
     let first = open_and_lock(&place.config("a", true)).unwrap();

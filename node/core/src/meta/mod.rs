@@ -21,6 +21,7 @@ mod placement;
 mod provenance;
 mod queue;
 mod rate;
+mod reply;
 mod schedules;
 mod settings;
 mod state;
@@ -30,10 +31,11 @@ pub(crate) mod users;
 pub(crate) mod tests;
 
 pub use chunks::{ChunkedList, ChunkedMap};
-pub use command::{Command, Refusal, Reply};
+pub use command::Command;
 pub use provenance::{MetadataProvenance, ProvenanceMismatch};
 pub use queue::{REDRIVE_HISTORY_MAX, Redrive, RedriveStatus, SqsQueueMetadata};
 pub use rate::{BadRate, Rate, RateUnit};
+pub use reply::{Refusal, Reply};
 pub use schedules::{
     ClaimAction, ClaimStep, RUN_AT_HEADER, RunClaim, RunOutcome, RunReport, SCHEDULE_HEADER,
     Schedule, ScheduleDefinition, ScheduledJob, Timing,

@@ -27,6 +27,14 @@ fn failure(slot: &PartitionSlot) -> Option<String> {
     }
 }
 
+fn was_tried(slot: &PartitionSlot) -> bool {
+    match &*slot.state.borrow() {
+        PartitionOpenState::Idle => false,
+        PartitionOpenState::Failed { .. } | PartitionOpenState::Stopped { .. } => true,
+        PartitionOpenState::Open(open) => !open.delivery.is_reading_ahead(),
+    }
+}
+
 impl Shard {
     fn owned_slots(
         &self,
@@ -34,17 +42,11 @@ impl Shard {
     ) -> impl Iterator<Item = (CopyId, Rc<PartitionSlot>)> {
         let state = self.ctx.applied_metadata();
         self.slots_of(topic).into_iter().filter_map(move |slot| {
-            let epoch = state
-                .assignment(slot.key)
-                .filter(|now| self.node_owns_partition(now))?
-                .epoch;
-            Some((
-                CopyId {
-                    key: slot.key,
-                    epoch,
-                },
-                slot,
-            ))
+            let key = slot.key;
+            let assignment = state.assignment(key)?;
+            let epoch = assignment.epoch;
+            self.node_owns_partition(assignment)
+                .then_some((CopyId { key, epoch }, slot))
         })
     }
 
@@ -56,7 +58,7 @@ impl Shard {
             .filter_map(|key| Some((*key, self.failure_of(*key)?)));
 
         ShardHealth {
-            started: self.has_finished_startup(),
+            started: self.update_started(),
             failures: failed.collect(),
         }
     }
@@ -107,23 +109,25 @@ impl Shard {
             .collect()
     }
 
-    /// Whether the shard has tried to open every owned log since startup, and has read each as far
-    /// as a first delivery needs. Once true it stays true, even when more partitions arrive.
-    pub(super) fn has_finished_startup(&self) -> bool {
-        if !self.upkeep.started.get() && *self.ctx.confirmed.borrow() {
-            let state = self.ctx.applied_metadata();
-            let tried = |slot: Rc<PartitionSlot>| match &*slot.state.borrow() {
-                PartitionOpenState::Idle => false,
-                PartitionOpenState::Failed { .. } | PartitionOpenState::Stopped { .. } => true,
-                PartitionOpenState::Open(open) => !open.delivery.is_reading_ahead(),
-            };
-            let mut logs = state
-                .partitions_owned_by(&self.ctx.id)
-                .filter(|(key, now)| self.is_shard_of(*key) && partition_log_was_created(now));
-            self.upkeep
-                .started
-                .set(logs.all(|(key, _)| self.existing_partition_slot(key).is_some_and(tried)));
-        }
-        self.upkeep.started.get()
+    /// Notes whether the shard has started, and returns that. Once true it stays true, even when
+    /// more partitions arrive.
+    pub(super) fn update_started(&self) -> bool {
+        let has_started = self.upkeep.started.get() || self.has_tried_all_logs();
+        self.upkeep.started.set(has_started);
+        has_started
+    }
+
+    /// Whether the shard has tried to open every owned log, and has read each as far as a first
+    /// delivery needs.
+    fn has_tried_all_logs(&self) -> bool {
+        // The metadata is read after the confirmation, so that it has every owned partition.
+        let is_confirmed = *self.ctx.confirmed.borrow();
+        let state = self.ctx.applied_metadata();
+        let mut slots = state
+            .partitions_owned_by(&self.ctx.id)
+            .filter(|(key, owned)| self.is_shard_of(*key) && partition_log_was_created(owned))
+            .map(|(key, _)| self.existing_partition_slot(key));
+
+        is_confirmed && slots.all(|slot| slot.is_some_and(|slot| was_tried(&slot)))
     }
 }

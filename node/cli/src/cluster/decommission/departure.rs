@@ -41,7 +41,7 @@ impl DamageFoundByMoves {
     fn tell(&self, out: &mut BufferedStdout) -> CliResult {
         self.0
             .values()
-            .filter_map(crate::cluster::moves::describe_source_damage)
+            .filter_map(crate::cluster::moves::format::describe_source_damage)
             .try_for_each(|line| out.write_line(line))
     }
 }

@@ -6,7 +6,7 @@
 use super::departure::{DamageFoundByMoves, confirm_node_removed, print_node_removed};
 use super::draining::Drain;
 use super::time_left::{DrainForecast, DrainPace};
-use crate::cluster::moves::{format_bytes_left, wait_interrupted_error};
+use crate::cluster::moves::{format::format_bytes_left, wait_interrupted_error};
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
 use crate::terminal::interrupt::Interrupt;

@@ -21,12 +21,12 @@ const LEFT_BEHIND: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// Checks that a port is free with [`look`], retrying while the sockets of an exited process close.
-pub(super) fn check_port_free(addr: SocketAddr) -> Result<()> {
+pub(crate) fn check_port_free(addr: SocketAddr) -> Result<()> {
     patiently(|| look(addr))
 }
 
 /// Binds `count` SO_REUSEPORT listeners to a port that no other process uses.
-pub(super) fn bind_reuseport(addr: SocketAddr, count: u32) -> Result<Vec<std::net::TcpListener>> {
+pub(crate) fn bind_reuseport(addr: SocketAddr, count: u32) -> Result<Vec<std::net::TcpListener>> {
     let addr = patiently(|| std::net::TcpListener::bind(addr))?.local_addr()?;
     let listener = |_| {
         let socket = sharing(addr)?;
@@ -79,5 +79,32 @@ fn look(addr: SocketAddr) -> Result<()> {
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => Ok(()),
         // A listener exists, whether it accepts or hangs.
         Ok(_) | Err(_) => Err(Error::from(ErrorKind::AddrInUse)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use nix::sys::socket::{Backlog, SockaddrIn, getsockname, listen};
+
+    #[test]
+    fn a_listener_that_would_share_its_port_is_seen() {
+        let shared = socket(
+            AddressFamily::Inet,
+            SockType::Stream,
+            SockFlag::SOCK_CLOEXEC,
+            None,
+        )
+        .unwrap();
+        setsockopt(&shared, sockopt::ReusePort, &true).unwrap();
+        bind(shared.as_raw_fd(), &SockaddrIn::new(127, 0, 0, 1, 0)).unwrap();
+        let addr: SockaddrIn = getsockname(shared.as_raw_fd()).unwrap();
+        let addr = SocketAddr::from((addr.ip(), addr.port()));
+
+        assert!(check_port_free(addr).is_ok(), "bound, but nobody listens");
+
+        listen(&shared, Backlog::new(8).unwrap()).unwrap();
+        let error = check_port_free(addr).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::AddrInUse);
     }
 }
