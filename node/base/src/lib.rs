@@ -26,6 +26,7 @@ pub mod disk_watch;
 pub mod failpoint;
 pub mod fair_scheduling;
 pub mod faults;
+pub mod invariants;
 pub mod limits;
 pub mod lookup;
 pub mod memory;

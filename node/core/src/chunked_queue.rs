@@ -31,6 +31,10 @@ impl<T> ChunkedQueue<T> {
         self.len
     }
 
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
+        self.chunks.iter().flatten()
+    }
+
     pub(crate) fn push_back(&mut self, item: T) {
         match self.chunks.back_mut() {
             Some(last) if last.len() < CHUNK_ITEMS => last.push_back(item),

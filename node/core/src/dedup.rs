@@ -9,6 +9,7 @@
 //! arrives. A table is used either with a window, or with ids that count [until their records are
 //! done](DedupTable::deduplicate_against_unfinished).
 
+mod invariants;
 mod prepared;
 mod rule;
 mod until_done;
@@ -173,13 +174,8 @@ impl DedupTable {
             let original = id.map_or(Ok(None), |id| first_copy(self, id));
             let original = original.inspect_err(|_| self.forget(&batch))?;
 
-            let is_writing = |offset| {
-                self.writing
-                    .iter()
-                    .any(|run| run.from <= offset && offset < run.to)
-            };
             let obstacle = match original {
-                Some(offset) if is_writing(offset) => Some(AdmitError::Writing),
+                Some(offset) if self.is_writing(offset) => Some(AdmitError::Writing),
                 None if id.is_some() && !has_room => Some(AdmitError::NoRoom),
                 Some(_) | None => None,
             };
@@ -265,6 +261,11 @@ impl DedupTable {
             .range(from..=to)
             .next()
             .map(|(_, offset)| *offset)
+    }
+
+    fn is_writing(&self, offset: Offset) -> bool {
+        let mut appends = self.writing.iter();
+        appends.any(|run| run.from <= offset && offset < run.to)
     }
 
     fn forget(&mut self, ticket: &AdmittedBatch) {

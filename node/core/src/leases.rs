@@ -45,8 +45,9 @@
 //!
 //! A record is done when it is in none of the six collections, so acked records take no memory. The
 //! price is that code which takes a job out of one collection must put it into another, or it has
-//! acked the record by accident. A [`LeaseTableUpdate`] follows the opposite rule and names done
-//! records explicitly, because an update can be lost.
+//! acked the record by accident. The table therefore counts the records that it finishes on
+//! purpose, and compares that count before its state is saved or sent. A [`LeaseTableUpdate`]
+//! follows the opposite rule and names done records explicitly, because an update can be lost.
 //!
 //! The table does no I/O and reads no clock. The submodule `reserve` grants leases, `settle` ends
 //! them, `follow` saves and copies the table, `handover` passes it to a new owner, and `reopening`
@@ -62,6 +63,7 @@
 //! - Memory is bounded. The table takes no further records from the log while it tracks
 //!   [`WAITING_RECORDS_MAX`] jobs. An ordered topic still delivers the records that it has indexed.
 //!
+//! [`LeaseTable::check_invariants`] checks the collections and the indexes of keys.
 //! `tests/model.rs` compares deliveries and the frontier with a model of a plain topic, and the
 //! simulator covers due times, order and dead letters. `tests/retries.rs` checks the bound.
 
@@ -84,6 +86,7 @@ mod first_delivery;
 mod follow;
 mod handover;
 mod indexing;
+mod invariants;
 mod job;
 mod key_listing;
 mod key_purge;
@@ -230,6 +233,8 @@ pub struct LeaseTable {
     behind: WaitingJobs,
     /// Records that have used up their deliveries, and wait for the dead-letter topic.
     exhausted: WaitingJobs,
+    /// The number of offsets that are in none of the six collections on purpose.
+    done_count: u64,
     /// The failure reasons that nacks gave for exhausted records.
     exhausted_reasons: BTreeMap<Offset, String>,
     /// The failure reasons of retries. Jobs with the same reason share one copy of the text.
@@ -281,6 +286,7 @@ impl LeaseTable {
             waiting: WaitingJobs::default(),
             behind: WaitingJobs::default(),
             exhausted: WaitingJobs::default(),
+            done_count: frontier.0,
             first_leases: BTreeMap::new(),
             exhausted_reasons: BTreeMap::new(),
             retry_reasons: ReasonTexts::default(),
@@ -434,46 +440,6 @@ impl LeaseTable {
             Some(_) => self.next_in_turn(hwm).is_some(),
             None => self.next_fresh(hwm, 1).is_some(),
         }
-    }
-
-    /// Marks the records of `range` as done, whatever their state. This is for records that are
-    /// corrupt, deleted, purged or stored as dead letters, and for restoring earlier acks.
-    pub fn mark_done(&mut self, range: OffsetRange) {
-        if range.from >= range.to {
-            return;
-        }
-
-        // The key index counts the dropped records by looking at `unseen`, so it goes first.
-        self.keys.drop_undelivered_range(range, &self.unseen);
-        self.unseen.remove(range);
-        self.remove_jobs(range);
-
-        // Keys are unblocked after the removal, so that each key passes directly to a record that
-        // is still unfinished.
-        self.finish(range);
-        self.mark_changed(range);
-    }
-
-    /// Unblocks the keys of finished records, and drops their first-lease times.
-    fn finish(&mut self, range: OffsetRange) {
-        self.unblock_keys(range);
-        if let Some(lines) = &mut self.lines {
-            lines.remove(range);
-        }
-        self.forget_first_lease_times(range);
-    }
-
-    /// Marks every record below `start` as done, as when retention has deleted them. Returns how
-    /// many of the records were unfinished.
-    pub fn mark_done_below(&mut self, start: Offset) -> u64 {
-        let from = self.ack_frontier();
-        if start <= from {
-            return 0;
-        }
-
-        let unfinished = self.unfinished_count_below(start);
-        self.mark_done(OffsetRange { from, to: start });
-        unfinished
     }
 
     /// Permanently stops granting and settling leases, so that the next updates to the journal and

@@ -177,6 +177,8 @@ impl KeyedPartition {
             }
             Event::Move => self.hand_over(),
         }
+
+        self.table.check_invariants();
     }
 
     pub(crate) fn tick(&mut self) {

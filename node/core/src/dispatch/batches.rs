@@ -13,7 +13,7 @@ use alloc::vec::Vec;
 /// The batches that one node has not answered yet.
 #[derive(Clone, Debug, Hash)]
 pub(super) struct OpenSends {
-    count: usize,
+    pub(super) count: usize,
     /// When the first of them began, or another one last ended.
     pub(super) owed_since: MonoMs,
 }

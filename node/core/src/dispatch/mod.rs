@@ -59,6 +59,7 @@
 
 mod batches;
 mod deleted_topics;
+mod invariants;
 mod owners;
 mod queue;
 mod reading;

@@ -30,6 +30,8 @@
 //! - At most one send and one reroute are in flight, and they share no record. `tests/suspects.rs`
 //!   checks this.
 
+mod invariants;
+
 use super::types::STUCK_AFTER_MS;
 use super::{
     BATCH_BYTES, DISPATCH_BATCH_RECORDS_MAX, OWNER_RETRY_AFTER_MAX_MS,

@@ -68,6 +68,10 @@ impl SendSchedule {
         }
     }
 
+    pub(super) fn is_listed(&self, key: PartitionKey) -> bool {
+        self.listings.contains_key(&key)
+    }
+
     pub(super) fn next_due(&self) -> Option<MonoMs> {
         self.due.first().map(|(at, _)| *at)
     }

@@ -43,7 +43,11 @@ impl Shell {
     }
 
     fn step(&mut self, input: DispatchInput) -> Vec<DispatchEffect> {
-        self.d.step(MonoMs(self.now), input)
+        let effects = self.d.step(MonoMs(self.now), input);
+        if self.d.entry_count() < 1_000 {
+            self.d.check_invariants();
+        }
+        effects
     }
 
     fn applied(&mut self) -> Vec<DispatchEffect> {
@@ -116,6 +120,24 @@ const UNANSWERED: SendOutcome = SendOutcome::Again {
     retry_after_ms: 0,
     may_be_stored: true,
 };
+
+#[test]
+#[should_panic = "is not scheduled"]
+fn a_queue_that_is_not_rescheduled_after_its_send_is_caught() {
+    let mut s = Shell::new();
+    s.found(&[(1, 0, false)]);
+    s.d.queues.get_mut(&key(s.topic, 0)).unwrap().send = None;
+    s.d.check_invariants();
+}
+
+#[test]
+#[should_panic = "charged wrongly"]
+fn a_queue_that_changes_without_its_charge_is_caught() {
+    let mut s = Shell::new();
+    s.found(&[(1, 0, false)]);
+    s.d.queues.get_mut(&key(s.topic, 0)).unwrap().discard();
+    s.d.check_invariants();
+}
 
 #[test]
 fn one_batch_a_partition_in_order_and_done_only_when_appended() {

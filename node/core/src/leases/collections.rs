@@ -36,6 +36,13 @@ impl LeaseTable {
         }
     }
 
+    /// Empties `behind`, after the index that could release its jobs is gone.
+    pub(super) fn requeue_jobs_behind(&mut self) {
+        for job in self.behind.remove_matching(|_| true) {
+            self.requeue(job);
+        }
+    }
+
     /// As [`Self::requeue`], for a job that is due `delay_ms` after the time that it has.
     pub(super) fn requeue_after(&mut self, job: Job, delay_ms: u64) {
         if delay_ms > 0 {
@@ -115,5 +122,47 @@ impl LeaseTable {
         self.waiting.remove_range(range);
         self.behind.remove_range(range);
         self.exhausted.remove_range(range);
+    }
+
+    /// Marks the records of `range` as done, whatever their state. This is for records that are
+    /// corrupt, deleted, purged or stored as dead letters, and for restoring earlier acks.
+    pub fn mark_done(&mut self, range: OffsetRange) {
+        if range.from >= range.to {
+            return;
+        }
+
+        // The key index counts the dropped records by looking at `unseen`, so it goes first.
+        self.keys.drop_undelivered_range(range, &self.unseen);
+        let unfinished_before = self.unfinished_offset_count();
+        self.unseen.remove(range);
+        self.remove_jobs(range);
+        self.done_count += unfinished_before - self.unfinished_offset_count();
+
+        // Keys are unblocked after the removal, so that each key passes directly to a record that
+        // is still unfinished.
+        self.finish(range);
+        self.mark_changed(range);
+    }
+
+    /// Unblocks the keys of finished records, and drops their first-lease times.
+    pub(super) fn finish(&mut self, range: OffsetRange) {
+        self.unblock_keys(range);
+        if let Some(lines) = &mut self.lines {
+            lines.remove(range);
+        }
+        self.forget_first_lease_times(range);
+    }
+
+    /// Marks every record below `start` as done, as when retention has deleted them. Returns how
+    /// many of the records were unfinished.
+    pub fn mark_done_below(&mut self, start: Offset) -> u64 {
+        let from = self.ack_frontier();
+        if start <= from {
+            return 0;
+        }
+
+        let unfinished = self.unfinished_count_below(start);
+        self.mark_done(OffsetRange { from, to: start });
+        unfinished
     }
 }

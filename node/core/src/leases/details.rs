@@ -64,6 +64,22 @@ impl FailureDetails {
     pub(super) const fn memory_bytes(&self) -> u64 {
         self.memory_bytes
     }
+
+    pub(super) fn offsets(&self) -> impl Iterator<Item = &Offset> {
+        self.by_job.keys()
+    }
+
+    pub(super) fn check_invariants(&self) {
+        let job_count: u32 = self.texts.values().sum();
+        assert_eq!(job_count as usize, self.by_job.len());
+
+        let text_bytes: u64 = self.texts.keys().map(|text| text_memory_bytes(text)).sum();
+        let memory_bytes = text_bytes + u64::from(job_count) * MEMORY_PER_RETRY_BYTES;
+        assert_eq!(
+            self.memory_bytes, memory_bytes,
+            "details are charged wrongly"
+        );
+    }
 }
 
 impl LeaseTable {

@@ -45,9 +45,7 @@ impl LeaseTable {
     /// Forgets the lines, and lets their due jobs wait as in a plain topic.
     pub(super) fn drop_lines(&mut self) {
         if self.lines.take().is_some() {
-            for job in self.behind.remove_matching(|_| true) {
-                self.requeue(job);
-            }
+            self.requeue_jobs_behind();
         }
     }
 
@@ -130,7 +128,7 @@ impl LeaseTable {
         })
     }
 
-    fn job_in_turn(&self, now: MonoMs, hwm: Offset) -> Option<Job> {
+    pub(super) fn job_in_turn(&self, now: MonoMs, hwm: Offset) -> Option<Job> {
         let NextInTurn { offset, level } = self.next_in_turn(hwm)?;
         if self.turn_ceiling.is_some_and(|ceiling| level > ceiling) {
             return None;
@@ -140,7 +138,7 @@ impl LeaseTable {
         Some(due.unwrap_or(Job::fresh(offset, now)))
     }
 
-    fn take_turn(&mut self, job: Job) {
+    pub(super) fn take_turn(&mut self, job: Job) {
         if let Some(lines) = &mut self.lines {
             lines.take_turn(job.offset, job.was_delivered());
         }
@@ -149,40 +147,6 @@ impl LeaseTable {
             self.unseen.remove(OffsetRange::single_offset(job.offset));
         }
         self.insert_reservation(job);
-    }
-
-    /// As [`Self::reserve_for_delivery`], by the turns of the keys.
-    pub(super) fn reserve_by_turns(
-        &mut self,
-        now: MonoMs,
-        hwm: Offset,
-        max: usize,
-        batch_is_empty: bool,
-    ) -> Vec<OffsetRange> {
-        self.line_up_due_jobs(now);
-
-        let mut reserved = Vec::new();
-        while reserved.len() < max
-            && let Some(job) = self.job_in_turn(now, hwm)
-        {
-            if self.policy.is_at_delivery_limit(&job) {
-                self.mark_exhausted(job);
-                continue;
-            }
-
-            let must_run_alone = self.policy.needs_isolated_delivery(&job);
-            if must_run_alone && !(batch_is_empty && reserved.is_empty()) {
-                break;
-            }
-
-            self.take_turn(job);
-            reserved.push(job.offset);
-            if must_run_alone {
-                break;
-            }
-        }
-
-        OffsetRange::from_sorted_offsets(reserved)
     }
 
     /// As [`Self::reserve_ahead`], by the turns of the keys. It stops at the first retry.

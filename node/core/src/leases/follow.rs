@@ -142,6 +142,8 @@ impl LeaseTable {
         now: MonoMs,
         mut budget: usize,
     ) -> LeaseTableUpdate {
+        self.assert_no_job_is_missing();
+
         let mut tracker = self.trackers[receiver as usize].take().unwrap_or_default();
         let frontier = self.ack_frontier();
         let mut changes = Vec::new();
@@ -327,9 +329,11 @@ impl LeaseTable {
         }
 
         let lost = OffsetRange { from: end, to: END };
+        let unfinished_before = self.unfinished_offset_count();
         self.remove_jobs(lost);
         self.forget_first_lease_times(lost);
         self.unseen.insert_all_from(end);
+        self.done_count -= self.unfinished_offset_count() - unfinished_before;
     }
 
     /// Makes every lease last at least [`RESTORED_LEASE_GRACE_MS`] from `now`. Consumers cannot

@@ -122,9 +122,7 @@ impl LeaseTable {
         self.drop_lines();
 
         // These jobs came back from a same-key batch. Only the index could have released them.
-        for job in self.behind.remove_matching(|_| true) {
-            self.requeue(job);
-        }
+        self.requeue_jobs_behind();
         self.follow_fairness(self.policy);
     }
 }

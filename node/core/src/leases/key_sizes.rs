@@ -34,6 +34,13 @@ impl<Id: Copy + Ord> KeySizes<Id> {
         self.0.extend(group.map(|group| (group, id)));
     }
 
+    /// Compares the groups with the job counts of all keys.
+    pub(super) fn check_invariants(&self, job_counts: impl Iterator<Item = (Id, usize)>) {
+        let groups = job_counts.filter_map(|(id, count)| Some((group_of(count)?, id)));
+        let expected = BTreeSet::from_iter(groups);
+        assert!(self.0 == expected, "a key has changed its size unnoticed");
+    }
+
     /// The keys with several jobs, from the largest group down.
     pub(super) fn largest_first(&self) -> impl Iterator<Item = Id> {
         self.0.iter().rev().map(|(_, id)| *id)

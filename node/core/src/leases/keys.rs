@@ -10,6 +10,8 @@
 //! record stays the head until it is done; the key's other records were never taken, or were
 //! delivered behind the head in such a run.
 
+mod invariants;
+
 use super::{END, Job, KeySizes, LeaseTable, OffsetRange, OffsetRangeSet};
 use crate::budget::{KEY_BLOCKED_RECORD_BYTES, MEMORY_PER_ORDERED_KEY_BYTES};
 use crate::ids::Offset;

@@ -7,6 +7,7 @@
 //! Invariants: a key without entries has no line; exactly the lines with a waiting job are in
 //! `turns`.
 
+mod invariants;
 mod records;
 
 use super::{KeyHash, KeyJobCounts, KeySizes, OffsetRange};

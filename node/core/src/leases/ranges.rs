@@ -97,6 +97,18 @@ impl OffsetRangeSet {
         self.offsets += 1;
     }
 
+    pub(super) fn check_invariants(&self) {
+        let mut end = Offset(0);
+        let mut offset_count = 0;
+        for (&to, &from) in &self.starts {
+            assert!(end <= from && from < to, "a range is empty, or overlaps");
+            offset_count += to.0 - from.0;
+            end = to;
+        }
+
+        assert_eq!(self.offsets, offset_count, "offsets are miscounted");
+    }
+
     /// Adds all offsets from `from` on.
     pub(crate) fn insert_all_from(&mut self, from: Offset) {
         self.remove(OffsetRange { from, to: END });

@@ -98,6 +98,22 @@ impl ReasonTexts {
         self.text_bytes as u64 + self.slots.len() as u64 * MEMORY_PER_REASON_BYTES
     }
 
+    /// Compares each text's count with the `reasons` of all jobs.
+    pub(super) fn check_invariants(&self, reasons: impl Iterator<Item = ReasonRef>) {
+        let mut job_counts = alloc::vec![0; self.slots.len()];
+        for index in reasons.filter_map(ReasonRef::index) {
+            job_counts[index] += 1;
+        }
+
+        for (slot, job_count) in self.slots.iter().zip(job_counts) {
+            let noted_count = slot.as_ref().map_or(0, |(_, count)| *count);
+            assert_eq!(noted_count, job_count, "a reason's jobs are miscounted");
+        }
+
+        let text_bytes: usize = self.by_text.keys().map(|text| text.len()).sum();
+        assert_eq!(self.text_bytes, text_bytes, "reasons are charged wrongly");
+    }
+
     /// Returns the texts that an update's jobs have, and makes those jobs refer to that list.
     pub(super) fn extract_for(&self, changes: &mut [JobStateChange]) -> Vec<String> {
         let mut texts = Vec::new();

@@ -26,7 +26,7 @@
 //!
 //! `node/sim/src/replacing.rs` checks both.
 
-use super::{Arrival, Job, KeyHash, KeySummary, LeaseTable, OffsetRange};
+use super::{Arrival, Job, KeyHash, KeyOrderIndex, KeySummary, LeaseTable, OffsetRange};
 use crate::budget::{MEMORY_PER_REPLACING_KEY_BYTES, MEMORY_PER_VERSION_BYTES};
 use crate::defaults::WAITING_RECORDS_MAX;
 use crate::ids::{MonoMs, Offset, WallMs};
@@ -133,6 +133,20 @@ impl VersionIndex {
     pub(super) fn memory_bytes(&self) -> u64 {
         self.keys.len() as u64 * MEMORY_PER_REPLACING_KEY_BYTES
             + self.version_count as u64 * MEMORY_PER_VERSION_BYTES
+    }
+
+    pub(super) fn check_invariants(&self, order: &KeyOrderIndex) {
+        let mut version_count = 0;
+        for (key, known) in &self.keys {
+            let is_unfinished = order.has_unfinished_record_of(*key);
+            assert!(is_unfinished, "a finished key has kept its versions");
+
+            let versions = known.versions.iter();
+            assert!(versions.is_sorted_by(|a, b| a.offset < b.offset));
+            version_count += known.versions.len();
+        }
+
+        assert_eq!(self.version_count, version_count, "versions are miscounted");
     }
 }
 

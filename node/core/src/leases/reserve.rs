@@ -43,16 +43,14 @@ impl LeaseTable {
         self.expire(now);
         let max = max.min(self.rate_allowance(now));
 
-        if self.lines.is_some() {
-            return self.reserve_by_turns(now, hwm, max, batch_is_empty);
-        }
         if self.awaits_replacements(hwm) {
             return Vec::new();
         }
+        self.line_up_due_jobs(now);
 
         let mut reserved = Vec::new();
         while reserved.len() < max
-            && let Some(job) = self.next_retry_or_new_job(now, hwm)
+            && let Some(job) = self.choose_job(now, hwm)
         {
             // In an SQS queue, a job whose last lease has expired waits like a retry. It becomes
             // exhausted only here, when it would be delivered once too often.
@@ -68,14 +66,29 @@ impl LeaseTable {
                 break;
             }
 
-            self.reserve_chosen_job(job, now, hwm);
+            match self.lines {
+                Some(_) => self.take_turn(job),
+                None => self.reserve_chosen_job(job, now, hwm),
+            }
             reserved.push(job.offset);
             if must_run_alone {
                 return OffsetRange::from_sorted_offsets(reserved);
             }
         }
 
+        // A fair topic's fresh records have had their turns above.
+        if self.lines.is_some() {
+            return OffsetRange::from_sorted_offsets(reserved);
+        }
         self.fill_with_fresh(reserved, now, hwm, max)
+    }
+
+    /// The job to reserve next, of those that are chosen one by one.
+    fn choose_job(&self, now: MonoMs, hwm: Offset) -> Option<Job> {
+        match self.lines {
+            Some(_) => self.job_in_turn(now, hwm),
+            None => self.next_retry_or_new_job(now, hwm),
+        }
     }
 
     /// Reserves a retry or a scheduled job.

@@ -193,7 +193,10 @@ impl LeaseTable {
         job.due = now;
 
         match operation {
-            Settle::Ack | Settle::AckInTime => self.finish(OffsetRange::single_offset(job.offset)),
+            Settle::Ack | Settle::AckInTime => {
+                self.done_count += 1;
+                self.finish(OffsetRange::single_offset(job.offset));
+            }
             Settle::Extend { visibility_ms } => {
                 job.due = now.plus_ms(visibility_ms.max(1));
                 self.insert_lease(job, since);

@@ -11,6 +11,7 @@ mod details;
 mod due_times;
 mod fair;
 mod following;
+mod invariants;
 mod key_commands;
 mod keyed_log;
 mod keys;

@@ -262,6 +262,27 @@ impl WaitingJobs {
         }
     }
 
+    pub(super) fn check_invariants(&self) {
+        for (&key, chunk) in &self.chunks {
+            let due_times = chunk.jobs.iter().map(|job| job.due);
+            assert_eq!(Some(chunk.first_due), due_times.clone().min());
+            assert_eq!(Some(chunk.last_due), due_times.max());
+            assert!(self.by_due.contains(&(chunk.first_due, key)));
+            assert!(self.by_last_due.contains(&(chunk.last_due, key)));
+
+            let first = chunk.jobs[0].offset;
+            let last = chunk.jobs[chunk.jobs.len() - 1].offset;
+            let is_in_place = self.key_of(first) == key && self.key_of(last) == key;
+            assert!(is_in_place, "a job would not be found in its chunk");
+            assert!(chunk.jobs.is_sorted_by(|a, b| a.offset < b.offset));
+        }
+
+        let job_count: usize = self.chunks.values().map(|chunk| chunk.jobs.len()).sum();
+        assert_eq!(self.len, job_count, "waiting jobs are miscounted");
+        assert_eq!(self.by_due.len(), self.chunks.len());
+        assert_eq!(self.by_last_due.len(), self.chunks.len());
+    }
+
     fn key_of(&self, offset: Offset) -> Offset {
         let below = self.chunks.range(..=offset).next_back();
         below.map_or(Offset(0), |(key, _)| *key)

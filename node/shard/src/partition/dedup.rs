@@ -16,6 +16,7 @@ use crate::sleep_ms;
 use futures::future::select;
 use narad_base::clock::mono_ms;
 use narad_base::faults;
+use narad_base::invariants::CheckSchedule;
 use narad_base::messages::{AppendFailure, AppendedOffsets};
 use narad_base::summaries::id_of;
 use narad_base::task;
@@ -26,6 +27,7 @@ use narad_core::dedup::{
 };
 use narad_core::defaults::DEDUP_WINDOW_MS;
 use narad_core::ids::{MonoMs, Offset, Origin, WallMs};
+use narad_core::leases::LeaseTable;
 use narad_core::retention::should_seal_within_dedup_window;
 use narad_storage::{Batch, Pin};
 use narad_wire::error::{ErrorCode, Subcode, WireFault};
@@ -56,11 +58,20 @@ pub(crate) struct DedupState {
     sealed_at: Cell<Option<MonoMs>>,
     /// The number of duplicates that were dropped.
     dropped: Cell<u64>,
+    checks: CheckSchedule,
 }
 
 impl DedupState {
     pub(super) fn dropped_count(&self) -> u64 {
         self.dropped.get()
+    }
+
+    pub(super) fn check_invariants_if_due(&self, leases: &LeaseTable) {
+        if let Some(table) = &*self.table.borrow()
+            && self.checks.is_due_after_change(table.entry_count())
+        {
+            table.check_invariants(self.rule.get().is_until_done.then_some(leases));
+        }
     }
 
     pub(crate) fn memory_bytes(&self) -> u64 {

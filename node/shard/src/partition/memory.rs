@@ -5,6 +5,7 @@
 
 use crate::partition::Partition;
 use narad_base::context::NodeContext;
+use narad_base::invariants::CheckSchedule;
 use narad_core::budget::{
     DelayShortage, DeliveryBudget, DeliveryCharge, DeliveryUsage, MemoryShares, TableAllowance,
     TableMemory,
@@ -21,6 +22,7 @@ pub(super) struct TableAccount {
     /// The warning about a full table is logged once.
     was_full: Cell<bool>,
     was_index_full: Cell<bool>,
+    checks: CheckSchedule,
 }
 
 impl TableAccount {
@@ -33,6 +35,7 @@ impl TableAccount {
             charge: Cell::default(),
             was_full: Cell::default(),
             was_index_full: Cell::default(),
+            checks: CheckSchedule::default(),
         }
     }
 
@@ -91,8 +94,14 @@ impl Drop for TableAccount {
 }
 
 impl Partition {
-    /// Charges the lease table, the dedup ids and the kept records.
+    /// Charges the lease table, the dedup ids and the kept records. This follows each change of the
+    /// table or the ids, so a debug build checks them here.
     pub(crate) fn charge_memory(&self, table: &LeaseTable) {
+        if self.memory.checks.is_due_after_change(table.entry_count()) {
+            table.check_invariants();
+        }
+        self.dedup.check_invariants_if_due(table);
+
         let mut memory = table.memory();
         memory.job_bytes += self.dedup.memory_bytes();
         memory.index_bytes += self.delivery.kept.memory_bytes();

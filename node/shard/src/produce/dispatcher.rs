@@ -32,6 +32,7 @@ use crate::limits::{WAL_APPEND_TIMESTAMPS_KEPT, WAL_DISPATCH_CACHE_BYTES, WAL_DI
 use futures::FutureExt;
 use narad_base::clock::mono_ms;
 use narad_base::context::NodeContext;
+use narad_base::invariants::CheckSchedule;
 use narad_base::task;
 use narad_core::dispatch::{
     BYTES_PER_WAL_READ, DispatchEffect, DispatchInput, WalDispatchMachine, WalRecordSummary,
@@ -65,6 +66,7 @@ pub(crate) struct IngressWalDispatcher {
     last_read: RefCell<Vec<(WalSeq, WalEntry)>>,
     append_times: RefCell<AppendTimes>,
     pub(crate) machine: RefCell<WalDispatchMachine>,
+    checks: CheckSchedule,
     /// Held shared by each reroute, checkpoint and compaction, and exclusively to close the WAL. A
     /// graceful shutdown between a reroute's two writes would store its records twice.
     pub(crate) write_lock: tokio::sync::RwLock<()>,
@@ -153,6 +155,7 @@ impl IngressWalDispatcher {
             needs_checkpoint: Cell::new(false),
             cache: RefCell::default(),
             last_read: RefCell::default(),
+            checks: CheckSchedule::default(),
             append_times: RefCell::default(),
             machine: RefCell::new(machine),
             write_lock: tokio::sync::RwLock::default(),
@@ -192,7 +195,7 @@ impl IngressWalDispatcher {
             self.push(DispatchInput::Tick);
             while let Some(input) = self.pop() {
                 let is_read = matches!(input, DispatchInput::Read { .. });
-                let effects = self.machine.borrow_mut().step(mono_ms(), input);
+                let effects = self.step(input);
                 if is_read {
                     self.cache_queued_records();
                 }
@@ -220,6 +223,16 @@ impl IngressWalDispatcher {
         // The dispatcher's event queue is bounded by the sends, reads and barriers in flight, which
         // the state machine limits.
         self.inputs.borrow_mut().push_back(input);
+    }
+
+    fn step(&self, input: DispatchInput) -> Vec<DispatchEffect> {
+        let mut machine = self.machine.borrow_mut();
+        let effects = machine.step(mono_ms(), input);
+
+        if self.checks.is_due_after_change(machine.entry_count()) {
+            machine.check_invariants();
+        }
+        effects
     }
 
     fn pop(&self) -> Option<DispatchInput> {

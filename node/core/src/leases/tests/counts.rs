@@ -168,6 +168,7 @@ impl History {
 
     fn check(&mut self) {
         self.read();
+        self.table.check_invariants();
         let mut keys = BTreeSet::new();
         let mut counts = [0; 4];
         let [in_flight, delayed, behind_key, ready] = &mut counts;

@@ -369,6 +369,7 @@ fn random_histories_keep_the_bound_and_the_counts_and_leave_nothing() {
                 12 if rng.chance(20) => log.table.set_policy(*rng.pick(&policies)),
                 _ => log.now_ms += rng.below(40) as u64,
             }
+            log.table.check_invariants();
         }
 
         log.now_ms += 60_000;

@@ -140,6 +140,7 @@ impl History {
     }
 
     fn check(&mut self) {
+        self.table.check_invariants();
         self.check_newest_jobs();
 
         let now = MonoMs(self.now);

@@ -98,6 +98,9 @@ impl Move {
     }
 
     fn step(&mut self) {
+        self.source.check_invariants();
+        self.prepared.check_invariants();
+
         match self.rng.below(12) {
             0..=2 => self.append(),
             3 | 4 => self.consume(),

@@ -153,6 +153,7 @@ fn random_histories_give_each_job_its_last_reason_and_leave_no_text_behind() {
         let mut leases = Vec::new();
 
         for _ in 0..200 {
+            t.check_invariants();
             let at = rng.below(RECORDS as usize);
             match rng.below(12) {
                 0..=2 => {

@@ -248,6 +248,7 @@ fn random_histories_run_the_last_record_of_each_key_and_leave_nothing() {
                 10 if rng.chance(20) => log.restart(),
                 _ => log.now_ms += rng.below(40) as u64,
             }
+            log.table.check_invariants();
             log.backlog();
         }
 

@@ -154,6 +154,7 @@ fn random_histories_keep_each_keys_order_and_come_to_an_end() {
 
         for step in 0.. {
             assert!(step < 10_000, "seed {seed}: it does not end");
+            t.check_invariants();
             match rng.random_range(0..12) {
                 _ if t.ack_frontier() == Offset(24) => break,
                 0 => now += VISIBLE,

@@ -263,6 +263,8 @@ fn disturb(node: &mut Node, rng: &mut Rng, has_busy_key: &mut [bool]) {
         10 => node.move_in(at),
         _ => node.wait(SOON_MS),
     }
+
+    node.logs[at].table.check_invariants();
 }
 
 #[test]
