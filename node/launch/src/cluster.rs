@@ -113,20 +113,6 @@ impl Cluster {
                 .then(|| first.to_owned())
         })
     }
-
-    /// Restarts leaders until this node leads. A stopping leader picks the first other voter, so
-    /// this is for n1 and n2 only.
-    pub fn lead(&mut self, id: &str) {
-        assert!(matches!(id, "n1" | "n2"), "{id} might never lead");
-
-        wait_for("it leads", || {
-            let leader = self.leader();
-            if leader != id {
-                self.node(&leader).restart();
-            }
-            (leader == id).then_some(())
-        });
-    }
 }
 
 impl Drop for Cluster {

@@ -5,7 +5,7 @@
 //! a delivery's end.
 
 use crate::check::{Finding, grouped, promoted};
-use crate::history::{Ack, History, Id, Span, Time};
+use crate::history::{Ack, History, Id, Place, Span, Time};
 
 pub(crate) const IN_ORDER: &str = "order: pairs delivered as acknowledged";
 pub(crate) const IN_TURN: &str = "order: pairs of a log delivered one at a time";
@@ -124,8 +124,9 @@ pub(crate) fn one_at_a_time(history: &History) -> Vec<Finding> {
 /// No record of an ordered topic takes an ingress WAL, and only a forced promotion or a flipped bit
 /// makes one a salvaged one.
 ///
-/// If a move's source restarts with a flipped bit in its last segment, the target cannot tell that
-/// from a disk that has gone back in time. It salvages the unfinished records of that segment.
+/// If a move's source restarts with a flipped bit in a segment that the target has copied, the
+/// target cannot tell that from a disk that has gone back in time. It salvages the unfinished
+/// records that it has copied from that segment on.
 pub(crate) fn marks(history: &History) -> Vec<Finding> {
     let answers = history.answers.iter();
     let in_wal = answers
@@ -133,15 +134,25 @@ pub(crate) fn marks(history: &History) -> Vec<Finding> {
         .map(|answer| Err(format!("ordered through a WAL: {answer:?}")));
     let salvaged = history.salvaged.iter().map(|(id, place)| {
         let sent = &history.sent[*id];
-        let mut earlier_holes = history.holes.range((place.0, 0)..*place);
 
         if promoted(history, place.0, Span(sent.at, Time::MAX)) {
             Ok("order: salvaged and marked".into())
-        } else if earlier_holes.next().is_some() {
+        } else if was_copied_behind_damage(history, *id, *place) {
             Ok("order: salvaged after a flipped bit, and marked".into())
         } else {
             Err(format!("marked without a promotion: {id} at {place:?}"))
         }
     });
     in_wal.chain(salvaged).collect()
+}
+
+/// Whether a target can have copied a record behind a flipped bit: the record was sent before the
+/// damaged partition had moved, and its salvaged copy lies behind the damage.
+fn was_copied_behind_damage(history: &History, id: Id, salvaged_at: Place) -> bool {
+    let (key, _) = salvaged_at;
+    let mut earlier_holes = history.holes.range((key, 0)..salvaged_at);
+    let mut moves = history.damaged_moves();
+
+    earlier_holes.next().is_some()
+        && moves.any(|(moved, until_moved)| moved == key && history.sent[id].at <= until_moved.1)
 }

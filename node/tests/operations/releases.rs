@@ -10,6 +10,7 @@ mod v0_17;
 mod v0_18;
 mod v0_19;
 
+use crate::cluster::leaders::hand_lead_to;
 use crate::old_data::jobs::{self, Jobs};
 use crate::old_data::{compacted, failures};
 use crate::support::{Cluster, founders, wait_for};
@@ -208,7 +209,7 @@ fn upgrade_under_load(commit: &str, feature: Option<&str>) {
             cluster.node(id).program = crate::support::program().to_owned();
             cluster.node(id).restart();
             // Led by an old node first, then by new ones.
-            cluster.lead(if id == "n1" { "n2" } else { "n1" });
+            hand_lead_to(&mut cluster, if id == "n1" { "n2" } else { "n1" });
             ok(&servers, &["topic", "create", id, "--partitions", "3"]);
 
             for (to, client) in moves
@@ -248,7 +249,7 @@ fn a_new_kind_of_entry_waits_for_the_last_old_member_as_root() {
     let server = cluster.nodes[0].addr();
     ok(&server, &["cluster", "pause"]);
     for (topic, avoided) in [("mixed", false), ("upgraded", true)] {
-        cluster.lead("n1");
+        hand_lead_to(&mut cluster, "n1");
         wait_for("the leader knows the disk", || {
             cluster.nodes[0].member("n2")?["disk_free_bytes"].as_u64()
         });

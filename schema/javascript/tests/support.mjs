@@ -5,6 +5,7 @@ import { once } from "node:events";
 import { existsSync, mkdtempSync, readdirSync, readFileSync } from "node:fs";
 import { createServer, request } from "node:http";
 import { join, resolve } from "node:path";
+import { json } from "node:stream/consumers";
 import { setTimeout as sleep } from "node:timers/promises";
 import { promisify } from "node:util";
 
@@ -121,15 +122,12 @@ export class Nodes {
 
   /** A figure of `topic describe`, summed over the partitions. It asks n1, without TLS. */
   async sum(topic, figure) {
-    // On a busy machine, fetch can give up connecting, or use a connection that was just closed.
-    let answer;
-    await until(async () => {
-      answer = await fetch(`${this.url("n1")}/v1/topics/${topic}`).catch(() => undefined);
-      return answer;
-    });
-    assert.equal(answer.status, 200);
+    // A new connection, because a kept one may be closing, and fetch limits the time to connect.
+    const call = request(`${this.url("n1")}/v1/topics/${topic}`, { agent: false }).end();
+    const [answer] = await once(call, "response");
+    assert.equal(answer.statusCode, 200);
 
-    const { partitions } = await answer.json();
+    const { partitions } = await json(answer);
     return partitions.reduce((sum, partition) => sum + partition[figure], 0);
   }
 }

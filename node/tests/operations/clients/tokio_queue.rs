@@ -107,6 +107,24 @@ fn a_handler_with_state_gets_each_job_with_its_options() {
 }
 
 #[test]
+fn each_job_of_a_batch_gets_its_own_options() {
+    let (_cluster, client) = queue("typed-batch-options", "");
+    let users = client.queue::<String>("t");
+    let names = ["ann", "bob", "ann"].map(String::from);
+
+    let records = run(async {
+        let added = users.add_all_with(&names, |name, record| {
+            record.header("user", name).dedup_id(name)
+        });
+        assert_eq!(added.await.unwrap().len(), 3);
+        client.consume_full("t", 10, PATIENCE).await.unwrap()
+    });
+
+    let headers = records.iter().map(|it| it.record.extras.header("user"));
+    assert_eq!(Vec::from_iter(headers.flatten()), [b"ann", b"bob"]);
+}
+
+#[test]
 fn create_sets_the_options_and_leaves_an_existing_topic_alone() {
     let (_cluster, client) = queue("typed-create", "");
     let mails = client.queue::<Mail>("mails");

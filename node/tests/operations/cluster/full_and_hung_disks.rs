@@ -186,7 +186,7 @@ fn a_leader_that_is_deposed_while_its_disk_hangs_is_heard_by_the_next_as_root() 
     let disk = on_small_disk(cluster.node("n1"), ROOMY_BYTES);
     cluster.node("n1").set("--disk-hung-after-ms", "2000");
     cluster.start_ready();
-    cluster.lead("n1");
+    hand_lead_to(&mut cluster, "n1");
 
     // The pause comes first, because a thread that waits for the disk would not stop.
     cluster.nodes[0].signal(Signal::SIGSTOP);

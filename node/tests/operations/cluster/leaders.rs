@@ -5,6 +5,8 @@ use crate::support::{Cluster, wait_for};
 use narad_core::ids::{NodeId, NodeIncarnation};
 use narad_wire::pool::PeerPool;
 
+/// Has the leader transfer its leadership to this node.
+///
 /// Ending leaders until this node wins may never succeed. A stopping leader picks the first other
 /// voter, and after a kill, a voter that drew a long election timeout can lose every time.
 pub(crate) fn hand_lead_to(cluster: &mut Cluster, id: &str) {

@@ -5,6 +5,7 @@
 //! Invariants: however far it was, the node stays and gets its share again, every
 //! node shows the same, and every record that was acknowledged comes.
 
+use crate::cluster::leaders::hand_lead_to;
 use crate::support::{Cluster, founders, votes, wait_for};
 use crate::{fails, numbered, ok, produce, produce_everywhere, wait_consumed};
 use nix::sys::signal::Signal;
@@ -230,7 +231,7 @@ fn after_the_last_move() {
 fn while_leadership_is_handed_over() {
     let mut stage = Stage::new("cancel-transfer", 4, Some((&["n1"], "transfer")));
     let leaves = "n1".to_owned();
-    stage.cluster.lead(&leaves);
+    hand_lead_to(&mut stage.cluster, &leaves);
     let servers = stage.servers();
     ok(&servers, &["cluster", "decommission", &leaves]);
     // Everything has moved; it stands still just before it hands over, and another one is elected.
@@ -246,7 +247,7 @@ fn cancelled_in_the_removal(step: &str) {
     // Three of five go on.
     let mut stage = Stage::new(&name, 5, Some((&["n1"], step)));
     let leader = "n1";
-    stage.cluster.lead(leader);
+    hand_lead_to(&mut stage.cluster, leader);
     let leaves = stage.follower();
     let servers = stage.servers();
     ok(&servers, &["cluster", "decommission", &leaves]);

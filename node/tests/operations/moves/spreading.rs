@@ -1,5 +1,6 @@
 //! Joins and `cluster even-out` spread the load, and a node spreads a topic over its shards.
 
+use crate::cluster::leaders::hand_lead_to;
 use crate::support::commands::run;
 use crate::support::{Cluster, founders, started, wait_for};
 use crate::{fails, json, numbered, produce, says, wait_consumed, words};
@@ -102,7 +103,7 @@ fn a_node_that_joins_after_a_restart_takes_a_partition_that_was_busy() {
 #[test]
 fn the_leader_learns_what_another_node_writes_and_discounts_a_queue_that_deletes() {
     let mut cluster = started("written-bytes", 3, &[]);
-    cluster.lead("n1");
+    hand_lead_to(&mut cluster, "n1");
     let server = cluster.nodes[0].addr();
     run(&server, "topic create jobs --delete-acked");
 
@@ -120,7 +121,7 @@ fn the_leader_learns_what_another_node_writes_and_discounts_a_queue_that_deletes
 #[test]
 fn a_dry_run_through_a_follower_has_each_obstacle_as_one_fact() {
     let mut cluster = started("plan-facts", 3, &[]);
-    cluster.lead("n1");
+    hand_lead_to(&mut cluster, "n1");
     let server = cluster.nodes[1].addr();
     run(&server, "topic create t");
     run(&server, "cluster pause");
@@ -141,7 +142,7 @@ fn a_dry_run_through_a_follower_has_each_obstacle_as_one_fact() {
 #[test]
 fn a_skewed_cluster_is_named_and_evened_out_once() {
     let mut cluster = started("even-out", 3, &[]);
-    cluster.lead("n1");
+    hand_lead_to(&mut cluster, "n1");
     let server = cluster.nodes[1].addr();
     for topic in ["a", "b", "c"] {
         run(&server, &format!("topic create {topic}"));

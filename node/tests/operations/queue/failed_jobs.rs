@@ -1,5 +1,6 @@
 //! Why a job has failed, and sending one dead job back, through a node that is not the owner.
 
+use crate::cluster::leaders::hand_lead_to;
 use crate::support::{Cluster, Node, started, wait_for};
 use crate::{fails, json, move_to, on_tokio, produce, run, says, words};
 use narad_wire::client::{Client, ClientOptions, JobState, JobsQuery};
@@ -254,7 +255,7 @@ fn one_dead_job_goes_back_once_with_its_key_and_headers() {
 fn a_dead_job_on_its_way_back_goes_to_no_other_call_or_consumer() {
     const PATH: &str = "dead/redrive-one?partition=0&offset=0";
     let mut cluster = started("failed-claimed", 3, &[]);
-    cluster.lead("n1");
+    hand_lead_to(&mut cluster, "n1");
     let caller = cluster.node("n2");
     caller
         .next_env

@@ -1,6 +1,7 @@
 //! Until an upgrade is finalised, every node can go back to the release that it came from.
 
 use super::{mixed_pair, printed, program};
+use crate::cluster::leaders::hand_lead_to;
 use crate::old_data::compacted::{self, OldJobs};
 use crate::old_data::compacted_wal::leave_compacted_wal;
 use crate::old_data::jobs::{self, Jobs};
@@ -173,7 +174,7 @@ pub(super) fn upgrade_and_go_back(commit: &str, finalized: Finalized) {
 pub(super) fn finalize_against(commit: &str, refusal_text: &str) {
     for leader in ["n1", "n2"] {
         let mut cluster = mixed_pair(&format!("finalize-led-by-{leader}"), commit, "n1");
-        cluster.lead(leader);
+        hand_lead_to(&mut cluster, leader);
         let server = cluster.nodes[1].addr();
 
         let refusal = fails(&server, &words("cluster finalize-upgrade"));

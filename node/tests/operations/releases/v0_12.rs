@@ -3,6 +3,7 @@
 use super::{
     V0_12, assert_surface_listed, mixed_pair, move_compacted, move_jobs, upgrade_under_load,
 };
+use crate::cluster::leaders::hand_lead_to;
 
 #[test]
 #[ignore = "needs an earlier release: scripts/releases.sh runs it"]
@@ -55,7 +56,7 @@ fn a_rate_is_refused_or_reported_as_missing_at_either_node() {
 #[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn a_new_node_warns_of_its_disk_under_an_old_leader() {
     let mut cluster = mixed_pair("mixed-warning", V0_12, "n1");
-    cluster.lead("n1");
+    hand_lead_to(&mut cluster, "n1");
     let new = &cluster.nodes[1];
     let shown = new.member("n2").unwrap()["disk_warning"].take();
     let expected = narad::data_dir::disk_warning(&new.dir);

@@ -1,7 +1,7 @@
 //! Altered histories of records with dedup ids, and of an ordered topic.
 
 use super::*;
-use crate::history::{Answer, PROMOTION};
+use crate::history::{ANSWERED, Answer, PROMOTION};
 use narad_core::defaults::DEDUP_WINDOW_MS;
 
 fn promote(h: &mut History, key: Key, acks: Span) {
@@ -181,12 +181,20 @@ fn only_an_unknown_outcome_or_a_marked_salvage_comes_late() {
     fn mark_beside_hole(h: &mut History, hole: Place) {
         mark(h);
         h.holes.insert(hole);
+        h.flips.push((hole.0, 5));
     }
     assert_eq!(swapped(|h| mark_beside_hole(h, (KEY, 0))), "");
     assert_eq!(
         swapped(|h| mark_beside_hole(h, ((1, 1), 0))),
         "marked without a promotion"
     );
+
+    let sent_after_the_move = |h: &mut History| {
+        mark_beside_hole(h, (KEY, 0));
+        promote(h, KEY, Span(0, 6));
+        h.excuses[0].reason = ANSWERED;
+    };
+    assert_eq!(swapped(sent_after_the_move), "marked without a promotion");
 }
 
 #[test]
