@@ -1,7 +1,8 @@
-//! How the scripts share a machine: builds at idle priority, and one run of tests at a time.
+//! How the scripts treat a machine: only Linux, builds at idle priority, and one run at a time.
 
 use crate::support::wait_for;
 use std::io::{BufRead, BufReader, Read};
+use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
@@ -23,6 +24,23 @@ fn printed_at_idle_priority(script: &str) -> String {
     let output = at_idle_priority(script).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stdout).unwrap()
+}
+
+#[test]
+fn the_scripts_of_the_readme_tell_another_system_that_a_node_needs_linux() {
+    // `uname -s` then prints something other than Linux.
+    let dir = tempfile::tempdir().unwrap();
+    symlink("/bin/echo", dir.path().join("uname")).unwrap();
+    let path = format!("{}:/usr/bin:/bin", dir.path().display());
+
+    for script in ["test.sh", "quickstart.sh"] {
+        let mut command = Command::new(format!("{LIBRARY}/../{script}"));
+        let output = command.arg("--help").env("PATH", &path).output().unwrap();
+
+        let message = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(1), "{message}");
+        assert!(message.contains("a Narad node needs Linux"), "{message}");
+    }
 }
 
 #[test]
