@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import socket
+import unittest
 from unittest import mock
 
 from support import CLUSTER, HOSTED, PROGRAMS, Case, counting, numbered, run, until
@@ -11,6 +12,17 @@ import narad
 from narad._client.owners import partition_for_key
 from narad._connection.connection import Connection
 from narad._connection.known_nodes import KnownNode, KnownNodes, parse_address
+from narad._connection.suspects import _ADDRESSES_MAX, Suspects
+
+
+class FullTables(unittest.TestCase):
+    def test_a_new_suspicion_outlasts_the_clearing_of_the_old_ones(self):
+        suspects = Suspects()
+        for port in range(_ADDRESSES_MAX + 1):
+            suspects.add(("former", port), None, "unreachable")
+
+        suspects.add(("new", 1), "n1", "silent")
+        self.assertEqual(list(suspects.by_address), [("new", 1)])
 
 
 class SilentFirstAddress(Case):

@@ -77,7 +77,10 @@ class Suspects:
         self._contacts: dict[Address, Contact] = {}
 
     def contact(self, address: Address) -> Contact:
-        """Returns the contact for this address, and creates it if there is none."""
+        """Returns the contact for this address, and creates it if there is none.
+
+        If there are too many contacts, it first forgets all contacts and all suspicions.
+        """
         if len(self._contacts) > _ADDRESSES_MAX:
             self._contacts = {}
             self.by_address = {}
@@ -104,14 +107,15 @@ class Suspects:
 
         The next probe comes in `probe_in_s` at the earliest.
         """
+        # The contact comes first, since `contact` may clear the suspicions.
+        contact = self.contact(address)
+        contact.next_probe_at = max(contact.next_probe_at, time.monotonic() + probe_in_s)
+
         # An existing suspicion is reused, so that a change of its cause is not logged again.
         suspicion = self.for_address(address, node_id) or Suspicion(node_id, cause)
         suspicion.node_id = node_id
         suspicion.cause = cause
         self.by_address = {**self.by_address, address: suspicion}
-
-        contact = self.contact(address)
-        contact.next_probe_at = max(contact.next_probe_at, time.monotonic() + probe_in_s)
 
     def note_request(self, address: Address) -> float:
         """Records that a dial or probe begins.
