@@ -49,10 +49,10 @@ class Spread(Case):
         self.client._current_state().produce_router.routes(self.topic).round_robin.position = 0
         attempt = self.client._attempt
 
-        async def busy_at_own_node(send, read, line, may_repeat, items):
-            if line in (None, self.client._channel):
+        async def busy_at_own_node(send, read, channel, items, **named):
+            if channel in (None, self.client._channel):
                 return [narad.NaradError("busy", "the disk is the limit")] * len(items)
-            return await attempt(send, read, line, may_repeat, items)
+            return await attempt(send, read, channel, items, **named)
 
         with mock.patch.object(self.client, "_attempt", busy_at_own_node):
             await self.produce(4)
@@ -64,10 +64,10 @@ class Spread(Case):
         client = self.connect(self.servers[:1], dedup_ids=True, give_up_s=0)
         attempt = client._attempt
 
-        async def busy_at_first_partition(send, read, line, may_repeat, items):
+        async def busy_at_first_partition(send, read, channel, items, **named):
             if owners.partition_for_key(items[0]["dedupId"], 3) == 0:
                 return [narad.NaradError("busy", "the disk is the limit")] * len(items)
-            return await attempt(send, read, line, may_repeat, items)
+            return await attempt(send, read, channel, items, **named)
 
         with mock.patch.object(client, "_attempt", busy_at_first_partition):
             with self.assertRaises(narad.ProduceError):

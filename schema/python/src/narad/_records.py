@@ -134,7 +134,7 @@ class Delivery(_Delivery):
     @property
     def lease_lost(self) -> bool:
         """In a worker's handler: the record may go to another worker. After a True the worker does not ack it."""
-        return self._lease_state is not None and self._lease_state.check_lost()
+        return self._lease_state is not None and self._lease_state.tell_if_lost()
 
     def __reduce__(self) -> tuple[Any, ...]:
         # Without the lease's state: a copy in another process would see no extensions.

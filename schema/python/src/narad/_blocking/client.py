@@ -245,7 +245,7 @@ class BlockingClient:
         thread = running_background()
         if thread:
             with contextlib.suppress(NaradError):  # the thread is stalled
-                thread.run(_give_back(self._executor, topic, leased, native_thread_id()), _GIVE_BACK_S)
+                thread.run(_give_back(self._executor, topic, leased, native_thread_id()), stall_s=_GIVE_BACK_S)
 
     produce = _blocking(Calls.produce)
     ack = _blocking(Calls.ack)

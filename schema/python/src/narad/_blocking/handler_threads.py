@@ -23,6 +23,9 @@ from .._worker.leases import LeaseState
 from .._worker.runner import WorkerHooks
 
 _NOT_ASYNC = "the handler must be a plain function; Client takes async ones"
+#: The two messages with which an idle thread is woken.
+_LOOK_FOR_JOBS = True
+_END = False
 
 
 class HandlerThreads:
@@ -42,7 +45,7 @@ class HandlerThreads:
         self._mailbox = green.mailbox() if green.patched("threading") else None
         self._hooks: WorkerHooks | None = None
 
-        #: Idle threads wait at this queue. True has one of them look for jobs, and False ends one.
+        #: Idle threads wait at this queue, and each message wakes one of them.
         self._wakeups = self._mailbox.queue() if self._mailbox else green.NativeQueue()
         self._thread_count = 0
         #: Whether a thread is being woken. Each thread wakes the next, so quick jobs wake few
@@ -91,7 +94,7 @@ class HandlerThreads:
 
         if jobs.ready and not self._is_wakeup_pending:
             self._is_wakeup_pending = True
-            self._run_for_handlers(functools.partial(self._wakeups.put, True))
+            self._run_for_handlers(functools.partial(self._wakeups.put, _LOOK_FOR_JOBS))
 
     async def interrupt(self, delivery: Delivery) -> None:
         """Does nothing, since a thread cannot be stopped."""
@@ -114,7 +117,7 @@ class HandlerThreads:
     def close(self) -> None:
         """Tells each thread to end once its handler has returned."""
         for _ in range(self._thread_count):
-            self._run_for_handlers(functools.partial(self._wakeups.put, False))
+            self._run_for_handlers(functools.partial(self._wakeups.put, _END))
 
     def _run_for_handlers(self, action: green.Job) -> None:
         """Runs `action` at once, or on the greenlets' thread if handlers are greenlets."""
@@ -153,7 +156,7 @@ class HandlerThreads:
 
         This is a thread's main function.
         """
-        while self._wakeups.get():
+        while self._wakeups.get() is not _END:
             # Greenlets survive a fork, and must not take the parent's jobs.
             if self._pid != os.getpid():
                 return
@@ -171,7 +174,7 @@ class HandlerThreads:
                 # Another thread can take the next job while this one is busy.
                 if not self._is_wakeup_pending and len(jobs.running) < jobs.slots:
                     self._is_wakeup_pending = True
-                    self._wakeups.put(True)
+                    self._wakeups.put(_LOOK_FOR_JOBS)
             elif jobs.succeeded:  # their acks, or a poll, may be due
                 self._request_advance(hooks)
 
@@ -184,12 +187,12 @@ class HandlerThreads:
                     fork.exit_child(error)
                 return
 
-            is_success = jobs.end(delivery, error is None, hooks.poll_inline is not None)
+            is_success = jobs.end(delivery, has_returned=error is None, may_poll=hooks.poll_inline is not None)
             if not is_success:
                 self._call_on_loop(hooks.take_over_job, delivery, error)
             elif hooks.poll_inline and jobs.is_polling:
-                is_handled = hooks.poll_inline(delivery)
-                if not is_handled:
+                needs_advance = hooks.poll_inline(delivery)
+                if needs_advance:
                     self._request_advance(hooks)
 
         if has_run:

@@ -231,7 +231,8 @@ class BaseClient:
         def attempt(placeholders: list[Fields], _failures: int) -> Awaitable[list[Any]]:
             return batcher.send((topic, "locate"), ask, placeholders)
 
-        results: list[bool | NaradError] = await self._retry_items(attempt, self.repeated, [{}])
+        placeholder: Fields = {}
+        results: list[bool | NaradError] = await self._retry_items(attempt, self.repeated, [placeholder])
         return results[0]
 
     async def _ask_if_ordered(self, topic: str, placeholders: list[Fields]) -> list[Any]:
@@ -312,7 +313,7 @@ class BaseClient:
         elif state.poll_router.is_split(topic):
             channel = await state.poll_router.channel_across_split(topic, leases[0]["partition"])
 
-        attempt = partial(self._attempt, send, read_settled, channel or state.channel, False)
+        attempt = partial(self._attempt, send, read_settled, channel or state.channel)
         if not batch_key:
             return await attempt(leases)
 
@@ -326,8 +327,9 @@ class BaseClient:
         send: SendItems,
         read: Callable[[Any], object],
         channel: Channel | None,
-        may_repeat: bool,
         items: list[Fields],
+        *,
+        may_repeat: bool = False,
     ) -> list[Any]:
         """Sends items once, on `channel` or else the main channel, and returns a result for each.
 
@@ -339,7 +341,7 @@ class BaseClient:
             return [NaradError("tooLarge", "the record is larger than a call may be", "split it")]
 
         results = await channel.attempt(
-            lambda node: send(node, items), lambda answer: list(map(read, answer.results)), 0.0, may_repeat
+            lambda node: send(node, items), lambda answer: list(map(read, answer.results)), may_repeat=may_repeat
         )
 
         if isinstance(results, NaradError):
@@ -361,7 +363,7 @@ class BaseClient:
         It does so even after `give_up_s`, since the abandoned attempt might still have succeeded.
         """
         self.repeated["unknownOutcome"] += len(items)
-        results = await self._attempt(send, read, None, False, items)
+        results = await self._attempt(send, read, channel=None, items=items, may_repeat=False)
         return [_as_unknown_outcome(result) if type(result) is NaradError else result for result in results]
 
     async def _retry_items(
@@ -381,12 +383,12 @@ class BaseClient:
         if not give_up_at:
             give_up_at = time.monotonic() + self._give_up_s
 
-        results = await attempt(items, 0)
+        failures = 0
+        results = await attempt(items, failures)
         if not any_failed(results):
             return results
 
         backoff = _Backoff(give_up_at)
-        failures = 0
         in_doubt: set[int] = set()
         while pending := errors_of(results, TRANSIENT):
             in_doubt.update(index for index, error in pending.items() if error.code in UNKNOWN)

@@ -82,12 +82,13 @@ def _shows_slow_node(result: object) -> bool:
     return isinstance(result, NaradError) and (result.detail == "disk_overloaded" or result.code == "unknownOutcome")
 
 
-class _Queue(deque[tuple[list[Fields], int, float, "asyncio.Future[list[Any]]"]]):
-    """The batches that wait for the next call with one key.
+#: A queued batch: its items, their size in bytes, when it expires, and the future for its caller's
+#: answer. A named tuple would slow every call down.
+_Batch = tuple[list[Fields], int, float, "asyncio.Future[list[Any]]"]
 
-    Each entry has a batch's items, its size in bytes, when it expires, and the future of its
-    caller.
-    """
+
+class _Queue(deque[_Batch]):
+    """The batches that wait for the next call with one key."""
 
     __slots__ = ("attempt", "has_task")
     attempt: Attempt
@@ -98,7 +99,7 @@ class _Queue(deque[tuple[list[Fields], int, float, "asyncio.Future[list[Any]]"]]
 
         It checks all of them, since a retry is queued behind batches that have more time left.
         """
-        for items, _, expires_at, answer in self:
+        for items, _size, expires_at, answer in self:
             if expires_at <= now and not answer.done():
                 answer.set_result(expired_results(items))
 
@@ -226,7 +227,7 @@ class Batcher:
         if self._yielding and self._yielding[1] is queue:
             self._yielding = None
 
-        for _, _, _, answer in queue:
+        for _items, _size, _expires_at, answer in queue:
             if not answer.done():
                 self._begin_drain(key, queue, answer.get_loop())
                 return
@@ -262,7 +263,7 @@ class Batcher:
         """Removes the queue, and cancels the callers that still wait in it."""
         if self._queues.get(key) is queue:
             del self._queues[key]
-        for _, _, _, answer in queue:
+        for _items, _size, _expires_at, answer in queue:
             answer.cancel()
 
     async def _send_next(self, queue: _Queue) -> None:
@@ -276,7 +277,7 @@ class Batcher:
         joined: list[Fields] = []
         joined_bytes = 0
         while queue and len(joined) <= CALL_MAX_ITEMS - _LARGE_ITEMS and joined_bytes <= max_bytes - _LARGE_BYTES:
-            items, size, _, answer = queue.popleft()
+            items, size, _expires_at, answer = queue.popleft()
             if not answer.done():
                 share = slice(len(joined), len(joined) + len(items))
                 shares.append((answer, share))
@@ -292,10 +293,10 @@ class Batcher:
                 if not answer.done():
                     answer.set_result(results[share])
         except Exception as error:
-            for answer, _ in shares:
+            for answer, _share in shares:
                 if not answer.done():
                     answer.set_exception(error)
         finally:
             # If this task was cancelled, its callers must not go on waiting.
-            for answer, _ in shares:
+            for answer, _share in shares:
                 answer.cancel()

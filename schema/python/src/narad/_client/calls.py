@@ -84,7 +84,7 @@ class Calls(ScheduleCalls):
         """
         if not isinstance(topic, str):
             raise TypeError(f"topic must be a str, not {type(topic).__name__}")
-        partition = count("partition", partition, -1, UINT32_MAX >> 1)
+        partition = count("partition", partition, least=-1, most=UINT32_MAX >> 1)
         items = list(map(record_fields, records))
         if dedup_id is not None:
             give_id(items, dedup_id)
@@ -134,9 +134,17 @@ class Calls(ScheduleCalls):
         visibility_ms = millis("visibility_ms", visibility_ms, most=UINT32_MAX)
 
         def send(node: Any) -> Any:
-            return self._send_poll(topic, max_records, 0, max_bytes, visibility_ms, wait_ms, node.consume)
+            return self._send_poll(
+                topic,
+                max_records,
+                ahead=0,
+                max_bytes=max_bytes,
+                visibility_ms=visibility_ms,
+                wait_ms=wait_ms,
+                consume=node.consume,
+            )
 
-        return await self._call(send, read, TRANSIENT, wait_ms / 1000)
+        return await self._call(send, read, TRANSIENT, wait_s=wait_ms / 1000)
 
     async def _poll_for_worker(
         self,
@@ -181,7 +189,9 @@ class Calls(ScheduleCalls):
 
         After `staleLease` the record is settled already, or has gone to another consumer.
         """
-        return await self._settle(deliveries, lambda node, leases: node.ack(topic=topic, leases=leases), topic, "ack")
+        return await self._settle(
+            deliveries, lambda node, leases: node.ack(topic=topic, leases=leases), topic, batch_key="ack"
+        )
 
     async def nack(
         self,
@@ -206,7 +216,7 @@ class Calls(ScheduleCalls):
         def send(node: Any, leases: list[Fields]) -> Any:
             return node.nack(topic=topic, leases=leases, delayMs=delay_ms, unread=unread, reason=reason, detail=detail)
 
-        return await self._settle(deliveries, send, topic, ("nack", delay_ms, unread, reason, detail))
+        return await self._settle(deliveries, send, topic, batch_key=("nack", delay_ms, unread, reason, detail))
 
     async def postpone(self, topic: str, deliveries: Iterable[Delivery], delay: timedelta) -> Unsettled:
         """Gives these back, for delivery after `delay`. This delivery does not count. Returns as `ack`."""
@@ -216,7 +226,7 @@ class Calls(ScheduleCalls):
             deliveries,
             lambda node, leases: node.postpone(topic=topic, leases=leases, delayMs=delay_ms),
             topic,
-            ("postpone", delay_ms),
+            batch_key=("postpone", delay_ms),
         )
 
     async def reject(
@@ -247,7 +257,7 @@ class Calls(ScheduleCalls):
         """
         fields = {
             "dedupId": id_bytes(dedup_id) or b"",
-            "partition": count("partition", partition, -1, UINT32_MAX >> 1),
+            "partition": count("partition", partition, least=-1, most=UINT32_MAX >> 1),
         }
         if key is not None:
             fields["key"] = as_bytes("key", key)
@@ -313,7 +323,7 @@ class Calls(ScheduleCalls):
         With `exist_ok`, a child of this parent that exists is returned as it is, whatever its delay and settings.
         """
         fields = setting_fields(settings, ("partitions", "delay", "from_start", "exist_ok"))
-        partitions = 0 if partitions is None else count("partitions", partitions, 1)
+        partitions = 0 if partitions is None else count("partitions", partitions, least=1)
         delay_ms = 0 if delay is None else millis("delay", duration("delay", delay), most=UINT64_MAX)
         if not isinstance(from_start, bool):
             raise TypeError(f"from_start must be True or False, not {from_start!r}")
@@ -372,7 +382,7 @@ class Calls(ScheduleCalls):
         if partitions is None:
             altered = await self._alter(topic, fields)
         else:
-            altered = await self._alter_and_grow(topic, fields, count("partitions", partitions, 1))
+            altered = await self._alter_and_grow(topic, fields, count("partitions", partitions, least=1))
 
         if fields:
             log_warnings(altered)
@@ -440,7 +450,7 @@ class Calls(ScheduleCalls):
     async def _purge(self, send: Send, dry_run: bool) -> int:
         """Makes a purge call, and returns the number of records. Raises if a node was left out."""
         retry_codes = TRANSIENT if dry_run else TRY_AGAIN
-        records, unreached = await self._call(send, _read_purged, retry_codes, _PURGE_S)
+        records, unreached = await self._call(send, _read_purged, retry_codes, wait_s=_PURGE_S)
 
         if unreached:
             verb = "counted" if dry_run else "purged"
@@ -451,11 +461,11 @@ class Calls(ScheduleCalls):
 
     async def pause_topic(self, topic: str) -> list[Unreached]:
         """Stops deliveries; produce and acks go on. Returns the nodes that follow only once they hear of it."""
-        return await self._call(lambda node: node.pauseTopic(topic, True), _read_unreached)
+        return await self._call(lambda node: node.pauseTopic(topic, paused=True), _read_unreached)
 
     async def resume_topic(self, topic: str) -> list[Unreached]:
         """Ends a pause. Returns as `pause_topic`."""
-        return await self._call(lambda node: node.pauseTopic(topic, False), _read_unreached)
+        return await self._call(lambda node: node.pauseTopic(topic, paused=False), _read_unreached)
 
     async def consumers(self, topic: str) -> Consumers:
         """Those that hold records or have called lately, the oldest lease first."""
@@ -512,7 +522,7 @@ class Calls(ScheduleCalls):
             "newest": bool(newest),
             "state": schema_state("ready" if state is None else state),
             "anyState": state is None,
-            "partition": count("partition", partition, -1, UINT32_MAX >> 1),
+            "partition": count("partition", partition, least=-1, most=UINT32_MAX >> 1),
             "pageToken": page_token,
             "maxRecords": count("max_records", max_records),
         }

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
@@ -57,7 +58,7 @@ def _read_layout(answer: Any) -> tuple[list[KnownNode], TopicLayout]:
     for partition in answer.topic.partitions:
         owner = by_id.get(partition.owner)
         if owner is None:
-            owner = KnownNode(partition.owner, "", 0, is_dead=True)
+            owner = KnownNode(partition.owner, addr="", incarnation=0, is_dead=True)
         owners.append(owner)
 
     routed_around = set(answer.avoided)
@@ -94,16 +95,23 @@ class ChannelPool:
         self._call_max_s = call_max_s
         self.by_address: dict[Address, Channel] = {}
 
-    def check_suspect(self, node_id: str) -> bool:
-        """Returns whether the node itself is a suspect, and not only its discovered address.
+    def probe_and_list_suspects(self, node_ids: Iterable[str]) -> list[str]:
+        """Starts the due probes of these nodes, and returns those that are suspects.
 
-        In either case it starts the probes that are due.
+        A node is probed but not returned if the suspicion is only against an address that the user
+        has not named, since behind a proxy such an address never answers.
         """
         main = self._main
-        address = main.known_nodes.address_of(node_id)
-        if address is None or not self._probe_if_avoided(address, node_id):
-            return False
-        return main.known_nodes.is_seed(address) or main.suspects.for_node(node_id) is not None
+        suspect_ids = []
+        for node_id in node_ids:
+            address = main.known_nodes.address_of(node_id)
+            if address is None or not main.suspects.for_address(address, node_id):
+                continue
+
+            self._probe_if_due(address, node_id)
+            if main.known_nodes.is_seed(address) or main.suspects.for_node(node_id):
+                suspect_ids.append(node_id)
+        return suspect_ids
 
     async def channel_to(self, node_id: str, *, waits: bool = True, verify: bool = False) -> Channel | None:
         """Returns a connected channel to this node, or None if there is none in time.
@@ -121,7 +129,8 @@ class ChannelPool:
             return None
         if address in main.known_nodes.dead and not verify:
             return None
-        if self._probe_if_avoided(address, node_id):
+        if main.suspects.by_address and main.suspects.for_address(address, node_id):
+            self._probe_if_due(address, node_id)
             return None
 
         if address not in self.by_address:
@@ -140,9 +149,12 @@ class ChannelPool:
         if answering and waits and left_s > 0:
             await asyncio.wait([answering], timeout=left_s)
 
-        if self._is_ready(channel, address, verify) and not self._probe_if_avoided(address, node_id):
-            return channel
-        return None
+        if not self._is_ready(channel, address, verify):
+            return None
+        if main.suspects.for_address(address, node_id):  # the node may have answered as unhealthy
+            self._probe_if_due(address, node_id)
+            return None
+        return channel
 
     async def channel_for_retry(self, failures: int) -> Channel | None:
         """Returns the channel for a call that has failed so often, or None for the main one.
@@ -150,25 +162,19 @@ class ChannelPool:
         Retries go to each of the other healthy nodes in turn, and then to the main channel again.
         """
         main = self._main
-        others = []
-        for node_id in main.known_nodes.ids():
-            if node_id != main.node_id and not self.check_suspect(node_id):
-                others.append(node_id)
+        others = [node_id for node_id in main.known_nodes.ids() if node_id != main.node_id]
+        suspect_ids = self.probe_and_list_suspects(others)
+        healthy = [node_id for node_id in others if node_id not in suspect_ids]
 
-        position = failures % (len(others) + 1)
+        position = failures % (len(healthy) + 1)
         if position == 0:
             return None
-        return await self.channel_to(others[position - 1], verify=True)
+        return await self.channel_to(healthy[position - 1], verify=True)
 
-    def _probe_if_avoided(self, address: Address, node_id: str) -> bool:
-        """Returns whether the address or node is a suspect, and if so starts due probes."""
-        suspects = self._main.suspects
-        if not suspects.by_address or not suspects.for_address(address, node_id):
-            return False
-
+    def _probe_if_due(self, address: Address, node_id: str) -> None:
+        """Starts the due probes of `address`, and of the node's other suspect addresses."""
         self._main.probes.probe_suspects(node_id)
         self._main.probes.probe_if_due(address)
-        return True
 
     def _is_ready(self, channel: Channel, address: Address, verify: bool) -> bool:
         """Returns whether the channel is connected and, with `verify`, answered lately."""

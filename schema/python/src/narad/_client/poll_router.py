@@ -72,7 +72,7 @@ class PollRouter:
     def __init__(self, main: Channel, shared_pool: ChannelPool) -> None:
         self._main = main
         self._shared_pool = shared_pool
-        self.channels = ChannelPool(main, _CALL_MAX_S)
+        self.channels = ChannelPool(main, call_max_s=_CALL_MAX_S)
         #: The topics of the client's workers.
         self._topics: defaultdict[str, _TopicState] = defaultdict(_TopicState)
 
@@ -139,7 +139,7 @@ class PollRouter:
 
     async def channel_to_partition(self, topic: str, partition: int) -> Channel:
         """Returns a connected channel to the partition's owner, or else the main channel."""
-        owner = await self._owner_id(topic, partition, math.inf)
+        owner = await self._find_owner(topic, partition, max_age_s=math.inf)
         if owner == self._main.node_id:
             return self._main
 
@@ -148,7 +148,7 @@ class PollRouter:
 
     async def channel_across_split(self, topic: str, partition: int) -> Channel | None:
         """Returns a channel to the partition's owner, or None if that does not answer."""
-        owner = await self._owner_id(topic, partition, _SPLIT_MAX_AGE_S)
+        owner = await self._find_owner(topic, partition, max_age_s=_SPLIT_MAX_AGE_S)
         return await self._shared_pool.channel_to(owner, verify=True)
 
     def _will_hear_of_split(self) -> bool:
@@ -176,7 +176,7 @@ class PollRouter:
             state.is_split = False
         return read(answer)
 
-    async def _owner_id(self, topic: str, partition: int, max_age_s: float) -> str:
+    async def _find_owner(self, topic: str, partition: int, max_age_s: float) -> str:
         """Returns the id of the partition's owner, or "" if that is not known.
 
         The owners are looked up first if they are stale, or older than `max_age_s`.

@@ -118,12 +118,15 @@ class ProduceRouter:
             routes = self._topics.setdefault(topic, TopicRoutes())
         return routes
 
-    def avoided(self, routes: TopicRoutes) -> frozenset[str]:
-        """Returns the owners that this client suspects, or that its node routes around."""
+    def probe_and_list_avoided(self, routes: TopicRoutes) -> frozenset[str]:
+        """Starts the due probes of suspect owners, and returns the ids of all avoided owners.
+
+        No record goes straight to a suspect, so only a probe shows that it has recovered.
+        """
         if not self._main.suspects.by_address:
             return routes.layout.avoided
 
-        suspects = filter(self._pool.check_suspect, routes.owner_ids)
+        suspects = self._pool.probe_and_list_suspects(routes.owner_ids)
         return routes.layout.avoided.union(suspects)
 
     def skips_main_node(self, topic: str) -> bool:
@@ -141,9 +144,7 @@ class ProduceRouter:
 
         # The layout expires even within a turn: with rare records that can last for days, and its
         # partition may move meanwhile.
-        is_stable = not routes.round_robin.current.is_over() and not routes.layout.avoided
-        max_age_s = _STABLE_MAX_AGE_S if is_stable else _MAX_AGE_S
-        await self._refresh(topic, routes, max_age_s)
+        await self.refresh_layout(topic, routes, is_in_doubt=routes.round_robin.current.is_over())
 
         # A single owner has turns too, since their ends cause the lookups that find a second one.
         owners = routes.live_owners or [""]
@@ -154,28 +155,22 @@ class ProduceRouter:
         channel = await self._pool.channel_to(turn.owner)
         return turn, channel
 
-    async def channel_to_owner(self, topic: str, routes: TopicRoutes, owner: str) -> Channel | None:
-        """Returns the channel for records with a key or id, or None for the main channel.
-
-        It also keeps `routes` up to date.
-        """
-        is_stable = not routes.is_stale and not routes.layout.avoided
-        max_age_s = _STABLE_MAX_AGE_S if is_stable else _MAX_AGE_S
-        await self._refresh(topic, routes, max_age_s)
-        if not owner:
-            return None
-
-        # It may be the main channel's node that is cut off, so an avoided owner is used if it
-        # answers.
+    async def channel_to_owner(self, routes: TopicRoutes, owner: str) -> Channel | None:
+        """Returns the channel for records with a key or id, or None for the main channel."""
+        # It may be the main channel's node that is cut off, so an owner that it routes around is
+        # used if it answers.
         is_avoided = owner in routes.layout.avoided
         waits = not is_avoided or routes.layout.is_ordered
         return await self._pool.channel_to(owner, waits=waits, verify=is_avoided)
 
-    async def _refresh(self, topic: str, routes: TopicRoutes, max_age_s: float) -> None:
-        """Looks up the topic's layout if there is none yet, or if it is older than `max_age_s`.
+    async def refresh_layout(self, topic: str, routes: TopicRoutes, *, is_in_doubt: bool) -> None:
+        """Looks up the topic's layout if there is none yet, or if it is too old.
 
-        All calls wait for the first lookup. For a later one, only the call that makes it waits.
+        A layout ages sooner if it `is_in_doubt`, or has avoided owners. All calls wait for the
+        first lookup. For a later one, only the call that makes it waits.
         """
+        max_age_s = _MAX_AGE_S if is_in_doubt or routes.layout.avoided else _STABLE_MAX_AGE_S
+
         if routes.looked_up_at is None:
             if self._main.is_detached:
                 await switch_to_event_loop()

@@ -17,9 +17,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Hashable
+from collections.abc import Awaitable, Hashable
 from functools import partial
-from typing import Any, NamedTuple, Optional
+from typing import Any, NamedTuple, Protocol
 
 from .._connection.channel import Channel
 from .._connection.waiting import switch_to_event_loop
@@ -29,12 +29,19 @@ from .batching import Attempt
 from .produce_router import TopicRoutes
 from .state import ClientState
 
-#: A function that sends records on a channel, or with None on the main channel. Its flag allows an
-#: early repeat if the node becomes a suspect.
-SendRecords = Callable[[Optional[Channel], bool, list[Fields]], Awaitable[list[Any]]]
-
 #: The result of a record that a node has accepted and will pass on to its owner.
 _PASSED_ON = Placed()
+
+
+class SendRecords(Protocol):
+    """A function that sends records on a channel, or with None on the main channel.
+
+    With `may_repeat`, it sends them again at once if their node becomes a suspect meanwhile.
+    """
+
+    def __call__(
+        self, channel: Channel | None, items: list[Fields], *, may_repeat: bool = False
+    ) -> Awaitable[list[Any]]: ...
 
 
 class Route(NamedTuple):
@@ -98,10 +105,13 @@ class ProduceCall:
         # Every second attempt goes to the main channel's node, which may reach owners that this
         # client cannot.
         if failures % 2 == 1 and not self._state.produce_router.skips_main_node(self._topic):
-            send_on_main = partial(self._send, None, False)
-            return batcher.send((self._topic, self._method, "main"), send_on_main, items, self.expires_at)
+            return batcher.send((self._topic, self._method, "main"), self._send_on_main, items, self.expires_at)
 
         return batcher.send((self._topic, self._method), self._send_round_robin, items, self.expires_at)
+
+    def _send_on_main(self, items: list[Fields]) -> Awaitable[list[Any]]:
+        """Sends records to the main channel's node, which passes them on to an owner."""
+        return self._send(channel=None, items=items)
 
     async def _send_round_robin(self, items: list[Fields]) -> list[Any]:
         """Sends records without key and id to the owner whose turn it is."""
@@ -109,28 +119,30 @@ class ProduceCall:
         turn, channel = await produce_router.choose_owner(self._topic, items)
 
         began_at = time.monotonic()
-        results = await self._send(channel, False, items)
+        results = await self._send(channel, items)
 
         # An owner that is slow or fails is left out of later turns for a while.
         if turn.owner:
-            produce_router.routes(self._topic).round_robin.note(turn, began_at, time.monotonic(), _has_failed(results))
+            round_robin = produce_router.routes(self._topic).round_robin
+            round_robin.note(turn, began_at, time.monotonic(), has_failed=_has_failed(results))
         return results
 
     async def _send_to_partition(self, is_first: bool, items: list[Fields]) -> list[Any]:
         """Sends records for which the caller has named a partition, on the main channel."""
         if not is_first or "dedupId" not in items[0]:
-            return await self._send(None, False, items)
+            return await self._send(channel=None, items=items)
 
-        # The channel is not needed. Asking for it refreshes the layout, which `_may_repeat` reads.
-        routes = self._state.produce_router.routes(self._topic)
-        await self._state.produce_router.channel_to_owner(self._topic, routes, "")
-        return await self._send(None, self._may_repeat(routes, items), items)
+        # No owner has to be found, but `_may_repeat` reads the layout's dedup window.
+        router = self._state.produce_router
+        routes = router.routes(self._topic)
+        await router.refresh_layout(self._topic, routes, is_in_doubt=routes.is_stale)
+        return await self._send(channel=None, items=items, may_repeat=self._may_repeat(routes, items))
 
     async def _send_by_owner(self, items: list[Fields], failures: int) -> list[Any]:
         """Sends each record to the owner of its key or id, and returns the results in order."""
         state = self._state
         routes = state.produce_router.routes(self._topic)
-        avoided = state.produce_router.avoided(routes)
+        avoided = state.produce_router.probe_and_list_avoided(routes)
 
         # A failed attempt may have stored its records, and new ids would then store them twice.
         if self._random_id_items and failures == 0:
@@ -223,22 +235,25 @@ class ProduceCall:
         None.
         """
         router = self._state.produce_router
-        target = route.owner if route.is_direct else ""
-        channel = await router.channel_to_owner(self._topic, routes, target)
+        await router.refresh_layout(self._topic, routes, is_in_doubt=routes.is_stale)
 
-        is_newly_avoided = not route.was_avoided and route.owner in router.avoided(routes)
+        channel = None
+        if route.is_direct and route.owner:
+            channel = await router.channel_to_owner(routes, route.owner)
+
+        is_newly_avoided = not route.was_avoided and route.owner in router.probe_and_list_avoided(routes)
         if routes.version != route.version or is_newly_avoided:
             return [None] * len(items)
 
         began_at = time.monotonic()
         may_repeat = route.is_first and self._may_repeat(routes, items)
-        results = await self._send(channel, may_repeat, items)
+        results = await self._send(channel, items, may_repeat=may_repeat)
 
         # The call's time shows whether later random ids should avoid this owner.
         if self._random_id_items and route.is_first and routes.live_owners:
-            owners = routes.owner_ids - router.avoided(routes)
+            owners = routes.owner_ids - router.probe_and_list_avoided(routes)
             routes.round_robin.note_random_id_call(
-                route.owner, owners, began_at, time.monotonic(), _has_failed(results)
+                route.owner, owners, began_at, time.monotonic(), has_failed=_has_failed(results)
             )
 
         # The node has passed a record on, so its partition may have moved.

@@ -36,7 +36,7 @@ class Turn:
     taken_bytes: int = 0
     calls: int = 0
     waited_s: float = 0.0
-    answered_s: float = 0.0
+    answered_at: float = 0.0
     has_failed: bool = False
 
     def is_over(self) -> bool:
@@ -51,7 +51,7 @@ class Turn:
         """Returns whether the turn is recent enough for its owner to be skipped if it was slow."""
         skip_s = max(_SKIP_FACTOR * self.waited_s, _SKIP_MIN_S)
         skip_s = min(skip_s, _SKIP_MAX_S)
-        return now_s < self.answered_s + skip_s
+        return now_s < self.answered_at + skip_s
 
 
 class RoundRobin:
@@ -59,7 +59,7 @@ class RoundRobin:
 
     def __init__(self, position: int) -> None:
         self.position = position
-        self.current = Turn("")
+        self.current = Turn(owner="")
         #: For each owner, the turn in which it last answered.
         self._latest: dict[str, Turn] = {}
         #: The slow owners that random dedup ids should avoid, as of the latest call with such ids.
@@ -88,7 +88,7 @@ class RoundRobin:
         """Records in `turn` that one of its calls has ended, which may be after the turn itself."""
         turn.calls += 1
         turn.waited_s += now_s - began_s
-        turn.answered_s = now_s
+        turn.answered_at = now_s
         turn.has_failed |= has_failed
         self._latest[turn.owner] = turn
 

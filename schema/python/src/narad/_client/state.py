@@ -26,7 +26,7 @@ class ClientState:
 
     def __init__(self, channel: Channel, isolation: IsolationLock | None = None) -> None:
         self.channel = channel
-        self.channel_pool = ChannelPool(channel, math.inf)
+        self.channel_pool = ChannelPool(channel, call_max_s=math.inf)
         self.produce_router = ProduceRouter(channel, self.channel_pool)
         self.poll_router = PollRouter(channel, self.channel_pool)
         self.batcher = Batcher(channel)

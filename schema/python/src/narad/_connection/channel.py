@@ -302,11 +302,12 @@ class Channel:
             return self._main.probe(connection)
         return self.begin_dial()
 
-    def _addresses_to_dial(self) -> list[Address]:
+    def _next_addresses(self) -> list[Address]:
         """Returns the addresses for a round of dials, in the order in which to try them.
 
         The user's servers come first, with that of the last connection at their end, and then a few
-        discovered addresses. Suspects and dead nodes go behind all others.
+        discovered addresses, which are others in each call. Suspects and dead nodes go behind all
+        the rest.
         """
         if self is not self._main:
             return self._servers
@@ -320,9 +321,9 @@ class Channel:
         addresses = dict.fromkeys(seeds + discovered)  # drops duplicates, and keeps the order
         return sorted(addresses, key=lambda address: is_suspect(address) or address in self.known_nodes.dead)
 
-    def healthy_addresses(self) -> list[Address]:
+    def next_healthy_addresses(self) -> list[Address]:
         """Returns the addresses for a round of dials, without those of suspects."""
-        return [address for address in self._addresses_to_dial() if not self._connector.is_suspect(address)]
+        return [address for address in self._next_addresses() if not self._connector.is_suspect(address)]
 
     async def _dial_any(self) -> Connection | NaradError:
         """Runs one round of dials. Returns the channel's new connection, or why there is none."""
@@ -334,8 +335,9 @@ class Channel:
 
         # The first round gives up on a silent address within one attempt. Later rounds wait longer,
         # in case the address is only slow.
-        connect_s = CONNECT_S if self._is_outage_logged else min(CONNECT_S, self.call_s)
-        result = await self._connector.connect(self._addresses_to_dial(), connect_s, allow_unhealthy=True)
+        is_first_round = not self._is_outage_logged
+        connect_s = min(CONNECT_S, self.call_s) if is_first_round else CONNECT_S
+        result = await self._connector.connect(self._next_addresses(), connect_s, allow_unhealthy=True)
         if isinstance(result, Connection):
             self.use_connection(result)
             return result
@@ -368,7 +370,7 @@ class Channel:
 
         if self is self._main and connection.is_usable():
             self.probes.latency_margin_s = ROUND_TRIPS * connection.round_trip_s
-            connection.watch_members(MemberWatch(self.known_nodes, self.loop_access, self._redial))
+            connection.watch_members(MemberWatch(self.known_nodes, self.loop_access, on_silence=self._redial))
         self._main._avoid_suspects()
 
     def _redial(self) -> None:

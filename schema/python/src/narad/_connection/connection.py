@@ -30,6 +30,9 @@ T = TypeVar("T")
 #: A function that makes one call on a `Node`. The methods of that take their arguments as pycapnp's
 #: do.
 Send = Callable[[Any], Question]
+#: An attempt under way: its deadline, when it began, after how many seconds it is late, and whether
+#: its caller allows a repeat. A named tuple would slow every call down.
+_OpenCall = tuple[float, float, float, bool]
 
 #: How often the members are listed. It is less than the time in which one node can join and another
 #: be drained.
@@ -109,9 +112,7 @@ class Connection:
         self.on_unhealthy: Callable[[Connection, Cause], object] = lambda _, __: None
         self._session = transport.session
         self._node = _Node(self._call)
-        #: For each attempt under way: its deadline, its start, the time after which it counts as
-        #: late, and whether its caller allows a repeat. A named tuple would slow every call down.
-        self._open_calls: dict[Question, tuple[float, float, float, bool]] = {}
+        self._open_calls: dict[Question, _OpenCall] = {}
         self._probed_at = -math.inf
         self._is_abandoned = False
         self._linger_timer: asyncio.TimerHandle | None = None
@@ -156,7 +157,7 @@ class Connection:
             return False
         self._is_abandoned = True
 
-        for question, (_, _, _, may_repeat) in self._open_calls.items():
+        for question, (_deadline, _began_at, _late_s, may_repeat) in self._open_calls.items():
             is_awaited = question.outcome is None
             can_repeat = may_repeat or question.method in _REPEATABLE
             if is_awaited and can_repeat and question.on_outcome:
@@ -428,7 +429,7 @@ class Connection:
             return
 
         now = time.monotonic()
-        first_deadline = min(deadline for deadline, _, _, _ in self._open_calls.values())
+        first_deadline = min(self._deadlines())
         if first_deadline <= now:
             # The event loop may have been blocked, so the calls first get the answers that have
             # come.
@@ -440,13 +441,17 @@ class Connection:
             self._report_late()
         self._set_timer(min(first_deadline, self._next_probe_at()))
 
+    def _deadlines(self) -> list[float]:
+        """Returns the deadlines of the open calls."""
+        return [deadline for deadline, _began_at, _late_s, _may_repeat in self._open_calls.values()]
+
     def _next_probe_at(self) -> float:
         """Returns when the next unanswered call becomes late, or infinity if there is none.
 
         A call's time counts from its start or from the last probe, whichever is later.
         """
         next_probe_at = math.inf
-        for question, (_, began_at, late_s, _) in self._open_calls.items():
+        for question, (_deadline, began_at, late_s, _may_repeat) in self._open_calls.items():
             if question.outcome is None:
                 late_at = max(began_at, self._probed_at) + late_s
                 next_probe_at = min(next_probe_at, late_at)
@@ -463,8 +468,7 @@ class Connection:
 
         Otherwise checks the others.
         """
-        open_deadlines = (call_deadline for call_deadline, _, _, _ in self._open_calls.values())
-        if not self.transport.is_detached and deadline in open_deadlines:
+        if not self.transport.is_detached and deadline in self._deadlines():
             self.transport.close(NO_ANSWER, Silence)
         else:
             self._check_deadlines()

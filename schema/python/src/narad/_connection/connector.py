@@ -89,7 +89,7 @@ class Connector:
 
             # The next probe is put off, since it does not log in and would end this suspicion at
             # once.
-            self.suspects.add(connection.address, None, "unreachable", SLOW_PROBE_INTERVAL_S)
+            self.suspects.add(connection.address, node_id=None, cause="unreachable", probe_in_s=SLOW_PROBE_INTERVAL_S)
 
             # The other nodes would refuse the secret too. But a discovered address may lead to
             # another cluster by now, so its refusal is not final.
@@ -114,7 +114,7 @@ class Connector:
             if len(addresses) > 1 and not self.known_nodes.is_seed(address):
                 limit_s = min(connect_s, BRIEF_CONNECT_S)
 
-            result = await self.dial(address, limit_s, self._call_s)
+            result = await self.dial(address, connect_s=limit_s, answer_s=self._call_s)
             if isinstance(result, NaradError):
                 errors[address] = result
             else:

@@ -65,7 +65,7 @@ class Failover:
         if is_running(self._task):
             return
 
-        addresses = self._channel.healthy_addresses()
+        addresses = self._channel.next_healthy_addresses()
         if addresses:
             self._task = spawn(self._fail_over(addresses))
             wait_s = min(PROBE_TIMEOUT_S + self._channel.probes.latency_margin_s, self._channel.call_s)
@@ -124,7 +124,7 @@ class Failover:
 
         That node's own address is tried last, since a load balancer there may lead to another node.
         """
-        addresses = self._channel.healthy_addresses()
+        addresses = self._channel.next_healthy_addresses()
         addresses.sort(key=lambda address: self._channel.known_nodes.node_at(address) == node_id)
 
         try:

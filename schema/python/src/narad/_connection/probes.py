@@ -103,7 +103,7 @@ class Probes:
     async def _probe_by_dial(self, address: Address) -> None:
         """Dials the address and closes the connection again. The connector records the result."""
         limit_s = BRIEF_CONNECT_S + self.latency_margin_s
-        result = await self._connector.dial(address, limit_s, limit_s)
+        result = await self._connector.dial(address, connect_s=limit_s, answer_s=limit_s)
         if isinstance(result, Connection):
             result.close()
 

@@ -137,8 +137,8 @@ class Mailbox:
                 with contextlib.suppress(BlockingIOError):
                     self._reader.recv(1 << 16)
                 while self._jobs and self._pid == os.getpid():
-                    job = self._jobs.popleft()
-                    job()
+                    # A variable would keep the last callback and its result alive during the wait.
+                    self._jobs.popleft()()
         finally:
             self._serving = False
 

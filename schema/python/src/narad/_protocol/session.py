@@ -170,7 +170,7 @@ class Session:
     def bootstrap(self) -> Question:
         """Asks for the node's `Node` interface, on which all later calls are made."""
         message = rpc.Message.new_message(bootstrap={"questionId": self._next_id})
-        return self._send_question(message, None, "bootstrap")
+        return self._send_question(message, results_type=None, method="bootstrap")
 
     def call(self, name: str, args: Sequence[object], named: Mapping[str, object]) -> Question:
         """Calls a method of `Node`. If pycapnp refuses an argument, nothing is sent."""

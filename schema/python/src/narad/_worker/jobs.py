@@ -99,7 +99,7 @@ class JobTable:
             self.ready.popleft()
             return delivery
 
-    def end(self, delivery: Delivery, has_returned: bool, may_poll: bool = False) -> bool:
+    def end(self, delivery: Delivery, *, has_returned: bool, may_poll: bool = False) -> bool:
         """Records that a handler has ended. A plain success queues its ack and returns True.
 
         Any other job stays among the running ones until `remove`. With `may_poll`, the caller keeps

@@ -80,11 +80,12 @@ class LeaseState:
         #: Whether the worker has cancelled the handler, because the owner has ended the lease.
         self.is_interrupted = False
 
-    def check_lost(self) -> bool:
-        """Returns whether the handler should give up its job, and records that it was told.
+    def tell_if_lost(self) -> bool:
+        """Tells the handler whether to give up its job, and records that it was told of a loss.
 
-        This reads the clock, because the event loop may not have run since a stall. A forked child
-        ignores the clock, since it sees no extensions.
+        Only `Delivery.lease_lost` may call this, since a job that was told is never acked. It reads
+        the clock, because the event loop may not have run since a stall. A forked child ignores the
+        clock, since it sees no extensions.
         """
         has_expired = time.monotonic() >= self.expires_at and self._pid == os.getpid()
         if self.is_gone or has_expired:

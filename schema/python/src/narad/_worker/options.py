@@ -43,10 +43,10 @@ class Options(NamedTuple):
 
         limit = None if time_limit is None else TimeLimit(time_limit)
         retry_ms = None if retry_delay_ms is None else millis("retry_delay_ms", retry_delay_ms)
-        concurrency = count("concurrency", concurrency, 1, CALL_MAX_ITEMS)
-        visibility_ms = millis("visibility_ms", visibility_ms, 1)
+        concurrency = count("concurrency", concurrency, least=1, most=CALL_MAX_ITEMS)
+        visibility_ms = millis("visibility_ms", visibility_ms, least=1)
 
-        ahead = count("ahead", ahead, 0, AHEAD_MAX)
+        ahead = count("ahead", ahead, most=AHEAD_MAX)
         if visibility_ms < _AHEAD_VISIBILITY_MIN_MS:
             ahead = 0
         return cls(TopicPicker(topic), concurrency, ahead, visibility_ms, retry_ms, limit, stop_lost_jobs)

@@ -128,7 +128,7 @@ class OutcomeSettler:
         Returns False if the node refuses a reject, so that a nack has to follow.
         """
         if is_from_killed_child(request.__context__):
-            await self._wait_for_stop(STOP_WAIT_SIGNAL_MS)
+            await self._wait_for_stop(STOP_WAIT_SIGNAL_MS, keeps_slot=True)
         self._keepers[delivery.topic].release(delivery)
         reason = reason_of(request)
 
@@ -199,7 +199,7 @@ class OutcomeSettler:
 
         self._settling.start_clock(task)
         if not lease_state.is_gone:
-            await self._nack(delivery, 0, Unread())
+            await self._nack(delivery, delay_ms=0, raised=Unread())
 
     async def _handle_failure(self, delivery: Delivery, lease_state: LeaseState, error: BaseException) -> int:
         """Logs a failure, and returns the delay for its nack, or 0 for the topic's backoff.
@@ -213,30 +213,43 @@ class OutcomeSettler:
             raise Unread
         if isinstance(error, Retry):
             return await self._handle_retry(delivery, lease_state, error)
+        if isinstance(error, WrongHandler) or asks_to_exit(error):
+            return self._handle_fatal_failure(delivery, lease_state, error)
+        if not self._stop.should_continue():
+            raise Unread
 
-        ends_worker = isinstance(error, WrongHandler) or asks_to_exit(error)
+        await self._refresh_settings(delivery.topic)
+        delay_ms = backoff_delay_ms(self._retry_delay_ms, delivery)
+        uses_topic_backoff = self._retry_delay_ms is None and self._does_topic_decide(delivery)
+
+        is_last = self._is_last_delivery(delivery)
+        wait_ms = stop_wait_ms(error, delay_ms, is_last=is_last, uses_topic_backoff=uses_topic_backoff)
+        await self._wait_for_stop(wait_ms, keeps_slot=is_from_killed_child(error))
+
+        lease_state.log(logging.ERROR, _failure_line(delivery, error), error)
+        if uses_topic_backoff:
+            return 0
+        return max(delay_ms - wait_ms, AT_ONCE_MS)
+
+    def _handle_fatal_failure(self, delivery: Delivery, lease_state: LeaseState, error: BaseException) -> int:
+        """Ends the worker with `error`, logs the failure, and returns the delay for its nack.
+
+        It raises `Unread` if the worker was stopping already. It does not wait for a stop, since it
+        begins one itself.
+        """
         was_stopping = not self._stop.should_continue()
-        if ends_worker:
-            self._end_worker(error)
+        self._end_worker(error)
         if was_stopping:
             raise Unread
 
-        first_ms = 0 if isinstance(error, WrongHandler) else self._retry_delay_ms
-        delay_ms = backoff_delay_ms(first_ms, delivery)
-        if not ends_worker:
-            await self._refresh_settings(delivery.topic)
-        uses_topic_backoff = first_ms is None and self._does_topic_decide(delivery)
-
-        waited_ms = 0
-        if not ends_worker:
-            is_last = self._is_last_delivery(delivery)
-            waited_ms = stop_wait_ms(error, delay_ms, is_last=is_last, uses_topic_backoff=uses_topic_backoff)
-            await self._wait_for_stop(waited_ms)
-
         lease_state.log(logging.ERROR, _failure_line(delivery, error), error)
-        if uses_topic_backoff or isinstance(error, NeverRan):
+        if isinstance(error, NeverRan):  # the record goes back unread, which takes no delay
             return 0
-        return max(delay_ms - waited_ms, AT_ONCE_MS)
+        if isinstance(error, WrongHandler):  # the record is not at fault
+            return AT_ONCE_MS
+        if self._retry_delay_ms is None and self._does_topic_decide(delivery):
+            return 0
+        return max(backoff_delay_ms(self._retry_delay_ms, delivery), AT_ONCE_MS)
 
     async def _handle_retry(self, delivery: Delivery, lease_state: LeaseState, retry: Retry) -> int:
         """Logs a `Retry`, and returns the delay for its nack, or 0 for the topic's backoff.
@@ -246,11 +259,11 @@ class OutcomeSettler:
         `Unread` if a stop comes.
         """
         if is_from_killed_child(retry.__context__):
-            await self._wait_for_stop(STOP_WAIT_SIGNAL_MS)
+            await self._wait_for_stop(STOP_WAIT_SIGNAL_MS, keeps_slot=True)
         else:
             await self._refresh_settings(delivery.topic)
             if self._is_last_delivery(delivery):
-                await self._wait_for_stop(STOP_WAIT_LAST_MS)
+                await self._wait_for_stop(STOP_WAIT_LAST_MS, keeps_slot=False)
 
         lease_state.log(logging.INFO, _failure_line(delivery, retry))
         if retry._names_delay or retry.delay_ms:
@@ -268,15 +281,16 @@ class OutcomeSettler:
         """Returns whether a failure leads to the topic's own backoff, or to a dead letter."""
         return self._is_last_delivery(delivery) or self._settings_cache.known[delivery.topic].has_backoff
 
-    async def _wait_for_stop(self, time_ms: int) -> None:
+    async def _wait_for_stop(self, time_ms: int, *, keeps_slot: bool) -> None:
         """Waits up to `time_ms` for a stop of the worker, and raises `Unread` if there is one.
 
-        The job frees its slot meanwhile. After a killed child process it keeps the slot until it
-        counts as slow, or the next job would start before the signal is handled.
+        The job frees its slot at once, or with `keeps_slot` only after a tick of `SettleTasks`.
+        That is for a killed child process, where the next job must not start before the worker has
+        handled the signal.
         """
         task = running_task()
         if time_ms and self._stop.should_continue():
-            if time_ms != STOP_WAIT_SIGNAL_MS:
+            if not keeps_slot:
                 self._settling.begin_stop_wait(task)
             try:
                 await asyncio.wait([self._stop.begun], timeout=time_ms / 1000)

@@ -104,15 +104,15 @@ class Poller:
         #: answer that came at once.
         self.long_polls: dict[str, asyncio.Task[bool]] = {}
 
-    def report_outage(self, topic: str, error: NaradError | None) -> None:
-        """Warns once when a topic cannot be consumed, and once when it can again.
-
-        `error` is None after a poll that has succeeded.
-        """
-        if error and topic not in self._unavailable_topics:
+    def report_outage(self, topic: str, error: NaradError) -> None:
+        """Warns that a topic cannot be consumed, once for each outage."""
+        if topic not in self._unavailable_topics:
             self._unavailable_topics.add(topic)
             log(logging.WARNING, "cannot consume %s, still trying: %s", topic, error)
-        elif not error and topic in self._unavailable_topics:
+
+    def _report_recovery(self, topic: str) -> None:
+        """Logs that a topic can be consumed again, if it has had an outage."""
+        if topic in self._unavailable_topics:
             self._unavailable_topics.remove(topic)
             log(logging.WARNING, "%s can be consumed again", topic)
 
@@ -127,7 +127,7 @@ class Poller:
 
         has_several_topics = len(self._topic_picker.names) > 1
         if has_several_topics and not self._window.size():
-            next_topic, _ = self._topic_picker.plan(1)[0]
+            next_topic, _ = self._topic_picker.plan(free_slots=1)[0]
             self._acks.send_queued(except_topic=next_topic)
 
     async def fetch(self, free_slots: int) -> None:
@@ -167,7 +167,7 @@ class Poller:
             deliveries = await self._client._poll_for_worker(
                 topic, free_slots, _SINGLE_TOPIC_POLL_MS, self._visibility_ms, TRANSIENT, ahead=ahead
             )
-            self.report_outage(topic, None)
+            self._report_recovery(topic)
 
         if deliveries:
             self._worker.admit(topic, deliveries, free_slots)
@@ -223,7 +223,7 @@ class Poller:
                 deliveries = await self._client._poll_for_worker(
                     topic, max_records, wait_ms, self._visibility_ms, retry_codes, ahead=ahead
                 )
-            self.report_outage(topic, None)
+            self._report_recovery(topic)
         except NaradError as error:
             if error.code != _UNREADABLE:
                 raise
@@ -260,7 +260,8 @@ class Poller:
                         self.long_polls[topic] = spawn(self._long_poll(topic, wait_ms))
 
                 ended, _ = await asyncio.wait(self.long_polls.values(), return_when=asyncio.FIRST_COMPLETED)
-                if not all(poll.result() for poll in ended):
+                have_all_gone_well = all(poll.result() for poll in ended)
+                if not have_all_gone_well:
                     self._wants_record = False
                     await asyncio.sleep(_PAUSE_S)
                 if not covers_all_topics:
@@ -276,8 +277,11 @@ class Poller:
         urgent.
         """
         began_at = time.monotonic()
+        max_records = 1
         try:
-            deliveries = await self._client._poll_for_worker(topic, 1, wait_ms, self._visibility_ms, frozenset())
+            deliveries = await self._client._poll_for_worker(
+                topic, max_records, wait_ms, self._visibility_ms, retry_codes=frozenset()
+            )
         except (NaradError, RuntimeError):  # RuntimeError: the client is closed
             return False
         finally:
@@ -291,7 +295,7 @@ class Poller:
         if self._wants_record:
             self._latest_topic = topic
             self._wants_record = False
-            self._worker.admit(topic, deliveries, 1)
+            self._worker.admit(topic, deliveries, free_slots=1)
         else:
             self._returning += self._worker.refuse(topic, deliveries)
         return True

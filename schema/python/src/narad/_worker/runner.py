@@ -37,7 +37,8 @@ class WorkerHooks(NamedTuple):
     take_over_job: Callable[[Delivery, BaseException | None], None]
     #: Called after each handler that ran on the event loop. None without a time limit.
     check_time: Callable[[LeaseState], None] | None
-    #: Called on the only handler's thread while `jobs.is_polling`. None if that thread cannot poll.
+    #: Called on the only handler's thread while `jobs.is_polling`, to ack and poll from there.
+    #: Returns whether `advance` has to be called. None if that thread cannot poll.
     poll_inline: Callable[[Delivery], bool] | None
 
 
@@ -105,7 +106,7 @@ class HandlerTasks:
 
             work = self._handler(delivery)
             if not inspect.isawaitable(work):
-                check_result(work, "", NeverRan)
+                check_result(work, coroutine_message="", error=NeverRan)  # it may be a generator
                 raise WrongHandler("the handler must be async; BlockingClient takes plain functions")
 
             result = await work
@@ -130,7 +131,7 @@ class HandlerTasks:
         After a success it starts the next job, or lets the worker poll.
         """
         del self._tasks[delivery._lease_state]
-        is_success = self._jobs.end(delivery, error is None)
+        is_success = self._jobs.end(delivery, has_returned=error is None)
         if not is_success:
             self._hooks.take_over_job(delivery, error)
             return

@@ -47,7 +47,7 @@ def _read_weights(topics: Sequence[str] | Mapping[str, int]) -> dict[str, int]:
             raise WrongArgument("a topic's name is empty")
         if name in weights:
             raise WrongArgument(f"the topic {name!r} is named twice")
-        weights[name] = count(f"the weight of {name!r}", weight, 1, _WEIGHT_MAX)
+        weights[name] = count(f"the weight of {name!r}", weight, least=1, most=_WEIGHT_MAX)
     return weights
 
 

@@ -84,26 +84,26 @@ class Worker:
         }
         self._window = PrefetchWindow(options.concurrency, options.ahead)
         self._jobs = JobTable(options.concurrency, self._window, self._keepers, self._may_start)
-        self._settling = SettleTasks(client._give_up_s, self.advance, self._end_with)
+        self._settling = SettleTasks(client._give_up_s, on_change=self.advance, on_fault=self._end_with)
         self._acks = AckSender(retrying_client, self._jobs, self._settling)
         self._poller = Poller(
             client,
-            options.topic_picker,
-            options.visibility_ms,
-            self,
-            self._jobs,
-            self._acks,
-            self._window,
-            self._settings_cache,
+            topic_picker=options.topic_picker,
+            visibility_ms=options.visibility_ms,
+            worker=self,
+            jobs=self._jobs,
+            acks=self._acks,
+            window=self._window,
+            settings_cache=self._settings_cache,
         )
         self._outcomes = OutcomeSettler(
             client,
-            self._keepers,
-            self._settings_cache,
-            self._settling,
-            self._stop,
-            self._end_with,
-            options.retry_delay_ms,
+            keepers=self._keepers,
+            settings_cache=self._settings_cache,
+            settling=self._settling,
+            stop=self._stop,
+            end_worker=self._end_with,
+            retry_delay_ms=options.retry_delay_ms,
         )
 
         self._changed = asyncio.Event()
@@ -114,11 +114,15 @@ class Worker:
         self._isolated_job: Delivery | None = None
 
         polls_inline = begin_inline and options.concurrency == 1 and len(topics) == 1
-        check_time = options.time_limit.report_if_missed if options.time_limit else None
-        poll_inline = self._poll_inline if polls_inline else None
-        runner.attach(
-            WorkerHooks(self._jobs, self._may_start, self.advance, self._take_over_job, check_time, poll_inline)
+        hooks = WorkerHooks(
+            jobs=self._jobs,
+            may_start=self._may_start,
+            advance=self.advance,
+            take_over_job=self._take_over_job,
+            check_time=options.time_limit.report_if_missed if options.time_limit else None,
+            poll_inline=self._poll_inline if polls_inline else None,
         )
+        runner.attach(hooks)
 
     async def run(self, stop: asyncio.Event, is_signalled: Callable[[], bool]) -> BaseException | None:
         """Works until it is stopped. Returns the exception that has ended it, if any.
@@ -302,7 +306,7 @@ class Worker:
             await asyncio.sleep(_ALONE_CHECK_S)
 
         self._isolated_job = delivery
-        self._jobs.add([delivery], 1)
+        self._jobs.add([delivery], free_slots=1)
         self.advance()
         while not self._jobs.is_empty() or not self._settling.are_all_slow():
             await asyncio.sleep(_ALONE_CHECK_S)
@@ -419,8 +423,9 @@ class Worker:
     def _poll_inline(self, finished: Delivery) -> bool:
         """Acks the finished jobs and leases the next, on the only handler's thread.
 
-        Anything but a plain answer is left to the event loop. Returns False if the caller has to
-        ask the event loop to `advance`.
+        Returns whether the caller has to ask the event loop to `advance`. The poll is finished here
+        only if its answer comes at once, settles all acks, and brings ordinary jobs. Otherwise the
+        event loop takes it over, and `jobs.is_polling` keeps the slot until then.
         """
         assert self._begin_inline
         jobs = self._jobs
@@ -430,7 +435,7 @@ class Worker:
             acks = jobs.take_succeeded()
         if not acks:
             jobs.is_polling = False
-            return False
+            return True
 
         topic = finished.topic
         ahead = self._window.size()
@@ -438,7 +443,9 @@ class Worker:
         poll: InlinePoll
         try:
             poll = self._begin_inline(
-                lambda client: client._ack_and_consume(topic, acks, 1, ahead, BRIEF_WAIT_MS, visibility_ms)
+                lambda client: client._ack_and_consume(
+                    topic, acks, max_records=1, ahead=ahead, wait_ms=BRIEF_WAIT_MS, visibility_ms=visibility_ms
+                )
             )
         except RuntimeError:  # the client is closed, which is logged when the acks are sent again
             poll = [], None
@@ -450,12 +457,12 @@ class Worker:
                 for delivery in acks:
                     delivery._lease_state.mark_settled()
                 jobs.track(topic, deliveries)
-                jobs.add(deliveries, 1)
+                jobs.add(deliveries, free_slots=1)
                 jobs.is_polling = False
-                return len(deliveries) == 1  # prefetched jobs need the event loop's timer
+                return len(deliveries) > 1  # prefetched jobs need the event loop's timer
 
         self._loop.call_soon_threadsafe(self._take_over_poll, acks, poll, context=self._context)
-        return True
+        return False
 
     def _take_over_poll(self, acks: list[Delivery], poll: InlinePoll) -> None:
         """Starts the task that finishes an inline poll on the event loop."""
@@ -471,4 +478,4 @@ class Worker:
             self._changed.set()
 
         if deliveries:
-            self.admit(acks[0].topic, deliveries, 1)
+            self.admit(acks[0].topic, deliveries, free_slots=1)
