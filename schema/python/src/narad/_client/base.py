@@ -1,4 +1,9 @@
-"""The base class of the clients: it holds their settings, and retries their calls."""
+"""The base class of the clients: it holds their settings, and retries their calls.
+
+The *items* of a call are its records or its leases, and each gets a result of its own. The *main
+channel* is the client's connection to whichever node answers. A *suspect* is a node that the client
+avoids as silent or unhealthy.
+"""
 
 from __future__ import annotations
 
@@ -126,7 +131,10 @@ class BaseClient:
         return client
 
     def _start_with(self, channel: Channel) -> None:
-        """Gives the client a fresh state, with `channel` as its main channel."""
+        """Gives the client a fresh state, with `channel` as its main channel.
+
+        It is only for a new client and for a forked child, since it does not close a former state.
+        """
         self._state = ClientState(channel)
 
     def _current_state(self) -> ClientState:
@@ -152,7 +160,10 @@ class BaseClient:
         return self._current_state().isolation
 
     def _with_new_connections(self) -> Self:
-        """Returns a client with the same settings, which makes connections of its own."""
+        """Returns a client with the same settings, which makes connections of its own.
+
+        It shares the isolation lock, which the running workers go on using.
+        """
         renewed = copy.copy(self)
         renewed._state = ClientState(self._channel.clone(), self._isolation)
         _clients.add(renewed)
@@ -168,7 +179,11 @@ class BaseClient:
         items: list[Fields],
         random_id_items: list[Fields],
     ) -> list[Any]:
-        """Stores the records of one `produce`, and returns a `Placed` or an error for each."""
+        """Stores the records of one `produce`, and returns a `Placed` or an error for each.
+
+        `send` calls the node's `method`, and `read` converts one result. `partition` is -1 if the
+        caller has named none. `random_id_items` are the items whose dedup ids the client has made.
+        """
         state = self._current_state()
         send_records = partial(self._attempt, send, read)
         produce_call = ProduceCall(state, topic, partition, method, send_records, random_id_items)
@@ -184,7 +199,7 @@ class BaseClient:
         return await _send_in_parts(items, store)
 
     async def _store_part(self, produce_call: ProduceCall, items: list[Fields]) -> list[Any]:
-        """Stores records that fit one call, with retries, and restarts the clock."""
+        """Stores records that fit one call, with retries, and renews `give_up_s` for the next."""
         results = await self._retry_items(
             produce_call.attempt, self.repeated, items, produce_call.give_up_at, stores=True
         )
@@ -218,6 +233,7 @@ class BaseClient:
                 ticket.note_results(items, results)  # this includes the parts that were not sent
                 return results
 
+        # The topic is not ordered, so the ticket is given up before anything is sent.
         return await _send_in_parts(items, store)
 
     async def _look_up_ordered(self, topic: str) -> bool | NaradError:
@@ -283,7 +299,7 @@ class BaseClient:
         """Sends an ack or another call about leases, and returns the deliveries that failed.
 
         The call is retried after transient errors. Concurrent calls with the same `batch_key` can
-        be joined. If a call fails as a whole, its error is raised.
+        be joined, and those without one never are. If a call fails as a whole, its error is raised.
         """
         deliveries = list(deliveries)
         leases = [lease_fields(delivery) for delivery in deliveries]
@@ -333,7 +349,9 @@ class BaseClient:
     ) -> list[Any]:
         """Sends items once, on `channel` or else the main channel, and returns a result for each.
 
-        If the call fails as a whole, every item gets that error.
+        If the call fails as a whole, every item gets that error. `may_repeat` is for records whose
+        dedup ids make a repeat harmless. If their node becomes a suspect, they are sent once more
+        without waiting for its answer.
         """
         channel = channel or self._current_state().channel
         # Sending an oversized record might end the connection.
@@ -352,15 +370,16 @@ class BaseClient:
         if len(results) != len(items):
             return _fail_all(items, NaradError("internal", "the node did not answer every item", "see its log"))
 
-        # The error of a lease comes from its owner, and says nothing about this node.
+        # Leases are left out, since their errors come from their owners and not from this node.
         if read is not read_settled and any_failed(results):
             _note_refusal(channel, results)
         return results
 
     async def _repeat_early(self, send: SendItems, read: Callable[[Any], object], items: list[Fields]) -> list[Any]:
-        """Sends records again at once, after their call was abandoned at a suspect.
+        """Sends records again on the main channel, after their attempt gave up on a suspect.
 
-        It does so even after `give_up_s`, since the abandoned attempt might still have succeeded.
+        It does so at once, and even after `give_up_s`, since that attempt was cut short and might
+        still have succeeded. For the same reason, each error of the repeat is an unknown outcome.
         """
         self.repeated["unknownOutcome"] += len(items)
         results = await self._attempt(send, read, channel=None, items=items, may_repeat=False)
@@ -377,8 +396,9 @@ class BaseClient:
     ) -> list[Any]:
         """Sends `items`, and returns a result for each.
 
-        Those with a transient error are sent again until `give_up_at`. Retries are counted in
-        `repeated`. `stores` says that the items are records and not leases.
+        Those with a transient error are sent again until `give_up_at`, or by default for
+        `give_up_s`. Retries are counted in `repeated`. `stores` says that the items are records and
+        not leases.
         """
         if not give_up_at:
             give_up_at = time.monotonic() + self._give_up_s

@@ -1,4 +1,8 @@
-"""Splits large batches to the size of a call, and joins small concurrent ones."""
+"""Splits large batches to the size of a call, and joins small concurrent ones.
+
+A *batch* is the records or leases of one caller. A *key* here is not that of a record: it is any
+value that is equal for the batches that may share a call.
+"""
 
 from __future__ import annotations
 
@@ -91,7 +95,9 @@ class _Queue(deque[_Batch]):
     """The batches that wait for the next call with one key."""
 
     __slots__ = ("attempt", "has_task")
+    #: The first caller's function, which sends the batches of all.
     attempt: Attempt
+    #: Whether a task sends the queue. Until then, the first caller is sending only its own batch.
     has_task: bool
 
     def fail_expired(self, now: float) -> None:
@@ -122,7 +128,9 @@ class Batcher:
         #: The key and queue of the caller that is yielding to the event loop, to see whether others
         #: come.
         self._yielding: tuple[Hashable, _Queue] | None = None
+        #: How many callers in a row have found no other batch under way.
         self._lone_call_count = 0
+        #: Until when joined calls are limited to `_SMALL_CALL_BYTES`.
         self._small_calls_until = -math.inf
 
     def is_idle(self) -> bool:
@@ -132,7 +140,10 @@ class Batcher:
     async def send(
         self, key: Hashable, attempt: Attempt, items: list[Fields], expires_at: float = math.inf
     ) -> list[Any]:
-        """Sends `items`, joined with other batches of this key, and returns their results."""
+        """Sends `items`, joined with other batches of this key, and returns their results.
+
+        If the batch is still queued at `expires_at`, it is not sent, and its results are errors.
+        """
         if len(items) >= _LARGE_ITEMS:
             return await attempt(items)
         size = size_bytes(items)
@@ -154,7 +165,8 @@ class Batcher:
             return await answer
 
         # This is the first caller of its key. It yields once so that others can join it, and sends
-        # by itself if nobody does.
+        # by itself if nobody does. On a blocking caller's own thread ("detached") it does not
+        # yield, since that would move the call to the event loop.
         queue = self._add_queue(key, attempt)
         try:
             if self._lone_call_count <= _LONE_CALLS and not self._channel.is_detached:
@@ -197,8 +209,8 @@ class Batcher:
     def bypass_open_calls(self) -> None:
         """Lets queued and later batches be sent without waiting for the open calls.
 
-        It is called when some of those calls are stuck at a suspect. For the other keys it costs
-        one more call.
+        It is called when the client gives up on a silent or unhealthy node, where some of those
+        calls are stuck. For the other keys it costs one more call.
         """
         for key, stuck in list(self._queues.items()):
             queue = self._add_queue(key, stuck.attempt)
@@ -223,7 +235,7 @@ class Batcher:
 
     def _hand_over(self, key: Hashable, queue: _Queue) -> None:
         """Starts a task for the batches behind a lone caller, or removes the empty queue."""
-        # The caller was cancelled before it could send.
+        # A caller that still counts as yielding was cancelled before it could send.
         if self._yielding and self._yielding[1] is queue:
             self._yielding = None
 
@@ -261,7 +273,7 @@ class Batcher:
 
     def _end_drain(self, key: Hashable, queue: _Queue) -> None:
         """Removes the queue, and cancels the callers that still wait in it."""
-        if self._queues.get(key) is queue:
+        if self._queues.get(key) is queue:  # the key may have a newer queue by now
             del self._queues[key]
         for _items, _size, _expires_at, answer in queue:
             answer.cancel()

@@ -127,7 +127,10 @@ class Calls(ScheduleCalls):
     async def _consume(
         self, read: ReadDeliveries, topic: str, max_records: int, max_bytes: int, wait_ms: Millis, visibility_ms: Millis
     ) -> list[Delivery]:
-        """Does the work of `consume`, with `read` to convert the answer."""
+        """Does the work of `consume`, with `read` to convert the answer.
+
+        `BlockingClient` passes its own `read`, to keep hold of the records if it is interrupted.
+        """
         max_records = count("max_records", max_records)
         max_bytes = count("max_bytes", max_bytes)
         wait_ms = millis("wait_ms", wait_ms, most=UINT32_MAX)
@@ -573,7 +576,8 @@ class Calls(ScheduleCalls):
         """Acks `finished` and polls for more records, in one attempt of one call.
 
         The call goes to the owner of the last of `finished`. Returns the results of the acks, and
-        the new records.
+        the new records. If the poll has failed or was not sent, there are no results, and the
+        records are None.
         """
         poll_router = self._current_state().poll_router
 

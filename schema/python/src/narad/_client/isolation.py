@@ -27,7 +27,7 @@ class IsolationLock:
     def release(self) -> None:
         """Frees the lock, and wakes the workers that wait for it."""
         if self.held is not None:
-            self.held.cancel()
+            self.held.cancel()  # the waiters only need the future to be done
             self.held = None
 
     def are_workers_idle(self) -> bool:

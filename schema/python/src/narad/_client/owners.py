@@ -1,4 +1,8 @@
-"""The owners of a topic's partitions, and the channels to them."""
+"""The owners of a topic's partitions, and the channels to them.
+
+The *main channel* leads to whichever node answers, and that node can pass calls on to any owner. A
+*suspect* is a node or an address that the client avoids until it has answered a probe as healthy.
+"""
 
 from __future__ import annotations
 
@@ -139,7 +143,7 @@ class ChannelPool:
         if self._is_ready(channel, address, verify):
             return channel
 
-        if main.is_detached:
+        if main.is_detached:  # this is a blocking caller's thread, which can start no task
             await switch_to_event_loop()
 
         # Later calls wait too, or they would overtake the first. All of them share one deadline.
@@ -157,7 +161,7 @@ class ChannelPool:
         return channel
 
     async def channel_for_retry(self, failures: int) -> Channel | None:
-        """Returns the channel for a call that has failed so often, or None for the main one.
+        """Returns the channel for a call after `failures` failures, or None for the main one.
 
         Retries go to each of the other healthy nodes in turn, and then to the main channel again.
         """

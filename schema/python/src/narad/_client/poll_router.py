@@ -55,13 +55,16 @@ class _TopicState:
 
     layout: TopicLayout = field(default_factory=TopicLayout)
     looked_up_at: float = -math.inf
+    #: Whether the owners are to be looked up: at first, and after a node has refused an ack.
     is_stale: bool = True
+    #: True for good once a node has refused an ack, because it was not the owner.
     routes_to_owners: bool = False
     #: The owners that the latest answer has named, and the node that gave it.
     unreached: list[str] = field(default_factory=list)
     named_by: str = ""
     #: True from the first visit until the main channel's node names no unreached owner.
     is_split: bool = False
+    #: Whether the latest poll without acks was a visit, and whether it brought records.
     was_visit: bool = False
     had_records: bool = False
 
@@ -71,7 +74,9 @@ class PollRouter:
 
     def __init__(self, main: Channel, shared_pool: ChannelPool) -> None:
         self._main = main
+        #: The client's usual channels to other nodes, which serve during a split.
         self._shared_pool = shared_pool
+        #: The channels for polls and acks at owners, which have a shorter timeout.
         self.channels = ChannelPool(main, call_max_s=_CALL_MAX_S)
         #: The topics of the client's workers.
         self._topics: defaultdict[str, _TopicState] = defaultdict(_TopicState)

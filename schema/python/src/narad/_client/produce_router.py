@@ -3,6 +3,9 @@
 A record with a key or a dedup id goes to its partition's owner. Other records go to the owners in
 turn. The turns begin at a random owner, so that producers which send little are spread too. The
 main channel takes the share of every owner that the client cannot reach.
+
+An owner is *avoided* if it is dead, if the main channel's node routes around it, or if it is a
+*suspect*: a node that this client has found silent or unhealthy.
 """
 
 from __future__ import annotations
@@ -48,6 +51,7 @@ class TopicRoutes:
     #: It starts by the system's generator, since processes that seed `random` alike must still
     #: begin at different owners.
     round_robin: RoundRobin = field(default_factory=lambda: RoundRobin(random.SystemRandom().getrandbits(16)))
+    #: None until the first lookup has ended, even if that has failed.
     looked_up_at: float | None = None
     #: Whether the last lookup has failed, or a record with a key was not stored by the node it was
     #: sent to.
@@ -146,7 +150,8 @@ class ProduceRouter:
         # partition may move meanwhile.
         await self.refresh_layout(topic, routes, is_in_doubt=routes.round_robin.current.is_over())
 
-        # A single owner has turns too, since their ends cause the lookups that find a second one.
+        # A single owner has turns too, under the id "", since their ends cause the lookups that
+        # find a second one.
         owners = routes.live_owners or [""]
         turn = routes.round_robin.take(owners, size_bytes(items), time.monotonic())
         if not turn.owner or turn.owner in routes.layout.avoided:
@@ -172,7 +177,7 @@ class ProduceRouter:
         max_age_s = _MAX_AGE_S if is_in_doubt or routes.layout.avoided else _STABLE_MAX_AGE_S
 
         if routes.looked_up_at is None:
-            if self._main.is_detached:
+            if self._main.is_detached:  # a blocking caller's thread cannot use the lock below
                 await switch_to_event_loop()
             if routes.first_lookup is None:
                 routes.first_lookup = asyncio.Lock()
@@ -181,7 +186,7 @@ class ProduceRouter:
                 if routes.looked_up_at is None:
                     await self._update_layout(topic, routes)
         elif time.monotonic() - routes.looked_up_at >= max_age_s:
-            routes.looked_up_at = time.monotonic()
+            routes.looked_up_at = time.monotonic()  # so that no other call begins a lookup too
             await self._update_layout(topic, routes)
 
     async def _update_layout(self, topic: str, routes: TopicRoutes) -> None:

@@ -6,7 +6,8 @@ records.
 
 A record with a key or a dedup id belongs to one partition, and goes to that partition's owner.
 Other records go to the owners in turn. The main channel's node can pass any record on, and so is
-the fallback.
+the fallback. An owner is *avoided* if it is dead, if that node routes around it, or if it is a
+*suspect*: a node that this client has found silent or unhealthy.
 
 The channel is chosen when a request leaves its queue. If the owners have changed by then, nothing
 is sent, and the records are routed again. A random dedup id that the client has generated can then
@@ -75,6 +76,7 @@ class ProduceCall:
     ) -> None:
         self._state = state
         self._topic = topic
+        #: The partition that the caller has named, or -1.
         self._partition = partition
         #: Each method has its own queues, so a node without `produceFull` fails no plain records.
         self._method = method
@@ -181,7 +183,7 @@ class ProduceCall:
 
         Returns the results in the order of `items`.
         """
-        # A blocking client may be running this inline, but concurrent requests need the event loop.
+        # This may be a blocking caller's own thread, but concurrent requests need the event loop.
         if self._state.channel.is_detached:
             await switch_to_event_loop()
 
@@ -256,13 +258,16 @@ class ProduceCall:
                 route.owner, owners, began_at, time.monotonic(), has_failed=_has_failed(results)
             )
 
-        # The node has passed a record on, so its partition may have moved.
+        # If the node has passed a record on, that record's partition may have moved.
         if _PASSED_ON in results:
             routes.is_stale = True
         return results
 
     def _may_repeat(self, routes: TopicRoutes, items: list[Fields]) -> bool:
-        """Returns whether the owner would recognise a repeat within this request's timeout."""
+        """Returns whether the records may be sent again while this request is still open.
+
+        That needs a dedup id on each, and a dedup window that outlasts the request's timeout.
+        """
         for item in items:
             if "dedupId" not in item:
                 return False

@@ -32,8 +32,10 @@ _SKIP_MAX_S = 30.0
 class Turn:
     """A run of calls that go to one owner, and how they have fared."""
 
+    #: The owner's id, or "" if there is no owner to choose.
     owner: str
     taken_bytes: int = 0
+    #: How many calls have ended, how long they took together, and when the last one ended.
     calls: int = 0
     waited_s: float = 0.0
     answered_at: float = 0.0
@@ -58,6 +60,7 @@ class RoundRobin:
     """Gives the owners of one topic their turns, and skips those that are slow or failing."""
 
     def __init__(self, position: int) -> None:
+        #: The index of the current turn in the `owners` of `take`, modulo their number.
         self.position = position
         self.current = Turn(owner="")
         #: For each owner, the turn in which it last answered.

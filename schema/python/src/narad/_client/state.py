@@ -51,7 +51,7 @@ class ClientState:
         return self.batcher.is_idle() and all(channel.is_idle() for channel in self._all_channels())
 
     def detach(self) -> None:
-        """Takes all channels off the event loop, so that a blocking caller can use them inline."""
+        """Takes all channels off the event loop, for use on a blocking caller's own thread."""
         for channel in self._all_channels():
             channel.detach()
 
@@ -88,8 +88,8 @@ class LoopStates:
         self._latest = state.channel
         self.by_loop[loop] = state, native_thread_id()
 
-        # This comes after the entry is added, since a `close` on another thread may have missed
-        # that entry.
+        # `_is_closed` is read after the entry is added, since a `close` on another thread may have
+        # missed that entry.
         state.channel.is_closed = self._is_closed
         return state
 

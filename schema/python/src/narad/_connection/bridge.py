@@ -53,7 +53,7 @@ async def _start_kj() -> None:
     The KJ loop is an asynchronous generator, which `asyncio.run` ends after the last task.
     """
     loop = asyncio.get_running_loop()
-    if hasattr(loop, "_kj_loop"):
+    if hasattr(loop, "_kj_loop"):  # pycapnp sets this attribute while its KJ loop runs
         return
 
     # A second KJ loop on a thread aborts the process, and an asyncio loop that is run by hand
@@ -78,8 +78,10 @@ class RpcBridge(asyncio.Protocol):
     def __init__(self, transport: Transport, login: tuple[str, str] | None, limit_s: float) -> None:
         self._transport = transport
         self._frames = Frames()
+        #: pycapnp's `Node`. It is None before the setup and after the close.
         self.node: Any = None
         self._rpc: Any = None
+        #: pycapnp's end of the socket pair, and ours.
         self._stream: Any = None
         self._pipe: asyncio.Transport | None = None
         self._disconnected: asyncio.Future[None] | None = None

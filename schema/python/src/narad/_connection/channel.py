@@ -1,10 +1,17 @@
 """A channel holds one connection at a time, and reconnects to whichever server answers.
 
 A client has one *main channel*, which may connect to any node, and *node channels*, each of which
-leads to one particular node. The main channel takes over the calls that would go to a suspect. If
-its own node becomes a suspect, it *fails over*: it keeps its connection until a healthy node has
-answered, and only then are open calls abandoned. So a suspicion changes nothing with a single node,
-behind a proxy, or when all nodes are unhealthy.
+leads to one particular node. A former connection *retires*: it closes after its open calls.
+
+A *suspect* is a node that the client avoids as silent or unhealthy. The main channel takes over the
+calls that would go there. Open calls that can be repeated are *abandoned*: they stop waiting for
+the suspect's answer, and are sent again. If the main channel's own node becomes a suspect, it
+*fails over*: it keeps its connection until a healthy node has answered, and only then are open
+calls abandoned. So a suspicion changes nothing with a single node, behind a proxy, or when all
+nodes are unhealthy.
+
+A *detached* channel is off the event loop, so that a blocking caller can run its call *inline*, on
+its own thread. That call must `switch_to_event_loop` before it starts a task or waits for one.
 """
 
 from __future__ import annotations
@@ -72,7 +79,11 @@ class Channel:
         self._reset()
 
     def _reset(self) -> None:
-        """Gives the channel the state of one that has never connected, and keeps its settings."""
+        """Gives the channel the state of one that has never connected, and keeps its settings.
+
+        It closes nothing, and is only for a new channel or a clone. A clone shares every attribute
+        that is not set here.
+        """
         #: The id of the node of the latest connection.
         self.node_id = ""
         #: Whether the channel is off the event loop, so that a blocking caller can use it inline.
@@ -81,16 +92,19 @@ class Channel:
         self.asked_at = 0.0
         self.node_channels: list[Channel] = []
         self.probes = Probes(self._connector, self._after_probe)
-        #: Called when open calls are abandoned at a suspect.
+        #: Called when a connection with open calls is given up, because its node is a suspect.
         self.on_abandon: Callable[[], object] = lambda: None
+        #: Returns whether the client runs a worker. Only then are suspects logged.
         self.has_workers: Callable[[], bool] = lambda: False
 
+        #: The client's main channel, which is this one unless it is a node channel.
         self._main = self
         self._connection: Connection | None = None
         #: Former connections that still have open calls.
         self.retiring: weakref.WeakSet[Connection] = weakref.WeakSet()
         self._dial_task: asyncio.Task[Connection | NaradError] | None = None
         self._failover = Failover(self, self._connector)
+        #: True from the warning that no node answers until the next connection.
         self._is_outage_logged = False
 
     def clone(self) -> Channel:
@@ -116,7 +130,10 @@ class Channel:
         return channel
 
     def current_connection(self) -> Connection | None:
-        """Returns the connection if it is still usable, or else None. It never dials."""
+        """Returns the connection if it is still usable, or else None.
+
+        It never dials, but reads from an idle connection to see whether the node has closed it.
+        """
         connection = self._connection
         if connection is None:
             return None
@@ -220,7 +237,9 @@ class Channel:
         return error
 
     def note_failure(self, error: NaradError, connection: Connection | None = None) -> None:
-        """Reacts to a refusal or a lost connection: retires it, and has its node probed.
+        """Reacts to a refusal or a loss on `connection`, which by default is the current one.
+
+        It retires the connection, and has its node probed. Any other error is ignored.
 
         After a refusal the next call dials again, beginning at the next address. The node may only
         have passed on an owner's refusal, so a probe decides whether it is a suspect. A node before
@@ -416,7 +435,8 @@ class Channel:
     async def _after_probe(self) -> None:
         """Acts on what a probe has found out about the suspects."""
         async with self.loop_access():
-            if not self.is_detached:  # else a stuck inline call still has it
+            # Despite `loop_access`, an inline call that is stuck may still have the channel.
+            if not self.is_detached:
                 self._avoid_suspects()
 
     async def _wait_for_failover(self) -> None:
@@ -435,6 +455,7 @@ class Channel:
 
         Without a connection it dials, if any call is open. If its own node is a suspect, it begins
         a failover. Otherwise this channel can take the calls, so those at suspects are abandoned.
+        It is only for the main channel, and only while that is on the event loop.
         """
         if self.is_closed or not self.suspects.by_address:
             return
@@ -452,8 +473,8 @@ class Channel:
 
     def _abandon_suspects(self) -> None:
         """Gives up the connections to suspects, so that their calls go elsewhere."""
-        # The connection stays on the event loop apart from the channel, so that the channel can
-        # still be detached.
+        # The channel lets go of its connection, whose open calls would otherwise keep the channel
+        # from being detached. The connection stays on the event loop.
         if self._connection and self.suspects.for_node(self.node_id):
             self.retiring.add(self._connection)
             self._connection = None

@@ -1,6 +1,14 @@
 """One connection to a node: its handshake, and single attempts of calls with their deadlines.
 
-A `Question` is Cap'n Proto's term for a call that was sent and awaits its answer.
+A `Question` is Cap'n Proto's term for a call that was sent and awaits its answer. A call is
+*late* when it has been open so long that its node is probed, and *overdue* after its deadline.
+
+A *retired* connection takes no new calls, and closes after the open ones. If its node is a
+*suspect*, which the client avoids as silent or unhealthy, it can also be *abandoned*: the calls
+that can be repeated at another node then stop waiting for their answers.
+
+A *detached* transport is off the event loop, so that a blocking caller can run its call *inline*,
+on its own thread. The event loop's timers and tasks must then leave the transport alone.
 """
 
 from __future__ import annotations
@@ -104,7 +112,9 @@ class Connection:
         #: A number from the latest `info` that changes with the members. It is 0 at an older node,
         #: which also cannot end a long poll when the network splits.
         self.members_stamp = 0
+        #: When a probe last brought that stamp.
         self._stamp_probed_at = -math.inf
+        #: The stamp at the latest listing of the members. None if the next must not be skipped.
         self._listed_stamp: int | None = None
         #: The channel sets both callbacks. `on_late` is called when a call takes long, and
         #: `on_unhealthy` when an empty poll reports that the node is unhealthy.
@@ -113,8 +123,10 @@ class Connection:
         self._session = transport.session
         self._node = _Node(self._call)
         self._open_calls: dict[Question, _OpenCall] = {}
+        #: When a call was last reported as late.
         self._probed_at = -math.inf
         self._is_abandoned = False
+        #: Set while an abandoned connection stays open for the answers that nobody waits for.
         self._linger_timer: asyncio.TimerHandle | None = None
         #: One timer serves all attempts. It is set again only when it has fired, or would fire too
         #: late.
@@ -122,6 +134,7 @@ class Connection:
         self._timer_at = math.inf
         self._last_used_at = 0.0
         self._is_retired = False
+        #: The running listing of the members, or the timer for the next one.
         self._member_watch: asyncio.Task[None] | asyncio.TimerHandle | None = None
         self._login = login
         self._bridge: RpcBridge | None = None
@@ -219,7 +232,8 @@ class Connection:
         async with watch.loop_access():
             # A failure here must not end the connection under the program's calls.
             with contextlib.suppress(Failure, *MALFORMED):
-                if not self.transport.is_detached:  # else a stuck inline call still has it
+                # Despite `loop_access`, an inline call that is stuck may still have the transport.
+                if not self.transport.is_detached:
                     is_local = await self._learn_members(watch)
 
         if self.is_usable():
@@ -326,7 +340,8 @@ class Connection:
         except (capnp.KjException, AttributeError, OverflowError, TypeError, ValueError) as cause:
             raise_if_foreign(cause)
             raise TypeError(f"an argument does not fit: {error_text(cause)}") from None
-        if not isinstance(question, Question):  # the released example makes its own answers
+        # The `send` of schema/examples/python returns an awaitable with a made-up answer.
+        if not isinstance(question, Question):
             return read(await question)
 
         now = time.monotonic()
@@ -336,6 +351,7 @@ class Connection:
             late_s += min(wait_s, _QUIET_WAIT_S)
         self._open_calls[question] = now + limit_s, now, late_s, may_repeat
 
+        # An inline call gets its timer in `_await_answer`, if it moves to the event loop.
         if not self.transport.is_detached:
             check_in_s = late_s if late_s < limit_s else limit_s
             if now + check_in_s < self._timer_at:
@@ -352,7 +368,7 @@ class Connection:
                 self._session.confirm(question)
                 self.transport.flush()
                 if self.transport.is_detached and self.transport.has_unwritten():
-                    await switch_to_event_loop()
+                    await switch_to_event_loop()  # only the event loop can send the rest
 
                 if not result:
                     self._report_condition(answer)
@@ -363,7 +379,7 @@ class Connection:
             del self._open_calls[question]
             self._last_used_at = time.monotonic()
             if self._is_retired:
-                self.retire()
+                self.retire()  # this closes the connection after its last call
 
     def _report_condition(self, answer: Any) -> None:
         """Tells the channel if the answer to an empty poll says that the node is unhealthy."""
@@ -389,7 +405,7 @@ class Connection:
                 transport.wait_inline(question)
                 if question.outcome is None or transport.has_unwritten():
                     await switch_to_event_loop()
-                    self._check_deadlines()
+                    self._check_deadlines()  # this sets the timer, which an inline call cannot
 
             if question.outcome is None:
                 answered = transport.loop.create_future()
@@ -458,7 +474,7 @@ class Connection:
         return next_probe_at
 
     def _report_late(self) -> None:
-        """Tells the channel that an answer is overdue, so that it probes the node."""
+        """Tells the channel that an answer is late, so that it probes the node."""
         self._probed_at = time.monotonic()
         if not self._is_abandoned and not self._session.is_idle():
             self.on_late(self)
@@ -466,7 +482,10 @@ class Connection:
     def _close_if_overdue(self, deadline: float) -> None:
         """Closes the connection if the call with this deadline is still open.
 
-        Otherwise checks the others.
+        It runs one turn of the event loop after the last read of `_check_deadlines`, so that the
+        calls which that read has answered can finish first. If the overdue call was among them, a
+        blocking caller may have the transport by now. Unless it closes the connection, it has to
+        check the deadlines again, since no timer is set.
         """
         if not self.transport.is_detached and deadline in self._deadlines():
             self.transport.close(NO_ANSWER, Silence)
@@ -486,7 +505,7 @@ class Connection:
             self.retire()
             return NaradError("shuttingDown", "this node is shutting down", "use another node")
 
-        self.transport.close(CLOSED)
+        self.transport.close(CLOSED)  # with a reason, the transport sends no farewell
         self.close()
 
         message = f"the answer of a node was lost: {error_text(cause) or CLOSED}"

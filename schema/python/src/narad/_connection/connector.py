@@ -7,7 +7,8 @@ starts when one has ended without a healthy node, or after `NEXT_DIAL_S`. The cl
 the winner.
 
 An address is a *seed* if the user has named it, and *discovered* if the cluster has. A client
-behind a proxy may never be able to reach a discovered address.
+behind a proxy may never be able to reach a discovered address. A *suspect* is an address or a node
+that the client avoids until it has answered as healthy.
 """
 
 from __future__ import annotations
@@ -87,8 +88,8 @@ class Connector:
             if error is None:
                 return connection
 
-            # The next probe is put off, since it does not log in and would end this suspicion at
-            # once.
+            # A failed login counts only against the address. The next probe is put off, since it
+            # does not log in and would end this suspicion at once.
             self.suspects.add(connection.address, node_id=None, cause="unreachable", probe_in_s=SLOW_PROBE_INTERVAL_S)
 
             # The other nodes would refuse the secret too. But a discovered address may lead to

@@ -1,8 +1,9 @@
 """Moves a client's main channel to another node while its connection is still open.
 
-That happens in two cases. If its node becomes a suspect, the channel switches to the first healthy
-node that answers. If its node refuses a call as `unavailable`, that call is tried at one other
-node, and the channel switches only if that node does better.
+That happens in two cases. If its node becomes a *suspect*, by being silent or unhealthy, the
+channel switches to the first healthy node that answers. If its node refuses a call as
+`unavailable`, that call is tried at one other node, and the channel switches only if that node does
+better.
 """
 
 from __future__ import annotations
@@ -104,7 +105,9 @@ class Failover:
             if other is None or other.node_id == refusing.node_id or self._channel.is_closed:
                 return None
 
-            self._channel.retiring.add(other)  # so that it is closed or abandoned like the others
+            # While `other` is in `retiring`, it is closed with the channel, and given up if its
+            # node becomes a suspect.
+            self._channel.retiring.add(other)
             other.on_late = self._channel.probe
             result = await ask(other)
 
@@ -120,9 +123,10 @@ class Failover:
                 other.retire()
 
     async def _dial_other_than(self, node_id: str) -> Connection | None:
-        """Returns a connection to a healthy node other than `node_id`, or None.
+        """Returns a connection to a healthy node, if possible not to `node_id`, or None.
 
         That node's own address is tried last, since a load balancer there may lead to another node.
+        So the caller has to check which node has answered.
         """
         addresses = self._channel.next_healthy_addresses()
         addresses.sort(key=lambda address: self._channel.known_nodes.node_at(address) == node_id)

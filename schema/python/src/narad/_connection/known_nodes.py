@@ -1,5 +1,7 @@
 """The nodes that a client knows of, and whether the node at an address belongs to its cluster.
 
+An address is a *seed* if the user has named it, and *discovered* if only the cluster has.
+
 Behind a tunnel, or after a node has left, a member's address can lead to another cluster with the
 same names of nodes and topics. So the node there must show the cluster's id or, in releases before
 0.10.0, the incarnation of a known member.
@@ -49,6 +51,7 @@ class KnownNode(NamedTuple):
 
     id: str
     addr: str
+    #: Tells apart nodes that have had the same id. It is 0 if it is not known.
     incarnation: int
     is_dead: bool = False
 
@@ -75,7 +78,9 @@ class KnownNodes:
         self._members: dict[str, tuple[Address, int]] = {}
         #: Whether `_members` is the whole cluster, and not only the owners of some topics.
         self._is_complete = False
+        #: The cluster's id, or 0 until the node at a seed has reported one.
         self._cluster_id = 0
+        #: Where among the discovered addresses `next_discovered` goes on.
         self._rotation = 0
         #: The addresses of dead members, where a call would only wait for its deadline.
         self.dead: frozenset[Address] = frozenset()

@@ -1,7 +1,8 @@
 """Checks the health of nodes in the background, and records the results in `Suspects`.
 
-A node with a late call is probed on that call's connection, since a proxy could lead a new one
-elsewhere. A suspect is probed on a new connection, without a login: after an outage, TCP can take
+A *probe* asks a node for its `info`. A node whose answer to a call is late is probed on that call's
+connection, since a proxy could lead a new one elsewhere. A *suspect*, which the client avoids as
+silent or unhealthy, is probed on a new connection, without a login: after an outage, TCP can take
 many seconds to resend on an old one.
 """
 
@@ -42,6 +43,7 @@ class Probes:
         self._is_closed = False
         #: The main channel sets this and `latency_margin_s` when it dials.
         self.loop: asyncio.AbstractEventLoop | None = None
+        #: `ROUND_TRIPS` round trips to the main channel's node.
         self.latency_margin_s = 0.0
 
     def close(self) -> None:
@@ -57,8 +59,8 @@ class Probes:
         """
         address = connection.address
         if self._may_begin(address):
-            # The call is sent before the task begins, since an open call keeps the connection from
-            # being detached.
+            # The call is sent before the task begins, since an open call keeps a blocking caller
+            # from taking the connection off the event loop.
             answer = connection.ask_for_info()
             self._begin(address, partial(self._await_probe_answer, connection, siblings, answer))
         return self._running.get(address)
@@ -66,7 +68,7 @@ class Probes:
     def probe_if_due(self, address: Address) -> None:
         """Probes the address on a new connection, unless it is too early for that.
 
-        An inline call may call this on its own thread.
+        A blocking caller may call this on its own thread, so the probe is passed to the event loop.
         """
         contact = self._suspects.contact(address)
         now = time.monotonic()
@@ -83,7 +85,7 @@ class Probes:
     def _may_begin(self, address: Address) -> bool:
         """Returns whether a probe of this address may begin.
 
-        With a single node, a probe is of no use.
+        With a single node a probe is of no use, since calls have nowhere else to go.
         """
         return address not in self._running and not self._is_closed and self._connector.known_nodes.has_several_nodes()
 

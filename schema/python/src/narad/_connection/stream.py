@@ -131,7 +131,7 @@ async def _look_up_name(host: str, port: int) -> Any:
         except Exception as error:
             set_result_threadsafe(answer, error)
 
-    if fork.comes_without_hooks():
+    if fork.comes_without_hooks():  # such a fork must find no other thread
         run()
     else:
         try:

@@ -1,5 +1,8 @@
 """The nodes that a client avoids, and when each may be probed again.
 
+A *suspect* is a node or an address that was silent, unreachable or unhealthy. A *probe* asks it for
+its `info`, to see whether it has recovered.
+
 A suspicion is recorded under the address where it arose. It applies to the node that has answered
 there, under all addresses of that node. An address that has never answered says nothing about its
 node: behind a proxy, no member's own address ever answers.
@@ -105,7 +108,8 @@ class Suspects:
     def add(self, address: Address, node_id: str | None, cause: Cause, probe_in_s: float = 0.0) -> None:
         """Makes a suspect of the address and its node.
 
-        The next probe comes in `probe_in_s` at the earliest.
+        With `node_id` None, only the address is suspect. The next probe comes in `probe_in_s` at
+        the earliest.
         """
         # The contact comes first, since `contact` may clear the suspicions.
         contact = self.contact(address)
@@ -124,7 +128,8 @@ class Suspects:
         """
         contact = self.contact(address)
         now = time.monotonic()
-        if now - contact.asked_at > SLOW_PROBE_INTERVAL_S:  # an older one may have been cancelled
+        # An earlier request counts only for a while, since it may have been cancelled.
+        if now - contact.asked_at > SLOW_PROBE_INTERVAL_S:
             contact.asked_at = now
         return contact.asked_at
 

@@ -43,7 +43,9 @@ class Transport:
         self.is_detached = False
         #: How many times bytes have arrived.
         self.read_count = 0
+        #: How many times an upload was seen to make progress.
         self._upload_steps = 0
+        #: The size of the kernel's send queue at the last `sample_activity`.
         self._queued_bytes = 0
         self._socket = sock
         self._fileno = sock.fileno()
@@ -70,7 +72,7 @@ class Transport:
         `asyncio.run` cancels this task when it ends, and that closes the socket.
         """
         if self._has_reader:
-            await self.loop.create_future()
+            await self.loop.create_future()  # only a cancel ends this wait
         with contextlib.suppress(OSError):
             while not self._is_closed:
                 self._handle_data(await self.loop.sock_recv(self._socket, READ_BYTES))
@@ -85,6 +87,7 @@ class Transport:
             return
         self._is_closed = True
 
+        # The farewell must not land in the middle of a message that is half sent.
         if reason is None and not self._write_buffer and not self._write_task:
             self._send_farewell()
 
@@ -107,7 +110,7 @@ class Transport:
 
     def _stop_tasks(self) -> None:
         """Removes the socket from the event loop, and cancels the transport's tasks."""
-        if self.is_detached:
+        if self.is_detached:  # this may be a caller's thread, and the socket is removed already
             self.loop.call_soon_threadsafe(self._lifetime_task.cancel)
             return
 

@@ -14,9 +14,10 @@ NO_ANSWER = "no answer in time"
 
 
 async def switch_to_event_loop() -> None:
-    """Moves an inline call from its caller's thread to the event loop, by suspending it once.
+    """Moves a call from its caller's thread to the event loop, by suspending it once.
 
-    A call that may have begun inline must await this before it uses the event loop in any way.
+    A blocking client runs a call *inline*, on the caller's thread, until it first suspends. A call
+    that may have begun so must await this before it uses the event loop in any way.
     """
     await asyncio.sleep(0)
 

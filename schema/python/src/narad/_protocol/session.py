@@ -7,6 +7,8 @@ The answer of a consume carries a *receipt*. Until the client releases that, the
 records back if the connection ends. The receipt is released when the caller takes the answer, and
 never with a later call, since a disconnect in between would give back a job that is running.
 Records that no caller takes are given back unread.
+
+The *bridge* is pycapnp's own RPC client, which shares the connection after `Client.connected`.
 """
 
 from __future__ import annotations
@@ -39,6 +41,7 @@ _READS_PER_WORD = 8
 #: a peer that does not read.
 _ECHOES_MAX = 16
 _ECHO_MAX_BYTES = 1 << 10
+#: Two values of `Exception.type` in rpc.capnp.
 _DISCONNECTED = 2
 _UNIMPLEMENTED = 3
 #: The reason with which a stopping node aborts a connection. It has not started any call that is
@@ -56,16 +59,18 @@ _QUESTION_ID, _PARAMS = map(rpc.Call.schema.fields.get, ("questionId", "params")
 _ANSWER_ID, _NO_FINISH, _RESULTS = map(rpc.Return.schema.fields.get, ("answerId", "noFinishNeeded", "results"))
 _CONTENT = rpc.Payload.schema.fields["content"]
 _NODE_ID = schema.Node.schema.node.id
-#: Packs a message whose content is one word: the segment table, the `Message` up to its pointer,
-#: and that word.
+#: Packs a message whose content is one word. It takes the segment table (no more segments, 4
+#: words), the pointer to the `Message` (1 data word, 1 pointer), the kind of message, the pointer
+#: to the content (1 data word), and that word.
 _short_message = struct.Struct("<IIQQQQ").pack
+#: Two kinds of `Message`.
 _FINISH = 4
 _RELEASE = 6
 
 
 def _finish_message(number: int, *, releases: bool = True) -> bytes:
     """Returns a Finish for the question `number`. With `releases`, it also releases any receipt."""
-    keeps_flag = 0 if releases else 1 << 32
+    keeps_flag = 0 if releases else 1 << 32  # `releaseResultCaps`, which is stored inverted
     return _short_message(0, 4, 1 << 48 | 1 << 32, _FINISH, 1 << 32, keeps_flag | number)
 
 
@@ -121,6 +126,7 @@ class Question:
         #: other calls.
         self.topic: object = None
         self.is_cancelled = False
+        #: The `Payload` around the results, which holds a consume's receipt. None without results.
         self.payload: Any = None
         self.outcome: Any = None
         self.on_outcome: Callable[[], object] | None = None
@@ -151,7 +157,9 @@ class Session:
         #: How many nacks of unread records have no answer yet.
         self._giving_back = 0
         self._next_id = _FIRST_ID
+        #: The method of the latest call, for `farewell`.
         self._latest_method = ""
+        #: The number by which calls name the `Node`. The bootstrap sets it, and a login changes it.
         self._node: int | None = None
         #: A call of each method on the current `Node`, without id and arguments. Copying it is
         #: faster than building it.
@@ -159,6 +167,7 @@ class Session:
         self._echoes = 0
         #: If set, it gets the messages that concern none of this session's questions.
         self.forward_to_bridge: Callable[[memoryview], object] | None = None
+        #: Why the session has ended, or None while it lasts.
         self.ended: Failure | None = None
 
     def take_unsent(self) -> bytes:
@@ -346,7 +355,8 @@ class Session:
     def _handle_return(self, number: int, answer: Any) -> None:
         """Handles the answer to one of our questions.
 
-        A cancelled consume's records are given back.
+        A cancelled consume's records are given back. The question is removed last, so that it fails
+        with the session if its answer is malformed.
         """
         question = self._questions[number]
         if not question.is_cancelled:
@@ -375,7 +385,8 @@ class Session:
     def _read_outcome(self, question: Question, answer: Any) -> object:
         """Returns the results of a Return, or its `Failure`.
 
-        It also takes over a granted `Node`.
+        It also sets `question.payload`, and has later calls use the `Node` that a bootstrap or a
+        login has granted.
         """
         if not answer._has_by_field(_RESULTS):
             if not answer._has("exception"):
