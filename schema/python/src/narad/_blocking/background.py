@@ -1,7 +1,8 @@
 """The background thread that all blocking clients of a process share.
 
-Its event loop runs their workers, and those of their calls that cannot run inline. Where no thread
-may run or stay behind, as in late exit functions, each call runs on a temporary event loop instead.
+Its event loop runs their workers, and those of their calls that cannot run on the caller's own
+thread (*inline*). Where no thread may run or stay behind, as in late exit functions, each call runs
+on a temporary event loop instead.
 """
 
 from __future__ import annotations
@@ -97,6 +98,7 @@ def _close_loop(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def _cancel_all(tasks: list[asyncio.Task[T]]) -> None:
+    """Cancels the task of `BackgroundLoop.run`. The list is empty if that was never created."""
     for task in tasks:
         task.cancel()
 
@@ -107,6 +109,7 @@ class BackgroundLoop:
     def __init__(self) -> None:
         self.loop = _new_loop()
         self._thread_id: int | None = None
+        #: Gets an item when the thread has ended.
         self._ended = green.NativeQueue()
 
     def check_caller(self) -> None:
@@ -164,7 +167,7 @@ class BackgroundLoop:
                 ended.get(timeout=wake_s)
                 return
             except Empty:
-                # The greenlet that carries results may have been killed.
+                # Nothing comes through `ended` if the mailbox's greenlet has been killed.
                 if tasks and tasks[0].done():
                     return
 
@@ -298,7 +301,7 @@ def _end_at_exit() -> None:
     flushed.
     """
     global _is_exiting
-    _is_exiting = True
+    _is_exiting = True  # set before `open_calls` is read, so that no later call takes the thread
 
     # With open calls the thread stays, since a later exit function may wait for one of them.
     if running_background() and not open_calls:

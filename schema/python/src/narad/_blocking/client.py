@@ -1,6 +1,7 @@
 """The blocking client.
 
-It runs the calls of `Client` inline, or on the process's background thread.
+It runs the calls of `Client` *inline*, on the caller's own thread, or else on the process's
+background thread.
 """
 
 from __future__ import annotations
@@ -98,7 +99,10 @@ class _WorkerRun:
         return self.asked_to_stop or (self._stop is not None and self._stop.is_set())
 
     def stop_at_exit(self) -> None:
-        """Stops the worker and waits for its handlers, which the exit would cut off."""
+        """Stops the worker and waits for its handlers, which the exit would cut off.
+
+        A forked child inherits this exit function but no handlers, so it does not wait.
+        """
         self.asked_to_stop = True
         while self._pid == os.getpid() and (self._is_running or self._threads.are_busy()):
             # This way to sleep lets the handlers run if they are greenlets.
@@ -145,8 +149,12 @@ def _close_later(executor: CallExecutor) -> None:
 
 
 async def _call_on_new_connections(client: Calls, start: Start[T]) -> T:
-    """Runs a call on a copy of the client, whose connections end with the call."""
+    """Runs a call on a copy of the client, whose connections end with the call.
+
+    It is for a temporary event loop, which cannot use the connections of another.
+    """
     temporary = client._with_new_connections()
+    # The executor does not manage the copy, so the copy's probes need not ask it for the client.
     temporary._channel.loop_access = contextlib.AsyncExitStack
     try:
         return await start(temporary)
@@ -156,13 +164,13 @@ async def _call_on_new_connections(client: Calls, start: Start[T]) -> T:
 
 async def _give_back(executor: CallExecutor, topic: str, leased: list[Delivery], caller_thread_id: int) -> None:
     """Cleans up after an interrupted `consume`, and gives back the records that it has leased."""
-    # After this, the task of the consume has been cancelled, so `leased` does not grow any more.
+    # After one turn of the event loop the consume's task is cancelled, so `leased` grows no more.
     await asyncio.sleep(0)
     executor.discard_client_of(caller_thread_id)
     if not leased:
         return
 
-    # The leases then run out.
+    # If the nack fails, the leases run out by themselves.
     with contextlib.suppress(NaradError, RuntimeError, asyncio.TimeoutError):
         nack = executor.run(lambda client: client.nack(topic, leased, unread=True))
         await with_timeout(_GIVE_BACK_S, nack)
@@ -189,7 +197,7 @@ class BlockingClient:
             servers, call_s, give_up_s, credentials=credentials, dedup_ids=dedup_ids, name=name, context=context
         )
         self._executor = CallExecutor(client)
-        #: The longest that a call can take while the background thread is running.
+        #: How long a caller waits for a background thread that stands still.
         self._stall_s = seconds("call_s", call_s) + seconds("give_up_s", give_up_s)
 
         # The finalizer does not run at the exit, since exit functions may use the client.
@@ -337,6 +345,8 @@ class BlockingClient:
         thread, it runs on a temporary event loop.
         """
         try:
+            # The call is registered before it asks for the thread. The interpreter's exit then
+            # either sees the call and keeps the thread, or has begun, and the call gets no thread.
             open_calls.add(start)
             thread = usable_background()
             if thread is None:

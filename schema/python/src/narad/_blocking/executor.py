@@ -2,7 +2,8 @@
 
 A caller that is alone takes the client for itself, and runs its call's coroutine *inline*, on its
 own thread. A call that needs the event loop, for a dial, a pause or a long wait, moves there in
-mid-run. Calls that overlap run on the event loop, which batches them.
+mid-run. Calls that overlap run on the event loop, which batches them. Between inline calls the
+client is *detached*: the event loop does not watch its sockets.
 
 An inline call touches nothing but its client, and no other call is under way there. So an exception
 from a signal handler can corrupt only that client's state, and the client is then replaced.
@@ -44,9 +45,10 @@ class _SharedClient:
         self.users = 0
         #: The thread that is running a call inline, if any.
         self.inline_thread_id: int | None = None
+        #: Whether a signal handler has interrupted the inline call to make a call of its own, so
+        #: that waiting for the inline call is of no use.
         self.is_stuck = False
-        #: Holds one item while the client is free. `pop` is atomic, and a lock could not be left
-        #: behind by an interrupted call.
+        #: Holds one item while the client is free. `pop` is atomic, so only one taker gets it.
         self._token: list[None] = []
 
     def try_acquire(self) -> bool:
@@ -94,7 +96,8 @@ def is_expected_error(error: BaseException) -> bool:
 class CallExecutor:
     """Runs the calls of one blocking client, inline or on the event loop.
 
-    `begin` and `_release` run on the callers' threads, and all other methods on the event loop.
+    `_start_with`, `begin` and `_release` run on the callers' threads, and all other methods on the
+    event loop.
     """
 
     def __init__(self, client: Calls) -> None:
@@ -103,13 +106,19 @@ class CallExecutor:
         _executors.add(self)
 
     def _start_with(self, client: Calls) -> None:
-        """Starts afresh with `client` on the event loop, and no call under way."""
+        """Starts afresh with `client` on the event loop, and no call under way.
+
+        It is only for a new executor and for a forked child, since it forgets the calls that are
+        running or waiting. `_replace_client` changes the client while there are calls.
+        """
         self._shared = _SharedClient(client)
         #: How many calls and background tasks use the client on the event loop, or wait for it.
         self._loop_users = 0
         #: How many of those are calls.
         self._loop_calls = 0
+        #: A future for each task that is in `_wait_for_change`.
         self._waiters: set[asyncio.Future[None]] = set()
+        #: Until when the client stays on the event loop, because calls have overlapped.
         self._contended_until = 0.0
 
     @property
@@ -135,7 +144,7 @@ class CallExecutor:
         try:
             shared.inline_thread_id = green.native_thread_id()
             work = start(shared.client)
-            work.send(None)
+            work.send(None)  # this runs the coroutine until it ends or first suspends
         except StopIteration as end:  # the call has finished without the event loop
             self._release(shared)
             result: T = end.value
@@ -149,7 +158,11 @@ class CallExecutor:
         return self._continue_on_loop(shared, work)
 
     def _release(self, shared: _SharedClient) -> None:
-        """Frees the client after an inline call, and tells the event loop if need be."""
+        """Frees the client after an inline call.
+
+        The event loop is told if a task there waits for the client, or has replaced it. That check
+        comes after the release, so that a task which comes in between is not missed.
+        """
         shared.release()
         if self._loop_users or shared is not self._shared:
             call_in_background(self._on_released, shared)
@@ -176,6 +189,7 @@ class CallExecutor:
         self._loop_calls += 1
         self._wake_waiters()
         try:
+            # If `shared` was replaced meanwhile, a `close` has reached only its successor.
             if self.client._channel.is_closed:
                 shared.client.close()
             return await _Resumed(work)
@@ -195,8 +209,10 @@ class CallExecutor:
     async def _acquire_for_loop(self) -> _SharedClient:
         """Brings the client to the event loop, counts the caller as a user, and returns the client.
 
-        It waits for an inline call to end, and replaces the client if that call is stuck.
+        It waits for an inline call to end, and replaces the client if that call is stuck. The
+        caller must pass the result to `_release_from_loop`.
         """
+        # Counting comes first: no further call then begins inline, and `_release` wakes this task.
         self._loop_users += 1
         stuck_at = time.monotonic() + _STUCK_S
         try:
@@ -264,8 +280,8 @@ class CallExecutor:
 
         The old one is closed when its call has ended.
         """
-        # An inline call that was interrupted at the wrong moment never releases its client, so that
-        # is also closed when nothing refers to it any more.
+        # An inline call that was interrupted at the wrong moment never releases its client. So the
+        # old client is also closed when nothing refers to it any more.
         finalizer = weakref.finalize(self._shared, call_in_background, self.client.close)
         finalizer.atexit = False  # type: ignore[misc]
 

@@ -42,6 +42,7 @@ class HandlerThreads:
             raise WrongHandler(NO_GENERATOR)
         self._handler = handler
         self._pid = os.getpid()
+        #: The way to the greenlets' thread. None if the handlers run on real threads.
         self._mailbox = green.mailbox() if green.patched("threading") else None
         self._hooks: WorkerHooks | None = None
 
@@ -51,6 +52,7 @@ class HandlerThreads:
         #: Whether a thread is being woken. Each thread wakes the next, so quick jobs wake few
         #: threads.
         self._is_wakeup_pending = False
+        #: Whether the event loop has yet to run the `_advance` that a thread has asked for.
         self._is_advance_pending = False
 
     def are_native(self) -> bool:
@@ -106,9 +108,9 @@ class HandlerThreads:
         """Does nothing, since the threads check for a stop before each job."""
 
     def cancel(self) -> None:
-        """Abandons the running handlers, since threads cannot be ended.
+        """Gives up the running handlers, since threads cannot be ended.
 
-        Their leases will run out.
+        Their jobs are neither acked nor nacked, so their leases will run out.
         """
         assert self._hooks
         for delivery in self._hooks.jobs.abandon():
@@ -120,7 +122,10 @@ class HandlerThreads:
             self._run_for_handlers(functools.partial(self._wakeups.put, _END))
 
     def _run_for_handlers(self, action: green.Job) -> None:
-        """Runs `action` at once, or on the greenlets' thread if handlers are greenlets."""
+        """Runs `action` at once, or on the greenlets' thread if handlers are greenlets.
+
+        The event loop must use `_wakeups` through this, since only that thread may wake greenlets.
+        """
         if self._mailbox:
             self._mailbox.post(action)
         else:
@@ -141,13 +146,19 @@ class HandlerThreads:
             self._loop.call_soon_threadsafe(callback, *args, context=self._context)
 
     def _request_advance(self, hooks: WorkerHooks) -> None:
-        """Has the event loop advance the worker, unless such a request is pending already."""
+        """Has the event loop call `Worker.advance`, unless such a request is pending already.
+
+        That sends the acks that are due, and lets the worker poll for its free slots.
+        """
         if not self._is_advance_pending:
             self._is_advance_pending = True
             self._call_on_loop(self._advance, hooks)
 
     def _advance(self, hooks: WorkerHooks) -> None:
-        """Advances the worker for `_request_advance`, on the event loop."""
+        """Advances the worker for `_request_advance`, on the event loop.
+
+        The flag is cleared first, so that a request which comes during the advance is not lost.
+        """
         self._is_advance_pending = False
         hooks.advance()
 
@@ -201,7 +212,7 @@ class HandlerThreads:
     def _call_handler(self, delivery: Delivery) -> BaseException | None:
         """Calls the handler, and returns what it has raised, or None.
 
-        A job without a lease is skipped.
+        For a job whose lease is gone, it returns `Unread` without calling the handler.
         """
         if delivery._lease_state.is_gone:
             return Unread()

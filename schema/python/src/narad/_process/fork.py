@@ -21,6 +21,7 @@ forked_by: int | None = None
 
 _pid = os.getpid()
 _resets: list[Callable[[], None]] = []
+#: The sockets given to `withhold`. The inode shows whether a descriptor is still that socket.
 _inodes: weakref.WeakKeyDictionary[socket.socket, int] = weakref.WeakKeyDictionary()
 
 
@@ -68,10 +69,10 @@ def withhold(sock: socket.socket) -> None:
 
 @in_child
 def _disconnect_inherited_sockets() -> None:
-    """Replaces each withheld socket with an unconnected one, in a forked child."""
+    """Replaces each socket given to `withhold` with an unconnected one, in a forked child."""
     # The descriptors are replaced, not closed: the inherited objects still know their numbers.
     for sock, inode in list(_inodes.items()):
-        with contextlib.suppress(OSError):  # it is closed already
+        with contextlib.suppress(OSError):  # the socket is closed already
             if os.fstat(sock.fileno()).st_ino == inode:
                 with contextlib.closing(_socket.socket()) as unconnected:  # no library patches it
                     os.dup2(unconnected.fileno(), sock.fileno(), inheritable=False)

@@ -92,14 +92,16 @@ class Mailbox:
         self._reader, self._writer = _native_socket_pair()
         self._reader.setblocking(False)
         self._writer.setblocking(False)
-        # A child would take it out of eventlet's epoll, which both share.
+        # A forked child would take the reader out of eventlet's epoll, which both processes share.
         fork.withhold(self._reader)
         self._pid = os.getpid()
+        #: How many calls that `expect` has registered have yet to end.
         self._calls = 0
+        #: Whether a greenlet is running `_serve`.
         self._serving = False
 
     def __del__(self) -> None:
-        if hasattr(self, "_reader"):
+        if hasattr(self, "_reader"):  # `__init__` may have failed
             self._reader.close()
             self._writer.close()
 
@@ -165,8 +167,8 @@ def mailbox() -> Mailbox | None:
         if not library:
             return None
 
-        # Threads are real here. One counts as plain unless it is the main thread or runs a
-        # greenlet.
+        # Only `socket` is patched, so threads are real. One counts as plain unless it is the main
+        # thread or runs a greenlet.
         is_in_greenlet = sys.modules["greenlet"].getcurrent().parent is not None
         if not is_in_greenlet and threading.current_thread() is not threading.main_thread():
             return None

@@ -17,6 +17,7 @@ from .green import Job, native_thread_id
 
 #: SIGHUP, in a list that is empty on Windows.
 HANGUP = [signal.SIGHUP] if hasattr(signal, "SIGHUP") else []
+#: The stop signals, each with the handler that Python starts with.
 _DEFAULTS: dict[int, Any] = {signal.SIGINT: signal.default_int_handler}
 _DEFAULTS.update(dict.fromkeys([signal.SIGTERM, *HANGUP], signal.SIG_DFL))
 #: Signals within this time count as one, since `timeout` sends its signal both to the process and
@@ -28,6 +29,7 @@ _signalled_at: float | None = None
 #: The running workers, each with the function that stops it at a signal. That is None for a worker
 #: with a stop event of its own.
 _workers: dict[object, Job | None] = {}
+#: For each signal, the handler that the package's own has replaced.
 _former_handlers: dict[int, Any] = {}
 #: The signals that the program has yet to hear of, each with the workers that have to end first.
 _held_back: dict[int, set[object]] = {}
@@ -44,7 +46,7 @@ def _install() -> None:
         current = signal.getsignal(number)
         if current == signal.SIG_IGN:
             continue
-        # The program's handler is likely to reload.
+        # A program's own handler of SIGHUP stays, since that likely reloads and means no stop.
         if number in HANGUP and current != signal.SIG_DFL:
             continue
 
@@ -53,13 +55,13 @@ def _install() -> None:
         except ValueError:
             raise ValueError("only the main thread gets signals; pass an event as stop") from None
         if former is not _on_signal:
-            _former_handlers[number] = former or signal.SIG_DFL
+            _former_handlers[number] = former or signal.SIG_DFL  # None is a handler set from C
 
 
 def _restore(except_for: Container[int] = ()) -> None:
     """Puts the former signal handlers back."""
     for number, former in _former_handlers.items():
-        # The program may have set another one meanwhile.
+        # A handler that the program has set in place of the package's stays.
         if number not in except_for and signal.getsignal(number) is _on_signal:
             signal.signal(number, former)
 
@@ -67,11 +69,13 @@ def _restore(except_for: Container[int] = ()) -> None:
 def _on_signal(number: int, _: object) -> None:
     """Stops the workers. A second signal, or one without workers, goes to the former handler."""
     global _signalled_at
+    # This handler is not the installed one if a later handler of the program's has called it.
     is_installed = signal.getsignal(number) is _on_signal
     stops = [stop for stop in list(_workers.values()) if stop]
     if _signalled_at is None:
         _signalled_at = time.monotonic()
 
+    # The program's own handler hears of the first signal only after these workers have ended.
     if stops and not _held_back and _is_program_handler(_former_handlers.get(number)):
         _held_back[number] = {worker for worker, stop in list(_workers.items()) if stop}
     for stop in stops:

@@ -26,7 +26,7 @@ TopicPartition = tuple[str, int]
 
 def _partition_of(delivery: Delivery) -> TopicPartition:
     """Returns the topic and the partition of a delivery."""
-    return delivery.topic, delivery.lease[0]
+    return delivery.topic, delivery.lease[0]  # `lease.partition`
 
 
 def _by_partition(deliveries: list[Delivery]) -> dict[TopicPartition, list[Delivery]]:
@@ -50,6 +50,7 @@ class AckSender:
         self._client = client
         self._jobs = jobs
         self._settling = settling
+        #: For each partition whose acks no poll may carry, for how many more acks that holds.
         self._separate_acks_left: dict[TopicPartition, int] = {}
         #: Whether a poll is sure to follow soon, so that acks should wait for it.
         self.waits_for_poll = False
@@ -80,7 +81,7 @@ class AckSender:
             self.send(self._jobs.take_succeeded(self.is_sent_separately))
 
     def send(self, deliveries: list[Delivery]) -> None:
-        """Starts a task for each partition that acks these deliveries."""
+        """Acks these deliveries in a task for each partition, and counts them as separate acks."""
         for (topic, partition), batch in _by_partition(deliveries).items():
             left = self._separate_acks_left.pop((topic, partition), 0) - len(batch)
             if left > 0:
@@ -115,6 +116,7 @@ class AckSender:
         `poll` is the answer, or an awaitable for it. The acks that the poll has not settled are
         sent again in calls of their own.
         """
+        # With a clock, a stopping worker waits for these acks, but only for its grace period.
         task = running_task()
         self._settling.start_clock(task, ends_by_itself=True)
         try:
@@ -143,7 +145,8 @@ class AckSender:
         if unsettled:
             self.send(unsettled)
 
-            # The poll went to the node that seemed to own the last ack, so the next would fail too.
+            # The poll went to the node that seemed to own the last ack. If that ack has failed, the
+            # next poll would fail for its partition too.
             if unsettled[-1] is acks[-1]:
                 self._separate_acks_left[_partition_of(acks[-1])] = _SEPARATE_ACKS
         return deliveries

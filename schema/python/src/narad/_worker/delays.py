@@ -24,7 +24,10 @@ STOP_WAIT_SIGNAL_MS = 2_000
 
 
 def backoff_delay_ms(first_ms: int | None, delivery: Delivery) -> int:
-    """Returns the retry delay for this delivery: `first_ms`, doubled for each earlier delivery."""
+    """Returns the retry delay for this delivery: `first_ms`, doubled for each earlier delivery.
+
+    `first_ms` is None if the program has named no delay.
+    """
     if first_ms is None:
         first_ms = _RETRY_DELAY_MS
 

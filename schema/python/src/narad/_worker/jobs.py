@@ -1,7 +1,8 @@
 """Holds a worker's jobs until their handlers end, and successes until their acks are sent.
 
 The handlers' threads share the table with the event loop, so they can go from job to job by
-themselves. Any outcome other than a plain success is left to the event loop.
+themselves. A *plain success* is a handler that has returned within its time limit, and with no sign
+of a lost lease. Any other outcome is left to the event loop.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ class JobTable:
         self.succeeded: list[Delivery] = []
         #: The slots that failed jobs keep while they are being settled.
         self.settling_slots = 0
-        #: Whether the only handler's thread is keeping its slot, to poll for the next job inline.
+        #: Whether the only handler's thread is keeping its slot, to poll for the next job itself.
         self.is_polling = False
 
     def free_slots(self) -> int:
@@ -73,7 +74,7 @@ class JobTable:
 
         with self._lock:
             self.ready.extend(deliveries)
-            if deliveries[-1].deliveries > 1:
+            if deliveries[-1].deliveries > 1:  # the record has been delivered before
                 self._window.note_retries()
 
     def take(self) -> Delivery | None:
@@ -102,8 +103,9 @@ class JobTable:
     def end(self, delivery: Delivery, *, has_returned: bool, may_poll: bool = False) -> bool:
         """Records that a handler has ended. A plain success queues its ack and returns True.
 
-        Any other job stays among the running ones until `remove`. With `may_poll`, the caller keeps
-        its slot to poll inline if no job is ready.
+        `has_returned` is False if the handler has raised. Any job but a plain success stays among
+        the running ones until `remove`. With `may_poll`, a success sets `is_polling` if no job is
+        ready, and the caller then has to poll on its own thread.
         """
         lease_state = delivery._lease_state
         with self._lock:
@@ -180,9 +182,10 @@ class JobTable:
             return [delivery for lease_state, delivery in self.running.items() if not lease_state.is_timed_out]
 
     def is_empty(self) -> bool:
-        """Returns whether no job is ready, running or unacked, and no inline poll is open.
+        """Returns whether no job is ready, running or unacked, and no handler's thread polls.
 
-        Handlers that are past the time limit or abandoned do not count, since they may never end.
+        Handlers that are past the time limit, or were given up by `abandon`, do not count, since
+        they may never end.
         """
         with self._lock:
             if self.ready or self.succeeded or self.is_polling:
@@ -195,9 +198,9 @@ class JobTable:
             return len(self.running) >= self.slots and all(lease_state.is_timed_out for lease_state in self.running)
 
     def abandon(self) -> list[Delivery]:
-        """Marks the handlers that still run as abandoned, so that their ends are ignored.
+        """Gives up the handlers that still run, and returns their jobs.
 
-        Returns their jobs.
+        It is for a cancelled worker whose threads go on. Their jobs are neither acked nor nacked.
         """
         abandoned = []
         with self._lock:

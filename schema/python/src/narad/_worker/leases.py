@@ -68,7 +68,7 @@ class LeaseState:
         self.was_told = False
         #: Whether the handler has passed the time limit, so that its result is ignored.
         self.is_timed_out = False
-        #: Why the latest extension was refused.
+        #: Why the latest extension was refused, or "" if it was not.
         self.extend_error = ""
         #: When a prefetched record is given back, unless it has started by then.
         self.start_by = math.inf
@@ -106,8 +106,8 @@ class LeaseState:
         """Gives the lease up after its ack or nack has failed, and logs what that means."""
         self.is_gone = True
         if isinstance(reason, NaradError) and reason.code in LEASE_GONE:
-            # The earlier try is ours: after a lost answer the client asks again, and then finds
-            # the lease settled.
+            # The message's "earlier try" is this client's own: after a lost answer it asks again,
+            # and then finds the lease settled.
             self._warn_once(
                 "has no lease any more: it ran out, or an operator, a cancel or an earlier try has ended it"
             )
@@ -153,7 +153,7 @@ class LeaseKeeper:
         interval_max_s = _STOPPING_INTERVAL_MAX_S if stop_handler else _INTERVAL_MAX_S
         self._interval_s = min(visibility_ms / 1000 / _EXTENSIONS_PER_LEASE, interval_max_s)
         self._pid = os.getpid()
-        #: The leases that are being extended, by partition and offset.
+        #: The leases that are being extended, by partition and offset, which is `lease[:2]`.
         self._leases: dict[tuple[int, int], tuple[Delivery, LeaseState]] = {}
 
     def track(self, delivery: Delivery) -> LeaseState:
@@ -171,7 +171,10 @@ class LeaseKeeper:
         return lease_state
 
     def _revoke(self, lease_state: LeaseState, reason: str) -> None:
-        """Marks a lease as lost that its owner has ended, and stops its handler if asked to."""
+        """Marks a lease as lost that its owner has ended, and stops its handler if asked to.
+
+        The stop comes first, since the log's line says whether there was one.
+        """
         if self._stop_handler and not lease_state.is_interrupted:
             self._stop_handler(lease_state)
         lease_state.lose(reason)
@@ -217,7 +220,7 @@ class LeaseKeeper:
         now = time.monotonic()
         by_partition = defaultdict(list)
 
-        # Handlers' threads change the dict.
+        # The leases are copied, since handlers' threads may change `_leases` meanwhile.
         for delivery, lease_state in list(self._leases.values()):
             if lease_state.is_gone:
                 continue

@@ -2,7 +2,7 @@
 
 A failure may be caused by the worker's own stop, as when the stop signal also kills a handler's
 child process. So a failure briefly waits for a stop. If one comes, the record is given back, and
-its delivery does not count.
+its delivery does not count. The methods here say so by raising `Unread`, which `settle` catches.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class OutcomeSettler:
         """
         lease_state = delivery._lease_state
         was_cancelled = isinstance(error, asyncio.CancelledError)
-        # The worker has caused this, so it is no failure.
+        # If the worker has cancelled the handler because its lease was ended, that is no failure.
         if was_cancelled and lease_state.is_interrupted:
             self._keepers[delivery.topic].release(delivery)
             return
@@ -106,12 +106,14 @@ class OutcomeSettler:
         if not lease_state.is_gone:
             await self._nack(delivery, delay_ms, error)
         if was_cancelled:
-            lease_state.is_gone = True  # this tells a thread that the handler has left running
+            # A thread that the cancelled handler has left running then sees `lease_lost`.
+            lease_state.is_gone = True
 
     async def _nack(self, delivery: Delivery, delay_ms: int, raised: BaseException | None) -> None:
         """Nacks the delivery, with the reason and the trace of what its handler has raised.
 
-        The delivery does not count if that shows that no handler has worked on it.
+        A `delay_ms` of 0 asks for the topic's backoff. After `Unread` or `NeverRan` the record
+        comes again at once, and its delivery does not count.
         """
         unread = isinstance(raised, (Unread, NeverRan))
         failure = None if unread else raised
@@ -186,6 +188,7 @@ class OutcomeSettler:
             message = "the cluster refuses to postpone, so postponed jobs wait in this worker and keep their slots: %s"
             log(logging.WARNING, message, refusal)
 
+        # The delay may exceed the time limit of settling, and the lease needs extending again.
         self._settling.stop_clock(task)
         lease_state = keeper.track(delivery)
         due_at = time.monotonic() + delay_ms / 1000
@@ -302,6 +305,6 @@ class OutcomeSettler:
     async def _refresh_settings(self, topic: str) -> None:
         """Looks up the topic's settings again, and waits briefly for the answer.
 
-        This happens for each failure, since the backoff can change.
+        The lookup is made for each failure, since the backoff can change.
         """
         await asyncio.wait([self._settings_cache.refresh(topic)], timeout=_LOOKUP_S)

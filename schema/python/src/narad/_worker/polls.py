@@ -93,8 +93,11 @@ class Poller:
         self._window = window
         self._settings_cache = settings_cache
 
+        #: Of several topics, the one that the latest jobs came from.
         self._latest_topic = ""
+        #: The topics whose outage has been logged.
         self._unavailable_topics: set[str] = set()
+        #: For each topic, until when its short polls do not wait for an owner that is silent.
         self._skip_slow_owners_until = dict.fromkeys(topic_picker.names, 0.0)
         #: The tasks that give back the records of long polls which came too late.
         self._returning: list[Task] = []
@@ -177,7 +180,7 @@ class Poller:
     async def _poll_each_topic(self, free_slots: int) -> bool:
         """Makes a short poll at each topic in order, until one has records.
 
-        Returns False if all are empty.
+        Returns False if all are empty, and True if one had records or the round was cut short.
         """
         self._acks.waits_for_poll = True
         for topic, max_records in self._topic_picker.plan(free_slots):
@@ -218,7 +221,7 @@ class Poller:
             deliveries = await self._acks.finish_poll(acks, poll)
 
         try:
-            if deliveries is None:
+            if deliveries is None:  # there were no acks, or their poll has failed
                 retry_codes = TRANSIENT - {_UNREADABLE}
                 deliveries = await self._client._poll_for_worker(
                     topic, max_records, wait_ms, self._visibility_ms, retry_codes, ahead=ahead

@@ -172,7 +172,10 @@ class HandlerTasks:
             task.add_done_callback(partial(self._end_if_never_begun, lease_state))
 
     def _end_if_never_begun(self, lease_state: LeaseState, _: object) -> None:
-        """Ends the job of a finished task as unread, if the task was cancelled before it began."""
+        """Ends the job of a finished task as unread, if the task was cancelled before it began.
+
+        Only such a task is still in `_tasks`, since one that has begun ends its job itself.
+        """
         if lease_state in self._tasks:
             self._end(self._jobs.running[lease_state], Unread())
 

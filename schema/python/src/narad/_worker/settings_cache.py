@@ -27,7 +27,9 @@ class SettingsCache:
     def __init__(self, client: Calls) -> None:
         self._client = client
         self._asked_at: dict[str, float] = {}
+        #: The worker looks up every topic before its first poll, so no job finds its topic missing.
         self.known: dict[str, WorkerSettings] = {}
+        #: The latest background lookup of each topic, which may have ended.
         self.lookups: dict[str, asyncio.Task[None]] = {}
 
     async def look_up(self, topic: str) -> None:

@@ -1,4 +1,8 @@
-"""The tasks that settle a worker's leases: how long each may take, and when it frees its slots."""
+"""The tasks that settle a worker's leases: how long each may take, and when it frees its slots.
+
+To *settle* a lease is to ack, nack, postpone or reject it. A task's *clock* counts down the time
+that it has left, in *ticks* of `TICK_S`.
+"""
 
 from __future__ import annotations
 
@@ -80,6 +84,7 @@ class SettleTasks:
         #: The tasks of failed jobs that are waiting for a stop. They count as slow.
         self._waiting_for_stop: set[Task] = set()
         self._timer: asyncio.TimerHandle | None = None
+        #: The most time that any task gets. It is infinite until the worker stops.
         self._grace_s = math.inf
 
     def tasks(self) -> set[Task]:
@@ -170,7 +175,7 @@ class SettleTasks:
         self._on_change()
 
     def end_stop_wait(self, task: Task) -> None:
-        """Records that the task has stopped waiting for a stop."""
+        """Records that the task no longer waits for a stop. The next tick sees if it is slow."""
         self._waiting_for_stop.discard(task)
 
     def _tick(self) -> None:

@@ -53,7 +53,7 @@ class TimeLimit:
         A handler that goes on keeps its slot.
         """
         error = TimeLimitExceeded(self._reason)
-        # The log then shows where the handler hung.
+        # With the handler's own exception as the cause, the log shows where the handler hung.
         error.__cause__ = await runner.interrupt(delivery)
 
         if not delivery._lease_state.ended_at:

@@ -26,7 +26,7 @@ class PrefetchWindow:
         self._slots = slots
         self._max_size = max_size
         #: The bound of the window. It grows by one with each job, so the window doubles with each
-        #: poll.
+        #: poll. A negative value keeps the window closed for that many jobs.
         self._credit = -_PROOF_JOBS
         #: How many jobs have succeeded lately. Older ones fade out.
         self._jobs = 0.0

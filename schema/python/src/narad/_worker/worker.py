@@ -1,4 +1,10 @@
-"""The worker's main loop, which leases records for its free slots and its prefetch window."""
+"""The worker's main loop, which leases records for its free slots and its prefetch window.
+
+A *slot* is room for one running handler. The *prefetch window* is how many more records are leased
+while jobs are short. A job runs *alone*, under its client's isolation lock, if the node marks it as
+one that may kill its process. An *inline* poll runs on the thread of a blocking worker's only
+handler, and not on the event loop.
+"""
 
 from __future__ import annotations
 
@@ -106,8 +112,11 @@ class Worker:
             retry_delay_ms=options.retry_delay_ms,
         )
 
+        #: Wakes whatever waits for a change of the jobs. Each waiter clears it before it waits.
         self._changed = asyncio.Event()
+        #: The timer for `_tick`, while acks or prefetched jobs are waiting.
         self._timer: asyncio.TimerHandle | None = None
+        #: Whether `_poll` is waiting for the poller, so that records may be on their way.
         self._is_fetching = False
         #: The task of a job that holds the isolation lock, and that job once it may start.
         self._isolation_task: Task | None = None
@@ -198,11 +207,11 @@ class Worker:
                 log(logging.WARNING, message, time.monotonic() - began_at, len(running), ", ".join(names))
 
     def _wind_down(self, grace_s: float) -> None:
-        """Begins the stop.
+        """Begins the stop. A later call can only shorten the grace period.
 
         From here on no handler starts, and no ack or nack takes longer than `grace_s`.
         """
-        self._stop.begun.cancel()
+        self._stop.begun.cancel()  # unlike `set_result`, this may be repeated
         self._settling.shorten(grace_s)
         self._runner.wind_down()
         self.advance()
@@ -229,7 +238,10 @@ class Worker:
         return self._isolation.held is None and self._stop.should_continue()
 
     def _may_start(self, delivery: Delivery) -> bool:
-        """Returns whether the job may start: there is no stop, and no other job runs alone."""
+        """Returns whether the job may start: there is no stop, and no other job runs alone.
+
+        The job table calls this on any thread and under its lock, so it must not use that table.
+        """
         if self._isolation.held is not None and delivery is not self._isolated_job:
             return False
         return self._stop.should_continue()
@@ -275,7 +287,7 @@ class Worker:
 
     def refuse(self, topic: str, deliveries: list[Delivery]) -> list[Task]:
         """Gives back polled records that have no slot, and returns the tasks that do it."""
-        self._jobs.track(topic, deliveries)
+        self._jobs.track(topic, deliveries)  # giving back needs each record's topic and lease state
         return self._give_back(deliveries)
 
     def admit(self, topic: str, deliveries: list[Delivery], free_slots: int) -> None:
@@ -312,7 +324,10 @@ class Worker:
             await asyncio.sleep(_ALONE_CHECK_S)
 
     def _end_isolation(self, delivery: Delivery) -> None:
-        """Releases the isolation lock, and gives the record back if it has never been started."""
+        """Releases the isolation lock, and gives the record back if it has never been started.
+
+        It is no part of `_run_alone`, since that task may be cancelled before it begins.
+        """
         if self._isolated_job is not delivery:
             self._give_back([delivery])
 
@@ -330,7 +345,8 @@ class Worker:
     def _take_over_job(self, delivery: Delivery, error: BaseException | None) -> None:
         """Takes a job that has not plainly succeeded from its runner, and starts to settle it.
 
-        A job that has timed out or is abandoned has been dealt with already.
+        Two kinds of job are removed without that: one that was failed at its time limit, and one
+        that was given up when the worker was cancelled.
         """
         lease_state = delivery._lease_state
         if not lease_state.is_timed_out and not lease_state.is_abandoned:
@@ -391,7 +407,7 @@ class Worker:
         elif self._options.time_limit and self._is_hung():
             await self._options.time_limit.wait_for_slot(self._changed, self._is_hung)
         else:
-            self._acks.waits_for_poll = True
+            self._acks.waits_for_poll = True  # the next success frees a slot, and so causes a poll
             self._changed.clear()
             await self._changed.wait()
 
@@ -465,7 +481,10 @@ class Worker:
         return False
 
     def _take_over_poll(self, acks: list[Delivery], poll: InlinePoll) -> None:
-        """Starts the task that finishes an inline poll on the event loop."""
+        """Starts the task that finishes an inline poll, which the handler's thread cannot do.
+
+        The task is stored only because the event loop keeps no strong reference to it.
+        """
         self._inline_poll_task = spawn(self._finish_inline_poll(acks, poll))
 
     async def _finish_inline_poll(self, acks: list[Delivery], poll: InlinePoll) -> None:
@@ -473,7 +492,7 @@ class Worker:
         try:
             deliveries = await self._acks.finish_poll(acks, poll)
         finally:
-            # This is cleared before the next job starts, whose thread may set it again.
+            # `is_polling` is cleared before the next job starts, whose thread may set it again.
             self._jobs.is_polling = False
             self._changed.set()
 
