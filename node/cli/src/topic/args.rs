@@ -118,6 +118,8 @@ impl TopicCommand {
 #[derive(Debug, Args)]
 pub struct TopicCreateArgs {
     /// Name of the new topic
+    // The usage line shows it, and a section of its own would push the help beyond one screen.
+    #[arg(hide = true)]
     pub name: String,
     /// Number of partitions (default: 3 or the parent's; 1 with a rate)
     #[arg(long, value_name = "N", value_parser = whole::<u32>(1..))]

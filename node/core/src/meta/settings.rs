@@ -20,7 +20,7 @@ macro_rules! topic_settings {
             VisibilityMs visibility_ms: u64 = VISIBILITY_MS, u64, MS;
             /// Delete records at this age: ms, or as in 7d (default: keep all)
             RetentionMs retention_ms: Option<u64> = None, u64, MS;
-            /// Delete old records beyond about this size a partition, as in 10GiB
+            /// Bytes that a partition keeps, roughly, as in 10GiB (default: all)
             RetentionBytes retention_bytes: Option<u64> = None, u64, SIZE;
             /// Largest key and value, as in 64KiB (default, and at most: 1MiB)
             MaxRecordBytes max_record_bytes: u32 = RECORD_MAX_BYTES, u32, SIZE;
@@ -36,9 +36,10 @@ macro_rules! topic_settings {
             RetryBackoff retry_backoff: Option<Backoff> = None, String, RANGE;
             /// Refuse produce at this size, as in 50GiB; for administrators
             QuotaBytes quota_bytes: Option<u64> = None, u64, SIZE;
-            /// How long an id counts (default: 5m)
+            /// How long a dedup id is remembered: ms, or as in 10m (default: 5m; at most 24h)
             DedupWindowMs dedup_window_ms: u64 = DEDUP_WINDOW_MS, u64, MS;
-            /// Keep each key's order; only at creation. Produce needs the owner
+            /// Deliver each key's records in order. Only at creation; produce then waits out a
+            /// move's freeze, and fails while the owner is dead
             Ordered ordered: bool = false, bool, BOOL;
             /// Delete records once they are acked and every child has them
             DeleteAcked delete_acked: bool = false, bool, BOOL;
