@@ -138,14 +138,14 @@ class BackgroundLoop:
         def begin() -> None:
             """Creates the task, on the event loop's thread."""
             if mailbox:
-                green.caller.set(mailbox)
+                green.caller.set(mailbox)  # the task then logs on the caller's thread
             tasks.append(self.loop.create_task(work))
             tasks[0].add_done_callback(on_done)
 
         try:
             self.loop.call_soon_threadsafe(begin)
             self._wait(ended, tasks, stall_s, wake_s)
-        except BaseException:  # Ctrl-C, or a greenlet's timeout
+        except BaseException:  # Ctrl-C, a greenlet's timeout, or a stall
             # The cancel comes one iteration later, when the task has begun. Only then does the task
             # clean up after a call that was begun inline.
             self.loop.call_soon_threadsafe(self.loop.call_soon, _cancel_all, tasks)
@@ -158,8 +158,9 @@ class BackgroundLoop:
     def _wait(self, ended: Any, tasks: list[asyncio.Task[T]], stall_s: float, wake_s: float) -> None:
         """Blocks until the task of `run` has ended. Raises if the event loop stalls for `stall_s`.
 
-        At each wake-up it pings the event loop. It counts the unanswered pings and reads no clock,
-        so a process that was stopped as a whole does not count as stalled.
+        `tasks` holds the task once it exists, and the queue `ended` gets it when it is done. With a
+        finite `stall_s`, it pings the event loop every `wake_s`. It counts the unanswered pings and
+        reads no clock, so a process that was stopped as a whole does not count as stalled.
         """
         unanswered_pings: list[None] = []
         while True:
@@ -167,7 +168,7 @@ class BackgroundLoop:
                 ended.get(timeout=wake_s)
                 return
             except Empty:
-                # Nothing comes through `ended` if the mailbox's greenlet has been killed.
+                # If the caller is a greenlet, another one fills `ended`, and may have been killed.
                 if tasks and tasks[0].done():
                     return
 
@@ -235,14 +236,18 @@ def running_background() -> BackgroundLoop | None:
 
     It is also None once the interpreter is being taken down, when no other thread runs.
     """
-    fork.notice()
+    fork.notice()  # in a forked child, this forgets the parent's thread
     if sys.is_finalizing():
         return None
     return _started.get("thread")
 
 
 def usable_background() -> BackgroundLoop | None:
-    """Returns the background thread, started if need be, or None if there can be none."""
+    """Returns the background thread for a new call, started if need be, or None to do without.
+
+    It is None once the exit has begun, in a process that will fork without Python's hooks, and if
+    no thread can be started. It raises once the interpreter is being taken down.
+    """
     if not _is_exiting:
         running = running_background()
         if running:
@@ -278,7 +283,7 @@ def run_without_thread(work: Coroutine[Any, Any, T]) -> T:
     """
     loop = _new_loop()
     callers_loop = asyncio._get_running_loop()
-    asyncio._set_running_loop(None)
+    asyncio._set_running_loop(None)  # asyncio refuses to run one event loop inside another
     try:
         return loop.run_until_complete(work)
     finally:

@@ -76,6 +76,7 @@ class _WorkerRun:
     async def run(self, options: Options) -> BaseException | None:
         """Runs the worker on the event loop, and returns what `Worker.run` returns."""
         client = cast(Calls, ClientOnLoop(self._executor))
+        # Handlers in greenlets cannot poll inline, since that would block their thread.
         begin_inline = self._executor.begin if self._threads.are_native() else None
         worker = Worker(client, options, self._threads, self.is_stopped, begin_inline)
 
@@ -83,6 +84,7 @@ class _WorkerRun:
         stopping = asyncio.Event()
         task = spawn(worker.run(stopping, lambda: self._is_signalled))
         try:
+            # The stop is checked periodically, since asyncio cannot wait for a `threading.Event`.
             while not task.done():
                 if self.is_stopped():
                     stopping.set()
@@ -110,7 +112,7 @@ class _WorkerRun:
 
 
 def _materialize(value: Any) -> Any:
-    """Turns an iterable argument into a list, and returns any other argument as it is.
+    """Turns an iterable argument into a list, unless it is one value: text, bytes or a `Record`.
 
     A caller's generator has to run on the caller's thread, since it may block or use the client.
     """
@@ -154,7 +156,8 @@ async def _call_on_new_connections(client: Calls, start: Start[T]) -> T:
     It is for a temporary event loop, which cannot use the connections of another.
     """
     temporary = client._with_new_connections()
-    # The executor does not manage the copy, so the copy's probes need not ask it for the client.
+    # `loop_access` makes background work wait for inline calls. The copy has none, so it gets a
+    # context manager that does nothing.
     temporary._channel.loop_access = contextlib.AsyncExitStack
     try:
         return await start(temporary)
@@ -166,7 +169,7 @@ async def _give_back(executor: CallExecutor, topic: str, leased: list[Delivery],
     """Cleans up after an interrupted `consume`, and gives back the records that it has leased."""
     # After one turn of the event loop the consume's task is cancelled, so `leased` grows no more.
     await asyncio.sleep(0)
-    executor.discard_client_of(caller_thread_id)
+    executor.discard_client_of(caller_thread_id)  # replaces it if the caller has never released it
     if not leased:
         return
 

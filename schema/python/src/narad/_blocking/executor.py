@@ -171,6 +171,7 @@ class CallExecutor:
         """Runs a whole call on the event loop, once the client is there."""
         self._loop_calls += 1
         try:
+            # After calls have overlapped, the client stays on the event loop for a while.
             if self._loop_calls > 1 or self._shared.inline_thread_id:
                 self._contended_until = time.monotonic() + _CONTENDED_S
             shared = await self._acquire_for_loop()
@@ -184,6 +185,7 @@ class CallExecutor:
     async def _continue_on_loop(self, shared: _SharedClient, work: Coroutine[Any, Any, T]) -> T:
         """Moves the client to the event loop, and runs the rest of an inline call there."""
         shared.attach()
+        # The call is counted as `run` and `_acquire_for_loop` would have counted it.
         shared.users += 1
         self._loop_users += 1
         self._loop_calls += 1
@@ -199,7 +201,7 @@ class CallExecutor:
 
     @contextlib.asynccontextmanager
     async def _loop_access(self) -> AsyncIterator[None]:
-        """Keeps the client on the event loop for a block of background work, such as a probe."""
+        """Keeps the client on the event loop for background work, such as listing the members."""
         shared = await self._acquire_for_loop()
         try:
             yield
@@ -209,7 +211,8 @@ class CallExecutor:
     async def _acquire_for_loop(self) -> _SharedClient:
         """Brings the client to the event loop, counts the caller as a user, and returns the client.
 
-        It waits for an inline call to end, and replaces the client if that call is stuck. The
+        It waits for an inline call to end. It replaces the client if that call is *stuck*: it takes
+        over `_STUCK_S`, or a signal handler has interrupted it to make a call of its own. The
         caller must pass the result to `_release_from_loop`.
         """
         # Counting comes first: no further call then begins inline, and `_release` wakes this task.
@@ -291,7 +294,8 @@ class CallExecutor:
     def _discard(self, shared: _SharedClient) -> None:
         """Replaces and closes a client whose inline call was interrupted.
 
-        The end of its connection also cancels that call, and gives back what it has leased.
+        It is only closed if it has been replaced already. The end of its connection also cancels
+        that call, and the node gives back the records of an answer that has not arrived.
         """
         if shared is self._shared:
             self._replace_client()

@@ -79,7 +79,7 @@ class HandlerThreads:
     def start(self) -> None:
         """Starts as many threads as the jobs need, and wakes one if a job is ready.
 
-        If no thread can be started, one job fails with an error that ends the worker.
+        If a thread fails to start, the next ready job fails with an error that ends the worker.
         """
         assert self._hooks
         jobs = self._hooks.jobs
@@ -175,7 +175,11 @@ class HandlerThreads:
             self._run_jobs(hooks)
 
     def _run_jobs(self, hooks: WorkerHooks) -> None:
-        """Runs one ready job after another on this thread, until none may start."""
+        """Runs one ready job after another on this thread, until none may start.
+
+        A job that cannot be acked goes to the event loop, which settles it. A worker's only thread
+        may also ack and poll by itself, with `hooks.poll_inline`.
+        """
         jobs = hooks.jobs
         has_run = False
 
@@ -186,7 +190,7 @@ class HandlerThreads:
                 if not self._is_wakeup_pending and len(jobs.running) < jobs.slots:
                     self._is_wakeup_pending = True
                     self._wakeups.put(_LOOK_FOR_JOBS)
-            elif jobs.succeeded:  # their acks, or a poll, may be due
+            elif jobs.succeeded:  # earlier jobs' acks, or a poll, may be due during this job
                 self._request_advance(hooks)
 
             error = self._call_handler(delivery)
@@ -212,7 +216,8 @@ class HandlerThreads:
     def _call_handler(self, delivery: Delivery) -> BaseException | None:
         """Calls the handler, and returns what it has raised, or None.
 
-        For a job whose lease is gone, it returns `Unread` without calling the handler.
+        For a job whose lease is gone, it returns `Unread` without calling the handler. It returns
+        `NeverRan` if the handler has only made a coroutine or a generator.
         """
         if delivery._lease_state.is_gone:
             return Unread()

@@ -1,7 +1,8 @@
 """Sends a worker's acks.
 
 An ack normally goes out with the worker's next poll, so that a job takes one call and not two. Acks
-that no poll carries are sent in batches.
+that no poll carries are sent in batches. After a poll has failed to ack in a partition, that
+partition's next acks are *separate*: they get calls of their own, and no poll should carry them.
 """
 
 from __future__ import annotations
@@ -81,7 +82,10 @@ class AckSender:
             self.send(self._jobs.take_succeeded(self.is_sent_separately))
 
     def send(self, deliveries: list[Delivery]) -> None:
-        """Acks these deliveries in a task for each partition, and counts them as separate acks."""
+        """Starts to ack these deliveries, in a task for each partition.
+
+        If a partition's acks are separate, these count towards the number after which that ends.
+        """
         for (topic, partition), batch in _by_partition(deliveries).items():
             left = self._separate_acks_left.pop((topic, partition), 0) - len(batch)
             if left > 0:
@@ -96,7 +100,7 @@ class AckSender:
     def give_back(self, deliveries: list[Delivery]) -> list[Task]:
         """Starts to give back records that no handler has seen, and returns the tasks that do it.
 
-        These deliveries do not count.
+        These deliveries do not count towards `max_deliveries`. Lost leases are skipped.
         """
         leased = [delivery for delivery in deliveries if not delivery._lease_state.is_gone]
 
@@ -114,9 +118,9 @@ class AckSender:
         """Handles the answer of a poll with `acks`. Returns its records, or None if it failed.
 
         `poll` is the answer, or an awaitable for it. The acks that the poll has not settled are
-        sent again in calls of their own.
+        sent again in calls of their own, unless the lease has ended or this task is cancelled.
         """
-        # With a clock, a stopping worker waits for these acks, but only for its grace period.
+        # The clock makes a stopping worker wait for this task, and cancel it after a grace period.
         task = running_task()
         self._settling.start_clock(task, ends_by_itself=True)
         try:
@@ -146,7 +150,7 @@ class AckSender:
             self.send(unsettled)
 
             # The poll went to the node that seemed to own the last ack. If that ack has failed, the
-            # next poll would fail for its partition too.
+            # next poll would probably fail for its partition too, so its acks become separate.
             if unsettled[-1] is acks[-1]:
                 self._separate_acks_left[_partition_of(acks[-1])] = _SEPARATE_ACKS
         return deliveries

@@ -26,7 +26,7 @@ STOP_WAIT_SIGNAL_MS = 2_000
 def backoff_delay_ms(first_ms: int | None, delivery: Delivery) -> int:
     """Returns the retry delay for this delivery: `first_ms`, doubled for each earlier delivery.
 
-    `first_ms` is None if the program has named no delay.
+    The doublings and the result are bounded. `first_ms` is None if the program has named no delay.
     """
     if first_ms is None:
         first_ms = _RETRY_DELAY_MS
@@ -37,7 +37,11 @@ def backoff_delay_ms(first_ms: int | None, delivery: Delivery) -> int:
 
 
 def stop_wait_ms(error: BaseException, delay_ms: int, *, is_last: bool, uses_topic_backoff: bool) -> int:
-    """Returns how long a failure waits to see whether a stop of the worker has caused it."""
+    """Returns how long a failure waits to see whether a stop of the worker has caused it.
+
+    `is_last` says that the failure would make a dead letter. The caller takes the wait off the
+    retry delay, `delay_ms`. It cannot take it off a topic's backoff, so that wait is short.
+    """
     if is_from_killed_child(error):
         return STOP_WAIT_SIGNAL_MS
     if is_last:

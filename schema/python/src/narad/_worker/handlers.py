@@ -41,6 +41,7 @@ def check_handler(handler: object) -> None:
         raise WrongHandler(NO_GENERATOR)
 
     try:
+        # A decorator's wrapper is what gets called, and may take other arguments than it passes on.
         signature = inspect.signature(handler, follow_wrapped=False)
     except (TypeError, ValueError):  # a built-in function may have no signature
         return
@@ -54,7 +55,7 @@ def check_handler(handler: object) -> None:
 def check_result(result: object, coroutine_message: str, error: type[WrongHandler] = WrongHandler) -> None:
     """Raises `error` if a handler has returned a coroutine or generator that has not run."""
     if isinstance(result, CoroutineType):
-        result.close()
+        result.close()  # or Python would warn that it was never awaited
         raise error(coroutine_message)
     if isinstance(result, (GeneratorType, AsyncGeneratorType)):
         raise error(NO_GENERATOR)
@@ -64,8 +65,8 @@ def unwrap_group(error: BaseException) -> BaseException:
     """Returns the one exception that an exception group stands for, or else `error` itself.
 
     A group of only `Postpone` or only `Retry` stands for the one with the longest delay, and a
-    group of only `Reject` for the first. Any other group is an ordinary failure, which neither
-    loses the job nor repeats it uncounted.
+    group of only `Reject` for the first. Any other group is returned whole and so counts as a
+    failure, which neither loses the job nor repeats it uncounted.
     """
     members = leaves(error)
     for kind in Postpone, Retry:

@@ -3,6 +3,9 @@
 The handlers' threads share the table with the event loop, so they can go from job to job by
 themselves. A *plain success* is a handler that has returned within its time limit, and with no sign
 of a lost lease. Any other outcome is left to the event loop.
+
+A *prefetched* job was leased without a free slot, and is given back unless it starts by its
+`start_by`. For other jobs, `start_by` is infinite.
 """
 
 from __future__ import annotations
@@ -51,7 +54,7 @@ class JobTable:
     def free_slots(self) -> int:
         """Returns how many more records could start at once.
 
-        It is negative if some were prefetched.
+        It can be negative while prefetched jobs are waiting.
         """
         with self._lock:
             return self.slots - len(self.running) - len(self.ready) - self.settling_slots - self.is_polling
@@ -74,17 +77,20 @@ class JobTable:
 
         with self._lock:
             self.ready.extend(deliveries)
-            if deliveries[-1].deliveries > 1:  # the record has been delivered before
+            # If a poll ends with a retry, more may wait. Only free slots take retries, so
+            # prefetching pauses.
+            if deliveries[-1].deliveries > 1:
                 self._window.note_retries()
 
     def take(self) -> Delivery | None:
-        """Marks the next ready job as running and returns it. Returns None if no job may start."""
+        """Marks the first ready job as running and returns it, or None if it cannot start now."""
         with self._lock:
             if not self.ready:
                 return None
             delivery = self.ready[0]
             lease_state = delivery._lease_state
 
+            # Only a prefetched job can lack a slot, since the others were leased for free slots.
             was_prefetched = lease_state.start_by < math.inf
             if was_prefetched and len(self.running) + self.settling_slots >= self.slots:
                 return None
@@ -112,10 +118,11 @@ class JobTable:
             lease_state.ended_at = time.monotonic()
             if not has_returned:
                 return False
+            # A handler that `was_told` of a lost lease may have left its work undone.
             if lease_state.is_gone or lease_state.was_told or lease_state.is_timed_out:
                 return False
 
-            self._keepers[delivery.topic].release(delivery)
+            self._keepers[delivery.topic].release(delivery)  # the lease is no longer extended
             self._window.note_success(lease_state.began_at, lease_state.ended_at)
             self.is_polling = may_poll and not self.ready
             self.succeeded.append(delivery)
@@ -146,7 +153,7 @@ class JobTable:
             taken = []
             for delivery in self.ready:
                 if now >= delivery._lease_state.start_by:
-                    self._window.note_overdue()
+                    self._window.note_overdue()  # prefetching pauses
                     taken.append(delivery)
                 elif self._may_start(delivery):
                     kept.append(delivery)
@@ -201,6 +208,7 @@ class JobTable:
         """Gives up the handlers that still run, and returns their jobs.
 
         It is for a cancelled worker whose threads go on. Their jobs are neither acked nor nacked.
+        Handlers that are past the time limit are left out, since their jobs have failed already.
         """
         abandoned = []
         with self._lock:
@@ -214,8 +222,8 @@ class JobTable:
     def time_out(self, began_before: float) -> tuple[list[Delivery], float]:
         """Marks the running handlers that began before `began_before` as timed out.
 
-        Returns their jobs, and when the oldest of the other handlers began. If there is no other,
-        that is the present time.
+        Returns the jobs that it has newly marked, and when the oldest handler that is still in time
+        began. If there is no such handler, that is the present time.
         """
         late: list[Delivery] = []
         with self._lock:

@@ -1,7 +1,7 @@
 """Extends the leases of a worker's jobs, and tells the handler and the log when one is lost.
 
-A lease whose owner is away is not lost, however long that takes, since nobody else can be given the
-record meanwhile.
+A lease's *owner* is the node that owns its partition. A lease whose owner is away is not lost,
+however long that takes, since nobody else can be given the record meanwhile.
 """
 
 from __future__ import annotations
@@ -81,11 +81,11 @@ class LeaseState:
         self.is_interrupted = False
 
     def tell_if_lost(self) -> bool:
-        """Tells the handler whether to give up its job, and records that it was told of a loss.
+        """Returns whether the handler should give up: its lease is lost, or its time limit is over.
 
-        Only `Delivery.lease_lost` may call this, since a job that was told is never acked. It reads
-        the clock, because the event loop may not have run since a stall. A forked child ignores the
-        clock, since it sees no extensions.
+        A loss sets `was_told`, after which the job is never acked, so only `Delivery.lease_lost`
+        may call this. It reads the clock, because the event loop may not have run since a stall. A
+        forked child ignores the clock, since it sees no extensions.
         """
         has_expired = time.monotonic() >= self.expires_at and self._pid == os.getpid()
         if self.is_gone or has_expired:
@@ -103,7 +103,7 @@ class LeaseState:
         self._warn_once(f"has lost its lease{fate}: {reason}")
 
     def mark_unsettled(self, reason: object) -> None:
-        """Gives the lease up after its ack or nack has failed, and logs what that means."""
+        """Gives up a lease that could not be acked or nacked, and logs that, once for a lease."""
         self.is_gone = True
         if isinstance(reason, NaradError) and reason.code in LEASE_GONE:
             # The message's "earlier try" is this client's own: after a lost answer it asks again,
@@ -157,7 +157,10 @@ class LeaseKeeper:
         self._leases: dict[tuple[int, int], tuple[Delivery, LeaseState]] = {}
 
     def track(self, delivery: Delivery) -> LeaseState:
-        """Begins to extend the delivery's lease, and attaches and returns its new state."""
+        """Begins to extend the delivery's lease, and attaches and returns its new state.
+
+        If an earlier delivery of the same record is still being extended, its lease is lost.
+        """
         position = delivery.lease[:2]
         former = self._leases.get(position)
         if former:
@@ -171,9 +174,10 @@ class LeaseKeeper:
         return lease_state
 
     def _revoke(self, lease_state: LeaseState, reason: str) -> None:
-        """Marks a lease as lost that its owner has ended, and stops its handler if asked to.
+        """Marks a lease as lost that its owner has ended, and logs `reason`.
 
-        The stop comes first, since the log's line says whether there was one.
+        If the worker stops lost jobs, it first tries to stop the handler, since the log's line says
+        whether that was done.
         """
         if self._stop_handler and not lease_state.is_interrupted:
             self._stop_handler(lease_state)
@@ -214,8 +218,9 @@ class LeaseKeeper:
     def _begin_round(self) -> dict[int, list[tuple[Delivery, LeaseState]]]:
         """Updates when each lease expires, and returns the leases to extend, by partition.
 
-        A lease that has not expired counts as extended without an answer, unless its last extension
-        was refused.
+        A lease that has not expired counts as extended before any answer, since its owner may be
+        away. One whose last extension was refused runs out instead, which is logged. Expired leases
+        are returned too, since they are good until another consumer gets the record.
         """
         now = time.monotonic()
         by_partition = defaultdict(list)
@@ -262,6 +267,8 @@ class LeaseKeeper:
             elif isinstance(error, NaradError) and error.code == "staleLease":
                 self._revoke(lease_state, _LOST_REASON)
             elif isinstance(error, NaradError) and error.code in LEASE_GONE:
+                # The topic or partition is unknown. Only `staleLease` stops a handler, since an
+                # outage or a move must stop none.
                 lease_state.lose(_LOST_REASON)
-            else:
+            else:  # the next round tries again
                 lease_state.extend_error = str(error)

@@ -48,5 +48,5 @@ class Options(NamedTuple):
 
         ahead = count("ahead", ahead, most=AHEAD_MAX)
         if visibility_ms < _AHEAD_VISIBILITY_MIN_MS:
-            ahead = 0
+            ahead = 0  # such short leases could run out while prefetched records wait
         return cls(TopicPicker(topic), concurrency, ahead, visibility_ms, retry_ms, limit, stop_lost_jobs)

@@ -47,7 +47,10 @@ def _log_uncounted(lease_state: LeaseState, error: BaseException | None) -> None
 
 
 class OutcomeSettler:
-    """Turns the way in which a handler has ended into a nack, a postpone or a reject."""
+    """Turns the way in which a handler has ended into a nack, a postpone or a reject.
+
+    A topic's *keeper* extends a job's lease from `track` until `release`.
+    """
 
     def __init__(
         self,
@@ -72,7 +75,8 @@ class OutcomeSettler:
     async def settle(self, delivery: Delivery, error: BaseException | None) -> None:
         """Settles a job according to `error`, which its handler has raised.
 
-        `error` is None if the handler has returned after the loss of its lease.
+        `error` is None if the handler has returned after the loss of its lease, `Unread` if it was
+        never called, and `TimeLimitExceeded` if it has run too long.
         """
         lease_state = delivery._lease_state
         was_cancelled = isinstance(error, asyncio.CancelledError)
@@ -82,14 +86,14 @@ class OutcomeSettler:
             return
         if was_cancelled:
             # `asyncio.run` cancels all tasks at once, and the worker's own task may hear of it
-            # later.
+            # later. One turn of the event loop lets it, so that this counts as part of the stop.
             await asyncio.sleep(0)
 
         delay_ms = 0
         try:
             if isinstance(error, (Postpone, Reject)):
-                is_finished = await self._postpone_or_reject(delivery, lease_state, error)
-                if is_finished:
+                needs_no_nack = await self._postpone_or_reject(delivery, lease_state, error)
+                if needs_no_nack:
                     return
             if error is not None:
                 delay_ms = await self._handle_failure(delivery, lease_state, error)
@@ -127,7 +131,9 @@ class OutcomeSettler:
     ) -> bool:
         """Postpones or rejects the record, as its handler has asked.
 
-        Returns False if the node refuses a reject, so that a nack has to follow.
+        Returns False if the node refuses a reject, so that a nack has to follow, and else True.
+        After a refused postpone, the job waits in this worker. A request that a killed child
+        process has caused first waits for a stop, and raises `Unread` if one comes.
         """
         if is_from_killed_child(request.__context__):
             await self._wait_for_stop(STOP_WAIT_SIGNAL_MS, keeps_slot=True)
@@ -168,7 +174,8 @@ class OutcomeSettler:
     def _bounded_delay_ms(self, lease_state: LeaseState, delay_ms: int) -> int:
         """Returns a handler's delay within the bounds that a node takes.
 
-        Warns once if it is too long.
+        That is never 0, which would ask for the topic's backoff. Only the worker's first delay that
+        is too long gets a warning.
         """
         if delay_ms > LEASE_MAX_MS and not self._has_warned_of_delay:
             self._has_warned_of_delay = True
@@ -179,7 +186,7 @@ class OutcomeSettler:
         """Holds a job for its delay, or until a stop, and then gives it back uncounted.
 
         This is for a cluster that refuses to postpone. The job keeps its lease and its slot
-        meanwhile, since a nack with a delay would use up a delivery.
+        meanwhile, since a nack with a delay would use up a delivery. A lost lease ends the wait.
         """
         task = running_task()
         keeper = self._keepers[delivery.topic]
@@ -207,10 +214,10 @@ class OutcomeSettler:
     async def _handle_failure(self, delivery: Delivery, lease_state: LeaseState, error: BaseException) -> int:
         """Logs a failure, and returns the delay for its nack, or 0 for the topic's backoff.
 
-        It ends the worker if the error calls for that. It raises `Unread` if a stop may have caused
-        the failure.
+        It ends the worker if the handler is unusable or asks to exit. If a stop may have caused the
+        failure, it logs nothing and raises `Unread`.
         """
-        if isinstance(error, Unread):
+        if isinstance(error, Unread):  # no handler was called, so there is no failure to log
             return 0
         if isinstance(error, asyncio.CancelledError) and self._stop.is_cancelled:
             raise Unread
@@ -225,20 +232,20 @@ class OutcomeSettler:
         delay_ms = backoff_delay_ms(self._retry_delay_ms, delivery)
         uses_topic_backoff = self._retry_delay_ms is None and self._does_topic_decide(delivery)
 
-        is_last = self._is_last_delivery(delivery)
-        wait_ms = stop_wait_ms(error, delay_ms, is_last=is_last, uses_topic_backoff=uses_topic_backoff)
+        is_last_delivery = self._is_last_delivery(delivery)
+        wait_ms = stop_wait_ms(error, delay_ms, is_last=is_last_delivery, uses_topic_backoff=uses_topic_backoff)
         await self._wait_for_stop(wait_ms, keeps_slot=is_from_killed_child(error))
 
         lease_state.log(logging.ERROR, _failure_line(delivery, error), error)
         if uses_topic_backoff:
             return 0
-        return max(delay_ms - wait_ms, AT_ONCE_MS)
+        return max(delay_ms - wait_ms, AT_ONCE_MS)  # the wait for a stop was part of the delay
 
     def _handle_fatal_failure(self, delivery: Delivery, lease_state: LeaseState, error: BaseException) -> int:
         """Ends the worker with `error`, logs the failure, and returns the delay for its nack.
 
-        It raises `Unread` if the worker was stopping already. It does not wait for a stop, since it
-        begins one itself.
+        It is for a handler that is unusable or asks to exit. It raises `Unread` if the worker was
+        stopping already. It does not wait for a stop, since it begins one itself.
         """
         was_stopping = not self._stop.should_continue()
         self._end_worker(error)
@@ -251,7 +258,7 @@ class OutcomeSettler:
         if isinstance(error, WrongHandler):  # the record is not at fault
             return AT_ONCE_MS
         if self._retry_delay_ms is None and self._does_topic_decide(delivery):
-            return 0
+            return 0  # the topic's backoff or a dead letter follows
         return max(backoff_delay_ms(self._retry_delay_ms, delivery), AT_ONCE_MS)
 
     async def _handle_retry(self, delivery: Delivery, lease_state: LeaseState, retry: Retry) -> int:
@@ -269,10 +276,11 @@ class OutcomeSettler:
                 await self._wait_for_stop(STOP_WAIT_LAST_MS, keeps_slot=False)
 
         lease_state.log(logging.INFO, _failure_line(delivery, retry))
+        # `_names_delay` covers a delay of 0, and `delay_ms` a subclass that sets only that.
         if retry._names_delay or retry.delay_ms:
             return self._bounded_delay_ms(lease_state, retry.delay_ms)
         if self._does_topic_decide(delivery):
-            return 0
+            return 0  # the topic's backoff or a dead letter follows
         return backoff_delay_ms(self._retry_delay_ms, delivery)
 
     def _is_last_delivery(self, delivery: Delivery) -> bool:
@@ -287,9 +295,9 @@ class OutcomeSettler:
     async def _wait_for_stop(self, time_ms: int, *, keeps_slot: bool) -> None:
         """Waits up to `time_ms` for a stop of the worker, and raises `Unread` if there is one.
 
-        The job frees its slot at once, or with `keeps_slot` only after a tick of `SettleTasks`.
-        That is for a killed child process, where the next job must not start before the worker has
-        handled the signal.
+        The job frees its slot at once, or with `keeps_slot` only when its settling counts as slow,
+        within about half a second. That is for a killed child process, where the next job must not
+        start before the worker has handled the signal.
         """
         task = running_task()
         if time_ms and self._stop.should_continue():

@@ -9,6 +9,9 @@ A handler that keeps the interpreter's lock, or blocks the event loop, would kee
 being given back. So every long poll reserves a slot. With fewer free slots than topics, the later
 topics get short polls at short intervals. A topic with a rate saves up deliveries for less than
 such an interval, so while the jobs come from it, it gets the first long poll.
+
+Queued acks *wait* for a poll of their topic to *carry* them, which saves a call. A long poll
+carries none, so the acks stop waiting before it. `ahead` is how many records a poll prefetches.
 """
 
 from __future__ import annotations
@@ -120,32 +123,32 @@ class Poller:
             log(logging.WARNING, "%s can be consumed again", topic)
 
     def send_uncarried_acks(self) -> None:
-        """Sends the queued acks that the next poll will not carry.
+        """Sends two kinds of queued acks in calls of their own, before the next poll.
 
-        Without prefetching, that includes the acks of other topics than the next one. They keep
-        their slots while they are under way, so that no job starts before the last one's ack is
-        answered.
+        One is the acks of partitions in which a poll has lately failed to ack. The other, only
+        while nothing is prefetched, is the acks of all topics but the one that is polled next. Acks
+        under way then keep their slots, so the next job waits for their answer unless that is slow.
         """
         self._acks.send_separate()
 
         has_several_topics = len(self._topic_picker.names) > 1
         if has_several_topics and not self._window.size():
-            next_topic, _ = self._topic_picker.plan(free_slots=1)[0]
+            next_topic, _ = self._topic_picker.plan(free_slots=1)[0]  # only the order matters here
             self._acks.send_queued(except_topic=next_topic)
 
     async def fetch(self, free_slots: int) -> None:
         """Takes one step towards leasing records for `free_slots` and for the prefetch window.
 
-        The slots must not be reserved by long polls. The first steps only look up each topic's
-        settings.
+        `free_slots` leaves out the slots that open long polls reserve. The first steps only look up
+        the settings of one topic each.
         """
         topics = self._topic_picker.names
 
         # All lookups come before the first poll, since a busy topic would hide a misspelt later
         # one.
-        looked_up = len(self._settings_cache.known)
-        if looked_up < len(topics):
-            await self._settings_cache.look_up(topics[looked_up])
+        known_count = len(self._settings_cache.known)
+        if known_count < len(topics):
+            await self._settings_cache.look_up(topics[known_count])
             return
 
         if len(topics) == 1:
@@ -162,7 +165,7 @@ class Poller:
         ahead = self._window.size()
         acks = self._jobs.take_succeeded()
         if acks:
-            self._acks.waits_for_poll = True
+            self._acks.waits_for_poll = True  # this poll is brief, so another follows soon
             poll = self._client._ack_and_consume(topic, acks, free_slots, ahead, BRIEF_WAIT_MS, self._visibility_ms)
             deliveries = await self._acks.finish_poll(acks, poll)
         else:
@@ -175,7 +178,7 @@ class Poller:
         if deliveries:
             self._worker.admit(topic, deliveries, free_slots)
         else:
-            self._settings_cache.note_empty(topic)
+            self._settings_cache.note_empty(topic)  # old settings are refreshed, to notice a pause
 
     async def _poll_each_topic(self, free_slots: int) -> bool:
         """Makes a short poll at each topic in order, until one has records.
@@ -196,9 +199,9 @@ class Poller:
             ahead = self._topic_picker.share_of(topic, self._window.size())
             deliveries = await self._short_poll(topic, max_records, ahead)
             if deliveries:
-                self._topic_picker.charge(topic, len(deliveries))
+                self._topic_picker.charge(topic, len(deliveries))  # for the order by weights
                 self._latest_topic = topic
-                self._acks.send_queued()
+                self._acks.send_queued()  # the round ends, so no poll carries the remaining acks
                 self._worker.admit(topic, deliveries, free_slots)
                 return True
 
@@ -206,11 +209,13 @@ class Poller:
         return False
 
     async def _short_poll(self, topic: str, max_records: int, ahead: int) -> list[Delivery]:
-        """Asks all owners of a topic for records without waiting, and carries its acks.
+        """Polls a topic without waiting for new records, and carries its queued acks.
 
-        A topic that cannot be read counts as empty, so that it does not stop the others.
+        The error for a partition that cannot be read counts as an empty answer, so that it does not
+        stop the other topics. Other errors are raised, transient ones only after retries.
         """
-        # A node waits a second for a silent owner, but only briefly in a poll that has a wait.
+        # The polled node asks the partitions' owners. It waits a second for a silent one, but only
+        # briefly in a poll that has a wait. So the polls that follow a slow one get a tiny wait.
         began_at = time.monotonic()
         wait_ms = BRIEF_WAIT_MS if began_at < self._skip_slow_owners_until[topic] else 0
 
@@ -238,10 +243,11 @@ class Poller:
         return deliveries
 
     async def _wait_for_record(self, slots: int) -> None:
-        """Keeps up to `slots` long polls open, one for each topic.
+        """Keeps up to `slots` long polls open, at most one for each topic.
 
-        It returns when a record has come, a poll has failed, or the topics without a long poll are
-        due for a short one.
+        It returns when a record has come, a poll has failed or was empty at once, or the worker may
+        not poll any more. With fewer slots than topics it returns when any poll ends, since the
+        other topics are then due for a short poll. The remaining polls stay open.
         """
         topics = [topic for topic, _ in self._topic_picker.plan(slots)]
         latest = self._latest_topic
@@ -266,14 +272,14 @@ class Poller:
                 have_all_gone_well = all(poll.result() for poll in ended)
                 if not have_all_gone_well:
                     self._wants_record = False
-                    await asyncio.sleep(_PAUSE_S)
+                    await asyncio.sleep(_PAUSE_S)  # or the node would be asked in a tight loop
                 if not covers_all_topics:
                     return
         finally:
             self._wants_record = False
 
     async def _long_poll(self, topic: str, wait_ms: int) -> bool:
-        """Waits for one record and passes it to the worker, or gives it back if it is too late.
+        """Waits for one record and passes it to the worker, or gives it back if none is wanted.
 
         Returns False after an error, or an empty answer that came at once. Errors are left to the
         next short polls, since after an outage the first topic to answer need not be the most

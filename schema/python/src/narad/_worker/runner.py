@@ -92,8 +92,9 @@ class HandlerTasks:
     async def _run(self, delivery: Delivery) -> BaseException | None:
         """Runs the handler for one job, and then ends the job.
 
-        It returns what the handler has raised, since a task that raises `SystemExit` would end the
-        event loop.
+        It returns the job's exception and does not raise it, since a task that raises `SystemExit`
+        would end the event loop. That is `Unread` if the handler was not called, which has the
+        record given back uncounted.
         """
         lease_state = delivery._lease_state
         error = None
@@ -106,7 +107,8 @@ class HandlerTasks:
 
             work = self._handler(delivery)
             if not inspect.isawaitable(work):
-                check_result(work, coroutine_message="", error=NeverRan)  # it may be a generator
+                # This raises for a generator. `work` is no coroutine, so that needs no message.
+                check_result(work, coroutine_message="", error=NeverRan)
                 raise WrongHandler("the handler must be async; BlockingClient takes plain functions")
 
             result = await work
@@ -120,7 +122,7 @@ class HandlerTasks:
         if self._pid != os.getpid():  # the handler has forked, and this is its child
             exit_child(error)
         if self._hooks.check_time and not isinstance(error, Unread):
-            self._hooks.check_time(lease_state)
+            self._hooks.check_time(lease_state)  # warns if a blocked event loop hid an overrun
 
         self._end(delivery, error)
         return error
@@ -128,7 +130,8 @@ class HandlerTasks:
     def _end(self, delivery: Delivery, error: BaseException | None) -> None:
         """Records how a job has ended.
 
-        After a success it starts the next job, or lets the worker poll.
+        After a success it starts the next job, or lets the worker poll. The worker takes over any
+        job that cannot be acked, to settle it.
         """
         del self._tasks[delivery._lease_state]
         is_success = self._jobs.end(delivery, has_returned=error is None)
@@ -142,7 +145,10 @@ class HandlerTasks:
             self._hooks.advance()
 
     async def interrupt(self, delivery: Delivery) -> BaseException | None:
-        """Cancels a handler, waits briefly for its cleanup, and returns what it has raised."""
+        """Cancels a handler, waits briefly for its cleanup, and returns what it has raised.
+
+        Returns None if the handler had ended already, has returned, or is still running.
+        """
         task = self._tasks.get(delivery._lease_state)
         if task is None:
             return None

@@ -51,7 +51,7 @@ class SettingsCache:
     async def _look_up_quietly(self, topic: str) -> None:
         """Looks the settings up, and keeps the former ones if that fails.
 
-        The next poll or nack reports the error.
+        The error is dropped, since a poll or nack will report one that lasts.
         """
         with contextlib.suppress(NaradError, RuntimeError):
             await self.look_up(topic)

@@ -40,7 +40,8 @@ def running_task() -> Task:
 async def settle(deliveries: list[Delivery], call: Awaitable[Unsettled]) -> None:
     """Awaits an ack or nack, marks each lease as settled or not, and logs failures.
 
-    The call is retried until the owner answers, or `SettleTasks` cancels it.
+    It has no retries or time limit of its own: the call's client retries until the partition's
+    owner answers, or `SettleTasks` cancels the task.
     """
     errors: dict[object, object]
     try:
@@ -96,9 +97,9 @@ class SettleTasks:
         return self.tasks() <= self._slow
 
     def occupied_slots(self) -> int:
-        """Returns how many slots are kept by jobs that are being settled.
+        """Returns how many slots are kept by jobs that are being settled, other than by an ack.
 
-        Slow ones keep none, up to a limit.
+        Slow ones keep none, but only up to `_SLOW_MAX`, since each keeps its record in memory.
         """
         if not self._outcomes:
             return 0
@@ -107,9 +108,9 @@ class SettleTasks:
         return len(self._outcomes) - min(slow, _SLOW_MAX)
 
     def records_under_way(self) -> int:
-        """Returns how many records are being acked or given back.
+        """Returns how many records are being acked or given back in batches, and not by a poll.
 
-        Slow ones do not count, up to a limit.
+        Slow ones do not count, but only up to `_SLOW_MAX`, since each stays in memory.
         """
         if not self._batches:
             return 0
@@ -153,7 +154,7 @@ class SettleTasks:
         limit_s = math.inf if ends_by_itself else self._limit_s
         self._left_s[task] = min(limit_s, self._grace_s)
 
-        if self._timer is None:
+        if self._timer is None:  # the timer's start counts as a tick
             self._seen_at_last_tick = set(self._left_s)
             self._timer = task.get_loop().call_later(TICK_S, self._tick)
 

@@ -24,7 +24,7 @@ _WEIGHT_MAX = 1_000_000
 def _parse_entry(text: str) -> tuple[str, object]:
     """Splits "name" or "name=weight" into both parts. The default weight is 1.
 
-    A weight that is no number is returned as text, for the caller to refuse.
+    A weight that is negative or no whole number is returned as text, for the caller to refuse.
     """
     name, separator, weight = text.partition("=")
     name = name.strip()
@@ -118,8 +118,8 @@ class TopicPicker:
 
         Topics that lag behind because they were empty are moved up, so that they save up no turns.
         """
-        now = self._virtual_times[topic]
-        self._virtual_times = {name: max(time, now) for name, time in self._virtual_times.items()}
+        topic_time = self._virtual_times[topic]
+        self._virtual_times = {name: max(time, topic_time) for name, time in self._virtual_times.items()}
 
         stride = UINT64_MAX // self._weights[topic]
         self._virtual_times[topic] += records * stride

@@ -36,7 +36,7 @@ class PrefetchWindow:
 
     def size(self) -> int:
         """Returns how many records to ask for beyond the free slots."""
-        busy_s = self._busy_s or 1e-9
+        busy_s = self._busy_s or 1e-9  # avoids a division by zero
         jobs_per_window = self._jobs * _WORK_S / busy_s
 
         # Below this rate a job takes over 20 ms, beside which a round trip hardly counts.
@@ -47,7 +47,7 @@ class PrefetchWindow:
         return min(int(jobs_per_window), self._credit)
 
     def note_success(self, began_s: float, ended_s: float) -> None:
-        """Counts a successful job towards the measured rate, and lets the window grow by one."""
+        """Counts a successful job towards the measured rate, and raises the window's bound."""
         if self._credit < self._max_size:
             self._credit += 1
 
@@ -57,6 +57,7 @@ class PrefetchWindow:
         self._busy_s += ended_s - busy_since_s
         self._last_end_s = ended_s
 
+        # Scaling both down keeps the rate, and lets older jobs fade out.
         if self._busy_s > _MEMORY_S:
             self._jobs *= _MEMORY_S / self._busy_s
             self._busy_s = _MEMORY_S

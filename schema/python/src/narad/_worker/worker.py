@@ -4,6 +4,8 @@ A *slot* is room for one running handler. The *prefetch window* is how many more
 while jobs are short. A job runs *alone*, under its client's isolation lock, if the node marks it as
 one that may kill its process. An *inline* poll runs on the thread of a blocking worker's only
 handler, and not on the event loop.
+
+A job's ack is queued, and normally *waits* for the next poll to carry it, which saves a call.
 """
 
 from __future__ import annotations
@@ -77,7 +79,7 @@ class Worker:
         self._loop = asyncio.get_running_loop()
         self._context = contextvars.copy_context()
         #: Whether a stop signal has come, so that a `KeyboardInterrupt` in a handler is the second
-        #: one.
+        #: one. Only the asyncio client sets it.
         self.signalled = False
 
         retrying_client = client._with_endless_retries()
@@ -134,9 +136,10 @@ class Worker:
         runner.attach(hooks)
 
     async def run(self, stop: asyncio.Event, is_signalled: Callable[[], bool]) -> BaseException | None:
-        """Works until it is stopped. Returns the exception that has ended it, if any.
+        """Works until it is stopped. If a job's exception has ended it, returns that exception.
 
-        That is returned and not raised, since a `SystemExit` would end the event loop too.
+        That is returned and not raised, since a `SystemExit` would end the event loop too. An error
+        that ends the polling is raised. `is_signalled` only decides whether the stop is logged.
         """
         helpers: list[Task] = [spawn(keeper.run()) for keeper in self._keepers.values()]
         time_limit = self._options.time_limit
@@ -159,11 +162,15 @@ class Worker:
             await self._shut_down(fetching, [*helpers, stop_requested])
 
         if self._stop.error is None and not fetching.cancelled():
-            fetching.result()  # this raises the error of a poll that has failed for good
+            fetching.result()  # this raises the error that has ended the polling, if any
         return self._stop.error
 
     async def _shut_down(self, fetching: Task, helpers: list[Task]) -> None:
-        """Cancels the remaining handlers, settles what it can, and ends the worker's tasks."""
+        """Cancels the remaining handlers, settles what it can, and ends the worker's tasks.
+
+        Handlers on threads cannot be cancelled, so their jobs stay unsettled. `fetching` is the
+        task of the poll loop. Open polls get a moment to end, since records may be on their way.
+        """
         self._cancel_handlers()
         polls: list[Task] = [fetching, *self._poller.long_polls.values()]
         try:
@@ -209,9 +216,9 @@ class Worker:
     def _wind_down(self, grace_s: float) -> None:
         """Begins the stop. A later call can only shorten the grace period.
 
-        From here on no handler starts, and no ack or nack takes longer than `grace_s`.
+        From here on no handler starts, and each ack or nack is cancelled after about `grace_s`.
         """
-        self._stop.begun.cancel()  # unlike `set_result`, this may be repeated
+        self._stop.begun.cancel()  # makes it done, and unlike `set_result` may be repeated
         self._settling.shorten(grace_s)
         self._runner.wind_down()
         self.advance()
@@ -247,10 +254,10 @@ class Worker:
         return self._stop.should_continue()
 
     def advance(self) -> None:
-        """Reacts to a change of the jobs: starts what can start, and sends what cannot wait.
+        """Reacts to a change of the jobs: starts the ready ones, or gives them back if it must.
 
-        It also sets the timer for the acks and prefetched jobs that are left waiting, and wakes the
-        poll loop.
+        It also sends the queued acks unless a poll will carry them, sets the timer for the acks and
+        prefetched jobs that are left waiting, and wakes the poll loop.
         """
         jobs = self._jobs
         jobs.settling_slots = self._settling.occupied_slots()
@@ -266,6 +273,7 @@ class Worker:
 
         if self._timer is None and (jobs.ready or jobs.succeeded):
             now = time.monotonic()
+            # With no ack queued, the time counts from now: a job may queue one without an advance.
             acks_due_at = min(jobs.oldest_success_at(), now) + ACK_WAIT_S
             due_at = min(acks_due_at, jobs.first_start_by())
             self._timer = self._loop.call_later(due_at - now, self._tick, context=self._context)
@@ -291,9 +299,10 @@ class Worker:
         return self._give_back(deliveries)
 
     def admit(self, topic: str, deliveries: list[Delivery], free_slots: int) -> None:
-        """Takes the records of a poll as jobs.
+        """Takes the records of a poll as jobs. Those beyond the first `free_slots` were prefetched.
 
-        A record that is marked `alone` takes the isolation lock.
+        A record that is marked `alone` is the only one of its poll, and takes the isolation lock.
+        During a stop, or while another job runs alone, `advance` gives all the records back.
         """
         self._jobs.track(topic, deliveries)
 
@@ -309,8 +318,8 @@ class Worker:
     async def _run_alone(self, delivery: Delivery) -> None:
         """Waits until no other job of the client is leased, and then runs this one.
 
-        It returns when the job is settled, or settling it has become slow. The isolation lock is
-        held until then.
+        It returns when the job is settled, or its settling only waits, as for a slow node. The
+        isolation lock is held until then. If the worker stops first, the job is not run.
         """
         while not self._isolation.are_workers_idle():
             if not self._stop.should_continue():
@@ -324,7 +333,7 @@ class Worker:
             await asyncio.sleep(_ALONE_CHECK_S)
 
     def _end_isolation(self, delivery: Delivery) -> None:
-        """Releases the isolation lock, and gives the record back if it has never been started.
+        """Releases the isolation lock, and gives the record back unless `_run_alone` queued it.
 
         It is no part of `_run_alone`, since that task may be cancelled before it begins.
         """
@@ -343,9 +352,10 @@ class Worker:
         return not self._jobs.is_empty() or bool(self._settling.tasks())
 
     def _take_over_job(self, delivery: Delivery, error: BaseException | None) -> None:
-        """Takes a job that has not plainly succeeded from its runner, and starts to settle it.
+        """Takes from the runner a job that has ended but cannot be acked, and starts to settle it.
 
-        Two kinds of job are removed without that: one that was failed at its time limit, and one
+        `error` is None if the handler has returned, but too late or after the loss of its lease.
+        Two kinds of job are only removed: one that was already failed at its time limit, and one
         that was given up when the worker was cancelled.
         """
         lease_state = delivery._lease_state
@@ -372,7 +382,7 @@ class Worker:
         await self._outcomes.settle(delivery, error)
 
     async def _fetch_until_stopped(self) -> None:
-        """Keeps the slots filled until the worker stops, or a poll fails for good."""
+        """Keeps the slots filled until the worker stops. Raises if it cannot go on polling."""
         try:
             while self._stop.should_continue():
                 await self._fill_slots()
@@ -385,9 +395,10 @@ class Worker:
             self._changed.set()
 
     async def _fill_slots(self) -> None:
-        """Polls once if a slot is free, or else waits until something changes.
+        """Polls once if a slot is free and no job runs alone, or else waits for a change.
 
-        Even a poll that only prefetches needs a free slot, since only a slot can take a retry.
+        It never polls only to prefetch, since a node gives retries only for free slots. It raises
+        if handlers that are past the time limit hold all slots for too long.
         """
         if self._isolation.held is not None:
             self._acks.stop_waiting()
@@ -395,9 +406,9 @@ class Worker:
             return
 
         self._poller.send_uncarried_acks()
-        free_slots = self._jobs.free_slots() - len(self._poller.long_polls)
+        free_slots = self._jobs.free_slots() - len(self._poller.long_polls)  # each reserves a slot
 
-        # Records whose acks are under way take up the prefetch window first, and then slots.
+        # Records that are being acked or given back fill the prefetch window first, and then slots.
         under_way = self._settling.records_under_way()
         if under_way:
             free_slots -= max(under_way - self._window.size(), 0)
@@ -418,7 +429,7 @@ class Worker:
     async def _poll(self, free_slots: int) -> None:
         """Has the poller fetch records. After a transient error it logs the outage and pauses.
 
-        Any other error is raised, unless the worker is stopping anyway.
+        Any other error is raised. Once the worker is stopping, errors are ignored.
         """
         self._is_fetching = True
         try:
@@ -429,6 +440,7 @@ class Worker:
                 return
             if not isinstance(error, NaradError) or error.code not in TRANSIENT:
                 raise
+            # The outage is logged for the first topic, whichever topic's poll has failed.
             self._poller.report_outage(self._options.topic_picker.names[0], error)
         finally:
             self._is_fetching = False
@@ -439,13 +451,16 @@ class Worker:
     def _poll_inline(self, finished: Delivery) -> bool:
         """Acks the finished jobs and leases the next, on the only handler's thread.
 
-        Returns whether the caller has to ask the event loop to `advance`. The poll is finished here
-        only if its answer comes at once, settles all acks, and brings ordinary jobs. Otherwise the
-        event loop takes it over, and `jobs.is_polling` keeps the slot until then.
+        `finished` has just succeeded. Returns whether the caller has to ask the event loop to
+        `advance`. A poll is finished here only if its answer comes at once, settles all acks, and
+        brings jobs that need not run alone. Otherwise the event loop finishes it, and
+        `jobs.is_polling` keeps the slot until then.
         """
         assert self._begin_inline
         jobs = self._jobs
 
+        # Acks and polling are left to the event loop if the worker may not poll, if a poll has
+        # lately failed to ack in this partition, or if the event loop has taken the acks already.
         acks: list[Delivery] = []
         if self.may_poll() and not self._acks.is_sent_separately(finished):
             acks = jobs.take_succeeded()
@@ -464,9 +479,9 @@ class Worker:
                 )
             )
         except RuntimeError:  # the client is closed, which is logged when the acks are sent again
-            poll = [], None
+            poll = [], None  # the result of a failed poll
 
-        if isinstance(poll, tuple):
+        if isinstance(poll, tuple):  # the poll has ended on this thread
             ack_results, deliveries = poll
             are_all_acked = ack_results == [None] * len(acks)
             if are_all_acked and deliveries and not deliveries[0].alone:
