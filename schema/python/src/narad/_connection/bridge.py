@@ -41,7 +41,7 @@ def _forget_bridges() -> None:
     """Drops the parent's bridges in a forked child.
 
     The next asyncio loop of the forking thread can then end the KJ event loop that it has
-    inherited.
+    inherited. The objects are kept alive, since pycapnp aborts if another thread frees them.
     """
     fork.inherited.append((_thread.loop, list(_thread.bridges)))
     _thread.bridges.clear()
@@ -90,7 +90,7 @@ class RpcBridge(asyncio.Protocol):
     async def wait_for_node(self) -> Any:
         """Waits until the bridge is set up, and returns pycapnp's `Node`, or a `NaradError`."""
         await asyncio.wait([self._setup_task])
-        if not self._setup_task.cancelled():
+        if not self._setup_task.cancelled():  # `close` cancels it
             error = self._setup_task.result()
             if error:
                 return error
@@ -100,7 +100,10 @@ class RpcBridge(asyncio.Protocol):
         return self.node
 
     def close(self) -> None:
-        """Closes both ends of the socket pair, and drops pycapnp's objects."""
+        """Closes both ends of the socket pair, and drops pycapnp's objects.
+
+        The end of the socket pair then closes the node's connection too, in `connection_lost`.
+        """
         self._setup_task.cancel()
         if self._disconnected:
             self._disconnected.cancel()
@@ -129,6 +132,7 @@ class RpcBridge(asyncio.Protocol):
         """
         await _start_kj()
         our_end, pycapnp_end = socket.socketpair()
+        # A forked child must not hold either end open.
         fork.withhold(our_end)
         fork.withhold(pycapnp_end)
 

@@ -3,6 +3,9 @@
 A client has one *main channel*, which may connect to any node, and *node channels*, each of which
 leads to one particular node. A former connection *retires*: it closes after its open calls.
 
+A *round of dials* tries to connect to several addresses: the user's servers, and *discovered* ones,
+which the cluster has listed for its members.
+
 A *suspect* is a node that the client avoids as silent or unhealthy. The main channel takes over the
 calls that would go there. Open calls that can be repeated are *abandoned*: they stop waiting for
 the suspect's answer, and are sent again. If the main channel's own node becomes a suspect, it
@@ -100,7 +103,7 @@ class Channel:
         #: The client's main channel, which is this one unless it is a node channel.
         self._main = self
         self._connection: Connection | None = None
-        #: Former connections that still have open calls.
+        #: Former connections, which may still have open calls, and one that a failover is trying.
         self.retiring: weakref.WeakSet[Connection] = weakref.WeakSet()
         self._dial_task: asyncio.Task[Connection | NaradError] | None = None
         self._failover = Failover(self, self._connector)
@@ -108,9 +111,10 @@ class Channel:
         self._is_outage_logged = False
 
     def clone(self) -> Channel:
-        """Returns an unconnected channel with the same settings.
+        """Returns an unconnected channel with the same settings, known nodes and suspects.
 
-        It dials the same server first, so that no record overtakes another.
+        It keeps the order of the user's servers, which begins with the one last used, so that no
+        record overtakes another.
         """
         channel = copy.copy(self)
         channel._reset()
@@ -119,7 +123,8 @@ class Channel:
     def add_node_channel(self, address: Address, call_max_s: float) -> Channel:
         """Creates a channel to the node at `address`, whose attempts take at most `call_max_s`.
 
-        While the new channel has no connection, this one takes its calls.
+        A long poll's wait is added to that. While the new channel has no connection, or its node is
+        a suspect, this one takes its calls.
         """
         channel = self.clone()
         channel._servers = [address]
@@ -146,7 +151,10 @@ class Channel:
         return connection is self._connection
 
     def is_idle(self) -> bool:
-        """Returns whether no call, dial or write is under way, so that it can be detached."""
+        """Returns whether no call, dial or write is under way, so that it can be detached.
+
+        Retiring connections do not count, since they stay on the event loop.
+        """
         if is_running(self._dial_task) or self._failover.is_under_way():
             return False
         return self._connection is None or self._connection.is_idle()
@@ -164,7 +172,10 @@ class Channel:
             self._connection.transport.attach()
 
     def close(self) -> None:
-        """Closes the channel's connections for good, and cancels its dials and probes."""
+        """Closes the channel's connections for good, and cancels its dials and probes.
+
+        Node channels have to be closed separately. They share the main channel's probes.
+        """
         self.is_closed = True
         for connection in [self._connection, *self.retiring]:
             if connection:
@@ -185,9 +196,12 @@ class Channel:
     ) -> T | NaradError:
         """Makes one attempt of a call, and returns its result or error. It connects if it has to.
 
-        The call is sent again here if its login has ended, and once if it is a poll, lookup or ack
-        that was abandoned at a suspect. With `may_repeat` any call can be abandoned, and the caller
-        has to repeat it.
+        A node channel never connects here, and passes the call to the main channel instead.
+
+        The call is sent again if its login has ended, and may be tried at another node after an
+        `unavailable`. A poll, a lookup or a call about leases is also sent again, once, if it was
+        abandoned at a suspect. With `may_repeat` any call can be abandoned, and the caller has to
+        repeat it.
         """
         main = self._main
         was_repeated = False
@@ -239,11 +253,13 @@ class Channel:
     def note_failure(self, error: NaradError, connection: Connection | None = None) -> None:
         """Reacts to a refusal or a loss on `connection`, which by default is the current one.
 
-        It retires the connection, and has its node probed. Any other error is ignored.
+        A refusal is an error that says that the node cannot store, or is `internal`. It retires the
+        connection, so that the channel has to dial again. A loss is any error after which the
+        connection has ended. Other errors, and abandoned calls, are ignored.
 
-        After a refusal the next call dials again, beginning at the next address. The node may only
-        have passed on an owner's refusal, so a probe decides whether it is a suspect. A node before
-        0.18.0 tells a probe nothing, so its refusals and timeouts make it a suspect directly.
+        The node may only have passed on an owner's refusal, so a probe decides whether it is a
+        suspect. A node before 0.18.0 tells a probe no condition ("unreported"), so `diskFull`,
+        `shuttingDown` and silence make it a suspect directly.
         """
         connection = connection or self._connection
         if connection is None or error.detail == ABANDONED:
@@ -301,15 +317,15 @@ class Channel:
         Calls share the task, so that a wrong password is tried once and not by each of them.
         """
         if self._dial_task is None or self._dial_task.done():
-            self._failover.cancel()
+            self._failover.cancel()  # the dial finds the next connection in its place
             self._dial_task = spawn(self._dial_any())
         return self._dial_task
 
     def dial_or_probe(self) -> asyncio.Task[Any] | None:
         """Checks whether a node channel's node answers, by a probe or else by a dial.
 
-        Returns a task that ends when the node has answered or has become a suspect, or None if
-        there is nothing to wait for.
+        It probes if there is a connection. Returns the task of the probe or dial, or None if the
+        channel is closed or no probe may begin, as when only one node is known.
         """
         if self.is_closed:
             return None
@@ -325,19 +341,19 @@ class Channel:
         """Returns the addresses for a round of dials, in the order in which to try them.
 
         The user's servers come first, with that of the last connection at their end, and then a few
-        discovered addresses, which are others in each call. Suspects and dead nodes go behind all
-        the rest.
+        discovered addresses, which take turns from call to call. Suspects and dead nodes go behind
+        all the rest. A node channel has only its node's address.
         """
         if self is not self._main:
             return self._servers
 
-        seeds = self._servers
-        if self._connection and self._connection.address == seeds[0]:
-            seeds = seeds[1:] + seeds[:1]
+        servers = self._servers
+        if self._connection and self._connection.address == servers[0]:
+            servers = servers[1:] + servers[:1]
 
         is_suspect = self._connector.is_suspect
         discovered = self.known_nodes.next_discovered(_DISCOVERED_DIALS, is_suspect)
-        addresses = dict.fromkeys(seeds + discovered)  # drops duplicates, and keeps the order
+        addresses = dict.fromkeys(servers + discovered)  # drops duplicates, and keeps the order
         return sorted(addresses, key=lambda address: is_suspect(address) or address in self.known_nodes.dead)
 
     def next_healthy_addresses(self) -> list[Address]:
@@ -352,17 +368,17 @@ class Channel:
             self.probes.loop = asyncio.get_running_loop()
             self.probes.probe_suspects()
 
-        # The first round gives up on a silent address within one attempt. Later rounds wait longer,
-        # in case the address is only slow.
-        is_first_round = not self._is_outage_logged
-        connect_s = min(CONNECT_S, self.call_s) if is_first_round else CONNECT_S
+        # A round gives up on a silent address within one attempt. Once the main channel has logged
+        # an outage, its rounds may wait longer, in case the address is only slow.
+        is_before_outage = not self._is_outage_logged
+        connect_s = min(CONNECT_S, self.call_s) if is_before_outage else CONNECT_S
         result = await self._connector.connect(self._next_addresses(), connect_s, allow_unhealthy=True)
         if isinstance(result, Connection):
             self.use_connection(result)
             return result
 
         if self is not self._main:
-            self._main._avoid_suspects()
+            self._main._avoid_suspects()  # the failed dial has made a suspect
 
         # The errors of discovered addresses are left out, since the user has not chosen those.
         errors = [result[address] for address in self._servers if address in result]
@@ -373,7 +389,11 @@ class Channel:
         return errors[0]
 
     def use_connection(self, connection: Connection) -> None:
-        """Makes `connection` the channel's connection, and retires the former one."""
+        """Makes `connection` the channel's connection, and retires the former one.
+
+        The main channel also lists the members on it from now on. Calls that wait at suspects may
+        now have somewhere to go, so those are looked at again.
+        """
         if self._connection:
             self._retire(self._connection)
         self._connection = connection
@@ -399,10 +419,10 @@ class Channel:
             self._retire(self._connection)
 
     def _report_outage(self, errors: list[NaradError]) -> NaradError:
-        """Returns the error "no node answers", and logs it once for each outage."""
+        """Returns the error "no node answers". The main channel logs it once for each outage."""
         message = "no node answers: " + "; ".join(error.message for error in errors)
 
-        # Calls are retried for a minute, and without this the user would see nothing until then.
+        # Calls are retried, by default for a minute. Without this the user sees nothing until then.
         if self is self._main and not self._is_outage_logged:
             log(logging.WARNING, "%s", message)
             self._is_outage_logged = True
@@ -472,7 +492,7 @@ class Channel:
                 self._log_suspects()
 
     def _abandon_suspects(self) -> None:
-        """Gives up the connections to suspects, so that their calls go elsewhere."""
+        """Gives up the connections to suspects, so that new and repeatable calls go elsewhere."""
         # The channel lets go of its connection, whose open calls would otherwise keep the channel
         # from being detached. The connection stays on the event loop.
         if self._connection and self.suspects.for_node(self.node_id):
@@ -494,7 +514,10 @@ class Channel:
                 self._main.on_abandon()
 
     def _log_suspects(self) -> None:
-        """Warns once of each suspect, except of discovered addresses that have never answered."""
+        """Warns once of each suspect.
+
+        Discovered addresses that have never answered are left out, since behind a proxy none does.
+        """
         for address, suspicion in self.suspects.by_address.items():
             if suspicion.is_logged or self._connector.is_unverified(address):
                 continue

@@ -155,7 +155,8 @@ class Connection:
     def retire(self) -> None:
         """Takes no more calls, and closes the connection once the open ones are answered.
 
-        Closing at once would leave their outcome unknown.
+        Closing at once would leave their outcome unknown. An abandoned connection also waits for
+        `_linger_timer`.
         """
         self._is_retired = True
         if not self._open_calls and not self._linger_timer:
@@ -164,7 +165,7 @@ class Connection:
     def abandon(self) -> bool:
         """Retires the connection, and stops waiting for the calls that can be repeated elsewhere.
 
-        Returns whether any call was open.
+        Returns whether any call was open, or False if the connection was abandoned or ended before.
         """
         if self._is_abandoned or self._session.ended:
             return False
@@ -178,6 +179,7 @@ class Connection:
                 question.on_outcome()
         self.transport.flush()
 
+        # The connection stays open for late answers, since a poll's records must be given back.
         if not self._session.is_idle():
             self._linger_timer = self.transport.loop.call_later(_LINGER_S, self._stop_lingering)
         self.retire()
@@ -208,11 +210,11 @@ class Connection:
             self.transport.read()
 
     def watch_members(self, watch: MemberWatch) -> None:
-        """Lists the members periodically for as long as the connection lasts.
+        """Lists the members periodically, until the connection is retired or ends.
 
-        That keeps the known nodes up to date, and shows when the node falls silent. The probes of
-        an idle worker do both already, so a listing is skipped while they report no change of the
-        members.
+        That keeps the known nodes up to date, and shows when the node falls silent. A listing is
+        skipped if a recent probe has shown both that the node answers and that the members are the
+        same. That is usual for an idle worker, whose long polls count as late.
         """
         was_probed_lately = time.monotonic() - self._stamp_probed_at < _MEMBERS_S
         if was_probed_lately and self.members_stamp == self._listed_stamp:
@@ -227,27 +229,33 @@ class Connection:
             self._stamp_probed_at = time.monotonic()
 
     async def _run_member_watch(self, watch: MemberWatch) -> None:
-        """Lists the members once, and schedules the next listing."""
-        is_local = False
+        """Lists the members once, and schedules the next listing if the connection is still usable.
+
+        The short pause follows only an answer from the node's own metadata, since a node before
+        0.10.0 asks the leader each time. A failed or omitted listing brings no such answer, so the
+        long pause follows it too.
+        """
+        answered_by_itself = False
         async with watch.loop_access():
             # A failure here must not end the connection under the program's calls.
             with contextlib.suppress(Failure, *MALFORMED):
                 # Despite `loop_access`, an inline call that is stuck may still have the transport.
                 if not self.transport.is_detached:
-                    is_local = await self._learn_members(watch)
+                    answered_by_itself = await self._learn_members(watch)
 
         if self.is_usable():
-            pause_s = _MEMBERS_S if is_local else _MEMBERS_SLOW_S
+            pause_s = _MEMBERS_S if answered_by_itself else _MEMBERS_SLOW_S
             self._member_watch = self.transport.loop.call_later(pause_s, self.watch_members, watch)
 
     async def _learn_members(self, watch: MemberWatch) -> bool:
         """Asks the node for the members, and updates the known nodes.
 
-        Returns whether the node has answered from its own metadata. If it sends nothing at all in
-        time, `watch.on_silence` is called.
+        Returns True if the node has answered from its own metadata, and False if it has asked the
+        leader or has not answered in time. If it has sent no bytes at all in that time,
+        `watch.on_silence` is called. A failed call raises `Failure`.
         """
         read_count_before = self.transport.read_count
-        stamp_before = self.members_stamp
+        stamp_before = self.members_stamp  # a later stamp may be newer than the answer's list
         late_timer = self.transport.loop.call_later(PROBE_AFTER_S, self._report_late)
         try:
             answer = await with_timeout(_SILENT_S, self._await_answer(self._node.members(local=True)))
@@ -266,9 +274,10 @@ class Connection:
     async def handshake(self, known_nodes: KnownNodes) -> NaradError | None:
         """Asks the node who it is, and measures the round trip.
 
-        Returns an error if the node does not belong to this client's cluster.
+        Returns an error if `known_nodes` refuses the node as no member of this client's cluster. A
+        failed call raises `Failure`. So does a refused client certificate, which in TLS 1.3 shows
+        only at the first read.
         """
-        # In TLS 1.3 a client learns only from its first read that its certificate was refused.
         began_at = time.monotonic()
         await self._await_answer(self._session.bootstrap())
         halfway_at = time.monotonic()
@@ -292,7 +301,7 @@ class Connection:
         answer = self.transport.loop.create_future()
         question = self._node.info()
         question.on_outcome = lambda: answer.set_result(question.outcome)
-        if question.outcome is not None:
+        if question.outcome is not None:  # the session has ended, so the call has failed already
             question.on_outcome()
 
         self.transport.flush()
@@ -321,7 +330,7 @@ class Connection:
             raise
 
         if isinstance(node, NaradError):
-            self.retire()
+            self.retire()  # the bridge keeps its error, so the next try needs a new connection
         return node
 
     async def ask(
@@ -329,8 +338,8 @@ class Connection:
     ) -> T | NaradError:
         """Makes one attempt of a call, and returns what `read` makes of the answer, or the error.
 
-        The attempt may take `call_s`, plus the `wait_s` of a long poll. With `may_repeat`, it is
-        abandoned if the node becomes a suspect, whatever its method.
+        The attempt may take `call_s`, plus the `wait_s` of a long poll. If it takes longer, the
+        whole connection is closed. With `may_repeat`, `abandon` ends it whatever its method.
         """
         if self._session.ended:
             return NaradError("unavailable", CLOSED, "try again")
@@ -363,8 +372,8 @@ class Connection:
 
             is_poll = question.topic is not None
             if is_poll:
-                # On the event loop nothing is awaited from here on, so no cancellation can come
-                # between the confirmation and the return.
+                # The confirmation tells the node that the caller has the records. On the event loop
+                # nothing is awaited from here on, so no cancellation can come before the return.
                 self._session.confirm(question)
                 self.transport.flush()
                 if self.transport.is_detached and self.transport.has_unwritten():
@@ -411,12 +420,12 @@ class Connection:
                 answered = transport.loop.create_future()
                 question.on_outcome = functools.partial(_wake, answered)
                 await answered
-                if question.is_cancelled:
+                if question.is_cancelled:  # by `abandon`
                     raise _Abandoned
         except asyncio.CancelledError:
             self._session.cancel(question)
             transport.flush()
-            if self._session.ended:
+            if self._session.ended:  # `cancel` ends it if a poll's answer is malformed
                 transport.close()
             raise
 
@@ -427,7 +436,7 @@ class Connection:
         return outcome
 
     def _set_timer(self, deadline: float) -> None:
-        """Has `_check_deadlines` called at `deadline` and no earlier.
+        """Has `_check_deadlines` called at `deadline`, in place of the time that was set before.
 
         Infinity turns the timer off.
         """
@@ -493,7 +502,11 @@ class Connection:
             self._check_deadlines()
 
     def _handle_failure(self, cause: Exception) -> NaradError:
-        """Returns the error for an unanswered call, and ends the connection if it is broken."""
+        """Returns the error for a call that has brought no readable results.
+
+        It also closes the connection, unless the call was abandoned, the node lacks the method, or
+        the node has said goodbye because it stops.
+        """
         if isinstance(cause, _Abandoned):
             return NaradError("unknownOutcome", f"node {self.node_id}: {NO_ANSWER}", "try again", detail=ABANDONED)
 

@@ -71,8 +71,9 @@ class Connector:
     ) -> Connection | Errors:
         """Logs in at the first healthy node that answers.
 
-        Returns that connection, or else the error of each address. With `allow_unhealthy`, an
-        unhealthy node is taken if no healthy one answers.
+        Returns that connection, or else the errors of the addresses that have failed. If a seed
+        refuses the secret, that is the only error. With `allow_unhealthy`, an unhealthy node is
+        taken if no healthy one answers. Without it, such a node is passed over and has no error.
         """
         errors: Errors = {}
         while True:
@@ -101,10 +102,11 @@ class Connector:
     async def _race(
         self, addresses: list[Address], connect_s: float, allow_unhealthy: bool, errors: Errors
     ) -> Connection | None:
-        """Dials the addresses with overlap, and returns the winning connection, or None.
+        """Dials the addresses with overlap, and returns the first healthy connection, or None.
 
-        The error of each failed dial is added to `errors`. A dial wins only once its handshake is
-        answered, since the kernel of a paused node still accepts connections.
+        With `allow_unhealthy`, an unhealthy one is better than none. The error of each failed dial
+        is added to `errors`. A dial wins only once its handshake is answered, since the kernel of a
+        paused node still accepts connections.
         """
         answered: list[Connection] = []
         dials: dict[Address, asyncio.Task[None]] = {}
@@ -141,8 +143,8 @@ class Connector:
 
                 # Only unhealthy nodes have answered, if any. One is taken unless a healthy node may
                 # still answer. Dials that were silent for this whole wait are not counted on.
-                candidates = [*waiting, *dials] if ended else waiting
-                if answered and allow_unhealthy and all(map(self.is_suspect, candidates)):
+                may_still_answer = [*waiting, *dials] if ended else waiting
+                if answered and allow_unhealthy and all(map(self.is_suspect, may_still_answer)):
                     return answered.pop(0)
             return None
         finally:
@@ -155,12 +157,13 @@ class Connector:
     async def dial(self, address: Address, connect_s: float, answer_s: float) -> Connection | NaradError:
         """Opens a connection and does the handshake, without sending a secret.
 
-        `connect_s` limits the lookup of the name and the connect, and `answer_s` the handshake. If
-        the dial fails, the address becomes a suspect.
+        The lookup of the name and the connect may each take `connect_s`, and the handshake
+        `answer_s`. If the dial fails, the address becomes a suspect. An unhealthy node becomes one
+        too, but its connection is returned. A healthy answer ends a suspicion.
         """
         self.suspects.note_request(address)
         tls = None
-        node_id = None
+        blamed_node_id = None
         cause: Cause = "unreachable"
 
         try:
@@ -171,18 +174,18 @@ class Connector:
 
             self.suspects.note_answer(address, connection.node_id, connection.initial_condition)
             return connection
-        except NaradError as refusal:
+        except NaradError as refusal:  # unusable credentials, or a node of another cluster
             error = refusal
         except _FAILURES as failure:
             bad_certificate = certificate_error(format_address(address), _failure_text(failure), tls)
             error = bad_certificate or _dial_error(address, failure)
 
             # The failure counts against the node that last answered at this address.
-            node_id = self.suspects.contact(address).node_id
+            blamed_node_id = self.suspects.contact(address).node_id
             if isinstance(failure, asyncio.TimeoutError):
                 cause = "silent"
 
-        self.suspects.add(address, node_id, cause, self.probe_interval_s(address))
+        self.suspects.add(address, blamed_node_id, cause, self.probe_interval_s(address))
         return error
 
     async def _dial_entry(
@@ -196,7 +199,7 @@ class Connector:
     ) -> Connection:
         """Connects to one `getaddrinfo` entry of `address`, and does the handshake.
 
-        Raises if either fails.
+        Raises if either fails, and a `NaradError` if the node is refused as not of our cluster.
         """
         sock, tls_state = await with_timeout(connect_s, open_stream(entry, tls))
         connection = Connection(Transport(sock, tls_state), address, login)
@@ -231,7 +234,8 @@ class Connector:
 async def _dial_first(entries: list[Any], dial_entry: Callable[[Any], Coroutine[Any, Any, Connection]]) -> Connection:
     """Dials the IP addresses of one host name, and returns the first connection that succeeds.
 
-    The dials overlap, so that a silent address does not hide the others.
+    The dials overlap, so that a silent address does not hide the others. If all fail, one of their
+    exceptions is raised.
     """
     if len(entries) == 1:
         return await dial_entry(entries[0])

@@ -1,7 +1,7 @@
 """Decides which cluster a client talks to, and as whom.
 
 The client's arguments come first, then the NARAD_* variables, and then the saved context that
-NARAD_CONTEXT names.
+NARAD_CONTEXT names. A context that the program names counts as an argument.
 """
 
 from __future__ import annotations
@@ -27,6 +27,8 @@ def resolve(
     servers: Sequence[str] | None, credentials: Credentials | None, context: str | None
 ) -> tuple[Sequence[str], Credentials]:
     """Returns the servers and credentials to use, given the client's arguments.
+
+    With a `context` argument, NARAD_SERVER and NARAD_CONTEXT are ignored.
 
     The `current` entry of the contexts file is never read, since a program must not change its
     cluster when somebody runs `narad context use`.
@@ -96,6 +98,7 @@ def _read_contexts_file(path: Path) -> dict[str, Any]:
     if len(data) > _FILE_MAX_BYTES:
         raise ValueError("the file is larger than 1 MiB")
 
+    # U+FEFF is a byte order mark. U+FFFD replaces bytes that are not UTF-8, and UTF-16 has NULs.
     text = data.decode(errors="replace").lstrip("\ufeff")
     if "\0" in text or "\ufffd" in text:
         raise ValueError("the file must be saved as UTF-8")
@@ -110,7 +113,8 @@ def _read_contexts_file(path: Path) -> dict[str, Any]:
 def _find_context(file: dict[str, Any], name: str) -> dict[str, Any]:
     """Returns the checked settings of the context `name` in the parsed file.
 
-    No error quotes a value, since that may be a secret in the wrong place.
+    `tls` is converted to True, False or None. No error quotes a value, since that may be a secret
+    in the wrong place.
     """
     contexts = file.get("contexts")
     if not isinstance(contexts, dict):
@@ -145,7 +149,8 @@ def _merge_credentials(saved: dict[str, Any], *, is_argument: bool) -> Credentia
     """Combines a context's credentials with those of the NARAD_* variables.
 
     `is_argument` says that the program has named the context, and not NARAD_CONTEXT. The variables
-    then supply only the secret, which a context never holds. Otherwise they override the context.
+    then supply only the secret, and not even that if the context names a file for it. Otherwise
+    they override the context.
     """
     variables = dataclasses.asdict(Credentials.from_env())
     from_env = {key: value for key, value in variables.items() if value is not None}
@@ -154,8 +159,8 @@ def _merge_credentials(saved: dict[str, Any], *, is_argument: bool) -> Credentia
         if saved.keys() & {"password_file", "token_file"}:
             from_env = {}
         else:
-            secret = "password" if "user" in saved else "token"
-            from_env = {key: value for key, value in from_env.items() if key.startswith(secret)}
+            secret_kind = "password" if "user" in saved else "token"
+            from_env = {key: value for key, value in from_env.items() if key.startswith(secret_kind)}
     elif from_env.keys() & {"user", "token", "token_file"}:
         # An identity from the variables replaces the saved one as a whole.
         saved = {key: value for key, value in saved.items() if key not in _IDENTITY_KEYS}

@@ -80,6 +80,7 @@ class Failover:
 
     def should_retry_elsewhere(self, error: NaradError, connection: Connection) -> bool:
         """Returns whether a call with this error should be tried at another node at once."""
+        # After an error for which `should_try_other_node` holds, the channel dials again anyway.
         if error.code != "unavailable" or should_try_other_node(error):
             return False
         if self._is_retrying_elsewhere or time.monotonic() < self._next_retry_elsewhere_at:
@@ -91,7 +92,8 @@ class Failover:
     ) -> tuple[Connection, T | NaradError] | None:
         """Repeats a call at one other node, and switches to that node only if it does better.
 
-        Returns the other connection with its result, or None if no other node answers.
+        Better means a success, or an error that no retry would change. Returns the other connection
+        with its result, or None if no other healthy node answers or the channel was closed.
 
         A node that is cut off from its peers answers probes, and refuses calls with `unavailable`.
         So does every healthy node while an owner or the leader is away. Only a comparison tells the

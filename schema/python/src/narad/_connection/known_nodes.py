@@ -3,8 +3,9 @@
 An address is a *seed* if the user has named it, and *discovered* if only the cluster has.
 
 Behind a tunnel, or after a node has left, a member's address can lead to another cluster with the
-same names of nodes and topics. So the node there must show the cluster's id or, in releases before
-0.10.0, the incarnation of a known member.
+same names of nodes and topics. So the node there must show the cluster's id. Where an id is
+missing, as in releases before 0.10.0, its *incarnation* is compared instead: a number that a node
+gets anew at each start.
 """
 
 from __future__ import annotations
@@ -111,7 +112,7 @@ class KnownNodes:
 
         self._members = known
         self._is_complete |= is_complete
-        self.dead = frozenset(dead - alive)
+        self.dead = frozenset(dead - alive)  # a living member may have a dead one's address
 
     def is_seed(self, address: Address) -> bool:
         """Returns whether the user has named this address."""
@@ -154,7 +155,7 @@ class KnownNodes:
         return None
 
     def next_discovered(self, max_count: int, is_suspect: Callable[[Address], bool] = lambda _: False) -> list[Address]:
-        """Returns up to `max_count` discovered addresses, and moves on to others for the next call.
+        """Returns up to `max_count` discovered addresses. The next call begins further along.
 
         Dead members come after the living ones, and suspects last.
         """
@@ -167,18 +168,21 @@ class KnownNodes:
         return rotated[:max_count]
 
     def try_register(self, address: Address, node_id: str, incarnation: int, cluster_id: int) -> bool:
-        """Records the node that has answered at `address`. Returns False if it must not be used.
+        """Returns whether the node at `address` may be used, and if so records it for a seed.
 
-        `cluster_id` is the id that the node has reported, or 0. A node of another cluster is
-        refused at a discovered address. At a seed it is accepted and the old members are forgotten,
-        since the user's address says which cluster is meant. The exception is a seed whose node has
-        left our cluster.
+        `cluster_id` is the id that the node has reported, or 0. A node that does not seem to be
+        ours is refused at a discovered address. At a seed it is accepted, since the user's address
+        says which cluster is meant, unless our cluster's id is known and the seed's former node has
+        left that cluster.
+
+        The old members are forgotten only if two cluster ids differ. Without both ids only the
+        incarnation differs, as it also does after a restart.
         """
-        is_ours = self._is_of_our_cluster(address, incarnation, cluster_id)
+        seems_ours = self._is_of_our_cluster(address, incarnation, cluster_id)
         if address not in self._seeds:
-            return is_ours
+            return seems_ours
 
-        if not is_ours and self._cluster_id:
+        if not seems_ours and self._cluster_id:
             if self._has_seed_left(address):
                 return False
             if cluster_id:
@@ -193,8 +197,8 @@ class KnownNodes:
     def _is_of_our_cluster(self, address: Address, incarnation: int, cluster_id: int) -> bool:
         """Returns whether a node with this incarnation and cluster id can be one of our members.
 
-        Without cluster ids to compare, it can unless another incarnation is expected at its
-        address.
+        Two cluster ids decide that. If either is 0, which means unknown, the node can be ours if it
+        has any member's incarnation, or if no incarnation is known for its address.
         """
         if cluster_id and self._cluster_id:
             return cluster_id == self._cluster_id

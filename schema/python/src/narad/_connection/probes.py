@@ -69,6 +69,7 @@ class Probes:
         """Probes the address on a new connection, unless it is too early for that.
 
         A blocking caller may call this on its own thread, so the probe is passed to the event loop.
+        There it is dropped if one is running for this address, or only one node is known.
         """
         contact = self._suspects.contact(address)
         now = time.monotonic()
@@ -114,7 +115,8 @@ class Probes:
     ) -> None:
         """Waits for a probe's answer and records it. A node with no sign of life becomes a suspect.
 
-        The wait lasts no longer than the connection, which the deadline of a late call ends.
+        Each sign of life on `siblings`, the connections to that node, starts the timeout anew. The
+        wait still ends with the connection, as at a late call's deadline, and then records nothing.
         """
         timeout_s = PROBE_TIMEOUT_S + ROUND_TRIPS * connection.round_trip_s
         activity = _sample_activity(siblings)

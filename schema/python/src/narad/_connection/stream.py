@@ -100,7 +100,7 @@ async def open_stream(entry: Any, context: ssl.SSLContext | None) -> tuple[socke
     family, kind, protocol, _, address = entry
     sock: socket.socket = NativeSocket(family, kind, protocol)
     try:
-        fork.withhold(sock)
+        fork.withhold(sock)  # a forked child must not hold it open
         sock.setblocking(False)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         await asyncio.get_running_loop().sock_connect(sock, address)
@@ -119,7 +119,7 @@ async def _look_up_name(host: str, port: int) -> Any:
     """Resolves a host name, on a thread of its own where one can be started.
 
     The event loop's executor is not used, since it may be full, consist of greenlets, or have been
-    shut down by the interpreter's exit.
+    shut down by the interpreter's exit. Without a thread, the lookup blocks the event loop.
     """
     getaddrinfo = native_getaddrinfo if green.patched("socket") else socket.getaddrinfo
     answer = asyncio.get_running_loop().create_future()
@@ -131,7 +131,7 @@ async def _look_up_name(host: str, port: int) -> Any:
         except Exception as error:
             set_result_threadsafe(answer, error)
 
-    if fork.comes_without_hooks():  # such a fork must find no other thread
+    if fork.comes_without_hooks():  # a second thread can hang a child of uWSGI's master
         run()
     else:
         try:

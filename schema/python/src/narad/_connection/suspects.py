@@ -41,7 +41,7 @@ _ADDRESSES_MAX = 1_024
 
 
 def should_try_other_node(error: NaradError) -> bool:
-    """Returns whether another node may succeed where one has answered with this error."""
+    """Returns whether the error is a reason to leave the node: it cannot store, or has a fault."""
     return error.code in REFUSALS or error.detail in REFUSALS or error.code == "internal"
 
 
@@ -136,8 +136,8 @@ class Suspects:
     def note_answer(self, address: Address, node_id: str, condition: str) -> None:
         """Records a node's answer to a handshake or a probe, and the condition that it reports.
 
-        A healthy condition ends the suspicions against the address and the node. Nothing else ends
-        a suspicion.
+        An unhealthy condition makes the node a suspect. Any other, even "unreported", ends the
+        suspicions against the address and the node. A suspicion never ends just with time.
         """
         self._contacts[address] = Contact(node_id, answered_at=time.monotonic())
 

@@ -34,7 +34,7 @@ class Transport:
     """A socket, its TLS state and the RPC session that runs over it.
 
     While it is detached, the event loop does not touch it, and its methods do not touch the event
-    loop.
+    loop, except that a close sends it a thread-safe notice.
     """
 
     def __init__(self, sock: socket.socket, tls: Tls | None) -> None:
@@ -60,6 +60,7 @@ class Transport:
             self._poll.register(self._fileno, POLLIN)
         try:
             self.loop.add_reader(self._fileno, self.read)
+            #: Whether the event loop supports `add_reader`. If not, `_run_until_closed` reads.
             self._has_reader = True
         except NotImplementedError:  # the default event loop of Windows
             self._has_reader = False
@@ -67,7 +68,7 @@ class Transport:
         self.on_close(self.close)
 
     async def _run_until_closed(self) -> None:
-        """Runs for as long as the transport is open, and reads if the event loop has no readers.
+        """Runs for as long as the transport is open, and reads if `add_reader` is unsupported.
 
         `asyncio.run` cancels this task when it ends, and that closes the socket.
         """
@@ -80,8 +81,8 @@ class Transport:
     def close(self, reason: str | None = None, failure_type: type[Failure] = Failure) -> None:
         """Closes the socket, and fails the unanswered calls with `failure_type(reason)`.
 
-        Without a reason this is an orderly close. The node is then told that no caller has read the
-        records of unconfirmed polls, so that their deliveries do not count.
+        Without a reason this is an orderly close. If polls may have leased records that no caller
+        has taken, a *farewell* message then tells the node so, and those deliveries do not count.
         """
         if self._is_closed:
             return
@@ -171,6 +172,7 @@ class Transport:
         has to wait behind the upload.
         """
         queued_bytes = unacknowledged_bytes(self._socket)
+        # The queue must have shrunk, and have been large: even a paused node takes small calls.
         if self._queued_bytes > max(queued_bytes, _UPLOAD_MIN_BYTES):
             self._upload_steps += 1
         self._queued_bytes = queued_bytes
@@ -181,7 +183,10 @@ class Transport:
         return bool(self._write_buffer)
 
     def read(self) -> None:
-        """Passes the bytes that have arrived to the session, without waiting for more."""
+        """Passes bytes that have arrived to the session, without waiting for more.
+
+        It stops after `_READS_MAX` reads, and does nothing where `_run_until_closed` reads instead.
+        """
         for _ in range(_READS_MAX):
             if self._is_closed or not self._has_reader:
                 return

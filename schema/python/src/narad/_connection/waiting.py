@@ -25,7 +25,7 @@ async def switch_to_event_loop() -> None:
 def spawn(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop | None = None) -> asyncio.Task[T]:
     """Creates a task that begins later, even on an event loop with eager tasks.
 
-    Every task of the package is created here, since its creator has to record it before it may run.
+    It replaces `create_task`, so that the caller can record the task before any of `work` runs.
     """
     loop = loop or asyncio.get_running_loop()
     if loop.get_task_factory() is None:

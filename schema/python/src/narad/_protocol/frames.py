@@ -55,28 +55,29 @@ class Frames:
 def _parse_header(data: memoryview) -> tuple[int, list[memoryview]]:
     """Returns the size of the first message in `data`, and its segments.
 
-    If the header itself is incomplete, the size is only a lower bound.
+    The size may exceed `data`, and the segments are then of no use. If the header itself is
+    incomplete, the size is only a lower bound.
     """
     if len(data) < _WORD_BYTES:
         return _WORD_BYTES, []
 
-    more_segments, first_words = _first_word(data)
-    if more_segments >= _SEGMENTS_MAX:
+    extra_segments, first_segment_words = _first_word(data)
+    if extra_segments >= _SEGMENTS_MAX:
         raise ProtocolError("the peer does not speak Cap'n Proto")
 
-    if more_segments == 0:  # a shortcut for nearly every small message
-        end = (first_words + 1) * _WORD_BYTES
+    if extra_segments == 0:  # a shortcut for nearly every small message
+        end = (first_segment_words + 1) * _WORD_BYTES
         if end <= MESSAGE_MAX_BYTES:
             return end, [data[_WORD_BYTES:end]]
 
     # The header has 4 bytes for the count and 4 for each segment's size, padded to whole words.
-    header_bytes = (more_segments + 3) // 2 * _WORD_BYTES
+    header_bytes = (extra_segments + 3) // 2 * _WORD_BYTES
     if len(data) < header_bytes:
         return header_bytes, []
 
     segments = []
     end = header_bytes
-    for size_words in struct.unpack_from(f"<{more_segments + 1}I", data, 4):
+    for size_words in struct.unpack_from(f"<{extra_segments + 1}I", data, 4):
         start = end
         end += size_words * _WORD_BYTES
         segments.append(data[start:end])

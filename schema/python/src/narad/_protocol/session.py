@@ -4,9 +4,10 @@ In Cap'n Proto's terms, a call is a *question*, its answer is a *Return*, and a 
 node that the client is done with it. pycapnp serves only as the codec.
 
 The answer of a consume carries a *receipt*. Until the client releases that, the node gives the
-records back if the connection ends. The receipt is released when the caller takes the answer, and
-never with a later call, since a disconnect in between would give back a job that is running.
-Records that no caller takes are given back unread.
+records back if the connection ends. Releasing it *confirms* the answer. That is done when the
+caller takes the answer, and never with a later call, since a disconnect in between would give back
+a job that is running. Records that no caller takes are given back *unread*, so that their delivery
+does not count.
 
 The *bridge* is pycapnp's own RPC client, which shares the connection after `Client.connected`.
 """
@@ -114,6 +115,7 @@ class Question:
     """A call that was sent.
 
     `outcome` is None until it is set to the results or a `Failure`. Then `on_outcome` is called.
+    It is not called for the answer to a cancelled question.
     """
 
     __slots__ = ("id", "is_cancelled", "method", "on_outcome", "outcome", "payload", "results_type", "topic")
@@ -208,7 +210,7 @@ class Session:
         call = {
             "interfaceId": _NODE_ID,
             "methodId": method.number,
-            "target": {"importedCap": self._node or 0},
+            "target": {"importedCap": self._node or 0},  # None until the bootstrap is answered
             "params": {},
         }
         self._templates[name] = method, rpc.Message.new_message(call=call)
@@ -246,9 +248,10 @@ class Session:
             self._unsent.append(_finish_message(question.id))
 
     def cancel(self, question: Question) -> None:
-        """Tells the node to end the call.
+        """Tells the node to end the call, without calling `on_outcome`.
 
-        What the call has leased is given back, even if its answer is on the way or has arrived.
+        What a consume has leased is given back, even if its answer is on the way or has arrived.
+        Any other call that is answered already is left alone.
         """
         is_answered = question.outcome is not None
         if self.ended or question.is_cancelled or (is_answered and question.topic is None):
@@ -272,8 +275,8 @@ class Session:
         """
         try:
             leases = [delivery.lease.to_dict() for delivery in question.outcome.records]
-            table = question.payload.capTable
-            releases = [_release_message(entry.senderHosted) for entry in table if entry._has("senderHosted")]
+            capabilities = question.payload.capTable  # the receipt is the only one
+            releases = [_release_message(entry.senderHosted) for entry in capabilities if entry._has("senderHosted")]
         except MALFORMED as cause:
             self.end(Failure(error_text(cause)))
             return
@@ -326,7 +329,11 @@ class Session:
             self.end(Failure(error_text(cause)))
 
     def _handle_message(self, frame: memoryview, segments: list[memoryview]) -> None:
-        """Handles one received message. What concerns none of our questions goes to the bridge."""
+        """Handles one received message.
+
+        All but the answers to our questions go to the bridge, if there is one. An abort or an
+        `unimplemented` ends the session either way.
+        """
         traversal_limit_words = len(frame) // 8 * _READS_PER_WORD
         message = rpc.Message.from_segments(segments, traversal_limit_words)
 
@@ -345,7 +352,7 @@ class Session:
         if message._has_by_field(_ABORT):
             failure = _read_failure(message.abort)
             if not isinstance(failure, Goodbye):
-                failure = Failure(*failure.args)  # an abort says nothing about any single method
+                failure = Failure(*failure.args)  # not `Unimplemented`, which is about one method
             self.end(failure)
         elif message._has("unimplemented"):
             raise ProtocolError("the peer takes no calls")
@@ -366,12 +373,13 @@ class Session:
         elif question.topic is not None and answer._has_by_field(_RESULTS):
             question.outcome = self._read_outcome(question, answer)
             self._give_back(question)
-        self._questions.pop(number, None)
+        self._questions.pop(number, None)  # it is gone if `_give_back` has ended the session
 
     def _finish_answered(self, question: Question, answer: Any) -> None:
         """Queues the Finish for an answered question, unless it is not needed or has to wait.
 
-        That of a consume waits until its caller confirms or cancels it.
+        That of a consume with results waits until its caller confirms or cancels it. A bootstrap or
+        a login gets none, since that would release the `Node` which it has granted.
         """
         if question.method in _GRANTS_NODE:
             self._granting.add(question.id)
@@ -403,13 +411,16 @@ class Session:
             raise ProtocolError("the peer offers no interface")
 
         results = payload._get_by_field(_CONTENT)
-        if question.results_type is not None:
+        if question.results_type is not None:  # a bootstrap's results are no struct
             results = results.as_struct(question.results_type)
         question.payload = payload
         return results
 
     def _echo(self, message: Any, size_bytes: int) -> None:
-        """Answers a message of an unknown kind with `unimplemented`, as the protocol asks."""
+        """Answers a message of an unknown kind with `unimplemented`, as the protocol asks.
+
+        Too many or too large ones end the session, since echoes pile up if the peer does not read.
+        """
         self._echoes += 1
         if self._echoes > _ECHOES_MAX or size_bytes > _ECHO_MAX_BYTES:
             raise ProtocolError("the peer sends messages of unknown kinds")
