@@ -59,9 +59,9 @@ class _Backoff:
         self._pause_s = _PAUSE_S
 
     async def wait(self, retry_after_ms: int) -> bool:
-        """Sleeps before the next attempt, as long as the node has asked or longer.
+        """Sleeps for `retry_after_ms` or longer, but not past the deadline.
 
-        Returns False if time is up.
+        Returns False, without sleeping, if the deadline has already passed.
         """
         left_s = self._deadline - time.monotonic()
         if left_s <= 0:
@@ -162,11 +162,11 @@ class BaseClient:
     def _with_new_connections(self) -> Self:
         """Returns a client with the same settings, which makes connections of its own.
 
-        It shares the isolation lock, which the running workers go on using.
+        It shares the lock with which a job runs alone, since the running workers go on using that.
         """
         renewed = copy.copy(self)
         renewed._state = ClientState(self._channel.clone(), self._isolation)
-        _clients.add(renewed)
+        _clients.add(renewed)  # so that a forked child resets it too
         return renewed
 
     async def _store(
@@ -190,7 +190,7 @@ class BaseClient:
         produce_call.start_clock(self._give_up_s)
         store = partial(self._store_part, produce_call)
 
-        may_be_ordered = state.order.is_ordered(topic) is not False
+        may_be_ordered = state.order.is_ordered(topic) is not False  # None means not known
         if may_be_ordered:
             keys = {item["key"] for item in items if "key" in item}
             if keys:
@@ -211,9 +211,11 @@ class BaseClient:
     async def _store_keyed(
         self, topic: str, keys: set[bytes], items: list[Fields], store: Attempt, expires_at: float
     ) -> list[Any]:
-        """Stores records with keys.
+        """Stores records of which some or all have `keys`, and returns a result for each.
 
-        In an ordered topic it first waits for earlier calls with those keys.
+        In an ordered topic it first waits for earlier calls with those keys, and sends nothing if
+        that wait ends after `expires_at`. A *ticket* is the call's place in the queue of each key.
+        A failure that is noted in it also fails that key's records in the calls behind it.
         """
         # The ticket is taken before anything is awaited, so tickets are in the order of the
         # `produce` calls.
@@ -252,10 +254,14 @@ class BaseClient:
         return results[0]
 
     async def _ask_if_ordered(self, topic: str, placeholders: list[Fields]) -> list[Any]:
-        """Asks once whether the topic is ordered, and returns the outcome for each caller."""
+        """Asks once whether the topic is ordered, for the `produce` calls that wait to know it.
+
+        Each of `placeholders` stands for one such call, and gets the same bool or error.
+        """
         answer = await self._channel.attempt(lambda node: node.locate(topic), lambda got: got.topic.settings.ordered)
 
         if isinstance(answer, NaradError):
+            # The error becomes the result of records that were not sent, so their outcome is known.
             if answer.code in UNKNOWN:
                 answer = not_sent_error("its topic could not be looked up", answer)
             answer.whole_call = True
@@ -296,7 +302,7 @@ class BaseClient:
     async def _settle(
         self, deliveries: Iterable[Delivery], send: SendItems, topic: str = "", batch_key: Hashable = None
     ) -> Unsettled:
-        """Sends an ack or another call about leases, and returns the deliveries that failed.
+        """Sends an ack or another call about leases, and returns the failures with their errors.
 
         The call is retried after transient errors. Concurrent calls with the same `batch_key` can
         be joined, and those without one never are. If a call fails as a whole, its error is raised.
@@ -320,7 +326,9 @@ class BaseClient:
     ) -> list[Any]:
         """Makes one attempt of a call about leases, and returns None or an error for each.
 
-        Retries go to other nodes, which may reach an owner that the main channel's node cannot.
+        The first attempt uses the main channel, unless a worker has found the network split: then
+        it goes to the first lease's owner, if that answers. Retries go to the healthy nodes in
+        turn, since another node may reach an owner that the main channel's node cannot.
         """
         state = self._current_state()
         channel = None
@@ -350,11 +358,11 @@ class BaseClient:
         """Sends items once, on `channel` or else the main channel, and returns a result for each.
 
         If the call fails as a whole, every item gets that error. `may_repeat` is for records whose
-        dedup ids make a repeat harmless. If their node becomes a suspect, they are sent once more
-        without waiting for its answer.
+        dedup ids make a repeat harmless. It lets the channel stop waiting for a node that becomes a
+        suspect (`ABANDONED`), and the records are then sent once more.
         """
         channel = channel or self._current_state().channel
-        # Sending an oversized record might end the connection.
+        # Sending an oversized record might end the connection. Such a record always comes alone.
         if len(items) == 1 and size_bytes(items) > CALL_MAX_BYTES:
             return [NaradError("tooLarge", "the record is larger than a call may be", "split it")]
 
@@ -397,8 +405,8 @@ class BaseClient:
         """Sends `items`, and returns a result for each.
 
         Those with a transient error are sent again until `give_up_at`, or by default for
-        `give_up_s`. Retries are counted in `repeated`. `stores` says that the items are records and
-        not leases.
+        `give_up_s`. Retries are counted in `repeated`. `stores` says that the items are records:
+        once an attempt may have stored one, any error that it ends with becomes `unknownOutcome`.
         """
         if not give_up_at:
             give_up_at = time.monotonic() + self._give_up_s
@@ -409,7 +417,7 @@ class BaseClient:
             return results
 
         backoff = _Backoff(give_up_at)
-        in_doubt: set[int] = set()
+        in_doubt: set[int] = set()  # the indexes of the items that have had an unknown outcome
         while pending := errors_of(results, TRANSIENT):
             in_doubt.update(index for index, error in pending.items() if error.code in UNKNOWN)
             retry_after_ms = max(error.retry_after_ms for error in pending.values())
@@ -421,14 +429,14 @@ class BaseClient:
             retried = await attempt([items[index] for index in pending], failures)
 
             for index, result in zip(pending, retried):
-                # If a retry was never sent, the node's last error says more.
+                # If a retry has expired in this client's queue, the error before it says more.
                 was_never_sent = type(result) is NaradError and result._local_cause is LocalCause.EXPIRED
                 if not was_never_sent:
                     results[index] = result
 
         # An attempt whose answer was lost may have succeeded, so a later refusal must not promise
-        # that a record is not stored. The final refusal of a lease promises nothing, and stays as
-        # it is.
+        # that a record is not stored. A lease's error is replaced only if it is still transient
+        # (in `pending`), since a final one such as `staleLease` makes no such promise.
         for index in in_doubt:
             if type(results[index]) is NaradError and (stores or index in pending):
                 results[index] = _as_unknown_outcome(results[index])
@@ -445,7 +453,7 @@ def _reset_clients() -> None:
     The child then makes connections of its own, and sends nothing that the parent had queued.
     """
     for client in _clients:
-        fork.inherited.append(copy.copy(client))
+        fork.inherited.append(copy.copy(client))  # a child must never free the parent's state
         client._start_with(client._state.channel.clone())
 
 
@@ -457,9 +465,9 @@ def _send_in_parts(items: list[Fields], store: Attempt) -> Awaitable[list[Any]]:
 
 
 async def _send_each_part(parts: Iterable[list[Fields]], store: Attempt) -> list[Any]:
-    """Sends the parts one after another.
+    """Passes the parts to `store` one after another, and returns a result for each item.
 
-    After a call has failed as a whole, the rest get its error.
+    Once a part's last result is the error of a whole call, the later parts get it and are not sent.
     """
     results: list[Any] = []
     for part in parts:
@@ -478,7 +486,7 @@ def _fail_all(items: list[Fields], error: NaradError) -> list[Any]:
 
 
 def _note_refusal(channel: Channel, results: list[Any]) -> None:
-    """Tells the channel of the first result by which its node has said that it cannot store."""
+    """Tells the channel of the first error, if any, after which another node may do better."""
     for error in errors_of(results, TRANSIENT).values():
         if should_try_other_node(error):
             channel.note_failure(error)

@@ -45,13 +45,13 @@ def size_bytes(items: list[Fields]) -> int:
     """Returns how many bytes these records count towards the size of a call. Leases count as 0."""
     total_bytes = 0
     for item in items:
-        if "value" not in item:
+        if "value" not in item:  # it is no record
             continue
 
         total_bytes += len(item["value"])
         if len(item) > 1:
             total_bytes += len(item.get("key", b""))
-            if "headers" in item:
+            if "headers" in item:  # a record with a due time or a dedup id has this field too
                 total_bytes += extras_bytes(item)
     return total_bytes
 
@@ -142,7 +142,8 @@ class Batcher:
     ) -> list[Any]:
         """Sends `items`, joined with other batches of this key, and returns their results.
 
-        If the batch is still queued at `expires_at`, it is not sent, and its results are errors.
+        A joined call uses the `attempt` of the key's first caller. A large batch is sent at once,
+        by itself. One that is still queued at `expires_at` is not sent, and its results are errors.
         """
         if len(items) >= _LARGE_ITEMS:
             return await attempt(items)
@@ -165,8 +166,8 @@ class Batcher:
             return await answer
 
         # This is the first caller of its key. It yields once so that others can join it, and sends
-        # by itself if nobody does. On a blocking caller's own thread ("detached") it does not
-        # yield, since that would move the call to the event loop.
+        # by itself if nobody does. It does not yield after many lone calls in a row, nor on a
+        # blocking caller's own thread ("detached"), where that would move it to the event loop.
         queue = self._add_queue(key, attempt)
         try:
             if self._lone_call_count <= _LONE_CALLS and not self._channel.is_detached:
@@ -187,7 +188,7 @@ class Batcher:
     def submit(
         self, key: Hashable, attempt: Attempt, items: list[Fields], expires_at: float
     ) -> asyncio.Future[list[Any]]:
-        """Queues a batch at once, and returns a future for its results.
+        """Queues a batch at once, or starts a task for a large one. Returns its results' future.
 
         It is the form of `send` for a caller that has several batches.
         """
@@ -234,7 +235,7 @@ class Batcher:
             self._begin_drain(key, queue, asyncio.get_running_loop())
 
     def _hand_over(self, key: Hashable, queue: _Queue) -> None:
-        """Starts a task for the batches behind a lone caller, or removes the empty queue."""
+        """Starts a task to send the queue if a caller still waits in it, or else removes it."""
         # A caller that still counts as yielding was cancelled before it could send.
         if self._yielding and self._yielding[1] is queue:
             self._yielding = None
@@ -257,8 +258,8 @@ class Batcher:
     def _on_drain_done(self, key: Hashable, queue: _Queue, task: asyncio.Task[None]) -> None:
         """Cleans up after a queue's task.
 
-        A task that is cancelled before it begins runs no `finally`, and later callers would wait
-        for it.
+        `_drain` ends its queue too, but not if the task is cancelled before it begins. The callers
+        of that key would then wait for ever.
         """
         self._tasks.remove(task)
         self._end_drain(key, queue)
@@ -279,18 +280,18 @@ class Batcher:
             answer.cancel()
 
     async def _send_next(self, queue: _Queue) -> None:
-        """Sends as many queued batches as fit one call, and gives each its results."""
+        """Joins batches from the front of the queue into one call, and gives each its results."""
         now = time.monotonic()
         queue.fail_expired(now)
         max_bytes = _SMALL_CALL_BYTES if now < self._small_calls_until else CALL_MAX_BYTES
 
         # No queued batch is large, so one more always fits while the call is within these bounds.
-        shares = []
+        shares = []  # each caller's future, with the slice of `joined` that holds its batch
         joined: list[Fields] = []
         joined_bytes = 0
         while queue and len(joined) <= CALL_MAX_ITEMS - _LARGE_ITEMS and joined_bytes <= max_bytes - _LARGE_BYTES:
             items, size, _expires_at, answer = queue.popleft()
-            if not answer.done():
+            if not answer.done():  # else the batch has expired, or its caller was cancelled
                 share = slice(len(joined), len(joined) + len(items))
                 shares.append((answer, share))
                 joined += items

@@ -1,4 +1,9 @@
-"""The calls of a client: their arguments and results."""
+"""The calls of a client: their arguments and results.
+
+A `send` function makes a call on a node, and a `read` function converts its answer. The *main
+channel* is the client's connection to whichever node answers. A *poll* is a `consume` call to a
+node. Its `ahead` asks for up to that many records beyond `max_records`, which a worker prefetches.
+"""
 
 from __future__ import annotations
 
@@ -158,15 +163,16 @@ class Calls(ScheduleCalls):
         retry_codes: frozenset[str],
         ahead: int = 0,
     ) -> list[Delivery]:
-        """Leases records for a worker, at the node that the poll router chooses.
+        """Leases records for a worker, and retries after the errors in `retry_codes`.
 
-        It asks for `ahead` records beyond `max_records`, and retries after the errors in
-        `retry_codes`.
+        The poll uses the main channel, except that in a network split it alternates between both
+        sides. The poll router chooses the node, and may pass a shorter `wait_ms` to `send`.
         """
 
         def send(wait_ms: int, node: Any) -> Any:
             consume = node.consume
-            if wait_ms > PLAIN_WAIT_MAX_MS:  # the node has to end the poll if it loses an owner
+            # Only the answer tells of a split, so a long wait has to end when one begins.
+            if wait_ms > PLAIN_WAIT_MAX_MS:
                 consume = partial(consume, untilUnreached=True)
             return self._send_poll(topic, max_records, ahead, _POLL_BYTES, visibility_ms, wait_ms, consume)
 
@@ -347,10 +353,11 @@ class Calls(ScheduleCalls):
     async def _create(
         self, topic: str, fields: Fields, exist_ok: bool, send: Send, read: Callable[[Any], Topic]
     ) -> Topic:
-        """Creates a topic with `send`.
+        """Creates a topic with `send`, unless the node is too old for the settings in `fields`.
 
         With `exist_ok`, returns the existing topic instead of failing.
         """
+        # Only `exist_ok` retries an unknown outcome, since the first attempt may have succeeded.
         retry_codes = TRANSIENT if exist_ok else TRY_AGAIN
         try:
             created = await self._call(_with_version_check(fields, send), read, retry_codes)
@@ -360,8 +367,8 @@ class Calls(ScheduleCalls):
             if error.code == "topicExists":
                 return await self.describe_topic(topic)
 
-            # The grant and the release are checked first, so the topic may exist despite these
-            # errors.
+            # The user's permission and the node's release are checked before the name, so the topic
+            # may exist despite these errors. A lookup that fails for good leaves the first error.
             if error.detail == "missing_grant" or error.code == "unsupported":
                 try:
                     return await self.describe_topic(topic)
@@ -397,7 +404,7 @@ class Calls(ScheduleCalls):
         return await self._call(send, _read_topic)
 
     async def _alter_and_grow(self, topic: str, fields: Fields, partitions: int) -> Topic:
-        """Changes settings and adds partitions, in one call if the node can do that."""
+        """Changes settings and grows the topic to `partitions`, in one call if the node can."""
         if not fields:
             return await self._grow(topic, partitions)
 
@@ -452,6 +459,7 @@ class Calls(ScheduleCalls):
 
     async def _purge(self, send: Send, dry_run: bool) -> int:
         """Makes a purge call, and returns the number of records. Raises if a node was left out."""
+        # Only a dry run retries an unknown outcome, since a second purge would end newer records.
         retry_codes = TRANSIENT if dry_run else TRY_AGAIN
         records, unreached = await self._call(send, _read_purged, retry_codes, wait_s=_PURGE_S)
 
@@ -575,9 +583,12 @@ class Calls(ScheduleCalls):
     ) -> Polled:
         """Acks `finished` and polls for more records, in one attempt of one call.
 
-        The call goes to the owner of the last of `finished`. Returns the results of the acks, and
-        the new records. If the poll has failed or was not sent, there are no results, and the
-        records are None.
+        The call uses the main channel until a node has answered the last ack of such a call with
+        `notOwner`. From then on it goes to the owner of the last of `finished`, if connected.
+
+        Returns None or an error for each ack (nothing from a node before 0.9.0), and the records.
+        Returns `[], None` if the call has failed, or was not sent because the next poll has to go
+        to the other side of a network split.
         """
         poll_router = self._current_state().poll_router
 
@@ -600,11 +611,15 @@ class Calls(ScheduleCalls):
         ack_results, _ = polled
         last_error = ack_results[-1] if ack_results else None
         if last_error and last_error.code == "notOwner":
-            poll_router.note_refusal(topic)
+            poll_router.note_refusal(topic)  # the next call looks up the owners
         return polled
 
     async def _ack_at_owner(self, topic: str, finished: list[Delivery]) -> Unsettled:
-        """Acks records of one partition as `ack` does, but sends the first attempt to its owner."""
+        """Acks records of one partition as `ack` does, but may first try its owner directly.
+
+        It does so once a node has refused a poll's ack for this topic with `notOwner`, and not in a
+        network split. Without a connection to the owner, that attempt uses the main channel.
+        """
         poll_router = self._current_state().poll_router
         if not poll_router.routes_to_owners(topic):
             return await self.ack(topic, finished)
@@ -615,7 +630,7 @@ class Calls(ScheduleCalls):
             lambda answer: list(map(read_settled, answer.results)),
         )
 
-        # What the owner has not settled takes the usual way, with retries.
+        # What that attempt has not settled takes the usual way, with retries.
         unsettled = finished
         if not isinstance(results, NaradError) and len(results) == len(finished):
             unsettled = [delivery for delivery, error in zip(finished, results) if error]
@@ -643,6 +658,7 @@ class Calls(ScheduleCalls):
 
         def read(answer: Any) -> tuple[list[Replayed], int]:
             page = [Replayed(stored.offset, read_record(stored.record)) for stored in answer.records]
+            # `hwm` is the partition's end. An answer that does not advance also ends the replay.
             has_more = start < answer.next < answer.hwm
             next_offset = answer.next if has_more else end
             return page, next_offset
@@ -662,7 +678,7 @@ def _check_choice(name: str, value: str, choices: object) -> None:
 
 
 def _with_version_check(settings: Fields, send: Send) -> Send:
-    """Wraps `send` so that it raises if the node is too old for one of the settings.
+    """Wraps `send` so that it raises if the node is too old for a setting that is turned on.
 
     The check is made for the very node that gets the call, since a retry may go to another.
     """

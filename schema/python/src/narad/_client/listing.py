@@ -56,7 +56,7 @@ def _complete(job: Job, state: str) -> None:
     job.state = _STATE_NAMES.get(state, state)
 
     # Nodes before 0.17.0 leave a dead letter's failure in its headers. If the job has failed again
-    # since then, that later failure is shown instead.
+    # since then, that later failure stands, even if its owner had no room for it (`reasonLost`).
     if not (job.reason or job.reasonLost or job.detail):
         job.reason = job.record.headers.get("narad.reason", b"").decode(errors="replace")
         job.detail = job.record.headers.get("narad.detail", b"").decode(errors="replace")

@@ -40,7 +40,7 @@ def process_name(pid: int) -> str:
     """
     path = Path(sys.argv[0] if sys.argv else "")
     program = path.parent.name if path.name == "__main__.py" else path.name
-    if program in ("", "-", "-c", "-m"):
+    if program in ("", "-", "-c", "-m"):  # `sys.argv` names no script
         program = "python"
 
     name = _REFUSED.sub("", f"{program}@{socket.gethostname()}:{pid}")

@@ -42,7 +42,7 @@ class Ticket:
     async def wait_until_first(self, expires_at: float) -> None:
         """Waits until this ticket is the first in all its queues.
 
-        If that lasts until `expires_at`, the ticket expires, and none of its records is sent.
+        The wait has no timeout. If it ends after `expires_at`, the ticket sends no record.
         """
         if self.queues_behind:
             self._became_first = asyncio.Event()
@@ -58,7 +58,7 @@ class Ticket:
     async def send(self, store: Attempt, items: list[Fields]) -> list[Any]:
         """Stores the records that would not overtake a failed one of their key.
 
-        Returns a result for each.
+        Returns a result for each of `items`. An expired ticket stores none.
         """
         errors = [self._failed_keys.get(item.get("key")) for item in items]
         sendable = [item for item, error in zip(items, errors) if error is None]
@@ -76,8 +76,8 @@ class Ticket:
     def note_results(self, items: list[Fields], results: list[Any]) -> None:
         """Marks the key of each failed record as failed, in this ticket and in those behind it.
 
-        Their records of that key then fail without waiting, so that the caller can produce them
-        again in order.
+        Their records of that key then fail unsent, so that the caller can produce them again in
+        order. A record without a key marks nothing, nor does one that can never be stored.
         """
         for item, result in zip(items, results):
             if type(result) is not NaradError or result.code in _PERMANENT_ERRORS:

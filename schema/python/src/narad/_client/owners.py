@@ -48,8 +48,8 @@ class TopicLayout:
     #: The ids of the owners that are dead, or that the node routes around.
     avoided: frozenset[str] = frozenset()
     is_ordered: bool = False
-    #: For how long a record with a dedup id may be sent twice at once without harm. It is 0 where
-    #: that is never safe.
+    #: For how long a record with a dedup id may be sent twice at once without harm. It is the dedup
+    #: window, but 0 for an ordered or `dedup_until_done` topic.
     repeat_window_s: float = 0.0
 
 
@@ -61,14 +61,16 @@ def _read_layout(answer: Any) -> tuple[list[KnownNode], TopicLayout]:
     owners = []
     for partition in answer.topic.partitions:
         owner = by_id.get(partition.owner)
-        if owner is None:
+        if owner is None:  # an owner that the answer does not list counts as dead
             owner = KnownNode(partition.owner, addr="", incarnation=0, is_dead=True)
         owners.append(owner)
 
     routed_around = set(answer.avoided)
     avoided = frozenset(owner.id for owner in owners if owner.is_dead or owner.id in routed_around)
 
-    # With `dedup_until_done`, a late original could run a finished or cancelled job again.
+    # A window of 0 forbids sending a record again while its first call is open. An ordered topic
+    # allows a key in only one call at a time. With `dedup_until_done`, a first call that arrives
+    # late could run a finished or cancelled job again.
     settings = answer.topic.settings
     window_ms = 0 if settings.ordered or settings.dedupUntilDone else settings.dedupWindowMs
     return members, TopicLayout(tuple(owners), avoided, settings.ordered, window_ms / 1000)
@@ -122,7 +124,8 @@ class ChannelPool:
 
         A missing connection is dialled, which also serves later calls. With `waits`, this call
         waits briefly for that. With `verify`, the node must have answered lately, and is then used
-        even if the cluster lists it as dead.
+        even if the cluster lists it as dead. For the main channel's node, that channel is returned
+        without any check but that it is connected.
         """
         main = self._main
         if main.node_id == node_id and main.current_connection():

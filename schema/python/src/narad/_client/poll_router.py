@@ -95,28 +95,32 @@ class PollRouter:
         return topic in self._topics and self._topics[topic].is_split
 
     async def poll(self, topic: str, send: Callable[[int, Any], Any], wait_ms: int) -> list[Delivery] | NaradError:
-        """Makes one attempt of a poll without acks. `send` takes the wait in ms, and the node."""
-        state = self._topics[topic]
-        visited = None
-        if state.unreached:
-            visited = await self._channel_to_visit(state)
+        """Makes one attempt of a poll without acks, on the main channel unless a visit is due.
 
-        if visited and visited is not self._main and not state.is_split:
+        `send` takes the wait in ms, which may be less than `wait_ms`, and the node.
+        """
+        state = self._topics[topic]
+        visit_channel = None
+        if state.unreached:
+            visit_channel = await self._channel_to_visit(state)
+
+        if visit_channel and visit_channel is not self._main and not state.is_split:
             state.is_split = True
-            log(logging.WARNING, "%s cannot reach %s, so this worker polls both", state.named_by, visited.node_id)
+            log(logging.WARNING, "%s cannot reach %s, so this worker polls both", state.named_by, visit_channel.node_id)
             await self._refresh(topic, state)  # the first acks need to know the owners
 
-        if visited or state.was_visit:
+        if visit_channel or state.was_visit:
             # A wait at an idle side must not slow down the jobs of a busy one.
             wait_max_ms = BRIEF_WAIT_MS if state.had_records else _VISIT_WAIT_MS
             wait_ms = min(wait_ms, wait_max_ms)
         elif wait_ms > PLAIN_WAIT_MAX_MS:
+            # Only an answer tells of a split or of its end, so here the answer must come soon.
             if state.unreached or not self._will_hear_of_split():
                 wait_ms = PLAIN_WAIT_MAX_MS
-        state.was_visit = visited is not None
+        state.was_visit = visit_channel is not None
         state.unreached = []
 
-        channel = visited or self._main
+        channel = visit_channel or self._main
         read = partial(self._read_poll, state, channel, read_deliveries)
         result: list[Delivery] | NaradError = await channel.attempt(partial(send, wait_ms), read, wait_ms / 1000)
         if isinstance(result, NaradError) and channel is not self._main:
@@ -159,7 +163,7 @@ class PollRouter:
     def _will_hear_of_split(self) -> bool:
         """Returns whether the node would end a long poll at a split, or is the only node."""
         connection = self._main.current_connection()
-        if connection and connection.members_stamp:
+        if connection and connection.members_stamp:  # both the stamp and that ability are of 0.19.0
             return True
         return self._main.known_nodes.is_single_node()
 
@@ -173,9 +177,13 @@ class PollRouter:
         return None
 
     def _read_poll(self, state: _TopicState, channel: Channel, read: Callable[[Any], T], answer: Any) -> T:
-        """Records which owners a poll's answer names as unreached, and returns `read(answer)`."""
+        """Records which owners a poll's node cannot reach, and returns `read(answer)`.
+
+        A split ends when the main channel's node names none.
+        """
         state.unreached = read_unreached_owners(answer)
         if state.unreached:
+            # A channel has no node id after it has given up its node, and passed the poll to main.
             state.named_by = channel.node_id or self._main.node_id
         elif channel is self._main:
             state.is_split = False
@@ -184,7 +192,8 @@ class PollRouter:
     async def _find_owner(self, topic: str, partition: int, max_age_s: float) -> str:
         """Returns the id of the partition's owner, or "" if that is not known.
 
-        The owners are looked up first if they are stale, or older than `max_age_s`.
+        The owners are looked up first if the last lookup is older than `max_age_s`. After a refused
+        ack (`is_stale`), the short `_LOOKUP_PAUSE_S` is the limit instead.
         """
         state = self._topics[topic]
         if state.is_stale:
@@ -196,7 +205,7 @@ class PollRouter:
         return owners[partition].id if partition < len(owners) else ""
 
     async def _refresh(self, topic: str, state: _TopicState) -> None:
-        """Looks up the topic's owners. If that fails, the former ones stay."""
+        """Looks up the topic's owners. If that fails, the former ones stay and count as fresh."""
         state.is_stale = False
         state.looked_up_at = time.monotonic()
 

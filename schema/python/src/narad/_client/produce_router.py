@@ -53,8 +53,8 @@ class TopicRoutes:
     round_robin: RoundRobin = field(default_factory=lambda: RoundRobin(random.SystemRandom().getrandbits(16)))
     #: None until the first lookup has ended, even if that has failed.
     looked_up_at: float | None = None
-    #: Whether the last lookup has failed, or a record with a key was not stored by the node it was
-    #: sent to.
+    #: Whether the last lookup has failed, or a node has since passed on a record that was routed by
+    #: its key or id.
     is_stale: bool = False
     #: Calls wait at this lock for the first lookup, so that they keep their order.
     first_lookup: asyncio.Lock | None = None
@@ -94,7 +94,8 @@ class TopicRoutes:
     def replace_random_id(self, item: Fields, avoided: frozenset[str]) -> None:
         """Gives the record new random ids until one leads to an owner that is not avoided.
 
-        An id pins its record to a partition, so only a record that was never sent may be passed.
+        After `_ID_DRAWS_MAX` ids the last one stays. An id pins its record to a partition, so only
+        a record that was never sent may be passed.
         """
         owners = self.layout.owners
         for _ in range(_ID_DRAWS_MAX):
@@ -163,7 +164,7 @@ class ProduceRouter:
     async def channel_to_owner(self, routes: TopicRoutes, owner: str) -> Channel | None:
         """Returns the channel for records with a key or id, or None for the main channel."""
         # It may be the main channel's node that is cut off, so an owner that it routes around is
-        # used if it answers.
+        # used if it answers. Only the records of an ordered topic wait for that answer.
         is_avoided = owner in routes.layout.avoided
         waits = not is_avoided or routes.layout.is_ordered
         return await self._pool.channel_to(owner, waits=waits, verify=is_avoided)
@@ -190,7 +191,10 @@ class ProduceRouter:
             await self._update_layout(topic, routes)
 
     async def _update_layout(self, topic: str, routes: TopicRoutes) -> None:
-        """Looks up the topic's layout, and takes it over if it has changed."""
+        """Looks up the topic's layout, and takes it over if it has changed.
+
+        If the lookup fails, the former layout stays and is marked as stale.
+        """
         layout = await look_up_layout(self._main, topic)
         routes.looked_up_at = time.monotonic()
         routes.is_stale = layout is None

@@ -37,7 +37,7 @@ _PASSED_ON = Placed()
 class SendRecords(Protocol):
     """A function that sends records on a channel, or with None on the main channel.
 
-    With `may_repeat`, it sends them again at once if their node becomes a suspect meanwhile.
+    With `may_repeat`, it sends them again at once if the channel gives up their node as a suspect.
     """
 
     def __call__(
@@ -105,7 +105,7 @@ class ProduceCall:
                 return self._send_by_owner(items, failures)
 
         # Every second attempt goes to the main channel's node, which may reach owners that this
-        # client cannot.
+        # client cannot, unless that node is itself being skipped as a slow or failing owner.
         if failures % 2 == 1 and not self._state.produce_router.skips_main_node(self._topic):
             return batcher.send((self._topic, self._method, "main"), self._send_on_main, items, self.expires_at)
 
@@ -116,7 +116,11 @@ class ProduceCall:
         return self._send(channel=None, items=items)
 
     async def _send_round_robin(self, items: list[Fields]) -> list[Any]:
-        """Sends records without key and id to the owner whose turn it is."""
+        """Sends records without key and id to the owner whose turn it is.
+
+        The main channel takes them if that owner is avoided or not connected in time. It also does
+        if fewer than two live owners are known, and `turn.owner` is then "".
+        """
         produce_router = self._state.produce_router
         turn, channel = await produce_router.choose_owner(self._topic, items)
 
@@ -130,18 +134,26 @@ class ProduceCall:
         return results
 
     async def _send_to_partition(self, is_first: bool, items: list[Fields]) -> list[Any]:
-        """Sends records for which the caller has named a partition, on the main channel."""
+        """Sends records for which the caller has named a partition, on the main channel.
+
+        Only a first attempt (`is_first`) whose records all have dedup ids can be repeated while it
+        is still open. So a first record without an id saves the lookup.
+        """
         if not is_first or "dedupId" not in items[0]:
             return await self._send(channel=None, items=items)
 
-        # No owner has to be found, but `_may_repeat` reads the layout's dedup window.
+        # No owner has to be found, but `_may_repeat` needs the topic's settings from the layout.
         router = self._state.produce_router
         routes = router.routes(self._topic)
         await router.refresh_layout(self._topic, routes, is_in_doubt=routes.is_stale)
         return await self._send(channel=None, items=items, may_repeat=self._may_repeat(routes, items))
 
     async def _send_by_owner(self, items: list[Fields], failures: int) -> list[Any]:
-        """Sends each record to the owner of its key or id, and returns the results in order."""
+        """Sends each record through the queue of its owner, and returns the results in order.
+
+        The owner "" stands for the main channel. It takes all records while no owner is known. With
+        several owners it takes those without key and id, and some whose key is too long to hash.
+        """
         state = self._state
         routes = state.produce_router.routes(self._topic)
         avoided = state.produce_router.probe_and_list_avoided(routes)
@@ -149,7 +161,7 @@ class ProduceCall:
         # A failed attempt may have stored its records, and new ids would then store them twice.
         if self._random_id_items and failures == 0:
             has_bad_owners = avoided or routes.round_robin.slow
-            if has_bad_owners and avoided != routes.owner_ids:
+            if has_bad_owners and avoided != routes.owner_ids:  # no id helps if all are avoided
                 self._replace_random_ids(routes, avoided, items)
 
         # With a single owner, no key has to be hashed.
@@ -165,8 +177,9 @@ class ProduceCall:
         if None not in results:
             return results
 
-        # Records without a result were not sent, and are routed again. This ends, since each
-        # further round needs a new suspect or a new lookup, and those are a second apart.
+        # None is the result of a record that was not sent, as its route had become outdated. It is
+        # routed again. This ends, since each further round needs a new suspect or a new lookup, and
+        # those are a second apart.
         unsent = [item for item, result in zip(items, results) if result is None]
         rerouted = iter(await self._send_by_owner(unsent, failures))
         return [next(rerouted) if result is None else result for result in results]
@@ -179,9 +192,10 @@ class ProduceCall:
         items: list[Fields],
         failures: int,
     ) -> list[Any]:
-        """Sends each group of records to its owner, all at once.
+        """Sends each group of records through its owner's queue, all at once.
 
-        Returns the results in the order of `items`.
+        `groups` has the indexes into `items` for each owner. Returns the results in the order of
+        `items`, with None for a record that was not sent and has to be routed again.
         """
         # This may be a blocking caller's own thread, but concurrent requests need the event loop.
         if self._state.channel.is_detached:
@@ -201,7 +215,7 @@ class ProduceCall:
         return results
 
     def _replace_random_ids(self, routes: TopicRoutes, avoided: frozenset[str], items: list[Fields]) -> None:
-        """Replaces the generated ids that lead to an avoided or slow owner."""
+        """Tries to replace the generated dedup ids that lead to an avoided or slow owner."""
         # Slow owners are avoided only if a good one remains. They are still better than one that is
         # away.
         good_owners = routes.owner_ids - avoided - routes.round_robin.slow
@@ -209,7 +223,7 @@ class ProduceCall:
             avoided |= routes.round_robin.slow
 
         # The user's own ids must stay. A key decides the partition whatever the id is.
-        replaceable = set(map(id, self._random_id_items))
+        replaceable = set(map(id, self._random_id_items))  # object identities, not dedup ids
         for item in items:
             if id(item) in replaceable and "key" not in item:
                 routes.replace_random_id(item, avoided)
@@ -217,7 +231,11 @@ class ProduceCall:
     def _queue_for(
         self, routes: TopicRoutes, owner: str, avoided: frozenset[str], failures: int
     ) -> tuple[Hashable, Attempt]:
-        """Returns the key of the owner's queue, and the function that sends its requests."""
+        """Returns the key of a queue for `owner`, and the function that sends its requests.
+
+        Only records with equal routes share a queue. `routes.version` and `was_avoided` let that
+        function see whether the route has become outdated while the records were queued.
+        """
         # Retries alternate between the owner and the main channel's node, since either may be
         # unreachable.
         route = Route(
@@ -233,13 +251,13 @@ class ProduceCall:
     async def _send_to_owner(self, routes: TopicRoutes, route: Route, items: list[Fields]) -> list[Any]:
         """Sends one request along `route`, and returns a result for each record.
 
-        If the owners have changed since the route was chosen, nothing is sent, and every result is
-        None.
+        If the topic's layout has changed since the route was chosen, or the owner has become
+        avoided, nothing is sent, and every result is None.
         """
         router = self._state.produce_router
         await router.refresh_layout(self._topic, routes, is_in_doubt=routes.is_stale)
 
-        channel = None
+        channel = None  # the main channel
         if route.is_direct and route.owner:
             channel = await router.channel_to_owner(routes, route.owner)
 
@@ -251,7 +269,8 @@ class ProduceCall:
         may_repeat = route.is_first and self._may_repeat(routes, items)
         results = await self._send(channel, items, may_repeat=may_repeat)
 
-        # The call's time shows whether later random ids should avoid this owner.
+        # The call's time shows whether later random ids should avoid this owner. `live_owners` is
+        # empty if there is no other to choose.
         if self._random_id_items and route.is_first and routes.live_owners:
             owners = routes.owner_ids - router.probe_and_list_avoided(routes)
             routes.round_robin.note_random_id_call(
@@ -266,7 +285,9 @@ class ProduceCall:
     def _may_repeat(self, routes: TopicRoutes, items: list[Fields]) -> bool:
         """Returns whether the records may be sent again while this request is still open.
 
-        That needs a dedup id on each, and a dedup window that outlasts the request's timeout.
+        That needs a dedup id on each, and a `repeat_window_s` longer than the request's timeout.
+        That is the topic's dedup window, but 0 for an ordered or `dedup_until_done` topic, and
+        until a lookup of the topic has succeeded.
         """
         for item in items:
             if "dedupId" not in item:

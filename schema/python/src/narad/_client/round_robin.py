@@ -109,7 +109,8 @@ class RoundRobin:
     def skipped(self, owners: Iterable[str], now_s: float) -> set[str]:
         """Returns the owners whose latest turn was recent, and far slower than the best.
 
-        That is never all of them. An owner that has had no turn counts as quick.
+        That is never all of them. A failed turn counts as infinitely slow, and an owner that has
+        had no turn as quick.
         """
         latest_turns = [self._latest.get(owner) for owner in set(owners)]
         call_times_s = [turn.mean_call_s() if turn else 0.0 for turn in latest_turns]

@@ -59,9 +59,10 @@ def _keyword(field: str) -> str:
 
 
 def _field_name(keyword: str, other_keywords: tuple[str, ...]) -> str:
-    """Returns the schema's field for a keyword.
+    """Returns the schema's field for a keyword, or `dedupWindow`, which the caller converts to ms.
 
-    Raises `TypeError` with a suggestion if there is none.
+    Raises `TypeError` for any other keyword. Its suggestion may also be one of `other_keywords`,
+    the calling method's own.
     """
     known_fields = [*schema.TopicSettings.schema.fieldnames, "dedupWindow"]
     name = re.sub("_(.)", lambda found: found[1].upper(), keyword)
@@ -94,7 +95,10 @@ def setting_fields(settings: dict[str, Setting], other_keywords: tuple[str, ...]
 
 
 def _field_value(name: str, value: Setting) -> Setting:
-    """Checks the value of one setting, and returns it in the form that the schema takes."""
+    """Returns a setting's value in the form that the schema takes. `name` is the schema's field.
+
+    It checks times, counts and the type of the rate. Any other value is returned unchecked.
+    """
     if name.endswith("Ms"):
         return millis(name, value, most=UINT64_MAX)
 

@@ -101,7 +101,10 @@ class LoopStates:
                 self._close_state(loop)
 
     def _close_state(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Removes and closes an event loop's state, on the loop's thread if it may run."""
+        """Removes an event loop's state, unless another thread has done so, and closes it.
+
+        If the loop may be running, it is asked to close the state, which then happens later.
+        """
         entry = self.by_loop.pop(loop, None)
         if entry is None:
             return

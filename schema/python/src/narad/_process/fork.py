@@ -73,7 +73,7 @@ def _disconnect_inherited_sockets() -> None:
     # The descriptors are replaced, not closed: the inherited objects still know their numbers.
     for sock, inode in list(_inodes.items()):
         with contextlib.suppress(OSError):  # the socket is closed already
-            if os.fstat(sock.fileno()).st_ino == inode:
+            if os.fstat(sock.fileno()).st_ino == inode:  # else the number is another file's by now
                 with contextlib.closing(_socket.socket()) as unconnected:  # no library patches it
                     os.dup2(unconnected.fileno(), sock.fileno(), inheritable=False)
     _inodes.clear()

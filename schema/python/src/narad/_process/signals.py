@@ -38,7 +38,10 @@ _masks: dict[int, set[Any]] = {}
 
 
 def _install() -> None:
-    """Installs the package's handler for each stop signal, and remembers the former ones."""
+    """Installs the package's handler for the stop signals, and remembers the former ones.
+
+    A signal that the program ignores stays ignored. The next signal counts as a first one.
+    """
     global _signalled_at
     _signalled_at = None
 
@@ -54,7 +57,7 @@ def _install() -> None:
             former = signal.signal(number, _on_signal)
         except ValueError:
             raise ValueError("only the main thread gets signals; pass an event as stop") from None
-        if former is not _on_signal:
+        if former is not _on_signal:  # an earlier worker may have installed it
             _former_handlers[number] = former or signal.SIG_DFL  # None is a handler set from C
 
 
@@ -67,26 +70,32 @@ def _restore(except_for: Container[int] = ()) -> None:
 
 
 def _on_signal(number: int, _: object) -> None:
-    """Stops the workers. A second signal, or one without workers, goes to the former handler."""
+    """Stops the running workers, except those with a stop event of their own.
+
+    If there are none to stop, or a SIGINT or SIGTERM comes `_DOUBLED_S` or more after the first
+    signal, it puts the former handlers back. If it was the installed handler, it then raises the
+    signal again for them.
+    """
     global _signalled_at
     # This handler is not the installed one if a later handler of the program's has called it.
     is_installed = signal.getsignal(number) is _on_signal
-    stops = [stop for stop in list(_workers.values()) if stop]
+    stop_functions = [stop for stop in list(_workers.values()) if stop]
     if _signalled_at is None:
         _signalled_at = time.monotonic()
 
-    # The program's own handler hears of the first signal only after these workers have ended.
-    if stops and not _held_back and _is_program_handler(_former_handlers.get(number)):
+    # The program's own handler hears of one signal, but only after these workers have ended.
+    if stop_functions and not _held_back and _is_program_handler(_former_handlers.get(number)):
         _held_back[number] = {worker for worker, stop in list(_workers.items()) if stop}
-    for stop in stops:
+    for stop in stop_functions:
         stop()
 
     # SIGHUP is never a second signal, since systemd can send it after SIGTERM and means one stop.
     is_second_signal = number not in HANGUP and time.monotonic() - _signalled_at >= _DOUBLED_S
 
-    # Without workers, this handler runs only because the program has put it back.
-    if is_second_signal or not stops:
-        _restore(except_for=HANGUP if stops else ())
+    # Without workers, this handler runs only because the program has put it back or called it.
+    # With workers it stays in place for SIGHUP, which must not end the process while they stop.
+    if is_second_signal or not stop_functions:
+        _restore(except_for=HANGUP if stop_functions else ())
         _held_back.pop(number, None)
         if is_installed:
             signal.raise_signal(number)
@@ -131,7 +140,7 @@ def _is_program_handler(handler: Any) -> bool:
 
 
 def _block_signals() -> None:
-    """Blocks the stop signals on a thread that is about to fork.
+    """Blocks the stop signals on a thread that is about to fork, if any worker is running.
 
     Python drops a signal that reaches a child before its hooks have run, as the one from
     `start(); terminate()` does.
@@ -157,7 +166,10 @@ def _belongs_to_event_loop(handler: Any) -> bool:
 
 
 def _reset_in_child() -> None:
-    """Gives a forked child the signal handlers that it would have without workers."""
+    """Gives the child of a process with workers the program's own signal handlers back.
+
+    It also unblocks the stop signals, which were blocked for the fork.
+    """
     try:
         if _workers:
             _workers.clear()
