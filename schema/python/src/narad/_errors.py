@@ -131,9 +131,10 @@ class ProduceError(NaradError):
 
 
 class Retry(Exception):
-    """Raised by a worker's handler: deliver the record again after a delay, or without one as after any failure.
+    """Raised by a worker's handler: deliver the record again after a delay.
 
     It takes a delay (ms or a timedelta), a reason (text or an exception), or both in any order.
+    Without a delay, the topic's backoff applies, or the worker's own if the topic has none.
     The delay is bounded as that of `Postpone`.
     If this was its last delivery, its dead letter has `reason` as the header `narad.reason`.
     """
