@@ -40,7 +40,9 @@ install_tools() {
 }
 
 build() {
-  CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc cross_cargo "$TARGET" build --quiet -p narad
+  export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc
+  cross_cargo "$TARGET" build --quiet -p narad
+  cross_cargo "$TARGET" build --quiet --release -p narad-storage --example checksum_cost
 }
 
 # The guest's disk: lines of many sizes around those of blocks and pages, and a node that has stored them.
@@ -55,8 +57,6 @@ make_disk() {
   eval "$("$ROOT/scripts/cluster.sh" env)"
   "$NARAD" topic create lines --partitions 1 &>/dev/null
   "$NARAD" produce lines <"$RUN/data/lines" &>/dev/null
-  "$NARAD" topic create large --partitions 1 &>/dev/null
-  "$NARAD" produce large --count 100 --size 1000000 &>/dev/null
   signal_remembered TERM "$NARAD_CLUSTER/nodes/n1/pid"
   wait_gone "$NARAD_CLUSTER/nodes/n1/pid" 60
   cp -r "$NARAD_CLUSTER/nodes/n1/data" "$RUN/data/x86"
@@ -68,7 +68,7 @@ make_disk() {
 make_initrd() {
   local root="$RUN/root" module file
   mkdir -p "$root"/{bin,lib,modules,dev,proc,sys,tmp,data}
-  cp "$CROSS/arm64/usr/bin/busybox" "$CROSS/$TARGET/debug/narad" "$root/bin"
+  cp "$CROSS/arm64/usr/bin/busybox" "$CROSS/$TARGET"/{debug/narad,release/examples/checksum_cost} "$root/bin"
   cp -L /usr/aarch64-linux-gnu/lib/{ld-linux-aarch64,libc,libm,libgcc_s}.so.[0-9] "$root/lib"
   cp "$ROOT/scripts/lib/arm-guest.sh" "$root/init"
 

@@ -72,14 +72,16 @@ a_job() {
   [ "$(grep -c -e 'locked memory' -e 'registering buffers' dev.log)" = 0 ]
 }
 
-# The guest's clock counts instructions, so a second of user time is a billion of them. Verifying x86-64's 100 MB is
-# mostly their checksum, which with a call for every 8 bytes would take more than 0.6 instructions a byte.
+# From 1 KiB on, the log's checksum must take less than half the instructions of a call for every 8 bytes.
 the_checksum() {
-  time -o user_s -f %U narad verify x86
-  awk '{ per_byte = $1 * 1e9 / 1e8; print "note: verify takes", per_byte, "instructions a byte"; exit per_byte > 0.6 }' user_s
+  checksum_cost >costs
+  awk '{ print "note:", $1, "bytes take", $2, "instructions, and", $3, "with the crate crc32c" }
+    $1 >= 1024 && 2 * $2 >= $3 { is_slow = 1 }
+    END { exit is_slow }' costs
 }
 
 data_from_x86() {
+  narad verify x86
   serve n1 x86 7420 --restored=false
   soon get 7420 /readyz
   narad consume lines --count "$(wc -l <lines)" >got
