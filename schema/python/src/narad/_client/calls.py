@@ -182,7 +182,10 @@ class Calls(ScheduleCalls):
     def _send_poll(
         self, topic: str, max_records: int, ahead: int, max_bytes: int, visibility_ms: int, wait_ms: int, consume: Any
     ) -> Any:
-        """Calls `consume`, a node's method, with the arguments of a poll and this client's name."""
+        """Calls `consume`, a node's method, with the arguments of a poll and this client's name.
+
+        A poll that carries acks does not come here, since `_ack_and_consume` makes its own call.
+        """
         return consume(
             topic=topic,
             maxRecords=max_records,

@@ -197,7 +197,8 @@ class ProduceCall:
         `groups` has the indexes into `items` for each owner. Returns the results in the order of
         `items`, with None for a record that was not sent and has to be routed again.
         """
-        # This may be a blocking caller's own thread, but concurrent requests need the event loop.
+        # A detached channel may be in use by a blocking caller's own thread, but concurrent
+        # requests need the event loop.
         if self._state.channel.is_detached:
             await switch_to_event_loop()
 

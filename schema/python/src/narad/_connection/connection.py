@@ -370,7 +370,7 @@ class Connection:
             answer = await self._await_answer(question)
             result = NaradError.read(answer.error) if _has_error(answer) else read(answer)
 
-            is_poll = question.topic is not None
+            is_poll = question.consume_topic is not None
             if is_poll:
                 # The confirmation tells the node that the caller has the records. On the event loop
                 # nothing is awaited from here on, so no cancellation can come before the return.

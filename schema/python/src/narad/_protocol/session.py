@@ -118,7 +118,7 @@ class Question:
     It is not called for the answer to a cancelled question.
     """
 
-    __slots__ = ("id", "is_cancelled", "method", "on_outcome", "outcome", "payload", "results_type", "topic")
+    __slots__ = ("consume_topic", "id", "is_cancelled", "method", "on_outcome", "outcome", "payload", "results_type")
 
     def __init__(self, number: int, results_type: Any, method: str) -> None:
         self.id = number
@@ -126,7 +126,7 @@ class Question:
         self.method = method
         #: The topic of a consume, whose answer has to be confirmed or cancelled. It is None for
         #: other calls.
-        self.topic: object = None
+        self.consume_topic: object = None
         self.is_cancelled = False
         #: The `Payload` around the results, which holds a consume's receipt. None without results.
         self.payload: Any = None
@@ -201,7 +201,7 @@ class Session:
         self._latest_method = name
         question = self._send_question(message, method.results, name)
         if name == "consume":
-            question.topic = named.get("topic", "")
+            question.consume_topic = named.get("topic", "")
         return question
 
     def _make_template(self, name: str) -> tuple[_Method, Any]:
@@ -254,7 +254,7 @@ class Session:
         Any other call that is answered already is left alone.
         """
         is_answered = question.outcome is not None
-        if self.ended or question.is_cancelled or (is_answered and question.topic is None):
+        if self.ended or question.is_cancelled or (is_answered and question.consume_topic is None):
             return
         question.is_cancelled = True
 
@@ -262,7 +262,7 @@ class Session:
         # its answer, and would take a release for a confirmation.
         if not is_answered or question.id in self._unconfirmed:
             self._unconfirmed.discard(question.id)
-            self._unsent.append(_finish_message(question.id, releases=question.topic is None))
+            self._unsent.append(_finish_message(question.id, releases=question.consume_topic is None))
 
         if question.payload is not None:
             self._give_back(question)
@@ -288,7 +288,7 @@ class Session:
 
         self._giving_back += 1
         if leases:
-            nack = self.call("nack", (), {"topic": question.topic, "leases": leases, "unread": True})
+            nack = self.call("nack", (), {"topic": question.consume_topic, "leases": leases, "unread": True})
             nack.on_outcome = release
         else:
             release()
@@ -302,7 +302,7 @@ class Session:
         if self.ended:
             return b""
 
-        has_open_consume = any(question.topic is not None for question in self._questions.values())
+        has_open_consume = any(question.consume_topic is not None for question in self._questions.values())
         if has_open_consume or self._giving_back or self._unconfirmed or self._latest_method == "consume":
             abort = rpc.Message.new_message(abort={"reason": _UNREAD})
             return bytes(abort.to_bytes())
@@ -362,15 +362,15 @@ class Session:
     def _handle_return(self, number: int, answer: Any) -> None:
         """Handles the answer to one of our questions.
 
-        A cancelled consume's records are given back. The question is removed last, so that it fails
-        with the session if its answer is malformed.
+        A cancelled question has had its Finish, and a cancelled consume's records are given back.
+        The question is removed last, so that it fails with the session if its answer is malformed.
         """
         question = self._questions[number]
         if not question.is_cancelled:
             outcome = self._read_outcome(question, answer)
             self._finish_answered(question, answer)
             question._end(outcome)
-        elif question.topic is not None and answer._has_by_field(_RESULTS):
+        elif question.consume_topic is not None and answer._has_by_field(_RESULTS):
             question.outcome = self._read_outcome(question, answer)
             self._give_back(question)
         self._questions.pop(number, None)  # it is gone if `_give_back` has ended the session
@@ -385,7 +385,7 @@ class Session:
             self._granting.add(question.id)
         elif answer._get_by_field(_NO_FINISH):
             pass
-        elif question.topic is not None and question.payload is not None:
+        elif question.consume_topic is not None and question.payload is not None:
             self._unconfirmed.add(question.id)
         else:
             self._unsent.append(_finish_message(question.id))

@@ -294,6 +294,8 @@ class Poller:
         except (NaradError, RuntimeError):  # RuntimeError: the client is closed
             return False
         finally:
+            # This frees the reserved slot. No other poll can take it before `admit` below, as long
+            # as nothing is awaited in between.
             del self.long_polls[topic]
             self._worker.advance()
 
