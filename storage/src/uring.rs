@@ -20,8 +20,8 @@ pub enum UringError {
     #[error(
         "io_uring is forbidden to this process, or missing ({0}). Docker's default seccomp profile forbids it: on \
          Linux 5.8 or newer allow io_uring_setup, io_uring_enter and io_uring_register (`--security-opt \
-         seccomp=PROFILE` or `seccomp=unconfined`; under systemd `SystemCallFilter=@aio`). An emulator lacks it, as \
-         for an x86-64 container on Arm: use a build for the machine's own processor"
+         seccomp=PROFILE` or `seccomp=unconfined`; under systemd `SystemCallFilter=@aio`). A user-mode emulator \
+         lacks it, as for an x86-64 container on Arm: use a build for the machine's own processor"
     )]
     Forbidden(io::Error),
     /// The limit of locked memory is reached.
