@@ -19,7 +19,7 @@ use clap::{ArgMatches, CommandFactory, FromArgMatches};
 use narad_api::http::LINE_NAMES;
 use narad_base::config::{Config, ServeArgs};
 use narad_base::process::memlock::MemlockBudget;
-use narad_base::process::{log, signals};
+use narad_base::process::{log, memory, signals};
 use narad_cli::{BufferedStdout, CliError, CliResult, no_executor};
 use narad_text::bare_numbers::forgotten_unit_warning;
 use std::io::IsTerminal;
@@ -163,6 +163,10 @@ fn check(args: ServeArgs, as_json: bool) -> ExitCode {
         let addr = &config.addr;
         let bulk = &config.bulk_addr;
         let shards = config.shards;
+
+        if let Some(warning) = memory::oversized_budget_warning(config.memory_bytes) {
+            narad_cli::print_warning(&warning, as_json);
+        }
 
         let mut out = BufferedStdout::new();
         if as_json {

@@ -220,6 +220,15 @@ fn a_file_of_settings_warns_of_a_forgotten_unit() {
 }
 
 #[test]
+fn the_check_warns_of_more_memory_than_there_is() {
+    let (mut cluster, _) = founding(1, &[]);
+    let mut check = cluster.nodes[0].command();
+    check.args(["--check", "--memory", "1000000GiB"]);
+
+    says(&notes_of(&mut check), &["`memory` exceeds", "`shards`"]);
+}
+
+#[test]
 fn a_drain_prints_its_summary_and_each_obstacle_once() {
     let (_cluster, server) = founding(1, &[]);
     run(&server, "topic create t");

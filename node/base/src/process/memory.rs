@@ -1,5 +1,6 @@
 //! How much memory the machine and this process's cgroups allow.
 
+use narad_text::units::format_size;
 use std::fs::read_to_string;
 use std::path::Path;
 
@@ -16,22 +17,25 @@ pub fn default_budget_bytes() -> u64 {
     narad_core::budget::default_memory_budget_bytes(machine, cgroup)
 }
 
-/// Warns if the memory budget is too large for the machine or the cgroup.
-pub(crate) fn warn_if_budget_too_large(memory_bytes: u64) {
+/// The warning for a memory budget that is too large for the machine or the cgroup.
+pub fn oversized_budget_warning(memory_bytes: u64) -> Option<String> {
     let (machine, cgroup) = limits();
     let available_bytes = machine.min(cgroup.unwrap_or(u64::MAX));
-    if memory_bytes > available_bytes {
-        let holder = match available_bytes < machine {
-            true => "cgroup",
-            false => "machine",
-        };
-        tracing::warn!(
-            memory_bytes,
-            available_bytes,
-            "the setting `memory` exceeds what the {holder} has; the kernel may throttle or kill \
-             the node under load. Lower the setting"
-        );
-    }
+    let holder = if available_bytes < machine {
+        "cgroup"
+    } else {
+        "machine"
+    };
+
+    (memory_bytes > available_bytes).then(|| {
+        format!(
+            "the setting `memory` exceeds what the {holder} has, with {} of {}; the kernel may \
+             throttle or kill the node under load. Lower the setting, or `shards`, which raises it \
+             to what they need",
+            format_size(memory_bytes),
+            format_size(available_bytes)
+        )
+    })
 }
 
 /// The resident memory of this process, in bytes.
