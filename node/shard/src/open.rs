@@ -22,7 +22,7 @@ use narad_core::meta::{Assignment, Command, Reply};
 use narad_core::reclaim::{
     copy_lacks_final_records, owner_may_open_copy, partition_log_was_created,
 };
-use narad_storage::{Log, RecoveryReport, layout};
+use narad_storage::{Log, RecoveryReport, StorageError, layout};
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::runtime::cold;
 use std::rc::Rc;
@@ -242,7 +242,7 @@ impl Shard {
         let installed = self.logs.installed.borrow_mut().remove(&copy);
         let is_from_before_start = installed.is_none() && !self.upkeep.started.get();
 
-        let open_failed = |error: narad_storage::StorageError| {
+        let open_failed = |error: StorageError| {
             faults::log_open_failed(&self.ctx.label(copy.key), &error.to_string())
         };
 
@@ -288,7 +288,8 @@ impl Shard {
             self.clear_install_mark(&log);
         }
         if is_on_disk && assignment.target.is_some() {
-            note_reopening(&log).await.map_err(open_failed)?;
+            // This disk may have gone back in time since the move's target last looked at the log.
+            allow_full_disk(log.note_reopening().await).map_err(open_failed)?;
         }
         Ok(log)
     }
@@ -441,10 +442,9 @@ impl Shard {
     }
 }
 
-/// This disk may have gone back in time since the move's target last looked at the log.
-async fn note_reopening(log: &Log) -> Result<(), narad_storage::StorageError> {
-    match log.note_reopening().await {
-        // A move must be able to empty a full disk.
+/// A log opens on a full disk too, since only then can it be moved off or delete its acked records.
+fn allow_full_disk(written: Result<(), StorageError>) -> Result<(), StorageError> {
+    match written {
         Err(error) if error.is_full() => Ok(()),
         outcome => outcome,
     }

@@ -22,7 +22,6 @@ use crate::partition::Partition;
 use narad_base::clock::mono_ms;
 use narad_base::faults;
 use narad_core::meta::Assignment;
-use narad_storage::{Log, StorageError};
 use narad_wire::error::WireFault;
 use std::rc::Rc;
 
@@ -41,7 +40,9 @@ impl Shard {
         stopped.wait_for_appends().await;
         stopped.log.wait_for_writes().await;
         let log = self.open_log(stopped.copy, assignment, is_on_disk).await?;
-        if let Err(error) = check_writable(&log).await {
+        // A recovery may only have read. Without a write, the partition would look healthy between
+        // two failed appends, and each of them would cause another recovery.
+        if let Err(error) = super::allow_full_disk(log.persist_meta().await) {
             log.abandon().await;
             return Err(faults::log_open_failed(
                 &stopped.label(),
@@ -77,15 +78,5 @@ impl Shard {
             "a partition's log has failed, and is recovered from the disk"
         );
         Ok(partition)
-    }
-}
-
-/// A recovery may only have read. Without a write, the partition would look healthy between two
-/// failed appends, and each of them would cause another recovery.
-async fn check_writable(log: &Log) -> Result<(), StorageError> {
-    match log.persist_meta().await {
-        // Only a recovered log can be moved off a full disk, or delete its acked records.
-        Err(error) if error.is_full() => Ok(()),
-        outcome => outcome,
     }
 }
