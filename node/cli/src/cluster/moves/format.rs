@@ -10,14 +10,9 @@ const FINISHED_SHOWN: usize = 20;
 
 /// Describes the corrupt data that a partition move found on its source node, if any.
 pub(crate) fn describe_source_damage(move_view: &FullMoveView) -> Option<String> {
-    let MoveView {
-        topic,
-        partition,
-        source,
-        damage,
-        ..
-    } = &move_view.progress;
-    (!damage.is_empty()).then(|| format!("{topic}/{partition} was damaged on {source}: {damage}"))
+    let name = format!("{}/{}", move_view.topic, move_view.partition);
+    let damage = &move_view.damage;
+    (!damage.is_empty()).then(|| format!("{name} was damaged on {}: {damage}", move_view.source))
 }
 
 pub(super) fn history(view: &FullMovesView) -> String {
@@ -80,11 +75,10 @@ fn history_table(view: &FullMovesView) -> String {
     });
 
     let has_ready_time = view.finished.iter().any(|move_view| move_view.ready_us > 0);
-    let ready_legend = match has_ready_time {
-        true => {
-            "ready: from the end of the freeze until the new owner had its leases, dedup ids and keys\n"
-        }
-        false => "",
+    let ready_legend = if has_ready_time {
+        "ready: from the end of the freeze until the new owner had its leases, dedup ids and keys\n"
+    } else {
+        ""
     };
 
     format!(
@@ -164,10 +158,8 @@ fn waits(moves: &[FullMoveView]) -> String {
         )
     }));
 
-    match lines.is_empty() {
-        true => lines,
-        false => format!("\n{lines}"),
-    }
+    let blank_line = if lines.is_empty() { "" } else { "\n" };
+    format!("{blank_line}{lines}")
 }
 
 /// Formats the table of running moves.
@@ -316,11 +308,10 @@ fn copy_times(moves: &[FullMoveView]) -> String {
         rows.add_row(row);
     }
 
-    let note = match has_old_source {
-        true => {
-            "\nsource or link: a source before 0.15.0 does not tell its throttle and its disk from the link"
-        }
-        false => "",
+    let note = if has_old_source {
+        "\nsource or link: a source before 0.15.0 does not tell its throttle and its disk from the link"
+    } else {
+        ""
     };
     format!(
         "\n\nwhere the copies' time went\n{}{note}",
