@@ -12,7 +12,7 @@ import narad
 from narad._client.owners import partition_for_key
 from narad._connection.connection import Connection
 from narad._connection.known_nodes import KnownNode, KnownNodes, parse_address
-from narad._connection.suspects import _ADDRESSES_MAX, Suspects
+from narad._connection.suspects import _ADDRESSES_MAX, Suspects, Suspicion
 
 
 class FullTables(unittest.TestCase):
@@ -23,6 +23,16 @@ class FullTables(unittest.TestCase):
 
         suspects.add(("new", 1), "n1", "silent")
         self.assertEqual(list(suspects.by_address), [("new", 1)])
+
+
+class SeveralAddresses(unittest.TestCase):
+    def test_a_failed_login_at_one_address_leaves_the_node_a_suspect(self):
+        suspects = Suspects()
+        suspects.add(("first", 1), "n1", "disk_full")
+        suspects.add(("second", 1), "n1", "disk_full")
+
+        suspects.add(("first", 1), None, "unreachable")
+        self.assertEqual(suspects.for_node("n1"), Suspicion("n1", "disk_full"))
 
 
 class SilentFirstAddress(Case):

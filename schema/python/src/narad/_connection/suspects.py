@@ -11,7 +11,7 @@ node: behind a proxy, no member's own address ever answers.
 from __future__ import annotations
 
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 from .._errors import NaradError
@@ -117,7 +117,9 @@ class Suspects:
 
         # An existing suspicion is reused, so that a change of its cause is not logged again.
         suspicion = self.for_address(address, node_id) or Suspicion(node_id, cause)
-        suspicion.node_id = node_id
+        if suspicion.node_id != node_id:
+            # The former node's other addresses may share the suspicion, and must keep it.
+            suspicion = replace(suspicion, node_id=node_id)
         suspicion.cause = cause
         self.by_address = {**self.by_address, address: suspicion}
 
