@@ -18,7 +18,7 @@ import {
 import type { Exchange } from "./exchange.js";
 import { Owners } from "./owners.js";
 import { PROBE_AFTER_MS } from "./probes.js";
-import { Roster } from "./roster.js";
+import { LIST_MEMBERS, Roster } from "./roster.js";
 import { readSettings, type Settings } from "./settings.js";
 import { causeIn } from "./suspects.js";
 import type { ConnectionOptions } from "./types.js";
@@ -115,6 +115,10 @@ export class Cluster {
     if (search) await search;
 
     const chosen = plan.to ?? (trail?.failedAt && (await roster.detour(trail.failedAt)));
+    if (!chosen && plan.atSuspect === "wait" && roster.isPreferredSilent) {
+      await this.#waitForAnyNode(request, trail);
+    }
+
     const endpoint = chosen ?? roster.preferred;
     const attempt: Attempt = {
       endpoint,
@@ -175,6 +179,25 @@ export class Cluster {
       }
       await sleep(Math.min(pauseMs(failures), endMs - performance.now()));
     }
+  }
+
+  /**
+   * Sends a harmless call ahead of one that cannot be repeated. Unlike that one, it can leave a
+   * paused node for the first that answers. More probes would not do, since a proxy may drop them.
+   */
+  async #waitForAnyNode({ limitMs = this.callMs }: Request, trail?: Trail): Promise<void> {
+    const { preferred } = this.roster;
+    const harmless = { ...LIST_MEMBERS, limitMs };
+    const answer = await this.send(harmless, { atSuspect: "repeat" }).catch(asValue);
+
+    // A refusal shows a living node too.
+    if (!(answer instanceof UnknownOutcomeError || answer instanceof UnsentError)) return;
+
+    if (trail) trail.failedAt = preferred;
+    if (answer instanceof UnsentError) throw answer;
+
+    const message = `${preferred.name} does not answer, and no other node is ready`;
+    throw new UnsentError("unavailable", message, "check the nodes", { cause: answer });
   }
 
   async #askAnother(

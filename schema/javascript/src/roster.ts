@@ -3,7 +3,7 @@
 // A suspect is left only for a stand-in: a node that has just answered a probe. Calls then stay
 // with that one until it is a suspect itself.
 
-import { Endpoint, IDLE_MS, type OnOpen } from "./endpoint.js";
+import { Endpoint, IDLE_MS, type OnOpen, type Request } from "./endpoint.js";
 import { type NaradError, UnconfirmedError } from "./errors.js";
 import { PROBE_AFTER_MS, PROBE_INTERVAL_MS, Probes, type Verdict } from "./probes.js";
 import type { Settings } from "./settings.js";
@@ -25,10 +25,16 @@ interface Member {
   incarnation: number;
 }
 
+/** A node answers this without asking any other. */
+export const LIST_MEMBERS: Request = {
+  method: "GET",
+  path: "/v1/cluster/members?local=true",
+  expects: "members",
+};
+
 /** The members as this node knows them. The request keeps no process alive. */
 export async function listMembers(endpoint: Endpoint, onOpen?: OnOpen): Promise<Member[]> {
-  const path = "/v1/cluster/members?local=true";
-  const { lines } = await endpoint.send({ method: "GET", path, expects: "members" }, (open) => {
+  const { lines } = await endpoint.send(LIST_MEMBERS, (open) => {
     open.unref();
     onOpen?.(open);
   });
@@ -81,6 +87,14 @@ export class Roster {
 
     this.#probeSuspects();
     return this.#search;
+  }
+
+  /** Whether no node has proved to be ready, and the preferred one has not answered its probe. */
+  get isPreferredSilent(): boolean {
+    if (!this.#isVacant) return false;
+
+    const cause = this.suspects.causeOf(this.preferred);
+    return cause === undefined || cause === "silent";
   }
 
   /** Probes a node whose call is late or has failed. Many such calls share a probe. */

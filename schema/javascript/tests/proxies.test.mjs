@@ -43,6 +43,35 @@ test("behind a proxy", async (t) => {
     assert.deepEqual(balancer.paths, []);
   });
 
+  await t.test("a job waits for an address that answers, even if all are late", async (t) => {
+    const [silent, late] = [await startBalancer(t), await startBalancer(t)];
+    const servers = [...silent.connection.servers, ...late.connection.servers];
+    await nodes.narad("narad topic create awaited");
+
+    // The second address begins to answer only when the client has given up its first probes.
+    const held = [];
+    const calls = () => held.filter((path) => path !== "/healthz");
+    silent.intercept = (path) => held.push(path);
+    late.intercept = () => calls().length === 0;
+
+    const connection = { servers, callMs: 600_000 };
+    const adding = new Queue("awaited", { connection, giveUpMs: 600_000 }).add(1);
+    await until(() => calls().length > 0);
+    assert.doesNotMatch(calls().join(), /records/);
+    await adding;
+  });
+
+  await t.test("a job is sent where only the probes get no answer", async (t) => {
+    const balancers = [await startBalancer(t), await startBalancer(t)];
+    const servers = balancers.flatMap((balancer) => balancer.connection.servers);
+    for (const balancer of balancers) balancer.intercept = (path) => path === "/healthz";
+    await nodes.narad("narad topic create unprobed");
+
+    const connection = { servers, callMs: 600_000 };
+    const added = await new Queue("unprobed", { connection, giveUpMs: 600_000 }).add(1);
+    assert.equal(added.resent, false);
+  });
+
   await t.test("an add that gives up in doubt names the address and the cause", async (t) => {
     const balancer = await startBalancer(t);
     const { connection } = balancer;
