@@ -55,7 +55,8 @@ fn promote_over_isolated(name: &str) -> (Cluster, Vec<String>, Plan, BTreeSet<St
     // The copy is whole as far as the source has told. What it takes now, only it has.
     let mut late = 0;
     for n in 0..50 {
-        let name = format!("late-{n}");
+        // No name may begin another: on the disk, `late-1` and the next byte can read `late-10`.
+        let name = format!("late-{n:02}");
         if let Some(taken) = produce_at(cluster.node(&plan.from), &plan, &name) {
             late += u32::from(matches!(taken, Produced::Committed { .. }));
             acked.insert(name);
