@@ -102,11 +102,8 @@ impl ShardMemory {
 
         let metrics = &ctx.metrics.memory;
         // The gauge is 0 only for the first shard, so the node warns once.
-        if metrics.budget_bytes.set(config.memory_bytes as i64) == 0
-            && let Some(text) =
-                crate::process::memory::oversized_budget_warning(config.memory_bytes)
-        {
-            tracing::warn!("{text}");
+        if metrics.budget_bytes.set(config.memory_bytes as i64) == 0 {
+            crate::process::memory::warn_if_budget_too_large(config.memory_bytes);
         }
         let pool_limits = MemoryShare::ALL.map(|(share, name)| (name, memory.pool.limit(share)));
         let shard_limits = pool_limits.into_iter().chain([("caches", shares.caches)]);

@@ -164,7 +164,7 @@ fn check(args: ServeArgs, as_json: bool) -> ExitCode {
         let bulk = &config.bulk_addr;
         let shards = config.shards;
 
-        if let Some(warning) = memory::oversized_budget_warning(config.memory_bytes) {
+        if let Some((warning, _)) = memory::oversized_budget_warning(config.memory_bytes) {
             narad_cli::print_warning(&warning, as_json);
         }
 

@@ -17,8 +17,15 @@ pub fn default_budget_bytes() -> u64 {
     narad_core::budget::default_memory_budget_bytes(machine, cgroup)
 }
 
-/// The warning for a memory budget that is too large for the machine or the cgroup.
-pub fn oversized_budget_warning(memory_bytes: u64) -> Option<String> {
+/// Warns if the memory budget is too large for the machine or the cgroup.
+pub(crate) fn warn_if_budget_too_large(memory_bytes: u64) {
+    if let Some((text, available_bytes)) = oversized_budget_warning(memory_bytes) {
+        tracing::warn!(memory_bytes, available_bytes, "{text}");
+    }
+}
+
+/// The text of that warning, and the bytes that are available.
+pub fn oversized_budget_warning(memory_bytes: u64) -> Option<(String, u64)> {
     let (machine, cgroup) = limits();
     let available_bytes = machine.min(cgroup.unwrap_or(u64::MAX));
     let holder = if available_bytes < machine {
@@ -28,13 +35,14 @@ pub fn oversized_budget_warning(memory_bytes: u64) -> Option<String> {
     };
 
     (memory_bytes > available_bytes).then(|| {
-        format!(
+        let text = format!(
             "the setting `memory` exceeds what the {holder} has, with {} of {}; the kernel may \
              throttle or kill the node under load. Lower the setting, or `shards`, which raises it \
              to what they need",
             format_size(memory_bytes),
             format_size(available_bytes)
-        )
+        );
+        (text, available_bytes)
     })
 }
 
