@@ -33,12 +33,15 @@ WORKERS = {
 }
 #: Trials mostly wait, so several run at once.
 AT_ONCE = 8
+#: How long a step waits while no job runs. A busy machine may take longer for all the jobs of a step.
 PATIENCE_S = 60
+#: A worker that is held up gives its window back, and may be killed before it has opened a new one.
+KILLS_MAX = 12
 numbers = itertools.count()
 
 
 def ends_worker(step):
-    return bool(step.keys() & {"exit", "signal", "kill_after"}) or "count" in step.get("start", {})
+    return bool(step.keys() & {"exit", "signal", "kill_after", "kill_until"}) or "count" in step.get("start", {})
 
 
 class Trial:
@@ -50,6 +53,8 @@ class Trial:
         self._prefix = f"case{next(numbers)}-"
         self._topics, self._process = [], None
         self._may_exit = False
+        #: Runs beyond so many are no progress, or a job that comes back for ever would never fail a step.
+        self._job_count = 0
 
     def _named(self, text):
         return re.sub(r"%([a-z])", rf"{self._prefix}\1", text)
@@ -63,7 +68,13 @@ class Trial:
 
     async def _until(self, what, is_so):
         end = time.monotonic() + PATIENCE_S
+        run_count = len(self._runs())
+
         while not await (answer if asyncio.iscoroutine(answer := is_so()) else asyncio.sleep(0, answer)):
+            if run_count < min(len(self._runs()), self._job_count):
+                run_count = len(self._runs())
+                end = time.monotonic() + PATIENCE_S
+
             assert time.monotonic() < end, f"waited in vain for {what}"
             await asyncio.sleep(0.05)
 
@@ -117,6 +128,7 @@ class Trial:
                 for at, value in enumerate(values, end - len(values))
             ]
             await self._client.produce(topic, records)
+            self._job_count += len(records)
 
             async def is_stored(topic=topic, end=end):
                 return (await self._client.describe_topic(topic)).partitions[0].hwm == end
@@ -138,10 +150,31 @@ class Trial:
             )
         self._exited = asyncio.ensure_future(self._process.wait())
 
+    async def _partition(self):
+        (partition,) = (await self._client.describe_topic(self._named("%t"))).partitions
+        return partition
+
+    async def _kill_one(self, options):
+        """The worker polls the owner, since another node fetches nothing ahead from an owner that answers late."""
+        partition = await self._partition()
+        (owner,) = (member for member in await self._client.members() if member.id == partition.owner)
+
+        await self.start({**options, "narad_server": owner.addr, "die_in": 200, "visibility_ms": 3_600_000})
+        await self.exit(-signal.SIGKILL)
+
     async def kill_after(self, options):
         for _ in range(3):
-            await self.start({**options, "die_in": 200, "visibility_ms": 3_600_000})
-            await self.exit(-signal.SIGKILL)
+            await self._kill_one(options)
+
+    async def kill_until(self, wanted):
+        for kills in range(1, KILLS_MAX + 1):
+            await self.produce({"%t": 500})
+            await self._kill_one({})
+
+            partition = await self._partition()
+            if partition.backlog.inFlight - kills >= wanted["ahead"]:
+                return
+        raise AssertionError(f"{KILLS_MAX} workers have left only {partition.backlog.inFlight} leases")
 
     async def kill(self, name):
         pid = int(self._text(name))
@@ -155,9 +188,8 @@ class Trial:
 
     async def in_flight(self, wanted):
         async def is_so():
-            (partition,) = (await self._client.describe_topic(self._named("%t"))).partitions
-            leases = partition.backlog.inFlight
-            return partition.known and wanted.get("least", 0) <= leases <= wanted.get("most", leases)
+            partition = await self._partition()
+            return partition.known and partition.backlog.inFlight <= wanted["most"]
 
         await self._until(f"leases: {wanted}", is_so)
 
@@ -219,7 +251,8 @@ class Trial:
         assert self._named(text) not in self._text("log"), text
 
     async def exit(self, codes):
-        code = await asyncio.wait_for(self._process.wait(), PATIENCE_S)
+        await self._until("the worker to exit", self._exited.done)
+        code = self._process.returncode
         assert code in (codes if isinstance(codes, list) else [codes]), f"exit code {code}"
 
     async def take(self, wanted):
