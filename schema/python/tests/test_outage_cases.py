@@ -43,7 +43,7 @@ async def take_steps(cluster: Cluster, case: dict[str, Any], trials: list[Trial]
         try:
             await getattr(trial, name)(argument)
         except AssertionError as error:
-            failures[trial] = type(error)(f"{name} = {argument}: {error}\n{trial.report()}")
+            failures[trial] = type(error)(f"{name} = {argument}: {error}\n{trial.report()}{cluster.report()}")
             await trial.end()
 
     first_fault = next(step for step in case["steps"] if step.keys() & {"trap", "fault"})

@@ -105,6 +105,11 @@ class Cluster:
         for port in self.relay_ports.values():
             self.network.refuse(port)
 
+    def report(self) -> str:
+        """The end of each node's log, since a client may wait for a cause that only a node knows."""
+        logs = {node: (self.directory / node / "log").read_text(errors="replace") for node in NODES}
+        return "".join(f"log of {node}:\n{log[-1_500:]}" for node, log in logs.items())
+
     async def request(self, node: str, call: str, body: object = None) -> str:
         """Returns the response's text, which is never empty."""
 

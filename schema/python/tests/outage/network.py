@@ -10,10 +10,11 @@ import asyncio
 import contextlib
 import os
 import re
+import socket
+import struct
 import time
 from collections import Counter
 from functools import partial
-from pathlib import Path
 
 HOST = "127.0.0.1"
 HTTP_PORT_OFFSET = 2
@@ -29,6 +30,12 @@ LOSS_INTERVAL = 50
 FIRST_LOSS = 5
 #: Beyond a probe's timeout, so that a loss can raise a false alarm.
 RESEND_S = 1.0
+#: From linux/netlink.h, linux/sock_diag.h and linux/inet_diag.h.
+NETLINK_SOCK_DIAG = 4
+SOCK_DIAG_BY_FAMILY = 20
+NLM_F_REQUEST = 1
+NETLINK_HEADER = struct.Struct("=IHHII")
+INODE_OFFSET_BYTES = NETLINK_HEADER.size + 68
 
 
 class Network:
@@ -82,14 +89,30 @@ class Network:
     def _source_of(self, caller: asyncio.StreamWriter) -> str:
         """Peers and clients call the same port from the same host, so only the socket's owner tells."""
         ports = [caller.get_extra_info(end)[1] for end in ("peername", "sockname")]
-        row = re.compile(r":{:04X} \w+:{:04X}(?: +\S+){{6}} +(\d+)".format(*ports))
+        file = f"socket:[{inode_of(*ports)}]"
+        return next((node for node, pid in self.pids.items() if file in open_files(pid)), CLIENT)
 
-        # The kernel's list can skip a row while other sockets close.
-        for _ in range(3):
-            if found := row.search(Path("/proc/net/tcp").read_text()):
-                socket = f"socket:[{found[1]}]"
-                return next((node for node, pid in self.pids.items() if socket in open_files(pid)), CLIENT)
-        return CLIENT
+
+def inode_of(local_port: int, remote_port: int) -> int:
+    """The inode of the socket at `local_port`, or 0 if it is closed.
+
+    Reading /proc/net/tcp takes a hundred times as long, during which the relays pass nothing. On a
+    busy machine the callers then time out and dial again, faster than the relays can accept them.
+    """
+    host = socket.inet_aton(HOST)
+    any_state = any_cookie = -1
+    request = struct.pack("=BBxxi", socket.AF_INET, socket.IPPROTO_TCP, any_state)
+    request += struct.pack("!HH16s16s4xq", local_port, remote_port, host, host, any_cookie)
+    header = NETLINK_HEADER.pack(NETLINK_HEADER.size + len(request), SOCK_DIAG_BY_FAMILY, NLM_F_REQUEST, 0, 0)
+
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, NETLINK_SOCK_DIAG) as kernel:
+        kernel.send(header + request)
+        answer = kernel.recv(4_096)
+
+    _, kind, *_ = NETLINK_HEADER.unpack_from(answer)
+    if kind != SOCK_DIAG_BY_FAMILY:
+        return 0
+    return struct.unpack_from("=I", answer, INODE_OFFSET_BYTES)[0]
 
 
 def open_files(pid: int) -> set[str]:
