@@ -106,19 +106,35 @@ pub(crate) async fn noting_finalization<T>(
     let Some(needed) = needed.filter(|needed| *needed > Release::BEFORE_FINALIZATION) else {
         return request.await;
     };
-    let oldest_release = async || {
-        let view = session.full_members().await.ok()?;
-        Some(Release::of_version(&view.oldest_release))
-    };
+    let is_open = |view: &FullMembersView| Release::of_version(&view.oldest_release) < needed;
 
-    let was_open = oldest_release().await.is_some_and(|oldest| oldest < needed);
+    let was_open = session.full_members().await.as_ref().is_ok_and(is_open);
     let outcome = request.await;
-    if was_open && let Some(oldest) = oldest_release().await.filter(|oldest| *oldest >= needed) {
-        let notice =
-            format!("this has finalised the upgrade to {oldest}: nodes need that release or later");
-        ProgressDisplay::new(session.json).print_notice(&notice);
+    if was_open
+        && let Ok(view) = session.full_members().await
+        && !is_open(&view)
+    {
+        ProgressDisplay::new(session.json).print_notice(&describe_finalization(&view));
     }
     outcome
+}
+
+/// A cluster that never ran an earlier release has had no upgrade to speak of.
+fn describe_finalization(view: &FullMembersView) -> String {
+    let oldest = Release::of_version(&view.oldest_release);
+    let first = newest_release(view).map_or(Release::UNKNOWN, |newest| first_release(view, newest));
+
+    match first < oldest {
+        true => {
+            format!("this has finalised the upgrade to {oldest}: nodes need that release or later")
+        }
+        false => format!("this has finalised the formats: nodes need release {oldest} or later"),
+    }
+}
+
+fn newest_release(view: &FullMembersView) -> Option<Release> {
+    let versions = view.members.iter().map(|member| &member.version);
+    versions.map(|version| Release::of_version(version)).max()
 }
 
 /// The oldest release that has run on any member's data directory, as far as they have reported it.
@@ -142,8 +158,7 @@ pub(super) fn describe_way_back(view: &FullMembersView) -> Option<String> {
     }
 
     let oldest = Release::of_version(&view.oldest_release);
-    let versions = view.members.iter().map(|member| &member.version);
-    let newest = versions.map(|version| Release::of_version(version)).max()?;
+    let newest = newest_release(view)?;
     if newest <= oldest {
         return Some(format!("finalised: nodes need release {oldest} or later"));
     }
@@ -192,16 +207,28 @@ mod tests {
     use narad_wire::view::FullMemberView;
 
     /// Each member is its version and its first release.
-    fn way_back(members: &[(&str, &str)]) -> Option<String> {
+    fn view(oldest_release: &str, members: &[(&str, &str)]) -> FullMembersView {
         let mut view = FullMembersView::default();
-        view.oldest_release = "0.19.0".into();
+        view.oldest_release = oldest_release.into();
         for (version, first_release) in members {
             let mut member = FullMemberView::default();
             member.member.version = (*version).into();
             member.first_release = (*first_release).into();
             view.members.push(member);
         }
-        describe_way_back(&view)
+        view
+    }
+
+    fn way_back(members: &[(&str, &str)]) -> Option<String> {
+        describe_way_back(&view("0.19.0", members))
+    }
+
+    #[test]
+    fn only_a_cluster_that_ran_an_earlier_release_is_told_of_an_upgrade() {
+        for (first_release, is_upgrade) in [("0.0.0", true), ("0.21.0", false)] {
+            let notice = describe_finalization(&view("0.20.0", &[("0.21.0", first_release)]));
+            assert_eq!(notice.contains("upgrade"), is_upgrade, "{notice}");
+        }
     }
 
     #[test]

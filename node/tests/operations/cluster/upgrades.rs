@@ -245,7 +245,7 @@ fn only_the_command_that_finalises_says_so() {
         let said = |line: &str| text(&output(&cluster.nodes[0].addr(), &words(line)));
 
         assert!(!said("topic create t").contains("finalised"));
-        says(&said(line), &["has finalised", "0.20.0"]);
+        says(&said(line), &["has finalised the formats", "0.20.0"]);
         assert!(!said("topic create v --fair").contains("finalised"));
     }
 }
