@@ -200,13 +200,15 @@ fn advice_for_dialect(fields: &[&str]) -> Option<String> {
 
     Some(if let Some(("CRON_TZ" | "TZ", zone)) = variable {
         format!(
-            "the zone is no part of the expression; write {:?}, and give the zone separately, as in --zone {}",
+            "the zone is no part of the expression; write {:?}, and give the zone separately, as in --zone {} on the command line",
             rest.join(" "),
             zone.escape_debug()
         )
     } else if first.eq_ignore_ascii_case("@every") {
         let interval = rest.first().unwrap_or(&"15m").escape_debug();
-        format!("@every is no cron expression; use an interval instead, as in --every {interval}")
+        format!(
+            "@every is no cron expression; use an interval instead, as in --every {interval} on the command line"
+        )
     } else if first.starts_with('@') {
         let names = Vec::from_iter(NICKNAMES.map(|(name, _)| name)).join(", ");
         format!("write five fields, or one of {names} by itself")
@@ -217,7 +219,7 @@ fn advice_for_dialect(fields: &[&str]) -> Option<String> {
         )
     } else if matches!(fields.len(), 6 | 7) {
         format!(
-            "a cron expression has five fields, and no seconds or year. If the first here is the second, write {:?}, and check the weekday: Sunday is 0 or 7. For runs within a minute, use an interval, as in --every 10s",
+            "a cron expression has five fields, and no seconds or year. If the first here is the second, write {:?}, and check the weekday: Sunday is 0 or 7. For runs within a minute, use an interval, as in --every 10s on the command line",
             without_marks(&fields[1..6])
         )
     } else if fields.len() == 5 && fields.contains(&"?") {
@@ -278,7 +280,7 @@ fn check_numbers(field: &str, at: usize) -> Result<(), String> {
         .filter_map(|item| item.split_once('/')?.1.parse::<u32>().ok());
     if let Some(step) = steps.find(|step| *step > high - low + 1) {
         return Err(format!(
-            "the step {step} is longer than the {name}'s range of {low} to {high}; use an interval instead, as in --every 90m"
+            "the step {step} is longer than the {name}'s range of {low} to {high}; use an interval instead, as in --every 90m on the command line"
         ));
     }
 
