@@ -229,6 +229,14 @@ fn the_check_warns_of_more_memory_than_there_is() {
 }
 
 #[test]
+fn the_log_warns_of_more_memory_than_there_is() {
+    let (cluster, _) = founding(1, &["--memory", "1000000GiB"]);
+
+    let fields = ["memory_bytes=1073741824000000", "available_bytes="];
+    says(&cluster.nodes[0].log(), &fields);
+}
+
+#[test]
 fn a_drain_prints_its_summary_and_each_obstacle_once() {
     let (_cluster, server) = founding(1, &[]);
     run(&server, "topic create t");
