@@ -228,7 +228,9 @@ fn a_bad_sector_and_files_that_are_short_or_gone_cost_their_records_and_no_other
 
 #[test]
 fn a_consumer_of_single_records_passes_a_lost_segment_in_one_call() {
-    let (mut cluster, server, lines) = filled(founders("lost-segment", 2, &[]));
+    let (mut cluster, _, lines) = filled(founders("lost-segment", 2, &[]));
+    // Another node would poll a slow owner twice, and might then deliver out of order.
+    let server = cluster.nodes[0].addr();
     assert!(cluster.nodes[0].stop().success());
     let (_, files) = segments(&cluster.nodes[0]);
     let [before, lost] = [0, 1].map(|file| records(&files[file]).len());

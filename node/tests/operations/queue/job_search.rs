@@ -68,7 +68,10 @@ fn a_detail_is_shown_for_a_retry_and_a_dead_letter_and_a_move_keeps_only_the_lat
 
     for topic in ["t", "dead"] {
         let line = format!("{topic} --search RATE");
-        let found = wait_for("it is listed", || peek(&server, &line).pop());
+        // The rejected job is listed in `t` too, until its dead letter is stored.
+        let [found] = wait_for("one job is listed", || {
+            <[Value; 1]>::try_from(peek(&server, &line)).ok()
+        });
         assert_eq!(found["detail"], TRACE);
 
         let shown = run(&server, &format!("peek {line} --detail"));
