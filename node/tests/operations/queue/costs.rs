@@ -1,11 +1,12 @@
-//! Bounds for the work of a job. They are counts, so a busy machine does not change them.
+//! Bounds for the work of a job. They are counts, so a busy machine hardly changes them.
 
 use crate::client::{ask, one_node, text, topic, with_client};
-use crate::support::{Cluster, PATIENCE};
+use crate::support::{Cluster, HANG, PATIENCE};
 use futures::future::join_all;
 use narad_core::ids::PartitionIndex;
 use narad_wire::client::{Client, calls};
 use narad_wire::runtime::Glommio;
+use std::process::Command;
 
 fn check_counts(case: &str, bounds: &[(&str, f64)]) {
     let report = measure(case);
@@ -25,7 +26,12 @@ fn measure(case: &str) -> serde_json::Value {
     let mut only_cpu = nix::sched::CpuSet::new();
     only_cpu.set(nix::sched::sched_getcpu().unwrap()).unwrap();
     nix::sched::sched_setaffinity(nix::unistd::Pid::from_raw(0), &only_cpu).unwrap();
-    let mut bench = crate::bench();
+
+    // Timers add to the counts of a benchmark that waits long for its processor. A session is a
+    // scheduling group, so in one of its own it does not wait behind the nodes of all other tests.
+    let mut bench = Command::new("setsid");
+    narad_launch::process::limit_time(&mut bench, HANG);
+    bench.arg("--wait").arg(crate::built("narad-bench"));
     bench.args([
         "--json",
         "costs",
