@@ -71,8 +71,9 @@ class Trial:
         run_count = len(self._runs())
 
         while not await (answer if asyncio.iscoroutine(answer := is_so()) else asyncio.sleep(0, answer)):
-            if run_count < min(len(self._runs()), self._job_count):
-                run_count = len(self._runs())
+            latest_count = min(len(self._runs()), self._job_count)
+            if latest_count > run_count:
+                run_count = latest_count
                 end = time.monotonic() + PATIENCE_S
 
             assert time.monotonic() < end, f"waited in vain for {what}"

@@ -96,7 +96,7 @@ class Network:
 def inode_of(local_port: int, remote_port: int) -> int:
     """The inode of the socket at `local_port`, or 0 if it is closed.
 
-    Reading /proc/net/tcp takes a hundred times as long, during which the relays pass nothing. On a
+    Reading /proc/net/tcp takes several milliseconds, during which the relays pass nothing. On a
     busy machine the callers then time out and dial again, faster than the relays can accept them.
     """
     host = socket.inet_aton(HOST)
