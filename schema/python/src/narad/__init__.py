@@ -32,7 +32,7 @@ from ._views import (
     Unreached,
 )
 
-__version__ = "0.21.0"
+__version__ = "0.22.0"
 
 __all__ = [
     "TRY_AGAIN",
