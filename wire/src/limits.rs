@@ -314,7 +314,7 @@ pub(crate) const OWNER_SKIP_MIN_MS: u64 = 1_000;
 /// The longest skip, in ms, so that an owner that has recovered does not stay idle for long.
 pub(crate) const OWNER_SKIP_MAX_MS: u64 = 30_000;
 /// A call that is open for this many ms has its node probed. That is far beyond a sync.
-pub(crate) const PROBE_AFTER_MS: u64 = narad_core::suspicion::CALL_LATE_MS;
+pub(crate) const PROBE_AFTER_MS: u64 = narad_core::lateness::Lateness::REAL.late_call_ms();
 /// Open calls are woken at most once in so many ms to see whether they are late, however many.
 pub(crate) const LATE_CHECK_MIN_MS: u64 = 50;
 /// A node is silent if a probe hears nothing for this many ms and four round trips. That allows for

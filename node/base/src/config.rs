@@ -69,6 +69,8 @@ pub struct ClusterTimings {
     pub clock_drift_ms: u64,
     /// Time for which a peer fails before this node routes around it.
     pub suspect_after_ms: u64,
+    /// When a peer is late. It is no setting, and only a test changes it.
+    pub lateness: narad_core::lateness::Lateness,
     /// Time without heartbeats after which a node is marked dead.
     pub dead_after_ms: u64,
     /// Time without heartbeats from a move's source after which its target may take over.

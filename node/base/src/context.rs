@@ -270,6 +270,11 @@ impl NodeContext {
         locked.unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
+    /// When a peer is late.
+    pub fn lateness(&self) -> narad_core::lateness::Lateness {
+        self.config.timings.lateness
+    }
+
     /// The cluster metadata that this node has applied so far.
     pub fn applied_metadata(&self) -> Arc<MetaState> {
         self.meta.borrow().clone()

@@ -8,8 +8,10 @@
 
 pub mod steps;
 
+use narad_core::lateness::Lateness;
 use narad_core::meta::Command;
 use nix::sys::signal::Signal;
+use std::num::NonZeroU16;
 use std::path::PathBuf;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -111,6 +113,22 @@ pub fn sweep_speedup() -> u64 {
     });
 
     if cfg!(debug_assertions) { *SPEEDUP } else { 1 }
+}
+
+/// When a peer is late. A test multiplies the thresholds with `NARAD_STRETCH_LATENESS`.
+pub(crate) fn lateness() -> Lateness {
+    let text = std::env::var("NARAD_STRETCH_LATENESS").unwrap_or_default();
+
+    match text.parse::<NonZeroU16>() {
+        Ok(factor) if cfg!(debug_assertions) => Lateness::stretched(factor.get()),
+        _ => Lateness::REAL,
+    }
+}
+
+/// Whether the leader starts no move that only improves the balance: `NARAD_HOLD=rebalancing`.
+/// Unlike an operator's pause, this lets drains go on, and needs no login.
+pub fn should_hold_rebalancing() -> bool {
+    wanted("NARAD_HOLD", Some("rebalancing"))
 }
 
 /// Whether a purge of a key has the time for only one step: `NARAD_HURRY=key_purge`.

@@ -9,13 +9,14 @@
 use crate::ControlCore;
 use futures::future::{Either, select};
 use narad_base::clock::mono_ms;
+use narad_base::failpoint::should_hold_rebalancing;
 use narad_base::limits;
 use narad_base::messages::ProposeError;
 use narad_core::ids::ClusterId;
 use narad_core::meta::{Command, MetaState, Refusal, Reply, TopicKind};
 use narad_core::planner::{
-    self, ConcurrentMoveLimits, DrainState, PendingMoveQueue, PlannedMove, RebalancePlan,
-    StuckDrains,
+    self, ConcurrentMoveLimits, DrainState, MoveReason, PendingMoveQueue, PlannedMove,
+    RebalancePlan, StuckDrains,
 };
 use narad_core::reclaim::partition_log_was_created;
 use narad_wire::runtime::cold;
@@ -227,6 +228,7 @@ async fn carry_out(core: &Rc<ControlCore>, plan: &RebalancePlan) -> bool {
 async fn set_targets(core: &Rc<ControlCore>, steps: &[PlannedMove]) -> bool {
     let proposals = steps
         .iter()
+        .filter(|step| step.reason != MoveReason::Balance || !should_hold_rebalancing())
         .take(limits::CONTROLLER_PROPOSALS_PER_PASS)
         .map(async |step| {
             let done = try_propose(core, step.to_raft_command()).await;

@@ -21,6 +21,7 @@ pub mod record;
 pub mod dedup;
 pub mod dispatch;
 pub mod fanout;
+pub mod lateness;
 pub mod overload;
 pub mod routing;
 pub mod scheduler;

@@ -16,12 +16,10 @@
 
 use crate::disk_hang::DISK_STALLED_AFTER_MS;
 use crate::ids::NodeId;
+use crate::lateness::Lateness;
 use crate::meta::{Member, MemberStatus, MetaState};
 use alloc::collections::BTreeMap;
 
-/// A call that is this late starts the probes. It is far beyond a sync, so a healthy cluster sends
-/// almost none.
-pub const CALL_LATE_MS: u64 = 200;
 /// The time between two looks at a peer that is being probed.
 pub const PEER_LOOK_MS: u64 = 100;
 /// The least `suspect_after_ms`: a late call, and the retransmission of a lost probe.
@@ -175,6 +173,8 @@ impl RoundTrip {
 #[derive(Clone, Debug)]
 pub struct PeerHealth {
     suspect_after_ms: u64,
+    /// It applies only to silence, because load alone makes no probe fail.
+    lateness: Lateness,
     /// For how long the open probe has heard nothing of the peer.
     silent_ms: Option<u64>,
     /// What the latest probe has found, and for how long the probes have found any trouble.
@@ -186,9 +186,10 @@ pub struct PeerHealth {
 
 impl PeerHealth {
     /// A peer that is well.
-    pub const fn new(suspect_after_ms: u64) -> Self {
+    pub const fn new(suspect_after_ms: u64, lateness: Lateness) -> Self {
         Self {
             suspect_after_ms,
+            lateness,
             silent_ms: None,
             trouble: None,
             since_full_ms: None,
@@ -269,7 +270,8 @@ impl PeerHealth {
 
     /// What is wrong with the peer, if anything.
     pub fn suspicion(&self) -> Option<Suspicion> {
-        let is_overdue = self.silent_ms >= Some(PEER_LOOK_MS + 2 * self.round_trip_ms());
+        let overdue_ms = self.lateness.stretch(PEER_LOOK_MS) + 2 * self.round_trip_ms();
+        let is_overdue = self.silent_ms >= Some(overdue_ms);
 
         match self.trouble {
             _ if self.is_silent() => Some(Suspicion::Silent),
@@ -282,10 +284,11 @@ impl PeerHealth {
     /// A probe may have to connect first, which takes up to four round trips.
     fn is_silent(&self) -> bool {
         let limit_ms = self
-            .suspect_after_ms
+            .lateness
+            .stretch(self.suspect_after_ms)
             .saturating_add(4 * self.round_trip_ms());
         self.silent_ms
-            .is_some_and(|silent_ms| CALL_LATE_MS + silent_ms >= limit_ms)
+            .is_some_and(|silent_ms| self.lateness.late_call_ms() + silent_ms >= limit_ms)
     }
 
     /// How long the peer takes to answer a probe.

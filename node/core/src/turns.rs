@@ -18,6 +18,7 @@
 //! `node/sim/src/turns.rs` checks how fair the result is.
 
 use crate::ids::MonoMs;
+use crate::lateness::Lateness;
 use crate::suspicion::{ROUND_TRIP_MAX_MS, RoundTrip};
 use alloc::vec::Vec;
 
@@ -29,8 +30,6 @@ const TRUST_MIN_MS: u64 = 5;
 /// Quick consumers spend at least so many times as long elsewhere as on an owner that refuses them
 /// or answers slowly.
 const PAUSE_ROUND_TRIPS: u64 = 7;
-/// An owner that takes so long is slow: far longer than an answer from memory takes.
-pub const SLOW_ANSWER_MS: u64 = 50;
 /// An owner that has failed to answer in time is left out so long.
 const SILENCE_PAUSE_MS: u64 = 1_000;
 
@@ -231,7 +230,13 @@ impl OwnerLevel {
     }
 
     /// The owner has answered a call that began at `began`, be it with records or with a refusal.
-    pub fn note_answer(&mut self, offer: Option<Offer>, began: MonoMs, now: MonoMs) {
+    pub fn note_answer(
+        &mut self,
+        offer: Option<Offer>,
+        began: MonoMs,
+        now: MonoMs,
+        lateness: Lateness,
+    ) {
         let elapsed_ms = now.since(began).min(ROUND_TRIP_MAX_MS);
         self.round_trip.note(elapsed_ms);
 
@@ -241,7 +246,7 @@ impl OwnerLevel {
         self.silent_until = None;
 
         // A slow owner's keys get few leases, so its level would let it set the pace of all others.
-        if self.round_trip.estimate_ms() >= SLOW_ANSWER_MS {
+        if self.round_trip.estimate_ms() >= lateness.slow_answer_ms() {
             self.slow_until = self.trusted_until;
         }
     }

@@ -7,6 +7,7 @@ use narad_core::budget::DELAY_AND_DEDUP_MEMORY_PERCENT;
 use narad_core::defaults::{HEARTBEAT_MS, MOVE_FREEZE_TIMEOUT_MS, STORED_RECORD_MAX_BYTES};
 use narad_core::dispatch;
 use narad_core::dispatch::{BYTES_PER_WAL_READ, QUEUED_MAX};
+use narad_core::lateness::Lateness;
 use narad_storage::limits::{GROUP_BYTES, MAX_FRAME_PAYLOAD_BYTES, MAX_FRAME_RECORDS};
 use narad_wire::limits::{BATCH_MAX_BYTES, BATCH_MAX_RECORDS, READ_MAX_BYTES};
 
@@ -200,11 +201,6 @@ pub(crate) const RENEW_PREFETCHED_LEASES_AFTER_MS: u64 = 25;
 /// Most polls of other nodes that a shard keeps running for a later consumer, and most cached
 /// results: one for each consumer that calls again at once.
 pub(crate) const STANDBY_POLLS_MAX: usize = 256;
-/// How long a non-waiting poll of one node may take before the next node is polled too: far longer
-/// than an answer from memory takes.
-pub(crate) const REMOTE_POLL_HEDGE_MS: u64 = narad_core::turns::SLOW_ANSWER_MS;
-/// How long a non-waiting consume waits for answers after it has polled the last node.
-pub(crate) const REMOTE_SHORT_POLL_TIMEOUT_MS: u64 = 1_000;
 /// How long an unanswered poll of another node stays open. A connection that is cut ends sooner.
 pub(crate) const LATE_POLL_KEPT_MS: u64 = 5 * narad_wire::limits::TCP_USER_TIMEOUT_MS as u64;
 /// Most such polls of a shard: those of a thousand workers, in the second before their peer is a
@@ -212,7 +208,7 @@ pub(crate) const LATE_POLL_KEPT_MS: u64 = 5 * narad_wire::limits::TCP_USER_TIMEO
 pub(crate) const LATE_POLLS_MAX: usize = 4_096;
 /// How long another node's read error stays cached: until its next long poll must have returned.
 pub(crate) const REMOTE_READ_ERROR_TTL_MS: u64 =
-    2 * REMOTE_LONG_POLL_MS as u64 + REMOTE_SHORT_POLL_TIMEOUT_MS;
+    2 * REMOTE_LONG_POLL_MS as u64 + Lateness::REAL.short_poll_ms();
 /// Most other nodes that a consumer asks one after another before its long poll, which reaches all
 /// at once.
 pub(crate) const REMOTE_SHORT_POLLS_MAX: usize = 16;
@@ -221,8 +217,6 @@ pub(crate) const REMOTE_SHORT_POLLS_MAX: usize = 16;
 pub(crate) const PEER_CALL_TIMEOUT_MS: u64 = 3_000;
 /// Deadline of a call that waits for the other node's disk.
 pub(crate) const PEER_APPEND_TIMEOUT_MS: u64 = 10_000;
-/// Deadline of a best-effort request for another node's statistics.
-pub const PEER_STATS_TIMEOUT_MS: u64 = 1_000;
 /// The pause between two probes of a peer in trouble, in looks. A shard sends it five a second.
 pub(crate) const LOOKS_BETWEEN_PROBES: u32 = 2;
 /// The most looks for which a list of members waits for probes: twice what it takes by default to
@@ -291,12 +285,6 @@ pub(crate) const DEDUP_LOAD_MEMORY_PERCENT: u64 = 90;
 /// Pause before dedup ids that did not fit into memory are read again, in ms. Each attempt reads
 /// much of a backlog.
 pub(crate) const DEDUP_LOAD_RETRY_MS: u64 = 5 * RECONCILE_RETRY_MS;
-/// How long a record with a dedup id waits for its owner on another node, in ms, before it falls
-/// back to the ingress WAL: far beyond a sync, and beyond [`DEDUP_LOAD_WAIT_MS`].
-pub(crate) const RELAY_TO_OWNER_TIMEOUT_MS: u64 = 500;
-/// How long a record with a dedup id waits for earlier WAL records to reach its partition, in ms:
-/// several dispatches.
-pub(crate) const WAL_DRAIN_BEFORE_RELAY_MS: u64 = 100;
 /// Dedup ids that are loaded, expired or swept in one step: a third of a millisecond.
 pub(crate) const DEDUP_STEP_IDS: usize = 256;
 /// The largest table of dedup ids that a shard frees itself, which takes about a millisecond.
@@ -345,12 +333,9 @@ const _: () = {
     assert!(LOG_SCAN_BATCH_BYTES < READ_MAX_BYTES);
     assert!(MOVE_SOURCE_TICK_MS * 8 <= MOVE_FREEZE_TIMEOUT_MS);
     assert!(PEER_CALL_TIMEOUT_MS > HEARTBEAT_MS);
-    assert!(2 * DELIVERY_BUDGET_MS < PEER_CALL_TIMEOUT_MS);
+    assert!(2 * DELIVERY_BUDGET_MS < Lateness::REAL.unanswered_poll_ms());
     assert!((REMOTE_LONG_POLL_MS as u64) < PEER_CALL_TIMEOUT_MS);
-    assert!(
-        REMOTE_POLL_HEDGE_MS < REMOTE_SHORT_POLL_TIMEOUT_MS
-            && REMOTE_SHORT_POLL_TIMEOUT_MS < PEER_CALL_TIMEOUT_MS
-    );
+    assert!(DEDUP_LOAD_WAIT_MS < Lateness::REAL.relay_ms());
 };
 
 /// Most bytes in a batch copied to a child topic: as much as a log writes in one request without

@@ -13,7 +13,7 @@ use narad_base::context::NodeContext;
 use narad_base::task;
 use narad_core::ids::{NodeId, ShardIndex};
 use narad_core::meta::Member;
-use narad_core::suspicion::{CALL_LATE_MS, PEER_LOOK_MS, PeerHealth, ProbeOutcome, Suspects};
+use narad_core::suspicion::{PEER_LOOK_MS, PeerHealth, ProbeOutcome, Suspects};
 use narad_schema::client_capnp::{NodeCondition, node};
 use narad_wire::convert::trouble_of;
 use narad_wire::error::{ErrorCode, WireError};
@@ -109,14 +109,15 @@ impl WatchedPool {
     /// Watches a call that the peer may keep for `wait_ms` before it is late.
     pub(crate) fn watch_call(&self, peer: &NodeId, wait_ms: u32) -> WatchedCall {
         let prober = self.prober(peer);
+        let late_ms = self.ctx.lateness().late_call_ms();
 
         WatchedCall {
             prober: prober.clone(),
             _alarm: cold::spawn(async move {
-                sleep_ms(u64::from(wait_ms) + CALL_LATE_MS).await;
+                sleep_ms(u64::from(wait_ms) + late_ms).await;
                 loop {
                     prober.start();
-                    sleep_ms(CALL_LATE_MS).await;
+                    sleep_ms(late_ms).await;
                 }
             }),
         }
@@ -132,7 +133,7 @@ impl WatchedPool {
             shard: self.shard,
             connections: self.connections.clone(),
             peer: peer.clone(),
-            health: RefCell::new(PeerHealth::new(self.ctx.config.timings.suspect_after_ms)),
+            health: RefCell::new(healthy_peer(&self.ctx)),
             is_running: Cell::new(false),
             is_wanted: Cell::new(false),
         });
@@ -141,6 +142,10 @@ impl WatchedPool {
             .insert(peer.clone(), prober.clone());
         prober
     }
+}
+
+fn healthy_peer(ctx: &NodeContext) -> PeerHealth {
+    PeerHealth::new(ctx.config.timings.suspect_after_ms, ctx.lateness())
 }
 
 /// Has a peer probed for as long as a call to it is late.
@@ -189,8 +194,7 @@ impl Prober {
         task::spawn("probing a peer", async move {
             if prober.probe_until_well().await.is_none() {
                 // The metadata routes around a dead member, and says when it is back.
-                let suspect_after_ms = prober.ctx.config.timings.suspect_after_ms;
-                prober.health.replace(PeerHealth::new(suspect_after_ms));
+                prober.health.replace(healthy_peer(&prober.ctx));
                 prober.publish();
             }
             prober.is_running.set(false);

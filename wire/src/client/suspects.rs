@@ -6,6 +6,7 @@
 
 use crate::limits::{PROBE_AFTER_MS, PROBE_TIMEOUT_MS};
 use crate::pool::ProbeAnswer;
+use narad_core::lateness::Lateness;
 use narad_core::suspicion::{PeerHealth, ProbeOutcome, Suspicion};
 use std::rc::Rc;
 use std::time::Instant;
@@ -80,7 +81,7 @@ impl Suspects {
         self.0.push(Health {
             addr: addr.clone(),
             suspicion: None,
-            silence: PeerHealth::new(PROBE_AFTER_MS + PROBE_TIMEOUT_MS),
+            silence: PeerHealth::new(PROBE_AFTER_MS + PROBE_TIMEOUT_MS, Lateness::REAL),
             is_probing: false,
             probed: None,
             answered: None,

@@ -17,7 +17,7 @@ use narad_core::ids::{NodeId, TopicId, TopicName};
 use narad_core::meta::{Command, Refusal, Reply, SqsQueueMetadata, Topic, TopicSettings};
 use narad_core::retention::Retention;
 use narad_shard::consumers::owners;
-use narad_shard::limits::{PEER_STATS_TIMEOUT_MS, RECONCILE_RETRY_MS};
+use narad_shard::limits::RECONCILE_RETRY_MS;
 use narad_shard::sleep_ms;
 use narad_shard::upkeep::describe::topics_by_name_from;
 use narad_sqs::attributes::Draft;
@@ -256,7 +256,7 @@ impl Api {
         topic: &Topic,
     ) -> Result<QueueCounts, WireFault> {
         let _permit = self.enter(Operation::Look, topic.name.as_str()).await?;
-        let until = mono_ms().plus_ms(PEER_STATS_TIMEOUT_MS);
+        let until = mono_ms().plus_ms(self.ctx().lateness().statistics_ms());
         loop {
             let (counts, awaited) = self.count_once(topic.id).await?;
             if awaited > 0 && mono_ms() < until {

@@ -8,7 +8,7 @@ use narad_base::messages::{ReplayBatch, ReplayRange};
 use narad_core::ids::PartitionKey;
 use narad_core::meta::{EpochEndCause, MetaState};
 use narad_shard::consumers::owners;
-use narad_shard::limits::{LEASE_HANDOVER_RETRY_MS, PARTITION_OPEN_WAIT_MS, PEER_STATS_TIMEOUT_MS};
+use narad_shard::limits::{LEASE_HANDOVER_RETRY_MS, PARTITION_OPEN_WAIT_MS};
 use narad_shard::{Shard, sleep_ms};
 use narad_wire::error::{ErrorCode, WireFault};
 use std::time::{Duration, Instant};
@@ -44,7 +44,7 @@ pub(super) async fn retry_during_moves<T>(
 
         // Do not retry after a timeout: that owner would time out again.
         if !lacks(&answer).into_iter().any(is_changing)
-            || asked.elapsed() >= Duration::from_millis(PEER_STATS_TIMEOUT_MS)
+            || asked.elapsed() >= Duration::from_millis(ctx.lateness().statistics_ms())
             || began.elapsed() >= Duration::from_millis(PARTITION_OPEN_WAIT_MS)
         {
             return answer;

@@ -12,7 +12,6 @@ use narad_core::access::Operation;
 use narad_core::ids::{MoveId, NodeId, PartitionIndex, PartitionKey};
 use narad_core::meta::{Assignment, Command, MemberStatus, MetaState, Refusal, Reply};
 use narad_shard::Shard;
-use narad_shard::limits::PEER_STATS_TIMEOUT_MS;
 use narad_shard::peers;
 use narad_wire::client::{FullMovesView, MoveView};
 use narad_wire::error::{ErrorCode, WireFault};
@@ -42,7 +41,7 @@ async fn all(shard: &Rc<Shard>) -> FullMovesView {
         if member.status == MemberStatus::Dead {
             return Err((&member.id, "the target is dead".to_owned()));
         }
-        let timeout = Duration::from_millis(PEER_STATS_TIMEOUT_MS);
+        let timeout = Duration::from_millis(shard.ctx.lateness().statistics_ms());
         peers::fetch_inbound_moves(&shard.pool, member, timeout)
             .await
             .map_err(|error| (&member.id, format!("the target cannot be called: {error}")))

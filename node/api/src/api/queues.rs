@@ -16,7 +16,7 @@ use narad_core::meta::{EpochEndCause, Setting, Topic, TopicSettings};
 use narad_core::plural::count_with_noun;
 use narad_core::reclaim::partition_log_was_created;
 use narad_core::retention::Retention;
-use narad_shard::limits::{COMMAND_CALL_TIMEOUT_MS, PEER_STATS_TIMEOUT_MS, RECONCILE_RETRY_MS};
+use narad_shard::limits::{COMMAND_CALL_TIMEOUT_MS, RECONCILE_RETRY_MS};
 use narad_shard::upkeep::commands;
 use narad_shard::upkeep::describe::StatsFrom;
 use narad_shard::{peers, sleep_ms};
@@ -133,7 +133,7 @@ impl Api {
                     | QueueCommand::Keys { .. }
                     | QueueCommand::Jobs { .. }
                     | QueueCommand::NewestJobs { .. }
-                    | QueueCommand::Details { .. } => PEER_STATS_TIMEOUT_MS,
+                    | QueueCommand::Details { .. } => self.ctx().lateness().statistics_ms(),
                     _ => COMMAND_CALL_TIMEOUT_MS,
                 });
                 let response =

@@ -226,6 +226,7 @@ fn timings(args: &ServeArgs, problems: &mut ConfigProblemCollector) -> ClusterTi
         move_lease_ms: args.move_lease_ms.unwrap_or(defaults::MOVE_WRITE_LEASE_MS),
         clock_drift_ms: args.clock_drift_ms.unwrap_or(defaults::CLOCK_DRIFT_MS),
         suspect_after_ms: args.suspect_after_ms.unwrap_or(defaults::SUSPECT_AFTER_MS),
+        lateness: crate::failpoint::lateness(),
         dead_after_ms: args.dead_after_ms.unwrap_or(defaults::DEAD_AFTER_MS),
         force_promote_after_ms: args
             .force_promote_after_ms

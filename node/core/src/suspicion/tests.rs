@@ -18,7 +18,7 @@ fn probe(peer: &mut PeerHealth, outcome: ProbeOutcome, ms: u64) -> Option<Suspic
 
 #[test]
 fn a_silent_peer_is_overdue_and_then_a_suspect_until_it_answers() {
-    let mut peer = PeerHealth::new(1_000);
+    let mut peer = PeerHealth::new(1_000, Lateness::REAL);
     peer.begin_probe();
     assert_eq!(wait(&mut peer, 0), None);
     assert_eq!(wait(&mut peer, 100), Some(Overdue));
@@ -40,7 +40,7 @@ fn a_silent_peer_is_overdue_and_then_a_suspect_until_it_answers() {
 #[test]
 fn a_restart_makes_a_suspect_only_if_all_its_steps_take_the_limit() {
     for (limit_ms, expected) in [(1_000, Some(NotServing)), (1_300, None)] {
-        let mut peer = PeerHealth::new(limit_ms);
+        let mut peer = PeerHealth::new(limit_ms, Lateness::REAL);
         for outcome in [Reported(NotServing), Failed, Reported(NotServing)] {
             assert_eq!(probe(&mut peer, outcome, 0), None);
             wait(&mut peer, 400);
@@ -52,15 +52,34 @@ fn a_restart_makes_a_suspect_only_if_all_its_steps_take_the_limit() {
 }
 
 #[test]
+fn stretched_lateness_lets_a_peer_be_silent_for_longer() {
+    let mut peer = PeerHealth::new(1_000, Lateness::stretched(10));
+    peer.begin_probe();
+
+    assert_eq!(wait(&mut peer, 900), None);
+    assert_eq!(wait(&mut peer, 100), Some(Overdue));
+    assert_eq!(wait(&mut peer, 6_900), Some(Overdue));
+    assert_eq!(wait(&mut peer, 100), Some(Silent));
+}
+
+#[test]
+fn stretched_lateness_excuses_no_failed_probe() {
+    let mut peer = PeerHealth::new(1_000, Lateness::stretched(10));
+    probe(&mut peer, Failed, 0);
+
+    assert_eq!(wait(&mut peer, 1_000), Some(Unreachable));
+}
+
+#[test]
 fn a_busy_or_distant_peer_is_no_suspect() {
-    let mut busy = PeerHealth::new(1_000);
+    let mut busy = PeerHealth::new(1_000, Lateness::REAL);
     busy.begin_probe();
     for _ in 0..20 {
         assert_eq!(wait(&mut busy, 700), Some(Overdue));
         busy.note_answer();
     }
 
-    let mut distant = PeerHealth::new(1_000);
+    let mut distant = PeerHealth::new(1_000, Lateness::REAL);
     probe(&mut distant, Ready, 300);
     probe(&mut distant, Ready, 300);
     distant.begin_probe();
@@ -71,7 +90,7 @@ fn a_busy_or_distant_peer_is_no_suspect() {
 
 #[test]
 fn a_stalled_disk_counts_at_once_unless_this_one_has_stalled_too() {
-    let mut peer = PeerHealth::new(1_000);
+    let mut peer = PeerHealth::new(1_000, Lateness::REAL);
     assert_eq!(
         probe(&mut peer, Reported(DiskStalled), 0),
         Some(DiskStalled)
@@ -88,7 +107,7 @@ fn a_refusal_for_lack_of_space_outweighs_good_answers_for_a_while() {
         (Ready, FULL_REFUSAL_MS),
         (Unreported, UNREPORTED_FULL_REFUSAL_MS),
     ] {
-        let mut peer = PeerHealth::new(1_000);
+        let mut peer = PeerHealth::new(1_000, Lateness::REAL);
         peer.note_disk_full();
         assert_eq!(probe(&mut peer, answer, 0), None);
 

@@ -93,10 +93,15 @@ fn a_search_ends_although_all_sources_refuse_and_offer_again() {
 const OFFER: Offer = Offer { level: 4, keys: 2 };
 
 /// An owner whose last two answers, at time 1,000, have each taken so long.
-fn answered_in(elapsed_ms: u64) -> OwnerLevel {
+fn answered_in(elapsed_ms: u64, lateness: Lateness) -> OwnerLevel {
     let mut owner = OwnerLevel::default();
     for _ in 0..2 {
-        owner.note_answer(Some(OFFER), MonoMs(1_000 - elapsed_ms), MonoMs(1_000));
+        owner.note_answer(
+            Some(OFFER),
+            MonoMs(1_000 - elapsed_ms),
+            MonoMs(1_000),
+            lateness,
+        );
     }
     owner
 }
@@ -104,7 +109,9 @@ fn answered_in(elapsed_ms: u64) -> OwnerLevel {
 #[test]
 fn a_level_is_trusted_for_five_milliseconds_or_seven_round_trips() {
     for (elapsed_ms, trust_ms) in [(0, 5), (10, 70)] {
-        let after = |ms| answered_in(elapsed_ms).knowledge(MonoMs(1_000).plus_ms(ms), false);
+        let after = |ms| {
+            answered_in(elapsed_ms, Lateness::REAL).knowledge(MonoMs(1_000).plus_ms(ms), false)
+        };
 
         assert_eq!(after(trust_ms - 1), Some(Knowledge::Current(OFFER)));
         assert_eq!(after(trust_ms), Some(Knowledge::Outdated { keys: 2 }));
@@ -113,11 +120,18 @@ fn a_level_is_trusted_for_five_milliseconds_or_seven_round_trips() {
 
 #[test]
 fn a_slow_owner_is_left_to_sparse_consumes_for_a_while() {
-    let owner = answered_in(SLOW_ANSWER_MS);
+    let owner = answered_in(Lateness::REAL.slow_answer_ms(), Lateness::REAL);
 
     assert_eq!(owner.knowledge(MonoMs(1_349), false), None);
     assert!(owner.knowledge(MonoMs(1_349), true).is_some());
     assert!(owner.knowledge(MonoMs(1_350), false).is_some());
+}
+
+#[test]
+fn with_stretched_lateness_the_same_owner_is_not_slow() {
+    let owner = answered_in(Lateness::REAL.slow_answer_ms(), Lateness::stretched(2));
+
+    assert!(owner.knowledge(MonoMs(1_349), false).is_some());
 }
 
 #[test]
@@ -137,7 +151,7 @@ fn a_late_answer_ends_a_silence() {
     let mut owner = answered_in(0);
     owner.note_silence(MonoMs(2_050));
 
-    owner.note_answer(Some(OFFER), MonoMs(2_000), MonoMs(2_060));
+    owner.note_answer(Some(OFFER), MonoMs(2_000), MonoMs(2_060), Lateness::REAL);
 
     assert!(owner.knowledge(MonoMs(2_061), false).is_some());
 }

@@ -11,9 +11,8 @@ use crate::consumers::polls::{RemotePollWaiter, SharedRemotePolls};
 use crate::consumers::remote_schedule::RemotePollSchedule;
 use crate::consumers::watcher;
 use crate::limits::{
-    LATE_POLL_KEPT_MS, PEER_CALL_TIMEOUT_MS, REMOTE_LONG_POLL_MS, REMOTE_POLL_HEDGE_MS,
-    REMOTE_POLLS_BEFORE_WATCH_MAX, REMOTE_READ_ERROR_TTL_MS, REMOTE_SHORT_POLL_TIMEOUT_MS,
-    REMOTE_SHORT_POLLS_MAX,
+    LATE_POLL_KEPT_MS, REMOTE_LONG_POLL_MS, REMOTE_POLLS_BEFORE_WATCH_MAX,
+    REMOTE_READ_ERROR_TTL_MS, REMOTE_SHORT_POLLS_MAX,
 };
 use crate::partition::read_failures::is_unreadable_partition_error;
 use crate::{Shard, peers, sleep_ms};
@@ -134,7 +133,7 @@ async fn call_owner(
     if request.turn_ceiling.is_some() {
         let level = schedule.level(topic.id, &member.id);
         match &answer {
-            Ok(answer) => level.note_answer(answer.offer, began, now),
+            Ok(answer) => level.note_answer(answer.offer, began, now, shard.ctx.lateness()),
             Err(_) => level.note_silence(now),
         }
     }
@@ -213,7 +212,8 @@ impl ConsumeRouter {
                 wait_ms
             ));
 
-            let patience = pin!(sleep_ms(u64::from(wait_ms) + PEER_CALL_TIMEOUT_MS));
+            let patience_ms = u64::from(wait_ms) + shard.ctx.lateness().unanswered_poll_ms();
+            let patience = pin!(sleep_ms(patience_ms));
             let fault = match select(response.as_mut(), patience).await {
                 Either::Left((Ok(leased), _)) if leased.records.is_empty() => None,
                 Either::Left((Ok(leased), _)) => return completer.complete(leased),
@@ -295,9 +295,13 @@ impl ConsumeRouter {
 
         let began = mono_ms();
         let got = Box::pin(self.short_poll(request, true, |_| false)).await;
-        self.remote_schedule
-            .borrow_mut()
-            .end_remote_first_poll(request.topic, began, mono_ms());
+        let lateness = self.shard.ctx.lateness();
+        self.remote_schedule.borrow_mut().end_remote_first_poll(
+            request.topic,
+            began,
+            mono_ms(),
+            lateness,
+        );
 
         if got.is_none() {
             let state = self.shard.applied_metadata();
@@ -365,7 +369,8 @@ impl ConsumeRouter {
         let suspects = self.shard.pool.suspects();
         owners.retain(|owner| !suspects.is_silent(&owner.id) && !is_idle(owner));
 
-        let mut timeout_ms = REMOTE_SHORT_POLL_TIMEOUT_MS;
+        let lateness = self.shard.ctx.lateness();
+        let mut timeout_ms = lateness.short_poll_ms();
         let round_trip_ms =
             |owner: &Arc<Member>| self.remote_schedule.borrow().round_trip_ms(&owner.id);
         if will_long_poll {
@@ -375,12 +380,12 @@ impl ConsumeRouter {
                     .has_unclaimed_poll(&key(owner, request_without_ahead))
             });
             owners.truncate(REMOTE_SHORT_POLLS_MAX);
-            timeout_ms = REMOTE_POLL_HEDGE_MS + owners.iter().map(round_trip_ms).max()?;
+            timeout_ms = lateness.slow_answer_ms() + owners.iter().map(round_trip_ms).max()?;
         }
 
         // Without a head start, a distant owner would lose every race against a near one.
         let head_start = Duration::from_millis(round_trip_ms(owners.first()?));
-        let hedge_delay = Duration::from_millis(REMOTE_POLL_HEDGE_MS);
+        let hedge_delay = Duration::from_millis(lateness.slow_answer_ms());
         let timeout = Duration::from_millis(timeout_ms);
         let polls = owners
             .into_iter()
@@ -403,7 +408,7 @@ impl ConsumeRouter {
         };
         let give_up = async {
             self.shard.pool.until_suspects(&is_stuck).await;
-            sleep_ms(REMOTE_POLL_HEDGE_MS).await;
+            sleep_ms(self.shard.ctx.lateness().slow_answer_ms()).await;
             None
         };
 

@@ -1,8 +1,8 @@
 //! Schedules periodic polls of remote partition owners, so that a local backlog does not starve
 //! records on other nodes.
 
-use crate::limits::REMOTE_POLL_HEDGE_MS;
 use narad_core::ids::{MonoMs, NodeId, TopicId};
+use narad_core::lateness::Lateness;
 use narad_core::suspicion::{ROUND_TRIP_MAX_MS, RoundTrip};
 use narad_core::turns::OwnerLevel;
 use std::collections::BTreeMap;
@@ -85,12 +85,18 @@ impl RemotePollSchedule {
     }
 
     /// Ends a remote-first poll. A slow one must not set the pace of a local backlog.
-    pub(super) fn end_remote_first_poll(&mut self, topic: TopicId, began: MonoMs, now: MonoMs) {
+    pub(super) fn end_remote_first_poll(
+        &mut self,
+        topic: TopicId,
+        began: MonoMs,
+        now: MonoMs,
+        lateness: Lateness,
+    ) {
         let schedule = self.topics.entry(topic).or_default();
         schedule.latest = Some(now);
 
         let poll_ms = now.since(began).min(ROUND_TRIP_MAX_MS);
-        if poll_ms >= REMOTE_POLL_HEDGE_MS {
+        if poll_ms >= lateness.slow_answer_ms() {
             schedule.sparse_only_until = now.plus_ms(LOCAL_TIME_PER_REMOTE_TIME * poll_ms);
         }
     }
@@ -168,7 +174,12 @@ mod tests {
             for _ in 0..=800 {
                 now = now.plus_ms(gap_ms);
                 if schedule.count_and_check_due(TopicId(0), now, || 3) {
-                    schedule.end_remote_first_poll(TopicId(0), now, now.plus_ms(150));
+                    schedule.end_remote_first_poll(
+                        TopicId(0),
+                        now,
+                        now.plus_ms(150),
+                        Lateness::REAL,
+                    );
                     now = now.plus_ms(150);
                     polls += 1;
                 }

@@ -6,7 +6,7 @@
 use super::remote::{living_owners, with_rounded_ahead};
 use super::remote_schedule::CONSUMES_PER_REMOTE_POLL;
 use super::{ConsumeRouter, LeasedRecords, local};
-use crate::limits::{DELIVERY_BUDGET_MS, REMOTE_POLL_HEDGE_MS};
+use crate::limits::DELIVERY_BUDGET_MS;
 use crate::sleep_ms;
 use futures::future::{Either, select};
 use narad_base::boards::TopicBoard;
@@ -174,7 +174,7 @@ impl ConsumeRouter {
         let patience_ms = {
             let mut schedule = self.remote_schedule.borrow_mut();
             schedule.level(topic, &owner.id).note_call(mono_ms());
-            REMOTE_POLL_HEDGE_MS + schedule.round_trip_ms(&owner.id)
+            self.shard.ctx.lateness().slow_answer_ms() + schedule.round_trip_ms(&owner.id)
         };
 
         // Only a call with a ceiling is told the level.

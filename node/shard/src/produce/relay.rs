@@ -9,10 +9,7 @@
 use super::append::{append_to_local_partition, split_by_size};
 use super::call::PendingProduce;
 use super::ingress;
-use crate::limits::{
-    PEER_APPEND_TIMEOUT_MS, PEER_CALL_TIMEOUT_MS, RELAY_TO_OWNER_TIMEOUT_MS,
-    WAL_DRAIN_BEFORE_RELAY_MS,
-};
+use crate::limits::{PEER_APPEND_TIMEOUT_MS, PEER_CALL_TIMEOUT_MS};
 use crate::placed::ProducedRecordOutcome;
 use crate::{Shard, peers, sleep_ms};
 use futures::future::{Either, select};
@@ -94,13 +91,15 @@ fn split_by_ids(entries: Entries) -> impl Iterator<Item = Entries> {
 /// Stores one partition's entries in order: those with dedup ids at the owner, the others through
 /// the WAL. Once a part falls back to the WAL, all later ones follow it.
 async fn relay(shard: Rc<Shard>, call: Rc<PendingProduce>, key: PartitionKey, entries: Entries) {
+    let lateness = shard.ctx.lateness();
+
     // Earlier records in the WAL get a moment to arrive, so that these do not overtake them.
     shard
-        .wait_for_wal_dispatch(key.topic, Some(key.partition), WAL_DRAIN_BEFORE_RELAY_MS)
+        .wait_for_wal_dispatch(key.topic, Some(key.partition), lateness.dispatch_ms())
         .await;
 
     let mut parts = split_by_ids(entries).peekable();
-    let deadline = mono_ms().plus_ms(RELAY_TO_OWNER_TIMEOUT_MS);
+    let deadline = mono_ms().plus_ms(lateness.relay_ms());
     while let Some(part) = parts.next() {
         if !has_id(&part[0]) {
             // Records without dedup ids are never relayed: after a timeout, the owner could not
@@ -163,7 +162,7 @@ impl Shard {
     ) -> Option<Result<AppendedOffsets, WireFault>> {
         let owner = self.prompt_owner(key)?;
         let call_timeout = Duration::from_millis(PEER_APPEND_TIMEOUT_MS);
-        let mut wait_ms = RELAY_TO_OWNER_TIMEOUT_MS;
+        let mut wait_ms = self.ctx.lateness().relay_ms();
 
         if is_until_done {
             // Ping first: once the records are sent to an unresponsive owner, they cannot fall back

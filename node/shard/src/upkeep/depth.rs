@@ -18,10 +18,6 @@ use std::collections::HashSet;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-/// How long one statistics request waits for record timestamps; short enough to meet a peer's
-/// timeout. The times are cached for the next request.
-const READING: Duration = Duration::from_millis(crate::limits::PEER_STATS_TIMEOUT_MS / 3);
-
 impl Partition {
     fn first_fresh(&self) -> Option<Offset> {
         self.leases.borrow().first_undelivered(self.log.hwm())
@@ -67,8 +63,11 @@ impl Shard {
             }
         });
 
+        // The asking node must still wait for the answer. Later times are kept for its next call.
+        let patience = Duration::from_millis(self.ctx.lateness().statistics_ms() / 3);
+
         // One late reading goes on, or each slow partition would take a scrape of its own.
-        if let Either::Right((_, reading)) = select(reading, Timer::new(READING)).await
+        if let Either::Right((_, reading)) = select(reading, Timer::new(patience)).await
             && !self.upkeep.is_reading_ages.replace(true)
         {
             let shard = self.clone();

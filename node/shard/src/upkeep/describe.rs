@@ -4,7 +4,6 @@
 //! does not report are marked as unknown.
 
 use crate::Shard;
-use crate::limits::PEER_STATS_TIMEOUT_MS;
 use crate::peers;
 use narad_base::context::NodeContext;
 use narad_base::messages::{PartitionStat, ShardAdminRequest, TopicStats};
@@ -157,7 +156,7 @@ impl Shard {
             let Some(member) = state.members.get(node).filter(|_| may_answer) else {
                 return TopicStats::default();
             };
-            let timeout = Duration::from_millis(PEER_STATS_TIMEOUT_MS);
+            let timeout = Duration::from_millis(self.ctx.lateness().statistics_ms());
             peers::fetch_topic_stats(&self.pool, member, topic, retention, timeout)
                 .await
                 .unwrap_or_default()

@@ -6,6 +6,7 @@
 use super::Mutation;
 use crate::rng::Rng;
 use narad_core::ids::{MonoMs, Nonce, Offset, WallMs};
+use narad_core::lateness::Lateness;
 use narad_core::leases::{
     Arrival, ClockSnapshot, DeliveryPolicy, KeyHash, KeySummary, LeaseTable, Settle,
 };
@@ -328,9 +329,11 @@ impl Cluster {
             Some(Mutation::EmptyOwnerRests) if offer.is_none() => peer.level.note_silence(now),
             Some(Mutation::LevelIsTrustedLong) => {
                 let later = now.plus_ms(1_000);
-                peer.level.note_answer(offer, later, later);
+                peer.level.note_answer(offer, later, later, Lateness::REAL);
             }
-            _ => peer.level.note_answer(offer, call.began, now),
+            _ => peer
+                .level
+                .note_answer(offer, call.began, now, Lateness::REAL),
         }
         peer.is_watched = offer.is_none();
 
