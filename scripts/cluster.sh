@@ -37,6 +37,7 @@ environment:
   NARAD_CLUSTER        directory of the cluster (default: /var/tmp/narad-cluster-UID)
   NARAD_CLUSTER_OWNER  a process id: the cluster goes down when that process has ended
   NARAD_SHARDS         shards a node (default: 1)
+  NARAD_CLUSTER_STEADY 1: nodes that start now get the variables of scripts/lib/steady.env, as in tests
 USAGE
 }
 
@@ -78,6 +79,13 @@ new() {
   printf '%s\n' "$listen $host:$((port + 2))"
 }
 
+export_steady_variables() {
+  local name value
+  while IFS='=' read -r name value; do
+    export "$name=${!name-$value}"
+  done < <(grep '^NARAD_' "$ROOT/scripts/lib/steady.env")
+}
+
 serve() {
   local dir="${1%/}" narad
   shift
@@ -85,6 +93,7 @@ serve() {
   narad="$(built_program)"
   unset NARAD_CERTS_DIR # it may be left over from an earlier cluster
   [[ ! -d "$dir/certs" ]] || set -- --certs-dir "$dir/certs" "$@"
+  [[ "${NARAD_CLUSTER_STEADY:-}" != 1 ]] || export_steady_variables
   NARAD_SHARDS="$SHARDS" exec "$narad" serve --node-id "${dir##*/}" --data-dir "$dir/data" --cpus none \
     --listen "$(address "$dir" listen)" --http "$(address "$dir" http)" "$@"
 }

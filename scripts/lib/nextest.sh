@@ -39,6 +39,8 @@ lock_machine
 # The starved profile runs beside busy loops, which end with this script. A thread that stands still for a while brings
 # out races in the product, and tests whose verdict depends on time. With the tests, two cores get a load of about 30.
 if [[ "$1" == starved ]]; then
+  # Late peers are among those races, so even steady clusters keep the real thresholds.
+  export NARAD_STRETCH_LATENESS=1
   LOOPS_PER_CORE=4
   for ((loop = 0; loop < LOOPS_PER_CORE * $(nproc); loop++)); do
     (while kill -0 $$ 2>/dev/null; do :; done) &

@@ -16,7 +16,9 @@ pub struct Cluster {
     /// Leaves the directory in any case.
     pub keep: bool,
     /// The arguments that every new node begins with.
-    pub defaults: &'static [&'static str],
+    pub defaults: Vec<&'static str>,
+    /// The variables that every new node begins with.
+    pub env: Vec<(String, String)>,
     /// With this, each new node runs on the machine that has its index.
     pub network: Option<Arc<Network>>,
     program: String,
@@ -30,7 +32,8 @@ impl Cluster {
             dir,
             nodes: Vec::new(),
             keep: false,
-            defaults: &[],
+            defaults: Vec::new(),
+            env: Vec::new(),
             network: None,
             program: program.to_owned(),
         })
@@ -42,7 +45,8 @@ impl Cluster {
         if let Some(network) = &self.network {
             node.place(network, self.nodes.len());
         }
-        node.set_all(self.defaults);
+        node.env.clone_from(&self.env);
+        node.set_all(&self.defaults);
         node.set_all(more);
         self.nodes.push(node);
         Ok(self.nodes.len() - 1)

@@ -4,7 +4,7 @@
 use crate::disk::list;
 use crate::sandbox::{command, run, sandboxed, sleep_ms};
 use crate::setup::{self, Client};
-use crate::support::{Node, PATIENCE, started, wait_for};
+use crate::support::{Node, PATIENCE, quick, rebalancing, wait_for};
 use crate::world::World;
 use futures::future::join_all;
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
@@ -39,7 +39,8 @@ fn first_bears(name: &str, nodes: usize, growth_mib: u64, abuse: impl FnOnce(&[N
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, most, most).unwrap();
     let name = format!("limits-{name}");
-    let mut cluster = started(&name, nodes, &["--snapshot-entries=32"]);
+    let mut cluster = rebalancing(quick::founders(&name, nodes, &["--snapshot-entries=32"]));
+    cluster.start_ready();
     let node = &cluster.nodes[0];
     setup::block_on(async {
         for topic in ["quiet", "loud"] {

@@ -2,7 +2,8 @@
 
 use crate::disk::{Disk, Health, Kind, mount_kinds};
 use crate::sandbox::{command, run, sandboxed};
-use crate::support::{Node, founders, wait_for};
+use crate::support::quick::founders;
+use crate::support::{Node, wait_for};
 use nix::sys::signal::Signal;
 use rand::SeedableRng;
 use rand::rngs::StdRng;

@@ -2,7 +2,7 @@
 
 use crate::access;
 use crate::extras::DELAY_MAX_MS;
-use crate::support::QUICK;
+use crate::support::{COMMON_ARGS, quick};
 use narad_launch::network::ip;
 use narad_wire::client::{ClientOptions, Credentials, TopicSettingsView};
 use narad_wire::runtime::Tokio;
@@ -148,8 +148,9 @@ pub(crate) fn node_args(host: usize, generation: u32, hosts: usize) -> Vec<Strin
         format!("--scrub-every-ms={SCRUB_EVERY_MS}"),
     ];
 
-    let timings = QUICK
+    let timings = COMMON_ARGS
         .into_iter()
+        .chain(quick::TIMEOUTS)
         .filter(|arg| !arg.starts_with("--segment-bytes"));
     ["--snapshot-entries=32"]
         .into_iter()

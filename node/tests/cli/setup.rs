@@ -8,7 +8,8 @@ use std::os::fd::FromRawFd;
 /// Ready founders in a directory that is named after the calling test, and the first one's address.
 pub(crate) fn founding(count: usize, more: &[&str]) -> (Cluster, String) {
     let mut cluster = no_nodes(&std::thread::current().name().unwrap().replace("::", "-"));
-    cluster.defaults = &[];
+    cluster.defaults.clear();
+    cluster.env.clear();
     cluster.try_add_founders("n", count, more).unwrap();
     cluster.start_ready();
     let server = cluster.nodes[0].addr();

@@ -7,7 +7,7 @@
     reason = "each test binary uses its own part"
 )]
 
-use crate::support::{Cluster, PATIENCE, started, watchdog};
+use crate::support::{Cluster, PATIENCE, no_nodes, started, watchdog};
 use futures::future::{LocalBoxFuture, select};
 use glommio::{LocalExecutorBuilder, Placement};
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
@@ -79,7 +79,13 @@ pub fn one_node(name: &str, more: &[&str]) -> (Cluster, Vec<String>) {
 }
 
 pub fn three_nodes(name: &str) -> (Cluster, Vec<String>) {
-    let mut cluster = started(name, 3, &["--shards=2"]);
+    with_three_nodes(no_nodes(name))
+}
+
+/// Starts three founders with two shards each, in a cluster that has no nodes yet.
+pub fn with_three_nodes(mut cluster: Cluster) -> (Cluster, Vec<String>) {
+    cluster.try_add_founders("n", 3, &["--shards=2"]).unwrap();
+    cluster.start_ready();
     cluster.leader();
     let addrs = cluster.addrs();
     (cluster, addrs)

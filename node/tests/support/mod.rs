@@ -1,4 +1,7 @@
 //! The clusters of tests, with their data on the disk of the build.
+//!
+//! A cluster is *steady*: however busy the machine is, no peer is late or dead, and the leader does
+//! not rebalance. A test asks for anything else, with [`quick`] or [`rebalancing`].
 #![allow(
     dead_code,
     unused_imports,
@@ -7,9 +10,12 @@
 )]
 
 pub mod commands;
+pub mod quick;
+mod settled;
 
 pub use narad_launch::{Cluster, Node, PATIENCE, wait_for};
 use nix::sys::signal::{SigHandler, Signal, signal};
+pub use settled::wait_settled;
 use std::path::Path;
 use std::process::Command;
 use std::sync::LazyLock;
@@ -21,23 +27,21 @@ narad_wire::runtime_hooks!();
 /// The deadline of a command or a client's work, which may consist of several waits.
 pub const HANG: Duration = Duration::from_secs(4 * PATIENCE.as_secs());
 
-/// Short enough that a death shows in a test, long enough for a busy machine. With twice as many
-/// heartbeats, an idle cluster takes a quarter more processor time.
-pub const QUICK: [&str; 13] = [
+/// The arguments of every test's node. With twice as many heartbeats, an idle cluster takes a
+/// quarter more processor time.
+pub const COMMON_ARGS: [&str; 6] = [
     "--heartbeat-ms=500",
-    "--election-min-ms=800",
-    "--election-max-ms=1600",
-    "--move-lease-ms=3000",
-    "--clock-drift-ms=200",
-    "--dead-after-ms=4000",
-    "--force-promote-after-ms=8000",
-    "--freeze-ttl-ms=2000",
     "--planner-tick-ms=1000",
     "--stop-timeout-ms=60000",
     "--segment-bytes=16777216",
     "--wal-cap-bytes=268435456",
     "--freeze-budget-ms=5",
 ];
+
+/// The variables of a steady node, which the clients' tests share.
+const STEADY: &str = include_str!("../../../scripts/lib/steady.env");
+/// The one of them that keeps the leader from rebalancing.
+const HOLD: &str = "NARAD_HOLD";
 
 /// The `narad` under test: the one that Cargo has built, unless `NARAD_TEST_PROGRAM` names another.
 pub fn program() -> &'static str {
@@ -56,13 +60,24 @@ pub async fn watchdog(sleep: impl AsyncFn(Duration)) {
     }
 }
 
-/// An empty directory for nodes with [`QUICK`] timings. `name` is unique among the tests.
+/// An empty directory for steady nodes. `name` is unique among the tests.
 pub fn no_nodes(name: &str) -> Cluster {
     let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
     let _ = std::fs::remove_dir_all(&dir);
     let mut cluster = Cluster::try_new(program(), dir).unwrap();
-    cluster.defaults = &QUICK;
+    cluster.defaults = COMMON_ARGS.into();
+    cluster.env = steady_variables().collect();
     cluster
+}
+
+/// A variable that the test itself has is inherited instead, so that the starved run can keep the
+/// real lateness.
+fn steady_variables() -> impl Iterator<Item = (String, String)> {
+    let lines = STEADY.lines().filter(|line| !line.starts_with('#'));
+    lines
+        .filter_map(|line| line.split_once('='))
+        .filter(|(variable, _)| std::env::var_os(variable).is_none())
+        .map(|(variable, value)| (variable.into(), value.into()))
 }
 
 /// `count` founding members n1, n2, …, not started yet.
@@ -79,18 +94,35 @@ pub fn started(name: &str, count: usize, more: &[&str]) -> Cluster {
     cluster
 }
 
-/// How many times as often the nodes of [`sweeping_founders`] sweep.
-pub const SWEEP_SPEEDUP: u32 = 10;
-
-/// As [`founders`], for a test that waits for retention, `delete_acked`, compaction, the release of
-/// idle logs or the deletion of staged copies. One test of each keeps the default interval.
-pub fn sweeping_founders(name: &str, count: usize) -> Cluster {
-    let mut cluster = founders(name, count, &[]);
-    for node in &mut cluster.nodes {
-        node.env
-            .push(("NARAD_SWEEP_SPEEDUP".into(), SWEEP_SPEEDUP.to_string()));
-    }
+/// Lets the leader move partitions for the balance, as after a join. No node may run yet.
+pub fn rebalancing(mut cluster: Cluster) -> Cluster {
+    set_everywhere(&mut cluster, HOLD, "");
     cluster
+}
+
+/// How many times as often the nodes of a [`sweeping`] cluster sweep.
+const SWEEP_SPEEDUP: &str = "10";
+
+/// For a test that waits for retention, `delete_acked`, compaction, the release of idle logs or the
+/// deletion of staged copies. One test of each keeps the default interval. No node may run yet.
+pub fn sweeping(mut cluster: Cluster) -> Cluster {
+    set_everywhere(&mut cluster, "NARAD_SWEEP_SPEEDUP", SWEEP_SPEEDUP);
+    cluster
+}
+
+/// As [`founders`], and [`sweeping`].
+pub fn sweeping_founders(name: &str, count: usize) -> Cluster {
+    sweeping(founders(name, count, &[]))
+}
+
+/// Sets a variable for the nodes that a cluster has, and for those that it gets later.
+fn set_everywhere(cluster: &mut Cluster, variable: &str, value: &str) {
+    // Of two values for one name, a process gets the later.
+    cluster.env.push((variable.into(), value.into()));
+    for node in &mut cluster.nodes {
+        assert!(!node.runs(), "{} would not see {variable}", node.id);
+        node.env.push((variable.into(), value.into()));
+    }
 }
 
 /// The first of four neighbouring ports that no other test gets.

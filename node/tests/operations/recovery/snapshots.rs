@@ -160,9 +160,9 @@ fn new_jobs_outlive_the_promotion_of_a_copy_that_has_others_at_their_offsets() {
     append(&server, &new, jobs.len() + new.len());
     cluster.node("n1").kill();
 
-    cluster.node("n2").set_all(&crate::support::QUICK);
+    cluster.node("n2").set_all(&crate::support::quick::TIMEOUTS);
     cluster.node("n2").start_ready();
-    cluster.node("n3").set_all(&crate::support::QUICK);
+    cluster.node("n3").set_all(&crate::support::quick::TIMEOUTS);
     cluster.node("n3").restart();
     wait_for("the copy is promoted", || {
         (partition(&server)["owner"] == "n2").then_some(())
