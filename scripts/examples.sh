@@ -159,7 +159,7 @@ done
 
 lock_machine
 RUN="$(scratch_dir narad-examples)"
-export NARAD_CLUSTER="$RUN/cluster"
+export NARAD_CLUSTER="$RUN/cluster" NARAD_CLUSTER_STEADY=1
 began "starting three nodes with TLS and logins"
 scripts/cluster.sh up 3 --secure
 eval "$(scripts/cluster.sh env)"

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # The Python package of schema/python: lints it, builds the sdist and from that the wheel, installs
 # the wheel in a fresh environment, and tests it against three secure clusters whose partitions move
-# and whose nodes restart. tests/runner.py divides the files among them.
+# and whose nodes restart. tests/runner.py divides the files among them, and says which are steady.
 set -Eeuo pipefail
 source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib/lib.sh"
 
@@ -29,9 +29,10 @@ USAGE
 }
 
 NODES=3
+STEADY=0 # a benchmark measures the defaults
 SECURE=(--secure)
 case "$#:${1:-}" in
-0: | 2:-k) JOB=(runner.py "${@:2}") ;;
+0: | 2:-k) JOB=(runner.py "${@:2}") STEADY=1 ;;
 [12]:--bench)
   [[ "${2:-20}" =~ ^[1-9][0-9]{0,1}$ ]] || wrong_usage "--bench wants 1 to 99 seconds"
   JOB=(bench.py "${2:-20}")
@@ -103,7 +104,7 @@ fi
 
 began "starting a cluster"
 lock_machine
-"$ROOT/scripts/cluster.sh" up "$NODES" "${SECURE[@]}" >/dev/null
+NARAD_CLUSTER_STEADY="$STEADY" "$ROOT/scripts/cluster.sh" up "$NODES" "${SECURE[@]}" >/dev/null
 eval "$("$ROOT/scripts/cluster.sh" env)"
 
 began "running the package"

@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { Queue, UnknownOutcomeError } from "narad";
-import { Balancer, Nodes, until } from "./support.mjs";
+import { Balancer, Nodes } from "./support.mjs";
 
 const BINARY = Buffer.from([255, 0, 38]);
 const UNREACHED = [{ node: "n2", reason: "it is dead" }];
@@ -20,7 +20,7 @@ test("keys", async (t) => {
     await queue.create({ partitions: 1, ...settings });
     await queue.addBulk(keys.map((key, data) => ({ key, data })));
 
-    await until(async () => (await nodes.sum(name, "hwm")) === keys.length);
+    await nodes.untilSettled(name);
     return queue;
   }
 

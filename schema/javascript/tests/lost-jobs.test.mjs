@@ -2,10 +2,11 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Queue, Worker } from "narad";
-import { Nodes, until } from "./support.mjs";
+import { Balancer, Nodes, until } from "./support.mjs";
 
 test("lost jobs and keys", async (t) => {
-  const { connection } = await Nodes.start(t, "1");
+  const nodes = await Nodes.start(t, "1");
+  const { connection } = nodes;
 
   async function queueOf(name, settings, jobs) {
     const queue = new Queue(name, { connection });
@@ -46,9 +47,13 @@ test("lost jobs and keys", async (t) => {
   });
 
   await t.test("a handler that reads its signal late keeps its slot until then", async () => {
+    await queueOf("witness", {}, [{ data: 0 }]);
     const stuck = async (job, events) => {
       await until(() => job.leaseLost);
-      await sleep(200);
+
+      // A new worker needs more calls for its first job than this one would for the next.
+      const witness = new Worker("witness", () => void witness.close(), { connection });
+      await witness.done;
       events.push(job.signal.reason.message.split(":")[0]);
     };
     const { worker, events } = await cancelFirst("late", stuck);
@@ -59,40 +64,32 @@ test("lost jobs and keys", async (t) => {
     assert.deepEqual(events, ["stuck", "the job has lost its lease", "next"]);
   });
 
-  /** The jobs that start, or nothing if the second was not waiting in the worker at its cancel. */
-  async function cancelBehindKey(name) {
-    const settings = { ordered: true, dedupUntilDone: true };
-    const queue = await queueOf(name, settings, [{ data: "a", key: "k", dedupId: "a" }]);
+  await t.test("a job that is cancelled behind its key never starts", async (t) => {
+    const settings = { ordered: true, dedupUntilDone: true, visibilityMs: 3_600_000 };
+    const queue = await queueOf("behind", settings, [{ data: "a", key: "k", dedupId: "a" }]);
     const started = [];
-    const lines = [];
     const handle = ({ data, signal }) => {
       started.push(data);
       return data === "a" && sleep(600_000, undefined, { signal });
     };
-    const log = (line) => lines.push(line);
-    const options = { connection, stopLostJobs: true, concurrency: 3, log };
-    const worker = new Worker(name, handle, options);
-    await until(() => started.length > 0);
+
+    // The worker learns of the first cancel only when the second job waits behind it.
+    const balancer = await Balancer.start(t, [nodes.url("n1")]);
+    balancer.holds = /extends/;
+    const options = { stopLostJobs: true, concurrency: 3, log: () => {} };
+    const held = { ...balancer.connection, callMs: 600_000 };
+    const worker = new Worker("behind", handle, { ...options, connection: held });
+    await until(() => balancer.release);
 
     await queue.cancel("a", { key: "k" });
     await queue.add("b", { key: "k", dedupId: "b" });
-    await sleep(300);
-    const wasWaiting = (await queue.cancel("b", { key: "k" })) === "running" && lines.length === 0;
+    await until(async () => (await nodes.sum("behind", "in_flight")) === 1);
+    assert.equal(await queue.cancel("b", { key: "k" }), "running");
+    balancer.release();
 
     await queue.add("c", { key: "k" });
     await until(() => started.includes("c"));
     await worker.close();
-    return wasWaiting ? started : undefined;
-  }
-
-  await t.test("a job that is cancelled behind its key never starts", async () => {
-    let started;
-    let tries = 0;
-    await until(async () => {
-      started = await cancelBehindKey(`behind-${tries++}`);
-      return started;
-    });
-
     assert.deepEqual(started, ["a", "c"]);
   });
 

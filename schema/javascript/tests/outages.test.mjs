@@ -15,7 +15,7 @@ const JOBS = process.env.NARAD_LONG === "1" ? 100_000 : 20_000;
 const TURN = { data: "x".repeat(600_000) };
 
 async function ownersOf(nodes, topic) {
-  const { partitions } = JSON.parse(await nodes.narad(`narad topic describe ${topic} --json`));
+  const { partitions } = await nodes.describe(topic);
   return partitions.map((partition) => partition.owner);
 }
 
@@ -32,7 +32,7 @@ function untilEvenRound(queue, owners) {
 }
 
 test("no job is lost through a killed worker, a restart and a drain", async (t) => {
-  const nodes = await Nodes.start(t, "3", "--secure");
+  const nodes = await Nodes.startReal(t, "3", "--secure");
   await nodes.script(["add"]);
 
   // Everybody knows only the node that is drained. A trailing comma names no other.
@@ -95,11 +95,11 @@ test("no job is lost through a killed worker, a restart and a drain", async (t) 
 });
 
 test("a node that hangs or dies holds up no other", async (t) => {
-  const nodes = await Nodes.start(t, "3");
+  const nodes = await Nodes.startReal(t, "3");
   const balancer = await Balancer.start(t, [nodes.url("n1"), nodes.url("n2"), nodes.url("n3")]);
   await nodes.narad("narad topic create t --partitions 1 --visibility-ms 2000");
 
-  const [{ owner }] = JSON.parse(await nodes.narad("narad topic describe t --json")).partitions;
+  const [owner] = await ownersOf(nodes, "t");
   const away = ["n1", "n2"].find((id) => id !== owner);
   const direct = { servers: [nodes.url(away), nodes.url(owner)], callMs: 2_000 };
 
@@ -122,7 +122,7 @@ test("a node that hangs or dies holds up no other", async (t) => {
 });
 
 test("a user who may only produce spreads to a node that has joined later", async (t) => {
-  const nodes = await Nodes.start(t, "1", "--secure");
+  const nodes = await Nodes.startReal(t, "1", "--secure");
   await nodes.narad("narad cluster pause && narad topic create t --partitions 3");
   await nodes.narad("narad user add ann produce:t --no-password && narad cert user ann");
 
@@ -135,7 +135,8 @@ test("a user who may only produce spreads to a node that has joined later", asyn
   await nodes.script(["add"]);
   for (const partition of [1, 2]) {
     await until(() => nodes.narad(`narad cluster move t/${partition} --to n2`).catch(() => false));
-    await until(async () => (await ownersOf(nodes, "t"))[partition] === "n2");
+    await nodes.untilSettled("t");
+    assert.equal((await ownersOf(nodes, "t"))[partition], "n2");
   }
 
   await t.test("from a process that was idle, with a turn for each partition", async (t) => {
@@ -210,7 +211,7 @@ test("turns", async (t) => {
 
 // The rules that all clients share are in the table of outage cases.
 test("owners and suspects", async (t) => {
-  const nodes = await Nodes.start(t, "3");
+  const nodes = await Nodes.startReal(t, "3");
   const urls = ["n1", "n2", "n3"].map((id) => nodes.url(id));
 
   await t.test("keys hash as in a node", async () => {

@@ -22,7 +22,7 @@ test("producing", async (t) => {
     await queue.create({ partitions: 1, ...settings });
 
     // Until the log is open, jobs can wait in the ingress WAL, where they have no offset.
-    await until(() => nodes.sum(name, "known"));
+    await nodes.untilSettled(name);
     return queue;
   }
 

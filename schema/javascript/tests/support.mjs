@@ -4,6 +4,7 @@ import { execFile, spawn } from "node:child_process";
 import { once } from "node:events";
 import { existsSync, mkdtempSync, readdirSync, readFileSync } from "node:fs";
 import { createServer, request } from "node:http";
+import https from "node:https";
 import { join, resolve } from "node:path";
 import { json } from "node:stream/consumers";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -67,9 +68,21 @@ export class Nodes {
   directory = join(mkdtempSync(resolve("cluster-")), "nodes");
   /** The nodes that may exit by themselves, as a drained one does. */
   mayExit = new Set();
+  #isSteady;
 
-  static async start(t, ...args) {
+  /** Steady nodes, with which a busy machine causes no detour, election or move. */
+  static start(t, ...args) {
+    return Nodes.#start(t, true, args);
+  }
+
+  /** Nodes with the real thresholds, which soon notice a paused peer. */
+  static startReal(t, ...args) {
+    return Nodes.#start(t, false, args);
+  }
+
+  static async #start(t, isSteady, args) {
     const nodes = new Nodes();
+    nodes.#isSteady = isSteady;
     const watch = setInterval(() => nodes.#failIfExited(), 500).unref();
     t.after(() => {
       clearInterval(watch);
@@ -107,7 +120,12 @@ export class Nodes {
   }
 
   script(args, env) {
-    const own = { NARAD_CLUSTER: this.directory, NARAD_CLUSTER_OWNER: process.pid, ...env };
+    const own = {
+      NARAD_CLUSTER: this.directory,
+      NARAD_CLUSTER_OWNER: process.pid,
+      NARAD_CLUSTER_STEADY: this.#isSteady ? "1" : "0",
+      ...env,
+    };
     return run(join(ROOT, "scripts/cluster.sh"), args, { env: own });
   }
 
@@ -120,15 +138,47 @@ export class Nodes {
     return `http://${/^http=(.*)/m.exec(ports)[1]}`;
   }
 
-  /** A figure of `topic describe`, summed over the partitions. It asks n1, without TLS. */
-  async sum(topic, figure) {
-    // A new connection, because a kept one may be closing, and fetch limits the time to connect.
-    const call = request(`${this.url("n1")}/v1/topics/${topic}`, { agent: false }).end();
-    const [answer] = await once(call, "response");
-    assert.equal(answer.statusCode, 200);
+  /** The description of a topic, by n1. */
+  async describe(topic) {
+    const { certsDir, tokenFile } = this.connection;
+    const url = `${this.url("n1")}/v1/topics/${topic}`;
 
-    const { partitions } = await json(answer);
+    // A new connection, because a kept one may be closing, and fetch limits the time to connect.
+    const call = certsDir
+      ? https.request(url.replace("http", "https"), {
+          agent: false,
+          ca: readFileSync(join(certsDir, "ca.crt")),
+          headers: { authorization: `Bearer ${readFileSync(tokenFile, "utf8").trim()}` },
+        })
+      : request(url, { agent: false });
+
+    const [answer] = await once(call.end(), "response");
+    assert.equal(answer.statusCode, 200);
+    return await json(answer);
+  }
+
+  /** A figure of a topic, summed over the partitions. */
+  async sum(topic, figure) {
+    const { partitions } = await this.describe(topic);
     return partitions.reduce((sum, partition) => sum + partition[figure], 0);
+  }
+
+  /**
+   * Waits until these topics have nothing in an ingress WAL, no move under way, and every dead
+   * letter stored. All their owners must run.
+   */
+  untilSettled(...topics) {
+    const isSettled = ({ known, target, spent }) => known && target === "" && spent === 0;
+
+    // A look asks one node after another, so it can miss a dead letter that goes from its partition
+    // into a WAL meanwhile. The second look finds it.
+    return until(async () => {
+      for (const topic of [...topics, ...topics]) {
+        const { undispatched, partitions } = await this.describe(topic);
+        if (undispatched > 0 || !partitions.every(isSettled)) return false;
+      }
+      return true;
+    });
   }
 }
 

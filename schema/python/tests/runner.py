@@ -3,6 +3,9 @@
 The tests mostly wait, but they pause and kill nodes, so a cluster can serve only one at a time.
 Each cluster takes the next file when it is free. The files come from unittest's discovery, so a
 new one needs no entry here.
+
+The clusters are steady (scripts/lib/steady.env). The second begins with the real thresholds, for
+the classes that set `is_steady = False`, and is restarted as a steady one after them.
 """
 
 import os
@@ -13,13 +16,17 @@ import sys
 import tempfile
 import time
 import unittest
-from collections import Counter
+from collections import defaultdict
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import NamedTuple
 
 from nodes import CLUSTER, unexpected_exits
 
 CLUSTERS = 3
+#: The cluster that begins with the real thresholds.
+REAL_CLUSTER = 2
 #: These take longest. If one of them began last, the other clusters would idle until its end.
 FIRST = [
     "test_outage_cases",
@@ -36,30 +43,50 @@ HANG_S = 900
 CLEANUP_S = 5
 
 
-def count_by_module(suite):
-    if isinstance(suite, unittest.TestSuite):
-        return sum(map(count_by_module, suite), Counter())
-    return Counter([type(suite).__module__])
+class Part(NamedTuple):
+    """The classes of one file that need the same kind of cluster."""
+
+    module: str
+    is_steady: bool
+    classes: tuple[str, ...]
 
 
-def discover(pattern):
+def tests_of(suite: unittest.TestSuite) -> Iterator[unittest.TestCase]:
+    for member in suite:
+        yield from tests_of(member) if isinstance(member, unittest.TestSuite) else [member]
+
+
+def discover(pattern: str) -> list[unittest.TestCase]:
     loader = unittest.TestLoader()
     loader.testNamePatterns = [pattern]
-    counts = count_by_module(loader.discover("."))
+    tests = list(tests_of(loader.discover(".")))
 
     if loader.errors:
         sys.exit("\n".join(loader.errors))
-    if not counts:
+    if not tests:
         sys.exit(f"no test matches {pattern}")
-    return counts
+    return tests
+
+
+def divide(tests: list[unittest.TestCase]) -> list[Part]:
+    """Returns the parts in the order in which they should begin."""
+    classes = defaultdict(set)
+    for test in tests:
+        module = type(test).__module__
+        classes[module, getattr(test, "is_steady", True)].add(f"{module}.{type(test).__name__}")
+
+    parts = [Part(*key, tuple(sorted(names))) for key, names in classes.items()]
+    return sorted(parts, key=lambda part: FIRST.index(part.module) if part.module in FIRST else len(FIRST))
 
 
 class Cluster:
     """scripts/python.sh has started the first one, and ends all of them."""
 
-    def __init__(self, number):
+    def __init__(self, number: int, is_steady: bool) -> None:
         self._directory = Path(os.environ["NARAD_CLUSTER"] + (f"-{number}" if number > 1 else ""))
-        self._environment = {**os.environ, "NARAD_CLUSTER": str(self._directory)}
+        # The tests inherit it, so a node that they restart stays of its kind.
+        steady = "1" if is_steady else "0"
+        self._environment = {**os.environ, "NARAD_CLUSTER": str(self._directory), "NARAD_CLUSTER_STEADY": steady}
         if number > 1:
             self._script("up", "3", "--secure")
 
@@ -70,11 +97,17 @@ class Cluster:
         for node in "n1", "n2", "n3":
             self._script("restart", node)
 
-    def test(self, module, pattern):
-        """Prints the module's output in one piece, and returns a line for each failure."""
+    def make_steady(self) -> None:
+        self._environment["NARAD_CLUSTER_STEADY"] = "1"
+        self.restart()
+
+    def test(self, part: Part, pattern: str) -> list[str]:
+        """Prints the part's output in one piece, and returns a line for each failure."""
+        module = part.module
         began = time.monotonic()
         logged_in = ["bash", "-c", 'eval "$("$0" env)" && exec setpriv --pdeathsig KILL "$@"', CLUSTER]
-        command = [*logged_in, sys.executable, "-E", "-X", "faulthandler", "-m", "unittest", "-vk", pattern, module]
+        command = [*logged_in, sys.executable, "-E", "-X", "faulthandler", "-m", "unittest", "-vk", pattern]
+        command += part.classes
 
         # Not a pipe, which a program that outlives its test would keep open.
         with tempfile.TemporaryFile("w+", errors="replace") as file:
@@ -109,37 +142,50 @@ class Cluster:
                 continue
 
 
-def work_off(number, waiting, pattern, results):
-    cluster = Cluster(number)
+def work_off(cluster: Cluster, waiting: list[Part], pattern: str, results: dict[Part, list[str]]) -> None:
     while True:
         try:
-            module = waiting.pop(0)
+            part = waiting.pop(0)
         except IndexError:
             return
-        results[module] = cluster.test(module, pattern)
+        results[part] = cluster.test(part, pattern)
 
         # A failed test may have left a node paused or dead, which would fail the later files too.
-        if results[module] and waiting:
+        if results[part] and waiting:
             cluster.restart()
 
 
 def main(pattern="*"):
     if "*" not in pattern:
         pattern = f"*{pattern}*"
-    counts = discover(pattern)
-    waiting = [module for module in FIRST if module in counts] + sorted(counts.keys() - FIRST)
-    results = {module: [f"{module}: did not run"] for module in waiting}
+    tests = discover(pattern)
+    parts = divide(tests)
+    steady = [part for part in parts if part.is_steady]
+    real = [part for part in parts if not part.is_steady]
+    results = {part: [f"{part.module}: did not run"] for part in parts}
 
+    def serve(number: int) -> None:
+        begins_real = number == REAL_CLUSTER and bool(real)
+        cluster = Cluster(number, is_steady=not begins_real)
+        if begins_real:
+            work_off(cluster, real, pattern, results)
+            if steady:
+                cluster.make_steady()
+        work_off(cluster, steady, pattern, results)
+
+    count = min(CLUSTERS, max(len(steady), REAL_CLUSTER if real else 1))
     with ThreadPoolExecutor(CLUSTERS) as threads:
-        numbers = range(1, min(CLUSTERS, len(waiting)) + 1)
         try:
-            shares = [threads.submit(work_off, number, waiting, pattern, results) for number in numbers]
+            shares = [threads.submit(serve, number) for number in range(1, count + 1)]
             failures = [f"a cluster failed: {share.exception()}" for share in shares if share.exception()]
         finally:
-            waiting.clear()  # after Ctrl-C, no further file begins
+            # After Ctrl-C, no further file begins.
+            steady.clear()
+            real.clear()
 
     failures += [line for lines in results.values() for line in lines]
-    print(f"tests: {sum(counts.values())}, files: {len(counts)}, failures: {len(failures)}", *failures, sep="\n")
+    files = {part.module for part in parts}
+    print(f"tests: {len(tests)}, files: {len(files)}, failures: {len(failures)}", *failures, sep="\n")
     return 1 if failures else 0
 
 

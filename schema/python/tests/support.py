@@ -43,6 +43,25 @@ async def until(condition: Callable[[], object]) -> None:
     raise AssertionError("waited in vain")
 
 
+async def is_settled(client: narad.Client, *topics: str) -> bool:
+    """Whether these topics have nothing in an ingress WAL, no move under way, and every dead letter stored.
+
+    All their owners must run. A look asks one node after another, so it can miss a dead letter that
+    goes from its partition into a WAL meanwhile. The second look finds it.
+    """
+    for name in topics * 2:
+        topic = await client.describe_topic(name)
+        if topic.undispatched or any(not one.known or one.target or one.backlog.spent for one in topic.partitions):
+            return False
+    return True
+
+
+async def rounds_of_extensions(count: int) -> None:
+    """Waits until this process's workers have begun so many more. They have then had their turn to poll."""
+    with counting(narad._worker.leases.LeaseKeeper, "_begin_round") as rounds:
+        await until(lambda: rounds.call_count >= count)
+
+
 def check_nodes() -> None:
     exits = unexpected_exits(Path(os.environ["NARAD_CLUSTER"]))
     assert not exits, exits
@@ -194,6 +213,8 @@ class Case(unittest.IsolatedAsyncioTestCase):
 
     partitions = 1
     settings = {}
+    #: False gives the class nodes with the real thresholds, which soon notice a paused peer.
+    is_steady = True
 
     def run(self, result=None):
         def give_up(*_):
@@ -239,10 +260,10 @@ class Case(unittest.IsolatedAsyncioTestCase):
     async def stored(self) -> list[bytes]:
         return [one.record.value async for one in self.client.replay(self.topic, 0)]
 
-    async def until_stored(self, topic: str, count: int) -> None:
-        """A node that is not the owner confirms records while they are still in its ingress WAL."""
-        while sum(partition.hwm for partition in (await self.client.describe_topic(topic)).partitions) < count:
-            await asyncio.sleep(0.02)
+    async def until_settled(self, *topics: str) -> None:
+        """Without a topic, it takes the test's own."""
+        while not await is_settled(self.client, *topics or [self.topic]):
+            await asyncio.sleep(0.05)
 
     async def frontier(self, topic: str = "") -> int:
         return (await self.client.describe_topic(topic or self.topic)).partitions[0].frontier
@@ -306,8 +327,10 @@ class Case(unittest.IsolatedAsyncioTestCase):
         """Rebalancing stays paused: its answer to one move could get the next one refused."""
         before = (await self.client.describe_topic(self.topic)).partitions[partition]
         await self.client.move_to(self.topic, partition, "n2" if before.owner == "n1" else "n1")
-        while (await self.client.describe_topic(self.topic)).partitions[partition].epoch == before.epoch:
-            await asyncio.sleep(0.05)
+        await self.until_settled()
+
+        after = (await self.client.describe_topic(self.topic)).partitions[partition]
+        self.assertGreater(after.epoch, before.epoch)
         moves = await self.client.moves()
         for move in moves.moves + moves.finished:
             self.assertTrue(move.bottleneck == "" or sum(vars(move.copyTimes).values()) > 0, move)

@@ -112,9 +112,13 @@ class Ends(Case):
         self.assertEqual((relay.ended, kept.repeated), (2, {}))
 
     async def test_the_node_of_connected_outlives_its_client(self):
+        relay = await self.start_relay()
         node = await narad.Client(self.servers).connected()
+        await narad.Client([relay.address]).info()
+
+        # Both clients are collected, and only the second one's connection may end.
         gc.collect()
-        await asyncio.sleep(0.05)
+        await until(lambda: relay.ended)
         self.assertTrue((await node.info()).info.id)
 
     async def test_the_client_works_in_every_exit_function(self):
@@ -123,7 +127,7 @@ class Ends(Case):
             program = await self.start(PROGRAMS / "exits.py", topic, use)
             self.assertEqual(await program.ended(0), "")
 
-            await self.until_stored(topic, 3 + len(by_thread))
+            await self.until_settled(topic)
             stored = [one.record.value async for one in self.client.replay(topic, 0)]
             self.assertEqual(stored, [b"late", b"early", *by_thread, b"buffer"])
 
@@ -173,6 +177,7 @@ class Ends(Case):
 
 class Idle(Case):
     partitions = 3
+    is_steady = False
 
     async def test_an_idle_client_leaves_a_dead_node_and_a_dead_owner(self):
         members = await self.client.members()

@@ -94,11 +94,10 @@ class Dedup(Case):
         await self.client.create_topic(topic, 3)
         for server in self.servers:
             await self.connect([server]).produce(topic, records)
-        while True:
-            partitions = (await self.client.describe_topic(topic)).partitions
-            if sum(one.hwm + one.backlog.duplicates for one in partitions) >= 3 * 30:
-                break
-            await asyncio.sleep(0.05)
+        await self.until_settled(topic)
+
+        partitions = (await self.client.describe_topic(topic)).partitions
+        self.assertEqual(sum(one.backlog.duplicates for one in partitions), 2 * 30)
         self.assertEqual(sum(one.hwm for one in partitions), 30)
 
     async def test_the_settings(self):

@@ -84,7 +84,7 @@ class WithDeadLetters(Case):
 
     async def leased(self, records):
         await self.client.produce(self.topic, records)
-        await self.listed(self.topic, "ready", len(records))
+        await self.until_settled()
         return await self.client.consume(self.topic, wait_ms=60_000)
 
 

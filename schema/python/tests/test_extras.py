@@ -156,8 +156,7 @@ class Extras(Case):
     async def test_a_retention_says_how_many_are_not_due(self):
         async def append(records):
             await self.client.produce(self.topic, records)
-            while records[-1].value not in await self.stored():  # they may wait in an ingress WAL
-                await asyncio.sleep(0.02)
+            await self.until_settled()
 
         await append([Record(b"late", delay_ms=HOUR_MS), *numbered(2)])
         await self.move(0)  # seals the segment: a limit of bytes deletes no other

@@ -46,21 +46,22 @@ class OnePartition(Case):
         self.assertEqual(await self.frontier(), jobs)
 
 
-class ThreePartitions(Case):
+class WithBacklog(Case):
     partitions = 3
 
     async def fill(self, records):
         self.produced = [records] * 3
         for partition in range(3):
             await self.client.produce(self.topic, numbered(records), partition)
-        while any(one.hwm < records for one in (await self.client.describe_topic(self.topic)).partitions):
-            await asyncio.sleep(0.05)
+        await self.until_settled()
 
     async def refill(self, partition):
         """Replaces a job, so that no backlog runs out however quick the worker is."""
         self.produced[partition] += 1
         await self.client.produce(self.topic, numbered(1), partition)
 
+
+class ThreePartitions(WithBacklog):
     async def test_behind_a_proxy_no_partition_starves(self):
         async def handle(delivery):
             runs[delivery.lease.partition].append(delivery.lease.offset)
@@ -82,6 +83,22 @@ class ThreePartitions(Case):
         self.assertEqual(list(map(sorted, runs)), [list(range(count)) for count in self.produced])
         described = await self.client.describe_topic(self.topic)
         self.assertEqual([one.frontier for one in described.partitions], self.produced)
+
+    async def test_records_with_a_key_or_an_id_go_to_their_owner(self):
+        self.patch("narad._client.owners._OWNER_WAIT_S", 60)  # a busy machine must not look like an owner that is away
+        await self.fill(1)
+        keys = [bytes([at]) * at for at in range(40)]
+        records = [narad.Record(b"", key) for key in keys] + [narad.Record(b"", dedup_id=key) for key in keys[1:]]
+
+        with narad.BlockingClient(self.servers[:1]) as plain:
+            singly = [plain.produce(self.topic, [record])[0] for record in records]
+            for placed in singly, plain.produce(self.topic, records), await self.client.produce(self.topic, records):
+                wanted = [partition_for_key(key, 3) for key in keys + keys[1:]]
+                self.assertEqual([one.partition for one in placed], wanted)
+
+
+class HungOwner(WithBacklog):
+    is_steady = False
 
     async def test_an_owner_that_hangs_under_the_workers_poll_holds_up_no_other(self):
         async def handle(delivery):
@@ -112,15 +129,3 @@ class ThreePartitions(Case):
             await run(CLUSTER, "resume", away.owner)
             stop.set()
             await worker
-
-    async def test_records_with_a_key_or_an_id_go_to_their_owner(self):
-        self.patch("narad._client.owners._OWNER_WAIT_S", 60)  # a busy machine must not look like an owner that is away
-        await self.fill(1)
-        keys = [bytes([at]) * at for at in range(40)]
-        records = [narad.Record(b"", key) for key in keys] + [narad.Record(b"", dedup_id=key) for key in keys[1:]]
-
-        with narad.BlockingClient(self.servers[:1]) as plain:
-            singly = [plain.produce(self.topic, [record])[0] for record in records]
-            for placed in singly, plain.produce(self.topic, records), await self.client.produce(self.topic, records):
-                wanted = [partition_for_key(key, 3) for key in keys + keys[1:]]
-                self.assertEqual([one.partition for one in placed], wanted)

@@ -29,9 +29,8 @@ class Goodbye(Case):
         await producers
         self.assertIn("shuttingDown", self.client.repeated)
         self.assertNotIn("unknownOutcome", self.client.repeated)
-        while len(stored := await self.stored()) < len(sent):
-            await asyncio.sleep(0.1)
-        self.assertCountEqual(stored, sent)
+        await self.until_settled()
+        self.assertCountEqual(await self.stored(), sent)
 
     async def test_a_client_that_slept_through_the_stop_repeats_its_call_safely(self):
         owner = (await self.client.describe_topic(self.topic)).partitions[0].owner

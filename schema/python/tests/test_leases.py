@@ -8,9 +8,10 @@ import signal
 import time
 from unittest import mock
 
-from support import CLUSTER, PROGRAMS, Case, numbered, run, until
+from support import CLUSTER, PROGRAMS, Case, counting, numbered, run, until
 
 import narad
+from narad._worker.leases import LeaseState
 
 LOST = re.compile("has lost its lease|has no lease any more")
 
@@ -124,8 +125,8 @@ class OwnerAway(Leases):
         async with self.working(self.client, 3, concurrency=3, visibility_ms=3_000) as (begun, log):
             await run(CLUSTER, "pause", away)
             try:
-                await until(lambda: log)
-                await asyncio.sleep(1.1)  # another round of extensions
+                with counting(LeaseState, "report_unanswered") as reports:
+                    await until(lambda: reports.call_count >= 2 * owners.count(away))
             finally:
                 await run(CLUSTER, "resume", away)
             self.assertEqual([one.lease_lost for one in begun], [False] * 3)

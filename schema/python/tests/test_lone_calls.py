@@ -65,10 +65,23 @@ class Calls(Lone):
         self.assertLess(timers.call_count, 5, "the connections' own")
 
     async def test_a_borrowers_receipt_is_released_before_its_next_call(self):
-        self.plain.produce(self.topic, numbered(1))
-        held = self.plain.consume(self.topic, wait_ms=60_000)
+        self.plain.produce(self.topic, numbered(2))
+        (held,) = self.plain.consume(self.topic, 1, wait_ms=60_000, visibility_ms=3_600_000)
+
+        # Another connection ends later and keeps its receipt. Its record shows that the node has seen both ends.
+        relay = await self.start_relay()
+        unlucky = self.connect([relay.address], give_up_s=0)
+        await unlucky.info()
+        relay.hold_answers()
+        poll = asyncio.create_task(unlucky.consume(self.topic))
+        await until(lambda: relay.held)
         self.plain.close()
-        self.assertEqual((len(held), await self.client.consume(self.topic, wait_ms=200)), (1, []))
+        relay.refuse()
+
+        again = await self.client.consume(self.topic, wait_ms=60_000)
+        self.assertEqual([one.lease.offset for one in again], [held.lease.offset + 1])
+        poll.cancel()
+        await asyncio.gather(poll, return_exceptions=True)
 
     async def test_what_the_socket_does_not_take_at_once_follows(self):
         relay = await self.start_relay()

@@ -5,7 +5,7 @@ import contextlib
 import threading
 import time
 
-from support import Case, until
+from support import Case, rounds_of_extensions, until
 
 import narad
 
@@ -66,7 +66,8 @@ class LostJobs(Case):
             await until(lambda: events)
             await self.client.cancel(self.topic, "stuck")
             await until(lambda: "ignored" in events)
-            await asyncio.sleep(0.2)
+            await rounds_of_extensions(2)
+            self.assertEqual([job.record.value for job in (await self.client.jobs(self.topic)).jobs], [b"next"])
             release.set()
             await until(lambda: b"next" in events)
 

@@ -50,7 +50,7 @@ class Ordered(Case):
             # Small batches share calls, and a large one has its own.
             for batch in (names[2:3], names[3:103], names[103:]):
                 calls.append(asyncio.create_task(client.produce(self.topic, keyed(*batch))))
-            await asyncio.sleep(0.05)
+            await until(lambda key=key: len(client._order._queues[self.topic, key.encode()]) == 4)
             relay.cut()
             await asyncio.gather(*calls)
             self.assertEqual((await self.by_key())[key.encode()], [name.encode() for name in names])

@@ -1,10 +1,16 @@
 """No job runs twice for a restart or a move, and an owner that is away holds up only its own."""
 
 import asyncio
+import contextlib
+import http.client
 import logging
+import os
+import ssl
 import threading
+from pathlib import Path
+from unittest import mock
 
-from support import CLUSTER, Case, numbered, run, until
+from support import CERTS, CLUSTER, Case, numbered, run, until
 
 import narad
 
@@ -12,7 +18,18 @@ import narad
 LEASE_MS = 10_000
 
 
-class Outage(Case):
+def has_saved_leases(node: str) -> bool:
+    ports = Path(os.environ["NARAD_CLUSTER"], "nodes", node, "ports").read_text()
+    address = dict(line.split("=") for line in ports.split())["http"]
+    token = Path(os.environ["NARAD_TOKEN_FILE"]).read_text().strip()
+    context = ssl.create_default_context(cafile=CERTS / "ca.crt")
+
+    with contextlib.closing(http.client.HTTPSConnection(address, context=context)) as connection:
+        connection.request("GET", "/metrics", headers={"Authorization": f"Bearer {token}"})
+        return b"\nnarad_unwritten_frontiers 0\n" in connection.getresponse().read()
+
+
+class WithOwnerAway(Case):
     partitions = 3
 
     async def asyncSetUp(self):
@@ -27,8 +44,11 @@ class Outage(Case):
     async def frontiers(self):
         return [one.frontier for one in (await self.client.describe_topic(self.topic)).partitions]
 
-    async def crash(self):
-        await asyncio.sleep(0.5)  # the node saves its leases every 100 ms
+
+class Outage(WithOwnerAway):
+    async def crash(self) -> None:
+        while not await asyncio.to_thread(has_saved_leases, self.away):
+            await asyncio.sleep(0.1)
         await run(CLUSTER, "kill", self.away)
 
     async def test_jobs_run_once_through_a_move_and_restarts(self):
@@ -71,7 +91,7 @@ class Outage(Case):
         try:
             await asyncio.sleep(LEASE_MS / 1_000)  # the leases' time passes
             finish[2].set()
-            await asyncio.sleep(0.5)
+            await until(lambda: len(lost) >= 18)
         finally:
             await run(CLUSTER, "restart", self.away)
         finish[3].set()
@@ -101,20 +121,29 @@ class Outage(Case):
         self.assertEqual([(one.lease.offset, one.deliveries) for one in again], [(1, 2)])
 
     async def test_a_silent_owner_holds_up_no_other_acks(self):
-        leased = []
+        async def watched(*arguments: object, **named: object) -> object:
+            results = await attempt(*arguments, **named)
+            ended.append(results)
+            return results
+
+        leased, ended, attempt = [], [], self.client._attempt
         for partition in (self.its, 0):
             await self.client.produce(self.topic, numbered(1), partition)
             leased.append(await self.client.consume(self.topic, wait_ms=60_000))
         await run(CLUSTER, "pause", self.away)
         try:
-            waiting = asyncio.create_task(self.client.ack(self.topic, leased[0]))
-            await asyncio.sleep(0.05)
-            self.assertEqual(await self.client.ack(self.topic, leased[1]), [])
-            await asyncio.sleep(0.2)  # a call that has failed is counted after its pause
-            self.assertFalse(self.client.settled_again, "it has waited for the end of the other call")
+            with mock.patch.object(self.client, "_attempt", side_effect=watched) as attempts:
+                waiting = asyncio.create_task(self.client.ack(self.topic, leased[0]))
+                await until(lambda: attempts.called)
+                self.assertEqual(await self.client.ack(self.topic, leased[1]), [])
+            self.assertEqual(ended, [[None]], "it has waited for the end of the other call")
         finally:
             await run(CLUSTER, "resume", self.away)
         await waiting
+
+
+class SuspectedOwner(WithOwnerAway):
+    is_steady = False
 
     async def test_a_silent_owner_stalls_no_other_jobs(self):
         stop, begun = asyncio.Event(), []

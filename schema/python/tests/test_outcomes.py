@@ -9,11 +9,12 @@ import time
 from datetime import timedelta
 from unittest import mock, skipUnless
 
-from support import Case, numbered, until
+from support import Case, counting, numbered, until
 
 import narad
 from narad._errors import reason_of
 from narad._worker.handlers import is_from_killed_child, unwrap_group
+from narad._worker.time_limit import TimeLimit
 
 SHORT = timedelta(milliseconds=100)
 
@@ -67,12 +68,14 @@ class TimeLimits(WithOneJob):
             seen.append(delivery.deliveries)
             stop.set() if go.is_set() else go.wait()
 
-        with narad.BlockingClient() as client, self.assertLogs("narad") as logs:
+        self.patch("narad._worker.time_limit._HUNG_LIMITS", 1_000)  # a busy machine must not end the worker
+        waiting = counting(TimeLimit, "wait_for_slot")
+        with narad.BlockingClient() as client, self.assertLogs("narad") as logs, waiting as waits:
             options = {"time_limit": SHORT * 5, "retry_delay_ms": 1, "stop": stop}
             worker = asyncio.create_task(asyncio.to_thread(client.work, self.topic, handle, **options))
             await until(lambda: seen)
             await self.client.nack(self.topic, await self.client.consume(self.topic, wait_ms=20_000))
-            await asyncio.sleep(0.3)
+            await until(lambda: waits.called)
             self.assertEqual(seen, [1])
             go.set()
             await worker

@@ -3,7 +3,7 @@
 import asyncio
 import pickle
 
-from support import HOSTED, PROGRAMS, Case, numbered, until
+from support import HOSTED, PROGRAMS, Case, numbered, rounds_of_extensions, until
 
 import narad
 
@@ -32,8 +32,7 @@ class Poison(Case):
                 await program.kill()
                 self.assertEqual(await line, "")
         self.assertEqual(deaths, list(range(1, max_deliveries + 1)), kind)
-        # A letter may still be in an ingress WAL when its record has left.
-        await self.client.consume(dead, wait_ms=60_000)
+        await self.until_settled(topic, dead)
         self.assertEqual([one.record.value async for one in self.client.replay(dead, 0)], [b"poison"], kind)
 
     async def test_a_death_at_once_is_counted(self):
@@ -68,7 +67,7 @@ class Poison(Case):
         async def handle(delivery):
             begun.append((delivery.record.value, delivery.deliveries))
             if delivery.alone:
-                await asyncio.sleep(0.2)  # time for a poll to take the waiting record
+                await rounds_of_extensions(3)  # so two of one worker
                 beside.extend([await self.in_flight(self.topic), await self.frontier()])
             await finish.wait()
 

@@ -71,7 +71,7 @@ class Stops(Case):
             program, topic = await self.begun(kind, "late")
             if kind == "daemon":
                 program.process.send_signal(signal.SIGUSR1)
-                await asyncio.sleep(0.2)
+                self.assertEqual(await program.line(), "exiting")
             program.say("go on")
             self.assertEqual(await program.ended(0), "")
             self.assertEqual(await self.frontier(topic), 1)

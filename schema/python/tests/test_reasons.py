@@ -89,8 +89,8 @@ class Reasons(Case):
     async def test_one_dead_letter_goes_back(self):
         await self.client.produce(self.topic, numbered(2))
         await self.client.nack(self.topic, await self.leased(self.topic, 2))
-        while len(letters := (await self.client.jobs(self.dead)).jobs) < 2:
-            await asyncio.sleep(0.02)
+        await self.until_settled(self.topic, self.dead)
+        letters = (await self.client.jobs(self.dead)).jobs
         with narad.BlockingClient() as client:
             self.assertEqual(client.redrive_job(self.dead, 0, 1), self.topic)
         with self.assertRaisesRegex(narad.NaradError, "refused"):

@@ -1,6 +1,5 @@
 """Records without a key go to every owner."""
 
-import asyncio
 import random
 from unittest import mock
 
@@ -27,11 +26,8 @@ class Spread(Case):
         return [one.hwm for one in await self.described()]
 
     async def described(self):
-        while True:
-            partitions = (await self.client.describe_topic(self.topic)).partitions
-            if all(one.known for one in partitions):
-                return partitions
-            await asyncio.sleep(0.05)
+        await self.until_settled()
+        return (await self.client.describe_topic(self.topic)).partitions
 
     async def produce(self, mib, records=QUARTERS):
         for _ in range(2 * mib):

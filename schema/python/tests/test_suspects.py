@@ -144,6 +144,7 @@ class SilentFirstAddress(Case):
 class Queues(Case):
     partitions = 3
     settings = {"dedup_until_done": True}  # so the open call stays open
+    is_steady = False
 
     async def test_queued_records_draw_new_ids_and_pass_a_stuck_call(self):
         owners = [one.owner for one in (await self.client.describe_topic(self.topic)).partitions]
@@ -154,7 +155,7 @@ class Queues(Case):
         self.patch("narad._client.owners._OWNER_WAIT_S", 60)  # a busy machine is no outage
         client = self.connect(self.servers, call_s=600, dedup_ids=True)
         await client.produce(self.topic, numbered(60))
-        await self.until_stored(self.topic, 60)
+        await self.until_settled()
         before = (await self.client.describe_topic(self.topic)).partitions[owners.index(away)].hwm
 
         await run(CLUSTER, "pause", away)
@@ -168,12 +169,13 @@ class Queues(Case):
             await run(CLUSTER, "resume", away)
 
         await stuck
-        await self.until_stored(self.topic, 121)
+        await self.until_settled()
         stored = [one.record.value async for one in self.client.replay(self.topic, owners.index(away))]
         self.assertEqual(stored[before:], [b"stuck"])
+        self.assertGreaterEqual(sum(one.hwm for one in (await self.client.describe_topic(self.topic)).partitions), 121)
 
 
-class IdleWorker(Case):
+class WithIdleWorker(Case):
     partitions = 3
 
     @contextlib.asynccontextmanager
@@ -188,6 +190,8 @@ class IdleWorker(Case):
                 stop.set()
                 await worker
 
+
+class IdleWorker(WithIdleWorker):
     async def test_an_older_node_gets_long_polls_only_if_it_is_alone(self):
         members = [KnownNode(member.id, member.addr, 0) for member in await self.client.members()]
         learn = KnownNodes.update
@@ -202,6 +206,22 @@ class IdleWorker(Case):
                 async with self.working(client) as waits:
                     await until(waits)
                     self.assertEqual(waits()[0], wait_ms)
+
+    async def test_it_lists_the_members_only_when_a_probe_shows_a_change(self):
+        client = self.connect(self.servers)
+        with counting(Connection, "watch_members") as turns, counting(Connection, "_learn_members") as listings:
+            async with self.working(client):
+                await until(lambda: turns.call_count > listings.call_count + 3)
+
+                members = await self.client.members()
+                other = next(one.id for one in members if one.role != "leader" and one.addr != self.servers[0])
+                before = client._known_nodes._members[other]
+                await run(CLUSTER, "restart", other)
+                await until(lambda: client._known_nodes._members[other] != before)
+
+
+class IdleBesideSilentOwner(WithIdleWorker):
+    is_steady = False
 
     async def test_its_poll_ends_when_an_owner_is_out_of_reach(self):
         members = await self.client.members()
@@ -221,15 +241,3 @@ class IdleWorker(Case):
             finally:
                 await run(CLUSTER, "resume", away)
             await until(lambda: waits()[-1] == 60_000)
-
-    async def test_it_lists_the_members_only_when_a_probe_shows_a_change(self):
-        client = self.connect(self.servers)
-        with counting(Connection, "watch_members") as turns, counting(Connection, "_learn_members") as listings:
-            async with self.working(client):
-                await until(lambda: turns.call_count > listings.call_count + 3)
-
-                members = await self.client.members()
-                other = next(one.id for one in members if one.role != "leader" and one.addr != self.servers[0])
-                before = client._known_nodes._members[other]
-                await run(CLUSTER, "restart", other)
-                await until(lambda: client._known_nodes._members[other] != before)

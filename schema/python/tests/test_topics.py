@@ -41,11 +41,9 @@ class Several(Case):
 
     async def store(self, topic, count):
         """In each partition, and past the ingress WAL."""
-        before = (await self.client.describe_topic(topic)).partitions
-        for at, partition in enumerate(before):
-            await self.client.produce(topic, numbered(count), at)
-            while (await self.client.describe_topic(topic)).partitions[at].hwm < partition.hwm + count:
-                await asyncio.sleep(0.02)
+        for partition in (await self.client.describe_topic(topic)).partitions:
+            await self.client.produce(topic, numbered(count), partition.index)
+        await self.until_settled(topic)
 
     async def test_urgent_jobs_of_any_owner_go_first(self):
         normal, paused = await self.new_topic("normal"), await self.new_topic("paused", numbered(1))

@@ -90,7 +90,7 @@ class Web(Case):
         emails = await self.sign_up_through_a_reload(server, port)
         server.process.terminate()
         self.assertNotIn("Traceback", await server.ended(0))
-        await self.until_stored("mails", len(emails))
+        await self.until_settled("mails")
         stored = [one.record.value.decode() for at in range(3) async for one in self.client.replay("mails", at)]
         self.assertEqual(sorted(stored), emails)
 
@@ -104,7 +104,7 @@ class Web(Case):
         # Unbuffered, `print` writes a line in pieces, and the server's other process can write in between.
         server, port = await self.serve(UVICORN, "--fd={}", PYTHONUNBUFFERED="")
         emails = await self.sign_up_through_a_reload(server, port)
-        await self.until_stored("mails", len(emails))
+        await self.until_settled("mails")
         while any(one.frontier < one.hwm for one in (await self.client.describe_topic("mails")).partitions):
             await server.check_running()
             await asyncio.sleep(0.05)

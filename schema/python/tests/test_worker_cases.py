@@ -11,10 +11,11 @@ import sys
 import tempfile
 import time
 from collections import Counter
+from functools import partial
 from pathlib import Path
 
 from nodes import is_running
-from support import PROGRAMS, Case, run
+from support import PROGRAMS, Case, is_settled, run
 
 import narad
 
@@ -122,19 +123,14 @@ class Trial:
         for topic, values in jobs.items():
             topic, values = self._named(topic), ["ok"] * values if isinstance(values, int) else values
             described = await self._client.describe_topic(topic)
-            end = described.partitions[0].hwm + len(values)
             is_ordered = described.settings.ordered
             records = [
                 narad.Record(value.encode(), b"%d" % at if is_ordered else None, dedup_id=at)
-                for at, value in enumerate(values, end - len(values))
+                for at, value in enumerate(values, described.partitions[0].hwm)
             ]
             await self._client.produce(topic, records)
             self._job_count += len(records)
-
-            async def is_stored(topic=topic, end=end):
-                return (await self._client.describe_topic(topic)).partitions[0].hwm == end
-
-            await self._until("the jobs to be stored", is_stored)
+            await self._until("the jobs to be stored", partial(is_settled, self._client, topic))
 
     async def start(self, options):
         options = dict(options)
@@ -353,6 +349,7 @@ class Languages(Case):
         """
         await run("node", "-e", echo, self.topic)
 
-        while len(stored := await self.stored()) < 9:
-            await asyncio.sleep(0.05)
+        await self.until_settled()
+        stored = await self.stored()
+        self.assertIn(b"\0\xff", stored)
         self.assertCountEqual([json.loads(one) for one in stored[4:] if one != b"\0\xff"], values)

@@ -16,6 +16,9 @@ from pathlib import Path
 from typing import Any
 
 from nodes import CLUSTER
+from support import is_settled
+
+import narad
 
 from .network import CLIENT, HOST, HTTP_PORT_OFFSET, Network
 
@@ -25,7 +28,7 @@ HEALTHY = NODES[1:]
 PATIENCE_S = int(os.environ.get("NARAD_OUTAGE_PATIENCE_S", 60))
 #: A long wait looks less often, since the relays need the same thread.
 PAUSE_MAX_S = 0.5
-#: Without the login and the addresses of the other tests' cluster.
+#: Without the login and the addresses of the other tests' cluster. The nodes are not steady either.
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("NARAD_")}
 #: Ends a process even if the test is killed.
 WITH_THE_TEST = ["setpriv", "--pdeathsig", "KILL"]
@@ -132,6 +135,10 @@ class Cluster:
 
     async def has_metric(self, nodes: tuple[str, ...], start: str) -> list[bool]:
         return [f"\nnarad_{start}" in await self.request(node, "GET /metrics") for node in nodes]
+
+    async def is_settled(self, topic: str) -> bool:
+        async with narad.Client([f"{HOST}:{self._ports['n2']}"], credentials=narad.Credentials()) as client:
+            return await is_settled(client, topic)
 
     async def create_topic(self, name: str, settings: dict[str, Any]) -> dict[str, int]:
         """Returns the partition of each node."""

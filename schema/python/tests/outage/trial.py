@@ -352,10 +352,7 @@ class Trial:
         await self._until_all("confirmed", self._added)
         await self._until_all("stored", names)
 
-        async def has_all_arrived() -> bool:
-            return all(await self._cluster.has_metric(NODES, "undispatched_records 0"))
-
-        await self._until("empty ingress WALs", has_all_arrived, ROUND_S)
+        await self._until("empty ingress WALs", partial(self._cluster.is_settled, self._topic), ROUND_S)
         stored = await self._until("the records", lambda: self._jobs_that_are("stored"))
         twice = Counter(stored) - Counter(names)
         assert not twice, f"stored twice: {list(twice)}"

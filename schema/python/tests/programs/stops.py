@@ -1,6 +1,7 @@
 """A worker whose handler says that it has begun, and waits for a line. Arguments: the kind of worker, and the topic."""
 
 import asyncio
+import atexit
 import os
 import signal
 import sys
@@ -27,6 +28,11 @@ def handle(delivery):
     stop.set()
 
 
+def leave(*_: object) -> None:
+    atexit.register(print, "exiting", flush=True)  # it runs just before the worker's exit function
+    sys.exit()
+
+
 async def main():
     async def handler(delivery):
         handle(delivery)
@@ -44,7 +50,7 @@ elif kind == "short":
     narad.BlockingClient().work(topic, handle, visibility_ms=1_000, stop=stop)
 else:  # the main thread ends first
     worker = narad.BlockingClient().work
-    signal.signal(signal.SIGUSR1, lambda *_: sys.exit())  # it comes as soon as the job has begun
+    signal.signal(signal.SIGUSR1, leave)  # it comes as soon as the job has begun
     threading.Thread(target=worker, args=(topic, handle), kwargs={"stop": stop}, daemon=kind == "daemon").start()
     if kind == "daemon":
         time.sleep(600)
