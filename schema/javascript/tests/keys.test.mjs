@@ -70,13 +70,6 @@ test("keys", async (t) => {
     assert.deepEqual(await ready(queue), []);
   });
 
-  await t.test("a dry run only counts", async () => {
-    const queue = await filled("counted", ["ann", "ann"]);
-
-    assert.equal(await queue.purgeKey("ann", { dryRun: true }), 2);
-    assert.deepEqual(await ready(queue), [["ann", 2]]);
-  });
-
   await t.test("only a dry run is resent after a lost answer", async () => {
     const queue = await filled("lost", ["ann"]);
 

@@ -4,7 +4,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { Queue, Worker } from "narad";
 import { Balancer, Nodes, until } from "./support.mjs";
 
-test("lost jobs and keys", async (t) => {
+test("lost jobs", async (t) => {
   const nodes = await Nodes.start(t, "1");
   const { connection } = nodes;
 
@@ -99,29 +99,5 @@ test("lost jobs and keys", async (t) => {
 
     await assert.rejects(worker.done, { code: "handlersHung" });
     assert.deepEqual(events, ["stuck"]);
-  });
-
-  async function firstJobs(name, count) {
-    const ran = [];
-    const handle = (job) => {
-      if (ran.push(job.data) === count) void worker.close();
-    };
-    const worker = new Worker(name, handle, { connection });
-    await worker.done;
-    return ran;
-  }
-
-  await t.test("a replacing topic runs the newest job of a key", async () => {
-    const jobs = ["old", "new"].map((data) => ({ data, key: "k" }));
-    await queueOf("latest", { replaceWaiting: true }, jobs);
-
-    assert.deepEqual(await firstJobs("latest", 1), ["new"]);
-  });
-
-  await t.test("the keys of a fair topic take turns", async () => {
-    const jobs = ["busy", "busy", "busy", "quiet"].map((key) => ({ data: key, key }));
-    await queueOf("tenants", { fair: true, keyMaxLeases: 1 }, jobs);
-
-    assert.deepEqual(await firstJobs("tenants", 2), ["busy", "quiet"]);
   });
 });

@@ -43,10 +43,6 @@ class Keys(Case):
     async def ready(self):
         return [(row.key, row.ready) for row in (await self.client.keys(self.topic)).keys]
 
-    async def test_the_largest_keys_come_first(self):
-        await self.client.produce(self.topic, keyed(b"ann", BINARY, None, BINARY, None, BINARY))
-        self.assertEqual(await self.ready(), [(BINARY, 3), (None, 2), (b"ann", 1)])
-
     async def test_a_row_counts_each_state(self):
         await self.client.produce(self.topic, keyed(b"ann") * 6)
         leased = await self.client.consume(self.topic, 3)
@@ -64,18 +60,14 @@ class Keys(Case):
             with self.assertRaisesRegex(narad.NaradError, "invalid"):
                 await self.client.keys(self.topic, max_keys)
 
-    async def test_a_dry_run_only_counts(self):
-        await self.client.produce(self.topic, keyed(b"ann", b"bob", b"bob"))
-        self.assertEqual(await self.client.purge_key(self.topic, b"bob", dry_run=True), 2)
-        self.assertEqual(await self.ready(), [(b"bob", 2), (b"ann", 1)])
-
     async def test_a_blocking_client_purges_only_the_listed_key(self):
         def purge_largest(client):
-            return client.purge_key(self.topic, client.keys(self.topic).keys[0].key)
+            key = client.keys(self.topic).keys[0].key
+            return [client.purge_key(self.topic, key, dry_run=dry_run) for dry_run in (True, False)]
 
         await self.client.produce(self.topic, keyed(BINARY, b"ann", BINARY))
         with narad.BlockingClient(self.servers) as client:
-            self.assertEqual(await asyncio.to_thread(purge_largest, client), 2)
+            self.assertEqual(await asyncio.to_thread(purge_largest, client), [2, 2])
         self.assertEqual([one.record.key for one in await self.client.consume(self.topic)], [b"ann"])
 
     async def test_a_key_must_be_bytes_and_not_empty(self):

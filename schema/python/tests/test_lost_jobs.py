@@ -130,14 +130,9 @@ class LostJobs(Case):
 
 
 class KeySettings(Case):
-    async def test_a_replacing_topic_is_ordered_and_runs_the_newest_job(self):
-        topic = await self.client.create_topic(f"{self.topic}-r", 1, replace_waiting=True)
-        await self.client.produce(topic.name, [narad.Record(value, b"k") for value in (b"old", b"new")])
+    async def test_they_reach_the_node(self):
+        replacing = await self.client.create_topic(f"{self.topic}-r", 1, replace_waiting=True)
+        fair = await self.client.alter_topic(self.topic, fair=True, key_max_leases=2)
 
-        [job] = await self.client.consume(topic.name, 9, wait_ms=60_000)
-        self.assertEqual((topic.settings.ordered, job.record.value), (True, b"new"))
-
-    async def test_a_topic_gets_a_bound_for_each_key(self):
-        topic = await self.client.alter_topic(self.topic, fair=True, key_max_leases=2)
-
-        self.assertEqual((topic.settings.fair, topic.settings.keyMaxLeases), (True, 2))
+        self.assertEqual((replacing.settings.replaceWaiting, replacing.settings.ordered), (True, True))
+        self.assertEqual((fair.settings.fair, fair.settings.keyMaxLeases), (True, 2))

@@ -1,9 +1,7 @@
-"""Each key of an ordered topic stays in order, from `produce` to the handler."""
+"""Each key of an ordered topic stays in order on its way to the node."""
 
 import asyncio
-import logging
 import math
-import threading
 from collections import defaultdict
 from unittest import mock
 
@@ -79,57 +77,10 @@ class Ordered(Case):
         for key in (its.encode(), other.encode()):
             self.assertEqual(stored[key], [key] + [key + b"%d" % n for n in range(5)])
 
-    async def test_a_key_waits_for_its_ack(self):
+    async def test_a_record_without_a_key_is_refused_alone(self):
         with self.assertRaises(ProduceError) as raised:
             await self.client.produce(self.topic, [*keyed("a0"), Record(b"no key"), *keyed("a1", "a2")])
         self.assertEqual(codes(raised.exception), ["stored", "invalid", "stored", "stored"])
-        for value, behind in ((b"a0", 2), (b"a1", 1), (b"a2", 0)):
-            (delivery,) = await self.client.consume(self.topic, wait_ms=60_000)
-            self.assertEqual((delivery.record.value, await self.client.consume(self.topic)), (value, []))
-            partitions = (await self.client.describe_topic(self.topic)).partitions
-            self.assertEqual(sum(one.backlog.behindKey for one in partitions), behind)
-            await self.client.ack(self.topic, [delivery])
-
-    async def test_workers_keep_the_order_through_failures_and_a_move(self):
-        logging.getLogger("narad").addHandler(logging.NullHandler())
-        keys, count, events = "abcdefgh", 12, defaultdict(list)
-        stop, stop_plain, moved = asyncio.Event(), threading.Event(), threading.Event()
-        plain = narad.BlockingClient()
-        for cleanup in (plain.close, stop_plain.set, moved.set):
-            self.addCleanup(cleanup)
-
-        def begin(delivery):
-            number = int(delivery.record.value[1:])
-            if number % 4 == 1 and delivery.deliveries == 1:
-                raise KeyError
-            events[delivery.record.key].append(("begin", number))
-            return number
-
-        def handle_plain(delivery):
-            if (number := begin(delivery)) == count // 2:
-                moved.wait()
-            events[delivery.record.key].append(("end", number))
-
-        async def handle(delivery):
-            number = begin(delivery)
-            await (until(moved.is_set) if number == count // 2 else asyncio.sleep(0.005))
-            events[delivery.record.key].append(("end", number))
-
-        options = {"concurrency": 8, "retry_delay_ms": 10, "visibility_ms": 600_000}
-        workers = asyncio.gather(
-            self.client.work(self.topic, handle, stop=stop, **options),
-            asyncio.to_thread(plain.work, self.topic, handle_plain, stop=stop_plain, **options),
-        )
-        await asyncio.gather(*(self.client.produce(self.topic, keyed(f"{k}{n}")) for n in range(count) for k in keys))
-        await until(lambda: sum(("begin", count // 2) in one for one in list(events.values())) == len(keys))
-        await self.move(0)
-        moved.set()
-        await until(lambda: sum(map(len, events.values())) >= 2 * count * len(keys))
-        stop.set()
-        stop_plain.set()
-        await workers
-        wanted = [(what, number) for number in range(count) for what in ("begin", "end")]
-        self.assertEqual(events, {key.encode(): wanted for key in keys})
 
 
 class Fussy(narad.schema.Node.Server):

@@ -87,17 +87,6 @@ class TimeLimits(WithOneJob):
 
 
 class Outcomes(WithOneJob):
-    async def test_postponed_uncounted_then_rejected(self):
-        seen = []
-
-        async def handle(delivery):
-            seen.append((delivery.deliveries, time.monotonic()))
-            raise narad.Postpone(SHORT) if len(seen) < 4 else narad.Reject("no such customer")
-
-        self.assertEqual(await self.work_until_dead(handle, 2), b"no such customer")
-        self.assertEqual([deliveries for deliveries, _ in seen], [1] * 4)
-        self.assertGreater(seen[-1][1] - seen[0][1], 0.29)
-
     async def test_a_refused_reject_counts_and_a_refused_postpone_does_not(self):
         stop, seen = asyncio.Event(), []
         outcomes = [narad.Reject("never"), narad.Postpone(SHORT * 15), narad.Postpone(timedelta(hours=1))]

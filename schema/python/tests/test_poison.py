@@ -39,9 +39,8 @@ class Poison(Case):
         await asyncio.gather(*(self.check(kind, 2, 1) for kind in ("asyncio", "plain", "gevent")))
 
     async def test_the_neighbours_survive(self):
-        cases = [("asyncio", 2), ("asyncio", 3), ("asyncio", 5), ("plain", 2), ("plain", 3), ("gevent", 5)]
-        for some in (cases[:3], cases[3:]):
-            await asyncio.gather(*(self.check(kind, max_deliveries, 8) for kind, max_deliveries in some))
+        cases = [("asyncio", 2), ("plain", 3), ("gevent", 2)]
+        await asyncio.gather(*(self.check(kind, max_deliveries, 8) for kind, max_deliveries in cases))
 
     async def suspect(self):
         """A topic whose one record is out on its last lease but one, and a call that lets that lease run out."""

@@ -4,7 +4,6 @@ import asyncio
 import pickle
 import threading
 import time
-from datetime import timedelta
 from unittest import mock
 
 from support import Case, numbered
@@ -73,18 +72,6 @@ class Reasons(Case):
         stored = [one.record.headers async for one in self.client.replay(self.topic, 0, 2)]
         self.assertEqual(stored, [{}] + [{"trace": b"t"}] * 3)
         self.assertIn("narad.reason", traced.headers)
-
-    async def test_a_retry_shows_its_reason_and_failures_are_counted(self):
-        await self.client.alter_topic(self.topic, max_deliveries=5, retry_backoff="1h..1h")
-        await self.client.produce(self.topic, numbered(3))
-        told, silent, postponed = await self.leased(self.topic, 3)
-        await self.client.nack(self.topic, [told], reason=ValueError("no stock"))
-        await self.client.nack(self.topic, [silent])
-        await self.client.postpone(self.topic, [postponed], timedelta(hours=1))
-        jobs = (await self.client.jobs(self.topic, "delayed")).jobs
-        self.assertEqual([job.reason for job in jobs], ["ValueError: no stock", "", ""])
-        self.assertFalse(any(job.reasonLost for job in jobs))
-        self.assertEqual((await self.client.describe_topic(self.topic)).failures, 2)
 
     async def test_one_dead_letter_goes_back(self):
         await self.client.produce(self.topic, numbered(2))

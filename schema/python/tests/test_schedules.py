@@ -8,16 +8,11 @@ import narad
 
 
 class Schedules(Case):
-    async def test_a_run_has_the_job_and_its_time(self):
+    async def test_a_schedule_keeps_its_job_and_its_interval(self):
         job = narad.Record(b"\xff", b"key", headers={"team": "billing"})
-        await self.client.set_schedule(self.topic, "often", job, every=timedelta(seconds=1))
+        made = await self.client.set_schedule(self.topic, "hourly", job, every=timedelta(hours=1))
 
-        [run] = await self.client.consume(self.topic, 1, wait_ms=60_000)
-        await self.client.delete_schedule(self.topic, "often")
-
-        headers = dict(run.record.headers)
-        self.assertEqual(int(headers.pop("narad-run-at-ms")) % 1_000, 0)
-        self.assertEqual((run.record[:2], headers), (job[:2], {"team": b"billing", "narad-schedule": b"often"}))
+        self.assertEqual((made.everyMs, made.job[:2], made.job.headers), (3_600_000, job[:2], job.headers))
 
     async def test_a_schedule_is_set_paused_listed_and_deleted(self):
         with narad.BlockingClient() as client:

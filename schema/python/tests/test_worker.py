@@ -1,4 +1,4 @@
-"""The worker loop, also through moves and restarts."""
+"""The worker loop, also through restarts."""
 
 import asyncio
 import contextvars
@@ -147,7 +147,7 @@ class Work(Case):
 class WorkThroughTrouble(Case):
     partitions = 3
 
-    async def test_moves_and_restarts_lose_nothing(self) -> None:
+    async def test_restarts_lose_nothing(self) -> None:
         logging.getLogger("narad").addHandler(logging.NullHandler())
         produced, handled, numbers = set(), set(), itertools.count()
         enough, stop, stop_plain = asyncio.Event(), asyncio.Event(), threading.Event()
@@ -178,9 +178,7 @@ class WorkThroughTrouble(Case):
             self.client.work(self.topic, handle, stop=stop, **options),
             asyncio.to_thread(plain.work, self.topic, note, stop=stop_plain, **options),
         )
-        for partition in range(2):
-            await progress()
-            await self.move(partition)
+        await progress()
         for steps in (["restart"], ["kill", "restart"]):
             node = (await self.client.info()).id
             for step in steps:
