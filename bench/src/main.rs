@@ -8,10 +8,8 @@ use narad_bench::copy::{self, CopyArgs};
 use narad_bench::costs::{self, CostsArgs};
 use narad_bench::drain::{self, DrainArgs};
 use narad_bench::error::RigError;
-use narad_bench::extras::{self, ExtrasArgs};
 use narad_bench::flow::{self, FlowArgs};
 use narad_bench::freeze::{self, FreezeArgs};
-use narad_bench::jobs::{self, JobsArgs};
 use narad_bench::neighbours::{self, NeighboursArgs};
 use narad_bench::once::{self, OnceArgs};
 use narad_bench::outage::{self, OutageArgs};
@@ -64,10 +62,6 @@ enum Command {
     Throttle(ThrottleArgs),
     /// How fast small or large partitions leave a node, and topics are created, with bars
     Drain(DrainArgs),
-    /// What waiting records and dead letters cost, with bars
-    Jobs(JobsArgs),
-    /// What headers and delays cost, and how late a delayed record comes, with bars
-    Extras(ExtrasArgs),
     /// What dedup ids and ordered keys cost, with bars
     Once(OnceArgs),
     /// Allocations, system calls, clock reads and processor time a job, with one shard and with
@@ -137,10 +131,6 @@ async fn run(cli: Cli, stop: &Stop) -> Result<bool, Box<dyn Error>> {
         ),
         Command::Drain(args) => judge(args.check, with(drain::text, drain::run(args, stop).await?)),
         Command::Flow(args) => judge(args.check, with(flow::text, flow::run(args, stop).await?)),
-        Command::Jobs(args) => judge(args.check, with(flow::text, jobs::run(args, stop).await?)),
-        Command::Extras(args) => {
-            judge(args.check, with(flow::text, extras::run(args, stop).await?))
-        }
         Command::Once(args) => judge(args.check, with(flow::text, once::run(args, stop).await?)),
         Command::Neighbours(args) => judge(
             args.check,

@@ -90,14 +90,6 @@ impl Cluster {
         self.start_from(at.map_err(RigError::Node)?)
     }
 
-    /// Stops the first node in order and starts it again, without waiting until it is ready.
-    pub(crate) fn restart_first(&mut self) -> Result<(), RigError> {
-        let node = &mut self.launched.nodes[0];
-        node.signal(Signal::SIGTERM);
-        node.try_wait_end().map_err(RigError::Node)?;
-        node.try_start().map_err(RigError::Node)
-    }
-
     /// Stops all nodes in order, and returns their data directories.
     pub(crate) fn stop_all(&mut self) -> Result<Vec<std::path::PathBuf>, RigError> {
         let mut dirs = Vec::new();

@@ -141,16 +141,7 @@ impl ProduceCaller {
         })
     }
 
-    /// Gives each record these headers.
-    pub(crate) fn with_headers(mut self, headers: &[(&str, &str)]) -> Self {
-        for (name, value) in headers {
-            let batch = self.batch.into_iter();
-            self.batch = batch.map(|record| record.header(name, value)).collect();
-        }
-        self
-    }
-
-    /// Gives each record an id instead of headers, or a key.
+    /// Gives each record an id or a key.
     pub(crate) fn with_marks(self, marks: Marks) -> Self {
         Self { marks, ..self }
     }

@@ -182,15 +182,6 @@ impl Stock {
         Ok(taken)
     }
 
-    /// Leases what one call gets that parks for up to `wait`.
-    pub(crate) async fn park(&self, wait: Duration) -> Result<Vec<Delivery>, RigError> {
-        let ask = ConsumeRequest {
-            wait_ms: wait.as_millis() as u32,
-            ..super::callers::CONSUME_ROUND
-        };
-        call("consuming", self.client.consume_once(self.topic, ask).await)
-    }
-
     pub(crate) async fn settle(&self, leases: &[Lease], how: Settle) -> Result<(), RigError> {
         for part in leases.chunks(BATCH as usize) {
             let settled = self.client.settle_once(self.topic, part, how).await;
