@@ -148,7 +148,7 @@ fn one_consume_a_second_waits_for_a_silent_owner() {
 
 #[test]
 fn a_late_answer_ends_a_silence() {
-    let mut owner = answered_in(0);
+    let mut owner = answered_in(0, Lateness::REAL);
     owner.note_silence(MonoMs(2_050));
 
     owner.note_answer(Some(OFFER), MonoMs(2_000), MonoMs(2_060), Lateness::REAL);
