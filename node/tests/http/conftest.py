@@ -33,7 +33,7 @@ def node(pair: tuple[Node, Node]) -> Node:
 
 @pytest.fixture(scope="session")
 def alone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    """For the page, which reads records once: no owner can be too slow for the list."""
+    """For the page, and for tests that need to know the cluster's members."""
     with Node(tmp_path_factory.mktemp("alone")).running() as node:
         yield node
 

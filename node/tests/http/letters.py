@@ -3,7 +3,7 @@
 from typing import Any
 
 from contract import lines
-from nodes import Node, ndjson, until
+from nodes import Node, ndjson
 
 
 def jobs(node: Node, topic: str, state: str = "waiting") -> list[Any]:
@@ -18,20 +18,23 @@ def kill(node: Node, topic: str, dead: str, count: int, reason: str = "no luck")
         leased = lines(node.http.post(f"{topic}/leases", params={"max": left, "wait": "30s"}))
         node.http.post(f"{topic}/nacks", params={"reason": reason}, content=ndjson(leased)).raise_for_status()
         left -= len(leased)
-    until(lambda: node.stored(dead) == before + count)
+    node.wait_settled(topic)
+    assert node.stored(dead) == before + count
+
+
+def whole(node: Node, path: str, **query: Any) -> Any:
+    """An answer to which every owner has given its part."""
+    answer = node.get(path, **query)
+    assert answer["unreached"] == []
+    return answer
 
 
 def walk(node: Node, topic: str, **query: Any) -> list[Any]:
-    """All pages of a list. One that has missed a slow node is asked for again."""
-
-    def ask() -> Any:
-        page = node.get(f"{topic}/jobs", page_token=pages[-1]["next_page_token"] if pages else "", **query)
-        return None if page["unreached"] else page
-
-    pages: list[Any] = []
-    while not pages or pages[-1]["next_page_token"]:
+    """All pages of a list."""
+    pages = [whole(node, f"{topic}/jobs", **query)]
+    while token := pages[-1]["next_page_token"]:
         assert len(pages) < 1_000, "the pages do not end"
-        pages.append(until(ask))
+        pages.append(whole(node, f"{topic}/jobs", page_token=token, **query))
     return pages
 
 
@@ -43,7 +46,8 @@ def reject(node: Node, topic: str, dead: str, count: int, **failure: str) -> Non
         body = ndjson({"receipt_handle": job["receipt_handle"], **failure} for job in leased)
         assert lines(node.http.post(f"{topic}/rejects", content=body)) == [{"ok": True}] * len(leased)
         left -= len(leased)
-    until(lambda: node.stored(dead) == before + count)
+    node.wait_settled(topic)
+    assert node.stored(dead) == before + count
 
 
 def source(node: Node, name: str, dead: str, partitions: int = 1, **settings: Any) -> str:

@@ -21,8 +21,16 @@ LAUNCHER = str(ROOT / "scripts/cluster.sh")
 IS_LONG = os.environ.get("NARAD_LONG") == "1"
 # Only a failing test waits so long.
 PATIENCE_S = 60
-# For a cluster in which no node fails: busy cores cause no election and no death, and Raft sends fewer heartbeats.
-STEADY = "--election-min-ms", "4s", "--election-max-ms", "5s", "--dead-after-ms", f"{PATIENCE_S}s"
+# A node is steady (scripts/lib/steady.env), unless a test gives it one of these environments.
+REAL_LATENESS = {"NARAD_STRETCH_LATENESS": "1"}
+REBALANCING = {"NARAD_HOLD": ""}
+QUICK_DEATHS = {
+    "NARAD_CLUSTER_STEADY": "0",
+    "NARAD_HEARTBEAT_MS": "200",
+    "NARAD_MOVE_LEASE_MS": "2500",
+    "NARAD_CLOCK_DRIFT_MS": "200",
+    "NARAD_DEAD_AFTER_MS": "3000",
+}
 PASSWORD = "correct hörse: battery"
 T = TypeVar("T")
 
@@ -39,13 +47,22 @@ def ndjson(values: Iterable[Any]) -> str:
     return "".join(json.dumps(value) + "\n" for value in values)
 
 
+def is_settled(topic: Any) -> bool:
+    """The conditions of support/settled.rs. A record is *spent* until its dead letter is stored."""
+    partitions = topic["partitions"]
+    return topic["undispatched"] == 0 and all(
+        one["known"] and one["target"] == "" and one["spent"] == 0 for one in partitions
+    )
+
+
 class Node:
-    def __init__(self, directory: Path, name: str = "n1", tls: bool = False) -> None:
+    def __init__(self, directory: Path, name: str = "n1", tls: bool = False, env: dict[str, str] | None = None) -> None:
         self.name, self.directory, self.tls = name, directory / name, tls
         self.address, http = subprocess.check_output([LAUNCHER, "new", self.directory], text=True).split()
         self.url, self.http_port = f"{'https' if tls else 'http'}://{http}", int(http.split(":")[1])
         # The contexts and proxies of whoever runs the tests stay out.
         self.env = {"PATH": os.environ["PATH"], "HOME": str(self.directory), "NARAD_SERVER": self.address}
+        self.env |= {"NARAD_CLUSTER_STEADY": "1"} | (env or {})
         self.token = ""
         self.trust = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         if tls:
@@ -92,24 +109,33 @@ class Node:
     def get(self, path: str, **query: Any) -> Any:
         return self.http.get(path, params=query).raise_for_status().json()
 
+    def wait_settled(self, *topics: str) -> None:
+        """Waits until these topics have no record in an ingress WAL, no move, and no dead letter to store.
+
+        Other tests share the node, so their topics do not count. Name a topic before its dead-letter topic.
+        """
+        for topic in topics:
+            until(lambda topic=topic: is_settled(self.get(topic)))
+
     def create(self, name: str, partitions: int = 1, **settings: Any) -> str:
         """Returns the topic's path, once its partitions are open."""
         answer = self.http.post("/v1/topics", json={"name": name, "partitions": partitions, **settings})
         assert answer.status_code == 201, answer.text
         path = f"/v1/topics/{name}"
-        until(lambda: all(one["known"] for one in self.get(path)["partitions"]))
+        self.wait_settled(path)
         return path
 
     def stored(self, topic: str) -> int:
+        """Counts also the records that are on their way, by waiting for them."""
+        self.wait_settled(topic)
         return sum(one["hwm"] for one in self.get(topic)["partitions"])
 
     def fill(self, topic: str, records: list[Any], **query: Any) -> None:
         """Returns once the records have reached their partitions."""
-        before = self.stored(topic)
         answer = self.http.post(f"{topic}/records", params=query, content=ndjson(records))
         assert answer.status_code == 200, answer.text
         assert len(lines(answer)) == len(records)
-        until(lambda: self.stored(topic) == before + len(records))
+        self.wait_settled(topic)
 
     def read(self, topic: str, partition: int = 0) -> list[Any]:
         return lines(self.http.get(f"{topic}/records", params={"partition": partition, "max": 10_000}))
@@ -121,8 +147,7 @@ class Node:
 
 @contextmanager
 def running_pair(directory: Path, *args: str) -> Iterator[tuple[Node, Node]]:
-    """A cluster of two in which nothing moves by itself. `args` are for its first node."""
+    """A cluster of two. `args` are for its first node."""
     first, second = Node(directory), Node(directory, "n2")
-    with first.running(*STEADY, *args), second.running(*STEADY, "--join", first.address):
-        first.http.post("/v1/cluster/pause").raise_for_status()
+    with first.running(*args), second.running("--join", first.address):
         yield first, second

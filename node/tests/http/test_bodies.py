@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from contract import CONTRACT, lines, refusal
-from nodes import Node, ndjson, until
+from nodes import Node, ndjson
 
 RECORDS = [{"key": "ü", "payload": "a\nb"}, {"payload": "2"}]
 LINES = "".join(json.dumps(one, ensure_ascii=False) + "\n" for one in RECORDS)
@@ -17,7 +17,8 @@ LINES = "".join(json.dumps(one, ensure_ascii=False) + "\n" for one in RECORDS)
 
 def test_an_empty_chunked_body_is_no_body(node: Node, topic: str) -> None:
     with node.client(event_hooks={}) as http:
-        for method, path in CONTRACT.routes() - {("delete", "/v1/cluster/pause")}:
+        # In this order, a DELETE undoes the pause of rebalancing.
+        for method, path in sorted(CONTRACT.routes(), reverse=True):
             url = re.sub(r"{\w+}", "none", path)
             chunked = http.request(method, url, content=iter([]))
             assert chunked.request.headers["transfer-encoding"] == "chunked"
@@ -39,7 +40,7 @@ def test_an_empty_chunked_body_is_no_body(node: Node, topic: str) -> None:
 )
 def test_forms_of_a_batch(node: Node, topic: str, body: str) -> None:
     assert len(lines(node.http.post(f"{topic}/records", content=body))) == 2
-    until(lambda: node.stored(topic) == 2)
+    assert node.stored(topic) == 2
     leased = lines(node.http.post(f"{topic}/leases"))
     assert all(sent.items() <= got.items() for sent, got in zip(RECORDS, leased, strict=True))
     assert lines(node.http.post(f"{topic}/acks", json=leased)) == [{"ok": True}] * 2
@@ -75,7 +76,7 @@ def test_what_cannot_be_read_is_named(node: Node, topic: str) -> None:
 def test_a_single_record_is_any_bytes(node: Node, topic: str) -> None:
     for body in "a\r\n".encode("utf-16"), gzip.compress(b"a"), b"delay=5s":
         assert node.http.post(f"{topic}/produce", content=body, headers={"Content-Encoding": "UTF-8"}).is_success
-    until(lambda: node.stored(topic) == 3)
+    assert node.stored(topic) == 3
 
 
 @pytest.mark.parametrize(("rest", "body", "status"), [("produce", b"x", b"202"), ("leases", b"max=1", b"200")])
@@ -100,7 +101,7 @@ def test_a_read_at_an_offset_waits(node: Node, topic: str) -> None:
 
 def test_http_and_the_command_line_read_each_other(node: Node, topic: str, name: str) -> None:
     def contents(path: str) -> list[Any]:
-        until(lambda: node.stored(path) == 5)
+        assert node.stored(path) == 5
         return [{**one, "topic": None} for one in node.read(path)]
 
     binary = {"key": "/w==", "key_encoding": "base64", "payload": "/gAK", "payload_encoding": "base64"}

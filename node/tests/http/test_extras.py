@@ -3,12 +3,12 @@
 import time
 
 from contract import lines, refusal
-from nodes import Node, ndjson, until
+from nodes import Node, ndjson
 
 
 def test_headers_in_the_query_and_in_lines(node: Node, topic: str) -> None:
     assert node.http.post(f"{topic}/produce?header=a=1=2&header=%C3%A9=%FF&header=e=", content="x").status_code == 202
-    until(lambda: node.stored(topic) == 1)
+    assert node.stored(topic) == 1
     own = {"a": "own", "n": 5, "unset": None, "raw": {"base64": "AP8="}}
     node.fill(topic, [{"payload": "y", "headers": own}, {"payload": "z"}], header=["a=all", "b=all"])
     expected = [
@@ -38,14 +38,14 @@ def test_a_bound_refuses_one_record(node: Node, topic: str) -> None:
     assert (answer.status_code, codes) == (207, 2 * ["tooLarge"] + 4 * ["invalid"] + [None, "invalid"])
     for query in "header=a", "delay=10", "at=tomorrow", "at=2030-01-01T00:00:00", "header=a=1&header=a=2":
         assert refusal(node.http.post(f"{topic}/produce?{query}", content="x")) == (400, "invalid")
-    until(lambda: node.stored(topic) == 1)
+    assert node.stored(topic) == 1
 
 
 def test_records_come_by_their_times(node: Node, topic: str) -> None:
     began_ms = time.time() * 1000
     hour = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(began_ms / 1000 + 7_200))
     node.http.post(f"{topic}/produce?at={hour}+01:00", content="in an hour").raise_for_status()
-    until(lambda: node.stored(topic) == 1)
+    assert node.stored(topic) == 1
     node.fill(topic, [{"payload": "a day", "delay": "1d"}, {"payload": "soon"}], delay="700ms")
     soon = node.get(f"{topic}/consume", wait="30s")
     assert soon["payload"] == "soon" and began_ms + 700 <= soon["at_ms"] <= time.time() * 1000
@@ -63,7 +63,8 @@ def test_reasons_of_nacks(node: Node, name: str) -> None:
     assert refusal(node.http.post(f"{topic}/ack", params={**handle, "reason": "no"})) == (400, "invalid")
     node.http.post(f"{topic}/nack", params={**handle, "reason": "é" * 300}).raise_for_status()
     node.http.post(f"{topic}/nacks?reason=all", content=ndjson([{**two, "reason": "own"}, *rest])).raise_for_status()
-    until(lambda: node.stored(dead) == 4)
+    node.wait_settled(topic)
+    assert node.stored(dead) == 4
     reasons = {letter["payload"]: letter["headers"]["narad.reason"] for letter in node.read(dead)}
     assert reasons == {"0": "é" * 256, "1": "own", "2": "all", "3": "all"}
 

@@ -9,7 +9,7 @@ import httpx
 import pytest
 
 from contract import refusal
-from nodes import PASSWORD, Node, until
+from nodes import PASSWORD, QUICK_DEATHS, Node, until
 
 HEADERS = {"X-Narad-Client": "narad-go/0.2.0"}
 
@@ -45,7 +45,7 @@ def test_a_batch_is_stored_as_it_is_written(node: Node, go: httpx.Client, topic:
     answer = go.post(f"{topic}/produce/batch", content=f'{{"messages":[{",".join(messages)}]}}')
     assert (answer.status_code, answer.json()) == (202, {"accepted": 5})
 
-    until(lambda: node.stored(topic) == 5)
+    assert node.stored(topic) == 5
     *plain, binary = node.read(topic)
     assert [(one.get("key"), one["payload"]) for one in plain] == [(None, payload) for payload in written]
     assert [base64.b64decode(binary[field]) for field in ("key", "payload")] == [b"\xfe", b"\xff\0"]
@@ -55,7 +55,7 @@ def test_each_message_may_name_its_partition(node: Node, go: httpx.Client, name:
     topic = node.create(name, 3)
     assert produce(go, topic, *({"payload": n, "partition": n % 3} for n in range(1_000))).status_code == 202
 
-    until(lambda: node.stored(topic) == 1_000)
+    assert node.stored(topic) == 1_000
     for index in range(3):
         assert [int(one["payload"]) for one in node.read(topic, index)] == list(range(index, 1_000, 3))
 
@@ -150,11 +150,10 @@ def test_batches_need_their_grants(secure: Node, name: str, action: str, statuse
 
 def test_while_an_owner_is_dead(tmp_path: Path) -> None:
     args = "--min-voters 1 --max-voters 1".split()
-    args += "--heartbeat-ms 200 --move-lease-ms 2500 --clock-drift-ms 200 --dead-after-ms 3000".split()
     messages = [{"payload": n, "key": str(n)} for n in range(10)]
 
-    with Node(tmp_path).running(*args) as node, node.client("/go", headers=HEADERS) as go:
-        with Node(tmp_path, "n2").running("--join", node.address, *args):
+    with Node(tmp_path, env=QUICK_DEATHS).running(*args) as node, node.client("/go", headers=HEADERS) as go:
+        with Node(tmp_path, "n2", env=QUICK_DEATHS).running("--join", node.address, *args):
             topic = node.create("orders", 2, ordered=True)
             produce(go, topic, *messages).raise_for_status()
             whole = until(lambda: "partial" not in (seen := go.get(topic).json()) and seen)["partition_stats"]

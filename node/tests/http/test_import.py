@@ -76,6 +76,7 @@ def one_partition(*payloads: bytes, owner: str = "g1") -> Topic:
 
 
 def arrived(node: Node, name: str, count: int, partition: int = 0) -> list[Any]:
+    # A child gets its records after its parent has settled.
     until(lambda: node.stored(f"/v1/topics/{name}") >= count)
     return node.read(f"/v1/topics/{name}", partition)
 

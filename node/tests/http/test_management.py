@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from contract import refusal
-from nodes import Node, until
+from nodes import QUICK_DEATHS, Node, until
 
 GO_SETTINGS = {
     "retention_ms": 43_200_000,
@@ -103,10 +103,9 @@ def test_a_lone_node_may_stop_and_its_upgrade_is_finalised(alone: Node) -> None:
 
 def test_a_member_is_drained_dies_and_is_forgotten(tmp_path: Path) -> None:
     args = "--min-voters 1 --max-voters 1".split()
-    args += "--heartbeat-ms 200 --move-lease-ms 2500 --clock-drift-ms 200 --dead-after-ms 3000".split()
     drain, forget = "/v1/cluster/members/n2/decommission", "/v1/cluster/members/n2/forget"
-    with Node(tmp_path).running(*args) as node:
-        with Node(tmp_path, "n2").running("--join", node.address, *args):
+    with Node(tmp_path, env=QUICK_DEATHS).running(*args) as node:
+        with Node(tmp_path, "n2", env=QUICK_DEATHS).running("--join", node.address, *args):
             assert node.http.post("/v1/cluster/pause").json() == node.get("/v1/cluster/pause") == {"paused": True}
             topic = node.create("orders", 2)
             [index] = [one["index"] for one in node.get(topic)["partitions"] if one["owner"] == "n2"]

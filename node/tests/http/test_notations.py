@@ -9,7 +9,7 @@ import httpx
 import pytest
 
 from contract import lines, refusal
-from nodes import Node, until
+from nodes import Node
 
 
 @pytest.fixture
@@ -45,7 +45,7 @@ def test_times_and_headers_of_new_records(node: Node, plain: httpx.Client, topic
     local = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(due_s + 3_600))
     query = f"at={local} +0100&partition=0.0&header=Token: YQ==&header=n = 5"
     plain.post(f"{topic}/produce?{query}", content="x").raise_for_status()
-    until(lambda: node.stored(topic) == 1)
+    assert node.stored(topic) == 1
     records = [
         {"at": f"{local}+01:00", "headers": [["Token", "YQ=="], ["n", 5]]},
         {"at": float(due_s), "headers": [{"key": "Token", "value": "YQ=="}, {"Name": "n", "Value": "5"}]},
@@ -55,7 +55,7 @@ def test_times_and_headers_of_new_records(node: Node, plain: httpx.Client, topic
     # .NET escapes the plus sign.
     body = json.dumps([{"payload": "x", **one} for one in records]).replace("+", r"\u002B")
     assert plain.post(f"{topic}/records", content=body).status_code == 200
-    until(lambda: node.stored(topic) == 5)
+    assert node.stored(topic) == 5
     meant = (due_s * 1_000, {"Token": "YQ==", "n": "5"})
     assert [(one["at_ms"], one["headers"]) for one in node.read(topic)] == 5 * [meant]
     assert plain.post(f"{topic}/leases?wait=PT0.01S&visibility=0:05:00&max=1e+02").status_code == 200
@@ -81,6 +81,7 @@ def test_no_reason_fails_a_nack(node: Node, plain: httpx.Client, name: str) -> N
             plain.post(f"{topic}/{route}", content=body).raise_for_status()
     query = {"receipt_handle": next(leased)["receipt_handle"], "reason": "y" * 20_000}
     plain.post(f"{topic}/nack", params=query).raise_for_status()
-    until(lambda: node.stored(dead) == 2 * len(cases) + 1)
+    node.wait_settled(topic)
+    assert node.stored(dead) == 2 * len(cases) + 1
     for letter in node.read(dead):
         assert letter["headers"]["narad.reason"] == letter["payload"]

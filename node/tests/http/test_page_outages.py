@@ -7,10 +7,8 @@ from typing import Any
 
 from playwright.sync_api import Browser, Page, Route, expect
 
-from nodes import Node, until
+from nodes import REAL_LATENESS, Node, until
 from pages import look, tab
-
-NEVER_DEAD = "--dead-after-ms", "1h", "--force-promote-after-ms", "2h"
 
 
 def expect_nodes(page: Page, figure: str, *states: str) -> None:
@@ -19,10 +17,10 @@ def expect_nodes(page: Page, figure: str, *states: str) -> None:
 
 
 def test_a_paused_node_a_lost_majority_and_the_recovery(browser: Browser, tmp_path: Path) -> None:
-    n1, n2, n3 = (Node(tmp_path, name) for name in ("n1", "n2", "n3"))
-    joining = *NEVER_DEAD, "--join", n1.address
+    n1, n2, n3 = (Node(tmp_path, name, env=REAL_LATENESS) for name in ("n1", "n2", "n3"))
+    joining = "--join", n1.address
 
-    with n1.running(*NEVER_DEAD), n2.running(*joining), n3.running(*joining), tab(browser, n1) as page:
+    with n1.running(), n2.running(*joining), n3.running(*joining), tab(browser, n1) as page:
         until(lambda: all(one["role"] in ("leader", "voter") for one in n1.get("/v1/cluster/members")["members"]))
         mails = n1.create("mails", 3)
         for partition in range(3):

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from contract import lines, refusal
+from letters import whole
 from nodes import PASSWORD, Node, ndjson, until
 
 
@@ -17,16 +18,6 @@ def lease(node: Node, topic: str, count: int = 1, **query: Any) -> list[Any]:
     leased = lines(node.http.post(f"{topic}/leases", params={"max": count, "wait": "30s", **query}))
     assert len(leased) == count
     return leased
-
-
-def whole(node: Node, path: str, method: str = "GET", **query: Any) -> Any:
-    """Asks again while a node is too slow to be part of the answer."""
-
-    def ask() -> Any:
-        answer = node.http.request(method, path, params=query).raise_for_status().json()
-        return None if answer["unreached"] else answer
-
-    return until(ask)
 
 
 def offsets(node: Node, topic: str, state: str) -> list[int]:

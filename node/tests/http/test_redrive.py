@@ -200,7 +200,8 @@ def test_a_redrive_goes_on_after_a_move(node: Node, name: str) -> None:
     goes_on(node, dead)
     target = "n2" if node.get(dead)["partitions"][0]["owner"] == "n1" else "n1"
     node.narad("cluster", "move", f"{name}-dead/0", "--to", target)
-    until(lambda: node.get(dead)["partitions"][0]["owner"] == target)
+    node.wait_settled(dead)
+    assert node.get(dead)["partitions"][0]["owner"] == target
     goes_on(node, dead)
     node.http.delete(f"{dead}/redrive").raise_for_status()
     ended(node, dead, "cancelled")

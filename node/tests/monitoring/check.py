@@ -162,6 +162,9 @@ def node_dies() -> None:
     fires("BacklogOld", topic="orders")
     # The dead letter has waited long enough for the rule, and more than its `for`.
     prometheus.sees('narad_topic_oldest_waiting_seconds{topic="dead"} > 5')
+    # Another topic's alert shows that the rule has been evaluated since.
+    witness = 'ALERTS{alertname="NaradBacklogOld",topic="orders"}'
+    prometheus.sees(f"timestamp({witness}) > {time.time()}")
     assert not prometheus.query('ALERTS{alertname="NaradBacklogOld",topic="dead"}')
     prometheus.sees('sum(narad_topic_waiting_records{topic="orders"}) == 7')
     orders = "/v1/topics/orders"

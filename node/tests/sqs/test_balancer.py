@@ -14,7 +14,7 @@ import httpx
 import pytest
 
 from manual import started
-from nodes import PATIENCE_S, ROOT, STEADY, Node, until
+from nodes import PATIENCE_S, ROOT, Node, until
 from queues import Queue, add_user, bodies, connect
 
 PAGE = (ROOT / "node/docs/reference/http.md").read_text()
@@ -73,15 +73,14 @@ def nodes(tmp_path: Path) -> Iterator[list[Node]]:
     """Three nodes. The first leads, and owns the topics `jobs` and `quiet`."""
     first, *others = (Node(tmp_path, name) for name in ("n1", "n2", "n3"))
     with ExitStack() as stack:
-        stack.enter_context(first.running(*STEADY))
-        first.http.post("/v1/cluster/pause").raise_for_status()
+        stack.enter_context(first.running())
         first.create("jobs")
         first.create("quiet")
         # A partition's first record needs a majority.
         check_all_interfaces(first.url)
 
         for node in others:
-            stack.enter_context(node.running(*STEADY, "--join", first.address))
+            stack.enter_context(node.running("--join", first.address))
         yield [first, *others]
 
 

@@ -12,7 +12,7 @@ import pytest
 from celery import Celery
 
 from manual import blocks, environment, started
-from nodes import IS_LONG, PATIENCE_S, STEADY, Node, until
+from nodes import IS_LONG, PATIENCE_S, REBALANCING, Node, until
 from queues import COUNTS, Queue, connect
 
 TASKS = 10_000 if IS_LONG else 1_000
@@ -110,9 +110,9 @@ def test_every_task_runs_once_while_a_node_joins_and_another_leaves(
     with ExitStack() as stack:
 
         def join(name: str) -> Node:
-            return stack.enter_context(Node(tmp_path, name).running("--join", node.address, *STEADY))
+            return stack.enter_context(Node(tmp_path, name, env=REBALANCING).running("--join", node.address))
 
-        node = stack.enter_context(Node(tmp_path).running(*STEADY))
+        node = stack.enter_context(Node(tmp_path, env=REBALANCING).running())
         n2, n3, queue = join("n2"), join("n3"), Queue(connect(node.url), "celery")
         until(lambda: members(node) == dict.fromkeys(["n1", "n2", "n3"], "alive"))
         for variable, value in environment(node, tmp_path).items():

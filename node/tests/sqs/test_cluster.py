@@ -63,15 +63,13 @@ def test_a_short_poll_finds_a_message_on_any_node(pair: tuple[Node, Node], name:
     queues = [Queue.create(connect(node.url), name) for node in pair]
     owners = [one["owner"] for one in pair[0].get(queues[0].topic)["partitions"]]
 
-    def is_found_at_once(partition: int) -> bool:
+    for partition in 2 * [0, 1, 2]:
         there, elsewhere = queues if owners[partition] == "n1" else queues[::-1]
         pair[0].fill(there.topic, [{"payload": "x"}], partition=partition)
         found = elsewhere.poll(WaitTimeSeconds=0)
-        there.delete(*found or there.take())
-        return bodies(found) == ["x"]
+        assert bodies(found) == ["x"]
+        there.delete(*found)
 
-    # A slow owner may be left out, but chance does not give six in a row.
-    until(lambda: all(map(is_found_at_once, 2 * [0, 1, 2])))
     queues[0].settles_at(0)
 
 
@@ -173,7 +171,8 @@ def test_messages_in_flight_move_with_their_partitions(node: Node, sqs: Any, nam
 
         target = "n2" if owner() == "n1" else "n1"
         node.narad("cluster", "move", f"{queue.name}/{partition}", "--to", target)
-        until(lambda: owner() == target)
+        node.wait_settled(queue.topic)
+        assert owner() == target
 
     for partition in range(3):
         move(work.queues[0], partition)
