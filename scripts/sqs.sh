@@ -9,7 +9,7 @@ usage: scripts/sqs.sh [PYTEST ARGS]
 
   NARAD=FILE                      the program (default: it is built)
   NARAD_SQS_PROTOCOL=json|query   only with today's boto3, or only with the old one (default: both)
-  NARAD_LONG=1                    10,000 Celery tasks instead of 1,000, the AWS command line, and moves in both protocols
+  NARAD_LONG=1                    10,000 Celery tasks instead of 1,000, the AWS command line, and more in both protocols
 USAGE
   exit 0
 fi

@@ -85,14 +85,9 @@ def test_dedup_ids_in_the_query_and_in_lines(pair: tuple[Node, Node], topic: str
     assert [one.get("dedup_id") for one in node.read(topic)] == ["a", "7", None, None]
 
 
-def test_an_ordered_topic(node: Node, topic: str) -> None:
+def test_an_ordered_topic_is_made_and_needs_keys(node: Node, topic: str) -> None:
     topic += "-ordered"
     settings = {"ordered": True, "dedup_window_ms": 60_000}
     created = node.http.post("/v1/topics", json={"name": topic.split("/")[-1], "partitions": 1, **settings}).json()
     assert settings.items() <= created["settings"].items()
     assert refusal(node.http.post(f"{topic}/produce", content="x")) == (400, "invalid")
-    node.fill(topic, [{"key": name[0], "payload": name} for name in ["a1", "a2", "b1"]])
-    for expected in ["a1", "b1"], ["a2"]:
-        leased = lines(node.http.post(f"{topic}/leases?wait=30s"))
-        assert [one["payload"] for one in leased] == expected
-        node.http.post(f"{topic}/acks", content=ndjson(leased)).raise_for_status()

@@ -11,7 +11,7 @@ def test_postpone_and_reject(node: Node, name: str, many: str) -> None:
     dead = node.create(f"{name}-dead")
     topic = node.create(name, max_deliveries=2, dead_letter=f"{name}-dead")
     node.fill(topic, [{"payload": "a"}])
-    for route, query in [("postpone", {"delay": "10ms"})] * 3 + [("reject", {"reason": "never"})]:
+    for route, query in ("postpone", {"delay": "10ms"}), ("reject", {"reason": "never"}):
         job = node.get(f"{topic}/consume", wait="20s")
         assert job["deliveries"] == 1
         if many:

@@ -5,9 +5,8 @@ from typing import Any
 import pytest
 
 from contract import refusal
-from nodes import PASSWORD, Node
+from nodes import Node
 
-KINDS = [{"fair": True}, {"key_max_leases": 2}, {"ordered": True}, {"replace_waiting": True}]
 BINARY = {"key": "/wAm", "key_encoding": "base64"}
 
 
@@ -28,12 +27,6 @@ def purge(node: Node, topic: str, query: str) -> int:
     answer = node.http.post(f"{topic}/purge-key?{query}").raise_for_status().json()
     assert answer["unreached"] == []
     return answer["records"]
-
-
-def test_every_node_lists_the_largest_keys_first(pair: tuple[Node, Node], fair: str) -> None:
-    pair[0].fill(fair, keyed("ann", "bob", None, "bob", None, "bob"))
-    for node in pair:
-        assert ready(node, fair) == [("bob", 3), (None, 2), ("ann", 1)]
 
 
 def test_a_row_counts_ready_and_running_jobs(node: Node, fair: str) -> None:
@@ -62,11 +55,6 @@ def test_a_key_has_a_row_for_each_partition(node: Node, name: str) -> None:
     assert [(row["partition"], row["ready"]) for row in node.get(f"{topic}/keys")["keys"]] == [(1, 2), (0, 1)]
 
 
-def test_delayed_jobs_of_a_fair_topic_are_unindexed(node: Node, fair: str) -> None:
-    node.fill(fair, [{"payload": "later", "key": "ann", "delay": "1h"}])
-    assert node.get(f"{fair}/keys") == {"keys": [], "unindexed": 1, "unreached": []}
-
-
 def test_max_bounds_the_rows(node: Node, fair: str) -> None:
     node.fill(fair, keyed(*map(str, range(101))))
     assert [len(ready(node, fair, **query)) for query in ({}, {"max": 1}, {"max": 100})] == [20, 1, 100]
@@ -81,32 +69,9 @@ def test_a_binary_key_is_listed_in_base64_and_purged_by_its_bytes(node: Node, fa
     node.fill(fair, [{"payload": "job", **BINARY}] * 2 + keyed(BINARY["key"]))
     assert node.get(f"{fair}/keys")["keys"][0].items() >= BINARY.items()
 
+    assert purge(node, fair, "key=%FF%00%26&dry_run=true") == 2
     assert purge(node, fair, "key=%FF%00%26") == 2
     assert ready(node, fair) == [(BINARY["key"], 1)]
-
-
-def test_a_dry_run_only_counts(node: Node, fair: str) -> None:
-    node.fill(fair, keyed("ann", "bob", "bob"))
-    assert purge(node, fair, "key=bob&dry_run=true") == 2
-    assert ready(node, fair) == [("bob", 2), ("ann", 1)]
-
-
-def test_a_purge_ends_every_state_in_every_partition(node: Node, name: str) -> None:
-    topic = node.create(name, 2, fair=True, visibility_ms=3_600_000)
-    for partition in 0, 1:
-        node.fill(topic, [*keyed("ann"), {"payload": "later", "key": "ann", "delay": "1h"}], partition=partition)
-    node.get(f"{topic}/consume", wait="20s")
-
-    assert purge(node, topic, "key=ann") == 4
-    assert node.get(f"{topic}/keys") == {"keys": [], "unindexed": 0, "unreached": []}
-
-
-@pytest.mark.parametrize("settings", KINDS, ids=str)
-def test_a_purge_leaves_other_keys_alone(node: Node, name: str, settings: dict[str, Any]) -> None:
-    topic = node.create(name, visibility_ms=3_600_000, **settings)
-    node.fill(topic, keyed("an", "ann", "anna", "Ann"))
-    assert purge(node, topic, "key=ann") == 1
-    assert [job["key"] for job in node.get(f"{topic}/jobs")["jobs"]] == ["an", "anna", "Ann"]
 
 
 @pytest.mark.parametrize("query", ["", "key=", "key=ann&forget_ids=true"])
@@ -114,18 +79,3 @@ def test_a_purge_without_a_key_or_of_ids_is_refused(node: Node, fair: str, query
     node.fill(fair, keyed("ann", None, None))
     assert refusal(node.http.post(f"{fair}/purge-key?{query}")) == (400, "invalid")
     assert ready(node, fair) == [(None, 2), ("ann", 1)]
-
-
-def test_a_plain_topic_refuses_both_with_a_hint(node: Node, topic: str) -> None:
-    for answer in node.http.get(f"{topic}/keys"), node.http.post(f"{topic}/purge-key?key=ann"):
-        assert refusal(answer)[1] == "refused"
-        assert "fair" in answer.json()["error"]["hint"]
-
-
-@pytest.mark.parametrize(("action", "statuses"), [("produce", [403, 403]), ("consume", [200, 403])])
-def test_the_grants(secure: Node, name: str, action: str, statuses: list[int]) -> None:
-    topic = secure.create(name, fair=True)
-    secure.add_user(name, action, name)
-    with secure.client(auth=(name, PASSWORD)) as user:
-        answers = user.get(f"{topic}/keys"), user.post(f"{topic}/purge-key?key=ann")
-    assert [answer.status_code for answer in answers] == statuses

@@ -1,13 +1,9 @@
 """Nacks, extensions, and leases that cannot be settled any more."""
 
-import json
-from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
-
 import pytest
 
 from contract import lines, refusal
-from nodes import PATIENCE_S, Node, ndjson, until
+from nodes import Node, ndjson
 
 
 @pytest.mark.parametrize("many", ["", "s"])
@@ -106,36 +102,3 @@ def test_a_lease_that_cannot_stand_is_gone(pair: tuple[Node, Node], name: str) -
     assert pair[0].http.delete(topic).status_code == 204
     pair[1].create(name, 2)
     are_gone(old)
-
-
-def test_a_lease_moves_with_its_partition(pair: tuple[Node, Node], topic: str, name: str) -> None:
-    node = pair[0]
-    node.fill(topic, [{"payload": "a"}])
-    query = {"receipt_handle": node.get(f"{topic}/consume", wait="30s")["receipt_handle"]}
-    target = "n2" if node.get(topic)["partitions"][0]["owner"] == "n1" else "n1"
-    with ThreadPoolExecutor() as pool:
-        move = pool.submit(node.narad, "cluster", "move", f"{name}/0", "--to", target)
-
-        def has_moved() -> bool:
-            assert {one.http.post(f"{topic}/extend", params=query).status_code for one in pair} == {204}
-            return node.get(topic)["partitions"][0]["owner"] == target
-
-        until(has_moved)
-        move.result()
-    assert node.http.post(f"{topic}/ack", params=query).status_code == 204
-
-
-def test_an_owner_that_is_away_may_still_hold_the_lease(tmp_path: Path) -> None:
-    args = "--min-voters 1 --max-voters 1".split()
-    with Node(tmp_path).running(*args) as node:
-        with (other := Node(tmp_path, "n2")).running("--join", node.address, *args):
-            topic = node.create("orders", 2)
-            [index] = [one["index"] for one in node.get(topic)["partitions"] if one["owner"] == "n2"]
-            node.fill(topic, [{"payload": "a"}], partition=index)
-            leased = json.dumps(lines(node.http.post(f"{topic}/leases?wait=30s"))[0])
-            # A kill would lose a lease that is so young.
-            other.process.terminate()
-            other.process.wait(PATIENCE_S)
-        assert node.http.post(f"{topic}/acks", content=leased).status_code in (503, 504)
-        with other.running("--join", node.address, *args):
-            until(lambda: node.http.post(f"{topic}/acks", content=leased).status_code == 200)

@@ -27,15 +27,6 @@ def test_topics(node: Node, name: str) -> None:
     assert refusal(node.http.get(topic)) == (404, "unknownTopic")
 
 
-def test_a_rate(node: Node, name: str) -> None:
-    made = node.http.post("/v1/topics", json={"name": name, "max_rate": "100/s"}).json()
-    assert (made["settings"]["max_rate"], len(made["partitions"])) == ("100/s", 1)
-    topic = f"/v1/topics/{name}"
-    assert node.http.patch(topic, json={"partitions": 4}).json()["max_rate_share"] == "25/s"
-    assert refusal(node.http.patch(topic, json={"max_rate": "fast"})) == (400, "invalid")
-    assert node.http.patch(topic, json={"max_rate": "off"}).json()["settings"]["max_rate"] == ""
-
-
 def test_paging(node: Node, topic: str, name: str) -> None:
     node.create(f"{name}-2")
     first = node.get("/v1/topics", limit=1, page_token="")

@@ -109,7 +109,8 @@ def test_who_holds_what_and_orders_about_a_record(browser: Browser, node: Node, 
             expect(page.locator("#records pre")).to_have_count(2 - offset)
             expect(page.locator("#reread")).to_be_focused()
     assert [job["offset"] for job in jobs(node, topic)] == [0, *range(4, 26)]
-    assert [one["payload"] for one in until(lambda: node.read(dead))] == ["job 1"]
+    node.wait_settled(topic, dead)
+    assert [one["payload"] for one in node.read(dead)] == ["job 1"]
 
 
 def test_produce_pause_and_purge(browser: Browser, node: Node, topic: str, name: str) -> None:

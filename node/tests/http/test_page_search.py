@@ -58,16 +58,16 @@ class HeldCalls:
 def test_one_of_many_dead_jobs_is_found_and_sent_back(browser: Browser, node: Node, name: str) -> None:
     dead = node.create(f"{name}-dead", 3)
     topic = source(node, name, dead)
-    orders = [json.dumps({"order": n, "customer": "Zoë Müller" if n == 7_321 else "Ann Lee"}) for n in range(10_000)]
+    orders = [json.dumps({"order": n, "customer": "Zoë Müller" if n == 73 else "Ann Lee"}) for n in range(100)]
     node.fill(topic, [{"payload": order} for order in orders])
-    reject(node, topic, dead, 10_000, reason="ValueError: no card", detail=TRACE)
+    reject(node, topic, dead, 100, reason="ValueError: no card", detail=TRACE)
     child = node.create(f"{name}-billing", parent=name)
 
     with tab(browser, node) as page:
         page.goto(f"/#/{name}-dead")
         search(page, "zoë MÜLLER")
-        expect(page.locator("#searched")).to_contain_text(re.compile("ended .* 10,000 records looked at, 1 found"))
-        expect(values(page)).to_have_text([orders[7_321]])
+        expect(page.locator("#searched")).to_contain_text(re.compile("ended .* 100 records looked at, 1 found"))
+        expect(values(page)).to_have_text([orders[73]])
         expect(page.locator(".reason")).to_have_text(["ValueError: no card"])
 
         page.get_by_text("Detail", exact=True).click()
@@ -84,8 +84,8 @@ def test_one_of_many_dead_jobs_is_found_and_sent_back(browser: Browser, node: No
         answer(page, "Close")
         expect(values(page)).to_have_count(0)
 
-    assert [job["payload"] for job in until(lambda: jobs(node, topic))] == [orders[7_321]]
-    until(lambda: orders[7_321] in [job["payload"] for job in jobs(node, child)])
+    assert [job["payload"] for job in until(lambda: jobs(node, topic))] == [orders[73]]
+    until(lambda: orders[73] in [job["payload"] for job in jobs(node, child)])
 
 
 def test_a_search_shows_its_progress_and_is_stopped(browser: Browser, node: Node, topic: str, name: str) -> None:

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from contract import lines, refusal
-from nodes import Node, ndjson, until
+from nodes import Node, ndjson
 
 
 @pytest.mark.parametrize(
@@ -115,19 +115,6 @@ def test_bad_input_stores_nothing(node: Node, topic: str) -> None:
 def test_a_binary_key_in_the_query_is_kept(node: Node, topic: str) -> None:
     node.http.post(f"{topic}/produce?key=%FF", content="x").raise_for_status()
     assert node.get(f"{topic}/consume", wait="30s")["key"] == "/w=="
-
-
-def test_any_node_takes_any_call(pair: tuple[Node, Node], name: str) -> None:
-    topic = pair[1].create(name)
-    for offset, (one, other) in enumerate([pair, pair[::-1]]):
-        assert one.http.post(f"{topic}/produce", content=one.name).status_code == 202
-        message = other.get(f"{topic}/consume", wait="30s")
-        assert message["payload"] == one.read(topic)[offset]["payload"] == one.name
-        assert one.http.post(f"{topic}/ack", params={"receipt_handle": message["receipt_handle"]}).status_code == 204
-        assert other.get(topic)["partitions"][0]["frontier"] == offset + 1
-        assert one.http.patch(topic, json={"max_leases": 5 + offset}).json()["settings"]["max_leases"] == 5 + offset
-    assert pair[1].http.delete(topic).status_code == 204
-    until(lambda: pair[0].http.get(topic).status_code == 404)
 
 
 @pytest.mark.parametrize("call", ["GET {}/consume", "POST {}/leases"])

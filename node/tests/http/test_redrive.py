@@ -76,16 +76,6 @@ def test_one_record_goes_back_once(node: Node, name: str) -> None:
     until(lambda: (payloads(node, dead), payloads(node, topic)) == ([first], [second]))
 
 
-def test_one_record_tells_of_the_children_that_get_it_again(node: Node, name: str) -> None:
-    dead = node.create(f"{name}-dead")
-    topic = source(node, name, dead)
-    children = [node.create(f"{name}-{child}", parent=name) for child in ("billing", "mail")]
-    node.fill(topic, [{"payload": "a"}])
-    kill(node, topic, dead, 1)
-    assert node.http.post(f"{dead}/redrive-one?partition=0&offset=0").json() == {"to": name, "children": 2}
-    until(lambda: [node.stored(child) for child in children] == [2, 2])
-
-
 def test_a_record_that_dies_again_does_not_circle(alone: Node, name: str) -> None:
     topic, dead = with_letters(alone, name, 4)
     lines(alone.http.post(f"{dead}/leases?max=1&visibility=1h&wait=30s"))

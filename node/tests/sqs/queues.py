@@ -15,7 +15,7 @@ import pytest
 from botocore.config import Config
 from botocore.exceptions import ClientError
 
-from nodes import PATIENCE_S, Node, until
+from nodes import IS_LONG, PATIENCE_S, Node, until
 
 # The runner names the protocol that the boto3 on the path must speak.
 PROTOCOL = os.environ.get("NARAD_SQS_PROTOCOL", "json")
@@ -36,6 +36,8 @@ Message = dict[str, Any]
 STALL_S = 2
 # Each further refusal of one receive takes a new stall.
 STALLS_MAX = 3
+# For a test of what happens below the protocol, whose calls other tests make in both.
+in_one_protocol = pytest.mark.skipif(PROTOCOL == "query" and not IS_LONG, reason="it runs with JSON")
 
 
 class Stalls:

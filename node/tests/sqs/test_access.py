@@ -15,7 +15,7 @@ from botocore.awsrequest import AWSRequest
 import raw
 from manual import blocks, started
 from nodes import ROOT, Node, until
-from queues import MIB, Key, Queue, add_user, bodies, connect, refused
+from queues import MIB, Key, Queue, add_user, bodies, connect, in_one_protocol, refused
 
 MISMATCH = "SignatureDoesNotMatch"
 UNKNOWN_KEY = "InvalidClientTokenId"
@@ -78,6 +78,7 @@ def test_each_action_needs_its_grant(secure: Node, name: str) -> None:
         Queue.create(creator.sqs, f"other-{name}")
 
 
+@in_one_protocol
 def test_a_task_has_the_grants_of_its_user(secure: Node, name: str) -> None:
     admin = connect(in_clear(secure), add_user(secure, f"{name}-admin", "admin"))
     dead = Queue.create(admin, f"{name}-dead")
@@ -206,6 +207,7 @@ def proxy(secure: Node, tmp_path: Path) -> Iterator[tuple[str, str]]:
         yield f"https://127.0.0.1:{port}", f"https://127.0.0.1:{port + 1}"
 
 
+@in_one_protocol
 def test_users_share_a_connection_of_nginx(secure: Node, proxy: tuple[str, str], name: str) -> None:
     users = [f"{name}-ann", f"{name}-bob"]
     keys = [add_user(secure, user, f"create:{user}", f"produce:{name}*", f"consume:{user}") for user in users]

@@ -7,7 +7,19 @@ from typing import Any
 import pytest
 
 from nodes import Node, until
-from queues import COUNTS, HOUR_S, INVALID, NO_QUEUE, Queue, bodies, connect, receive_counts, refused, text
+from queues import (
+    COUNTS,
+    HOUR_S,
+    INVALID,
+    NO_QUEUE,
+    Queue,
+    bodies,
+    connect,
+    in_one_protocol,
+    receive_counts,
+    refused,
+    text,
+)
 from raw import Tasks
 
 NOT_FOUND = "ResourceNotFoundException"
@@ -47,6 +59,7 @@ def test_a_message_goes_to_its_dead_letter_queue_and_back(
 
 
 @pytest.mark.parametrize("suffix", ["", ".fifo"])
+@in_one_protocol
 def test_a_message_stays_after_its_last_timeout_until_a_receive(sqs: Any, name: str, suffix: str) -> None:
     dead = Queue.create(sqs, f"{name}-dead{suffix}")
     queue = Queue.create(sqs, name + suffix, RedrivePolicy=dead.as_target())
@@ -69,6 +82,7 @@ def test_a_message_stays_after_its_last_timeout_until_a_receive(sqs: Any, name: 
     assert bodies(dead.answer()) == ["a2"]
 
 
+@in_one_protocol
 def test_who_may_name_a_dead_letter_queue(node: Node, sqs: Any, name: str, capfd: pytest.CaptureFixture[str]) -> None:
     allowed, other, fifo = (Queue.create(sqs, name + suffix) for suffix in ("-allowed", "-other", ".fifo"))
     only = {"redrivePermission": "byQueue", "sourceQueueArns": [allowed.arn]}
@@ -143,6 +157,7 @@ def test_a_task_is_cancelled_and_another_loses_its_destination(pair: tuple[Node,
     assert len(tasks.listed()) == 1 and bodies(dead.take()) == bodies(held)
 
 
+@in_one_protocol
 def test_a_refused_message_holds_back_the_rest_of_its_group(sqs: Any, name: str) -> None:
     dead, large = Queue.create(sqs, f"{name}-dead.fifo"), "a" * 2_000
     queue = Queue.create(sqs, f"{name}.fifo", RedrivePolicy=dead.as_target(), MaximumMessageSize=1_024)
@@ -156,6 +171,7 @@ def test_a_refused_message_holds_back_the_rest_of_its_group(sqs: Any, name: str)
 
 
 @pytest.mark.parametrize("suffix", ["", ".fifo"])
+@in_one_protocol
 def test_a_task_leaves_what_comes_after_its_start(sqs: Any, name: str, suffix: str) -> None:
     dead = Queue.create(sqs, f"{name}-dead{suffix}")
     queue, tasks = Queue.create(sqs, name + suffix, RedrivePolicy=dead.as_target()), Tasks(dead)
@@ -172,6 +188,7 @@ def test_a_task_leaves_what_comes_after_its_start(sqs: Any, name: str, suffix: s
     assert (sorted(bodies(left)), receive_counts(left)) == (["a3", "b2", "c1"], [1, 1, 1])
 
 
+@in_one_protocol
 def test_a_task_fails_where_waiting_does_not_help(node: Node, sqs: Any, dead: Queue, name: str) -> None:
     target, gone, tasks = Queue.create(sqs, name), Queue.create(sqs, f"{name}-gone"), Tasks(dead)
     dead.set(RedrivePolicy=gone.as_target())
@@ -188,6 +205,7 @@ def test_a_task_fails_where_waiting_does_not_help(node: Node, sqs: Any, dead: Qu
     tasks.reaches("COMPLETED", 1)
 
 
+@in_one_protocol
 def test_only_a_queue_that_sends_its_dead_letters_here_gets_them_back(node: Node, sqs: Any, name: str) -> None:
     parent, dead, child = Queue.create(sqs, name), Queue.create(sqs, f"{name}-dead"), Queue(sqs, f"{name}-late")
     node.narad("topic", "create", child.name, "--parent", name, "--delay", "1s")

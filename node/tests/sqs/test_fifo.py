@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from nodes import Node
-from queues import HOUR_S, INVALID, Queue, bodies, entries, receive_counts, refused, text
+from queues import HOUR_S, INVALID, Queue, bodies, entries, in_one_protocol, receive_counts, refused, text
 
 
 @pytest.fixture
@@ -96,6 +96,7 @@ def test_a_repeated_attempt_gets_the_same_answer(queue: Queue) -> None:
     assert queue.poll(2, ReceiveRequestAttemptId="one") == []
 
 
+@in_one_protocol
 def test_a_late_delete_is_refused_unless_the_time_was_extended(queue: Queue) -> None:
     queue.fill("a1")
     [late] = queue.take(VisibilityTimeout=1)
@@ -112,6 +113,7 @@ def test_a_late_delete_is_refused_unless_the_time_was_extended(queue: Queue) -> 
     queue.settles_at(0)
 
 
+@in_one_protocol
 def test_a_changed_delay_applies_to_the_messages_that_nobody_has_received(node: Node, queue: Queue) -> None:
     queue.fill("a1", "a2", "a3", "b1")
     [received] = queue.take()

@@ -9,7 +9,21 @@ from typing import Any
 import pytest
 
 from nodes import until
-from queues import HOUR_S, INVALID, MIB, OLD, Queue, bodies, entries, failures, handles, receive_counts, refused, text
+from queues import (
+    HOUR_S,
+    INVALID,
+    MIB,
+    OLD,
+    Queue,
+    bodies,
+    entries,
+    failures,
+    handles,
+    in_one_protocol,
+    receive_counts,
+    refused,
+    text,
+)
 
 AWKWARD = " a&amp;b & <c/> ]]> \r \r\n\t + %41 % \"'\\u0041 = é \u0085\u2028\ufffd 🦀 "
 
@@ -170,6 +184,7 @@ def test_delays_and_purging(sqs: Any, name: str) -> None:
     queue.settles_at(0, hidden=1)
 
 
+@in_one_protocol
 def test_a_long_poll_waits_for_a_message(sqs: Any, name: str) -> None:
     queue = Queue.create(sqs, name, ReceiveMessageWaitTimeSeconds=1)
 
@@ -186,6 +201,7 @@ def test_a_long_poll_waits_for_a_message(sqs: Any, name: str) -> None:
     until(is_woken)
 
 
+@in_one_protocol
 def test_only_the_latest_handle_counts(sqs: Any, name: str) -> None:
     queue = Queue.create(sqs, name, VisibilityTimeout=0)
     queue.send("x")

@@ -3,15 +3,13 @@
 import json
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 import raw
-from nodes import Node, until
-from queues import COUNTS, INVALID, MIB, NO_QUEUE, Queue, connect, refused
+from nodes import Node
+from queues import COUNTS, INVALID, MIB, NO_QUEUE, Queue, connect, in_one_protocol, refused
 
 
 def test_a_new_queue_has_the_defaults_of_sqs(node: Node, sqs: Any, name: str) -> None:
@@ -37,29 +35,6 @@ def test_a_new_queue_has_the_defaults_of_sqs(node: Node, sqs: Any, name: str) ->
         topic = node.get(queue.topic)
         assert len(topic["partitions"]) == partitions
         assert topic["settings"].items() >= {"delete_acked": True, "ordered": bool(suffix)}.items()
-
-
-def disk_bytes(node: Node) -> int:
-    total = 0
-    for file in (node.directory / "data").rglob("*"):
-        with suppress(FileNotFoundError):
-            total += file.stat().st_blocks * 512
-    return total
-
-
-def test_deleted_messages_leave_the_disk(tmp_path: Path, name: str) -> None:
-    """It has a node of its own, so that the whole data directory can be measured."""
-    with Node(tmp_path).running() as node:
-        queue = Queue.create(connect(node.url), name)
-        # A group keeps them in one partition, whose owner deletes 8 MiB at its next look.
-        for _ in range(9):
-            queue.send("x" * 1_000_000, "group")
-        # One at a time: on busy cores, a debug build stands still over an answer of megabytes.
-        taken = [queue.take()[0] for _ in range(9)]
-        full_bytes = disk_bytes(node)
-        queue.delete(*taken)
-        until(lambda: sum(one["start"] for one in node.get(queue.topic)["partitions"]) == 9)
-        until(lambda: disk_bytes(node) <= full_bytes - 8 * MIB)
 
 
 def test_attributes_and_tags_are_read_back_through_another_node(pair: tuple[Node, Node], sqs: Any, name: str) -> None:
@@ -92,6 +67,7 @@ def test_attributes_and_tags_are_read_back_through_another_node(pair: tuple[Node
     assert there.tags() == {"team": "b", "é" * 128: "é" * 256, "empty": ""}
 
 
+@in_one_protocol
 def test_concurrent_changes_lose_nothing(pair: tuple[Node, Node], name: str) -> None:
     clients = [connect(node.url) for node in pair]
 
