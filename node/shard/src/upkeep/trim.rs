@@ -181,6 +181,7 @@ pub(crate) async fn run_delete_acked_loop(shard: Rc<Shard>) {
         }
         // Nothing is deleted on a local view. Without a barrier, a later round tries again.
         let Ok(barrier) = read_barrier_with_timeout(&shard.ctx).await else {
+            tracing::debug!("no acked records are deleted: the state cannot be confirmed");
             continue;
         };
 

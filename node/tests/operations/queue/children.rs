@@ -1,8 +1,10 @@
 //! Children: where they begin, delays, moves, deaths and full disks.
 
 use crate::client::{ask, text, with_client};
-use crate::queue::retention_clocks::{set_clock, wait_retention, with_clocks};
-use crate::support::{Cluster, Node, PATIENCE, founders, sweeping_founders, wait_for};
+use crate::queue::retention_clocks::{set_clock, start_with_clocks, wait_retention, with_clocks};
+use crate::support::{
+    Cluster, Node, PATIENCE, founders, quick, sweeping_founders, wait_for, wait_settled,
+};
 use crate::{
     fails, move_to, numbered, ok, partition, produce, run, says, wait_appended, wait_consumed,
     wait_dead, wait_metric, with_topic, words,
@@ -57,11 +59,13 @@ fn a_child_gets_what_comes_while_it_is_attached() {
     run(server, "topic create c --parent t");
     let [a, b, c] = ["a", "b", "c"].map(|tag| numbered(tag, 100));
     produce(server, "t", &a);
+    wait_settled(server);
     wait_lag(server, "c", 0);
 
     run(server, "topic detach c");
     says(&fails(server, &words("topic detach c")), &["not attached"]);
     produce(server, "t", &b);
+    wait_settled(server);
 
     says(&run(server, "topic attach c --to t"), &["offsets 200"]);
     run(server, "topic attach placed --to t");
@@ -83,6 +87,7 @@ fn a_child_gets_what_comes_while_it_is_attached() {
 
     let grown = [c.clone(), crate::produce_everywhere(server, "t", 3, 10)].concat();
     produce(server, "t", &c);
+    wait_settled(server);
     for (child, before) in [
         ("placed", vec![]),
         ("c", a.clone()),
@@ -204,14 +209,12 @@ fn a_delayed_backlog_survives_two_moves_and_a_crash_of_both_nodes() {
 
 #[test]
 fn a_dead_owner_stops_neither_a_child_nor_an_attach() {
-    let (mut cluster, server) = with_clocks("dead-child-owner", 3);
+    let (mut cluster, server) = start_with_clocks(quick::founders("dead-child-owner", 3, &[]));
     let server = &server;
     run(server, "topic create c --parent t --partitions 3");
     run(server, "topic create spread --partitions 3");
     crate::produce_everywhere(server, "spread", 3, 1);
-    wait_for("each partition has a log", || {
-        (run(server, "peek spread").lines().count() == 3).then_some(())
-    });
+    wait_settled(server);
     for node in &cluster.nodes {
         set_clock(node, 1);
     }
@@ -240,11 +243,12 @@ fn a_dead_owner_stops_neither_a_child_nor_an_attach() {
 
 #[test]
 fn a_salvage_brings_back_what_a_child_lacks_and_what_a_delay_child_held() {
-    let mut cluster = founders("salvaged-parent", 3, &[]);
+    let mut cluster = quick::founders("salvaged-parent", 3, &[]);
     let server = &with_topic(&mut cluster);
     move_to(server, "n2");
     run(server, "topic create held --partitions 3");
     let held = crate::produce_everywhere(server, "held", 3, 5);
+    wait_settled(server);
     run(server, "topic attach held --to t --delay 1d");
     let lines = numbered("a", 20);
     produce(server, "t", &lines);

@@ -1,7 +1,9 @@
 //! Unfinished records keep only their own space, and their state.
 
 use crate::cluster::disk_kinds::segments;
-use crate::support::{Node, copy_dir, founders, sweeping_founders, wait_for};
+use crate::support::{
+    Node, copy_dir, founders, quick, sweeping, sweeping_founders, wait_for, wait_settled,
+};
 use crate::{
     fails, move_to, ok, partition, produce, producing, run, says, wait_appended, with_topic, words,
 };
@@ -30,6 +32,7 @@ fn put(server: &str, value: &str, options: &str) {
         &[value.into()],
     );
     assert!(child.wait_with_output().unwrap().status.success());
+    wait_settled(server);
 }
 
 fn wait_compacted(node: &Node) {
@@ -78,13 +81,12 @@ fn jobs(node: &Node, state: &str) -> Vec<String> {
 
 #[test]
 fn old_jobs_keep_their_state_through_compaction_a_crash_a_move_and_a_promotion() {
-    let mut cluster = sweeping_founders("compaction-state", 3);
+    let mut cluster = sweeping(quick::founders("compaction-state", 3, &[]));
     cluster.nodes[2]
         .next_env
         .push(("NARAD_STOP_BEFORE".into(), "begin".into()));
     cluster.start_ready();
     let server = cluster.nodes[0].addr();
-    run(&server, "cluster pause");
     run(
         &server,
         "topic create t --partitions 1 --ordered --delete-acked --visibility-ms 1h",

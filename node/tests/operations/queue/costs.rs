@@ -1,7 +1,7 @@
 //! Bounds for the work of a job. They are counts, so a busy machine hardly changes them.
 
 use crate::client::{ask, one_node, text, topic, with_client};
-use crate::support::{Cluster, HANG, PATIENCE};
+use crate::support::{Cluster, HANG, PATIENCE, wait_settled};
 use futures::future::join_all;
 use narad_core::ids::PartitionIndex;
 use narad_wire::client::{Client, calls};
@@ -166,7 +166,7 @@ fn a_record_costs_the_same_however_many_consumers_wait() {
 #[test]
 fn a_consume_reserves_about_as_many_records_as_fit_and_learns_a_new_size_at_once() {
     let (_cluster, addrs) = one_node("record-sizes", &[]);
-    with_client(addrs, async |client| {
+    with_client(addrs.clone(), async move |client| {
         topic(&client, "sizes", 1, Default::default()).await;
         for (count, bytes) in [(20, 100_000), (500, 10)] {
             let records = vec![text(&"x".repeat(bytes)); count];
@@ -176,11 +176,7 @@ fn a_consume_reserves_about_as_many_records_as_fit_and_learns_a_new_size_at_once
                 .await
                 .unwrap();
         }
-        crate::client::eventually(async || {
-            let stored = crate::client::content(&client, "sizes", 0).await.len();
-            crate::client::only_if(stored, |stored| *stored == 520)
-        })
-        .await;
+        wait_settled(&addrs[0]);
 
         let request = calls::ConsumeRequest {
             max_bytes: 1_000_000,

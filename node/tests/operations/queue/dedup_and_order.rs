@@ -2,7 +2,7 @@
 
 use crate::client::{ask, eventually, leases, only_if, value, with_client};
 use crate::queue::headers_and_delays::records;
-use crate::support::{Cluster, founders, wait_for};
+use crate::support::{Cluster, founders, quick, wait_for, wait_settled};
 use crate::{
     fails, move_to, numbered, partition, producing, run, says, text, wait_appended, wait_dead,
     wait_metric, with_topic, words,
@@ -30,10 +30,9 @@ fn keyed(lines: &str) -> Vec<String> {
     lines.split(' ').map(line).collect()
 }
 
-fn with_ordered(name: &str, nodes: usize) -> (Cluster, String) {
-    let mut cluster = founders(name, nodes, &[]);
-    let server = with_topic(&mut cluster);
-    run(&server, "topic delete t");
+fn with_ordered(mut cluster: Cluster) -> (Cluster, String) {
+    cluster.start_ready();
+    let server = cluster.nodes[0].addr();
     let create = words("topic create t --partitions 1 --ordered --visibility-ms 1h");
     let notes = crate::lines_and_notes(&server, &create).1;
     says(&notes, &["freeze", "dead"]);
@@ -117,6 +116,7 @@ fn an_id_counts_for_its_window_and_its_segment_stays_so_long() {
     run(&server, "topic alter t --dedup-window 1h --retention-ms 1s");
     produce(&server, "t --from-json", &with_ids(0..1));
     run(&server, "produce t --count 4 --size 900KiB");
+    wait_settled(&server);
     assert_eq!(run(&server, "consume t --json").lines().count(), 5);
     run(&server, "topic trim t");
     crate::queue::retention_clocks::wait_retention(&server, "n1");
@@ -158,7 +158,7 @@ fn ids_beyond_the_memory_are_refused_and_the_window_holds() {
 
 #[test]
 fn keys_keep_their_order_through_a_move_a_restart_and_a_dead_letter() {
-    let (mut cluster, server) = with_ordered("once-keys", 2);
+    let (mut cluster, server) = with_ordered(founders("once-keys", 2, &[]));
     run(&server, "topic create dead --partitions 2 --ordered");
     run(
         &server,
@@ -218,7 +218,7 @@ fn keys_keep_their_order_through_a_move_a_restart_and_a_dead_letter() {
 
 #[test]
 fn a_producer_keeps_its_order_while_its_partition_moves() {
-    let (_cluster, server) = with_ordered("once-moving", 3);
+    let (_cluster, server) = with_ordered(founders("once-moving", 3, &[]));
     let lines: Vec<_> = (0..6_000).map(|n| format!("{}:{n}", n % 50)).collect();
     let line = "produce t --key-separator : --auto-dedup --rate 10KiB/s";
     let producer = producing(&server, &words(line), &lines);
@@ -239,7 +239,7 @@ fn a_producer_keeps_its_order_while_its_partition_moves() {
 
 #[test]
 fn what_would_break_the_order_is_refused_with_its_reason() {
-    let (mut cluster, server) = with_ordered("once-refusals", 3);
+    let (mut cluster, server) = with_ordered(quick::founders("once-refusals", 3, &[]));
     run(&server, "topic create plain --partitions 1");
     for (line, why) in [
         ("produce t --count 1 --size 1", "needs a key"),
@@ -282,7 +282,7 @@ fn a_record_that_is_put_off_is_not_overtaken_within_its_call() {
 
 #[test]
 fn a_filtered_redrive_keeps_the_order_of_what_stays() {
-    let (_cluster, server) = with_ordered("once-redrive", 1);
+    let (_cluster, server) = with_ordered(founders("once-redrive", 1, &[]));
     run(&server, "topic create u --partitions 1 --ordered");
     produce(
         &server,
@@ -303,7 +303,7 @@ fn a_filtered_redrive_keeps_the_order_of_what_stays() {
 
 #[test]
 fn a_salvage_and_a_redrive_drop_no_record_for_its_own_id() {
-    let mut cluster = founders("once-salvage", 3, &[]);
+    let mut cluster = quick::founders("once-salvage", 3, &[]);
     let server = with_topic(&mut cluster);
     run(&server, "topic alter t --dedup-window 1s");
     move_to(&server, "n3");
@@ -323,16 +323,15 @@ fn a_salvage_and_a_redrive_drop_no_record_for_its_own_id() {
 
     run(&server, "topic create u --partitions 1");
     produce(&server, "u --from-json", &with_ids(0..2));
-    wait_for("they are stored", || {
-        (run(&server, "peek u") == "0\n1\n").then_some(())
-    });
+    wait_settled(&server);
+    assert_eq!(run(&server, "peek u"), "0\n1\n");
     run(&server, "topic redrive u --to t --contains 1");
     assert_eq!(run(&server, "consume u --follow --count 1"), "0\n");
 }
 
 #[test]
 fn a_salvage_brings_a_keys_newer_record_when_the_promoted_owner_has_repeated_the_older() {
-    let (mut cluster, server) = with_ordered("once-salvage-order", 3);
+    let (mut cluster, server) = with_ordered(quick::founders("once-salvage-order", 3, &[]));
     let target = &mut cluster.nodes[1];
     target
         .next_env

@@ -1,7 +1,9 @@
 //! Space that comes back by itself: `--delete-acked` and `--feed-only`.
 
 use crate::cluster::disk_kinds::{on_small_disk, segments};
-use crate::support::{Cluster, founders, sweeping_founders, wait_for};
+use crate::support::{
+    Cluster, founders, quick, sweeping, sweeping_founders, wait_for, wait_settled,
+};
 use crate::{
     fails, json, move_to, numbered, ok, partition, produce, run, says, wait_appended,
     wait_consumed, wait_dead, with_topic, words,
@@ -79,7 +81,7 @@ fn records_stay_for_a_consumer_and_for_a_child_and_a_feeding_topic_has_no_backlo
     for topic in ["t", "lonely", "kept"] {
         produce(&server, topic, &lines);
     }
-    wait_appended(&server, 5);
+    wait_settled(&server);
     wait_consumed(&server, "kept", &lines);
 
     let feed_only = "topic alter t --delete-acked --feed-only";
@@ -137,7 +139,11 @@ fn a_dedup_window_keeps_few_segments_and_lets_them_go_at_its_end() {
 
 #[test]
 fn an_owner_without_a_leader_deletes_nothing() {
-    let mut cluster = sweeping_founders("space-cut-off", 3);
+    let mut cluster = sweeping(quick::founders("space-cut-off", 3, &[]));
+    let levels = "info,narad::shard::upkeep::trim=debug";
+    cluster.nodes[0]
+        .env
+        .push(("NARAD_LOG".into(), levels.into()));
     let server = with_topic(&mut cluster);
     run(&server, "topic alter t --delete-acked");
     let lines = numbered("job", 5);
@@ -149,8 +155,9 @@ fn an_owner_without_a_leader_deletes_nothing() {
         &fails(&server, &words("topic trim t")),
         &["nothing is deleted", "no leader"],
     );
-    // Three rounds: the second finds the partition quiet.
-    std::thread::sleep(std::time::Duration::from_secs(15) / crate::support::SWEEP_SPEEDUP);
+    wait_for("a round has found the records due", || {
+        cluster.nodes[0].log().find("no acked records are deleted")
+    });
     assert_eq!(partition(&server)["start"], 0);
     cluster.nodes[2].start();
     wait_start(&server, 5);
@@ -165,7 +172,7 @@ fn lose_majority(cluster: &mut Cluster) {
 
 #[test]
 fn retention_waits_for_a_leader() {
-    let mut cluster = sweeping_founders("space-retention", 3);
+    let mut cluster = sweeping(quick::founders("space-retention", 3, &[]));
     cluster.nodes[0].set("--segment-bytes", "1MiB");
     let server = with_topic(&mut cluster);
     run(&server, "topic alter t --retention-bytes 1700KiB");

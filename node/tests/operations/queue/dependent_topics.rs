@@ -1,7 +1,7 @@
 //! Delete, detach and redrive say what they touch, their dry runs agree with them, and what they
 //! leave heals.
 
-use crate::support::{Cluster, founders, wait_for};
+use crate::support::{Cluster, founders, wait_for, wait_settled};
 use crate::{
     lines_and_notes, narad, numbered, produce, run, says, wait_consumed, with_topic, words,
 };
@@ -14,7 +14,7 @@ fn ask(server: &str, command: &str) -> Value {
 /// Waits until so many records have been appended to a topic.
 fn wait_stored(server: &str, topic: &str, records: u64) {
     wait_for(&format!("{topic} has {records} records"), || {
-        let topic = ask(server, &format!("topic describe {topic}"));
+        let topic = crate::described(server, topic);
         let partitions = topic["partitions"].as_array()?.iter();
         let stored: Option<u64> = partitions.map(|partition| partition["hwm"].as_u64()).sum();
         let mut children = topic["children"].as_array()?.iter();
@@ -107,6 +107,7 @@ fn spent_records_wait_for_a_deleted_dead_letter_topic_and_block_nothing() {
         .zip(&good)
         .flat_map(|(a, b)| [a.clone(), b.clone()]);
     produce(server, "t", &mixed.collect::<Vec<_>>());
+    wait_settled(server);
     work(server, "t", 600);
     let (_, left) = lines_and_notes(server, &words("consume t"));
     says(&left, &["300 records are spent"]);
@@ -138,6 +139,8 @@ fn spent_records_wait_for_a_deleted_dead_letter_topic_and_block_nothing() {
         (crate::partition(server)["frontier"] == 600).then_some(())
     });
     wait_stored(server, "dead", 300);
+    let counted = r#"narad_topic_dead_letters_total{topic="t"} 300"#;
+    crate::wait_metric(cluster.node("n2"), counted);
     assert_eq!(
         ask(server, "topic describe t")["dead_letter_missing"],
         false

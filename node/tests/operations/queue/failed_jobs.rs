@@ -1,7 +1,7 @@
 //! Why a job has failed, and sending one dead job back, through a node that is not the owner.
 
 use crate::cluster::leaders::hand_lead_to;
-use crate::support::{Cluster, Node, started, wait_for};
+use crate::support::{Cluster, Node, started, wait_for, wait_settled};
 use crate::{fails, json, move_to, on_tokio, produce, run, says, words};
 use narad_wire::client::{Client, ClientOptions, JobState, JobsQuery};
 use narad_wire::runtime::Tokio;
@@ -12,7 +12,6 @@ use serde_json::{Value, json};
 fn with_topic(name: &str, settings: &str) -> (Cluster, String) {
     let cluster = started(name, 2, &[]);
     let server = cluster.nodes[1].addr();
-    run(&server, "cluster pause");
     run(&server, "topic create dead --partitions 1");
     let line = format!("topic create t --partitions 1 --dead-letter dead {settings}");
     run(&server, &line);
@@ -165,9 +164,7 @@ fn one_dead_job_goes_back_once_with_its_key_and_headers() {
             &format!("produce {topic} --count 1 --size 20 --key k --header trace={dead}"),
         );
         settle_next(node, topic, "reject", "reason=wrong");
-        wait_for("it is dead", || {
-            (jobs(node, "dead", "ready").len() > dead).then_some(())
-        });
+        wait_settled(&server);
     }
     let letters = jobs(node, "dead", "ready");
     let told = run(&server, "topic redrive-one dead --partition 0 --offset 1");
@@ -187,10 +184,9 @@ fn one_dead_job_goes_back_once_with_its_key_and_headers() {
         "{answers:?}"
     );
     assert_eq!(answers[0].1.trim(), r#"{"to":"t","children":0}"#);
+    wait_settled(&server);
     for (topic, trace) in [("u", 1), ("t", 2)] {
-        let back = wait_for("it is back", || {
-            Some(jobs(node, topic, "ready")).filter(|all| !all.is_empty())
-        });
+        let back = jobs(node, topic, "ready");
         assert_eq!(back.len(), 1, "{back:?}");
         assert_eq!(back[0]["headers"], json!({"trace": trace.to_string()}));
         assert_eq!(
@@ -265,7 +261,6 @@ fn a_dead_job_on_its_way_back_goes_to_no_other_call_or_consumer() {
     let owner = &cluster.nodes[0];
     let caller = &cluster.nodes[1];
     for line in [
-        "cluster pause",
         "topic create dead --partitions 1",
         "topic create t --partitions 1 --dead-letter dead --max-deliveries 1",
     ] {
@@ -274,9 +269,7 @@ fn a_dead_job_on_its_way_back_goes_to_no_other_call_or_consumer() {
 
     crate::old_data::jobs::gather(owner, &["dead", "t"], "n1");
     produce(&owner.addr(), "dead", &["first".into(), "second".into()]);
-    wait_for("both have left the ingress WAL", || {
-        (jobs(caller, "dead", "ready").len() == 2).then_some(())
-    });
+    wait_settled(&caller.addr());
 
     std::thread::scope(|scope| {
         let click = scope.spawn(|| post(caller, PATH));
@@ -297,9 +290,8 @@ fn a_dead_job_on_its_way_back_goes_to_no_other_call_or_consumer() {
         assert_eq!(click.join().unwrap().0, 200);
     });
 
-    wait_for("it is back once", || {
-        (jobs(owner, "t", "ready").len() == 1).then_some(())
-    });
+    wait_settled(&owner.addr());
+    assert_eq!(jobs(owner, "t", "ready").len(), 1);
     assert_eq!(post(owner, PATH).0, 409);
 }
 
@@ -309,8 +301,9 @@ fn a_job_that_an_operator_sets_aside_keeps_its_reason() {
     produce(&server, "t", &["job".into()]);
     settle_next(&cluster.nodes[1], "t", "nack", "delay=1h&reason=421");
     run(&server, "topic dead-letter t --partition 0 --offset 0");
-    let table = wait_for("it is dead", || {
-        Some(run(&server, "peek dead --ready")).filter(|table| table.contains("ordered"))
-    });
-    says(&table, &["after: 421"]);
+    wait_settled(&server);
+    says(
+        &run(&server, "peek dead --ready"),
+        &["ordered", "after: 421"],
+    );
 }

@@ -1,8 +1,8 @@
 //! Fair topics, and the bound on each key's leases.
 
-use super::job_control::{expect, post, put, take, with_settings};
+use super::job_control::{expect, post, put, quick_with_settings, take, with_settings};
 use super::key_commands::{produce_keyed, wait_indexed};
-use crate::support::{Node, started, wait_for};
+use crate::support::{Node, started, wait_for, wait_settled};
 use crate::{described, fails, json, move_to, partition, run, says, wait_appended, words};
 use narad_core::routing::partition_for_key;
 use serde_json::Value;
@@ -41,12 +41,14 @@ fn a_quiet_key_gets_one_of_the_next_two_deliveries_behind_100_000_jobs() {
     let (cluster, server) = with_settings("fair-quiet", 1, "--key-max-leases 1");
     let node = &cluster.nodes[0];
     run(&server, "produce t --count 100000 --size 20 --key busy");
+    wait_settled(&server);
     // The count of the jobs that wait for the bound shows that all are indexed.
     assert_eq!(lease_keys(node, 1), ["busy"]);
     wait_behind_key(&server, 99_999);
     run(&server, "topic alter t --fair --key-max-leases 0");
 
     put(node, "job", "key=quiet");
+    wait_settled(&server);
 
     assert_eq!(lease_keys(node, 1), ["quiet"]);
 }
@@ -56,6 +58,7 @@ fn a_key_at_its_bound_blocks_no_other_and_causes_no_reads() {
     let (cluster, server) = with_settings("fair-bound", 1, "--key-max-leases 2");
     let node = &cluster.nodes[0];
     run(&server, "produce t --count 5002 --size 1KiB --key busy");
+    wait_settled(&server);
     assert_eq!(lease_keys(node, 100), ["busy", "busy"]);
     wait_behind_key(&server, 5_000);
     says(
@@ -70,6 +73,7 @@ fn a_key_at_its_bound_blocks_no_other_and_causes_no_reads() {
     assert!(read_bytes(node) - bytes_before < 20 * 4_096);
 
     put(node, "job", "key=quiet");
+    wait_settled(&server);
     assert_eq!(lease_keys(node, 100), ["quiet"]);
 }
 
@@ -77,6 +81,7 @@ fn a_key_at_its_bound_blocks_no_other_and_causes_no_reads() {
 fn the_bound_holds_through_a_restart_and_a_move() {
     let (mut cluster, server) = with_settings("fair-moving", 2, "--key-max-leases 1");
     run(&server, "produce t --count 20000 --size 20 --key busy");
+    wait_settled(&server);
     assert_eq!(lease_keys(&cluster.nodes[0], 1), ["busy"]);
     put(&cluster.nodes[0], "first", "key=quiet");
     put(&cluster.nodes[0], "second", "key=quiet");
@@ -120,6 +125,7 @@ fn a_backlog_becomes_fair_when_the_topic_is_altered() {
     let node = &cluster.nodes[0];
     run(&server, "produce t --count 3000 --size 20 --key busy");
     put(node, "job", "key=quiet");
+    wait_settled(&server);
     assert_eq!(lease_keys(node, 2), ["busy", "busy"]);
 
     run(&server, "topic alter t --key-max-leases 2");
@@ -162,7 +168,7 @@ fn a_backlog_of_more_keys_than_memory_keeps_is_read_only_a_few_times() {
     let lines = (0..16_000).map(|number| format!("{}:{value}", number / 40));
     produce_keyed(&server, "t", lines);
     cluster.nodes[0].restart();
-    wait_indexed(&server, 16_000);
+    wait_indexed(&server);
 
     let bytes_before = read_bytes(&cluster.nodes[0]);
     assert_eq!(run(&server, "consume t").lines().count(), 16_000);
@@ -180,8 +186,10 @@ fn a_redrive_from_a_fair_topic_keeps_the_order_of_each_key() {
         "t",
         (0..2_000).map(|n| format!("{}:{n}", key_of(n))),
     );
+    wait_settled(&server);
 
     run(&server, "topic redrive t --to dead");
+    wait_settled(&server);
 
     let mut last_of_key = BTreeMap::new();
     for line in run(&server, "replay dead").lines() {
@@ -193,7 +201,7 @@ fn a_redrive_from_a_fair_topic_keeps_the_order_of_each_key() {
 
 #[test]
 fn with_a_bound_a_record_waits_for_the_owner_of_its_key() {
-    let (mut cluster, server) = with_settings("fair-pinned", 3, "");
+    let (mut cluster, server) = quick_with_settings("fair-pinned", "");
     run(&server, "topic create wide --key-max-leases 1");
     let partitions = described(&server, "wide")["partitions"].take();
     let owner_of =
@@ -240,6 +248,7 @@ fn a_search_finds_a_job_by_its_dedup_id() {
     let (cluster, server) = with_settings("fair-search", 1, "--fair");
     put(&cluster.nodes[0], "wanted", "dedup_id=invoice-4711");
     put(&cluster.nodes[0], "other", "dedup_id=invoice-4712");
+    wait_settled(&server);
 
     let found = run(&server, "peek t --search invoice-4711");
 
@@ -274,6 +283,7 @@ fn a_full_index_refuses_no_delayed_record_and_leaves_a_small_topic_fair() {
     );
     put(node, "later", "key=busy&delay=1h");
     put(node, "job", "key=quiet");
+    wait_settled(&server);
     assert_eq!(lease_keys(node, 1), ["busy"]);
     take(node, "job", 1);
 }

@@ -2,7 +2,7 @@
 
 use crate::client::{ask, with_client};
 use crate::queue::retention_clocks::{set_clock, wait_retention, with_clocks};
-use crate::support::{founders, wait_for};
+use crate::support::{founders, wait_for, wait_settled};
 use crate::{
     fails, json, move_to, numbered, partition, producing, run, says, text, wait_appended,
     wait_metric, with_topic, words,
@@ -151,6 +151,7 @@ fn no_record_is_early_after_a_move_a_restart_or_lost_state_and_none_holds_anothe
         assert_eq!(run(&server, "consume t --follow --count 1").trim(), round);
         assert_eq!(partition(&server)["scheduled"], 5_001, "{round}");
     };
+    wait_settled(&server);
     assert_eq!(partition(&server)["scheduled"], 5_001);
     move_to(&server, "n2");
     only_ready_comes("moved");
@@ -305,6 +306,7 @@ fn dead_letters_tell_their_stories_and_return_to_where_they_came_from() {
     // A line that was read can be produced again, without its story.
     let line = run(&server, "peek dead --json --count 1");
     produce(&server, "produce dead --from-json", &[line]);
+    wait_settled(&server);
     says(
         &fails(&server, &words("topic redrive dead")),
         &["3 of 4 records went to a, b", "1 record there", "--to"],
@@ -344,6 +346,8 @@ fn a_partition_refuses_delayed_records_before_they_stop_the_ready_ones() {
     assert_eq!(delayed(0).unwrap().0, 202);
     let refusals = std::iter::repeat_with(|| {
         std::thread::sleep(Duration::from_millis(100));
+        // Both nodes answer this, so an attempt counts only if both have had time to run.
+        partition(&other);
         delayed(1).unwrap().0
     });
     assert!(refusals.take(50).any(|status| status == 202));
@@ -368,6 +372,7 @@ fn a_redrive_passes_a_closed_destination_and_a_second_death_keeps_the_origin() {
                 &server,
                 &format!("consume {from} --follow --count 1 --no-ack"),
             );
+            wait_settled(&server);
         }
     }
     assert_eq!(
@@ -375,6 +380,7 @@ fn a_redrive_passes_a_closed_destination_and_a_second_death_keeps_the_origin() {
         "a"
     );
     run(&server, "topic redrive t");
+    wait_settled(&server);
     run(
         &server,
         "topic alter dead --max-deliveries 0 --dead-letter=",

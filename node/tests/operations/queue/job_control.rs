@@ -1,6 +1,6 @@
 //! Postpone, reject, cancel and repeats, through nodes that are not the owner, restarts and moves.
 
-use crate::support::{Cluster, Node, founders, started, wait_for};
+use crate::support::{Cluster, Node, founders, quick, started, wait_for, wait_settled};
 use crate::{
     fails, json, lines_and_notes, move_to, partition, run, says, wait_appended, with_topic, words,
 };
@@ -24,27 +24,15 @@ pub(super) fn put(node: &Node, payload: &str, query: &str) -> Value {
     serde_json::from_str(&body).unwrap()
 }
 
-/// The offset that the owner names for a repeat. A busy machine may send some attempts through the
-/// WAL.
+/// The offset that the owner names for a repeat. While a node suspects the owner, attempts go
+/// through its WAL.
 fn first_copy(node: &Node, query: &str) -> u64 {
     let told = wait_for("the owner answers", || {
         Some(put(node, "repeat", query)).filter(|told| told["offset"].is_u64())
     });
     assert_eq!(told["duplicate"], true, "{query}: {told}");
-    wait_dispatched(node);
+    wait_settled(&node.addr());
     told["offset"].as_u64().unwrap()
-}
-
-/// A dry purge counts the records in WALs beside those in partitions.
-fn wait_dispatched(node: &Node) {
-    wait_for("the WALs are empty", || {
-        let all: Value = serde_json::from_str(&post(node, "purge?dry_run=true", "").1).ok()?;
-        let listed = ["waiting", "in_flight", "delayed"].map(|state| {
-            let jobs = node.get(&format!("/v1/topics/t/jobs?state={state}"))?;
-            Some(jobs["jobs"].as_array()?.len())
-        });
-        (all["records"] == listed.into_iter().sum::<Option<usize>>()?).then_some(())
-    });
 }
 
 /// Leases the next record, which must be this one; its handle.
@@ -71,9 +59,16 @@ pub(super) fn expect(node: &Node, path: &str, status: u16) -> String {
 
 /// Nodes of two shards, with `t` at the first; its address.
 pub(super) fn with_settings(name: &str, nodes: usize, settings: &str) -> (Cluster, String) {
-    let cluster = started(name, nodes, &["--shards=2"]);
+    create_topics(started(name, nodes, &["--shards=2"]), settings)
+}
+
+/// The same with three [`quick`] nodes.
+pub(super) fn quick_with_settings(name: &str, settings: &str) -> (Cluster, String) {
+    create_topics(quick::started(name, 3, &["--shards=2"]), settings)
+}
+
+fn create_topics(cluster: Cluster, settings: &str) -> (Cluster, String) {
     let server = cluster.nodes[0].addr();
-    run(&server, "cluster pause");
     run(&server, "topic create dead --partitions 1");
     run(
         &server,
@@ -148,16 +143,13 @@ fn a_rejected_job_becomes_a_dead_letter_or_keeps_its_lease() {
     expect(other, &reject, 410);
 
     let handle = take(other, "b", 1).replace('=', r#"":""#);
+    wait_settled(&server);
     assert_eq!(post(other, "rejects", &format!(r#"{{"{handle}"}}"#)).0, 200);
 
     let lease = take(other, "c", 1);
-    let letters = wait_for("both are dead letters", || {
-        Some(crate::queue::headers_and_delays::records(
-            &server,
-            "peek dead",
-        ))
-        .filter(|all| all.len() == 2)
-    });
+    wait_settled(&server);
+    let letters = crate::queue::headers_and_delays::records(&server, "peek dead");
+    assert_eq!(letters.len(), 2);
     for (letter, reason) in letters
         .iter()
         .zip(["no such user", "rejected by its consumer"])
@@ -196,7 +188,7 @@ fn suspend(node: &Node) {
 
 #[test]
 fn any_node_tells_a_repeat_and_a_silent_owner_fails_no_produce() {
-    let (mut cluster, _) = with_settings("control-relay", 3, "--dedup-window 1h");
+    let (mut cluster, _) = quick_with_settings("control-relay", "--dedup-window 1h");
     // The leader goes on while the owner is silent.
     cluster.nodes.rotate_left(1);
     if cluster.leader() == cluster.ids()[2] {
@@ -347,6 +339,7 @@ fn an_id_counts_until_its_job_is_done_or_cancelled_through_a_move_and_a_crash() 
 fn a_purge_frees_ids_only_on_request_and_then_for_good() {
     let (mut cluster, server) = with_settings("control-forget", 2, "--dedup-window 1h");
     put(&cluster.nodes[1], "old", "dedup_id=a");
+    wait_settled(&server);
     put(&cluster.nodes[1], "old", "dedup_id=b");
     says(
         &lines_and_notes(&server, &words("topic purge t")).1,
@@ -360,6 +353,7 @@ fn a_purge_frees_ids_only_on_request_and_then_for_good() {
     assert_eq!(first_copy(&cluster.nodes[1], "dedup_id=a"), 0);
     run(&cluster.nodes[1].addr(), "topic purge t --forget-ids");
     put(&cluster.nodes[0], "new a", "dedup_id=a");
+    wait_settled(&server);
     move_to(&server, "n2");
     cluster.nodes[1].restart();
     put(&cluster.nodes[0], "new b", "dedup_id=b");
@@ -456,7 +450,11 @@ fn an_exhausted_job_frees_its_id_and_a_postponed_one_is_not_overdue() {
         &format!("postpone?{}&delay=1h", take(node, "second", 1)),
         204,
     );
-    assert_eq!(first_copy(node, "dedup_id=a"), 1);
+    let repeat = put(node, "repeat", "dedup_id=a");
+    assert!(
+        repeat["duplicate"] == true && repeat["offset"] == 1,
+        "{repeat}"
+    );
     let now = partition(&server);
     assert_eq!(
         ["spent", "delayed", "oldest_ready_ms"].map(|name| &now[name]),

@@ -1,7 +1,7 @@
 //! Searching for jobs, and the details of their failures, through a node that is not the owner.
 
 use crate::support::commands::{lines_and_notes, producing};
-use crate::support::{Cluster, Node, started, wait_for};
+use crate::support::{Cluster, Node, started, wait_for, wait_settled};
 use crate::{fails, json, move_to, produce, run, says, words};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -12,7 +12,6 @@ const TRACE: &str = "Traceback:\n  in <b>bill</b>\x1b[2J\nValueError";
 fn with_topic(name: &str) -> (Cluster, String) {
     let cluster = started(name, 2, &[]);
     let server = cluster.nodes[1].addr();
-    run(&server, "cluster pause");
     run(&server, "topic create dead --partitions 1");
     run(
         &server,
@@ -65,13 +64,11 @@ fn a_detail_is_shown_for_a_retry_and_a_dead_letter_and_a_move_keeps_only_the_lat
     let failure = |name: &str| json!({"reason": format!("no rate for {name}"), "detail": TRACE});
     fail(node, 1, "nacks?delay=1h", failure);
     fail(node, 1, "rejects", failure);
+    wait_settled(&server);
 
     for topic in ["t", "dead"] {
         let line = format!("{topic} --search RATE");
-        // The rejected job is listed in `t` too, until its dead letter is stored.
-        let [found] = wait_for("one job is listed", || {
-            <[Value; 1]>::try_from(peek(&server, &line)).ok()
-        });
+        let [found] = <[Value; 1]>::try_from(peek(&server, &line)).unwrap();
         assert_eq!(found["detail"], TRACE);
 
         let shown = run(&server, &format!("peek {line} --detail"));
@@ -138,13 +135,7 @@ fn a_search_takes_bounded_calls_and_finds_each_match_once_in_either_order() {
         assert!(producer.wait_with_output().unwrap().status.success());
     }
 
-    wait_for("they have left the ingress WAL", || {
-        let view = crate::described(&server, "t");
-        let mut partitions = view["partitions"].as_array()?.iter();
-        partitions
-            .all(|partition| partition["hwm"] == 5_000)
-            .then_some(())
-    });
+    wait_settled(&server);
 
     let page = cluster.nodes[1]
         .get("/v1/topics/t/jobs?search=absent")
@@ -184,9 +175,7 @@ fn a_redrive_by_search_sends_back_what_peek_finds_and_contains_reads_only_values
         "rejects",
         |name| json!({"reason": if name == "bob" { "no such user" } else { "Timeout" }}),
     );
-    wait_for("all are dead", || {
-        (peek(&server, "dead --ready").len() == 3).then_some(())
-    });
+    wait_settled(&server);
 
     assert_eq!(
         values(&peek(&server, "dead --search timeout")),
@@ -195,6 +184,7 @@ fn a_redrive_by_search_sends_back_what_peek_finds_and_contains_reads_only_values
     let moved = |filter| json(&server, &words(&format!("topic redrive dead {filter}")));
     assert_eq!(moved("--contains Timeout")["records"], 0);
     assert_eq!(moved("--search timeout")["records"], 2);
+    wait_settled(&server);
 
     assert_eq!(values(&peek(&server, "t --ready")), ["ann", "cy"]);
     assert_eq!(values(&peek(&server, "dead --ready")), ["bob"]);
@@ -208,11 +198,11 @@ fn a_redrive_by_search_sends_back_what_peek_finds_and_contains_reads_only_values
 fn a_search_that_misses_an_owner_fails() {
     let mut cluster = started("search-unreached", 3, &[]);
     let server = cluster.nodes[1].addr();
-    run(&server, "cluster pause");
     run(&server, "topic create t --partitions 1");
     move_to(&server, "n1");
     produce(&server, "t", &["-5".into()]);
-    wait_for("it is found", || peek(&server, "t --search -5").pop());
+    wait_settled(&server);
+    assert_eq!(values(&peek(&server, "t --search -5")), ["-5"]);
 
     cluster.nodes[0].kill();
     says(

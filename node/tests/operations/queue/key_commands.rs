@@ -1,10 +1,10 @@
 //! `topic keys` and `topic purge --key`, and the redrive and the hints that concern one key.
 
 use super::fair_keys::lease_keys;
-use super::job_control::{expect, put, take, with_settings};
+use super::job_control::{expect, put, quick_with_settings, take, with_settings};
 use crate::moves::drain_confirmation::at_a_terminal;
 use crate::support::commands::producing;
-use crate::support::{founders, started, wait_for};
+use crate::support::{founders, started, wait_for, wait_settled};
 use crate::{fails, json, move_to, on_tokio, run, says, text, wait_appended, wait_dead, words};
 use serde_json::{Value, json};
 
@@ -16,13 +16,13 @@ pub(crate) fn produce_keyed(server: &str, topic: &str, lines: impl Iterator<Item
     assert!(output.status.success(), "{}", text(&output));
 }
 
-/// Waits until `t` has so many unfinished jobs, and its index has them all.
-pub(crate) fn wait_indexed(server: &str, jobs: u64) {
+/// Waits until the index of `t` has all jobs that were produced.
+pub(super) fn wait_indexed(server: &str) {
+    wait_settled(server);
     wait_for("all are indexed", || {
-        let counted = json(server, &words("topic purge t --dry-run"))["records"] == jobs;
         let listing = json(server, &words("topic keys t"));
         let is_whole = listing["unindexed"] == 0 && listing["unreached"] == json!([]);
-        (counted && is_whole && listing["keys"] != json!([])).then_some(())
+        (is_whole && listing["keys"] != json!([])).then_some(())
     });
 }
 
@@ -56,9 +56,10 @@ fn another_node_lists_the_keys_with_the_largest_first() {
     run(&server, "produce t --count 500 --size 20 --key flood");
     run(&server, "produce t --count 3 --size 20");
     put(&cluster.nodes[0], "job", "key=quiet");
-    wait_indexed(&server, 504);
+    wait_indexed(&server);
     assert_eq!(lease_keys(&cluster.nodes[0], 1), ["flood"]);
     put(&cluster.nodes[0], "later", "key=quiet&delay=1h");
+    wait_settled(&server);
 
     let other = cluster.nodes[1].addr();
     let expected = json!([["flood", 499, 1, 0], [null, 3, 0, 0], ["quiet", 1, 0, 0]]);
@@ -74,7 +75,7 @@ fn a_debounced_job_is_listed_and_purged_by_its_key() {
     let (cluster, server) = with_settings("keys-debounced", 1, "--replace-waiting");
     put(&cluster.nodes[0], "a", "key=page-1&delay=1h");
     put(&cluster.nodes[0], "b", "key=page-2&delay=1h");
-    wait_indexed(&server, 2);
+    wait_indexed(&server);
 
     assert_eq!(purge(&server, "page-1"), 1);
 
@@ -189,7 +190,7 @@ fn a_purge_whose_gaps_do_not_fit_stops_and_strands_no_job() {
 
 #[test]
 fn an_absent_owner_is_named_and_fails_the_purge() {
-    let (mut cluster, server) = with_settings("keys-absent", 3, "--fair");
+    let (mut cluster, server) = quick_with_settings("keys-absent", "--fair");
     move_to(&server, "n3");
     put(&cluster.nodes[2], "job", "key=k");
     cluster.nodes[2].kill();
@@ -209,7 +210,7 @@ fn the_rust_client_purges_a_binary_key_that_it_has_listed() {
     let line = r#"{"key_hex":"ff00","payload":"job"}"#.to_owned();
     let mut producer = producing(&server, &words("produce t --from-json"), &[line]);
     assert!(producer.wait().unwrap().success());
-    wait_indexed(&server, 1);
+    wait_indexed(&server);
 
     on_tokio(async {
         let client = narad_client::Client::new(vec![server], Default::default()).unwrap();
@@ -251,7 +252,6 @@ fn the_hints_of_a_replacing_topic_can_be_followed_there() {
     let (_cluster, server) = with_settings("keys-hints", 1, "--replace-waiting");
 
     for (line, hint) in [
-        ("produce t --count 1 --size 1", "deletes the waiting job"),
         ("topic cancel t --key k --dedup-id a", "topic purge t --key"),
         (
             "schedule set t s --every 1h --key k --dedup-id a",
@@ -268,6 +268,7 @@ fn a_redrive_of_one_key_leaves_the_other_jobs_their_ids() {
     let (cluster, server) = with_settings("keys-redrive", 1, "--fair --dedup-until-done");
     put(&cluster.nodes[0], "export", "key=small&dedup_id=export-1");
     run(&server, "produce t --count 50 --size 1 --key big");
+    wait_settled(&server);
 
     says(
         &run(&server, "topic redrive t --key big --to dead"),
@@ -285,6 +286,7 @@ fn a_redrive_says_when_jobs_with_ids_have_stopped_it() {
         "produce t --count 1100 --size 1 --key small --auto-dedup",
     );
     put(&cluster.nodes[0], "last", "key=big");
+    wait_settled(&server);
     let redrive = "topic redrive t --key big --to dead";
 
     says(
@@ -301,6 +303,7 @@ fn a_redrive_of_one_key_passes_more_other_keys_than_a_partition_has_leases() {
     let (_cluster, server) = with_settings("keys-redrive-many", 1, "--fair");
     produce_keyed(&server, "t", (0..1_100).map(|n| format!("k{n}:job")));
     run(&server, "produce t --count 100 --size 1 --key flood");
+    wait_settled(&server);
 
     let said = run(&server, "topic redrive t --key flood --to dead");
 

@@ -1,7 +1,7 @@
 //! One key of many is purged again and again on three nodes, while producers, workers, moves and
 //! kills go on. A ledger of what was confirmed and delivered then shows what has been lost.
 
-use crate::support::{started, wait_for};
+use crate::support::{quick, wait_for};
 use crate::{described, narad, run};
 use narad_launch::http;
 use serde_json::Value;
@@ -119,9 +119,8 @@ impl Drop for Over<'_> {
 
 #[test]
 fn no_other_keys_job_and_no_newer_job_is_missing() {
-    let mut cluster = started("keys-ledger", 3, &["--shards=2"]);
+    let mut cluster = quick::started("keys-ledger", 3, &["--shards=2"]);
     let servers = cluster.addrs().join(",");
-    run(&servers, "cluster pause");
     run(&servers, "topic create t --fair --visibility-ms 1000");
     let ledger = Ledger {
         nodes: cluster.nodes.iter().map(|node| node.http_addr()).collect(),

@@ -4,7 +4,7 @@
 use crate::client::{ask, leases, with_client};
 use crate::moves::drain_confirmation::at_a_terminal;
 use crate::queue::headers_and_delays::records;
-use crate::support::{Node, founders, wait_for};
+use crate::support::{Node, founders, quick, wait_for, wait_settled};
 use crate::{
     fails, lines_and_notes, move_to, narad, numbered, partition, produce, produce_everywhere, run,
     says, text, wait_appended, wait_consumed, wait_dead, with_topic, words,
@@ -82,7 +82,7 @@ fn a_purge_ends_waiting_leased_and_delayed_records_for_good_and_leaves_the_child
 
 #[test]
 fn a_purge_waits_for_ingress_wals_and_one_that_has_failed_touches_no_later_record() {
-    let mut cluster = founders("purge-wal", 3, &[]);
+    let mut cluster = quick::founders("purge-wal", 3, &[]);
     let server = with_topic(&mut cluster);
     move_to(&server, "n2");
     let send = |node: &Node, value: &str| {
@@ -357,8 +357,9 @@ fn an_operator_gives_back_dead_letters_and_discards_single_records() {
         assert_eq!(got, [(0, 1), (1, 2), (3, 1)]);
     });
 
+    wait_settled(&server);
     assert_eq!(unfinished(&server), 3);
-    let letter = wait_for("the dead letter", || records(&server, "peek dead").pop());
+    let letter = records(&server, "peek dead").remove(0);
     assert_eq!(letter["headers"]["narad.reason"], "ordered by an operator");
     assert_eq!(
         crate::described(&server, "dead")["partitions"]

@@ -88,7 +88,7 @@ fn a_redrive_ignores_the_rate_and_until_empty_waits_for_it() {
     run(server, "produce dead --count 2 --size 9");
     let wait_blocked = |name, records| {
         wait_for("the rate blocks them", || {
-            let topic = json(server, &["topic", "describe", name]);
+            let topic = crate::described(server, name);
             let partition = &topic["partitions"][0];
             (partition["blocked"] == records && partition["blocked_by"] == "rate").then_some(())
         });
@@ -121,8 +121,16 @@ fn a_redrive_ignores_the_rate_and_until_empty_waits_for_it() {
     wait_for("the worker says why it waits", || {
         told().contains("--max-rate").then_some(())
     });
-    std::thread::sleep(std::time::Duration::from_millis(1_500));
-    assert!(worker.try_wait().unwrap().is_none(), "{}", told());
+    // A look lies between two polls of a second each, so several come after the timeout.
+    let polls = || {
+        let series = r#"narad_calls_total{call="Consume""#;
+        cluster.nodes[0].metric(series).unwrap()
+    };
+    let polls_before = polls();
+    wait_for("the worker looks again and again", || {
+        assert!(worker.try_wait().unwrap().is_none(), "{}", told());
+        (polls() >= polls_before + 4).then_some(())
+    });
     run(server, "topic alter t --max-rate 50/s");
     assert!(worker.wait().unwrap().success(), "{}", told());
     assert_eq!(run(server, "peek t"), "");

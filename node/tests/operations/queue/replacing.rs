@@ -2,7 +2,7 @@
 //! the cases that need a clock.
 
 use super::job_control::{expect, post, put, take, with_settings};
-use crate::support::{Node, wait_for};
+use crate::support::{Node, wait_for, wait_settled};
 use crate::{fails, json, move_to, partition, run, says, words};
 use serde_json::{Value, json};
 
@@ -33,10 +33,7 @@ fn wait_unfinished(node: &Node, offsets: &[u64]) {
 fn make_dead_letter(node: &Node, payload: &str) {
     let lease = take(node, payload, 1);
     expect(node, &format!("reject?{lease}&reason=no"), 204);
-
-    wait_for("the dead letter is stored", || {
-        (crate::described(&node.addr(), "dead")["partitions"][0]["hwm"] == 1).then_some(())
-    });
+    wait_settled(&node.addr());
 }
 
 #[test]
@@ -127,13 +124,15 @@ fn a_due_job_that_a_delayed_record_has_spared_outlasts_a_move_and_a_crash() {
 }
 
 #[test]
-fn a_redriven_job_runs_after_the_newer_one_also_after_a_move() {
+fn a_redriven_job_runs_after_the_newer_one_as_its_dry_run_warns_also_after_a_move() {
     let (cluster, server) = with_settings("replace-redrive", 2, WITH_DEAD_LETTERS);
     let node = &cluster.nodes[0];
     put(node, "old", "key=k");
     make_dead_letter(node, "old");
     put(node, "new", "key=k");
 
+    let plan = json(&server, &words("topic redrive dead --dry-run"));
+    says(&plan["touches"].to_string(), &["replace nothing"]);
     run(&server, "topic redrive dead");
     move_to(&server, "n2");
 
@@ -142,23 +141,15 @@ fn a_redriven_job_runs_after_the_newer_one_also_after_a_move() {
 }
 
 #[test]
-fn a_redrive_warns_that_its_records_wait_behind_newer_jobs() {
-    let (cluster, server) = with_settings("replace-warning", 1, WITH_DEAD_LETTERS);
-    put(&cluster.nodes[0], "old", "key=k");
-    make_dead_letter(&cluster.nodes[0], "old");
-
-    let plan = json(&server, &words("topic redrive dead --dry-run"));
-
-    says(&plan["touches"].to_string(), &["replace nothing"]);
-}
-
-#[test]
 fn the_refusal_of_a_record_without_a_key_names_the_setting() {
     let (_cluster, server) = with_settings("replace-keyless", 1, REPLACING);
 
     let refusal = fails(&server, &words("produce t --count 1 --size 1"));
 
-    says(&refusal, &["replace_waiting", "needs a key"]);
+    says(
+        &refusal,
+        &["replace_waiting", "needs a key", "deletes the waiting job"],
+    );
 }
 
 #[test]

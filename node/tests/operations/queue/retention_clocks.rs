@@ -1,7 +1,7 @@
 //! Retention, with clocks that leap and producers that give wrong times.
 
 use crate::client::{text, with_client};
-use crate::support::{Cluster, Node, sweeping_founders, wait_for};
+use crate::support::{Cluster, Node, founders, sweeping, wait_for, wait_settled};
 use crate::{
     fails, lines_and_notes, move_to, numbered, ok, partition, produce, says, wait_appended,
     wait_metric, with_topic,
@@ -12,7 +12,11 @@ use narad_wire::convert::Record;
 const DAY_MS: i64 = 86_400_000;
 
 pub(crate) fn with_clocks(name: &str, nodes: usize) -> (Cluster, String) {
-    let mut cluster = sweeping_founders(name, nodes);
+    start_with_clocks(founders(name, nodes, &[]))
+}
+
+pub(super) fn start_with_clocks(cluster: Cluster) -> (Cluster, String) {
+    let mut cluster = sweeping(cluster);
     for node in &mut cluster.nodes {
         let clock = node.dir.with_extension("clock").display().to_string();
         node.env.push(("NARAD_CLOCK_FILE".into(), clock));
@@ -119,6 +123,7 @@ fn a_member_waits_for_most_clocks_and_a_move_keeps_the_age() {
     let (cluster, server) = with_clocks("leap-member", 3);
     ok(&server, &["topic", "alter", "t", "--retention-ms", "7d"]);
     produce(&server, "t", &numbered("a", 10));
+    wait_settled(&server);
     wait_retention(&server, "n1");
     // Had the records counted as stored on their arrival at n2, they would never be old there.
     set_clock(&cluster.nodes[1], 30);

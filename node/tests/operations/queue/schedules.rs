@@ -24,8 +24,7 @@ struct Site {
 }
 
 impl Site {
-    fn at(name: &str, nodes: usize, start_ms: u64, flags: &[&str]) -> Self {
-        let mut cluster = founders(name, nodes, flags);
+    fn at(mut cluster: Cluster, start_ms: u64) -> Self {
         let clock = cluster.dir.join("clock").display().to_string();
         for node in &mut cluster.nodes {
             node.env.push(("NARAD_CLOCK_FILE".into(), clock.clone()));
@@ -35,13 +34,12 @@ impl Site {
         let mut site = Self { cluster, servers };
         site.write_clock(start_ms);
         site.cluster.start_ready();
-        site.run("cluster pause");
         site.run("topic create t");
         site
     }
 
     fn alone(name: &str) -> Self {
-        Self::at(name, 1, MONDAY_MS, &[])
+        Self::at(founders(name, 1, &[]), MONDAY_MS)
     }
 
     fn write_clock(&self, time_ms: u64) {
@@ -203,7 +201,7 @@ fn run_produces_the_job_now_and_leaves_the_schedule_alone() {
 }
 
 #[test]
-fn a_wrong_schedule_is_refused_with_its_cause_and_costs_no_way_back() {
+fn a_wrong_schedule_is_refused_with_its_cause_and_only_a_right_one_finalises_the_upgrade() {
     let site = Site::alone("schedule-wrong");
     site.run("topic create ordered --ordered");
     site.run("topic create small --max-record-bytes 1KiB");
@@ -249,22 +247,11 @@ fn a_wrong_schedule_is_refused_with_its_cause_and_costs_no_way_back() {
     }
 
     assert!(site.schedules().is_empty());
-    assert_eq!(
-        json(&site.servers, &words("cluster members"))["oldest_release"],
-        "0.19.0"
-    );
-}
-
-#[test]
-fn the_first_schedule_finalises_the_upgrade() {
-    let site = Site::alone("schedule-finalises");
+    let oldest_release = || json(&site.servers, &words("cluster members"))["oldest_release"].take();
+    assert_eq!(oldest_release(), "0.19.0");
 
     site.set("0 1 * * *", "");
-
-    assert_eq!(
-        json(&site.servers, &words("cluster members"))["oldest_release"],
-        "0.20.0"
-    );
+    assert_eq!(oldest_release(), "0.20.0");
 }
 
 #[test]

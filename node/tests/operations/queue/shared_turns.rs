@@ -2,13 +2,14 @@
 
 use super::fair_keys::lease_keys;
 use super::key_commands::{produce_keyed, wait_indexed};
-use crate::support::{Cluster, Node, started, wait_for};
+use crate::support::{Cluster, Node, quick, started, wait_for};
 use crate::{described, run};
 use narad_core::routing::partition_for_key;
 use nix::sys::signal::Signal;
 use std::collections::BTreeMap;
 
 const PARTITIONS: u32 = 3;
+const SHARDS: &[&str] = &["--shards=3"];
 
 /// A key for each partition.
 fn keys() -> Vec<String> {
@@ -22,16 +23,14 @@ fn keys() -> Vec<String> {
 }
 
 /// Each key has a backlog, in a default topic.
-fn with_backlogs(name: &str, nodes: usize, keys: &[String]) -> Cluster {
-    let cluster = started(name, nodes, &["--shards=3"]);
+fn with_backlogs(cluster: Cluster, keys: &[String]) -> Cluster {
     let server = cluster.nodes[0].addr();
-    run(&server, "cluster pause");
     run(&server, "topic create t --fair");
 
     for key in keys {
         produce_keyed(&server, "t", (0..900).map(|_| format!("{key}:job")));
     }
-    wait_indexed(&server, 900 * keys.len() as u64);
+    wait_indexed(&server);
     cluster
 }
 
@@ -55,7 +54,7 @@ fn hold_300_of_first_key(node: &Node) {
 #[test]
 fn a_key_with_many_leases_waits_for_the_keys_of_other_shards() {
     let keys = keys();
-    let cluster = with_backlogs("turns-shards", 1, &keys);
+    let cluster = with_backlogs(started("turns-shards", 1, SHARDS), &keys);
     hold_300_of_first_key(&cluster.nodes[0]);
 
     let leased = counted((0..40).flat_map(|_| lease_keys(&cluster.nodes[0], 1)));
@@ -68,7 +67,7 @@ fn a_key_with_many_leases_waits_for_the_keys_of_other_shards() {
 
 #[test]
 fn a_batch_is_full_and_shared_among_the_partitions_of_a_node() {
-    let cluster = with_backlogs("turns-batch", 1, &keys());
+    let cluster = with_backlogs(started("turns-batch", 1, SHARDS), &keys());
 
     let leased = counted(lease_keys(&cluster.nodes[0], 90));
 
@@ -82,7 +81,7 @@ fn a_batch_is_full_and_shared_among_the_partitions_of_a_node() {
 #[test]
 fn the_keys_of_other_nodes_catch_up_before_a_local_key_with_many_leases() {
     let keys = keys();
-    let mut cluster = with_backlogs("turns-nodes", 3, &keys);
+    let mut cluster = with_backlogs(started("turns-nodes", 3, SHARDS), &keys);
     let owner = described(&cluster.nodes[0].addr(), "t")["partitions"][0]["owner"].take();
     let node = &*cluster.node(owner.as_str().unwrap());
     hold_300_of_first_key(node);
@@ -105,7 +104,7 @@ fn the_keys_of_other_nodes_catch_up_before_a_local_key_with_many_leases() {
 #[test]
 fn an_owner_that_stands_still_holds_up_no_other_key() {
     let keys = keys();
-    let mut cluster = with_backlogs("turns-stopped", 3, &keys);
+    let mut cluster = with_backlogs(quick::started("turns-stopped", 3, SHARDS), &keys);
     let partitions = described(&cluster.nodes[0].addr(), "t")["partitions"].take();
     let owner_of = |index: usize| partitions[index]["owner"].as_str().unwrap();
     cluster.node(owner_of(1)).signal(Signal::SIGSTOP);

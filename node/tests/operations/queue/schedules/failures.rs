@@ -1,7 +1,7 @@
 //! Schedules through elections, moves, dead owners and refusals.
 
 use super::{HOUR_MS, MONDAY_MS, SECOND_MS, Site};
-use crate::support::{Node, wait_for};
+use crate::support::{Node, founders, quick, wait_for};
 use crate::{described, json, says, words};
 use nix::sys::signal::Signal;
 use serde_json::Value;
@@ -48,7 +48,7 @@ impl Site {
 
 #[test]
 fn a_leader_that_stalls_and_returns_stores_no_time_twice() {
-    let mut site = Site::at("schedule-stall", 3, MONDAY_MS, &[]);
+    let mut site = Site::at(quick::founders("schedule-stall", 3, &[]), MONDAY_MS);
     site.run("schedule set t s --every 1s");
 
     for _ in 0..2 {
@@ -69,7 +69,7 @@ fn a_leader_that_stalls_and_returns_stores_no_time_twice() {
 
 #[test]
 fn runs_follow_their_partition_through_moves_and_a_crash_of_all_nodes() {
-    let mut site = Site::at("schedule-moves", 3, MONDAY_MS, &[]);
+    let mut site = Site::at(founders("schedule-moves", 3, &[]), MONDAY_MS);
     site.run("topic delete t");
     site.run("topic create t --partitions 1 --ordered");
     site.run("schedule set t s --every 1s --key k");
@@ -87,11 +87,7 @@ fn runs_follow_their_partition_through_moves_and_a_crash_of_all_nodes() {
 
 /// A follower is killed, and is not marked dead while the test runs. Returns its place.
 fn with_killed_follower(name: &str) -> (Site, usize) {
-    let timings = [
-        "--dead-after-ms=43200000",
-        "--force-promote-after-ms=86400000",
-    ];
-    let mut site = Site::at(name, 3, MONDAY_MS, &timings);
+    let mut site = Site::at(founders(name, 3, &[]), MONDAY_MS);
     site.run("cluster finalize-upgrade");
 
     let follower = (site.leader() + 1) % 3;
@@ -206,7 +202,7 @@ fn a_change_of_the_topic_that_breaks_a_schedule_shows_before_its_next_run() {
 
 #[test]
 fn a_node_without_a_leader_says_why_nothing_runs() {
-    let mut site = Site::at("schedule-leaderless", 2, MONDAY_MS, &[]);
+    let mut site = Site::at(quick::founders("schedule-leaderless", 2, &[]), MONDAY_MS);
     site.run("schedule set t s --every 1s");
 
     site.cluster.nodes[1].kill();
@@ -215,22 +211,6 @@ fn a_node_without_a_leader_says_why_nothing_runs() {
     site.wait(|schedule| {
         let problem = schedule["problem"].as_str().unwrap_or_default();
         problem.contains("no leader")
-    });
-}
-
-#[test]
-fn a_run_that_is_too_late_after_an_outage_counts_in_the_metric() {
-    let mut site = Site::alone("schedule-skip-metric");
-    site.set("0 1 * * *", "--max-late 10m");
-    site.cluster.nodes[0].kill();
-
-    site.write_clock(MONDAY_MS + 2 * HOUR_MS);
-    site.cluster.start_ready();
-    site.confirm_clocks(MONDAY_MS + 2 * HOUR_MS);
-
-    wait_for("the skip is counted", || {
-        let skipped = site.cluster.nodes[0].metric("narad_schedule_skipped_runs_total");
-        (skipped? == 1).then_some(())
     });
 }
 

@@ -2,7 +2,7 @@
 
 use super::{HOUR_MS, MONDAY_MS, Site};
 use crate::client::with_client;
-use crate::support::wait_for;
+use crate::support::{founders, wait_for};
 use crate::{fails, says, words};
 use futures::StreamExt;
 use narad_wire::client::Schedule;
@@ -72,7 +72,10 @@ fn a_thousand_schedules_run_in_one_minute_without_the_planner_and_no_more_are_ta
 
 #[test]
 fn a_schedule_of_one_second_leaves_the_snapshot_level() {
-    let site = Site::at("schedule-level", 1, MONDAY_MS, &["--snapshot-entries=32"]);
+    let site = Site::at(
+        founders("schedule-level", 1, &["--snapshot-entries=32"]),
+        MONDAY_MS,
+    );
     site.run("schedule set t s --every 1s");
     site.wait(|schedule| schedule["runs"] != 0);
     let path = site.cluster.nodes[0].dir.join("raft/snapshot");

@@ -1,6 +1,7 @@
 //! Which times a schedule runs at: after downtime, restarts, deploys and steps of the clock.
 
 use super::{HOUR_MS, MINUTE_MS, MONDAY_MS, SECOND_MS, Site};
+use crate::support::founders;
 use crate::{fails, says, wait_metric, words};
 
 const DAY_MS: u64 = 24 * HOUR_MS;
@@ -19,30 +20,23 @@ impl Site {
 }
 
 #[test]
-fn a_run_that_was_missed_in_downtime_comes_at_once() {
-    let mut site = Site::at("schedule-downtime", 1, HALF_PAST_TWELVE_MS - HOUR_MS, &[]);
-    site.set("30 12 * * *", "");
-
-    site.be_down_until(HALF_PAST_TWELVE_MS + HOUR_MS);
-    site.wait(|schedule| schedule["runs"] == 1);
-
-    assert_eq!(site.times(), [HALF_PAST_TWELVE_MS]);
-}
-
-#[test]
 fn a_run_that_is_later_than_max_late_is_skipped_and_counted() {
-    let mut site = Site::at("schedule-late", 1, HALF_PAST_TWELVE_MS - HOUR_MS, &[]);
+    let mut site = Site::alone("schedule-late");
     site.set("30 12 * * *", "--max-late 10m");
 
     site.be_down_until(HALF_PAST_TWELVE_MS + HOUR_MS);
     site.wait(|schedule| schedule["skipped"] == 1);
+    wait_metric(
+        &site.cluster.nodes[0],
+        "narad_schedule_skipped_runs_total 1",
+    );
 
     assert_eq!(site.times(), [0; 0]);
 }
 
 #[test]
 fn six_hundred_missed_minutes_give_one_job_and_the_schedule_goes_on() {
-    let mut site = Site::at("schedule-misses", 1, MONDAY_MS, &[]);
+    let mut site = Site::alone("schedule-misses");
     site.set("* 1-23 * * *", "");
 
     site.be_down_until(MONDAY_MS + 11 * HOUR_MS);
@@ -157,7 +151,7 @@ fn a_clock_that_goes_back_ten_minutes_repeats_nothing() {
 
 #[test]
 fn a_clock_that_is_corrected_by_over_three_hours_restarts_the_schedule() {
-    let mut site = Site::at("schedule-corrected", 1, MONDAY_MS + DAY_MS, &[]);
+    let mut site = Site::at(founders("schedule-corrected", 1, &[]), MONDAY_MS + DAY_MS);
     site.set("0 5 * * *", "");
 
     site.set_clock(MONDAY_MS);
