@@ -1,15 +1,17 @@
 //! Commands say what they take and what they leave waiting.
 
 use crate::client::{ask, with_client};
-use crate::support::{founders, wait_for};
+use crate::support::{Node, founders, wait_for, wait_settled};
 use crate::{
     lines_and_notes, move_to, narad, numbered, ok, partition, produce, says, text, wait_metric,
     with_topic,
 };
 use narad_wire::client::calls::ConsumeRequest;
 use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{WaitPidFlag, waitpid};
+use nix::unistd::Pid;
 use std::io::Write;
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 
 /// A consumer takes one record for ten minutes and is not heard of again.
 pub(crate) fn strand_one(server: &str) {
@@ -22,6 +24,51 @@ pub(crate) fn strand_one(server: &str) {
         // Behind this call the node knows that the answer has arrived.
         client.describe_topic("t").await.unwrap();
     });
+}
+
+/// Stops a node's process. Until all of its threads stand, it may still begin an answer.
+fn suspend(pid: i32) {
+    let pid = Pid::from_raw(pid);
+    kill(pid, Signal::SIGSTOP).unwrap();
+    waitpid(pid, Some(WaitPidFlag::WUNTRACED)).unwrap();
+}
+
+/// Stops the node under a producer, and then gives it these lines. Returns the producer, whose
+/// input stays open, and a reader of its notes.
+fn producer_in_doubt(
+    node: &Node,
+    flags: &str,
+    lines: &str,
+) -> (Child, impl Fn() -> String + use<>) {
+    let path = node.dir.with_extension("told");
+    let line = format!("produce t --timeout 10m {flags}");
+    let mut producer = narad(&node.addr(), &Vec::from_iter(line.split_whitespace()))
+        .stdin(Stdio::piped())
+        .stderr(std::fs::File::create(&path).unwrap())
+        .spawn()
+        .unwrap();
+    wait_for("it has looked up the topic, and reads its input", || {
+        let threads = std::fs::read_dir(format!("/proc/{}/task", producer.id())).ok()?;
+        threads
+            .filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("comm")).ok())
+            .find(|name| name.trim() == "input")
+    });
+
+    // One write is one batch, and the warning about its CR shows that the command has taken it.
+    suspend(node.pid());
+    let input = producer.stdin.as_mut().unwrap();
+    input
+        .write_all(lines.replace('\n', "\r\n").as_bytes())
+        .unwrap();
+    let told = move || std::fs::read_to_string(&path).unwrap();
+    wait_for("the warning", || told().contains("CRLF").then_some(()));
+    (producer, told)
+}
+
+/// Sends SIGTERM, and returns the exit code.
+fn terminate(child: &mut Child) -> Option<i32> {
+    kill(Pid::from_raw(child.id() as i32), Signal::SIGTERM).unwrap();
+    wait_for("it ends", || child.try_wait().unwrap()).code()
 }
 
 /// What a line of the shell prints; `$NARAD` is the program.
@@ -45,9 +92,7 @@ fn one_stuck_record_holds_nothing_back_and_keeps_its_lease() {
 
     for event in ["kill", "stop", "move"] {
         produce(&server, "t", &numbered(event, 5_000));
-        wait_for("all wait", || {
-            (lines_and_notes(&server, &["peek", "t"]).0.len() == 5_000).then_some(())
-        });
+        wait_settled(&server);
         let (lines, notes) =
             lines_and_notes(&server, &["consume", "t", "--count", "5000", "--follow"]);
         assert_eq!(lines.len(), 5_000);
@@ -80,6 +125,7 @@ fn consume_says_what_waits_behind_a_bound_and_at_an_owner_that_is_away() {
     let server = with_topic(&mut cluster);
     ok(&server, &["topic", "alter", "t", "--max-leases", "1"]);
     produce(&server, "t", &numbered("a", 8));
+    wait_settled(&server);
     strand_one(&server);
     says(
         &lines_and_notes(&server, &["consume", "t"]).1,
@@ -101,9 +147,7 @@ fn looking_is_not_taking_and_a_pipe_takes_what_is_read() {
     let mut lines = numbered("a", 500);
     lines[2] = "long".repeat(50_000);
     produce(&server, "t", &lines);
-    wait_for("all wait", || {
-        (partition(&server)["hwm"] == 500).then_some(())
-    });
+    wait_settled(&server);
 
     let mut left = &lines[..];
     for (line, count) in [
@@ -164,13 +208,9 @@ fn a_terminal_shows_the_escapes_of_a_record_and_a_pipe_gets_them() {
 fn one_signal_ends_a_command_that_would_wait_for_ten_minutes() {
     let mut cluster = founders("signals", 1, &[]);
     let server = with_topic(&mut cluster);
+    produce(&server, "t", &numbered("a", 1));
 
-    let commands = [
-        ("produce t --count 1000000 --size 10 --rate 1KiB/s", 1),
-        ("consume t --follow", 0),
-        ("cluster members --watch", 0),
-    ];
-    let running = commands.map(|(line, code)| {
+    let readers = ["consume t --follow", "cluster members --watch"].map(|line| {
         let path = cluster.dir.join(&line[..7]);
         let mut command = narad(&server, &["--timeout", "10m"]);
         command
@@ -179,56 +219,35 @@ fn one_signal_ends_a_command_that_would_wait_for_ten_minutes() {
             .stderr(Stdio::piped());
         let child = command.spawn().unwrap();
         wait_for("it is at work", || {
-            (code == 1 || path.metadata().ok()?.len() > 0).then_some(())
+            (path.metadata().ok()?.len() > 0).then_some(())
         });
-        (child, code)
+        child
     });
 
-    cluster.nodes[0].signal(Signal::SIGSTOP);
+    let (mut producer, told) = producer_in_doubt(&cluster.nodes[0], "", "b\n");
+    // This lets the pause before the next look of the watch pass.
     std::thread::sleep(std::time::Duration::from_secs(2));
 
-    for (mut child, code) in running {
-        kill(
-            nix::unistd::Pid::from_raw(child.id() as i32),
-            Signal::SIGTERM,
-        )
-        .unwrap();
-        wait_for("it ends", || child.try_wait().unwrap());
-        let ended = child.wait_with_output().unwrap();
-        assert_eq!(ended.status.code(), Some(code), "{}", text(&ended));
-        assert_eq!(text(&ended).contains("may not be stored"), code == 1);
+    assert_eq!(terminate(&mut producer), Some(1), "{}", told());
+    says(&told(), &["may not be stored"]);
+    for mut reader in readers {
+        let code = terminate(&mut reader);
+        let said = text(&reader.wait_with_output().unwrap());
+        assert!(
+            code == Some(0) && !said.contains("may not be stored"),
+            "{said}"
+        );
     }
 }
 
 #[test]
 fn a_bad_line_does_not_hide_that_earlier_ones_are_in_doubt() {
     let mut cluster = founders("bad-line-in-doubt", 1, &[]);
-    let server = with_topic(&mut cluster);
-    let path = cluster.dir.join("told");
-    let told = || std::fs::read_to_string(&path).unwrap();
+    with_topic(&mut cluster);
+    let (mut producer, told) =
+        producer_in_doubt(&cluster.nodes[0], "--key-separator :", "a:1\nb:2\nbad\n");
 
-    let args = crate::words("produce t --key-separator : --timeout 10m");
-    let mut producer = narad(&server, &args)
-        .stdin(Stdio::piped())
-        .stderr(std::fs::File::create(&path).unwrap())
-        .spawn()
-        .unwrap();
-    wait_for("it has looked up the topic, and reads its input", || {
-        let threads = std::fs::read_dir(format!("/proc/{}/task", producer.id())).ok()?;
-        threads
-            .filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("comm")).ok())
-            .find(|name| name.trim() == "input")
-    });
-
-    // One write is one batch, and the warning about its CR shows that the command has taken it.
-    cluster.nodes[0].signal(Signal::SIGSTOP);
-    let mut input = producer.stdin.take().unwrap();
-    input.write_all(b"a:1\r\nb:2\r\nbad\r\n").unwrap();
-    wait_for("the warning", || told().contains("CRLF").then_some(()));
-
-    let pid = nix::unistd::Pid::from_raw(producer.id() as i32);
-    kill(pid, Signal::SIGTERM).unwrap();
-    assert_eq!(producer.wait().unwrap().code(), Some(1));
+    assert_eq!(terminate(&mut producer), Some(1));
     says(
         &told(),
         &["from record 1 on some may not be stored", "line 3"],
@@ -239,7 +258,8 @@ fn a_bad_line_does_not_hide_that_earlier_ones_are_in_doubt() {
 #[test]
 fn the_admin_port_minds_the_format_and_the_origin() {
     let mut cluster = founders("origins", 1, &[]);
-    with_topic(&mut cluster);
+    let server = with_topic(&mut cluster);
+    ok(&server, &["cluster", "pause"]);
     let node = &cluster.nodes[0];
     let (_, plain) = node
         .http_with("GET", "/metrics", "Accept: text/plain;version=0.0.4\r\n")
@@ -270,13 +290,11 @@ fn a_node_that_stood_still_gives_no_records_to_calls_that_were_given_up() {
     ok(&server, &["topic", "alter", "t", "--visibility-ms", "1h"]);
     let lines = numbered("a", 1_000);
     produce(&server, "t", &lines);
-    let pid = nix::unistd::Pid::from_raw(cluster.nodes[0].pid());
+    let pid = cluster.nodes[0].pid();
     with_client(vec![server], async move |client| {
         client.describe_topic("t").await.unwrap();
         let first = client.consume_once("t", ask(1, 1_000)).await.unwrap();
-        kill(pid, Signal::SIGSTOP).unwrap();
-        // Until all of its threads stand, it may still begin an answer.
-        nix::sys::wait::waitpid(pid, Some(nix::sys::wait::WaitPidFlag::WUNTRACED)).unwrap();
+        suspend(pid);
         // The connection stays, and is used again afterwards.
         for _ in 0..4 {
             let call = client.consume_once("t", ask(200, 0));
@@ -284,7 +302,7 @@ fn a_node_that_stood_still_gives_no_records_to_calls_that_were_given_up() {
                 .await
                 .unwrap_err();
         }
-        kill(pid, Signal::SIGCONT).unwrap();
+        kill(Pid::from_raw(pid), Signal::SIGCONT).unwrap();
         let rest = lines.into_iter().skip(first.len()).collect();
         crate::client::drain(&client, "t", &rest).await;
     });

@@ -1,6 +1,6 @@
 //! The first five minutes, and the commands of every day.
 
-use crate::support::{founders, no_nodes, wait_for};
+use crate::support::{founders, no_nodes, wait_settled};
 use crate::{
     fails, json, numbered, ok, produce, producing, says, text, wait_consumed, wait_metric,
     with_topic, words,
@@ -53,9 +53,12 @@ fn keys_json_replay_completion_and_reports() {
         &fails(&server, &words("consume keyed --count 1 --fail-empty")),
         &["no record"],
     );
-    let script = r"printf 'a\tconfidential\n\xff\t\xfe\tx\n\tplain\n' | narad produce keyed --key-separator '\t'
-        narad consume keyed --json --buffered | narad produce copy --from-json";
-    assert!(bash(&server, script).status().unwrap().success());
+    let script = r"printf 'a\tconfidential\n\xff\t\xfe\tx\n\tplain\n' | narad produce keyed --key-separator '\t'";
+    let copy = "narad consume keyed --json --buffered | narad produce copy --from-json";
+    for script in [script, copy] {
+        assert!(bash(&server, script).status().unwrap().success());
+        wait_settled(&server);
+    }
     let records = |topic| -> BTreeSet<String> {
         ok(&server, &["replay", topic, "--json"])
             .lines()
@@ -89,6 +92,7 @@ fn keys_json_replay_completion_and_reports() {
         ),
         &["line 2"],
     );
+    wait_settled(&server);
     assert_eq!(ok(&server, &words("replay t")), "old\n");
     assert!(
         ok(&server, &words("topic list"))
@@ -161,49 +165,9 @@ fn what_a_windows_editor_adds_is_stored_and_named() {
         let said = text(&bash(&server, &script).output().unwrap());
         let note = format!("the input has {}", named.unwrap_or_default());
         assert_eq!(said.contains(&note), named.is_some(), "{input}: {said}");
+        wait_settled(&server);
     }
     assert_eq!(ok(&server, &words("replay t")), "\u{feff}a\r\nb\r\nc\nd\n");
-}
-
-#[test]
-fn redrive_takes_what_the_filter_wants_behind_more_others_than_can_be_leased() {
-    let mut cluster = founders("daily-redrive", 1, &[]);
-    let server = with_topic(&mut cluster);
-    ok(
-        &server,
-        &words("topic create dead --partitions 2 --max-leases 20"),
-    );
-    says(&fails(&server, &words("topic redrive dead")), &["--to"]);
-    ok(
-        &server,
-        &words("topic alter t --max-deliveries 1 --dead-letter dead"),
-    );
-
-    let others = numbered("other", 200);
-    let wanted = numbered("wanted", 30);
-    produce(&server, "t", &[others.clone(), wanted.clone()].concat());
-    ok(&server, &words("consume t --no-ack"));
-    wait_for("they are dead letters", || {
-        ok(&server, &words("consume t --no-ack"));
-        (json(&server, &words("topic redrive dead --dry-run"))["waiting"] == 230).then_some(())
-    });
-    wait_metric(
-        &cluster.nodes[0],
-        "narad_topic_dead_letters_total{topic=\"t\"} 230",
-    );
-
-    assert_eq!(
-        json(&server, &words("topic redrive dead --contains wanted"))["records"],
-        30
-    );
-    for (topic, lines) in [("t", wanted), ("dead", others)] {
-        let mut got: Vec<_> = ok(&server, &["consume", topic])
-            .lines()
-            .map(String::from)
-            .collect();
-        got.sort();
-        assert_eq!(got, lines);
-    }
 }
 
 #[test]
@@ -216,10 +180,10 @@ fn a_redrive_moves_batches_however_few_leases_its_topic_gives_to_workers() {
     );
     let lines = [numbered("other", 150), numbered("wanted", 150)].concat();
     produce(&server, "dead", &lines);
-    wait_for("they are stored", || {
-        let plan = json(&server, &words("topic redrive dead --to t --dry-run"));
-        (plan["waiting"] == 300).then_some(())
-    });
+    wait_settled(&server);
+    let plan = json(&server, &words("topic redrive dead --to t --dry-run"));
+    assert_eq!(plan["waiting"], 300);
+    says(&fails(&server, &words("topic redrive dead")), &["--to"]);
     let moved = json(
         &server,
         &words("topic redrive dead --to t --contains wanted"),
@@ -242,6 +206,7 @@ fn trim_keeps_what_a_consumer_or_a_child_lacks() {
     let trim = || json(&server, &words("topic trim t"))["records"].take();
     let lines = numbered("r", 10);
     produce(&server, "t", &lines);
+    wait_settled(&server);
     ok(&server, &words("consume t --count 9"));
     assert_eq!(trim(), 0);
     wait_consumed(&server, "t", &lines[9..]);

@@ -55,11 +55,17 @@ fn a_job_is_retried_extended_and_acked_and_errors_have_codes() {
 
 #[test]
 fn what_comes_for_a_consume_that_was_dropped_is_given_back_uncounted() {
-    let (_cluster, addrs) = one_node("tokio-dropped", &[]);
+    let (cluster, addrs) = one_node("tokio-dropped", &[]);
     let client = connect(addrs, 1);
     on_tokio(async {
-        let dropped = tokio::time::timeout(Duration::from_millis(300), next(&client)).await;
-        assert!(dropped.is_err(), "the topic is empty");
+        let mut call = Box::pin(next(&client));
+        assert!(futures::poll!(&mut call).is_pending());
+        wait_for("the poll waits at the node", || {
+            let series = r#"narad_memory_used_bytes{share="polls"}"#;
+            cluster.nodes[0].metric(series).filter(|bytes| *bytes > 0)
+        });
+        drop(call);
+
         client.produce(TOPIC, Record::new("a")).await.unwrap();
         assert_eq!(next(&client).await.deliveries, 1);
     });

@@ -1,7 +1,7 @@
 //! How `narad-client` produces: its addresses, its time to give up, dropped calls, and order.
 
 use super::tokio_worker::{queue, run};
-use crate::support::{Cluster, PATIENCE, started, wait_for};
+use crate::support::{Cluster, PATIENCE, quick, started, wait_for, wait_settled};
 use crate::{described, ok, words};
 use futures::FutureExt;
 use futures::future::join_all;
@@ -77,13 +77,15 @@ fn records_that_gave_up_or_were_dropped_unsent_are_never_stored() {
             assert!(!result.unwrap_err().outcome_unknown());
         }
 
-        let dropped = |_| tokio::time::timeout(SHORT, client.produce("t", Record::new("dropped")));
-        assert!(
-            join_all((0..100).map(dropped))
-                .await
-                .iter()
-                .all(Result::is_err)
-        );
+        let drop_later = |_| Box::pin(client.produce("t", Record::new("dropped")));
+        let mut dropped = Vec::from_iter((0..100).map(drop_later));
+        for call in &mut dropped {
+            assert!(futures::poll!(call).is_pending());
+        }
+        // The client's thread has taken them by the time that it gives up a later record.
+        give_up(0).await.unwrap_err();
+        drop(dropped);
+
         assert!(
             client
                 .produce("t", Record::new("polled"))
@@ -134,18 +136,10 @@ fn concurrent_calls_of_one_key_are_stored_in_order() {
 }
 
 /// A client of three nodes, of which n3 is killed, and a topic `t` with a partition on each.
-fn with_killed_owner(name: &str, create: &str, timings: &[&str]) -> (Cluster, Client) {
-    let mut cluster = started(name, 3, timings);
+fn with_killed_owner(mut cluster: Cluster, create: &str) -> (Cluster, Client) {
     let server = cluster.nodes[0].addr();
-    ok(&server, &words("cluster pause"));
     ok(&server, &words(create));
-    wait_for("each node serves a partition", || {
-        let topic = described(&server, "t");
-        let mut partitions = topic["partitions"].as_array()?.iter();
-        partitions
-            .all(|partition| partition["known"] == true)
-            .then_some(())
-    });
+    wait_settled(&server);
 
     cluster.nodes[2].kill();
     (cluster, client_of(&[&server]).unwrap())
@@ -153,7 +147,8 @@ fn with_killed_owner(name: &str, create: &str, timings: &[&str]) -> (Cluster, Cl
 
 #[test]
 fn automatic_ids_lead_to_living_owners() {
-    let (mut cluster, client) = with_killed_owner("producer-ids", "topic create t", &[]);
+    let cluster = quick::started("producer-ids", 3, &[]);
+    let (mut cluster, client) = with_killed_owner(cluster, "topic create t");
     crate::wait_dead(&mut cluster, 0, "n3");
     let with_ids = client.with_dedup_ids();
 
@@ -191,10 +186,9 @@ fn automatic_ids_are_only_for_the_clone_that_asked() {
 
 #[test]
 fn abandoned_records_of_a_dead_owner_leave_the_buffer_to_other_keys() {
-    // Once the owner is marked dead, its records are refused at once.
-    let timings = ["--dead-after-ms=600000", "--force-promote-after-ms=1200000"];
-    let (cluster, client) =
-        with_killed_owner("producer-buffer", "topic create t --ordered", &timings);
+    // The owner is never marked dead, or its records would be refused at once.
+    let cluster = started("producer-buffer", 3, &[]);
+    let (cluster, client) = with_killed_owner(cluster, "topic create t --ordered");
     let topic = described(&cluster.nodes[0].addr(), "t");
     let key_at = |is_dead: bool| {
         let mut keys = (0..).map(|number: u32| number.to_string());
@@ -210,7 +204,10 @@ fn abandoned_records_of_a_dead_owner_leave_the_buffer_to_other_keys() {
         // This record keeps its partition's queue from moving, for longer than the test may take.
         let patient = client.clone().with_give_up(Duration::MAX);
         let mut first = Box::pin(patient.produce_full("t", large(key_at(true))));
-        assert!(tokio::time::timeout(SHORT, &mut first).await.is_err());
+        assert!(futures::poll!(&mut first).is_pending());
+        // It has left the queue by the time that a later record is stored.
+        let later = patient.produce_full("t", large(key_at(false)));
+        later.await.unwrap();
 
         let hurried = client.clone().with_give_up(Duration::from_secs(2));
         let abandoned = hurried

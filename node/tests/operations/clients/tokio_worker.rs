@@ -10,10 +10,12 @@ use crate::on_tokio;
 use crate::support::{Cluster, PATIENCE, wait_for};
 use futures::future::{join, pending};
 use narad_client::{Client, Credentials, ErrorCode, Failure, Record, Task, WorkerOptions};
+use narad_wire::client::ClientOptions;
+use narad_wire::runtime::Tokio;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// A node with the topics `t` and `dead`.
 pub(super) fn queue(name: &str, settings: &str) -> (Cluster, Client) {
@@ -40,11 +42,24 @@ async fn produce(client: &Client, values: &[&str]) {
     }
 }
 
+async fn in_flight(client: &Client) -> u64 {
+    let topic = client.with(async |c| c.describe_topic("t").await).await;
+    topic.unwrap().partitions[0].backlog.in_flight
+}
+
 pub(super) async fn wait_in_flight(client: &Client, count: u64) {
-    let describe = || client.with(async |c| c.describe_topic("t").await);
-    while describe().await.unwrap().partitions[0].backlog.in_flight != count {
+    while in_flight(client).await != count {
         sleep(Duration::from_millis(20)).await;
     }
+}
+
+/// The leases of `t` once a worker of this client has had its chance to take and start a job. These
+/// calls share its thread and its connection, and it needs two at most: a lookup and a poll.
+async fn in_flight_after_a_turn(client: &Client) -> u64 {
+    for _ in 0..3 {
+        in_flight(client).await;
+    }
+    in_flight(client).await
 }
 
 fn counted(concurrency: u32, count: u64) -> WorkerOptions {
@@ -227,22 +242,23 @@ fn a_lease_is_extended_and_the_end_of_the_grace_gives_the_record_back_at_once() 
 
 #[test]
 fn a_failure_just_before_the_stop_is_not_counted() {
-    let (_cluster, client) = queue("worker-stop", "--max-deliveries 1 --dead-letter dead");
+    let (cluster, client) = queue("worker-stop", "--max-deliveries 1 --dead-letter dead");
     run(async {
         produce(&client, &["a"]).await;
         let (failed, mut failures) = mpsc::unbounded_channel();
-        let handler = move |_| {
-            failed.send(()).unwrap();
-            async { Err("its child was killed".into()) }
+        let handler = async |_| {
+            failed.send(Instant::now()).unwrap();
+            Err("its child was killed".into())
         };
         let stop = async {
-            failures.recv().await;
-            sleep(Duration::from_millis(50)).await;
+            sleep_until(failures.recv().await.unwrap() + Duration::from_millis(50)).await;
         };
-        let worked = client
-            .work("t", WorkerOptions::new(1), stop, handler)
-            .await
-            .unwrap();
+
+        // On one thread, this timer ends before the worker's own, however slow the machine is.
+        let local = narad_wire::client::Client::with(Tokio, ClientOptions::new(cluster.addrs()));
+        let worker = local.worker("t", WorkerOptions::new(1));
+        let (worked, result) = worker.run(handler, stop).await;
+        result.unwrap();
         assert_eq!((worked.failed, worked.given_back), (0, 1));
         let again = client.consume("t", 1, PATIENCE).await.unwrap();
         assert_eq!(again[0].deliveries, 1);
@@ -315,7 +331,7 @@ fn a_suspect_runs_alone_and_goes_back_uncounted_if_the_stop_comes_first() {
             while shorten().await.unwrap()[0].is_ok() {
                 sleep(Duration::from_millis(300)).await;
             }
-            sleep(Duration::from_millis(300)).await;
+            assert_eq!(in_flight_after_a_turn(&client).await, 2);
             stopped.send(()).unwrap();
         };
         let finish_first = async {
@@ -334,7 +350,7 @@ fn a_suspect_runs_alone_and_goes_back_uncounted_if_the_stop_comes_first() {
         produce(&client, &["last"]).await;
         let watch = async {
             assert_eq!(running.recv().await.unwrap(), ("suspect".into(), 2));
-            sleep(Duration::from_millis(300)).await;
+            assert_eq!(in_flight_after_a_turn(&client).await, 1);
             assert!(running.is_empty(), "nothing runs beside the suspect");
             gate.add_permits(2);
         };
@@ -366,7 +382,7 @@ fn a_hung_handler_is_retried_and_its_thread_keeps_its_slot() {
                 .nack("t", &[retry[0].lease], Duration::ZERO)
                 .await
                 .unwrap();
-            sleep(Duration::from_millis(300)).await;
+            assert_eq!(in_flight_after_a_turn(&client).await, 0);
             assert!(runs.is_empty());
         };
 
