@@ -97,7 +97,6 @@ impl Secure {
             );
         }
         secure.cluster.start_ready();
-        secure.root("cluster pause");
         secure.root("topic create t --partitions 1");
         secure
     }

@@ -7,7 +7,7 @@
 mod declared;
 mod observed;
 
-use crate::support::founders;
+use crate::support::quick;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
@@ -67,7 +67,7 @@ impl Surface {
 
 /// The surface of a program that was built from `source`.
 pub(crate) fn of(cluster_name: &str, program: &str, source: &Path) -> Surface {
-    let mut cluster = founders(cluster_name, 3, &[]);
+    let mut cluster = quick::founders(cluster_name, 3, &[]);
     for node in &mut cluster.nodes {
         node.program = program.into();
     }

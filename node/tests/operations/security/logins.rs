@@ -292,7 +292,6 @@ fn a_large_call_is_pipelined_on_a_login_and_unreleased_sessions_do_not_add_up() 
 #[test]
 fn a_login_outlives_the_removal_of_the_node_that_it_asks() {
     let secure = Secure::start_with("login-removal", 3, &[("NARAD_MIN_VOTERS", "2")]);
-    secure.root("cluster resume");
     let token = secure.root("user add ops admin --token");
     let said = done(&mut secure.user(&token, "cluster decommission n1 --wait --yes"));
     says(&said, &["n1 is out"]);

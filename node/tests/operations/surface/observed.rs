@@ -24,6 +24,8 @@ impl Surface {
             crate::old_data::users::check_logins(node, "log");
         }
         let server = crate::with_topic(cluster);
+        // Nothing may move while the orders below drain nodes.
+        run(&server, "cluster pause");
         crate::produce(&server, "t", &crate::numbered("r", 3));
         crate::move_to(&server, "n3");
         self.add_metrics(cluster);
