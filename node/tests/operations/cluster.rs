@@ -1,6 +1,6 @@
 //! Nodes and their machines: founding, membership, lost nodes, disks and the service manager.
 
-mod addresses;
+pub(crate) mod addresses;
 mod containers;
 mod controller;
 mod damaged_disks;

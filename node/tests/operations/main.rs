@@ -32,6 +32,12 @@ use support::commands::{
 };
 use support::{Cluster, wait_for};
 
+/// For a [`support::quick`] cluster that is to notice every failure, but to mark no node dead.
+const NEVER_DEAD: [&str; 2] = [
+    "--dead-after-ms=3600000",
+    "--force-promote-after-ms=7200000",
+];
+
 /// Another program that `cargo test --workspace` builds beside the node.
 fn built(name: &str) -> PathBuf {
     Path::new(env!("CARGO_BIN_EXE_narad")).with_file_name(name)
@@ -66,7 +72,13 @@ fn on_tokio<T>(work: impl Future<Output = T>) -> T {
 
 /// Two nodes that are not started yet: n1 votes alone, and n2 only learns.
 fn voter_and_learner(name: &str) -> Cluster {
-    let mut cluster = support::founders(name, 1, &["--max-voters=1", "--min-voters=1"]);
+    with_voter_and_learner(support::no_nodes(name))
+}
+
+/// Adds those two to a cluster that has no nodes yet.
+fn with_voter_and_learner(mut cluster: Cluster) -> Cluster {
+    let one_voter = ["--max-voters=1", "--min-voters=1"];
+    cluster.try_add_founders("n", 1, &one_voter).unwrap();
     cluster.add("n2", &[&format!("--join={}", cluster.nodes[0].addr())]);
     cluster
 }
@@ -76,6 +88,7 @@ fn voter_and_learner(name: &str) -> Cluster {
 fn with_topic(cluster: &mut Cluster) -> String {
     cluster.start_ready();
     let server = cluster.nodes[0].addr();
+    // Earlier releases rebalance even in a steady cluster.
     ok(&server, &["cluster", "pause"]);
     ok(&server, &["topic", "create", "t", "--partitions", "1"]);
     move_to(&server, "n1");
@@ -169,7 +182,14 @@ fn wait_consumed(server: &str, topic: &str, lines: &[String]) {
     });
 }
 
-/// Waits until the others count a node as dead.
+/// Whether a process has stopped, as `NARAD_STOP_BEFORE` makes it.
+fn stands_still(pid: i32) -> bool {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    let state = stat.rsplit_once(") ").map(|(_, rest)| rest.chars().next());
+    state.flatten() == Some('T')
+}
+
+/// Waits until the others count a node as dead. That takes a [`support::quick`] cluster.
 fn wait_dead(cluster: &mut Cluster, at: usize, id: &str) {
     wait_for("it is marked dead", || {
         (cluster.nodes[at].member(id)?["status"] == "dead").then_some(())

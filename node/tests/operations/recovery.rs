@@ -4,7 +4,7 @@ pub(crate) mod salvage;
 mod snapshots;
 pub(crate) mod staged;
 
-use crate::support::{Cluster, Node, copy_dir, founders, wait_for};
+use crate::support::{Cluster, Node, copy_dir, quick, wait_for};
 use crate::{numbered, ok, produce, run, wait_appended, wait_dead, with_topic};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ const NO_PROMOTION: &str = "--force-promote-after-ms=3600000";
 
 /// Three nodes, of which n1 has these jobs in `t`, and the address of n3.
 fn with_jobs(name: &str, more: &[&str]) -> (Cluster, String, Vec<String>) {
-    start_with_jobs(founders(name, 3, more))
+    start_with_jobs(quick::founders(name, 3, more))
 }
 
 fn start_with_jobs(mut cluster: Cluster) -> (Cluster, String, Vec<String>) {

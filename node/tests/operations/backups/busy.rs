@@ -2,7 +2,7 @@
 
 use crate::client::with_client;
 use crate::cluster::sick_peers::three_machines;
-use crate::support::{Cluster, Node, founders, wait_for};
+use crate::support::{Cluster, Node, founders, wait_for, wait_settled};
 use crate::{
     described, numbered, ok, produce_everywhere, run, wait_consumed, wait_metric, with_topic,
 };
@@ -89,7 +89,6 @@ impl Followers {
             produce_everywhere(&server, topic, 3, 1);
             format!("{topic}/records?partition={index}")
         });
-        run(&server, "cluster pause");
 
         Self {
             cluster,
@@ -153,7 +152,7 @@ fn jobs_that_leave_a_wal_after_their_log_was_cut_are_restored_over_a_link() {
 
         // A purge takes a checkpoint, which would delete the segment.
         nodes.network.heal();
-        wait_metric(nodes.entry(), "narad_undispatched_records 0");
+        wait_settled(&nodes.entry().addr());
         wait_for("a purge", || {
             nodes
                 .entry()

@@ -1,15 +1,12 @@
 //! Loses a disk, runs the commands of `docs/guides/replica.md`, and counts the jobs that are lost
 //! or repeated. A job's value is its name, which begins with its kind.
 
-use crate::client::with_client;
-use crate::support::{Cluster, HANG, program, started, wait_for};
+use crate::support::{Cluster, HANG, program, quick, rebalancing, wait_for, wait_settled};
 use crate::{described, json, ok, producing, run, text, wait_dead, words};
 use narad_core::routing::partition_for_key;
-use narad_wire::client::Produced;
 use serde_json::Value;
-use std::collections::BTreeSet;
 use std::process::Command;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 const GUIDE: &str = include_str!("../../../docs/guides/replica.md");
 const PARTITIONS: u32 = 6;
@@ -55,7 +52,9 @@ struct Drill {
 
 impl Drill {
     fn start(name: &str) -> Self {
-        let cluster = started(name, 3, &[]);
+        // The guide waits for a new node to get its share.
+        let mut cluster = rebalancing(quick::founders(name, 3, &[]));
+        cluster.start_ready();
         let mut drill = Self {
             server: cluster.nodes[0].addr(),
             cluster,
@@ -97,27 +96,6 @@ impl Drill {
         let output = shell.output().unwrap();
         assert!(output.status.success(), "{commands}: {}", text(&output));
         text(&output)
-    }
-
-    /// Runs a block that produces, and waits until its jobs have left the ingress WALs.
-    fn produce_saved(&self, way: Block) {
-        let appended = || -> Option<u64> {
-            let view = described(&self.server, "orders");
-            let end = |partition: &Value| {
-                partition["hwm"]
-                    .as_u64()
-                    .filter(|_| partition["known"] == true)
-            };
-            view["partitions"].as_array()?.iter().map(end).sum()
-        };
-        let before = wait_for("the owners answer", appended);
-
-        let told = self.follow(way);
-        let (head, _) = told.split_once(" records confirmed").expect(&told);
-        let confirmed: u64 = head.rsplit(' ').next().unwrap().parse().unwrap();
-        wait_for("they are appended", || {
-            appended().filter(|now| *now >= before + confirmed)
-        });
     }
 
     /// Every record that a topic holds.
@@ -279,7 +257,8 @@ fn lose_and_recover(drill: &mut Drill, way: Block) -> Vec<String> {
 
     drill.cluster.node(LOST_NODE).kill();
     drill.forget_and_save();
-    drill.produce_saved(way);
+    drill.follow(way);
+    wait_settled(&drill.server);
 
     // A job for tomorrow counts as a run if it waits with its due time.
     let mut runs = drill.work();
@@ -338,52 +317,4 @@ fn the_whole_copy_brings_back_every_job_and_is_made_anew() {
 #[test]
 fn the_filter_by_time_keeps_rerouted_and_scheduled_jobs() {
     lose_and_recover(&mut Drill::start("replica-time"), Block::ProduceByTime);
-}
-
-/// Prints what the copy's lag costs under load.
-#[test]
-fn a_child_keeps_the_records_of_a_lost_disk() {
-    let mut drill = Drill::start("replica");
-    let copied = crate::produce_everywhere(&drill.server, "orders", PARTITIONS, 50);
-    drill.wait_copied(&copied);
-
-    let node = drill.cluster.node(LOST_NODE);
-    let pid = nix::unistd::Pid::from_raw(node.pid());
-    let confirmed = with_client(vec![node.addr()], async move |client| {
-        let mut confirmed = Vec::new();
-        for number in 0..1_000 {
-            let records = [crate::client::text(&number.to_string())];
-            let outcome = client.produce_once("orders", &records, None).await.unwrap();
-            if let Ok(Produced::Committed { .. }) = outcome[0] {
-                confirmed.push((number.to_string(), Instant::now()));
-            }
-        }
-
-        nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL).unwrap();
-        confirmed
-            .into_iter()
-            .map(|(name, at)| (name, at.elapsed()))
-            .collect::<Vec<_>>()
-    });
-    node.wait_end();
-    drill.forget_and_save();
-
-    let survivors = drill
-        .jobs("orders")
-        .into_iter()
-        .chain(drill.jobs("orders-copy"));
-    let kept: BTreeSet<String> = survivors.map(|job| job.name).collect();
-    assert!(copied.iter().all(|name| kept.contains(name)));
-
-    let lost: Vec<Duration> = confirmed
-        .iter()
-        .filter(|(name, _)| !kept.contains(name))
-        .map(|(_, age)| *age)
-        .collect();
-    println!(
-        "lost {} of {} records, those of the last {:?}",
-        lost.len(),
-        confirmed.len(),
-        lost.first().unwrap_or(&Duration::ZERO)
-    );
 }

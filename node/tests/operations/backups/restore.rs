@@ -1,7 +1,7 @@
-//! Nodes that start on a copy of their directory.
+//! Nodes that start on a copy of their directory. A leader takes such a node back only when the
+//! original's lease has run out, so most clusters are quick.
 
-use crate::support::{Node, free_ports, votes, wait_for};
-use crate::support::{copy_dir, founders};
+use crate::support::{Node, copy_dir, founders, free_ports, quick, votes, wait_for, wait_settled};
 use crate::{
     move_to, numbered, ok, produce, produce_everywhere, says, wait_appended, wait_consumed,
     with_topic,
@@ -31,14 +31,12 @@ fn is_refused(node: &mut Node, words: &[&str]) {
 
 #[test]
 fn a_restored_voter_comes_back_and_no_new_record_is_taken_for_a_duplicate() {
-    let mut cluster = founders("restored", 3, &[]);
+    let mut cluster = quick::founders("restored", 3, &[]);
     let server = with_topic(&mut cluster);
     let through = cluster.nodes[2].addr();
     ok(&server, &["topic", "create", "spread", "--partitions", "6"]);
     let spread = produce_everywhere(&server, "spread", 6, 10);
-    wait_for("none is on its way", || {
-        (ok(&server, &["peek", "spread"]).lines().count() == spread.len()).then_some(())
-    });
+    wait_settled(&server);
 
     // These wait in the WAL of n3 when it is copied.
     assert!(cluster.nodes[0].stop().success());
@@ -98,7 +96,7 @@ fn through_the_wal(addr: &str, lines: &[String]) {
 
 #[test]
 fn a_restored_voter_elects_no_leader_that_lacks_what_it_had_confirmed() {
-    let mut cluster = founders("restored-vote", 3, &[]);
+    let mut cluster = quick::founders("restored-vote", 3, &[]);
     let server = with_topic(&mut cluster);
     assert!(cluster.nodes[1].stop().success());
     let backup = back_up(&mut cluster.nodes[2]);
@@ -142,7 +140,7 @@ fn a_copy_beside_its_original_is_refused() {
 
 #[test]
 fn a_whole_cluster_is_restored_by_way_of_one_sole_voter() {
-    let mut cluster = founders("restored-all", 3, &[]);
+    let mut cluster = quick::founders("restored-all", 3, &[]);
     let server = with_topic(&mut cluster);
     ok(&server, &["topic", "create", "spread", "--partitions", "6"]);
     let lines = produce_everywhere(&server, "spread", 6, 10);
@@ -178,7 +176,7 @@ fn a_whole_cluster_is_restored_by_way_of_one_sole_voter() {
 
 #[test]
 fn a_copy_from_before_the_cluster_grew_founds_no_second_one_and_its_moved_partition_can_return() {
-    let mut cluster = founders("restored-grown", 1, &[]);
+    let mut cluster = quick::founders("restored-grown", 1, &[]);
     let server = with_topic(&mut cluster);
     let lines = numbered("a", 10);
     produce(&server, "t", &lines);
@@ -252,7 +250,7 @@ fn a_restored_sole_voter_reuses_no_topic_id_and_a_learner_that_knows_more_does_n
 
 #[test]
 fn an_original_does_not_end_the_copy_that_has_replaced_it() {
-    let mut cluster = founders("restored-replaced", 3, &[]);
+    let mut cluster = quick::founders("restored-replaced", 3, &[]);
     let server = with_topic(&mut cluster);
     let backup = back_up(&mut cluster.nodes[2]);
     cluster.wait_ready();
@@ -269,7 +267,7 @@ fn an_original_does_not_end_the_copy_that_has_replaced_it() {
 
 #[test]
 fn a_partition_that_moved_away_and_back_is_restored_with_its_records_and_frontier() {
-    let mut cluster = founders("restored-back", 3, &[]);
+    let mut cluster = quick::founders("restored-back", 3, &[]);
     let server = with_topic(&mut cluster);
     let lines = numbered("saved", 10);
     produce(&server, "t", &lines);

@@ -1,14 +1,12 @@
 //! Backups that are restored while their cluster runs.
 
-use crate::support::{Cluster, Node, copy_dir, founders, votes, wait_for};
+use crate::cluster::addresses::silent_listener;
+use crate::support::{Cluster, Node, copy_dir, founders, quick, votes, wait_for};
 use crate::{fails, json, load, ok, produce_everywhere, says, wait_consumed, with_topic};
-use std::net::TcpListener;
 use std::path::Path;
 
-/// Three nodes with a topic `spread` on all of them and a child, their backup, and the records in
-/// it.
-fn backed_up(name: &str) -> (Cluster, Vec<String>) {
-    let mut live = founders(name, 3, &[]);
+/// Starts the nodes, and backs them up with a topic `spread` and its child; also its records.
+fn backed_up(mut live: Cluster) -> (Cluster, Vec<String>) {
     let server = with_topic(&mut live);
     ok(&server, &["topic", "create", "spread", "--partitions=6"]);
     ok(&server, &["topic", "create", "child", "--parent=spread"]);
@@ -41,13 +39,13 @@ fn join_through(node: &mut Node, addr: &str) {
 
 #[test]
 fn a_drill_beside_a_cluster_under_load_harms_nothing_and_has_every_record() {
-    let (mut live, saved) = backed_up("drill-live");
+    let (mut live, saved) = backed_up(founders("drill-live", 3, &[]));
     let server = live.nodes[0].addr();
     let check = load::Check::start(crate::checker().env("NARAD_SERVER", &server));
     let later = produce_everywhere(&server, "spread", 6, 20);
 
     for more in [&[][..], &["--new-cluster=drill"]] {
-        let mut drill = founders("drill-copy", 3, &[]);
+        let mut drill = quick::founders("drill-copy", 3, &[]);
         let at = drill.nodes[0].addr();
         restore(&live.dir, &drill.nodes[0], &[&["--first"], more].concat());
         drill.nodes[0].start_ready();
@@ -83,14 +81,15 @@ fn a_drill_beside_a_cluster_under_load_harms_nothing_and_has_every_record() {
 
 #[test]
 fn a_restored_cluster_and_its_clients_dial_no_address_of_the_backup() {
-    let (mut live, _) = backed_up("drill-silent-live");
+    let (mut live, _) = backed_up(founders("drill-silent-live", 3, &[]));
     live.nodes.iter_mut().for_each(Node::kill);
     let ports = live.nodes.iter().flat_map(|node| node.port..node.port + 3);
     let old: Vec<_> = ports
-        .map(|port| wait_for("it is free", || TcpListener::bind(("127.0.0.1", port)).ok()))
+        .map(|port| format!("127.0.0.1:{port}"))
+        .map(|addr| wait_for("it is free", || silent_listener(&addr)))
         .collect();
 
-    let mut drill = founders("drill-silent-copy", 3, &[]);
+    let mut drill = quick::founders("drill-silent-copy", 3, &[]);
     let at = drill.nodes[0].addr();
     restore(&live.dir, &drill.nodes[0], &["--first"]);
     // A plain copy is found out at its start, and so is one without any address in its settings.
@@ -116,7 +115,10 @@ fn a_restored_cluster_and_its_clients_dial_no_address_of_the_backup() {
         "report -",
     ] {
         let words: Vec<_> = command.split(' ').chain(["--timeout=1"]).collect();
-        crate::narad(&at, &words).output().unwrap();
+        wait_for(&format!("{command} has looked for n3"), || {
+            let output = crate::narad(&at, &words).output().unwrap();
+            String::from_utf8_lossy(&output.stderr).find("n3")
+        });
     }
 
     assert!(!drill.nodes[2].wait_end().success());
@@ -129,10 +131,10 @@ fn a_restored_cluster_and_its_clients_dial_no_address_of_the_backup() {
 
 #[test]
 fn a_first_node_refuses_while_it_reaches_a_leader_and_a_plain_one_returns_in_place() {
-    let (mut live, lines) = backed_up("drill-refused-live");
+    let (mut live, lines) = backed_up(quick::founders("drill-refused-live", 3, &[]));
     let server = live.nodes[1].addr();
     let dir = live.dir.clone();
-    let mut drill = founders("drill-refused-copy", 1, &[]);
+    let mut drill = quick::founders("drill-refused-copy", 1, &[]);
     let copy = &mut drill.nodes[0];
     restore(&dir, copy, &["--first"]);
     join_through(copy, &server);
@@ -173,7 +175,7 @@ fn a_first_node_refuses_while_it_reaches_a_leader_and_a_plain_one_returns_in_pla
 
 #[test]
 fn of_two_first_nodes_at_most_one_goes_on() {
-    let (mut live, _) = backed_up("drill-two-first");
+    let (mut live, _) = backed_up(quick::founders("drill-two-first", 3, &[]));
     live.nodes.iter_mut().for_each(Node::kill);
     for node in &mut live.nodes[..2] {
         restore(&live.dir, node, &["--first"]);
@@ -186,12 +188,12 @@ fn of_two_first_nodes_at_most_one_goes_on() {
 /// The original runs the release `commit`.
 pub(crate) fn rejects_a_new_cluster(commit: &str) {
     let old = crate::releases::program(commit);
-    let mut live = founders(&format!("drill-live-{commit}"), 3, &[]);
+    let mut live = quick::founders(&format!("drill-live-{commit}"), 3, &[]);
     for node in &mut live.nodes {
         node.program.clone_from(&old);
     }
     let server = with_topic(&mut live);
-    let mut drill = founders(&format!("drill-copy-{commit}"), 3, &[]);
+    let mut drill = quick::founders(&format!("drill-copy-{commit}"), 3, &[]);
     let copy = &mut drill.nodes[2];
     assert!(live.nodes[2].stop().success());
     std::fs::create_dir(live.dir.join("backup")).unwrap();
@@ -210,7 +212,7 @@ pub(crate) fn rejects_a_new_cluster(commit: &str) {
 
 #[test]
 fn a_disk_is_salvaged_into_no_other_cluster() {
-    let (mut live, _) = backed_up("drill-salvage");
+    let (mut live, _) = backed_up(quick::founders("drill-salvage", 3, &[]));
     let server = live.nodes[0].addr();
     live.nodes[2].kill();
     crate::wait_dead(&mut live, 0, "n3");

@@ -2,10 +2,10 @@
 
 use crate::client::{eventually, with_client};
 use crate::old_data::jobs::gather;
-use crate::support::{Cluster, founders, limit_files, wait_for};
+use crate::support::{Cluster, founders, limit_files, quick, wait_for};
 use crate::{
-    json, move_to, narad, numbered, produce, run, says, voter_and_learner, wait_consumed,
-    wait_dead, with_topic, words,
+    json, move_to, narad, numbered, produce, run, says, stands_still, voter_and_learner,
+    wait_consumed, wait_dead, with_topic, with_voter_and_learner, words,
 };
 use narad_wire::client::BackupView;
 use nix::sys::signal::Signal;
@@ -32,7 +32,7 @@ fn back_up_around(
 
 #[test]
 fn no_wal_is_cut_before_the_last_node_has_cut_its_logs() {
-    let mut cluster = voter_and_learner("backup-late-node");
+    let mut cluster = with_voter_and_learner(quick::no_nodes("backup-late-node"));
     cluster.nodes[1]
         .env
         .push(("NARAD_STOP_BEFORE".into(), "cut_logs".into()));
@@ -66,7 +66,9 @@ fn a_connection_that_is_lost_before_the_copy_begins_the_backup_again() {
     let mut command = narad(&server, &["backup", dir.to_str().unwrap()])
         .spawn()
         .unwrap();
-    wait_dead(&mut cluster, 0, "n2");
+    wait_for("n2 is about to cut its logs", || {
+        stands_still(cluster.nodes[1].pid()).then_some(())
+    });
 
     // The command is to find nothing but a connection that has ended.
     narad_launch::process::signal(&command, Signal::SIGSTOP);
@@ -157,7 +159,7 @@ fn a_child_that_is_detached_meanwhile_fails_the_backup() {
 
 #[test]
 fn cursors_keep_their_streams_unless_a_feed_takes_a_detour() {
-    let mut cluster = voter_and_learner("backup-detour");
+    let mut cluster = with_voter_and_learner(quick::no_nodes("backup-detour"));
     let server = with_topic(&mut cluster);
     run(&server, "topic create child --partitions 8");
     run(&server, "topic attach child --to t");

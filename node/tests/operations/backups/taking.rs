@@ -1,13 +1,13 @@
 //! Backups of running nodes, and what a restore brings back.
 
 use crate::small_disk::mount;
-use crate::support::{founders, wait_for};
+use crate::support::{founders, quick, wait_for};
 use crate::{fails, json, load, numbered, ok, partition, produce, says, wait_consumed, with_topic};
 use std::process::Command;
 
 #[test]
 fn a_cluster_under_load_is_restored_with_everything_acknowledged_before_its_backup() {
-    let mut cluster = founders("backup-cluster", 3, &["--shards=2"]);
+    let mut cluster = quick::founders("backup-cluster", 3, &["--shards=2"]);
     cluster
         .nodes
         .iter_mut()

@@ -1,7 +1,7 @@
 //! Addresses that change, and settings as people and container files write them.
 
 use crate::client::with_client;
-use crate::support::{Cluster, founders, free_ports, no_nodes, wait_for};
+use crate::support::{Cluster, founders, free_ports, no_nodes, quick, wait_for};
 use crate::{
     fails, json, move_to, narad, numbered, ok, produce, says, text, wait_consumed, with_topic,
 };
@@ -27,7 +27,7 @@ fn restart_at(cluster: &mut Cluster, ports: [u16; 4]) {
 #[test]
 fn all_nodes_get_new_addresses_at_once_and_then_each_other_s() {
     // No list names a majority of the four voters.
-    let mut cluster = founders("new-addresses", 2, &[]);
+    let mut cluster = quick::founders("new-addresses", 2, &[]);
     let join = format!("--join={}", cluster.nodes[0].addr());
     cluster.add("n3", &[&join]);
     cluster.add("n4", &[&join]);
@@ -61,7 +61,7 @@ fn all_nodes_get_new_addresses_at_once_and_then_each_other_s() {
 }
 
 /// A listener that never answers. It shares the port with what is left of a node's connections.
-fn silent_listener(addr: &str) -> Option<TcpListener> {
+pub(crate) fn silent_listener(addr: &str) -> Option<TcpListener> {
     use nix::sys::socket::{self, AddressFamily, Backlog, SockFlag, SockType, SockaddrIn, sockopt};
     use std::os::fd::AsRawFd;
     let fd = socket::socket(

@@ -1,10 +1,10 @@
 //! The controller acts on events: with its tick out of reach everything happens all the same.
 
-use crate::support::{Cluster, founders, started, wait_for};
+use crate::support::{Cluster, founders, rebalancing, started, wait_for};
 use crate::{numbered, ok, produce, wait_consumed};
 
 /// Passes that only a tick brought about, over all nodes that run.
-fn ticks(cluster: &mut Cluster) -> u64 {
+pub(super) fn ticks(cluster: &mut Cluster) -> u64 {
     let mut sum = 0;
     for node in &mut cluster.nodes {
         if !node.runs() {
@@ -23,7 +23,7 @@ fn owned(cluster: &Cluster) -> Option<Vec<u64>> {
 
 #[test]
 fn a_join_a_pause_and_a_drain_need_no_tick() {
-    let mut cluster = founders("no-ticks", 3, &[]);
+    let mut cluster = rebalancing(founders("no-ticks", 3, &[]));
     for node in &mut cluster.nodes {
         node.set("--planner-tick-ms", "86400000");
         // One move at a time: the next begins because the one before has ended.

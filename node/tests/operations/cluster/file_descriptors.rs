@@ -39,7 +39,6 @@ fn members_and_probes_get_through_while_clients_and_logs_hold_all_they_may() {
     cluster.nodes[0].starter = vec!["prlimit".into(), format!("--nofile={OPEN_FILES}")];
     cluster.start_ready();
     let server = cluster.nodes[0].addr();
-    run(&server, "cluster pause");
     run(
         &server,
         &format!("topic create t --partitions {PARTITIONS}"),

@@ -1,7 +1,7 @@
 //! Founders whose disks were lost, wholly or in part: nobody founds a second cluster.
 
 use crate::cluster::leaders::hand_lead_to;
-use crate::support::{Cluster, founders, started, wait_for};
+use crate::support::{Cluster, founders, quick, started, wait_for};
 use narad::limits::PROPOSAL_GIVE_UP_MS;
 use std::time::Duration;
 
@@ -107,7 +107,8 @@ fn a_node_without_confirmed_metadata_does_not_claim_that_there_are_no_topics() {
 
 #[test]
 fn a_founder_at_a_former_members_address_takes_nothing_from_the_old_leader() {
-    let mut cluster = started("refounded", 3, &[]);
+    // A steady leader calls its followers too seldom to meet the new founder.
+    let mut cluster = quick::started("refounded", 3, &[]);
     hand_lead_to(&mut cluster, "n1");
     cluster.add("n4", &[]);
     let peers = ["n2", "n4"].map(|id| format!("{id}={}", cluster.node(id).addr()));

@@ -1,9 +1,10 @@
 //! Nodes that live but cannot store, because their disks are full or hang.
 
+use crate::cluster::controller::ticks;
 use crate::cluster::disk_kinds::on_small_disk;
 use crate::cluster::leaders::hand_lead_to;
 use crate::small_disk::Mount;
-use crate::support::{Cluster, Node, PATIENCE, founders, wait_for};
+use crate::support::{Cluster, Node, PATIENCE, founders, quick, rebalancing, wait_for};
 use crate::{
     fails, json, numbered, on_tokio, produce, run, says, wait_consumed, wait_dead, wait_metric,
     with_topic, words,
@@ -13,7 +14,6 @@ use narad_wire::error::ErrorCode;
 use narad_wire::runtime::Tokio;
 use nix::sys::signal::Signal;
 use std::process::Command;
-use std::time::Duration;
 
 /// Room for moves, in a sparse image.
 pub(super) const ROOMY_BYTES: u64 = 2 << 30;
@@ -95,7 +95,7 @@ fn place_beside_n3(cluster: &Cluster, refusal: &str) {
 #[test]
 fn a_full_node_stays_ready_and_gets_partitions_only_when_it_has_room_again_as_root() {
     narad_launch::skip_without!(Root);
-    let mut cluster = founders("store-full", 3, &[]);
+    let mut cluster = rebalancing(quick::founders("store-full", 3, &[]));
     let disk = on_small_disk(cluster.node("n3"), ROOMY_BYTES);
     let filler = disk.0.join("filler");
     let filled = Command::new("fallocate")
@@ -133,7 +133,8 @@ fn a_full_node_stays_ready_and_gets_partitions_only_when_it_has_room_again_as_ro
 fn an_idle_node_whose_disk_hangs_is_shown_and_avoided_but_never_dead_as_root() {
     narad_launch::skip_without!(Root);
     for leader in ["n1", "n3"] {
-        let mut cluster = founders(&format!("store-hung-{leader}"), 3, &[]);
+        let name = format!("store-hung-{leader}");
+        let mut cluster = rebalancing(quick::founders(&name, 3, &[]));
         let disk = on_small_disk(cluster.node("n3"), ROOMY_BYTES);
         cluster.node("n3").set("--disk-hung-after-ms", "2000");
         cluster.start_ready();
@@ -159,9 +160,12 @@ fn an_idle_node_whose_disk_hangs_is_shown_and_avoided_but_never_dead_as_root() {
         );
         says(&refusal, &["n3", "disk hangs"]);
 
-        // This is longer than `dead_after_ms`, and the metadata has changed beyond what n3 could
-        // store.
-        std::thread::sleep(Duration::from_secs(5));
+        // The metadata has changed beyond what n3 could store. Ticks are a second apart, so these
+        // outlast `dead_after_ms`.
+        let enough_ticks = ticks(&mut cluster) + 6;
+        wait_for("the leader has had the time to mark it dead", || {
+            (ticks(&mut cluster) >= enough_ticks).then_some(())
+        });
         let loss = cluster.nodes[0]
             .get("/v1/cluster/members/n3/forget")
             .unwrap();
@@ -182,7 +186,7 @@ fn an_idle_node_whose_disk_hangs_is_shown_and_avoided_but_never_dead_as_root() {
 #[test]
 fn a_leader_that_is_deposed_while_its_disk_hangs_is_heard_by_the_next_as_root() {
     narad_launch::skip_without!(Root);
-    let mut cluster = founders("store-deposed", 3, &[]);
+    let mut cluster = quick::founders("store-deposed", 3, &[]);
     let disk = on_small_disk(cluster.node("n1"), ROOMY_BYTES);
     cluster.node("n1").set("--disk-hung-after-ms", "2000");
     cluster.start_ready();

@@ -1,7 +1,7 @@
 //! Nodes that have a former node's address, its id, or both.
 
 use crate::client::with_client;
-use crate::support::{Cluster, founders, free_ports, started, votes, wait_for};
+use crate::support::{Cluster, founders, free_ports, quick, started, votes, wait_for};
 use crate::{fails, json, ok, says};
 use narad_core::ids::{ClusterId, NodeId, NodeIncarnation};
 use narad_wire::error::ErrorCode;
@@ -11,9 +11,8 @@ use std::process::Command;
 
 const OLD_TOPIC: &str = "of-the-old";
 
-/// Three founders with a topic, all killed.
-fn old_cluster(name: &str) -> Cluster {
-    let mut cluster = started(name, 3, &[]);
+/// Gives running nodes a topic, and kills them all.
+fn old_cluster(mut cluster: Cluster) -> Cluster {
     ok(
         &cluster.nodes[0].addr(),
         &["topic", "create", OLD_TOPIC, "--partitions", "3"],
@@ -51,7 +50,7 @@ fn has_old_topic(dir: &Path) -> bool {
 
 #[test]
 fn a_new_id_at_a_dead_voters_address_keeps_the_quorum() {
-    let mut cluster = started("new-id-old-address", 3, &[]);
+    let mut cluster = quick::started("new-id-old-address", 3, &[]);
     let server = cluster.node("n2").addr();
     let port = cluster.node("n1").port;
     cluster.node("n1").kill();
@@ -91,7 +90,7 @@ fn a_new_id_at_a_dead_voters_address_keeps_the_quorum() {
 
 #[test]
 fn founders_with_the_ids_of_a_running_cluster_take_nothing_from_it() {
-    let mut old = old_cluster("namesakes-old");
+    let mut old = old_cluster(started("namesakes-old", 3, &[]));
     let mut new = founders("namesakes-new", 3, &[]);
     take_address(&mut new, &mut old, "n3");
 
@@ -110,8 +109,8 @@ fn founders_with_the_ids_of_a_running_cluster_take_nothing_from_it() {
 
 #[test]
 fn a_wiped_founder_gives_no_vote_in_its_old_cluster_and_the_voter_there_says_why() {
-    let mut old = old_cluster("wiped-voter-old");
-    let mut new = founders("wiped-voter-new", 3, &[]);
+    let mut old = old_cluster(quick::started("wiped-voter-old", 3, &[]));
+    let mut new = quick::founders("wiped-voter-new", 3, &[]);
     for id in ["n1", "n2", "n3"] {
         take_address(&mut new, &mut old, id);
     }
@@ -177,14 +176,8 @@ fn a_node_without_a_cluster_opens_its_partitions_to_no_cluster() {
 #[test]
 fn another_cluster_at_the_dead_leaders_address_does_not_answer_for_it() {
     // n2 never votes, so it goes on to take n1 for its leader.
-    let mut own = started(
-        "leader-replaced-own",
-        1,
-        &["--min-voters=1", "--max-voters=1"],
-    );
-    let join = format!("--join={}", own.node("n1").addr());
-    own.add("n2", &[&join]);
-    own.node("n2").start_ready();
+    let mut own = crate::voter_and_learner("leader-replaced-own");
+    own.start_ready();
     own.node("n1").kill();
 
     let mut other = founders("leader-replaced-other", 1, &[]);

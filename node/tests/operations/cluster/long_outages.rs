@@ -1,6 +1,6 @@
 //! Jobs enter at n1 while n3 is away, and some of them must wait for it in the ingress WAL.
 
-use crate::support::{Cluster, Node, started, wait_for};
+use crate::support::{Cluster, Node, quick, wait_for, wait_settled};
 use crate::{described, produce_everywhere, run, wait_dead, wait_metric};
 use serde_json::Value;
 
@@ -16,9 +16,8 @@ struct Outage {
 
 impl Outage {
     fn begin(name: &str, partitions: usize) -> Self {
-        let mut cluster = started(name, 3, &["--shards=1", "--wal-cap-bytes=64MiB"]);
+        let mut cluster = quick::started(name, 3, &["--shards=1", "--wal-cap-bytes=64MiB"]);
         let server = cluster.nodes[0].addr();
-        run(&server, "cluster pause");
         run(
             &server,
             &format!("topic create t --partitions {partitions} --retention-bytes 32MiB"),
@@ -87,12 +86,6 @@ impl Outage {
         assert_eq!(stored, count);
     }
 
-    fn wait_for_empty_wal(&self) {
-        // The gauges are zero until a shard has first reported.
-        wait_for("the shard reports", || self.entry().metric(WAL_BYTES));
-        wait_metric(self.entry(), "narad_undispatched_records 0");
-    }
-
     fn read_bytes(&self) -> usize {
         let io = std::fs::read_to_string(format!("/proc/{}/io", self.entry().pid())).unwrap();
         let bytes = io
@@ -140,7 +133,7 @@ fn ten_times_the_cap_passes_a_node_that_restarts_twice() {
     });
 
     outage.cluster.node("n3").start_ready();
-    outage.wait_for_empty_wal();
+    wait_settled(&outage.entry().addr());
     outage.wait_stored("t", &outage.absent, ROUNDS);
     outage.wait_stored("t", &outage.healthy, ROUNDS * 999);
 }
@@ -169,7 +162,7 @@ fn an_owner_that_fills_its_room_shuts_out_no_other_and_its_backlog_is_read_once(
     let read_bytes = outage.read_bytes() - read_before;
     assert!(read_bytes <= 2 * batch_count * BATCH_BYTES, "{read_bytes}");
 
-    outage.wait_for_empty_wal();
+    wait_settled(&outage.entry().addr());
     outage.add(outage.absent[0], 50, 4_000).unwrap();
 }
 
@@ -181,9 +174,14 @@ fn restart_without_owner(outage: &mut Outage) -> usize {
     outage.cluster.node("n1").wait_ready();
     wait_dead(&mut outage.cluster, 0, "n2");
     outage.wait_stored("t", &outage.absent, 1);
-    outage.wait_for_empty_wal();
+
+    // With an owner away, the cluster cannot settle.
+    wait_for("no delivered job waits again", || {
+        (outage.entry().get("/v1/topics/keyed")?["undispatched"] == 0).then_some(())
+    });
 
     outage.cluster.node("n2").start_ready();
+    wait_settled(&outage.entry().addr());
     let replayed = run(&outage.entry().addr(), "replay keyed");
     replayed.matches("job-").count()
 }

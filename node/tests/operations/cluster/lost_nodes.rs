@@ -3,13 +3,13 @@
 mod new_disk;
 
 use crate::cluster::systemd::Manager;
-use crate::support::{Cluster, started, wait_for};
+use crate::support::{Cluster, quick, rebalancing, wait_for};
 use crate::{fails, narad, numbered, ok, produce, produce_everywhere, wait_consumed, wait_dead};
 use nix::sys::signal::Signal;
 use std::process::Command;
 
 fn founders(name: &str, count: usize) -> (Cluster, String) {
-    let mut cluster = started(name, count, &[]);
+    let mut cluster = quick::started(name, count, &[]);
     cluster.leader();
     let server = cluster.nodes[0].addr();
     (cluster, server)
@@ -213,7 +213,8 @@ fn one_that_joins_late(cluster: &mut Cluster, leader: &str) -> Vec<String> {
 
 #[test]
 fn a_lost_voter_that_knew_more_than_the_chosen_survivor_ends_and_keeps_what_it_has() {
-    let (mut cluster, _) = founders("wrong-choice", 3);
+    let mut cluster = rebalancing(quick::founders("wrong-choice", 3, &[]));
+    cluster.start_ready();
     let leader = cluster.leader();
     let ids = ["n1", "n2", "n3"];
     let chosen = ids.into_iter().find(|id| *id != leader).unwrap();

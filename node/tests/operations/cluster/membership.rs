@@ -1,6 +1,6 @@
 //! Founding, restarting, joining, draining, and what a start refuses: on real processes.
 
-use crate::support::{Cluster, started, wait_for};
+use crate::support::{Cluster, quick, started, wait_for};
 use nix::sys::signal::Signal;
 
 fn incarnations(cluster: &Cluster) -> Vec<u64> {
@@ -46,8 +46,8 @@ fn three_founders_elect_a_leader_register_and_come_back() {
 }
 
 #[test]
-fn a_stopped_leader_is_replaced_and_a_dead_member_is_marked_and_revived() {
-    let mut cluster = started("leader-stops", 3, &[]);
+fn a_stopped_leader_is_replaced_and_a_stopped_or_paused_member_is_marked_dead_and_revived() {
+    let mut cluster = quick::started("leader-stops", 3, &[]);
     let leader = cluster.leader();
     assert!(cluster.node(&leader).stop().success());
     assert!(
@@ -58,79 +58,20 @@ fn a_stopped_leader_is_replaced_and_a_dead_member_is_marked_and_revived() {
     );
     let other = cluster.leader();
     assert_ne!(leader, other);
-    wait_for("the stopped node is marked dead", || {
-        (cluster.node(&other).member(&leader)?["status"] == "dead").then_some(())
-    });
+
+    let wait_status = |cluster: &mut Cluster, status: &str| {
+        wait_for(&format!("it is {status}"), || {
+            (cluster.node(&other).member(&leader)?["status"] == status).then_some(())
+        });
+    };
+    wait_status(&mut cluster, "dead");
     cluster.node(&leader).start_ready();
-    wait_for("it is alive again", || {
-        (cluster.node(&other).member(&leader)?["status"] == "alive").then_some(())
-    });
-}
+    wait_status(&mut cluster, "alive");
 
-#[test]
-fn a_paused_member_is_marked_dead_and_revives_by_itself() {
-    let mut cluster = started("paused", 3, &[]);
-    let leader = cluster.leader();
-    let paused = ["n1", "n2", "n3"]
-        .into_iter()
-        .find(|id| *id != leader)
-        .unwrap();
-    cluster.node(paused).signal(Signal::SIGSTOP);
-    wait_for("it is marked dead", || {
-        (cluster.node(&leader).member(paused)?["status"] == "dead").then_some(())
-    });
-    cluster.node(paused).signal(Signal::SIGCONT);
-    wait_for("it is alive again, in the same life", || {
-        (cluster.node(&leader).member(paused)?["status"] == "alive").then_some(())
-    });
-}
-
-#[test]
-fn a_fourth_node_joins_votes_and_can_be_drained_off_again() {
-    let mut cluster = started("joins", 3, &[]);
-    // Through a node that need not lead.
-    let leader = cluster.leader();
-    let through = cluster
-        .nodes
-        .iter()
-        .find(|node| node.id != leader)
-        .unwrap()
-        .addr();
-    let join = format!("--join={through}");
-    let fourth = cluster.add("n4", &[&join]);
-    cluster.nodes[fourth].start_ready();
-    wait_for("it votes", || {
-        (cluster.nodes[0].member("n4")?["role"] == "voter").then_some(())
-    });
-
-    let (status, body) = cluster.nodes[0]
-        .http("POST", "/v1/cluster/members/n4/decommission")
-        .unwrap();
-    assert_eq!(status, 202, "{body}");
-    let status = cluster.nodes[fourth].wait_end();
-    let log = cluster.nodes[fourth].log();
-    assert!(status.success(), "{log}");
-    assert!(log.contains("has been decommissioned"), "{log}");
-    wait_for("it is gone", || {
-        let view = cluster.nodes[0].get("/v1/cluster/members")?;
-        (view["members"].as_array()?.len() == 3).then_some(())
-    });
-    // It is told so when it comes back.
-    cluster.nodes[fourth].start();
-    assert!(cluster.nodes[fourth].wait_end().success());
-}
-
-#[test]
-fn the_drained_leader_of_four_gives_leadership_away_and_leaves() {
-    let mut cluster = started("leader-leaves", 4, &[]);
-    let leader = cluster.leader();
-    let path = format!("/v1/cluster/members/{leader}/decommission");
-    assert_eq!(cluster.nodes[0].http("POST", &path).unwrap().0, 202);
-    let ended = cluster.node(&leader).wait_end();
-    assert!(ended.success());
-    let next = cluster.leader();
-    assert_ne!(next, leader);
-    assert!(cluster.node(&next).member(&leader).is_none());
+    cluster.node(&leader).signal(Signal::SIGSTOP);
+    wait_status(&mut cluster, "dead");
+    cluster.node(&leader).signal(Signal::SIGCONT);
+    wait_status(&mut cluster, "alive");
 }
 
 #[test]
@@ -208,7 +149,7 @@ fn raw_http(node: &crate::support::Node, bytes: &[u8]) -> String {
 
 #[test]
 fn what_a_client_of_the_admin_port_claims_or_leaves_out_harms_nobody() {
-    let mut cluster = started("admin", 1, &["--min-voters=1"]);
+    let mut cluster = started("admin-claims", 1, &["--min-voters=1"]);
     let node = &cluster.nodes[0];
     let path = "/v1/cluster/members/n1/decommission";
     let endless_chunk = format!("fffffff\r\n{}", "a".repeat(5_000));
@@ -446,10 +387,13 @@ fn a_member_may_come_back_at_another_address() {
 #[test]
 fn a_learner_becomes_a_voter_before_the_drained_leader_leaves() {
     let mut cluster = started("learner-first", 3, &["--max-voters=3"]);
-    let join = format!("--join={}", cluster.nodes[1].addr());
+    let leader = cluster.leader();
+
+    // A follower passes the join on.
+    let follower = if leader == "n2" { "n1" } else { "n2" };
+    let join = format!("--join={}", cluster.node(follower).addr());
     let fourth = cluster.add("n4", &[&join, "--max-voters=3"]);
     cluster.nodes[fourth].start_ready();
-    let leader = cluster.leader();
     assert_eq!(
         cluster.node(&leader).member("n4").unwrap()["role"],
         "learner"
@@ -457,6 +401,7 @@ fn a_learner_becomes_a_voter_before_the_drained_leader_leaves() {
     let path = format!("/v1/cluster/members/{leader}/decommission");
     assert_eq!(cluster.nodes[fourth].http("POST", &path).unwrap().0, 202);
     assert!(cluster.node(&leader).wait_end().success());
+    crate::says(&cluster.node(&leader).log(), &["has been decommissioned"]);
     wait_for("three voters are left", || {
         let view = cluster.nodes[fourth].get("/v1/cluster/members")?;
         let members = view["members"].as_array()?;

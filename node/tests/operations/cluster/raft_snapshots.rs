@@ -3,7 +3,7 @@
 //! Invariants: a node that joins when the beginning of the log is gone gets a snapshot; all
 //! nodes show the same afterwards, also after a restart, and their logs stay short.
 
-use crate::support::{Cluster, started, wait_for};
+use crate::support::{Cluster, founders, rebalancing, wait_for};
 use crate::{numbered, ok, produce, wait_consumed};
 
 const SNAPSHOT: &str = "the metadata came as a snapshot";
@@ -11,7 +11,8 @@ const SNAPSHOT: &str = "the metadata came as a snapshot";
 #[test]
 fn a_joiner_gets_a_snapshot_when_the_log_does_not_begin_at_the_beginning() {
     let every = ["--snapshot-entries=32"];
-    let mut cluster = started("snapshots", 3, &every);
+    let mut cluster = rebalancing(founders("snapshots", 3, &every));
+    cluster.start_ready();
     let server = cluster.nodes[0].addr();
     ok(&server, &["topic", "create", "t", "--partitions", "8"]);
     let lines = numbered("line", 200);

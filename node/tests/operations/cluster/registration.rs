@@ -10,13 +10,9 @@ use narad_wire::pool::PeerPool;
 
 const KILLED: NodeIncarnation = NodeIncarnation(7);
 
-/// The leader n1 and the learner n2, which is never marked dead.
+/// The leader n1 and the learner n2.
 fn two_nodes(name: &str) -> Cluster {
     let mut cluster = voter_and_learner(name);
-    for node in &mut cluster.nodes {
-        node.set("--dead-after-ms", "600000");
-        node.set("--force-promote-after-ms", "1200000");
-    }
     cluster.start_ready();
     cluster
 }

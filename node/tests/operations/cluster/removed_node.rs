@@ -2,7 +2,7 @@
 //! ends.
 
 use crate::support::{started, wait_for};
-use crate::{ok, produce_everywhere, wait_consumed};
+use crate::{fails, ok, produce_everywhere, says, wait_consumed};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -31,6 +31,9 @@ fn a_removed_node_is_told_so_and_does_nothing() {
     let lines = produce_everywhere(&server, "t", 8, 50);
     ok(&server, &["cluster", "decommission", gone, "--wait"]);
     assert!(cluster.node(gone).wait_end().success());
+
+    let too_late = fails(&server, &["cluster", "decommission", gone, "--cancel"]);
+    says(&too_late, &["has left the cluster already"]);
 
     // What is done already counts as done.
     assert!(ok(&server, &["cluster", "decommission", gone]).contains("already"));

@@ -7,8 +7,8 @@ use super::disk_kinds::on_small_disk;
 use super::full_and_hung_disks::{Frozen, ROOMY_BYTES};
 use super::leaders::hand_lead_to;
 use crate::client::with_client;
-use crate::support::{Cluster, PATIENCE, founders, no_nodes, wait_for};
-use crate::{run, says};
+use crate::support::{Cluster, PATIENCE, quick, wait_for};
+use crate::{NEVER_DEAD, run, says};
 use jobs::{Jobs, PARTITIONS};
 use narad_launch::network::{Link, Network, Shape};
 use narad_wire::rpc::connect_link;
@@ -21,12 +21,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 fn three(name: &str) -> Cluster {
-    founders(name, 3, &[])
+    quick::founders(name, 3, &[])
 }
 
 pub(crate) fn three_machines(name: &str) -> (Cluster, Arc<Network>) {
     let network = Network::new(3, Shape::default());
-    let mut cluster = no_nodes(name);
+    let mut cluster = quick::no_nodes(name);
     cluster.network = Some(network.clone());
     cluster.try_add_founders("n", 3, &[]).unwrap();
 
@@ -86,6 +86,8 @@ pub(crate) fn pause_an_owner(its_program: Option<&str>) {
         cluster.node("n3").program = program.into();
     }
     let mut jobs = Jobs::in_use(cluster);
+    // An earlier release rebalances in any test.
+    run(&jobs.healthy().addr(), "cluster pause");
 
     jobs.cluster.node("n3").signal(Signal::SIGSTOP);
     go_around_n3(&mut jobs, "silent");
@@ -143,10 +145,7 @@ fn the_last_node_of_an_idle_cluster_shows_which_peers_it_has_lost() {
     // There is no topic, so no call fails, and only the listing itself can find the outage.
     let mut cluster = three("sick-idle");
     for node in &mut cluster.nodes {
-        node.set_all(&[
-            "--dead-after-ms=3600000",
-            "--force-promote-after-ms=7200000",
-        ]);
+        node.set_all(&NEVER_DEAD);
     }
     cluster.start_ready();
 
@@ -337,7 +336,13 @@ fn keys_stay_in_their_partitions_through_trouble_below_the_limit() {
     let mut jobs = Jobs::in_use(cluster);
 
     jobs.cluster.node("n3").signal(Signal::SIGSTOP);
-    let (homes, numbers) = send_for(&mut jobs, 3_000);
+    let (mut homes, mut numbers) = send_for(&mut jobs, 3_000);
+    homes.extend(0..PARTITIONS);
+    numbers.extend((0..PARTITIONS).map(|home| jobs.send_keyed(home)));
+
+    // The last of the other jobs have passed those of n3, so n1 has had the choice.
+    let waiting = homes.iter().filter(|home| jobs.owner_of(**home) == "n3");
+    jobs.wait_undispatched(waiting.count() as u64);
     jobs.cluster.node("n3").signal(Signal::SIGCONT);
 
     assert_eq!(jobs.wait_ran(&numbers), homes);

@@ -1,6 +1,7 @@
 //! Whether a node may be stopped, and finalising an upgrade. `releases/last` has going back.
 
 use crate::client::with_client;
+use crate::cluster::leaders::hand_lead_to;
 use crate::support::commands::output;
 use crate::support::{Node, founders, started, wait_for};
 use crate::{fails, json, narad, run, says, text, words};
@@ -17,8 +18,8 @@ fn wait_may_stop(server: &str, id: &str) -> String {
 
 #[test]
 fn no_node_may_stop_beside_a_lost_one_that_still_counts_as_alive() {
-    let never_dead = ["--dead-after-ms=1h", "--force-promote-after-ms=2h"];
-    let mut cluster = started("can-stop", 3, &never_dead);
+    let mut cluster = started("can-stop", 3, &[]);
+    hand_lead_to(&mut cluster, "n1");
     let server = cluster.nodes[0].addr();
     wait_may_stop(&server, "n2");
 
@@ -167,8 +168,8 @@ fn only_a_cluster_that_has_run_an_earlier_release_offers_to_go_back() {
 
 #[test]
 fn nothing_finalises_beside_a_lost_node_that_still_counts_as_alive() {
-    let never_dead = ["--dead-after-ms=1h", "--force-promote-after-ms=2h"];
-    let mut cluster = started("finalize-beside-crash", 3, &never_dead);
+    let mut cluster = started("finalize-beside-crash", 3, &[]);
+    hand_lead_to(&mut cluster, "n1");
     let server = cluster.nodes[0].addr();
     run(&server, "topic create t");
     cluster.node("n3").kill();
@@ -178,12 +179,9 @@ fn nothing_finalises_beside_a_lost_node_that_still_counts_as_alive() {
         ("PATCH", "/v1/topics/t", r#"{"fair":true,"partitions":4}"#),
         ("POST", "/v1/cluster/finalize-upgrade", ""),
     ] {
-        // An election may come first.
-        wait_for(path, || {
-            let (status, said) = cluster.nodes[0].send(method, path, "", body).unwrap();
-            assert_eq!(status, 503, "{said}");
-            said.contains("n3 does not answer").then_some(())
-        });
+        let (status, said) = cluster.nodes[0].send(method, path, "", body).unwrap();
+        assert_eq!(status, 503, "{said}");
+        says(&said, &["n3 does not answer"]);
     }
     assert_eq!(oldest_release(&server), "0.19.0");
 

@@ -1,7 +1,7 @@
 //! A voter that stays dead lends its vote to a learner.
 
 use super::leaders::hand_lead_to;
-use crate::support::{Cluster, started, votes, wait_for};
+use crate::support::{Cluster, quick, votes, wait_for};
 use crate::{ok, produce_everywhere, wait_consumed};
 
 const THREE_VOTERS: &str = "--max-voters=3";
@@ -25,7 +25,7 @@ fn wait_voters(cluster: &mut Cluster, ids: [&str; 3]) {
 }
 
 fn three_voters_and_two_learners(name: &str) -> Cluster {
-    let mut cluster = started(name, 3, &[THREE_VOTERS]);
+    let mut cluster = quick::started(name, 3, &[THREE_VOTERS]);
     let join = format!("--join={}", cluster.addrs().join(","));
     for id in ["n4", "n5"] {
         cluster.add(id, &[THREE_VOTERS, &join]);

@@ -1,6 +1,6 @@
 //! Moves beside a target that cannot reach the source.
 
-use crate::support::{Cluster, founders, wait_for};
+use crate::support::{Cluster, founders, rebalancing, wait_for};
 use crate::{described, narad, produce_everywhere, run, says, text, wait_consumed, words};
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixListener;
@@ -18,17 +18,16 @@ fn cut_off_from_n4(socket: UnixListener) {
     }
 }
 
-/// Four nodes with six partitions each, of which n3 cannot copy from n4.
-fn with_bad_link(name: &str, limit: &str) -> (Cluster, TempDir) {
+/// Starts four nodes with six partitions each, of which n3 cannot copy from n4.
+fn with_bad_link(mut cluster: Cluster) -> (Cluster, TempDir) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("steps");
     let socket = UnixListener::bind(&path).unwrap();
     std::thread::spawn(|| cut_off_from_n4(socket));
 
-    let mut cluster = founders(name, 4, &[limit]);
     for node in &mut cluster.nodes {
-        // A target that seems dead on a busy machine would lose its moves for that reason.
-        node.set_all(&["--dead-after-ms=10000", "--force-promote-after-ms=120000"]);
+        // A move is stuck after `dead_after_ms`, and the lease must be shorter than that.
+        node.set_all(&["--dead-after-ms=10000", "--move-lease-ms=8000"]);
     }
     cluster.nodes[2]
         .env
@@ -42,8 +41,10 @@ fn with_bad_link(name: &str, limit: &str) -> (Cluster, TempDir) {
 
 #[test]
 fn a_target_takes_moves_from_other_nodes_beside_a_stuck_one() {
-    let (cluster, _dir) = with_bad_link("bad-link-beside", "--max-moves-in=1");
+    let cluster = founders("bad-link-beside", 4, &["--max-moves-in=1"]);
+    let (cluster, _dir) = with_bad_link(cluster);
     let server = cluster.nodes[0].addr();
+    // Otherwise the leader could give the stuck move another target.
     run(&server, "cluster pause");
     let partitions = described(&server, "t")["partitions"].clone();
     let [stuck, healthy] = ["n4", "n1"].map(|owner| {
@@ -68,7 +69,8 @@ fn a_target_takes_moves_from_other_nodes_beside_a_stuck_one() {
 
 #[test]
 fn a_drain_goes_around_an_unreachable_target_and_every_view_names_it_meanwhile() {
-    let (cluster, _dir) = with_bad_link("bad-link", "--max-moves-out=1");
+    let cluster = founders("bad-link", 4, &["--max-moves-out=1"]);
+    let (cluster, _dir) = with_bad_link(rebalancing(cluster));
     let server = cluster.nodes[0].addr();
     let lines = produce_everywhere(&server, "t", 8, 10);
 

@@ -1,13 +1,13 @@
 //! A decommission that is cancelled, at every point that it can be at: before the first move, while
-//! something is copied, frozen, installed or being served, after the last move, while leadership is
-//! handed over, and in the middle of the removal.
+//! something is frozen, installed or being served, after the last move, while leadership is handed
+//! over, and in the middle of the removal. `several_nodes` cancels during a copy.
 //!
 //! Invariants: however far it was, the node stays and gets its share again, every
 //! node shows the same, and every record that was acknowledged comes.
 
 use crate::cluster::leaders::hand_lead_to;
-use crate::support::{Cluster, founders, votes, wait_for};
-use crate::{fails, numbered, ok, produce, produce_everywhere, wait_consumed};
+use crate::support::{Cluster, founders, quick, rebalancing, votes, wait_for};
+use crate::{NEVER_DEAD, numbered, ok, produce, produce_everywhere, stands_still, wait_consumed};
 use nix::sys::signal::Signal;
 
 const PARTITIONS: u32 = 8;
@@ -18,25 +18,19 @@ struct Stage {
     lines: Vec<String>,
 }
 
-/// Whether a process has stopped itself.
-fn stands_still(pid: i32) -> bool {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    let state = stat.rsplit_once(") ").map(|(_, rest)| rest.chars().next());
-    state.flatten() == Some('T')
-}
-
 impl Stage {
     /// `stop_before`: these processes stop themselves at this step, once.
     fn new(name: &str, nodes: usize, stop_before: Option<(&[&str], &str)>) -> Self {
-        let mut cluster = founders(name, nodes, &[]);
+        let mut cluster = rebalancing(match stop_before {
+            // The node that stands still may be the leader. Nobody takes its partitions over.
+            Some(_) => quick::founders(name, nodes, &NEVER_DEAD),
+            None => founders(name, nodes, &[]),
+        });
         for node in &mut cluster.nodes {
-            // One after the other, so that the first one is the only one; nobody else takes over
-            // from a node that stands still.
+            // One after the other, so that the first one is the only one.
             for limit in ["--max-in-flight-moves", "--max-moves-in", "--max-moves-out"] {
                 node.set(limit, "1");
             }
-            node.set("--dead-after-ms", "300000");
-            node.set("--force-promote-after-ms", "600000");
             if let Some((who, step)) = stop_before
                 && who.contains(&node.id.as_str())
             {
@@ -162,11 +156,6 @@ fn cancelled_before(step: &str) {
 }
 
 #[test]
-fn while_it_copies() {
-    cancelled_before("pass");
-}
-
-#[test]
 fn while_the_source_is_frozen() {
     cancelled_before("drain");
 }
@@ -267,17 +256,4 @@ fn before_its_vote_is_taken() {
 #[test]
 fn when_its_vote_is_taken_and_it_is_a_member_still() {
     cancelled_in_the_removal("remove");
-}
-
-#[test]
-fn when_it_is_out_it_is_too_late_and_says_so() {
-    let mut stage = Stage::new("cancel-late", 4, None);
-    let leaves = stage.follower();
-    let servers = stage.servers();
-    ok(&servers, &["cluster", "decommission", &leaves, "--wait"]);
-    assert!(stage.cluster.node(&leaves).wait_end().success());
-    let servers = stage.servers();
-    let told = fails(&servers, &["cluster", "decommission", &leaves, "--cancel"]);
-    assert!(told.contains("has left the cluster already"), "{told}");
-    wait_consumed(&servers, "t", &stage.lines);
 }

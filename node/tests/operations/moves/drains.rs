@@ -1,14 +1,14 @@
 //! Drains at awkward moments: of a node that is dead, of one while another joins, of two at once.
 
 use crate::cluster::leaders::hand_lead_to;
-use crate::support::{founders, started, votes, wait_for};
+use crate::support::{founders, quick, rebalancing, votes, wait_for};
 use crate::{fails, ok, produce_everywhere, wait_consumed, wait_dead};
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 
 #[test]
 fn a_dead_node_says_what_holds_it_and_leaves_when_it_is_back() {
-    let mut cluster = started("dead-drain", 4, &[]);
+    let mut cluster = quick::started("dead-drain", 4, &[]);
     let leader = cluster.leader();
     let dead = if leader == "n4" { "n3" } else { "n4" };
     let at = (0..4).find(|n| cluster.nodes[*n].id != dead).unwrap();
@@ -64,7 +64,8 @@ fn a_dead_node_says_what_holds_it_and_leaves_when_it_is_back() {
 
 #[test]
 fn two_drains_while_two_nodes_join_end_with_the_planned_ownership() {
-    let mut cluster = started("drain-join", 3, &[]);
+    let mut cluster = rebalancing(founders("drain-join", 3, &[]));
+    cluster.start_ready();
     let leader = cluster.leader();
     let server = cluster.node(&leader).addr();
     ok(&server, &["topic", "create", "t", "--partitions", "9"]);
@@ -101,51 +102,8 @@ fn two_drains_while_two_nodes_join_end_with_the_planned_ownership() {
 }
 
 #[test]
-fn of_two_drains_one_is_cancelled_and_the_other_ends() {
-    // One after the other, so that the cancel comes in the middle.
-    let mut cluster = founders("drain-two", 5, &[]);
-    for node in &mut cluster.nodes {
-        for limit in ["--max-in-flight-moves", "--max-moves-in", "--max-moves-out"] {
-            node.set(limit, "1");
-        }
-    }
-
-    cluster.start_ready();
-    let leader = cluster.leader();
-    let server = cluster.node(&leader).addr();
-    ok(&server, &["topic", "create", "t", "--partitions", "40"]);
-    let lines = produce_everywhere(&server, "t", 40, 10);
-
-    let mut others = cluster.nodes.iter().map(|node| node.id.clone());
-    let goes = others.find(|id| *id != leader).expect("five nodes");
-    let stays = others.find(|id| *id != leader).expect("five nodes");
-    for id in [&goes, &stays] {
-        ok(&server, &["cluster", "decommission", id]);
-    }
-    wait_for("the first has moved", || {
-        let owned = |id: &str| cluster.nodes[0].member(id)?["owned"].as_u64();
-        (owned(&stays)? + owned(&goes)? < 16).then_some(())
-    });
-
-    ok(&server, &["cluster", "decommission", &stays, "--cancel"]);
-    let told = ok(&server, &["cluster", "decommission", &goes, "--wait"]);
-    assert!(told.contains("is out of the cluster"), "{told}");
-    assert!(cluster.node(&goes).wait_end().success());
-
-    wait_for("the rest own ten each", || {
-        let view = cluster.node(&leader).get("/v1/cluster/members")?;
-        let members = view["members"].as_array()?;
-        let even = members
-            .iter()
-            .all(|m| m["owned"] == 10 && m["draining"] == false && m["inbound"] == 0);
-        (members.len() == 4 && even).then_some(())
-    });
-    wait_consumed(&server, "t", &lines);
-}
-
-#[test]
 fn a_node_leaves_although_the_leader_dies_in_the_middle_of_its_removal() {
-    let mut cluster = founders("drain-orphan", 4, &[]);
+    let mut cluster = quick::founders("drain-orphan", 4, &[]);
     for node in &mut cluster.nodes {
         let dies = ("NARAD_DIE_BEFORE".into(), "remove".into());
         node.next_env.push(dies);

@@ -2,7 +2,7 @@
 //! for somebody who takes records. What they pass on to each other ends.
 
 use crate::client::{text, with_client};
-use crate::support::{founders, wait_for};
+use crate::support::{started, wait_for};
 use crate::{ok, produce_everywhere, wait_consumed};
 use capnp::capability::Rc as CapRc;
 use glommio::net::TcpListener;
@@ -137,15 +137,8 @@ async fn join(leader: &str, addr: &str) {
 
 #[test]
 fn what_two_leaving_nodes_pass_on_to_each_other_ends() {
-    let mut cluster = founders("hops", 3, &[]);
-    for node in &mut cluster.nodes {
-        // The mirror sends no heartbeats, and must not be found dead meanwhile.
-        node.set("--dead-after-ms", "600000");
-        node.set("--force-promote-after-ms", "1200000");
-        // It may get a vote, which must not let the drained node go.
-        node.set("--min-voters", "4");
-    }
-    cluster.start_ready();
+    // The mirror may get a vote, which must not let the drained node go.
+    let mut cluster = started("hops", 3, &["--min-voters=4"]);
     let leader = cluster.leader();
     let server = cluster.node(&leader).addr();
     ok(&server, &["topic", "create", "t", "--partitions", "3"]);
@@ -157,8 +150,6 @@ fn what_two_leaving_nodes_pass_on_to_each_other_ends() {
         let member = cluster.node(leaves).member(leaves)?;
         (member["owned"] == 0 && member["draining"] == true).then_some(())
     });
-    // Nothing is to be moved to the mirror, which has no disk.
-    ok(&server, &["cluster", "pause"]);
 
     let at = cluster.node(leaves).addr();
     let at = at.clone();

@@ -1,11 +1,8 @@
 //! Drains of several nodes at once, and the copies of a drain that is cancelled.
 
-use crate::support::{Node, started, wait_for};
+use crate::support::{Node, quick, started, wait_for, wait_settled};
 use crate::{fails, json, produce_everywhere, run, says, wait_consumed, wait_dead, words};
 use serde_json::Value;
-
-/// No node seems dead on a busy machine, which would cause further moves.
-const PATIENT: [&str; 2] = ["--dead-after-ms=300000", "--force-promote-after-ms=600000"];
 
 fn wait_members(node: &Node, field: &str, expected: [impl Into<Value>; 5]) {
     let expected = expected.map(Into::into);
@@ -22,7 +19,7 @@ fn wait_members(node: &Node, field: &str, expected: [impl Into<Value>; 5]) {
 
 #[test]
 fn two_nodes_drain_together_or_not_at_all_and_a_cancel_ends_their_copies() {
-    let mut cluster = started("several-nodes", 5, &PATIENT);
+    let mut cluster = started("several-nodes", 5, &[]);
     cluster.leader();
     let node = &cluster.nodes[0];
     let server = node.addr();
@@ -60,13 +57,7 @@ fn two_nodes_drain_together_or_not_at_all_and_a_cancel_ends_their_copies() {
             &format!("produce t --partition {partition} --count 32 --size 64KiB"),
         );
     }
-    wait_for("the records are in their logs", || {
-        let topic = node.get("/v1/topics/t")?;
-        let mut partitions = topic["partitions"].as_array()?.iter();
-        partitions
-            .all(|partition| partition["hwm"].as_u64() >= Some(42))
-            .then_some(())
-    });
+    wait_settled(&server);
     run(&server, "cluster throttle 4KiB/s");
     for node in &cluster.nodes {
         let limit = "narad_copy_limit_bytes_per_second";
@@ -96,7 +87,7 @@ fn two_nodes_drain_together_or_not_at_all_and_a_cancel_ends_their_copies() {
 
 #[test]
 fn a_dry_run_passes_over_a_node_that_has_left_and_a_cancel_over_a_forgotten_one() {
-    let mut cluster = started("former-members", 5, &[]);
+    let mut cluster = quick::started("former-members", 5, &[]);
     cluster.leader();
     let server = cluster.nodes[0].addr();
     run(&server, "cluster decommission n5 --wait");

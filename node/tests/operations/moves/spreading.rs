@@ -2,7 +2,7 @@
 
 use crate::cluster::leaders::hand_lead_to;
 use crate::support::commands::run;
-use crate::support::{Cluster, founders, started, wait_for};
+use crate::support::{Cluster, founders, rebalancing, started, wait_for};
 use crate::{fails, json, numbered, produce, says, wait_consumed, words};
 use std::collections::BTreeSet;
 
@@ -25,7 +25,8 @@ fn wait_for_megabytes(cluster: &Cluster, expected: &[u64]) {
 
 #[test]
 fn a_new_node_takes_a_large_and_a_busy_partition() {
-    let mut cluster = started("join-by-load", 1, &[]);
+    let mut cluster = rebalancing(founders("join-by-load", 1, &[]));
+    cluster.start_ready();
     let server = cluster.nodes[0].addr();
     let lines = numbered("job", 2_000);
     run(&server, "topic create idle --partitions 4");
@@ -74,7 +75,8 @@ fn a_new_node_takes_a_large_and_a_busy_partition() {
 /// Of four partitions with equally few bytes, only two have ever had many jobs.
 #[test]
 fn a_node_that_joins_after_a_restart_takes_a_partition_that_was_busy() {
-    let mut cluster = started("join-after-restart", 1, &[]);
+    let mut cluster = rebalancing(founders("join-after-restart", 1, &[]));
+    cluster.start_ready();
     let server = cluster.nodes[0].addr();
     for (topic, jobs) in [
         ("busy-a", "--count 3000 --size 1"),
@@ -141,7 +143,8 @@ fn a_dry_run_through_a_follower_has_each_obstacle_as_one_fact() {
 
 #[test]
 fn a_skewed_cluster_is_named_and_evened_out_once() {
-    let mut cluster = started("even-out", 3, &[]);
+    let mut cluster = rebalancing(founders("even-out", 3, &[]));
+    cluster.start_ready();
     hand_lead_to(&mut cluster, "n1");
     let server = cluster.nodes[1].addr();
     for topic in ["a", "b", "c"] {

@@ -1,7 +1,7 @@
 //! An operator's working day on five machines: two join, two are drained at once, the leader is
 //! killed, one drain is cancelled, and one machine is cut off for a while.
 
-use crate::support::{Cluster, no_nodes, wait_for};
+use crate::support::{Cluster, quick, rebalancing, wait_for};
 use crate::{json, numbered, producing, run, text, wait_consumed, words};
 use narad_launch::network::{Link, Network, Shape};
 
@@ -16,7 +16,7 @@ const NO_PROMOTION: &str = "--force-promote-after-ms=600000";
 fn a_working_day_on_five_nodes_ends_as_planned_and_loses_nothing_over_a_link() {
     narad_launch::skip_without!(Devices);
     let network = Network::new(MACHINES, Shape::default());
-    let mut cluster = no_nodes("working-day");
+    let mut cluster = rebalancing(quick::no_nodes("working-day"));
     cluster.network = Some(network.clone());
     cluster.try_add_founders("n", 3, &[NO_PROMOTION]).unwrap();
 

@@ -2,15 +2,19 @@
 
 use super::{consume, forget, move_until_source_dies, wait_exactly, with_jobs};
 use crate::old_data::jobs::gather;
-use crate::support::{Cluster, wait_for};
+use crate::support::{Cluster, quick, wait_for};
 use crate::{fails, json, numbered, ok, partition, produce, run, says, wait_dead};
 
 fn started_pair(name: &str, program: Option<&str>) -> Cluster {
-    let mut cluster = crate::voter_and_learner(&crate::releases::case_name(name, program));
+    let name = crate::releases::case_name(name, program);
+    let mut cluster = crate::with_voter_and_learner(quick::no_nodes(&name));
     for node in &mut cluster.nodes {
         node.program = program.unwrap_or(crate::support::program()).into();
         node.start_ready();
     }
+
+    // An earlier release rebalances in any test.
+    run(&cluster.nodes[0].addr(), "cluster pause");
     cluster
 }
 
@@ -49,7 +53,6 @@ pub(crate) fn salvage_a_lost_topic(program: Option<&str>) {
     let mut cluster = started_pair("salvage-lost", program);
     let server = cluster.node("n1").addr();
     let learner = cluster.node("n2").addr();
-    run(&server, "cluster pause");
     run(&server, "topic create kept --partitions 1");
     gather(&cluster.nodes[0], &["kept"], "n1");
     let backup = cluster.node("n1").dir.with_extension("backup");
@@ -116,7 +119,6 @@ fn a_deleted_topic_fails_no_salvage_and_a_damaged_job_does() {
 pub(crate) fn salvage_a_deleted_and_a_damaged_topic(program: Option<&str>) {
     let mut cluster = started_pair("salvage-deleted", program);
     let server = cluster.node("n1").addr();
-    run(&server, "cluster pause");
     for topic in ["deleted", "t"] {
         run(&server, &format!("topic create {topic} --partitions 1"));
         gather(&cluster.nodes[0], &[topic], "n1");

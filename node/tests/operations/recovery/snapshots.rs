@@ -2,7 +2,7 @@
 
 use super::{append, put_back, snapshot, wait_exactly, with_jobs};
 use crate::old_data::jobs::gather;
-use crate::support::{Cluster, Node, started, wait_for};
+use crate::support::{Cluster, Node, quick, started, wait_for};
 use crate::{numbered, partition, run, says, wait_consumed};
 
 /// A new leader does not know what the node had confirmed, and takes it back.
@@ -44,7 +44,6 @@ fn reject(node: &Node, topic: &str, count: usize) {
 fn new_jobs_children_dead_letters_and_redrives_arrive_after_one_snapshot_is_used_twice() {
     let mut cluster = started("snapshot-twice", 3, &[]);
     let server = cluster.node("n1").addr();
-    run(&server, "cluster pause");
     for topic in [
         "dead-far",
         "dead-near",
@@ -109,7 +108,7 @@ fn jobs_that_wait_through_a_crash_loop_arrive_once_and_in_order() {
 #[test]
 fn a_node_that_raft_cannot_take_back_exits_and_names_the_cure() {
     // With one voter, no election can make the leader forget what n2 has confirmed.
-    let mut cluster = crate::voter_and_learner("snapshot-refused");
+    let mut cluster = crate::with_voter_and_learner(quick::no_nodes("snapshot-refused"));
     cluster.start_ready();
     let server = cluster.node("n1").addr();
     let node = cluster.node("n2");
@@ -135,8 +134,7 @@ fn a_node_that_raft_cannot_take_back_exits_and_names_the_cure() {
         ["n1", "n1"]
     );
 
-    // Both cures work. A partition that moved to n2 between them would be missing in the snapshot.
-    run(&server, "cluster pause");
+    // Both cures work.
     std::fs::remove_dir_all(&node.dir).unwrap();
     std::fs::rename(&latest, &node.dir).unwrap();
     node.start_ready();
@@ -160,9 +158,10 @@ fn new_jobs_outlive_the_promotion_of_a_copy_that_has_others_at_their_offsets() {
     append(&server, &new, jobs.len() + new.len());
     cluster.node("n1").kill();
 
-    cluster.node("n2").set_all(&crate::support::quick::TIMEOUTS);
+    // From now on, a promotion is due after seconds again.
+    cluster.node("n2").set_all(&quick::TIMEOUTS);
     cluster.node("n2").start_ready();
-    cluster.node("n3").set_all(&crate::support::quick::TIMEOUTS);
+    cluster.node("n3").set_all(&quick::TIMEOUTS);
     cluster.node("n3").restart();
     wait_for("the copy is promoted", || {
         (partition(&server)["owner"] == "n2").then_some(())

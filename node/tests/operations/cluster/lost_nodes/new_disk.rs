@@ -1,6 +1,6 @@
 //! A start on a new disk claims it only if a cluster may have registered it.
 
-use crate::support::{Node, free_ports, started, wait_for};
+use crate::support::{Node, free_ports, quick, started, wait_for};
 use crate::{fails, ok, produce_everywhere, run, says, wait_consumed, wait_dead};
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -26,7 +26,7 @@ fn start_until_end(node: &mut Node) -> String {
 
 #[test]
 fn a_refused_start_leaves_the_disk_free_for_a_restore_and_for_a_new_id() {
-    let mut cluster = started("new-disk", 3, &[]);
+    let mut cluster = quick::started("new-disk", 3, &[]);
     let server = cluster.nodes[0].addr();
     run(&server, "topic create t --partitions 3");
     let saved = produce_everywhere(&server, "t", 3, 5);

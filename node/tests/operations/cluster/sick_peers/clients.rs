@@ -3,11 +3,12 @@
 
 use super::jobs::Jobs;
 use super::{three, three_machines, whole_response};
-use crate::support::{founders, wait_for};
+use crate::support::{founders, wait_for, wait_settled};
 use crate::{run, says};
 use narad_launch::network::{Link, Shape};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -60,6 +61,19 @@ fn the_command_line_passes_a_paused_first_server_and_draws_ids_for_the_others() 
     });
 }
 
+/// The addresses that have a connection to this port, even if no process has accepted it yet.
+fn callers(port: u16) -> BTreeSet<String> {
+    let sockets = std::fs::read_to_string("/proc/net/tcp").unwrap();
+    let port_in_hex = format!(":{port:04X}");
+    let caller = |line: &str| {
+        let mut addrs = line.split_whitespace().skip(1);
+        addrs.next().filter(|local| local.ends_with(&port_in_hex))?;
+        addrs.next().map(String::from)
+    };
+
+    sockets.lines().filter_map(caller).collect()
+}
+
 #[test]
 fn a_command_waits_for_a_silent_server_for_as_long_as_its_timeout_says() {
     let mut cluster = founders("sick-connect", 1, &[]);
@@ -68,9 +82,15 @@ fn a_command_waits_for_a_silent_server_for_as_long_as_its_timeout_says() {
     let server = node.addr();
 
     node.signal(Signal::SIGSTOP);
+    let earlier = callers(node.port);
     let command = std::thread::spawn(move || run(&server, "topic list --timeout 10m"));
-    // This outlasts one dial, and so gives a wrong command time to give up.
-    std::thread::sleep(Duration::from_secs(6));
+
+    let mut dials = BTreeSet::new();
+    wait_for("the command dials again", || {
+        assert!(!command.is_finished());
+        dials.extend(&callers(node.port) - &earlier);
+        (dials.len() > 1).then_some(())
+    });
     node.signal(Signal::SIGCONT);
     command.join().unwrap();
 }
@@ -211,7 +231,7 @@ fn distant_owners_get_a_fair_share_beside_a_local_backlog_over_a_link() {
         let command = format!("produce t --count {POLLS} --size 8 --partition {home}");
         run(&jobs.healthy().addr(), &command);
     }
-    jobs.wait_undispatched(0);
+    wait_settled(&jobs.healthy().addr());
 
     let round_trip = Duration::from_millis(150);
     network.shape(Shape::with_rtt(round_trip));

@@ -1,7 +1,7 @@
 //! A producer and a consumer of the topic `t` that call only n1.
 
-use crate::support::{Cluster, Node, wait_for};
-use crate::{described, run};
+use crate::support::{Cluster, Node, wait_for, wait_settled};
+use crate::{NEVER_DEAD, described, run};
 use narad_core::routing::partition_for_key;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -21,15 +21,11 @@ impl Jobs {
     /// explain a detour.
     pub(super) fn unwritten(mut cluster: Cluster, topic_options: &str) -> Self {
         for node in &mut cluster.nodes {
-            node.set_all(&[
-                "--dead-after-ms=3600000",
-                "--force-promote-after-ms=7200000",
-            ]);
+            node.set_all(&NEVER_DEAD);
         }
         cluster.start_ready();
 
         let server = cluster.nodes[0].addr();
-        run(&server, "cluster pause");
         run(
             &server,
             format!("topic create t --partitions {PARTITIONS} {topic_options}").trim(),
@@ -56,7 +52,7 @@ impl Jobs {
         let first = Vec::from_iter((0..PARTITIONS).map(|at| jobs.send(&format!("partition={at}"))));
 
         jobs.wait_ran(&first);
-        jobs.wait_undispatched(0);
+        wait_settled(&jobs.healthy().addr());
         jobs
     }
 
@@ -66,6 +62,10 @@ impl Jobs {
 
     pub(super) fn partition_of(&self, id: &str) -> u32 {
         self.owners.iter().position(|owner| owner == id).unwrap() as u32
+    }
+
+    pub(super) fn owner_of(&self, partition: u32) -> &str {
+        &self.owners[partition as usize]
     }
 
     pub(super) fn key_for(partition: u32) -> String {
@@ -139,7 +139,7 @@ impl Jobs {
             (self.wait_ran(&[job]) == [home]).then_some(())
         });
         self.wait_ran(&Vec::from_iter(1..=self.sent_count));
-        self.wait_undispatched(0);
+        wait_settled(&self.healthy().addr());
 
         let stored_count: u64 = wait_for("all owners answer", || {
             let view = self.healthy().get("/v1/topics/t")?;
