@@ -3,26 +3,19 @@
 
 use crate::client::{three_nodes, topic, with_client};
 use crate::stage::{
-    PARTITIONS, Plan, Steps, TOPIC, begin, check_end, choose, names, order, order_planned,
-    partitions, produce, produce_at, wait_moved,
+    PARTITIONS, Plan, SLOW_BATCHES, SLOW_BYTES_PER_S, Steps, TOPIC, begin, begin_in, check_end,
+    check_stored_once, choose, names, order, order_planned, partitions, prepare_target, produce,
+    produce_at, throttle, wait_copied, wait_moved,
 };
-use crate::support::{Cluster, copy_dir, wait_for};
+use crate::support::{Cluster, copy_dir, quick, wait_for};
 use narad_wire::client::{Produced, TopicSettingsView};
 use std::collections::BTreeSet;
 
 /// The target dies right before `step`, is started again, and the move ends all the same.
 fn target_dies(step: &str) {
     let (mut cluster, addrs, plan, mut acked) = begin(&format!("target-dies-{step}"), 2);
-    let target = cluster.node(&plan.to);
-    assert!(target.stop().success());
-    target
-        .next_env
-        .push(("NARAD_DIE_BEFORE".into(), step.into()));
-    target.start_ready();
-    let ordered = plan.clone();
-    with_client(addrs.clone(), async move |client| {
-        order(&client, ordered.partition, &ordered.to).await;
-    });
+    prepare_target(&mut cluster, &plan, "NARAD_DIE_BEFORE", step);
+    order_planned(&addrs, &plan);
     let end = cluster.node(&plan.to).wait_end();
     assert!(!end.success(), "it died at {step}");
     // Meanwhile produce goes on, also into this very partition.
@@ -64,29 +57,17 @@ fn a_target_that_dies_after_the_flip_serves_when_it_is_back() {
 
 #[test]
 fn a_source_that_dies_while_it_is_copied_is_copied_on_when_it_is_back() {
-    let (mut cluster, addrs, plan, acked) = begin("source-dies", 20);
-    let ordered = plan.clone();
-    with_client(addrs.clone(), async move |client| {
-        // Slow enough to be killed in the middle; the limit goes when the source is back.
-        client
-            .throttle(Some(1 << 20))
-            .await
-            .expect("a limit is set");
-        order(&client, ordered.partition, &ordered.to).await;
-    });
-    let to = plan.to.clone();
-    wait_for("some of it is copied", || {
-        let view = cluster.node(&to).get("/v1/cluster/moves")?;
-        let moves = view["moves"].as_array()?;
-        let running = moves.iter().find(|m| m["partition"] == plan.partition)?;
-        (running["bytes_done"].as_u64()? > 0).then_some(())
-    });
+    let (mut cluster, addrs, plan, acked) = begin("source-dies", SLOW_BATCHES);
+    throttle(&addrs, SLOW_BYTES_PER_S);
+    order_planned(&addrs, &plan);
+    wait_copied(&mut cluster, &plan, 1);
+
     cluster.node(&plan.from).kill();
     cluster.node(&plan.from).start_ready();
-    with_client(addrs.clone(), async move |client| {
-        client.throttle(Some(0)).await.expect("the limit is lifted");
-    });
+    throttle(&addrs, 0);
+
     check_end(&mut cluster, &addrs, &plan, acked);
+    check_stored_once(&addrs, &plan);
 }
 
 #[test]
@@ -119,7 +100,10 @@ fn never_opened_and_empty_partitions_move_there_and_back() {
 
 /// Orders a move whose target inherits the partition if its source is forgotten.
 fn move_to_the_heir(name: &str) -> (Cluster, Vec<String>, Plan, BTreeSet<String>, Steps) {
-    let (mut cluster, addrs, mut plan, acked) = begin(name, 1);
+    // The source's death must end the handoff, however long the test takes to cause it.
+    let lasting_freeze = ["--freeze-ttl-ms=120000", "--force-promote-after-ms=240000"];
+    let (mut cluster, addrs, mut plan, acked) =
+        begin_in(quick::founders(name, 3, &lasting_freeze), 1);
     // Of a forgotten owner's two partitions the second goes to its target.
     let parts = with_client(addrs.clone(), async |client| partitions(&client).await);
     plan.partition = parts

@@ -3,10 +3,10 @@
 
 use crate::client::{drain, eventually, topic, with_client};
 use crate::stage::{
-    PARTITIONS, PATIENT, Plan, TOPIC, begin, begin_with, check_end, order_planned, partitions,
-    prepare_target, produce, produce_at, wait_moved, wait_open, wait_stopped,
+    PARTITIONS, Plan, Steps, TOPIC, begin, begin_in, begin_quick, check_end, order_planned,
+    partitions, prepare_target, produce, produce_at, wait_moved, wait_open, wait_stopped,
 };
-use crate::support::{Cluster, PATIENCE, wait_for};
+use crate::support::{Cluster, PATIENCE, founders, wait_for};
 use narad_core::ids::PartitionIndex;
 use narad_wire::client::{Produced, TopicSettingsView};
 use nix::sys::signal::Signal;
@@ -29,10 +29,11 @@ fn a_flip_whose_answer_is_lost_is_found_to_have_taken_effect() {
 
 #[test]
 fn a_freeze_that_outlives_its_time_is_cancelled_the_source_grows_and_the_move_tries_again() {
-    let (mut cluster, addrs, plan, mut acked) = begin("freeze-ttl", 2);
-    prepare_target(&mut cluster, &plan, "NARAD_STOP_BEFORE", "flip");
+    let cluster = founders("freeze-ttl", 3, &["--shards=2", "--freeze-ttl-ms=2000"]);
+    let (mut cluster, addrs, plan, mut acked) = begin_in(cluster, 2);
+    let steps = Steps::of_target(&mut cluster, &plan);
     order_planned(&addrs, &plan);
-    wait_stopped(cluster.node(&plan.to));
+    let held = steps.hold("flip");
     // Frozen and captured; only the cancelled handoff opens the source again.
     wait_open(cluster.node(&plan.from), &plan, "grown", &mut acked);
     let source = cluster.node(&plan.from);
@@ -42,16 +43,16 @@ fn a_freeze_that_outlives_its_time_is_cancelled_the_source_grows_and_the_move_tr
         assert!(matches!(taken, Produced::Committed { .. }), "{taken:?}");
         acked.insert(name);
     }
-    cluster.node(&plan.to).signal(Signal::SIGCONT);
+    drop((steps, held));
     check_end(&mut cluster, &addrs, &plan, acked);
 }
 
 #[test]
 fn a_source_that_starts_again_between_capture_and_flip_stays_frozen() {
-    let (mut cluster, addrs, plan, mut acked) = begin_with("source-restart", 3, &PATIENT, 2);
-    prepare_target(&mut cluster, &plan, "NARAD_STOP_BEFORE", "flip");
+    let (mut cluster, addrs, plan, mut acked) = begin("source-restart", 2);
+    let steps = Steps::of_target(&mut cluster, &plan);
     order_planned(&addrs, &plan);
-    wait_stopped(cluster.node(&plan.to));
+    let held = steps.hold("flip");
     let source = cluster.node(&plan.from);
     source.kill();
     source.start_ready();
@@ -63,7 +64,7 @@ fn a_source_that_starts_again_between_capture_and_flip_stays_frozen() {
         assert_eq!(taken, Produced::Accepted, "taken behind the capture");
         acked.insert(name);
     }
-    cluster.node(&plan.to).signal(Signal::SIGCONT);
+    drop((steps, held));
     check_end(&mut cluster, &addrs, &plan, acked);
 }
 
@@ -96,7 +97,7 @@ fn cancelled_before(cluster: &mut Cluster, addrs: &[String], plan: &Plan, step: 
 
 #[test]
 fn a_move_is_cancelled_at_every_step_and_costs_nothing_but_the_copy() {
-    let (mut cluster, addrs, plan, mut acked) = begin("cancels", 1);
+    let (mut cluster, addrs, plan, mut acked) = begin_quick("cancels", 1);
     for step in [
         "pass", "begin", "freeze", "drain", "finish", "install", "flip",
     ] {
@@ -131,7 +132,7 @@ fn a_move_is_cancelled_at_every_step_and_costs_nothing_but_the_copy() {
 
 #[test]
 fn a_topic_that_is_deleted_and_made_again_during_its_move_shares_nothing_with_the_old_one() {
-    let (mut cluster, addrs, plan, _) = begin("topic-again", 1);
+    let (mut cluster, addrs, plan, _) = begin_quick("topic-again", 1);
     prepare_target(&mut cluster, &plan, "NARAD_STOP_BEFORE", "flip");
     order_planned(&addrs, &plan);
     wait_stopped(cluster.node(&plan.to));

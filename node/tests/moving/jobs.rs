@@ -1,7 +1,7 @@
 //! Jobs keep their leases, counts, delays and reasons through restarts and moves.
 
 use crate::client::{ask, eventually, leases, only_if, text, topic, with_client};
-use crate::stage::{TOPIC, order, partitions};
+use crate::stage::{Steps, TOPIC, order, partitions, restart_with};
 use crate::support::commands::ok;
 use crate::support::{Cluster, Node, PATIENCE, started, wait_for};
 use futures::future::{join, select};
@@ -21,7 +21,7 @@ const RUNNING: usize = 200;
 /// More than one update carries, with more acked ranges between them than a manifest does.
 const WAITING: usize = 9_000;
 
-/// A cluster with one partition, whose moves only the test orders.
+/// A cluster with one partition.
 fn stage(name: &str, nodes: usize) -> (Cluster, Vec<String>) {
     let cluster = started(name, nodes, &[]);
     let addrs = cluster.addrs();
@@ -31,7 +31,6 @@ fn stage(name: &str, nodes: usize) -> (Cluster, Vec<String>) {
             ..TopicSettingsView::default()
         };
         topic(&client, TOPIC, 1, settings).await;
-        client.pause_rebalance(Some(true)).await.unwrap();
     });
     (cluster, addrs)
 }
@@ -229,34 +228,33 @@ fn jobs_are_in_the_backup_of_a_busy_node() {
     finish(&addrs, running);
 }
 
-/// Moves the partition from a source that does `fault` to itself when it is asked for the handover.
-fn move_from_failing_source(name: &str, fault: &str) -> (Cluster, String, String, Vec<Lease>) {
-    let (mut cluster, addrs) = stage(name, 3);
-    let (from, to) = source_and_target(&mut cluster, &addrs);
-    let source = cluster.node(&from);
-    assert!(source.stop().success());
-    source
-        .next_env
-        .push((fault.into(), "source_handover".into()));
-    source.start_ready();
-    let running = busy(&addrs);
-    move_to(&[cluster.node(&to).addr()], &to);
-    (cluster, from, to, running)
-}
-
 #[test]
 fn without_an_answer_the_new_owner_goes_on_from_what_it_has_copied() {
-    let (mut cluster, _, to, running) = move_from_failing_source("jobs-dead", "NARAD_DIE_BEFORE");
+    let (mut cluster, addrs) = stage("jobs-dead", 3);
+    let (from, to) = source_and_target(&mut cluster, &addrs);
+    restart_with(cluster.node(&from), "NARAD_DIE_BEFORE", "source_handover");
+    let running = busy(&addrs);
+
     let target = cluster.node(&to);
+    move_to(&[target.addr()], &to);
+
     wait_metric(target, "narad_handovers_unanswered_total", 1);
     finish(&[target.addr()], running);
 }
 
 #[test]
 fn a_stalled_source_keeps_no_new_record_from_consumers() {
-    let (mut cluster, from, to, running) =
-        move_from_failing_source("jobs-stall", "NARAD_STOP_BEFORE");
+    let (mut cluster, addrs) = stage("jobs-stall", 3);
+    let (from, to) = source_and_target(&mut cluster, &addrs);
+    let steps = Steps::of(cluster.node(&from));
+    let running = busy(&addrs);
+
     let addrs = [cluster.node(&to).addr()];
+    with_client(addrs.to_vec(), async move |client| {
+        order(&client, 0, &to).await
+    });
+    let held = steps.hold("source_handover");
+
     with_client(addrs.to_vec(), async |client| {
         fill(&client, 1).await;
         let (new, _) = take(&client, 1).await;
@@ -264,7 +262,7 @@ fn a_stalled_source_keeps_no_new_record_from_consumers() {
         settle(&client, &new, Settle::Extend { visibility_ms: 1 }).await;
         settle(&client, &new, Settle::Nack { delay_ms: 0 }).await;
     });
-    cluster.node(&from).signal(Signal::SIGCONT);
+    drop((steps, held));
     with_client(addrs.to_vec(), async move |client| {
         settle(&client, &running, Settle::Ack).await;
         assert_eq!(take(&client, 1).await.1, [2]);
@@ -339,10 +337,13 @@ fn a_poll_that_an_earlier_call_has_left_brings_no_lease_that_is_over() {
     let pid = Pid::from_raw(cluster.node(&relay).pid());
     let [owner, relay] = [owner, relay].map(|id| vec![cluster.node(&id).addr()]);
 
+    // Tells whether the relay's poll has had the record first.
     let rival = move || {
         with_client(owner.clone(), async |client| {
             fill(&client, 1).await;
-            settle(&client, &take(&client, 1).await.0, Settle::Ack).await;
+            let (leases, deliveries) = take(&client, 1).await;
+            settle(&client, &leases, Settle::Ack).await;
+            deliveries == [2]
         })
     };
 
@@ -353,9 +354,13 @@ fn a_poll_that_an_earlier_call_has_left_brings_no_lease_that_is_over() {
         };
         let pause = |ms| Box::pin(glommio::timer::sleep(Duration::from_millis(ms)));
 
-        for _ in 0..5 {
+        let until = Instant::now() + PATIENCE;
+        let mut outdated_answers = 0;
+        while outdated_answers < 5 {
+            assert!(Instant::now() < until, "no poll stays at the owner");
+
             // The relay's poll stays at the owner, and leases the next record while the relay
-            // stands still.
+            // stands still. A round in which it comes too late or ends too early does not count.
             select(
                 Box::pin(client.consume_once(TOPIC, brief(5_000))),
                 pause(100),
@@ -364,7 +369,7 @@ fn a_poll_that_an_earlier_call_has_left_brings_no_lease_that_is_over() {
             pause(50).await;
 
             kill(pid, Signal::SIGSTOP).unwrap();
-            rival();
+            outdated_answers += u32::from(rival());
             let (got, ()) = join(client.consume_once(TOPIC, brief(50)), async {
                 pause(50).await;
                 kill(pid, Signal::SIGCONT).unwrap();

@@ -3,9 +3,8 @@
 use crate::client::{content, with_client};
 use crate::promotions::kill_source;
 use crate::stage::{
-    Plan, Steps, TOPIC, addrs_without, begin, bystanders, order_planned, wait_moved,
+    Plan, Steps, TOPIC, addrs_without, begin_quick, bystanders, order_planned, wait_moved,
 };
-use crate::support::commands::run;
 use narad_storage::{Log, Options, Record, layout};
 use std::path::PathBuf;
 
@@ -40,8 +39,7 @@ async fn add_segments(dir: PathBuf, partition: u32, count: usize) {
 
 /// Moves the partition through a crash of its target, and on by a forced promotion.
 fn move_twice(segments: usize, open_files: usize) {
-    let (mut cluster, addrs, plan, _) = begin(&format!("segments-{segments}"), 1);
-    run(&addrs[0], "cluster pause");
+    let (mut cluster, addrs, plan, _) = begin_quick(&format!("segments-{segments}"), 1);
     for node in &mut cluster.nodes {
         assert!(node.stop().success());
         node.starter = vec!["prlimit".into(), format!("--nofile={open_files}")];

@@ -21,7 +21,6 @@ fn moves_at_the_same_time_get_a_mover_each_and_resume_after_a_crash() {
 
     let target = to.clone();
     let acked = with_client(addrs.clone(), async move |client| {
-        client.pause_rebalance(Some(true)).await.unwrap();
         topic(&client, TOPIC, 6, TopicSettingsView::default()).await;
         // No move ends before the limit is lifted.
         client.throttle(Some(4 << 10)).await.unwrap();

@@ -1,8 +1,8 @@
 //! A move that falls behind goes before the other moves into its target.
 
-use crate::stage::{PATIENT, Plan, Steps, throttle};
+use crate::stage::{Plan, Steps, throttle};
 use crate::support::commands::{json, run, says, words};
-use crate::support::{Cluster, started, wait_for};
+use crate::support::{Cluster, started, wait_for, wait_settled};
 use std::os::unix::net::UnixStream;
 
 const RECORD_BYTES: u64 = 4_096;
@@ -27,11 +27,8 @@ fn partition(server: &str, topic: &str) -> (String, u64) {
 
 /// Two nodes, of which n1 has the topics `hot` and `bulk`.
 fn two_topics_on_n1() -> (Cluster, Steps) {
-    let mut flags = Vec::from_iter(PATIENT.iter().flat_map(|(flag, value)| [*flag, *value]));
-    flags.extend(["--lag-bound-max-bytes", "64KiB"]);
-    let mut cluster = started("precedence", 2, &flags);
+    let mut cluster = started("precedence", 2, &["--lag-bound-max-bytes=64KiB"]);
     let server = cluster.nodes[0].addr();
-    run(&server, "cluster pause");
 
     for topic in ["hot", "bulk"] {
         run(
@@ -40,7 +37,7 @@ fn two_topics_on_n1() -> (Cluster, Steps) {
         );
         if partition(&server, topic).0 != "n1" {
             run(&server, &format!("cluster move {topic}/0 --to n1"));
-            run(&server, "cluster moves --wait");
+            wait_settled(&server);
         }
     }
     fill(&server, "bulk", BULK_RECORDS);
@@ -92,9 +89,9 @@ fn another_move_waits_visibly_for_the_one_that_has_fallen_behind_and_both_end() 
 
     throttle(&cluster.addrs(), 0);
     drop((steps, held));
+    wait_settled(&server);
     for (topic, records) in [("hot", hot_records), ("bulk", BULK_RECORDS)] {
-        let moved = ("n2".to_owned(), records);
-        wait_for(topic, || (partition(&server, topic) == moved).then_some(()));
+        assert_eq!(partition(&server, topic), ("n2".to_owned(), records));
     }
     assert!(!cluster.nodes[1].log().contains("move held up"));
 }

@@ -2,9 +2,9 @@
 
 use crate::client::{content, with_client};
 use crate::stage::{
-    Plan, RECORD_BYTES, Steps, TOPIC, addrs_without, begin, check_end, forget_write_rate, logged,
-    names, order_planned, partitions, produce, sent_bytes, throttle, under_writes, wait_appended,
-    wait_moved,
+    Plan, RECORD_BYTES, Steps, TOPIC, addrs_without, begin_quick, check_end, forget_write_rate,
+    logged, names, order_planned, partitions, produce, sent_bytes, throttle, under_writes,
+    wait_appended, wait_moved,
 };
 use crate::support::{Cluster, wait_for};
 use std::collections::BTreeSet;
@@ -48,7 +48,7 @@ fn promoted_hwm(cluster: &mut Cluster, plan: &Plan) -> u64 {
 
 #[test]
 fn a_report_that_came_during_a_pass_keeps_a_shorter_copy_from_being_promoted() {
-    let (mut cluster, addrs, plan, mut acked) = begin("pass-report", 1);
+    let (mut cluster, addrs, plan, mut acked) = begin_quick("pass-report", 1);
     forget_write_rate(&mut cluster, &plan);
     let steps = Steps::of_target(&mut cluster, &plan);
     throttle(&addrs, 4 << 10);
@@ -85,7 +85,7 @@ fn a_report_that_came_during_a_pass_keeps_a_shorter_copy_from_being_promoted() {
 
 #[test]
 fn a_copy_that_has_caught_up_is_promoted_although_its_last_report_had_more() {
-    let (mut cluster, addrs, plan, mut acked) = begin("steady-writes", 1);
+    let (mut cluster, addrs, plan, mut acked) = begin_quick("steady-writes", 1);
     forget_write_rate(&mut cluster, &plan);
     let steps = Steps::of_target(&mut cluster, &plan);
     order_planned(&addrs, &plan);
@@ -99,11 +99,24 @@ fn a_copy_that_has_caught_up_is_promoted_although_its_last_report_had_more() {
     drop((steps, held));
 
     assert_eq!(promoted_hwm(&mut cluster, &plan), hwm);
+
+    let target = cluster.node(&plan.to);
+    let ended = wait_for("the move is told", || {
+        target.get("/v1/cluster/moves")?["finished"].get(0).cloned()
+    });
+    assert_eq!(ended["outcome"], "promoted", "{ended}");
+    assert_eq!(ended["freeze_us"], 0, "nobody was frozen: {ended}");
+
+    let stored = with_client(vec![target.addr()], async move |client| {
+        content(&client, TOPIC, plan.partition).await
+    });
+    assert_eq!(stored.len() as u64, hwm);
+    assert!(stored.iter().all(|name| acked.contains(name)));
 }
 
 /// The source sends more records after the preparation, and dies before the target takes `step`.
 fn followed_records_are_promoted_and_stored_once(step: &str) {
-    let (mut cluster, addrs, plan, mut acked) = begin(&format!("followed-to-{step}"), 3);
+    let (mut cluster, addrs, plan, mut acked) = begin_quick(&format!("followed-to-{step}"), 3);
     let steps = Steps::of_target(&mut cluster, &plan);
     let source = cluster.node(&plan.from).addr();
     let mut held = under_writes(source, &plan, 1, &mut acked, || {

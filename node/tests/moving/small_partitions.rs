@@ -2,17 +2,17 @@
 
 use crate::client::{drain, eventually, only_if, topic, with_client};
 use crate::stage::{
-    PATIENT, Steps, TOPIC, begin_with, check_end, forget_write_rate, names, order_planned,
-    partitions, plan_single, produce, wait_appended,
+    Steps, TOPIC, begin, check_end, forget_write_rate, names, order_planned, partitions,
+    plan_single, produce, wait_appended,
 };
-use crate::support::started;
+use crate::support::{founders, rebalancing, wait_settled};
 use narad_core::defaults::MAX_IN_FLIGHT_MOVES;
 use narad_wire::client::TopicSettingsView;
 use std::collections::BTreeSet;
 
 #[test]
 fn a_short_tail_comes_with_the_capture_and_outlives_a_crash() {
-    let (mut cluster, addrs, plan, mut acked) = begin_with("short-tail", 3, &PATIENT, 1);
+    let (mut cluster, addrs, plan, mut acked) = begin("short-tail", 1);
     forget_write_rate(&mut cluster, &plan);
     let steps = Steps::of_target(&mut cluster, &plan);
     order_planned(&addrs, &plan);
@@ -41,9 +41,11 @@ fn a_short_tail_comes_with_the_capture_and_outlives_a_crash() {
 fn small_partitions_pass_more_stalled_moves_than_there_are_slots() {
     const SHARE: usize = 3 * MAX_IN_FLIGHT_MOVES;
     const STALLED: usize = MAX_IN_FLIGHT_MOVES + 1;
-    let mut cluster = started("small-together", 1, &[]);
+    let mut cluster = rebalancing(founders("small-together", 1, &[]));
+    cluster.start_ready();
     let addrs = cluster.addrs();
     let (acked, first) = with_client(addrs.clone(), async |client| {
+        // No move may begin before the test holds the steps.
         client.pause_rebalance(Some(true)).await.unwrap();
         topic(
             &client,
@@ -56,10 +58,11 @@ fn small_partitions_pass_more_stalled_moves_than_there_are_slots() {
         let mut acked = BTreeSet::new();
         for index in 0..2 * SHARE as u32 {
             produce(&client, index, names(&index.to_string(), 1), &mut acked).await;
-            wait_appended(&client, index, 1).await;
         }
         (acked, partitions(&client).await.remove(0))
     });
+
+    wait_settled(&addrs[0]);
 
     cluster.add("n2", &[&format!("--join={}", addrs[0])]);
     cluster.node("n2").start_ready();

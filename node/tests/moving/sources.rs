@@ -1,27 +1,29 @@
 //! Sources that die, are cut off, or change while they are copied.
 
-use crate::client::{content, drain, eventually, text, topic, with_client};
+use crate::client::{content, drain, eventually, only_if, topic, with_client};
 use crate::stage::{
-    PARTITIONS, Plan, TOPIC, addrs_without, begin, begin_with, bystanders, check_end, choose,
-    forget_write_rate, logged, names, order_planned, partitions, plan_single, prepare_target,
-    produce, produce_at, throttle, wait_copied, wait_moved, wait_stopped,
+    PARTITIONS, Plan, SLOW_BATCHES, SLOW_BYTES_PER_S, Steps, TOPIC, addrs_without, begin, begin_in,
+    begin_quick, bystanders, check_end, check_stored_once, choose, forget_write_rate, logged,
+    names, order_planned, partitions, produce, produce_at, throttle, wait_copied, wait_moved,
+    wait_open,
 };
-use crate::support::{Cluster, sweeping_founders, wait_for};
-use narad_core::ids::{Offset, PartitionIndex};
+use crate::support::commands::run;
+use crate::support::{
+    Cluster, Node, founders, quick, rebalancing, sweeping, sweeping_founders, wait_for,
+    wait_settled,
+};
+use narad_core::ids::Offset;
 use narad_wire::client::{Produced, TopicSettingsView};
 use nix::sys::signal::Signal;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 #[test]
 fn a_source_that_dies_before_its_copy_is_whole_is_not_promoted_over() {
-    let (mut cluster, addrs, plan, acked) = begin("source-dies-early", 20);
-    throttle(&addrs, 1 << 20);
+    let (mut cluster, addrs, plan, acked) = begin_quick("source-dies-early", SLOW_BATCHES);
+    throttle(&addrs, SLOW_BYTES_PER_S);
     order_planned(&addrs, &plan);
     wait_copied(&mut cluster, &plan, 1);
     cluster.node(&plan.from).kill();
@@ -46,11 +48,12 @@ fn a_source_that_dies_before_its_copy_is_whole_is_not_promoted_over() {
 /// Isolates a source that holds records which nobody else has, until its target is promoted. It is
 /// left standing still.
 fn promote_over_isolated(name: &str) -> (Cluster, Vec<String>, Plan, BTreeSet<String>) {
-    let (mut cluster, addrs, plan, mut acked) = begin_with(name, 4, &[], 1);
+    let (mut cluster, addrs, plan, mut acked) = begin_in(quick::founders(name, 4, &[]), 1);
     forget_write_rate(&mut cluster, &plan);
-    prepare_target(&mut cluster, &plan, "NARAD_STOP_BEFORE", "begin");
+    // A target that stood still could be taken for dead, and lose its move.
+    let steps = Steps::of_target(&mut cluster, &plan);
     order_planned(&addrs, &plan);
-    wait_stopped(cluster.node(&plan.to));
+    let held = steps.hold("begin");
 
     // The copy is whole as far as the source has told. What it takes now, only it has.
     let mut late = 0;
@@ -81,9 +84,10 @@ fn promote_over_isolated(name: &str) -> (Cluster, Vec<String>, Plan, BTreeSet<St
     });
 
     source.signal(Signal::SIGSTOP);
-    for id in others.iter().chain([&plan.to]) {
+    for id in &others {
         cluster.node(id).signal(Signal::SIGCONT);
     }
+    drop((steps, held));
     let alive = addrs_without(&cluster, &plan.from);
     wait_moved(&alive, &plan);
     (cluster, addrs, plan, acked)
@@ -175,6 +179,14 @@ fn a_target_that_starts_again_does_not_copy_again_what_it_has() {
         "{again} bytes of {whole} were copied again"
     );
     check_end(&mut cluster, &addrs, &plan, acked);
+    check_stored_once(&addrs, &plan);
+}
+
+fn wait_emptied(addrs: &[String], partition: u32) {
+    with_client(addrs.to_vec(), async move |client| {
+        let shown = async || content(&client, TOPIC, partition).await.len();
+        eventually(async || only_if(shown().await, |count| *count == 0)).await;
+    });
 }
 
 #[test]
@@ -195,15 +207,10 @@ fn a_partition_that_retention_has_emptied_moves_and_its_offsets_go_on() {
         }
         partitions(&client).await
     });
+    wait_settled(&addrs[0]);
 
     let plan = choose(&mut cluster, &parts);
-    wait_for("retention takes everything", || {
-        let index = plan.partition;
-        let shown = with_client(addrs.clone(), async move |client| {
-            content(&client, TOPIC, index).await
-        });
-        shown.is_empty().then_some(())
-    });
+    wait_emptied(&addrs, plan.partition);
 
     order_planned(&addrs, &plan);
     wait_moved(&addrs, &plan);
@@ -220,120 +227,49 @@ fn a_partition_that_retention_has_emptied_moves_and_its_offsets_go_on() {
 
 #[test]
 fn segments_that_are_being_copied_outlive_their_retention_until_the_copy_is_done() {
-    let small = [("--segment-bytes", "1048576")];
-    let (mut cluster, addrs, plan, _) = begin_with("retention-copying", 3, &small, 1);
-    with_client(addrs.clone(), async move |client| {
-        let settings = TopicSettingsView {
-            retention_ms: 4_000,
-            ..TopicSettingsView::default()
-        };
-        topic(&client, "short", PARTITIONS, settings).await;
-    });
-
-    // The same partition of a topic of the same shape: placed and planned by itself.
-    let parts = with_client(addrs.clone(), async move |client| {
-        let mut sent = 0_u32;
-        for _ in 0..30 {
-            let records: Vec<_> = names("short", 100).iter().map(|name| text(name)).collect();
-            let named = Some(PartitionIndex(0));
-            let results = client.produce_once("short", &records, named).await;
-            sent += results.expect("taken").iter().filter(|r| r.is_ok()).count() as u32;
-        }
-        assert_eq!(sent, 3_000);
-        let topic = client.describe_topic("short").await.expect("it is there");
-        topic.partitions
-    });
-
-    let part = parts
-        .iter()
-        .find(|part| part.index == 0)
-        .expect("the first");
-    let to = cluster
-        .nodes
-        .iter()
-        .map(|node| node.id.clone())
-        .find(|id| *id != part.owner && *id != plan.from)
-        .or_else(|| Some(plan.from.clone()))
-        .expect("three nodes");
-
-    throttle(&addrs, 1 << 20);
-    let ordered = to.clone();
-    with_client(addrs.clone(), async move |client| {
-        eventually(async || client.move_to("short", PartitionIndex(0), &ordered).await).await;
-    });
-
-    // Twelve seconds of copying, four of retention, which runs every ten: it meets the copy.
-    let node = cluster.node(&to);
-    let ended = wait_for("the move ends", || {
-        let view = node.get("/v1/cluster/moves")?;
-        let ended = view["finished"].as_array()?.clone();
-        ended.into_iter().find(|m| m["topic"] == "short")
-    });
-    assert_eq!(ended["outcome"], "flipped", "{ended}");
-    let log = node.log();
-    assert!(!log.contains("it is copied again"), "{log}");
-
-    // And then it does its work at the new owner.
-    wait_for("retention goes on", || {
-        with_client(addrs.clone(), async move |client| {
-            let seen = client.describe_topic("short").await.ok()?;
-            seen.partitions[0].target.is_empty().then_some(())
-        })
-    });
-}
-
-#[test]
-fn a_partition_that_is_written_faster_than_it_is_copied_moves_all_the_same() {
-    // Without a sibling, so nothing can be steered.
-    let (mut cluster, addrs) = crate::client::three_nodes("too-hot");
-    let (part, mut acked) = with_client(addrs.clone(), async |client| {
-        topic(&client, TOPIC, 1, TopicSettingsView::default()).await;
-        let mut acked = BTreeSet::new();
-        produce(&client, 0, names("first", 500), &mut acked).await;
-        crate::stage::wait_appended(&client, 0, 500).await;
-        (partitions(&client).await.remove(0), acked)
-    });
-    let plan = plan_single(part);
-    throttle(&addrs, 1 << 20);
-
-    let halt = Arc::new(AtomicBool::new(false));
-    let stop = halt.clone();
-    let to = addrs.clone();
-    let partition = plan.partition;
-    let load = std::thread::spawn(move || {
-        with_client(to, async move |client| {
-            let mut acked = BTreeSet::new();
-            let mut batch = 0;
-            while !stop.load(Ordering::SeqCst) {
-                batch += 1;
-                let tag = format!("hot-{batch}");
-                produce(&client, partition, names(&tag, 100), &mut acked).await;
-                glommio::timer::sleep(Duration::from_millis(60)).await;
-            }
-            acked
-        })
-    });
-
+    let cluster = founders("retention-copying", 3, &["--segment-bytes=1048576"]);
+    let (mut cluster, addrs, plan, _) = begin_in(sweeping(cluster), 2 * SLOW_BATCHES);
+    throttle(&addrs, SLOW_BYTES_PER_S);
     order_planned(&addrs, &plan);
-    wait_moved(&addrs, &plan);
-    halt.store(true, Ordering::SeqCst);
-    acked.extend(load.join().expect("the load goes through"));
+    wait_copied(&mut cluster, &plan, 1);
 
-    let log = cluster.node(&plan.to).log();
-    assert!(
-        log.contains("not converged: the copy failed to catch up"),
-        "{log}"
+    let alter = format!("topic alter {TOPIC} --retention-ms 1s --accept-loss");
+    run(&addrs[0], &alter);
+
+    // The source's other partition shows its sweeps. The second one begins when the first has met
+    // the copy.
+    let parts = with_client(addrs.clone(), async |client| partitions(&client).await);
+    let other = parts.iter().rfind(|part| part.owner == plan.from);
+    let other = Plan {
+        partition: other.unwrap().index,
+        ..plan.clone()
+    };
+    wait_emptied(&addrs, other.partition);
+    wait_open(
+        cluster.node(&plan.from),
+        &other,
+        "later",
+        &mut BTreeSet::new(),
     );
-    let passes = logged(&log, "pass copied", "pass").len();
-    assert!(passes <= 20, "{passes} passes");
+    wait_emptied(&addrs, other.partition);
 
     throttle(&addrs, 0);
-    check_end(&mut cluster, &addrs, &plan, acked);
+    let target = cluster.node(&plan.to);
+    let ended = wait_for("the move ends", || {
+        target.get("/v1/cluster/moves")?["finished"].get(0).cloned()
+    });
+    assert_eq!(ended["outcome"], "flipped", "{ended}");
+    let log = target.log();
+    assert!(!log.contains("it is copied again"), "{log}");
+
+    // And then retention does its work at the new owner.
+    wait_emptied(&addrs, plan.partition);
 }
 
 #[test]
 fn new_leaders_plan_nothing_twice_and_destroy_nothing() {
-    let (mut cluster, addrs, _, acked) = begin("new-leaders", 1);
+    let cluster = rebalancing(quick::founders("new-leaders", 3, &["--shards=2"]));
+    let (mut cluster, addrs, _, acked) = begin_in(cluster, 1);
 
     let look = |addrs: &[String]| {
         with_client(addrs.to_vec(), async move |client| {
@@ -350,15 +286,20 @@ fn new_leaders_plan_nothing_twice_and_destroy_nothing() {
         let leader = cluster.leader();
         cluster.node(&leader).kill();
         let alive = addrs_without(&cluster, &leader);
-        wait_for("another node leads", || {
+        wait_for("another node leads, and has noticed the death", || {
             let node = cluster.nodes.iter().find(|node| node.id != leader)?;
-            let view = node.get("/v1/cluster/members")?;
-            let now = view["leader"].as_str()?;
-            (!now.is_empty() && now != leader).then_some(())
+            (node.member(&leader)?["status"] == "dead").then_some(())
         });
 
-        // It has a whole pass of the controller for it, with one node away.
-        std::thread::sleep(Duration::from_millis(2_500));
+        // A pass is counted when it begins, so the first of these has ended by the second. Every
+        // node counts, since the leader may change again.
+        let passes = || {
+            let count = |node: &Node| node.metric("narad_controller_passes_total");
+            cluster.nodes.iter().filter_map(count).sum::<u64>()
+        };
+        let enough = passes() + 2;
+        wait_for("a whole pass", || (passes() >= enough).then_some(()));
+
         assert_eq!(look(&alive), before, "a dead owner's partitions stay");
         cluster.node(&leader).start_ready();
     }

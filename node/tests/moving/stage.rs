@@ -3,8 +3,8 @@
 //! Invariants: what was acknowledged is remembered by name and looked for at the end;
 //! every wait has a generous bound.
 
-use crate::client::{drain, eventually, only_if, text, three_nodes, topic, with_client};
-use crate::support::{Cluster, Node, PATIENCE, founders, wait_for};
+use crate::client::{content, drain, eventually, only_if, text, three_nodes, topic, with_client};
+use crate::support::{Cluster, Node, PATIENCE, quick, wait_for, wait_settled};
 use narad_core::ids::PartitionIndex;
 use narad_wire::client::{Client, PartitionView, Produced, TopicSettingsView};
 use narad_wire::convert::Record;
@@ -24,12 +24,10 @@ pub(crate) const RECORD_BYTES: usize = 4_096;
 /// away without anything being planned because of it.
 pub(crate) const PARTITIONS: u32 = 4;
 
-/// Timings with which no freeze and no node's silence runs out, however long a test holds a move.
-pub(crate) const PATIENT: [(&str, &str); 3] = [
-    ("--freeze-ttl-ms", "120000"),
-    ("--dead-after-ms", "120000"),
-    ("--force-promote-after-ms", "240000"),
-];
+/// A throttle under which a move of [`SLOW_BATCHES`] takes a minute, so that a test meets it under
+/// way.
+pub(crate) const SLOW_BYTES_PER_S: u64 = 32 << 10;
+pub(crate) const SLOW_BATCHES: usize = 5;
 
 /// The generator of one run. Its seed is printed, and can be set with `NARAD_TEST_SEED`.
 pub(crate) fn seeded_rng() -> StdRng {
@@ -87,8 +85,8 @@ pub(crate) async fn produce(
     acked.extend(names);
 }
 
-/// Waits until a partition's log has so many records. Acknowledged ones may still be in an ingress
-/// WAL, and a move that begins before they arrive has nothing to copy.
+/// Waits until a partition's log has so many records. Unlike [`wait_settled`], it can be used while
+/// a move is under way.
 pub(crate) async fn wait_appended(client: &Client, partition: u32, records: u64) {
     eventually(async || {
         let hwm = partitions(client).await[partition as usize].hwm;
@@ -152,60 +150,70 @@ pub(crate) fn wait_moved(client_addrs: &[String], plan: &Plan) {
     });
 }
 
-/// Starts three nodes with something in every partition, and plans a move.
+/// Starts three steady nodes, and goes on as [`filled`].
 pub(crate) fn begin(name: &str, count: usize) -> (Cluster, Vec<String>, Plan, BTreeSet<String>) {
     let (cluster, addrs) = three_nodes(name);
     filled(cluster, addrs, count)
 }
 
-/// The same in a cluster whose nodes have these arguments as well.
-pub(crate) fn begin_with(
+/// The same with [`quick`] nodes.
+pub(crate) fn begin_quick(
     name: &str,
-    nodes: usize,
-    more: &[(&str, &str)],
     count: usize,
 ) -> (Cluster, Vec<String>, Plan, BTreeSet<String>) {
-    let mut cluster = founders(name, nodes, &[]);
-    for node in &mut cluster.nodes {
-        for (flag, value) in more {
-            node.set(flag, value);
-        }
-    }
+    begin_in(quick::founders(name, 3, &["--shards=2"]), count)
+}
+
+/// The same with founders that are not started yet.
+pub(crate) fn begin_in(
+    mut cluster: Cluster,
+    count: usize,
+) -> (Cluster, Vec<String>, Plan, BTreeSet<String>) {
     cluster.start_ready();
     cluster.leader();
     let addrs = cluster.addrs();
     filled(cluster, addrs, count)
 }
 
-/// Puts something into every partition of a running cluster, and plans a move.
+/// Plans a move in a running cluster. Its partition gets `count` batches of 100 records, and each
+/// other partition gets one.
 pub(crate) fn filled(
     mut cluster: Cluster,
     addrs: Vec<String>,
     count: usize,
 ) -> (Cluster, Vec<String>, Plan, BTreeSet<String>) {
     let count_of_parts = u32::try_from(cluster.nodes.len()).expect("few") + 1;
-    let (parts, acked) = with_client(addrs.clone(), async move |client| {
+    let parts = with_client(addrs.clone(), async move |client| {
         topic(&client, TOPIC, count_of_parts, TopicSettingsView::default()).await;
+        partitions(&client).await
+    });
+    let plan = choose(&mut cluster, &parts);
+
+    let moving = plan.partition;
+    let acked = with_client(addrs.clone(), async move |client| {
         let mut acked = BTreeSet::new();
         for partition in 0..count_of_parts {
-            for batch in 0..count {
+            let batches = if partition == moving { count } else { 1 };
+            for batch in 0..batches {
                 let tag = format!("first-{partition}-{batch}");
                 produce(&client, partition, names(&tag, 100), &mut acked).await;
             }
-            wait_appended(&client, partition, 100 * count as u64).await;
         }
-        (partitions(&client).await, acked)
+        acked
     });
-    let plan = choose(&mut cluster, &parts);
+    wait_settled(&addrs[0]);
     (cluster, addrs, plan, acked)
 }
 
 /// Starts the target again so that it does `fault` to itself at `step` of its next move, once.
 pub(crate) fn prepare_target(cluster: &mut Cluster, plan: &Plan, fault: &str, step: &str) {
-    let target = cluster.node(&plan.to);
-    assert!(target.stop().success());
-    target.next_env.push((fault.into(), step.into()));
-    target.start_ready();
+    restart_with(cluster.node(&plan.to), fault, step);
+}
+
+/// Starts a node again, with a variable for this start only.
+pub(crate) fn restart_with(node: &mut Node, variable: &str, value: &str) {
+    node.next_env.push((variable.into(), value.into()));
+    node.restart();
 }
 
 /// Holds a target's move at its steps while the rest of the node runs. Dropping it lets all further
@@ -221,16 +229,15 @@ impl Steps {
     }
 
     pub(crate) fn of_target(cluster: &mut Cluster, plan: &Plan) -> Self {
+        Self::of(cluster.node(&plan.to))
+    }
+
+    /// Restarts a node, so that it announces its steps.
+    pub(crate) fn of(node: &mut Node) -> Self {
         // A socket's path must be short.
-        let socket =
-            std::env::temp_dir().join(format!("narad-steps-{}", cluster.node(&plan.to).pid()));
+        let socket = std::env::temp_dir().join(format!("narad-steps-{}", node.pid()));
         let steps = Self::at(socket);
-        prepare_target(
-            cluster,
-            plan,
-            "NARAD_STEP_SOCKET",
-            steps.1.to_str().unwrap(),
-        );
+        restart_with(node, "NARAD_STEP_SOCKET", steps.1.to_str().unwrap());
         steps
     }
 
@@ -336,6 +343,15 @@ pub(crate) fn check_end(
     with_client(addrs.to_vec(), async move |client| {
         drain(&client, TOPIC, &acked).await;
     });
+}
+
+/// Checks that the planned partition has no record twice.
+pub(crate) fn check_stored_once(addrs: &[String], plan: &Plan) {
+    let partition = plan.partition;
+    let stored = with_client(addrs.to_vec(), async move |client| {
+        content(&client, TOPIC, partition).await
+    });
+    assert_eq!(BTreeSet::from_iter(&stored).len(), stored.len());
 }
 
 /// Limits the copies, or lifts the limit (0).

@@ -58,7 +58,11 @@ fn a_stall_over_records_that_name_the_partition_freezes_without_more_passes() {
     let steps = Steps::of_target(&mut cluster, &plan);
     let (source, target) = source_and_target(&cluster.nodes, &plan);
     let held = stall(source, target, &plan, &steps, &mut acked, || {});
-    assert!(target.log().contains("not converged"));
+    assert!(
+        target
+            .log()
+            .contains("not converged: the copy failed to catch up")
+    );
     drop((steps, held));
     check_end(&mut cluster, &addrs, &plan, acked);
     assert!(!cluster.node(&plan.from).log().contains("its siblings"));

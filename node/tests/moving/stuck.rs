@@ -1,8 +1,10 @@
 //! What operators see of moves and drains that get no further.
+//!
+//! Either counts as stuck after `--dead-after-ms`, so those tests need quick nodes.
 
-use crate::stage::{Steps, TOPIC, begin, check_end, order_planned};
+use crate::stage::{Steps, TOPIC, begin, begin_quick, check_end, order_planned};
 use crate::support::commands::{ok, run};
-use crate::support::{Node, wait_for};
+use crate::support::{Node, quick, wait_for};
 
 fn wait_metric(node: &Node, name: &str, value: Option<u64>) {
     wait_for(name, || (node.metric(name) == value).then_some(()));
@@ -14,7 +16,7 @@ fn stuck_moves(reason: &str) -> String {
 
 #[test]
 fn a_stuck_move_names_its_reason_and_shows_no_hundred_percent_until_it_goes_on() {
-    let (mut cluster, addrs, plan, acked) = begin("stuck-move", 20);
+    let (mut cluster, addrs, plan, acked) = begin_quick("stuck-move", 20);
     let steps = Steps::of_target(&mut cluster, &plan);
     order_planned(&addrs, &plan);
 
@@ -40,7 +42,8 @@ fn a_stuck_move_names_its_reason_and_shows_no_hundred_percent_until_it_goes_on()
 
 #[test]
 fn the_leader_names_why_a_drain_cannot_finish_until_it_is_cancelled() {
-    let (cluster, addrs, ..) = begin("stuck-drain", 1);
+    let cluster = quick::started("stuck-drain", 3, &[]);
+    let addrs = cluster.addrs();
     let name = r#"narad_stuck_drains{node="n2",reason="voters"}"#;
 
     ok(&addrs[0], &["cluster", "decommission", "n2", "--yes"]);

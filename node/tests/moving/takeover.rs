@@ -3,7 +3,7 @@
 use crate::client::with_client;
 use crate::stage::{Plan, Steps, TOPIC, order_planned, partitions, plan_single};
 use crate::support::commands::{produce, producing, run, says};
-use crate::support::{Cluster, started, wait_for};
+use crate::support::{Cluster, started, wait_for, wait_settled};
 use narad_wire::client::PartitionView;
 use serde_json::Value;
 
@@ -23,7 +23,6 @@ impl Stage {
     fn new(name: &str, settings: &str) -> Self {
         let cluster = started(name, 3, &["--segment-bytes", "2MiB"]);
         let server = cluster.addrs().join(",");
-        run(&server, "cluster pause");
         run(
             &server,
             format!("topic create {TOPIC} --partitions 1 {settings}").trim_end(),
@@ -36,7 +35,8 @@ impl Stage {
         }
     }
 
-    /// Produces with these options, and waits until the owner has the records.
+    /// Produces with these options, and waits until the owner has the records. A move may be under
+    /// way.
     fn fill(&self, count: u64, bytes: u64, options: &str) {
         let end = partition(&self.cluster).hwm + count;
         let line = format!("produce {TOPIC} --count {count} --size {bytes} {options}");
@@ -65,11 +65,7 @@ impl Stage {
         let (status, body) = owner.send("POST", &path, "", "job").unwrap();
         assert!(status < 300, "{status}: {body}");
 
-        // The record has taken the ingress WAL if the owner was slow.
-        wait_for("the WAL", || {
-            let pending = owner.metric("narad_undispatched_records")?;
-            (pending == 0).then_some(())
-        });
+        wait_settled(&owner.addr());
         partition(&self.cluster).hwm > before.hwm
     }
 
@@ -150,12 +146,12 @@ fn the_ids_of_unfinished_jobs_are_not_read_again() {
 fn the_keys_of_a_backlog_behind_a_running_job_are_not_read_again() {
     let mut stage = Stage::new("takeover-busy-key", "--ordered");
     stage.fill_backlog("--key busy --auto-dedup");
-    assert_eq!(stage.lease_keys("20s"), ["busy"]);
+    assert_eq!(stage.lease_keys("60s"), ["busy"]);
     stage.fill(2, 20, "--key other");
 
     assert_eq!(stage.move_and_count(), 0);
 
-    assert_eq!(stage.lease_keys("20s"), ["other"]);
+    assert_eq!(stage.lease_keys("60s"), ["other"]);
     assert_eq!(stage.lease_keys("0s"), [""; 0]);
 }
 
@@ -166,12 +162,13 @@ fn the_keys_of_scheduled_jobs_are_not_read_again() {
     let args = ["produce", TOPIC, "--key-separator", ":", "--delay", "1h"];
     let producer = producing(&stage.server, &args, &lines);
     assert!(producer.wait_with_output().unwrap().status.success());
+    wait_settled(&stage.cluster.nodes[0].addr());
     stage.fill(1, 20, "--key key7");
     stage.fill(1, 20, "--key other");
 
     assert_eq!(stage.move_and_count(), 0);
 
-    assert_eq!(stage.lease_keys("20s"), ["other"]);
+    assert_eq!(stage.lease_keys("60s"), ["other"]);
     assert_eq!(partition(&stage.cluster).backlog.delayed, 20_000);
 }
 
@@ -179,9 +176,9 @@ fn the_keys_of_scheduled_jobs_are_not_read_again() {
 fn a_restarted_target_reads_only_what_it_had_staged_before() {
     let mut stage = Stage::new("takeover-restart", "--ordered --dedup-window 1h");
     assert!(stage.stores("early"));
-    assert_eq!(stage.lease_keys("20s"), ["k"]);
+    assert_eq!(stage.lease_keys("60s"), ["k"]);
     stage.fill_backlog("--key busy --auto-dedup");
-    assert_eq!(stage.lease_keys("20s"), ["busy"]);
+    assert_eq!(stage.lease_keys("60s"), ["busy"]);
 
     stage.copy_and_kill_target();
 
@@ -197,7 +194,7 @@ fn a_restarted_target_reads_only_what_it_had_staged_before() {
         (BACKLOG_BYTES..3 * BACKLOG_BYTES).contains(&reread_bytes),
         "{reread_bytes}"
     );
-    assert_eq!(stage.lease_keys("20s"), ["other"]);
+    assert_eq!(stage.lease_keys("60s"), ["other"]);
     assert!(!stage.stores("early"));
 }
 
@@ -268,14 +265,14 @@ fn operators_see_when_the_new_owner_was_ready() {
 fn the_keys_of_a_fair_topic_move_without_a_read() {
     let mut stage = Stage::new("takeover-fair", "--key-max-leases 1");
     stage.fill_backlog("--key busy");
-    assert_eq!(stage.lease_keys("5s"), ["busy"]);
+    assert_eq!(stage.lease_keys("60s"), ["busy"]);
     run(&stage.server, &format!("topic pause {TOPIC}"));
     stage.fill(1, 20, "--key quiet");
 
     assert_eq!(stage.move_and_count(), 0);
 
     run(&stage.server, &format!("topic resume {TOPIC}"));
-    assert_eq!(stage.lease_keys("5s"), ["quiet"]);
+    assert_eq!(stage.lease_keys("60s"), ["quiet"]);
 }
 
 #[test]
@@ -287,5 +284,5 @@ fn the_keys_of_a_replacing_topic_move_without_a_read() {
     assert_eq!(stage.move_and_count(), 0);
 
     stage.fill(1, 20, "--key later");
-    assert_eq!(stage.lease_keys("5s"), ["busy", "later"]);
+    assert_eq!(stage.lease_keys("60s"), ["busy", "later"]);
 }

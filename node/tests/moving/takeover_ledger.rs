@@ -12,7 +12,7 @@ mod load;
 
 use crate::client::{eventually, only_if, replay_from, with_client};
 use crate::stage::{Steps, seeded_rng};
-use crate::support::{Cluster, founders, wait_for};
+use crate::support::{Cluster, quick, wait_for, wait_settled};
 use ledger::{Entry, Kind, Ledger, Purge, Trouble};
 use load::{Load, Topic};
 use narad_core::defaults::DEDUP_WINDOW_MAX_MS;
@@ -71,7 +71,7 @@ impl Run {
     fn start(name: &str, rng: StdRng) -> Self {
         // A socket's path must be short.
         let socket = std::env::temp_dir().join(format!("narad-{name}-{}", std::process::id()));
-        let mut cluster = founders(name, 3, &["--shards=2"]);
+        let mut cluster = quick::founders(name, 3, &["--shards=2"]);
         for node in &mut cluster.nodes {
             let path = socket.display().to_string();
             node.env.push(("NARAD_STEP_SOCKET".into(), path));
@@ -79,7 +79,6 @@ impl Run {
         cluster.start_ready();
 
         with_client(cluster.addrs(), async |client| {
-            eventually(async || client.pause_rebalance(Some(true)).await).await;
             for kind in Kind::ALL {
                 create(&client, kind).await;
             }
@@ -228,11 +227,7 @@ impl Run {
         wait_for("the old copies are salvaged and reclaimed", || {
             copies.read_dir().ok()?.next().is_none().then_some(())
         });
-        for node in &self.cluster.nodes {
-            wait_for("the ingress WAL is empty", || {
-                (node.metric("narad_undispatched_records")? == 0).then_some(())
-            });
-        }
+        wait_settled(&self.cluster.nodes[0].addr());
 
         with_client(self.cluster.addrs(), async |client| {
             let mut ends = Vec::new();

@@ -1,23 +1,22 @@
 //! Targets that leave in the middle of a move: their slots are given up and planned anew.
 
-use crate::client::{drain, eventually, only_if, with_client};
+use crate::client::{drain, eventually, with_client};
 use crate::stage::{
-    Plan, TOPIC, begin_with, check_end, filled, order_planned, partition_when, partitions,
+    Plan, SLOW_BATCHES, SLOW_BYTES_PER_S, TOPIC, begin_in, check_end, filled, order_planned,
+    partition_when, partitions, throttle,
 };
-use crate::support::{sweeping_founders, wait_for};
+use crate::support::{founders, quick, sweeping_founders, wait_for, wait_settled};
 use narad_core::ids::PartitionIndex;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 #[test]
 fn a_target_that_is_drained_off_gives_its_slot_up_and_leaves_with_nothing() {
-    let (mut cluster, addrs, mut plan, acked) = begin_with("target-drained", 4, &[], 10);
+    let cluster = founders("target-drained", 4, &[]);
+    let (mut cluster, addrs, mut plan, acked) = begin_in(cluster, SLOW_BATCHES);
 
     // The partition goes to a node that is drained off while it still copies.
-    let slow = addrs.clone();
-    with_client(slow, async move |client| {
-        client.throttle(Some(1 << 20)).await.expect("a limit");
-    });
+    throttle(&addrs, SLOW_BYTES_PER_S);
     order_planned(&addrs, &plan);
 
     let leaving = plan.to.clone();
@@ -44,12 +43,8 @@ fn a_target_that_is_drained_off_gives_its_slot_up_and_leaves_with_nothing() {
     assert!(end.success(), "{}", cluster.node(&leaving).log());
 
     // It has left; whatever it had is elsewhere, and the partition moves on like any other.
-    let parts = with_client(alive.clone(), async move |client| {
-        let at_rest = |parts: &Vec<narad_wire::client::PartitionView>| {
-            parts.iter().all(|part| part.target.is_empty())
-        };
-        eventually(async || only_if(partitions(&client).await, at_rest)).await
-    });
+    wait_settled(&alive[0]);
+    let parts = with_client(alive.clone(), async |client| partitions(&client).await);
     assert!(parts.iter().all(|part| part.owner != leaving), "{parts:?}");
 
     let part = &parts[plan.partition as usize];
@@ -68,13 +63,14 @@ fn a_target_that_is_drained_off_gives_its_slot_up_and_leaves_with_nothing() {
 
 #[test]
 fn a_target_that_dies_in_the_middle_gives_its_slot_up_to_another() {
-    let (mut cluster, addrs, plan, acked) = begin_with("target-gone", 4, &[], 10);
+    let cluster = quick::founders("target-gone", 4, &[]);
+    let (mut cluster, addrs, plan, acked) = begin_in(cluster, SLOW_BATCHES);
     let leaving = plan.from.clone();
     let index = plan.partition as usize;
 
     // Drained off, so that the controller chooses who takes the partition.
+    throttle(&addrs, SLOW_BYTES_PER_S);
     let target = with_client(addrs.clone(), async move |client| {
-        client.throttle(Some(1 << 20)).await.expect("a limit");
         eventually(async || client.decommission(&leaving, false, false).await).await;
         let planned = partition_when(&client, index, |part| !part.target.is_empty());
         planned.await.target
@@ -94,7 +90,7 @@ fn a_target_that_dies_in_the_middle_gives_its_slot_up_to_another() {
             another || (part.owner != from && part.owner != gone)
         })
         .await;
-        client.throttle(Some(0)).await.expect("no limit");
+        eventually(async || client.throttle(Some(0)).await).await;
     });
 
     cluster.node(&target).start_ready();

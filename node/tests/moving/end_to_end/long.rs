@@ -1,8 +1,9 @@
 //! Kills and standstills at random moments of moves.
 
-use super::{cluster_with_topic, wait};
+use super::{wait, with_topic};
 use crate::client::{content, text, with_client};
 use crate::stage::{TOPIC, seeded_rng};
+use crate::support::quick;
 use narad_core::ids::PartitionIndex;
 use narad_wire::convert::Record;
 use nix::sys::signal::Signal;
@@ -52,7 +53,7 @@ fn load(addrs: Vec<String>, halt: Arc<AtomicBool>) -> std::thread::JoinHandle<BT
 #[test]
 #[ignore = "takes long: scripts/long.sh runs it"]
 fn nothing_is_lost_when_nodes_die_or_stand_still_at_any_moment_of_a_move() {
-    let (mut cluster, addrs) = cluster_with_topic("moves-chaos", 3);
+    let (mut cluster, addrs) = with_topic(quick::started("moves-chaos", 3, &[]));
     let stop = Arc::new(AtomicBool::new(false));
     let load = load(addrs.clone(), stop.clone());
 
