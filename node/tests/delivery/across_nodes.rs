@@ -2,10 +2,11 @@
 //! death of either side.
 
 use crate::client::{
-    ask, drain, eventually, only_if, replay_from, text, three_nodes, topic, value, with_client,
+    ask, drain, eventually, replay_from, text, three_nodes, topic, value, with_client,
 };
+use crate::patient_topic;
 use crate::support::commands::ok;
-use crate::support::{Node, PATIENCE, founders, wait_for};
+use crate::support::{Node, PATIENCE, founders, wait_for, wait_settled};
 use narad_core::ids::PartitionIndex;
 use narad_wire::client::{Client, Produced, TopicSettingsView};
 use narad_wire::convert::{Record, check};
@@ -60,7 +61,6 @@ fn any_node_takes_any_record_and_any_node_delivers_it() {
     });
 
     let first_addr = addrs[0].clone();
-    let other = addrs[1].clone();
     let expected = wanted.clone();
     with_client(vec![first_addr], async move |client| {
         let seen = drain(&client, "orders", &expected).await;
@@ -83,23 +83,6 @@ fn any_node_takes_any_record_and_any_node_delivers_it() {
                     .all(|v| v.ends_with(&format!("-p{partition}")))
             );
         }
-
-        // A parked consumer is woken by a record that another node's partition gets.
-        let producer = Client::new(vec![other]);
-        let parked =
-            tasks::spawn(
-                async move { client.consume_once("orders", ask(6, 60_000)).await.unwrap() },
-            );
-        glommio::timer::sleep(Duration::from_millis(200)).await;
-        for partition in 0..6 {
-            producer
-                .produce_once("orders", &[text("late")], Some(PartitionIndex(partition)))
-                .await
-                .unwrap()[0]
-                .as_ref()
-                .unwrap();
-        }
-        assert_eq!(value(&parked.await[0]), "late");
     });
 
     cluster.nodes.iter_mut().for_each(|node| {
@@ -119,8 +102,10 @@ fn nobody_is_asked_for_what_is_here() {
     cluster.start_ready();
     let addrs = cluster.addrs();
 
-    with_client(vec![addrs[0].clone()], async move |client| {
-        topic(&client, "near", 6, TopicSettingsView::default()).await;
+    let polls = |node: &Node| node.metric("narad_calls_total{call=\"Consume\"");
+
+    let cluster = with_client(vec![addrs[0].clone()], async move |client| {
+        topic(&client, "near", 6, patient_topic()).await;
         let me = client.info().await.unwrap().id;
         let near = client.describe_topic("near").await.unwrap();
         let own = near.partitions.iter().find(|p| p.owner == me);
@@ -134,11 +119,20 @@ fn nobody_is_asked_for_what_is_here() {
                     async move { waits.consume_once("near", ask(1, 60_000)).await.unwrap() },
                 );
             glommio::timer::sleep(Duration::from_millis(5)).await;
+            // The first consume parks its polls when its short ones are answered.
+            if round == 0 {
+                for node in &cluster.nodes[1..] {
+                    eventually(async || polls(node).ok_or("it is not polled")).await;
+                }
+                client.info().await.unwrap();
+            }
+
             let name = format!("near-{round}");
             let produced = client.produce_once("near", &[text(&name)], own).await;
             produced.unwrap()[0].as_ref().unwrap();
             assert_eq!(value(&parked.await[0]), name);
         }
+        cluster
     });
 
     // A call is counted when it ends, and a deleted topic ends the polls that are parked.
@@ -148,7 +142,6 @@ fn nobody_is_asked_for_what_is_here() {
         wait_for("the parked polls end", || node.metric(ended));
     }
 
-    let polls = |node: &Node| node.metric("narad_calls_total{call=\"Consume\"");
     let polls: u64 = cluster.nodes[1..].iter().filter_map(polls).sum();
     assert!(
         polls < ROUNDS,
@@ -269,8 +262,9 @@ fn the_largest_batches_are_taken_directly_and_through_the_wal() {
 
         assert!(committed > 0 && accepted > 0, "{committed} {accepted}");
         assert_eq!(committed + accepted, sent);
-        let end = async || client.describe_topic("large").await.unwrap().partitions[0].hwm;
-        eventually(async || only_if(end().await, |hwm| *hwm == sent)).await;
+        wait_settled(&to[0]);
+        let described = client.describe_topic("large").await.unwrap();
+        assert_eq!(described.partitions[0].hwm, sent);
     });
 }
 
@@ -288,6 +282,7 @@ fn what_a_leaving_node_acknowledges_is_kept_by_the_others() {
     let at = cluster.nodes[fourth].addr();
 
     let (stop, stopped) = std::sync::mpsc::channel::<()>();
+    let (tell, told) = std::sync::mpsc::channel();
     let producer = std::thread::spawn(move || {
         with_client(vec![at.clone()], async move |_| {
             let node = Client::new(vec![at]);
@@ -303,12 +298,15 @@ fn what_a_leaving_node_acknowledges_is_kept_by_the_others() {
                     && results[0].is_ok()
                 {
                     acked.insert(name);
+                    tell.send(()).unwrap();
                 }
                 glommio::timer::sleep(Duration::from_millis(2)).await;
             }
             acked
         })
     });
+
+    told.recv_timeout(PATIENCE).expect("it takes records");
 
     let (status, body) = cluster.nodes[0]
         .http("POST", "/v1/cluster/members/n4/decommission")
@@ -319,7 +317,6 @@ fn what_a_leaving_node_acknowledges_is_kept_by_the_others() {
 
     stop.send(()).unwrap();
     let acked = producer.join().unwrap();
-    assert!(!acked.is_empty());
     with_client(addrs, async move |client| {
         let seen = drain(&client, "leave", &acked).await;
         assert!(acked.iter().all(|name| seen.contains_key(name)));

@@ -3,13 +3,15 @@
 //! Invariants: a node that finds a missed wake-up logs it as a bug, which fails the test when its
 //! cluster is dropped.
 
-use crate::client::{ask, leases, one_node, text, topic, value, with_client};
+use crate::client::{ask, eventually, leases, one_node, text, topic, value, with_client};
+use crate::patient_topic;
 use crate::support::commands::ok;
-use crate::support::{PATIENCE, founders, wait_for};
+use crate::support::{PATIENCE, founders, wait_for, wait_settled};
 use futures::future::{join, join_all};
 use narad_core::ids::PartitionIndex;
 use narad_wire::client::calls::{self, Settle};
-use narad_wire::client::{Client, Delivery, TopicSettingsView};
+use narad_wire::client::{Client, Delivery};
+use narad_wire::error::WireError;
 use narad_wire::runtime::Glommio;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -91,7 +93,7 @@ fn whatever_makes_a_record_ready_wakes_a_consumer_of_another_shard() {
 fn waiting_consumers_get_records_in_the_order_of_their_arrival_on_any_shard() {
     let (_cluster, addrs) = one_node("shards-fair", &SCATTERED);
     with_client(addrs.clone(), async move |client| {
-        topic(&client, "t", 1, TopicSettingsView::default()).await;
+        topic(&client, "t", 1, patient_topic()).await;
         let consumers = [(); 24].map(|()| Client::new(addrs.clone()));
         let addr = addrs[0].as_str().into();
 
@@ -127,14 +129,24 @@ fn a_consume_that_does_not_wait_finds_what_was_just_produced_on_any_shard() {
     const PARTITIONS: u32 = 16;
     let (_cluster, addrs) = one_node("shards-short", &SCATTERED);
     with_client(addrs.clone(), async move |client| {
-        topic(&client, "t", PARTITIONS, TopicSettingsView::default()).await;
+        topic(&client, "t", PARTITIONS, patient_topic()).await;
         let consumers = [(); 5].map(|()| Client::new(addrs.clone()));
         for (round, consumer) in (0..10 * PARTITIONS).zip(consumers.iter().cycle()) {
             produce(&client, "t", round % PARTITIONS, &[round.to_string()]).await;
+            // A partition's first record takes the ingress WAL if its log is slow to open.
+            if round < PARTITIONS {
+                wait_settled(&addrs[0]);
+            }
+
             let got = consumer.consume_once("t", ask(1, 0)).await.unwrap();
             assert_eq!(Vec::from_iter(got.iter().map(value)), [round.to_string()]);
         }
     });
+}
+
+async fn all_wait(consumers: &[Client], topic: &str) -> Vec<Result<Vec<Delivery>, WireError>> {
+    let wait = async |consumer: &Client| consumer.consume_once(topic, ask(1, LONG_MS)).await;
+    join_all(consumers.iter().map(&wait)).await
 }
 
 #[test]
@@ -147,20 +159,30 @@ fn waiting_consumers_share_one_poll_of_each_owner_and_a_burst_reaches_them_all()
     cluster.start_ready();
     let addrs = cluster.addrs();
 
-    with_client(vec![addrs[0].clone()], async move |client| {
+    let cluster = with_client(vec![addrs[0].clone()], async move |client| {
         let consumers = [(); CONSUMERS].map(|()| Client::new(vec![addrs[0].clone()]));
-        let all_wait = |name| {
-            join_all(
-                consumers
-                    .iter()
-                    .map(move |consumer| consumer.consume_once(name, ask(1, LONG_MS))),
-            )
-        };
         let until_waiting = async || join_all(consumers.iter().map(Client::info)).await;
 
         for name in ["burst", "idle"] {
-            topic(&client, name, 3, TopicSettingsView::default()).await;
+            topic(&client, name, 3, patient_topic()).await;
         }
+
+        let delete = async {
+            until_waiting().await;
+            client.delete_topic("idle").await.unwrap();
+        };
+        // The head's short polls come first, and must not be under way at the deletion.
+        let behind_the_head = async {
+            for node in &cluster.nodes[1..] {
+                let polls = || node.metric(r#"narad_calls_total{call="Consume""#);
+                eventually(async || polls().ok_or("it is not polled")).await;
+            }
+            until_waiting().await;
+            join(all_wait(&consumers[1..], "idle"), delete).await.0
+        };
+        let (head, others) = join(all_wait(&consumers[..1], "idle"), behind_the_head).await;
+        assert!(head.iter().chain(&others).all(Result::is_err));
+
         let me = client.info().await.unwrap().id;
         let described = client.describe_topic("burst").await.unwrap();
         let far = described
@@ -174,26 +196,14 @@ fn waiting_consumers_share_one_poll_of_each_owner_and_a_burst_reaches_them_all()
             until_waiting().await;
             produce(&client, "burst", far.index, &values).await;
         };
-        let got = join(all_wait("burst"), burst).await.0;
+        let got = join(all_wait(&consumers, "burst"), burst).await.0;
         let got: BTreeSet<_> = got
             .iter()
             .map(|result| value(&result.as_ref().unwrap()[0]))
             .collect();
         assert_eq!(got, BTreeSet::from_iter(values));
 
-        let delete = async {
-            until_waiting().await;
-            // The head's short polls come first.
-            glommio::timer::sleep(Duration::from_millis(500)).await;
-            client.delete_topic("idle").await.unwrap();
-        };
-        assert!(
-            join(all_wait("idle"), delete)
-                .await
-                .0
-                .iter()
-                .all(Result::is_err)
-        );
+        cluster
     });
 
     // A call is counted when it ends, and a deleted topic ends the polls that are parked.

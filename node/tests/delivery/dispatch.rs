@@ -3,8 +3,8 @@
 //! Invariants: this test speaks as a node would, over the interface between nodes; what
 //! an owner has is recognised by WAL and sequence, wherever the partition has gone.
 
-use crate::client::{eventually, only_if, text, three_nodes, topic, with_client};
-use crate::support::PATIENCE;
+use crate::client::{eventually, text, three_nodes, topic, with_client};
+use crate::support::{PATIENCE, wait_settled};
 use narad_core::ids::{PartitionIndex, PartitionKey, TopicId};
 use narad_schema::peer_capnp::peer;
 use narad_wire::client::{Client, PartitionView, TopicSettingsView};
@@ -93,7 +93,7 @@ async fn dispatched(
 fn a_dispatch_that_comes_again_is_recognised_also_after_a_move() {
     let (mut cluster, addrs) = three_nodes("dispatch-again");
     cluster.leader();
-    with_client(addrs, async move |client| {
+    with_client(addrs.clone(), async move |client| {
         topic(&client, "again", 1, TopicSettingsView::default()).await;
         let (id, first) = partition(&client).await;
         let (_link, at) = owner(&client, &first.owner).await;
@@ -117,11 +117,9 @@ fn a_dispatch_that_comes_again_is_recognised_also_after_a_move() {
         let to = to.unwrap().id.clone();
         let index = PartitionIndex(0);
         eventually(async || client.move_to("again", index, &to).await).await;
-        let moved = eventually(async || {
-            let (_, now) = partition(&client).await;
-            only_if(now, |now| now.owner == to && now.target.is_empty())
-        })
-        .await;
+        wait_settled(&addrs[0]);
+        let (_, moved) = partition(&client).await;
+        assert_eq!(moved.owner, to);
         let (_link, at) = owner(&client, &to).await;
         assert_eq!(dispatched(&at, id, moved.epoch, 1..=100).await, (100, 100));
         assert_eq!(dispatched(&at, id, moved.epoch, 90..=110).await, (110, 11));

@@ -4,7 +4,9 @@
 use crate::client::{ask, content, eventually, only_if, text, value, with_client};
 use crate::disk::segments;
 use crate::support::commands::{json, output, run, says, words};
-use crate::support::{self, Cluster, Node, founders, limit_files, survive_file_limits, wait_for};
+use crate::support::{
+    self, Cluster, Node, founders, limit_files, survive_file_limits, wait_for, wait_settled,
+};
 use narad_core::ids::PartitionIndex;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
 use narad_wire::client::{Client, Lease};
@@ -39,7 +41,6 @@ impl Stage {
         cluster.start_ready();
         let server = cluster.nodes[0].addr();
 
-        run(&server, "cluster pause");
         run(&server, "topic create dead --partitions 1");
         let create = format!("topic create {TOPIC} --partitions 1 --visibility-ms 1h {settings}");
         run(&server, create.trim_end());
@@ -113,6 +114,7 @@ impl Stage {
     /// Makes every write of the only node fail.
     fn refuse_writes(&self) {
         let node = &self.cluster.nodes[0];
+        wait_settled(&self.server);
         wait_until_saved(node);
         limit_files(node.pid(), "0");
     }
@@ -278,6 +280,7 @@ fn a_log_that_cannot_be_recovered_delivers_feeds_and_dead_letters_each_job_once(
     stage.stored("copies", 2);
     fs::remove_dir(obstacle).unwrap();
     stage.store("new");
+    wait_settled(&stage.server);
 
     assert_eq!(stage.ready_now(), ["new"]);
     assert_eq!(stage.stored("dead", 1), ["failed"]);
@@ -345,7 +348,8 @@ fn a_move_takes_along_what_happened_while_the_log_was_stopped() {
     let got = stage.take(2);
     stage.settle(&got[1], Settle::Ack);
     fs::remove_dir(obstacle).unwrap();
-    wait_for("the move", || (stage.owner().id == target).then_some(()));
+    wait_settled(&stage.server);
+    assert_eq!(stage.owner().id, target);
 
     stage.settle(&got[0], Settle::Ack);
     assert_eq!(stage.ready_now(), [""; 0]);

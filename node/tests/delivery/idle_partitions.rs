@@ -6,7 +6,7 @@
 
 use crate::client::{one_node, topic, with_client};
 use crate::disk::metric;
-use crate::support::{Node, wait_for};
+use crate::support::{Node, wait_for, wait_settled};
 use futures::StreamExt as _;
 use narad_core::ids::PartitionIndex;
 use narad_wire::client::TopicSettingsView;
@@ -25,7 +25,7 @@ fn partitions() -> u32 {
 
 /// One record into each of these partitions, as its first or a later one.
 fn one_record_each(addrs: Vec<String>, count: u32) {
-    with_client(addrs, async move |client| {
+    with_client(addrs.clone(), async move |client| {
         let client = &client;
         let mut appends = futures::stream::iter(0..count)
             .map(|partition| async move {
@@ -39,6 +39,7 @@ fn one_record_each(addrs: Vec<String>, count: u32) {
             assert!(taken);
         }
     });
+    wait_settled(&addrs[0]);
 }
 
 fn number(text: &str, name: &str) -> u64 {
@@ -181,6 +182,9 @@ fn partitions_that_do_nothing_cost_no_open_file_and_one_short_read_at_a_start() 
     assert!(node.stop().success());
     let said = node.log().len();
     node.start_ready();
+    wait_for("all logs are open", || {
+        (metric(node, "narad_open_partitions") == all).then_some(())
+    });
     let (named, _) = read_to_open(&node.log()[said..]);
     assert_eq!(named, 0, "a start names no log that is in order");
 

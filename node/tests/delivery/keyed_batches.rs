@@ -2,7 +2,7 @@
 
 use crate::client::{one_node, replay_from, topic, with_client};
 use crate::disk::metric;
-use crate::support::PATIENCE;
+use crate::support::{PATIENCE, wait_settled};
 use futures::future::join_all;
 use narad_core::routing::partition_for_key;
 use narad_wire::client::calls::{self};
@@ -39,6 +39,7 @@ async fn prepare(client: &Client, addr: &str) {
     records[0] = records[0].clone().header("call", "first");
     let first = at_once(addr, &[records]).await;
     assert!(first[0].iter().all(Result::is_ok));
+    wait_settled(addr);
 }
 
 /// Sends the calls over one connection, a hundred at a time: beyond 128, a node queues them and

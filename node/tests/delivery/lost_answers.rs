@@ -7,7 +7,8 @@
 use crate::client::{
     ask, eventually, leases, one_node, only_if, text, three_nodes, topic, value, with_client,
 };
-use crate::support::{Node, PATIENCE};
+use crate::patient_topic;
+use crate::support::{Node, PATIENCE, wait_settled};
 use futures::task::ArcWake;
 use narad_core::ids::{Nonce, Offset, PartitionIndex};
 use narad_schema::client_capnp::{node, receipt};
@@ -25,13 +26,6 @@ use std::time::{Duration, Instant};
 
 /// A consume response. Its receipt stays open for as long as the response is kept.
 type ConsumeResponse = capnp::capability::Response<node::consume_results::Owned>;
-
-fn patient_topic() -> TopicSettingsView {
-    TopicSettingsView {
-        visibility_ms: 600_000,
-        ..TopicSettingsView::default()
-    }
-}
 
 /// A connection that can be cut while answers that came over it are held, as when a process dies:
 /// it leads through a relay of this process.
@@ -125,11 +119,17 @@ async fn fill(client: &Client, topic: &str, name: &str, records: u32) {
     for result in client.produce_once(topic, &records, named).await.unwrap() {
         result.unwrap();
     }
+    wait_settled(&client.servers()[0]);
+}
+
+/// The RPC connections that a node has not finished with.
+pub(crate) fn connections(node: &Node) -> u64 {
+    node.metric("narad_connections").unwrap()
 }
 
 #[test]
 fn an_answer_that_was_not_received_gives_its_leases_back_and_one_that_was_keeps_them() {
-    let (_cluster, addrs) = one_node("receipts-one", &["--shards=2"]);
+    let (cluster, addrs) = one_node("receipts-one", &["--shards=2"]);
     with_client(addrs.clone(), async move |client| {
         topic(&client, "jobs", 2, patient_topic()).await;
         for round in 0..5 {
@@ -148,12 +148,16 @@ fn an_answer_that_was_not_received_gives_its_leases_back_and_one_that_was_keeps_
         let other = Client::new(addrs.clone());
         let got = other.consume_once("jobs", ask(20, 1_000)).await.unwrap();
         assert_eq!(got.len(), 20);
+        let open = || connections(&cluster.nodes[0]);
+        let before = open();
         drop(other);
+        eventually(async || only_if(open(), |count| *count < before)).await;
 
-        for _ in 0..5 {
-            let again = client.consume_once("jobs", ask(20, 200)).await.unwrap();
-            assert!(again.is_empty(), "{again:?}");
-        }
+        // Whatever the connection's end has sent to the shards is ahead of this call.
+        let described = client.describe_topic("jobs").await.unwrap();
+        assert_eq!(described.partitions[0].backlog.in_flight, 20);
+        let again = client.consume_once("jobs", ask(20, 0)).await.unwrap();
+        assert!(again.is_empty(), "{again:?}");
         let acked = client.settle_once("jobs", &leases(&got), Settle::Ack).await;
         for result in acked.unwrap() {
             result.expect("the lease stands");

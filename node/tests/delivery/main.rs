@@ -26,3 +26,13 @@ mod retries;
 mod settings;
 mod slow_readers;
 mod watches;
+
+use narad_wire::client::TopicSettingsView;
+
+/// Settings with which no lease runs out, however long a test takes.
+fn patient_topic() -> TopicSettingsView {
+    TopicSettingsView {
+        visibility_ms: 600_000,
+        ..TopicSettingsView::default()
+    }
+}

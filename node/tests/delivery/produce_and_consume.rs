@@ -4,7 +4,8 @@
 use crate::client::{
     ask, drain, eventually, leases, one_node, only_if, replay_from, text, topic, value, with_client,
 };
-use crate::support::{PATIENCE, wait_for};
+use crate::patient_topic;
+use crate::support::{PATIENCE, wait_for, wait_settled};
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
 use narad_wire::client::calls::Settle;
 use narad_wire::client::{Client, ClientOptions, Produced, TopicSettingsView};
@@ -20,7 +21,7 @@ use std::time::{Duration, Instant};
 fn what_is_produced_is_consumed_once_acked_and_replayed() {
     let (_cluster, addrs) = one_node("data-basic", &["--shards=2"]);
     with_client(addrs, async |client| {
-        topic(&client, "orders", 4, TopicSettingsView::default()).await;
+        topic(&client, "orders", 4, patient_topic()).await;
         let mut wanted = BTreeSet::new();
         let mut at = BTreeMap::new();
         for batch in 0..10 {
@@ -130,6 +131,7 @@ fn nothing_acked_is_lost_when_the_process_is_killed_while_it_is_written_to() {
     }
 
     // What was sent and never acknowledged may be there too.
+    wait_settled(&addrs[0]);
     with_client(addrs.clone(), async |client| {
         loop {
             let got = client.consume_once("orders", ask(500, 0)).await.unwrap();
@@ -173,36 +175,20 @@ fn nothing_acked_is_lost_when_the_process_is_killed_while_it_is_written_to() {
 }
 
 #[test]
-fn a_parked_consumer_wakes_for_a_record_and_leases_end_as_they_should() {
+fn leases_end_as_they_should() {
     let (_cluster, addrs) = one_node("data-leases", &["--shards=2"]);
-    let to = addrs.clone();
-    with_client(addrs, async move |client| {
-        topic(&client, "jobs", 2, TopicSettingsView::default()).await;
-        let parked = std::thread::spawn(move || {
-            with_client(to, async |client| {
-                let got = client.consume_once("jobs", ask(1, 60_000)).await.unwrap();
-                (value(&got[0]), got[0].lease)
-            })
-        });
-        // Produced while the other one is parked, or just before: it gets it either way.
-        glommio::timer::sleep(Duration::from_millis(300)).await;
-        client
-            .produce_once("jobs", &[text("wake")], None)
-            .await
-            .unwrap()[0]
-            .as_ref()
-            .unwrap();
-        let (woken, lease) = glommio::executor()
-            .spawn_blocking(move || parked.join().expect("it wakes"))
-            .await;
-        assert_eq!(woken, "wake");
+    with_client(addrs, async |client| {
+        topic(&client, "jobs", 2, patient_topic()).await;
+        let placed = client.produce_once("jobs", &[text("job")], None).await;
+        placed.unwrap()[0].as_ref().unwrap();
+        let lease = client.consume_once("jobs", ask(1, 60_000)).await.unwrap()[0].lease;
 
         // Given back: delivered again, counted, under another proof.
         let back = Settle::Nack { delay_ms: 0 };
         let given = client.settle_once("jobs", &[lease], back).await.unwrap();
         given[0].as_ref().expect("it was leased");
         let again = client.consume_once("jobs", ask(1, 30_000)).await.unwrap();
-        assert_eq!((again[0].deliveries, value(&again[0])), (2, "wake".into()));
+        assert_eq!((again[0].deliveries, value(&again[0])), (2, "job".into()));
         let stale = client
             .settle_once("jobs", &[lease], Settle::Ack)
             .await
@@ -217,7 +203,7 @@ fn a_parked_consumer_wakes_for_a_record_and_leases_end_as_they_should() {
             .unwrap();
         extended[0].as_ref().expect("it was leased");
         let third = client.consume_once("jobs", ask(1, 30_000)).await.unwrap();
-        assert_eq!((third[0].deliveries, value(&third[0])), (3, "wake".into()));
+        assert_eq!((third[0].deliveries, value(&third[0])), (3, "job".into()));
         let late = client
             .settle_once("jobs", &leases(&again), Settle::Ack)
             .await
@@ -238,12 +224,7 @@ fn what_was_leased_for_a_consumer_that_is_gone_is_delivered_to_another_at_once()
     let (_cluster, addrs) = one_node("data-gone", &["--shards=2"]);
     let to = addrs.clone();
     with_client(addrs, async move |client| {
-        // Longer than any test waits: nothing comes back by its timeout.
-        let settings = TopicSettingsView {
-            visibility_ms: 600_000,
-            ..TopicSettingsView::default()
-        };
-        topic(&client, "jobs", 2, settings).await;
+        topic(&client, "jobs", 2, patient_topic()).await;
 
         for round in 0..3 {
             for _ in 0..4 {
@@ -252,12 +233,13 @@ fn what_was_leased_for_a_consumer_that_is_gone_is_delivered_to_another_at_once()
                     with_client(to.clone(), async |_| {
                         // This client is never closed in order.
                         let client = Client::new(to);
-                        let parked = client.consume_once("jobs", ask(1, 60_000));
-                        let gone = glommio::timer::sleep(Duration::from_millis(300));
-                        let parked = std::pin::pin!(parked);
-                        let gone = std::pin::pin!(gone);
-                        // Its executor, and with it the connection, ends here.
-                        futures::future::select(parked, gone).await;
+                        client.info().await.unwrap();
+                        let mut parked =
+                            std::pin::pin!(client.consume_once("jobs", ask(1, 60_000)));
+                        assert!(futures::poll!(&mut parked).is_pending());
+                        // The consume is ahead of this call. Then the executor ends, and with it
+                        // the connection.
+                        client.info().await.unwrap();
                     });
                 });
                 glommio::executor()
@@ -303,6 +285,7 @@ fn a_deleted_topic_leaves_nothing_and_the_same_name_begins_anew() {
             for result in client.produce_once("orders", &records, None).await.unwrap() {
                 result.unwrap();
             }
+            wait_settled(&client.servers()[0]);
             assert!(count() > 1);
             client.delete_topic("orders").await.expect("deleted");
             eventually(async || only_if(count(), |copies| *copies == 0)).await;

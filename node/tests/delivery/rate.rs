@@ -2,7 +2,7 @@
 
 use crate::client::{ask, eventually, leases, one_node, only_if, text, with_client};
 use crate::support::commands::run;
-use crate::support::{Cluster, started, wait_for};
+use crate::support::{Cluster, started, wait_for, wait_settled};
 use narad_core::ids::PartitionIndex;
 use narad_wire::client::Client;
 use narad_wire::client::calls::Settle;
@@ -49,7 +49,6 @@ impl Stage {
             &format!("topic create t --partitions {PARTITIONS} --max-rate {per_s}/s"),
         );
         with_client(addrs.clone(), async move |client| {
-            client.pause_rebalance(Some(true)).await.unwrap();
             for partition in 0..PARTITIONS {
                 fill(&client, partition, per_s * backlog_s / PARTITIONS as usize).await;
             }
@@ -191,7 +190,7 @@ fn four_workers_stay_within_the_rate_through_an_alter_a_restart_and_a_move() {
 fn records_beyond_the_rate_are_blocked_until_a_token_wakes_a_poll_and_a_redrive_needs_none() {
     let (cluster, addrs) = one_node("rate-blocked", &[]);
     let server = addrs[0].clone();
-    run(&server, "topic create t --max-rate 1/h");
+    run(&server, "topic create t --max-rate 1/h --visibility-ms 1h");
     with_client(addrs, async move |client| {
         fill(&client, 0, 9).await;
 
@@ -277,11 +276,10 @@ fn one_batch_fills_every_partition_of_a_topic_with_a_rate() {
     with_client(addrs[..1].to_vec(), async move |client| {
         let produced = client.produce_once("t", &vec![text("job"); 60], None).await;
         assert!(produced.unwrap().iter().all(Result::is_ok));
-        eventually(async || {
-            let partitions = client.describe_topic("t").await.unwrap().partitions;
-            let ends = Vec::from_iter(partitions.iter().map(|partition| partition.hwm));
-            only_if(ends, |ends| *ends == [10; 6])
-        })
-        .await;
+        wait_settled(&addrs[0]);
+
+        let partitions = client.describe_topic("t").await.unwrap().partitions;
+        let ends = Vec::from_iter(partitions.iter().map(|partition| partition.hwm));
+        assert_eq!(ends, [10; 6]);
     });
 }

@@ -4,7 +4,7 @@
 use crate::client::{one_node, with_client};
 use crate::disk::segments;
 use crate::support::commands::{ok, output, words};
-use crate::support::{Node, PATIENCE, started, wait_for};
+use crate::support::{Node, PATIENCE, started, wait_for, wait_settled};
 use narad_wire::error::ErrorCode;
 use narad_wire::rpc;
 use serde_json::{Value, json};
@@ -57,9 +57,7 @@ fn records_that_cannot_be_read_are_an_error_at_every_node_and_hold_no_others_bac
     let healthy = [own[1], others[0]];
     fill(first, "plain", &format!("partition={broken}"), ["a"]);
     fill(first, "ordered", "", ["a"]);
-    wait_for("it is stored", || {
-        (partition(first, "plain", broken)["hwm"] == 1).then_some(())
-    });
+    wait_settled(&first.addr());
     // After a restart, the records are in no cache and their files are not open.
     let node = cluster.node(owner.as_str().unwrap());
     node.stop();

@@ -4,7 +4,8 @@
 use crate::client::{
     ask, eventually, leases, one_node, only_if, text, three_nodes, topic, value, with_client,
 };
-use crate::support::{founders, wait_for};
+use crate::patient_topic;
+use crate::support::{founders, wait_for, wait_settled};
 use narad_core::ids::PartitionIndex;
 use narad_core::meta::Setting;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
@@ -21,9 +22,7 @@ async fn fill(client: &Client, partition: u32, values: &[&str]) {
     let records: Vec<_> = values.iter().map(|value| text(value)).collect();
     let produced = client.produce_once("t", &records, Some(PartitionIndex(partition)));
     assert!(produced.await.unwrap().iter().all(Result::is_ok));
-    let is_stored =
-        |topic: &TopicView| topic.partitions[partition as usize].hwm >= values.len() as u64;
-    wait_until(client, "t", is_stored).await;
+    wait_settled(&client.servers()[0]);
 }
 
 /// Leases records for a moment.
@@ -37,10 +36,9 @@ async fn glance(client: &Client, max_records: u32) -> Vec<Delivery> {
 
 fn limited(max_deliveries: u32) -> TopicSettingsView {
     TopicSettingsView {
-        visibility_ms: 600_000,
         max_deliveries,
         dead_letter: "dead".into(),
-        ..TopicSettingsView::default()
+        ..patient_topic()
     }
 }
 
@@ -48,7 +46,7 @@ fn limited(max_deliveries: u32) -> TopicSettingsView {
 fn a_backoff_delays_nacks_and_expiries_and_a_late_ack_counts() {
     let (_cluster, addrs) = one_node("retries-backoff", &[]);
     with_client(addrs, async |client| {
-        topic(&client, "t", 1, TopicSettingsView::default()).await;
+        topic(&client, "t", 1, patient_topic()).await;
         let alter = async |text: &str| {
             let mut settings = Settings::default();
             settings.retry_backoff = text.into();
@@ -147,8 +145,10 @@ fn spent_records_go_without_a_consumer_and_once() {
         while got < 1_000 {
             got += glance(&client, 1_000).await.len();
         }
-        wait_until(&client, "dead", |topic| topic.partitions[0].hwm == 1_000).await;
         wait_until(&client, "t", |topic| topic.partitions[0].frontier == 1_000).await;
+        wait_settled(&client.servers()[0]);
+        let dead = client.describe_topic("dead").await.unwrap();
+        assert_eq!(dead.partitions[0].hwm, 1_000);
     });
 }
 
@@ -202,7 +202,7 @@ fn a_slow_read_of_scattered_retries_ends_the_answer_and_the_rest_come_next() {
 
     let addrs = cluster.addrs();
     with_client(addrs.clone(), async |client| {
-        topic(&client, "t", 1, TopicSettingsView::default()).await;
+        topic(&client, "t", 1, patient_topic()).await;
         fill(&client, 0, &["x".repeat(40_000).as_str(); 20]).await;
 
         let mut all = Vec::new();

@@ -1,8 +1,10 @@
 //! Topic settings changed while the topic is used, replay by time, and batches whose client is
 //! gone.
 
-use crate::client::{ask, leases, one_node, text, topic, value, with_client};
-use crate::support::PATIENCE;
+use crate::client::{ask, eventually, leases, one_node, only_if, text, topic, value, with_client};
+use crate::lost_answers::connections;
+use crate::patient_topic;
+use crate::support::{PATIENCE, wait_settled};
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
 use narad_core::meta::Setting;
 use narad_wire::client::calls::{ReplayRequest, Settle};
@@ -12,20 +14,17 @@ use narad_wire::error::ErrorCode;
 use narad_wire::rpc::connect_link;
 use narad_wire::runtime::Glommio;
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 #[test]
 fn settings_take_effect_while_the_topic_is_used() {
     let (_cluster, addrs) = one_node("settings-live", &["--shards=2"]);
     with_client(addrs, async |client| {
-        let patient = TopicSettingsView {
-            visibility_ms: 600_000,
-            ..TopicSettingsView::default()
-        };
-        topic(&client, "jobs", 1, patient).await;
+        topic(&client, "jobs", 1, patient_topic()).await;
         let records: Vec<Record> = (0..40).map(|n| text(&format!("r{n}"))).collect();
         let placed = client.produce_once("jobs", &records, None).await;
         assert!(placed.unwrap().iter().all(Result::is_ok));
+        wait_settled(&client.servers()[0]);
 
         // Fewer at a time: what is out stays out, and no more comes until there is room.
         let few = TopicSettingsView {
@@ -102,6 +101,8 @@ fn a_replay_begins_at_a_time() {
             let placed = client.produce_once("times", &records, None).await;
             placed.unwrap()[0].as_ref().unwrap();
         }
+        wait_settled(&client.servers()[0]);
+
         let replay = async |from, from_time| {
             let ask = ReplayRequest {
                 partition: PartitionIndex(0),
@@ -136,7 +137,8 @@ fn a_replay_begins_at_a_time() {
 #[test]
 fn a_client_that_goes_away_in_the_middle_of_a_call_leaves_no_half_batch() {
     const RECORDS: usize = 60;
-    let (_cluster, addrs) = one_node("half-batch", &["--shards=2"]);
+    const CUT_CALLS: u64 = 40;
+    let (cluster, addrs) = one_node("half-batch", &["--shards=2"]);
     with_client(addrs.clone(), async move |client| {
         topic(&client, "whole", 3, TopicSettingsView::default()).await;
         // Made, so that nothing waits for it below.
@@ -145,8 +147,10 @@ fn a_client_that_goes_away_in_the_middle_of_a_call_leaves_no_half_batch() {
             .await
             .unwrap();
 
-        for call in 0..40u64 {
-            let link = connect_link(&Glommio, &addrs[0], Duration::from_secs(10)).await;
+        let open = || connections(&cluster.nodes[0]);
+        let before = open();
+        for call in 0..=CUT_CALLS {
+            let link = connect_link(&Glommio, &addrs[0], PATIENCE).await;
             let link = link.unwrap();
             let mut request = link.node().produce_request();
             request.get().set_topic("whole");
@@ -161,25 +165,25 @@ fn a_client_that_goes_away_in_the_middle_of_a_call_leaves_no_half_batch() {
             let list = request.get().init_records(list_len(records.len()));
             write_records(list, records.iter().map(Record::as_ref));
 
+            // The last call is not cut. It goes to every partition, behind all that the node has
+            // read of the others.
+            if call == CUT_CALLS {
+                eventually(async || only_if(open(), |count| *count <= before + 1)).await;
+                request.send().promise.await.unwrap();
+                break;
+            }
+
             let sent = request.send();
             let pause = glommio::timer::sleep(Duration::from_micros(call * 400));
             futures::future::select(sent.promise, std::pin::pin!(pause)).await;
             drop(link);
         }
 
-        let mut last = BTreeMap::new();
-        let until = Instant::now() + PATIENCE;
-        loop {
-            let found = found(&client).await;
-            let whole = found.values().all(|count| *count == RECORDS);
-            // Twice the same: nothing is under way any more.
-            if whole && found == last && !found.is_empty() {
-                break;
-            }
-            assert!(Instant::now() < until, "half a batch stays: {found:?}");
-            last = found;
-            glommio::timer::sleep(Duration::from_millis(500)).await;
-        }
+        wait_settled(&addrs[0]);
+        let are_whole = |found: &BTreeMap<u64, usize>| {
+            found.contains_key(&CUT_CALLS) && found.values().all(|count| *count == RECORDS)
+        };
+        eventually(async || only_if(found(&client).await, are_whole)).await;
     });
 }
 

@@ -1,15 +1,18 @@
 //! Consumers that wait at one node for the quiet topics of others.
 
-use crate::client::{ask, text, three_nodes, topic, value, with_client};
-use crate::support::commands::ok;
-use crate::support::{Cluster, wait_for};
+use crate::client::{ask, eventually, text, three_nodes, topic, value, with_client};
+use crate::support::{Cluster, wait_for, wait_settled};
 use futures::future::join_all;
 use narad_core::ids::PartitionIndex;
-use narad_wire::client::TopicSettingsView;
+use narad_wire::client::calls::ConsumeRequest;
+use narad_wire::client::{Client, TopicSettingsView};
 use std::thread::JoinHandle;
-use std::time::Duration;
 
 const TOPICS: usize = 20;
+/// How long a node's poll of another one waits.
+const POLL_MS: u32 = 500;
+/// The polls that [`wait_quiet`] itself makes of each node.
+const OWN_POLLS: usize = 4;
 
 fn name(topic: usize) -> String {
     format!("tenant-{topic}")
@@ -53,12 +56,27 @@ fn polls(cluster: &Cluster, node: usize) -> usize {
     polls.unwrap_or(0) as usize
 }
 
-/// Waits until the other owners have been polled, and for as long as four more polls would take.
+/// Waits until the other owners have been polled, and every node has then served further polls to
+/// their end, one after another. Polls that went on would have been repeated meanwhile.
 fn wait_quiet(cluster: &Cluster) {
     wait_for("a poll of each topic", || {
         (polls(cluster, 1).min(polls(cluster, 2)) >= TOPICS).then_some(())
     });
-    std::thread::sleep(Duration::from_secs(2));
+
+    let addrs = cluster.addrs();
+    with_client(addrs.clone(), async move |_| {
+        let clients = Vec::from_iter(addrs.into_iter().map(|addr| Client::new(vec![addr])));
+        let request = ConsumeRequest {
+            local_only: true,
+            ..ask(1, POLL_MS)
+        };
+        let poll = async |client: &Client| {
+            assert_eq!(client.consume_once(&name(0), request).await.unwrap(), []);
+        };
+        for _ in 0..OWN_POLLS {
+            join_all(clients.iter().map(&poll)).await;
+        }
+    });
 }
 
 /// The partition of each topic that a node owns.
@@ -105,11 +123,8 @@ fn a_quiet_topic_is_polled_no_more_and_its_next_job_still_arrives() {
 
     // One that does not wait, and one that does.
     for node in [1, 2] {
-        assert!(
-            polls(&cluster, node) <= 2 * TOPICS,
-            "{}",
-            polls(&cluster, node)
-        );
+        let by_consumers = polls(&cluster, node) - OWN_POLLS;
+        assert!(by_consumers <= 2 * TOPICS, "{by_consumers}");
     }
     produce_and_expect(&cluster, partitions, consumers);
 }
@@ -134,16 +149,22 @@ fn a_waiting_consumer_follows_its_partitions_to_a_node_that_has_joined() {
     wait_quiet(&cluster);
 
     let first = cluster.nodes[0].addr();
-    ok(&first, &["cluster", "pause"]);
     let joined = cluster.add("late", &[&format!("--join={first}")]);
     cluster.nodes[joined].start_ready();
-    for (number, partition) in partitions.iter().enumerate() {
-        let partition = format!("{}/{partition}", name(number));
-        ok(&first, &["cluster", "move", &partition, "--to=late"]);
-    }
-    wait_for("the moves", || {
-        (cluster.nodes[joined].metric("narad_owned_partitions")? == TOPICS as u64).then_some(())
+    let moved = partitions.clone();
+    with_client(vec![first.clone()], async move |client| {
+        for (number, partition) in moved.into_iter().enumerate() {
+            let topic = name(number);
+            eventually(async || {
+                client
+                    .move_to(&topic, PartitionIndex(partition), "late")
+                    .await
+            })
+            .await;
+        }
     });
+    wait_settled(&first);
+    assert_eq!(partitions_of(&cluster, joined), partitions);
 
     produce_and_expect(&cluster, partitions, consumers);
 }
