@@ -61,6 +61,13 @@ fn listed_flags(page: &str) -> Vec<String> {
         .collect()
 }
 
+fn names_a_release(page: &str) -> bool {
+    let mut numbers = page.split(|c: char| !c.is_ascii_digit() && c != '.');
+    numbers.any(|number| {
+        number.starts_with("0.") && number.trim_end_matches('.').split('.').count() == 3
+    })
+}
+
 #[test]
 fn a_page_lists_the_own_options_of_its_command_and_fits_a_screen() {
     for (words, command) in commands() {
@@ -73,6 +80,7 @@ fn a_page_lists_the_own_options_of_its_command_and_fits_a_screen() {
         assert!(help.lines().count() <= lines_max, "{help}");
         let widest = help.lines().map(|line| line.chars().count()).max();
         assert!(widest <= Some(COLUMNS), "{help}");
+        assert!(!names_a_release(&help), "{help}");
 
         let mut listed = listed_flags(&help);
         listed.sort();
@@ -159,19 +167,6 @@ fn a_flag_without_effect_is_accepted_but_not_listed() {
     for command in ["create", "alter"] {
         let help = page(&["topic", command, "t", "--max-acked-ahead", "2", "--help"]);
         assert!(!help.contains("acked-ahead"), "{help}");
-    }
-}
-
-#[test]
-fn no_page_names_a_release() {
-    for (words, _) in commands() {
-        let words: Vec<&str> = words.iter().map(String::as_str).collect();
-        let help = page(&[&words[..], &["--help"]].concat());
-        let mut numbers = help.split(|c: char| !c.is_ascii_digit() && c != '.');
-        let is_release = |number: &str| {
-            number.starts_with("0.") && number.trim_end_matches('.').split('.').count() == 3
-        };
-        assert!(!numbers.any(is_release), "{help}");
     }
 }
 

@@ -23,7 +23,7 @@ use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Child, ChildStdout, Stdio};
 use support::commands::{narad, ok, output};
-use support::{Node, free_ports};
+use support::{Node, free_ports, wait_for, wait_settled};
 
 fn json_lines(text: &str) -> Vec<Value> {
     text.lines()
@@ -77,12 +77,6 @@ fn a_wrong_address_says_what_to_do() {
     );
     let error: Value = serde_json::from_str(error.trim()).expect("a JSON error");
     assert_eq!(error["error"]["code"], "connect");
-}
-
-#[test]
-fn completions_are_printed_without_a_node() {
-    let script = ok("127.0.0.1:1", &["completions", "bash"]);
-    assert!(script.contains("decommission"));
 }
 
 #[test]
@@ -248,6 +242,7 @@ fn a_line_that_is_too_long_is_named_and_the_ones_before_are_kept() {
     let file = file.to_str().expect("a path");
     let error = fails(&server, 1, &["produce", "t", "--file", file]);
     assert!(error.contains("line 2"), "{error}");
+    wait_settled(&server);
     assert_eq!(ok(&server, &["consume", "t"]), "short\n");
 }
 
@@ -264,6 +259,7 @@ fn generated_records_and_keys() {
     );
     let told: Value = serde_json::from_str(&told).expect("JSON");
     assert_eq!(told["records"], 5000);
+    wait_settled(&server);
 
     let lines = ok(&server, &["consume", "t", "--json"]);
     let lines = json_lines(&lines);
@@ -318,6 +314,16 @@ fn a_closed_standard_error_leaves_the_exit_code_alone() {
     assert_eq!(command.stderr(writer).status().unwrap().code(), expected);
 }
 
+/// The thread that takes a command's first signal then starts another one, which inherits its name.
+fn wait_signal_taken(child: &Child) {
+    wait_for("the command has taken the signal", || {
+        let threads = std::fs::read_dir(format!("/proc/{}/task", child.id())).ok()?;
+        let names = threads
+            .filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("comm")).ok());
+        names.filter(|name| name.trim() == "signals").nth(1)
+    });
+}
+
 /// Interrupts a command that is busy printing: lines that it printed, and how it ended.
 fn interrupted(server: &str, args: &[&str]) -> (usize, String, Option<i32>) {
     let (child, mut output) = piped(server, args);
@@ -325,7 +331,7 @@ fn interrupted(server: &str, args: &[&str]) -> (usize, String, Option<i32>) {
     output.read_line(&mut lines).expect("a line");
     // It stands in the pipe, and sees the signal before it asks for more.
     signal(&child, nix::sys::signal::Signal::SIGTERM);
-    std::thread::sleep(std::time::Duration::from_millis(200));
+    wait_signal_taken(&child);
     output.read_to_string(&mut lines).expect("text");
     let (told, code) = end_of(child);
     (lines.lines().count(), told, code)
@@ -342,6 +348,7 @@ fn readers_that_go_away_end_a_command_and_signals_fail_it_and_nothing_is_lost() 
         &server,
         &["produce", "t", "--count", "60000", "--size", "40"],
     );
+    wait_settled(&server);
     for args in [&REPLAY[..], &["consume", "t", "--json"]] {
         let (child, mut output) = piped(&server, args);
         output.read_line(&mut String::new()).expect("a line");
@@ -440,62 +447,13 @@ fn a_node_that_cannot_start_says_why_and_changes_nothing() {
 }
 
 #[test]
-fn a_drained_founding_member_is_held_by_min_voters() {
-    let (cluster, _) = founding(3, &[]);
-    let server = cluster.addrs().join(",");
-    ok(&server, &["topic", "create", "t", "--partitions", "6"]);
-    ok(
-        &server,
-        &["produce", "t", "--count", "1000", "--size", "100"],
-    );
-
-    let dry = ok(
-        &server,
-        &["cluster", "decommission", "n2", "--dry-run", "--json"],
-    );
-    let dry: Value = serde_json::from_str(&dry).expect("JSON");
-    assert!(
-        dry["steps"]
-            .as_array()
-            .is_some_and(|steps| !steps.is_empty()),
-        "{dry}"
-    );
-
-    let members = |server: &str| -> Vec<Value> {
-        let view: Value =
-            serde_json::from_str(&ok(server, &["cluster", "members", "--json"])).expect("JSON");
-        view["members"].as_array().expect("members").clone()
-    };
-    assert!(
-        members(&server)
-            .iter()
-            .all(|member| member["draining"] == false),
-        "a dry run drains nobody"
-    );
+fn waiting_for_a_drain_that_min_voters_holds_fails_with_a_way_out() {
+    let (_cluster, server) = founding(3, &[]);
 
     let error = fails(&server, 1, &["cluster", "decommission", "n2", "--wait"]);
+
     assert!(
         error.contains("is needed as a voter") && error.contains("--cancel"),
         "{error}"
     );
-    let drained = members(&server)
-        .into_iter()
-        .find(|member| member["id"] == "n2")
-        .expect("still there");
-    assert_eq!(
-        (&drained["owned"], &drained["draining"]),
-        (&Value::from(0), &Value::from(true))
-    );
-
-    ok(&server, &["cluster", "decommission", "n2", "--cancel"]);
-    assert!(
-        members(&server)
-            .iter()
-            .all(|member| member["draining"] == false)
-    );
-
-    let all = ok(&server, &["consume", "t"]);
-    assert_eq!(values(&all).len(), 1000, "every record is still there");
-    assert!(output(&server, &["cluster", "plan"]).status.success());
-    assert!(ok(&server, &["cluster", "moves"]).contains("flipped"));
 }

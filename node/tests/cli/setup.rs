@@ -1,24 +1,22 @@
-//! What the tests of the command line share: nodes with the default timings, and a terminal.
+//! What the tests of the command line share: nodes, and a terminal.
 
 use crate::support::commands::{self, output};
-use crate::support::{Cluster, no_nodes};
+use crate::support::{Cluster, started, wait_settled};
 use std::fs::File;
 use std::os::fd::FromRawFd;
 
 /// Ready founders in a directory that is named after the calling test, and the first one's address.
 pub(crate) fn founding(count: usize, more: &[&str]) -> (Cluster, String) {
-    let mut cluster = no_nodes(&std::thread::current().name().unwrap().replace("::", "-"));
-    cluster.defaults.clear();
-    cluster.env.clear();
-    cluster.try_add_founders("n", count, more).unwrap();
-    cluster.start_ready();
+    let name = std::thread::current().name().unwrap().replace("::", "-");
+    let cluster = started(&name, count, more);
     let server = cluster.nodes[0].addr();
     (cluster, server)
 }
 
-/// Produces these lines from standard input.
+/// Produces these lines from standard input, and waits until they are in their partitions.
 pub(crate) fn produce(server: &str, topic: &str, lines: &str) {
     commands::produce(server, topic, &[lines.to_owned()]);
+    wait_settled(server);
 }
 
 /// Runs a client command that must fail with this exit code; its standard error.

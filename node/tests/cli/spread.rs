@@ -1,12 +1,13 @@
 //! Records without a key reach every node, shard and partition.
 
 use crate::setup::founding;
-use crate::support::PATIENCE;
 use crate::support::commands::ok;
+use crate::support::{PATIENCE, wait_settled};
 use serde_json::Value;
 use std::time::Instant;
 
 fn counts(server: &str, topic: &str) -> Vec<u64> {
+    wait_settled(server);
     let view: Value =
         serde_json::from_str(&ok(server, &["--json", "topic", "describe", topic])).unwrap();
     let partitions = view["partitions"].as_array().unwrap().iter();

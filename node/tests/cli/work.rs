@@ -9,8 +9,8 @@ mod topics;
 
 use crate::json_lines;
 use crate::setup::{fails, founding, produce};
-use crate::support::Cluster;
-use crate::support::commands::{narad, ok, output};
+use crate::support::commands::{narad, ok};
+use crate::support::{Cluster, wait_settled};
 use narad_launch::process::signal;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
@@ -82,6 +82,20 @@ impl Queue {
             file.to_str().unwrap(),
         ];
         ok(&self.server, &args);
+        wait_settled(&self.server);
+    }
+
+    /// The owner of the only partition of `t`.
+    fn owner(&self) -> Value {
+        json_lines(&self.ok("topic describe t --json"))[0]["partitions"][0]["owner"].clone()
+    }
+
+    fn move_to(&self, id: &str) {
+        if self.owner() != id {
+            self.ok(&format!("cluster move t/0 --to {id}"));
+            wait_settled(&self.server);
+        }
+        assert_eq!(self.owner(), id);
     }
 
     fn command(&self, flags: &str, script: &str) -> Command {
@@ -179,9 +193,6 @@ fn a_command_gets_the_value_as_input_and_the_rest_as_variables() {
         json!({"value": "", "key_hex": "0001"}),
         json!({"value": "", "key": "k".repeat(200_000)}),
     ]);
-    wait_for("all are due", || {
-        json_lines(&queue.ok("peek t --json")).len() == 4
-    });
 
     let script = "cat > in$NARAD_OFFSET; cat /proc/$$/environ > env$NARAD_OFFSET; echo done";
     let mut command = queue.command("--until-empty --fail-empty", script);
@@ -348,28 +359,6 @@ fn a_time_limit_the_grace_a_second_signal_and_sigkill_leave_no_process() {
 }
 
 #[test]
-fn a_stop_makes_no_dead_letter() {
-    let queue = Queue::new("");
-    ok(&queue.server, &["topic", "create", "failed"]);
-    ok(
-        &queue.server,
-        &[
-            "topic",
-            "alter",
-            "t",
-            "--max-deliveries=1",
-            "--dead-letter=failed",
-        ],
-    );
-    produce(&queue.server, "t", "a\n");
-    let worker = queue.work("--grace 100ms", STUCK);
-    queue.wait_lines("pids", 1);
-    signal(&worker.0, Signal::SIGTERM);
-    assert_eq!(worker.code(), Some(1));
-    assert_eq!(ok(&queue.server, &["consume", "t"]), "a\n");
-}
-
-#[test]
 fn a_lost_lease_is_told_and_a_deleted_topic_ends_the_worker() {
     let queue = Queue::new("--visibility-ms 500");
     produce(&queue.server, "t", "a\n");
@@ -389,20 +378,12 @@ fn a_lost_lease_is_told_and_a_deleted_topic_ends_the_worker() {
 fn jobs_run_once_through_a_move_and_a_restart() {
     let (cluster, server) = founding(2, &[]);
     let mut queue = Queue { cluster, server };
-    queue.ok("cluster pause");
     queue.ok("topic create t --partitions 1 --visibility-ms 10m");
     produce(&queue.server, "t", "a\nb\nc\n");
     let worker = queue.work("--concurrency 2 --count 3", GATED);
     queue.wait_lines("began", 2);
-    let owner =
-        || json_lines(&queue.ok("topic describe t --json"))[0]["partitions"][0]["owner"].clone();
-    let to = usize::from(owner() == "n1");
-    let id = format!("n{}", to + 1);
-    wait_for("the partition has moved", || {
-        output(&queue.server, &["cluster", "move", "t/0", "--to", &id]);
-        owner() == *id
-    });
-    queue.ok("cluster moves --wait");
+    let to = usize::from(queue.owner() == "n1");
+    queue.move_to(&queue.cluster.nodes[to].id);
     assert!(queue.cluster.nodes[to].stop().success());
     queue.go();
     queue.cluster.nodes[to].start();

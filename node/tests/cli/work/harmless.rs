@@ -2,9 +2,9 @@
 //! due.
 
 use super::{GATED, Queue, Worker, wait_for};
-use crate::json_lines;
 use crate::setup::{fails, founding, produce};
-use crate::support::commands::{narad, ok, output};
+use crate::support::commands::{narad, ok};
+use crate::support::wait_settled;
 use narad_launch::process::signal;
 use narad_wire::limits::WORKER_LAST_CALL_MS;
 use nix::sys::signal::{Signal, killpg};
@@ -52,6 +52,7 @@ fn jobs_that_are_signalled_with_their_worker_go_back_uncounted() {
         }
         assert_eq!((worker.code(), queue.totals()), (Some(0), [0, 0, 0]));
         queue.wait_told("\"given_back\":3");
+        wait_settled(&queue.server);
         assert_eq!(queue.ok("peek dead"), "");
         assert_eq!(queue.take_sorted(3), ["a1", "b1", "c1"]);
         std::fs::remove_file(queue.cluster.dir.join("pids")).unwrap();
@@ -123,6 +124,7 @@ fn a_record_that_alone_does_not_start_fails_like_any_other() {
     wait_for("it is tried again", || {
         queue.text("errors").matches("did not start").count() > 1
     });
+    wait_settled(&queue.server);
     assert_eq!(queue.ok("peek dead"), "");
     let key = "k".repeat(120_000);
     let header = "\0".repeat(60_000);
@@ -171,20 +173,12 @@ fn a_worker_outlives_its_only_address_and_takes_no_lost_owner_for_empty() {
     let (cluster, _) = founding(4, &[]);
     let server = cluster.nodes[3].addr();
     let mut queue = Queue { cluster, server };
-    queue.ok("cluster pause");
     queue.ok("topic create t --partitions 1 --visibility-ms 10m");
-    let owner = |queue: &Queue| {
-        json_lines(&queue.ok("topic describe t --json"))[0]["partitions"][0]["owner"].clone()
-    };
-    wait_for("the partition is on n4", || {
-        output(&queue.server, &["cluster", "move", "t/0", "--to", "n4"]);
-        owner(&queue) == "n4"
-    });
+    queue.move_to("n4");
     produce(&queue.server, "t", "a\nb\n");
     let worker = queue.work("--count 2", GATED);
     queue.wait_lines("began", 1);
     queue.server = queue.cluster.nodes[0].addr();
-    queue.ok("cluster resume");
     queue.ok("cluster decommission n4 --wait --yes");
     queue.cluster.nodes.pop().unwrap().kill();
     queue.go();
@@ -192,7 +186,7 @@ fn a_worker_outlives_its_only_address_and_takes_no_lost_owner_for_empty() {
     assert_eq!(queue.sorted("began"), ["a1", "b1"]);
 
     produce(&queue.server, "t", "c\n");
-    let lost = owner(&queue);
+    let lost = queue.owner();
     queue.cluster.nodes.retain(|node| lost != node.id);
     let server = queue.cluster.nodes[0].addr();
     fails(

@@ -2,6 +2,7 @@
 
 use super::{GATED, Queue, STUCK, Worker, wait_for};
 use crate::support::commands::fails;
+use crate::support::wait_settled;
 use narad_launch::process::signal;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
@@ -38,6 +39,7 @@ fn a_cancel_ends_all_processes_of_a_job_for_good_and_the_next_job_starts() {
         ([1, 0, 1], "next\n".into())
     );
     assert_eq!(queue.text("errors").matches("t/0@0").count(), 1);
+    wait_settled(&queue.server);
     assert_eq!(queue.ok("consume dead"), "");
 }
 

@@ -2,6 +2,7 @@
 
 use super::{GATED, Queue, Worker, wait_for};
 use crate::setup::{fails, founding, produce};
+use crate::support::wait_settled;
 use narad_launch::process::signal;
 use nix::sys::signal::Signal;
 
@@ -18,19 +19,14 @@ impl Queue {
         crate::support::commands::ok(&self.server, &args);
     }
 
-    /// Stores so many records in each of three partitions of a topic that has none waiting.
+    /// Stores so many records in each of three partitions of a topic.
     fn fill(&self, topic: &str, count: usize) {
         let file = self.cluster.dir.join("lines");
         std::fs::write(&file, "job\n".repeat(count)).unwrap();
         for partition in 0..3 {
             self.produce_file(&format!("{topic} --partition {partition}"), &file);
         }
-        wait_for("all are due", || {
-            self.ok(&format!("peek {topic} --count 100 --json"))
-                .lines()
-                .count()
-                == 3 * count
-        });
+        wait_settled(&self.server);
     }
 
     fn polls(&self) -> u64 {
