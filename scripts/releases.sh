@@ -2,15 +2,15 @@
 # usage: [NARAD=PROGRAM] scripts/releases.sh [--all]
 # Checks the promises to users against the last release: old and new nodes in one cluster, its examples unchanged with
 # today's packages, and its packages for Python and Node.js with today's nodes.
-# --all adds 0.19.0, 0.18.0, 0.17.0, 0.16.0, 0.12.0, 0.9.0, 0.3.1 and 0.1.0.
+# --all adds 0.20.0, 0.19.0, 0.18.0, 0.17.0, 0.16.0, 0.12.0, 0.9.0, 0.3.1 and 0.1.0.
 set -Eeuo pipefail
 source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib/lib.sh"
 FIRST=93ab33d
 # node/tests/operations/releases.rs names them too.
-RELEASES=(1eb94024)
+RELEASES=(b389d6ef)
 TESTS=releases::last::
 if [[ "${1:-}" == --all ]]; then
-  RELEASES+=(53ea34f9 91ed643f 07d75550 50a25699 e4bef835 2d3ea5f e1ba752 "$FIRST")
+  RELEASES+=(1eb94024 53ea34f9 91ed643f 07d75550 50a25699 e4bef835 2d3ea5f e1ba752 "$FIRST")
   TESTS=releases::
   shift
 fi
@@ -47,7 +47,7 @@ python_environment "$MADE/python" schema/examples/python/requirements.txt
 
 NARAD="$(program)"
 RUN="$(scratch_dir narad-releases)"
-export NARAD NARAD_CLUSTER="$RUN/cluster"
+export NARAD NARAD_CLUSTER="$RUN/cluster" NARAD_CLUSTER_STEADY=1
 scripts/cluster.sh up 3 >/dev/null
 eval "$(scripts/cluster.sh env)"
 python_example() { timeout 300 "$MADE/python/bin/python" -B "$1/example.py" "${NARAD_SERVER%%,*}" --records 1000; }

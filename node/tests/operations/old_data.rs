@@ -2,6 +2,8 @@
 //!
 //! With `NARAD_WRITE_FIXTURES=1`, a test whose archive is missing builds its release and has that
 //! write it.
+//!
+//! A restored node waits out an election and its original's lease, so these clusters are quick.
 
 pub(crate) mod compacted;
 pub(crate) mod compacted_wal;
@@ -12,12 +14,13 @@ mod ingress_wal;
 pub(crate) mod jobs;
 mod keys;
 pub(crate) mod keys_and_schedules;
+pub(crate) mod purged_key;
 mod rerouted;
 mod schedules;
 pub(crate) mod users;
 
-use crate::releases::{V0_3, V0_9, V0_12, V0_16, V0_17, V0_18, V0_19, V0_20, printed};
-use crate::support::{Cluster, Node, founders, wait_for};
+use crate::releases::{V0_3, V0_9, V0_12, V0_16, V0_17, V0_18, V0_19, V0_20, V0_21, printed};
+use crate::support::{Cluster, Node, founders, quick, wait_for};
 use crate::{json, numbered, ok, produce, wait_consumed};
 use compacted::OldJobs;
 use jobs::Jobs;
@@ -83,7 +86,7 @@ fn write_if_asked(commit: &str, fill: fn(&mut Node)) {
 
 /// One node with a release's data, verified and not started yet.
 fn unpack(commit: &str, from_backup: bool) -> Cluster {
-    let mut cluster = founders(&format!("saved-{commit}"), 1, &[]);
+    let mut cluster = quick::founders(&format!("saved-{commit}"), 1, &[]);
     tar("-xzf", commit, &cluster.dir, &[]);
     restore(&mut cluster.nodes[0], from_backup);
     cluster
@@ -153,6 +156,12 @@ fn fill_0_20(node: &mut Node) {
     fill_0_17(node);
 }
 
+fn fill_0_21(node: &mut Node) {
+    purged_key::leave(node, "n1");
+    printed(&mut own_command(node, "cluster finalize-upgrade"));
+    fill_0_20(node);
+}
+
 fn fill_with_jobs(node: &mut Node, old_jobs: Option<OldJobs>) {
     let users = Users::add(node);
     jobs::create_topics(node);
@@ -208,14 +217,30 @@ fn all_jobs_go_on_from_the_directory_and_the_backup_of_release_0_19() {
 #[test]
 fn all_jobs_go_on_from_the_finalised_directory_and_the_backup_of_release_0_20() {
     write_if_asked(V0_20, fill_0_20);
-    go_on_from(V0_20, |node| {
-        check_failures_and_details(node);
-        jobs::gather(node, &keys_and_schedules::TOPICS, "n1");
-        keys_and_schedules::go_on(node);
+    go_on_from(V0_20, |node| check_finalized(node, "0.20.0"));
+}
 
-        let members = json(&node.addr(), &["cluster", "members"]);
-        assert_eq!(members["oldest_release"], "0.20.0");
+#[test]
+fn a_purged_key_and_the_first_release_stay_in_the_directory_and_the_backup_of_release_0_21() {
+    write_if_asked(V0_21, fill_0_21);
+    go_on_from(V0_21, |node| {
+        check_finalized(node, "0.21.0");
+        jobs::gather(node, &[purged_key::TOPIC], "n1");
+        purged_key::go_on(node);
+
+        let node_file = std::fs::read_to_string(node.dir.join("node.json")).unwrap();
+        crate::says(&node_file, &[r#""first_release": "0.21.0""#]);
     });
+}
+
+/// Checks what [`fill_0_20`] has left, and that opening it has finalised no further.
+fn check_finalized(node: &Node, oldest_release: &str) {
+    check_failures_and_details(node);
+    jobs::gather(node, &keys_and_schedules::TOPICS, "n1");
+    keys_and_schedules::go_on(node);
+
+    let members = json(&node.addr(), &["cluster", "members"]);
+    assert_eq!(members["oldest_release"], oldest_release);
 }
 
 fn go_on_with_details(commit: &str) {

@@ -1,5 +1,8 @@
 //! Earlier releases, built from history, beside this one. `scripts/releases.sh` runs the tests of
 //! [`last`], and with `--all` all others too.
+//!
+//! In a steady cluster, an old node has the long timeouts, but the real lateness, and as the leader
+//! it rebalances. So a test that needs partitions to stay runs `cluster pause`.
 
 mod going_back;
 mod last;
@@ -30,8 +33,9 @@ pub(crate) const V0_17: &str = "07d75550";
 pub(crate) const V0_18: &str = "91ed643f";
 pub(crate) const V0_19: &str = "53ea34f9";
 pub(crate) const V0_20: &str = "1eb94024";
+pub(crate) const V0_21: &str = "b389d6ef";
 /// `scripts/releases.sh` names it too.
-const LAST: &str = V0_20;
+const LAST: &str = V0_21;
 
 /// Runs a command that must succeed; what it printed.
 pub(crate) fn printed(command: &mut Command) -> String {
@@ -74,6 +78,12 @@ fn nodes_of_release_0_3_are_upgraded_one_by_one_under_load() {
 #[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn nodes_of_release_0_9_are_upgraded_one_by_one_under_load() {
     upgrade_under_load(V0_9, Some("redrives"));
+}
+
+#[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
+fn nodes_of_release_0_20_are_upgraded_one_by_one_under_load() {
+    upgrade_under_load(V0_20, Some("shared_turns"));
 }
 
 #[test]

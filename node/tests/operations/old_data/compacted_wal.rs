@@ -1,12 +1,12 @@
 //! An ingress WAL that release 0.19.0 has compacted during an outage. The few records that wait for
 //! their owner lay between many of a topic that was then deleted.
 
-use super::ingress_wal::{back_up_and_stop, pack, unpack};
+use super::ingress_wal::{back_up_and_stop, entry_and_owner, pack, unpack};
 use super::is_to_be_written;
 use super::jobs::{gather, post, stored};
 use crate::releases::{V0_19, program};
-use crate::support::{Node, wait_for};
-use crate::{move_to, numbered, run, voter_and_learner, wait_appended, wait_metric, with_topic};
+use crate::support::{Node, wait_for, wait_settled};
+use crate::{move_to, numbered, run, wait_appended, wait_metric, with_topic};
 use serde_json::json;
 
 const ARCHIVE: &str = "53ea34f9-wal";
@@ -47,7 +47,7 @@ pub(crate) fn leave_compacted_wal(entry: &Node) -> Vec<String> {
 }
 
 fn write_archive() {
-    let mut cluster = voter_and_learner("saved-compacted-wal");
+    let mut cluster = entry_and_owner("saved-compacted-wal");
     for node in &mut cluster.nodes {
         node.program = program(V0_19);
         node.set_all(&["--wal-cap-bytes=64MiB"]);
@@ -74,7 +74,7 @@ fn its_waiting_records_reach_their_owner_once_from_the_directory_and_the_backup(
     }
 
     for from_backup in [false, true] {
-        let mut cluster = voter_and_learner("saved-compacted-wal");
+        let mut cluster = entry_and_owner("saved-compacted-wal");
         unpack(&mut cluster, ARCHIVE, from_backup);
         assert!(has_compacted_wal(&cluster.nodes[0]));
 
@@ -82,7 +82,7 @@ fn its_waiting_records_reach_their_owner_once_from_the_directory_and_the_backup(
         wait_undispatched(&cluster.nodes[0], WAITING_COUNT);
         cluster.nodes[1].start_ready();
         let entry = &cluster.nodes[0];
-        wait_undispatched(entry, 0);
+        wait_settled(&entry.addr());
 
         // The owner must not take a new record's sequence for one that it has seen.
         post(entry, "/t/records", &json!({"payload": "new"}));

@@ -2,7 +2,7 @@
 
 use super::ingress_wal::{back_up_and_stop, pack, unpack};
 use super::is_to_be_written;
-use crate::support::founders;
+use crate::support::{founders, quick};
 use crate::{json, produce, run, wait_consumed, with_topic};
 
 const ARCHIVE: &str = "finalized-0.20.0";
@@ -24,7 +24,7 @@ fn both_open_with_their_jobs_and_stay_finalised() {
     }
 
     for from_backup in [false, true] {
-        let mut cluster = founders("saved-finalized", 1, &[]);
+        let mut cluster = quick::founders("saved-finalized", 1, &[]);
         unpack(&mut cluster, ARCHIVE, from_backup);
         cluster.start_ready();
         let server = cluster.nodes[0].addr();

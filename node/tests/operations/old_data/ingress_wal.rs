@@ -4,15 +4,15 @@
 use super::jobs::{lease, post, stored};
 use super::{HOUR_MS, NOTES, is_to_be_written, now_ms, own_command, restore, set_clock, tar};
 use crate::releases::{V0_17, printed, program};
-use crate::support::Cluster;
+use crate::support::{Cluster, quick, wait_settled};
 use crate::{move_to, ok, run, wait_appended, wait_metric, with_topic};
 use serde_json::json;
 
 const ARCHIVE: &str = "07d75550-wal";
 
 /// n1 takes the records and n2 owns them. Only n1 votes, so that it leads while n2 is away.
-fn entry_and_owner() -> Cluster {
-    crate::voter_and_learner("saved-wal")
+pub(super) fn entry_and_owner(name: &str) -> Cluster {
+    crate::with_voter_and_learner(quick::no_nodes(name))
 }
 
 pub(super) fn back_up_and_stop(cluster: &mut Cluster, id: &str) {
@@ -23,7 +23,7 @@ pub(super) fn back_up_and_stop(cluster: &mut Cluster, id: &str) {
 }
 
 fn write_archive() {
-    let mut cluster = entry_and_owner();
+    let mut cluster = entry_and_owner("saved-wal");
     for node in &mut cluster.nodes {
         node.program = program(V0_17);
     }
@@ -72,14 +72,14 @@ fn they_reach_their_owner_once_from_the_directory_and_the_backup() {
     }
 
     for from_backup in [false, true] {
-        let mut cluster = entry_and_owner();
+        let mut cluster = entry_and_owner("saved-wal");
         unpack(&mut cluster, ARCHIVE, from_backup);
 
         cluster.nodes[0].start_ready();
         wait_metric(&cluster.nodes[0], "narad_undispatched_records 4");
         cluster.nodes[1].start_ready();
         let entry = &cluster.nodes[0];
-        wait_metric(entry, "narad_undispatched_records 0");
+        wait_settled(&entry.addr());
 
         // The owner must not take a new record's sequence for one that it has seen.
         post(entry, "/t/records", &json!({"payload": "new"}));

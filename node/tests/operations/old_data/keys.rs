@@ -3,7 +3,7 @@
 use super::ingress_wal::{back_up_and_stop, pack, unpack};
 use super::is_to_be_written;
 use crate::support::commands::producing;
-use crate::support::founders;
+use crate::support::{founders, quick};
 use crate::{run, with_topic, words};
 
 const ARCHIVE: &str = "keys-0.20.0";
@@ -42,7 +42,7 @@ fn both_open_and_deliver_by_their_keys() {
     }
 
     for from_backup in [false, true] {
-        let mut cluster = founders("saved-keys", 1, &[]);
+        let mut cluster = quick::founders("saved-keys", 1, &[]);
         unpack(&mut cluster, ARCHIVE, from_backup);
         cluster.start_ready();
         let server = cluster.nodes[0].addr();

@@ -1,18 +1,18 @@
 //! An ingress WAL of release 0.18.0 in which one record waits for its owner, while those behind it
 //! have gone to another partition. Only the file `rerouted` keeps them from being sent again.
 
-use super::ingress_wal::{back_up_and_stop, pack, unpack};
+use super::ingress_wal::{back_up_and_stop, entry_and_owner, pack, unpack};
 use super::is_to_be_written;
 use super::jobs::post;
 use crate::releases::{V0_18, program};
-use crate::support::wait_for;
-use crate::{described, numbered, produce_everywhere, run, voter_and_learner, wait_metric};
+use crate::support::{wait_for, wait_settled};
+use crate::{described, numbered, produce_everywhere, run, wait_metric};
 use serde_json::json;
 
 const ARCHIVE: &str = "91ed643f-wal";
 
 fn write_archive() {
-    let mut cluster = voter_and_learner("saved-rerouted");
+    let mut cluster = entry_and_owner("saved-rerouted");
     for node in &mut cluster.nodes {
         node.program = program(V0_18);
         node.set_all(&["--suspect-after-ms=3000"]);
@@ -53,14 +53,14 @@ fn each_is_delivered_once_from_the_directory_and_the_backup() {
     }
 
     for from_backup in [false, true] {
-        let mut cluster = voter_and_learner("saved-rerouted");
+        let mut cluster = entry_and_owner("saved-rerouted");
         unpack(&mut cluster, ARCHIVE, from_backup);
         assert!(cluster.nodes[0].dir.join("shards/0/wal/rerouted").exists());
 
         cluster.nodes[0].start_ready();
         cluster.nodes[1].start_ready();
         let entry = &cluster.nodes[0];
-        wait_metric(entry, "narad_undispatched_records 0");
+        wait_settled(&entry.addr());
 
         let replayed = run(&entry.addr(), "replay t");
         for job in numbered("keyed", 20).iter().chain([&"waits".into()]) {

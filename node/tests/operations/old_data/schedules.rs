@@ -2,7 +2,7 @@
 
 use super::ingress_wal::{back_up_and_stop, pack, unpack};
 use super::is_to_be_written;
-use crate::support::{founders, wait_for};
+use crate::support::{founders, quick, wait_for};
 use crate::{json, ok, run, with_topic, words};
 use serde_json::{Value, json};
 
@@ -38,7 +38,7 @@ fn both_open_with_their_schedules_and_go_on_without_a_repeat() {
     }
 
     for from_backup in [false, true] {
-        let mut cluster = founders("saved-schedules", 1, &[]);
+        let mut cluster = quick::founders("saved-schedules", 1, &[]);
         unpack(&mut cluster, ARCHIVE, from_backup);
         cluster.start_ready();
         let server = cluster.nodes[0].addr();

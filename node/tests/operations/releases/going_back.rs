@@ -5,28 +5,29 @@ use crate::cluster::leaders::hand_lead_to;
 use crate::old_data::compacted::{self, OldJobs};
 use crate::old_data::compacted_wal::leave_compacted_wal;
 use crate::old_data::jobs::{self, Jobs};
-use crate::old_data::{details, failures, keys_and_schedules};
-use crate::support::{self, Cluster, Node, founders, wait_for};
+use crate::old_data::{details, failures, keys_and_schedules, purged_key};
+use crate::support::{self, Cluster, Node, founders, quick, wait_for, wait_settled};
 use crate::{fails, json, load, move_to, ok, run, says, text, wait_consumed, with_topic, words};
 use std::process::Command;
 
-/// What has finalised the upgrade to 0.20.0 before the nodes go back. The upgrade to this release
-/// is never finalised.
+/// What has finalised an earlier upgrade before the nodes go back. The upgrade to this release is
+/// never finalised.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Finalized {
-    /// Nothing, so no feature of 0.20.0 is used.
+    /// Nothing, so no feature is used that waits for that.
     Never,
     /// An operator, while the old release ran.
     ByOldRelease,
-    /// This release, when a feature of 0.20.0 was first used.
+    /// This release, when a feature of 0.20.0 was first used. No later one stores anything.
     ByFirstUse,
 }
 
 impl Finalized {
-    fn oldest_release(self) -> &'static str {
+    fn oldest_release(self, old_version: &str) -> &str {
         match self {
             Self::Never => "0.19.0",
-            Self::ByOldRelease | Self::ByFirstUse => "0.20.0",
+            Self::ByOldRelease => old_version,
+            Self::ByFirstUse => "0.20.0",
         }
     }
 }
@@ -62,6 +63,7 @@ impl Left {
         let has_keys_and_schedules = finalized != Finalized::Never;
         if has_keys_and_schedules {
             keys_and_schedules::leave(node);
+            purged_key::leave(node, &node.id);
         }
 
         Self {
@@ -78,8 +80,14 @@ impl Left {
         details::assert_found(node);
         if self.has_keys_and_schedules {
             keys_and_schedules::go_on(node);
+            purged_key::go_on(node);
         }
     }
+}
+
+fn version_of(program: &str) -> String {
+    let line = printed(Command::new(program).arg("--version"));
+    line.split_whitespace().nth(1).unwrap().to_owned()
 }
 
 fn switch_all(cluster: &mut Cluster, program: &str) {
@@ -113,6 +121,9 @@ fn restore_all(cluster: &mut Cluster) {
             .arg(cluster.dir.join("backup").join(&node.id));
         restore.arg("--data-dir").arg(&node.dir);
         printed(restore.args((node.id == "n1").then_some("--first")));
+
+        // A restored node waits out an election and its original's lease.
+        node.set_all(&quick::TIMEOUTS);
         node.start_ready();
     }
 }
@@ -120,6 +131,7 @@ fn restore_all(cluster: &mut Cluster) {
 /// The nodes of the release `commit`, and its restore, find every job that this release has stored.
 pub(super) fn upgrade_and_go_back(commit: &str, finalized: Finalized) {
     let old = program(commit);
+    let old_version = version_of(&old);
     let small = ["--snapshot-entries=32", "--wal-cap-bytes=64MiB"];
     let mut cluster = founders(&format!("going-back-{commit}-{finalized:?}"), 3, &small);
     for node in &mut cluster.nodes {
@@ -138,7 +150,14 @@ pub(super) fn upgrade_and_go_back(commit: &str, finalized: Finalized) {
     });
     let left = Left::leave(&cluster.nodes[0], finalized);
     let members = json(&server, &words("cluster members"));
-    assert_eq!(members["oldest_release"], finalized.oldest_release());
+    let oldest_release = finalized.oldest_release(&old_version);
+    assert_eq!(members["oldest_release"], oldest_release);
+    wait_for("the way back is offered", || {
+        let offer = format!("can go back to release {old_version}");
+        run(&server, "cluster members")
+            .contains(&offer)
+            .then_some(())
+    });
 
     force_snapshots(&cluster);
     ok(
@@ -148,7 +167,7 @@ pub(super) fn upgrade_and_go_back(commit: &str, finalized: Finalized) {
 
     run(&server, "topic create filler --partitions 1");
     jobs::gather(&cluster.nodes[0], &["filler"], "n3");
-    crate::wait_metric(&cluster.nodes[0], "narad_undispatched_records 0");
+    wait_settled(&server);
     assert!(cluster.node("n3").stop().success());
     let mut produced = leave_compacted_wal(&cluster.nodes[0]);
 

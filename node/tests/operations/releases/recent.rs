@@ -3,7 +3,7 @@
 use super::{back_up_through_n2, mixed_pair, move_jobs_and_failures, program};
 use crate::old_data::{details, jobs};
 use crate::recovery::salvage;
-use crate::support::{founders, wait_for};
+use crate::support::{quick, wait_for};
 use crate::{fails, run, says, words};
 
 /// From n1 to n2, of which `old` is of that release.
@@ -71,7 +71,7 @@ pub(super) fn back_up_and_restore(commit: &str) {
 }
 
 pub(super) fn ask_whether_nodes_can_stop(commit: &str) {
-    let mut cluster = founders(&format!("can-stop-{commit}"), 3, &[]);
+    let mut cluster = quick::founders(&format!("can-stop-{commit}"), 3, &[]);
     for node in &mut cluster.nodes {
         node.program = program(commit);
     }
