@@ -16,6 +16,6 @@ fi
 
 exec </dev/null
 [[ -z "${NARAD_SCREENSHOTS:-}" ]] || NARAD_SCREENSHOTS="$(realpath -m "$NARAD_SCREENSHOTS")"
-ensure_packages curl=curl jq=jq chromium=chromium
+ensure_packages curl=curl jq=jq chromium-headless-shell=chromium-headless-shell
 prepare_pytest http
 "$VENV/bin/pytest" --basetemp "$RUN/tests" "$@"

@@ -51,8 +51,10 @@ def secure(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
 def browser() -> Iterator[Browser]:
     expect.set_options(timeout=PATIENCE_S * 1_000)
     args = ["--disable-gpu", "--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
+    # The whole browser builds a window for each tab, which costs more than most tests.
+    program = shutil.which("chromium-headless-shell")
     with sync_playwright() as playwright:
-        yield playwright.chromium.launch(executable_path=shutil.which("chromium"), args=args)
+        yield playwright.chromium.launch(executable_path=program, args=args)
 
 
 @pytest.fixture
