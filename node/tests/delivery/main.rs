@@ -17,6 +17,7 @@ mod failed_writes;
 mod idle_partitions;
 mod invalid_parameters;
 mod keyed_batches;
+mod lateness;
 mod lost_answers;
 mod polls;
 mod produce_and_consume;
