@@ -51,6 +51,12 @@ impl Lateness {
         self.stretch(500)
     }
 
+    /// How long a call waits for a log to open, which for a new one needs the leader. After that,
+    /// records go through the ingress WAL.
+    pub const fn opening_ms(self) -> u64 {
+        self.stretch(2_000)
+    }
+
     /// How long a consume that does not wait for records waits for answers, after it has polled
     /// the last owner.
     pub const fn short_poll_ms(self) -> u64 {

@@ -51,9 +51,8 @@ pub(crate) const TIME_AHEAD_MAX_MS: u64 = 24 * 60 * 60 * 1_000;
 /// Most partitions that a produced batch is tried on before it is buffered in the ingress WAL.
 pub(crate) const PRODUCE_REROUTES_MAX: usize = 4;
 
-/// How long a first append waits for its log to be created and recorded in Raft. After that the
-/// records go through the ingress WAL.
-pub const PARTITION_OPEN_WAIT_MS: u64 = 2_000;
+/// How long a query or a cancel is repeated while its partition opens or changes its owner.
+pub const PARTITION_OPEN_WAIT_MS: u64 = Lateness::REAL.opening_ms();
 /// How long a move's target waits for the ownership change to reach its metadata, when asked to
 /// open the copied partition.
 pub(crate) const OWNER_CHANGE_WAIT_MS: u64 = 5_000;

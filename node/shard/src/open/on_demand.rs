@@ -2,7 +2,6 @@
 //!
 //! Invariant: the calls that wait for one partition resume in the order in which they came.
 
-use crate::limits::PARTITION_OPEN_WAIT_MS;
 use crate::partition::Partition;
 use crate::{PartitionSlot, Shard, sleep_ms};
 use futures::future::{Either, pending, select};
@@ -55,7 +54,8 @@ impl Shard {
             });
         }
 
-        let wait = glommio::timer::timeout(Duration::from_millis(PARTITION_OPEN_WAIT_MS), async {
+        let patience = Duration::from_millis(self.ctx.lateness().opening_ms());
+        let wait = glommio::timer::timeout(patience, async {
             // The lock makes the callers resume in the order in which they came.
             let _guard = slot.resume_order.lock().await;
             if must_wait {
@@ -91,7 +91,8 @@ impl Shard {
                 .until_suspects(&|suspects| suspects.iter().next().is_some())
                 .await;
         };
-        select(pin!(in_trouble), pin!(until_age(PARTITION_OPEN_WAIT_MS))).await;
+        let late = until_age(self.ctx.lateness().opening_ms());
+        select(pin!(in_trouble), pin!(late)).await;
     }
 
     async fn open_usable(self: &Rc<Self>, slot: &Rc<PartitionSlot>) -> Result<(), WireFault> {
