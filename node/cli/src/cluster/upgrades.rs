@@ -141,10 +141,10 @@ fn newest_release(view: &FullMembersView) -> Option<Release> {
 fn first_release(view: &FullMembersView, newest: Release) -> Release {
     let firsts = view.members.iter().filter_map(|member| {
         let is_current = Release::of_version(&member.version) == newest;
-        match is_current {
-            true if member.first_release.is_empty() => None,
-            true => Some(Release::of_version(&member.first_release)),
-            false => Some(Release::UNKNOWN),
+        match member.first_release.as_str() {
+            "" if is_current => None,
+            "" => Some(Release::UNKNOWN),
+            reported => Some(Release::of_version(reported)),
         }
     });
     firsts.min().unwrap_or(Release::UNKNOWN)
@@ -242,6 +242,7 @@ mod tests {
             (("0.22.0", "0.0.0"), "0.19.0"),
             (("0.20.0", ""), "0.19.0"),
             (("0.22.0", "0.21.0"), "0.21.0"),
+            (("0.21.0", "0.21.0"), "0.21.0"),
         ] {
             let line = way_back(&[("0.22.0", "0.22.0"), other]).unwrap();
             assert!(

@@ -1,4 +1,4 @@
-//! Whether a node may be stopped, and finalising an upgrade. `releases/last` has going back.
+//! Whether a node may be stopped, and finalising an upgrade. `releases` has going back.
 
 use crate::client::with_client;
 use crate::cluster::leaders::hand_lead_to;
