@@ -45,6 +45,12 @@ impl Lateness {
         self.stretch(100)
     }
 
+    /// How long an owner waits for a partition's dedup ids, from its log or from the previous
+    /// owner. After that, records go through the ingress WAL.
+    pub const fn dedup_ids_ms(self) -> u64 {
+        self.stretch(200)
+    }
+
     /// How long a record with a dedup id waits for its owner, before it falls back to the ingress
     /// WAL. It is far beyond a sync, and beyond the owner's wait for its ids.
     pub const fn relay_ms(self) -> u64 {
@@ -81,6 +87,7 @@ impl Lateness {
 
 const _: () = {
     let real = Lateness::REAL;
+    assert!(real.dedup_ids_ms() < real.relay_ms());
     assert!(real.slow_answer_ms() < real.short_poll_ms());
     assert!(real.short_poll_ms() < real.unanswered_poll_ms());
 };

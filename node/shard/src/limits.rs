@@ -275,9 +275,6 @@ pub(crate) const TURNS_IN_LOG_ORDER_MIN: u64 = 32;
 pub(crate) const KEPT_RECORDS_MAX_BYTES: u64 = 256 << 20;
 /// Summaries whose keys are indexed in one step: about a third of a millisecond.
 pub(crate) const KEY_STEP_SUMMARIES: usize = 256;
-/// How long a produce waits for a partition's dedup ids to be read, in ms, before it falls back to
-/// the ingress WAL.
-pub(crate) const DEDUP_LOAD_WAIT_MS: u64 = 200;
 /// The dedup ids of unfinished records are read up to this percentage of the memory budget for
 /// delivery state: more than producers can have filled, and less than what stops deliveries.
 pub(crate) const DEDUP_LOAD_MEMORY_PERCENT: u64 = 90;
@@ -334,7 +331,6 @@ const _: () = {
     assert!(PEER_CALL_TIMEOUT_MS > HEARTBEAT_MS);
     assert!(2 * DELIVERY_BUDGET_MS < Lateness::REAL.unanswered_poll_ms());
     assert!((REMOTE_LONG_POLL_MS as u64) < PEER_CALL_TIMEOUT_MS);
-    assert!(DEDUP_LOAD_WAIT_MS < Lateness::REAL.relay_ms());
 };
 
 /// Most bytes in a batch copied to a child topic: as much as a log writes in one request without

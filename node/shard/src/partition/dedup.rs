@@ -8,9 +8,7 @@
 mod loading;
 mod until_done;
 
-use crate::limits::{
-    DEDUP_FREED_INLINE_IDS, DEDUP_LOAD_WAIT_MS, DEDUP_STEP_IDS, LEASE_HANDOVER_RETRY_MS,
-};
+use crate::limits::{DEDUP_FREED_INLINE_IDS, DEDUP_STEP_IDS, LEASE_HANDOVER_RETRY_MS};
 use crate::partition::Partition;
 use crate::sleep_ms;
 use futures::future::select;
@@ -241,7 +239,7 @@ impl Partition {
         batch: &Batch,
     ) -> Result<(Vec<AssignedOffset>, AdmittedBatch), AppendFailure> {
         let reroutable = |fault| AppendFailure::reroutable(fault, batch.to_records());
-        let deadline = mono_ms().plus_ms(DEDUP_LOAD_WAIT_MS);
+        let deadline = mono_ms().plus_ms(self.ctx.lateness().dedup_ids_ms());
 
         loop {
             let changed = self.dedup.changed.notified();
