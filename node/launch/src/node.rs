@@ -224,6 +224,11 @@ impl Node {
         }
     }
 
+    /// Sends SIGSTOP, and waits until it stands still. No thread may be waiting for a hung disk.
+    pub fn pause(&self) {
+        process::pause(self.pid());
+    }
+
     /// Sends SIGTERM, and waits for the end.
     pub fn stop(&mut self) -> ExitStatus {
         self.signal(Signal::SIGTERM);

@@ -2,6 +2,7 @@
 
 use nix::libc;
 use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::Pid;
 use std::fs::File;
 use std::io;
@@ -90,6 +91,17 @@ pub fn forbid_call(call: libc::c_long, errno: i32) -> io::Result<()> {
 /// Signals a child that has not been waited for.
 pub fn signal(child: &Child, signal: Signal) {
     kill(Pid::from_raw(child.id() as i32), signal).expect("the process is ours");
+}
+
+/// Stops a child with SIGSTOP, and waits until all of its threads stand. On a busy machine, they
+/// would go on answering until one of them has taken the signal.
+pub fn pause(pid: i32) {
+    let pid = Pid::from_raw(pid);
+    kill(pid, Signal::SIGSTOP).expect("the process is ours");
+
+    // A child that has ended is left for its owner to collect.
+    let flags = WaitPidFlag::WSTOPPED | WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT;
+    waitid(Id::Pid(pid), flags).expect("the process is our child");
 }
 
 #[cfg(test)]

@@ -15,9 +15,12 @@ fn with_paused_peer(name: &str, stretch: &str) -> Cluster {
 
     let server = cluster.nodes[0].addr();
     run(&server, "topic create t --partitions 2");
+    // A description needs no owner for a partition that was never written.
+    run(&server, "produce t --count 1 --size 1 --partition 0");
+    run(&server, "produce t --count 1 --size 1 --partition 1");
     wait_settled(&server);
 
-    cluster.nodes[1].signal(Signal::SIGSTOP);
+    cluster.nodes[1].pause();
     cluster
 }
 

@@ -69,7 +69,7 @@ fn promote_over_isolated(name: &str) -> (Cluster, Vec<String>, Plan, BTreeSet<St
 
     let others = bystanders(&cluster, &plan);
     for id in &others {
-        cluster.node(id).signal(Signal::SIGSTOP);
+        cluster.node(id).pause();
     }
 
     // Without a leader its lease runs out, while nobody can call it dead: it fences itself.
@@ -83,7 +83,7 @@ fn promote_over_isolated(name: &str) -> (Cluster, Vec<String>, Plan, BTreeSet<St
         (taken == Produced::Accepted).then_some(())
     });
 
-    source.signal(Signal::SIGSTOP);
+    source.pause();
     for id in &others {
         cluster.node(id).signal(Signal::SIGCONT);
     }

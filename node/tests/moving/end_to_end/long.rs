@@ -77,7 +77,7 @@ fn nothing_is_lost_when_nodes_die_or_stand_still_at_any_moment_of_a_move() {
             cluster.node(victim).start_ready();
         } else {
             // Longer than a freeze lives, sometimes longer than a death takes.
-            cluster.node(victim).signal(Signal::SIGSTOP);
+            cluster.node(victim).pause();
             std::thread::sleep(Duration::from_millis(rng.random_range(1_500..6_500)));
             cluster.node(victim).signal(Signal::SIGCONT);
         }

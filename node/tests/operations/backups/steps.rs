@@ -71,7 +71,7 @@ fn a_connection_that_is_lost_before_the_copy_begins_the_backup_again() {
     });
 
     // The command is to find nothing but a connection that has ended.
-    narad_launch::process::signal(&command, Signal::SIGSTOP);
+    narad_launch::process::pause(command.id() as i32);
     cluster.nodes[1].kill();
     std::fs::remove_dir_all(dir.join("n2.partial")).unwrap();
     cluster.nodes[1].start_ready();

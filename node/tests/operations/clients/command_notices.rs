@@ -8,7 +8,6 @@ use crate::{
 };
 use narad_wire::client::calls::ConsumeRequest;
 use nix::sys::signal::{Signal, kill};
-use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
 use std::io::Write;
 use std::process::{Child, Command, Stdio};
@@ -24,13 +23,6 @@ pub(crate) fn strand_one(server: &str) {
         // Behind this call the node knows that the answer has arrived.
         client.describe_topic("t").await.unwrap();
     });
-}
-
-/// Stops a node's process. Until all of its threads stand, it may still begin an answer.
-fn suspend(pid: i32) {
-    let pid = Pid::from_raw(pid);
-    kill(pid, Signal::SIGSTOP).unwrap();
-    waitpid(pid, Some(WaitPidFlag::WUNTRACED)).unwrap();
 }
 
 /// Stops the node under a producer, and then gives it these lines. Returns the producer, whose
@@ -55,7 +47,7 @@ fn producer_in_doubt(
     });
 
     // One write is one batch, and the warning about its CR shows that the command has taken it.
-    suspend(node.pid());
+    node.pause();
     let input = producer.stdin.as_mut().unwrap();
     input
         .write_all(lines.replace('\n', "\r\n").as_bytes())
@@ -294,7 +286,7 @@ fn a_node_that_stood_still_gives_no_records_to_calls_that_were_given_up() {
     with_client(vec![server], async move |client| {
         client.describe_topic("t").await.unwrap();
         let first = client.consume_once("t", ask(1, 1_000)).await.unwrap();
-        suspend(pid);
+        narad_launch::process::pause(pid);
         // The connection stays, and is used again afterwards.
         for _ in 0..4 {
             let call = client.consume_once("t", ask(200, 0));

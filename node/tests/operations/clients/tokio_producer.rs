@@ -6,7 +6,6 @@ use crate::{described, ok, words};
 use futures::FutureExt;
 use futures::future::join_all;
 use narad_client::{Client, Credentials, FullRecord, Produced, Record, WireError};
-use std::fs::read_to_string;
 use std::io::ErrorKind;
 use std::time::Duration;
 
@@ -102,16 +101,7 @@ fn records_that_gave_up_or_were_dropped_unsent_are_never_stored() {
 fn a_record_that_was_sent_when_its_time_ended_is_in_doubt() {
     let (cluster, client) = queue("producer-doubt", "");
     run(client.produce("t", Record::new("first"))).unwrap();
-    cluster.nodes[0].signal(nix::sys::signal::Signal::SIGSTOP);
-    // The signal reaches one thread first, and the others work on meanwhile.
-    let threads = format!("/proc/{}/task", cluster.nodes[0].pid());
-    wait_for("the shard has stopped", || {
-        let threads = std::fs::read_dir(&threads).unwrap().flatten();
-        let mut states = threads.flat_map(|thread| read_to_string(thread.path().join("stat")));
-        states
-            .all(|state| state.contains("(iou-") || state.contains(") T "))
-            .then_some(())
-    });
+    cluster.nodes[0].pause();
 
     let hurried = client.with_give_up(Duration::from_secs(2));
     let error = run(hurried.produce("t", Record::new("sent"))).unwrap_err();

@@ -193,7 +193,7 @@ fn a_leader_that_is_deposed_while_its_disk_hangs_is_heard_by_the_next_as_root() 
     hand_lead_to(&mut cluster, "n1");
 
     // The pause comes first, because a thread that waits for the disk would not stop.
-    cluster.nodes[0].signal(Signal::SIGSTOP);
+    cluster.nodes[0].pause();
     let _frozen = Frozen::begin(&disk);
     wait_for("another node leads", || {
         let view = cluster.nodes[1].get("/v1/cluster/members")?;

@@ -5,7 +5,6 @@ mod new_disk;
 use crate::cluster::systemd::Manager;
 use crate::support::{Cluster, quick, rebalancing, wait_for};
 use crate::{fails, narad, numbered, ok, produce, produce_everywhere, wait_consumed, wait_dead};
-use nix::sys::signal::Signal;
 use std::process::Command;
 
 fn founders(name: &str, count: usize) -> (Cluster, String) {
@@ -220,7 +219,7 @@ fn a_lost_voter_that_knew_more_than_the_chosen_survivor_ends_and_keeps_what_it_h
     let chosen = ids.into_iter().find(|id| *id != leader).unwrap();
     let knew = cluster.node(&leader).addr();
     ok(&knew, &["topic", "create", "kept", "--partitions", "9"]);
-    cluster.node(chosen).signal(Signal::SIGSTOP);
+    cluster.node(chosen).pause();
     let kept = one_that_joins_late(&mut cluster, &leader);
     ok(&knew, &["topic", "create", "late", "--partitions", "3"]);
     produce_everywhere(&knew, "late", 3, 20);

@@ -68,7 +68,7 @@ fn a_stopped_leader_is_replaced_and_a_stopped_or_paused_member_is_marked_dead_an
     cluster.node(&leader).start_ready();
     wait_status(&mut cluster, "alive");
 
-    cluster.node(&leader).signal(Signal::SIGSTOP);
+    cluster.node(&leader).pause();
     wait_status(&mut cluster, "dead");
     cluster.node(&leader).signal(Signal::SIGCONT);
     wait_status(&mut cluster, "alive");

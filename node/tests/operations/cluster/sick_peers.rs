@@ -89,7 +89,7 @@ pub(crate) fn pause_an_owner(its_program: Option<&str>) {
     // An earlier release rebalances in any test.
     run(&jobs.healthy().addr(), "cluster pause");
 
-    jobs.cluster.node("n3").signal(Signal::SIGSTOP);
+    jobs.cluster.node("n3").pause();
     go_around_n3(&mut jobs, "silent");
 
     // The jobs in doubt hold the WAL's checkpoint back, and the rerouted ones lie behind them.
@@ -161,7 +161,7 @@ fn the_last_node_of_an_idle_cluster_shows_which_peers_it_has_lost() {
     wait_shown(&healthy);
 
     cluster.node("n2").kill();
-    cluster.node("n3").signal(Signal::SIGSTOP);
+    cluster.node("n3").pause();
     wait_shown(&[
         "n2 unreachable",
         "n3 unreachable",
@@ -274,7 +274,7 @@ fn the_last_node_runs_all_new_jobs_of_a_topic_that_was_only_written_elsewhere() 
 fn a_first_append_does_not_wait_out_its_call_to_a_paused_leader() {
     let mut jobs = Jobs::unwritten(three("sick-leader"), "");
     hand_lead_to(&mut jobs.cluster, "n3");
-    jobs.cluster.node("n3").signal(Signal::SIGSTOP);
+    jobs.cluster.node("n3").pause();
 
     let first = jobs.send(&format!("partition={}", jobs.partition_of("n1")));
     jobs.wait_ran(&[first]);
@@ -287,7 +287,7 @@ fn a_first_append_does_not_wait_out_its_call_to_a_paused_leader() {
 #[test]
 fn an_ordered_key_of_a_silent_owner_is_refused_unsent() {
     let mut jobs = Jobs::unwritten(three("sick-ordered"), "--ordered");
-    jobs.cluster.node("n3").signal(Signal::SIGSTOP);
+    jobs.cluster.node("n3").pause();
     jobs.wait_suspect("n3", "silent");
 
     let path = format!(
@@ -311,7 +311,7 @@ fn a_consume_leaves_its_acks_for_a_silent_owner_to_the_client() {
         });
         job["receipt_handle"].as_str().unwrap().to_owned()
     });
-    jobs.cluster.node("n3").signal(Signal::SIGSTOP);
+    jobs.cluster.node("n3").pause();
     jobs.wait_suspect("n3", "silent");
 
     let response = whole_response(
@@ -335,7 +335,7 @@ fn keys_stay_in_their_partitions_through_trouble_below_the_limit() {
     cluster.node("n1").set("--suspect-after-ms", "1h");
     let mut jobs = Jobs::in_use(cluster);
 
-    jobs.cluster.node("n3").signal(Signal::SIGSTOP);
+    jobs.cluster.node("n3").pause();
     let (mut homes, mut numbers) = send_for(&mut jobs, 3_000);
     homes.extend(0..PARTITIONS);
     numbers.extend((0..PARTITIONS).map(|home| jobs.send_keyed(home)));
@@ -369,7 +369,7 @@ fn short_pauses_and_disk_stalls_lose_and_double_nothing_as_root() {
     let mut jobs = Jobs::in_use(cluster);
 
     for _ in 0..2 {
-        jobs.cluster.node("n3").signal(Signal::SIGSTOP);
+        jobs.cluster.node("n3").pause();
         send_for(&mut jobs, 3_000);
         jobs.cluster.node("n3").signal(Signal::SIGCONT);
         send_for(&mut jobs, 500);

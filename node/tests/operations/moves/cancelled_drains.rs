@@ -242,7 +242,7 @@ fn cancelled_in_the_removal(step: &str) {
     ok(&servers, &["cluster", "decommission", &leaves]);
     assert_eq!(stage.wait_stopped(), leader);
     // The next leader would go on where this one stands, were it told that nothing holds the node.
-    stage.cluster.node(&leaves).signal(Signal::SIGSTOP);
+    stage.cluster.node(&leaves).pause();
     stage.cancel(&leaves, &[leader, &leaves]);
     stage.go_on();
     stage.check_whole();

@@ -177,15 +177,6 @@ fn a_rejected_job_becomes_a_dead_letter_or_keeps_its_lease() {
     take(other, "again", 1);
 }
 
-/// Stops a node's process. Until a thread has taken the signal, the others go on answering.
-fn suspend(node: &Node) {
-    node.signal(Signal::SIGSTOP);
-    let stat = format!("/proc/{}/stat", node.pid());
-    wait_for("it stands still", || {
-        std::fs::read_to_string(&stat).ok()?.find(") T ")
-    });
-}
-
 #[test]
 fn any_node_tells_a_repeat_and_a_silent_owner_fails_no_produce() {
     let (mut cluster, _) = quick_with_settings("control-relay", "--dedup-window 1h");
@@ -216,7 +207,7 @@ fn any_node_tells_a_repeat_and_a_silent_owner_fails_no_produce() {
         }
 
         let late = format!("dedup_id=b{round}");
-        suspend(owner);
+        owner.pause();
         let outcomes = [(); 3].map(|()| put(entry, "late", &late).to_string());
         owner.signal(Signal::SIGCONT);
         assert_eq!(outcomes, [r#"{"ok":true}"#; 3]);
@@ -227,7 +218,7 @@ fn any_node_tells_a_repeat_and_a_silent_owner_fails_no_produce() {
 
     // The stopped owner finds the relayed record and its copy from the WAL.
     run(&server, "topic alter t --dedup-until-done=false");
-    suspend(owner);
+    owner.pause();
     post(
         entry,
         "records",

@@ -93,7 +93,7 @@ fn a_purge_waits_for_ingress_wals_and_one_that_has_failed_touches_no_later_recor
     };
     send(&cluster.nodes[0], "kept");
     wait_appended(&server, 1);
-    cluster.nodes[1].signal(Signal::SIGSTOP);
+    cluster.nodes[1].pause();
     wait_for("the owner is named", || {
         fails(&server, &words("topic purge t"))
             .contains("keep theirs: n2")

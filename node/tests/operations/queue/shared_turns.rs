@@ -107,7 +107,7 @@ fn an_owner_that_stands_still_holds_up_no_other_key() {
     let mut cluster = with_backlogs(quick::started("turns-stopped", 3, SHARDS), &keys);
     let partitions = described(&cluster.nodes[0].addr(), "t")["partitions"].take();
     let owner_of = |index: usize| partitions[index]["owner"].as_str().unwrap();
-    cluster.node(owner_of(1)).signal(Signal::SIGSTOP);
+    cluster.node(owner_of(1)).pause();
 
     let node = &*cluster.node(owner_of(0));
     let mut leased = Vec::new();

@@ -46,7 +46,7 @@ fn the_command_line_passes_a_paused_first_server_and_draws_ids_for_the_others() 
     let servers = ["n3", "n1"]
         .map(|id| jobs.cluster.node(id).addr())
         .join(",");
-    jobs.cluster.node("n3").signal(Signal::SIGSTOP);
+    jobs.cluster.node("n3").pause();
 
     run(
         &servers,
@@ -81,7 +81,7 @@ fn a_command_waits_for_a_silent_server_for_as_long_as_its_timeout_says() {
     let node = cluster.node("n1");
     let server = node.addr();
 
-    node.signal(Signal::SIGSTOP);
+    node.pause();
     let earlier = callers(node.port);
     let command = std::thread::spawn(move || run(&server, "topic list --timeout 10m"));
 
@@ -129,7 +129,7 @@ fn a_stream_of_lines_goes_on_beside_the_batches_that_wait_at_a_paused_node() {
     writeln!(input, "100").unwrap();
     jobs.wait_ran(&[100]);
 
-    jobs.cluster.node("n3").signal(Signal::SIGSTOP);
+    jobs.cluster.node("n3").pause();
     write_until_stored(&jobs, &producer);
 }
 
@@ -208,7 +208,7 @@ fn a_following_consumer_goes_on_while_an_ack_waits_for_a_paused_owner() {
     // A record is acked only when all of its line is read.
     let mut output = BufReader::with_capacity(1, consumer.0.stdout.take().unwrap());
     output.fill_buf().unwrap();
-    jobs.cluster.node("n3").signal(Signal::SIGSTOP);
+    jobs.cluster.node("n3").pause();
     let mut lines = output.lines().map(Result::unwrap);
     assert_eq!(lines.next(), Some(sick.to_string()));
 

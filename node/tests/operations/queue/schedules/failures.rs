@@ -54,7 +54,7 @@ fn a_leader_that_stalls_and_returns_stores_no_time_twice() {
     for _ in 0..2 {
         site.wait_for_more_runs();
         let leader = site.leader();
-        site.cluster.nodes[leader].signal(Signal::SIGSTOP);
+        site.cluster.nodes[leader].pause();
         site.avoid(Some(leader));
         site.wait_for_more_runs();
 
