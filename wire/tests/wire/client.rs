@@ -7,13 +7,14 @@
 use crate::common::{
     Cluster, Mood, OnClock, PATIENCE, Refusal, TOPIC, client, client_on, run, until, value,
 };
-use futures::future::join_all;
+use futures::future::{LocalBoxFuture, join_all};
 use narad_core::ids::PartitionIndex;
 use narad_wire::client::{
     Client, ClientOptions, Produced, ProducerOptions, Record, TopicSettingsView,
 };
 use narad_wire::error::{ErrorCode, WireError};
-use narad_wire::runtime::{Glommio, tasks};
+use narad_wire::runtime::{Glommio, Runtime, Socket, tasks};
+use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -384,11 +385,37 @@ fn lost_answers_are_sent_again_and_nothing_is_lost() {
     });
 }
 
+/// Glommio, which counts the attempts to connect.
+#[derive(Clone, Default)]
+struct CountedConnects(Rc<Cell<u64>>);
+
+impl Runtime for CountedConnects {
+    type Stream = Socket;
+
+    fn connect(
+        &self,
+        addr: &str,
+        deadline: Duration,
+    ) -> LocalBoxFuture<'static, std::io::Result<Socket>> {
+        self.0.update(|count| count + 1);
+        Glommio.connect(addr, deadline)
+    }
+
+    fn sleep(&self, time: Duration) -> LocalBoxFuture<'static, ()> {
+        Glommio.sleep(time)
+    }
+
+    fn spawn(&self, task: LocalBoxFuture<'static, ()>) {
+        Glommio.spawn(task);
+    }
+}
+
 #[test]
 fn a_whole_cluster_that_goes_and_comes_back_loses_nothing() {
     run(async {
         let cluster = Cluster::start(2, 2);
-        let client = client(&cluster, &[0, 1]);
+        let connects = CountedConnects::default();
+        let client = client_on(connects.clone(), &cluster, &[0, 1]);
         let producer = client.producer(TOPIC, fast());
         producer.send(keyed(0), None).await.unwrap().await.unwrap();
         cluster.kill(0).await;
@@ -397,7 +424,8 @@ fn a_whole_cluster_that_goes_and_comes_back_loses_nothing() {
         for n in 1..100 {
             receipts.push(producer.send(keyed(n), None).await.unwrap());
         }
-        glommio::timer::sleep(Duration::from_millis(300)).await;
+        let before = connects.0.get();
+        until("failed connects", || connects.0.get() >= before + 8).await;
         assert_eq!(producer.pending(), 99, "nothing can have been stored");
         cluster.revive(0);
         cluster.revive(1);
@@ -423,7 +451,9 @@ fn passing_refusals_are_waited_out_and_lasting_ones_reported() {
         for n in 0..20 {
             receipts.push(producer.send(keyed(n), None).await.unwrap());
         }
-        glommio::timer::sleep(Duration::from_millis(200)).await;
+        // The records make at most four batches, so these refusals are of several attempts.
+        let produces = || cluster.calls(0, "produce") + cluster.calls(1, "produce");
+        until("repeated refusals", || produces() >= 12).await;
         assert_eq!(producer.pending(), 20);
 
         cluster.mood(0, Mood::Fine);
@@ -440,11 +470,10 @@ fn passing_refusals_are_waited_out_and_lasting_ones_reported() {
         let invalid = Refusal(u16::from(ErrorCode::Invalid));
         cluster.mood(0, Mood::Refuse(invalid));
         cluster.mood(1, Mood::Refuse(invalid));
-        let calls = cluster.calls(0, "produce") + cluster.calls(1, "produce");
+        let calls = produces();
         let error = producer.send(keyed(20), None).await.unwrap().await;
         assert_eq!(error.unwrap_err().code(), Some(ErrorCode::Invalid));
-        let after = cluster.calls(0, "produce") + cluster.calls(1, "produce");
-        assert_eq!(after, calls + 1, "it is not tried again");
+        assert_eq!(produces(), calls + 1, "it is not tried again");
 
         let nowhere = client.producer("nope", fast());
         let error = nowhere.send(keyed(0), None).await.unwrap().await;
@@ -470,7 +499,7 @@ fn what_waits_in_a_producer_is_bounded() {
         producer.send(keyed(0), None).await.unwrap().await.unwrap();
 
         cluster.mood(0, Mood::Stall);
-        let sent = Rc::new(std::cell::Cell::new(0usize));
+        let sent = Rc::new(Cell::new(0usize));
         let count = sent.clone();
         let of = producer.clone();
         let task = tasks::spawn(async move {
@@ -480,7 +509,7 @@ fn what_waits_in_a_producer_is_bounded() {
             }
         });
 
-        glommio::timer::sleep(Duration::from_millis(100)).await;
+        until("a stalled batch", || cluster.calls(0, "produce") > 1).await;
         assert!(sent.get() < 10, "{} records of 1 kB in 10 kB", sent.get());
         assert_eq!(producer.pending(), sent.get());
         task.cancel().await;

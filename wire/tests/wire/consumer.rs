@@ -11,7 +11,7 @@ use narad_wire::error::ErrorCode;
 use narad_wire::runtime::Glommio;
 use std::collections::HashSet;
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 async fn collect(
     consumer: &mut narad_wire::client::Consumer<Glommio>,
@@ -145,10 +145,15 @@ fn closing_gives_back_what_was_fetched_and_not_handed_out() {
         until("every lease to be given back", || leased() == 0).await;
         assert_eq!(cluster.unacked(), 200 - taken.len());
 
-        let calls = cluster.calls(0, "consume") + cluster.calls(1, "consume");
-        glommio::timer::sleep(Duration::from_millis(300)).await;
-        let after = cluster.calls(0, "consume") + cluster.calls(1, "consume");
-        assert_eq!(after, calls, "polling has ended");
+        // Records are ready, so a poller that still ran would ask between these calls.
+        let polls_after_round_trips = async || {
+            for _ in 0..20 {
+                client.members().await.unwrap();
+            }
+            cluster.calls(0, "consume") + cluster.calls(1, "consume")
+        };
+        let polls = polls_after_round_trips().await;
+        assert_eq!(polls_after_round_trips().await, polls, "polling has ended");
     });
 }
 
@@ -243,13 +248,13 @@ fn an_idle_consumer_parks_instead_of_asking_in_a_loop() {
     run(async {
         let cluster = Cluster::start(1, 1);
         let client = client(&cluster, &[0]);
+        let began = Instant::now();
         let mut consumer = client.consumer(TOPIC, consumer_options());
-        glommio::timer::sleep(Duration::from_millis(1_000)).await;
-        let calls = cluster.calls(0, "consume");
-        assert!(
-            (1..=8).contains(&calls),
-            "{calls} polls of 200 ms in a second"
-        );
+        until("six polls", || cluster.calls(0, "consume") >= 6).await;
+
+        // Five polls of 200 ms have ended, and a slow machine only makes them longer.
+        let took = began.elapsed();
+        assert!(took >= Duration::from_secs(1), "six polls in {took:?}");
         cluster.put(0, Record::new(value(1)));
         assert_eq!(consumer.next().await.unwrap().len(), 1);
         let mut nowhere = client.consumer("nope", consumer_options());

@@ -247,11 +247,13 @@ fn a_removed_node_does_not_disturb_the_others() {
 
         let lead = leader(&nodes).await;
         let leaves = nodes.iter().find(|node| node.id() != lead.id()).unwrap();
+        cluster.cut(leaves.id());
         lead.remove_voter(leaves.id()).await.unwrap();
         let term = lead.confirm_leadership().await.unwrap();
 
-        // It never heard that it was removed; it keeps asking for votes for several election times.
-        glommio::timer::sleep(std::time::Duration::from_secs(4)).await;
+        // It never heard that it was removed, so it asks both others for votes, round after round.
+        cluster.heal();
+        cluster.net.wait_calls(leaves.id(), 4).await;
         let rest: Vec<_> = nodes
             .iter()
             .filter(|node| node.id() != leaves.id())

@@ -132,6 +132,8 @@ pub(crate) struct Net {
     nodes: RefCell<BTreeMap<String, Node>>,
     cut: RefCell<BTreeSet<String>>,
     shaper: RefCell<Option<Shaper>>,
+    /// How many calls each node has begun.
+    calls: RefCell<BTreeMap<String, usize>>,
     /// Appends that were answered with a conflict.
     pub(crate) conflicts: Cell<usize>,
     pub(crate) largest: Cell<usize>,
@@ -160,6 +162,13 @@ impl Net {
         *self.shaper.borrow_mut() = Some(Box::new(shaper));
     }
 
+    /// Waits until this node has begun so many further calls.
+    pub(crate) async fn wait_calls(&self, from: &str, count: usize) {
+        let begun = || self.calls.borrow().get(from).copied().unwrap_or(0);
+        let before = begun();
+        until("further calls", || begun() >= before + count).await;
+    }
+
     fn reaches(&self, from: &str, to: &str) -> bool {
         let cut = self.cut.borrow();
         !cut.contains(from) && !cut.contains(to)
@@ -182,6 +191,8 @@ impl RaftTransport for Link {
                 request.body.len()
             );
 
+            let from = self.from.clone();
+            *self.net.calls.borrow_mut().entry(from).or_default() += 1;
             self.net
                 .largest
                 .set(self.net.largest.get().max(request.body.len()));

@@ -40,6 +40,22 @@ fn hold_lock(copy_lock: &Arc<Mutex<()>>) -> impl FnOnce() + use<> {
     }
 }
 
+async fn until(mut holds: impl FnMut() -> bool) {
+    while !holds() {
+        glommio::timer::sleep(Duration::from_millis(1)).await;
+    }
+}
+
+/// Waits until the executor has made twenty passes with a write in flight.
+async fn wait_held(gate: &WriteGate) {
+    let mut passes = 0;
+    until(|| {
+        passes += u32::from(gate.in_flight_bytes() > 0);
+        passes == 20
+    })
+    .await;
+}
+
 /// Other requests wait for a copy's queued and cached writes. At low priority a copy therefore
 /// writes and flushes in pieces, and writes none while another copy of the node uses the disk.
 #[test]
@@ -81,8 +97,8 @@ fn a_low_priority_copy_writes_in_pieces_under_the_copy_lock() {
                 staging.sync().await.unwrap();
             });
             if priority == WritePriority::Exclusive {
-                let some_time = std::pin::pin!(glommio::timer::sleep(Duration::from_millis(20)));
-                let waits = select(copied.as_mut(), some_time).await;
+                let write_is_held = std::pin::pin!(wait_held(&gate));
+                let waits = select(copied.as_mut(), write_is_held).await;
                 assert!(matches!(waits, Either::Right(_)), "the disk is another's");
                 assert_eq!(flushes.get(), 0);
                 end();
@@ -123,20 +139,21 @@ fn a_copy_that_is_dropped_while_it_waits_for_the_disk_writes_nothing_more() {
         let copy_lock = Arc::default();
         let gate = WriteGate::new(64 << 10, Arc::clone(&copy_lock), Arc::default());
         gate.set_priority(WritePriority::Exclusive);
-        staging.set_gate(Some(gate));
+        staging.set_gate(Some(gate.clone()));
+        let idle_lock_users = Arc::strong_count(&copy_lock);
 
         let end = hold_lock(&copy_lock);
         {
             let copied = std::pin::pin!(pass(&log, &mut staging, &manifest, 1 << 20));
-            let some_time = std::pin::pin!(glommio::timer::sleep(Duration::from_millis(20)));
-            select(copied, some_time).await;
+            select(copied, std::pin::pin!(wait_held(&gate))).await;
         }
         drop(staging);
 
         // The copy's tasks end when the executor next runs them.
-        glommio::timer::sleep(Duration::from_millis(20)).await;
+        until(|| gate.in_flight_bytes() == 0).await;
         end();
-        glommio::timer::sleep(Duration::from_millis(20)).await;
+        // The thread that waited for the lock drops its reference when it is done.
+        until(|| Arc::strong_count(&copy_lock) == idle_lock_users).await;
 
         let path = log.segment_path(manifest.segments[0].id).unwrap();
         let copy = std::fs::read(staged.join(path.file_name().unwrap())).unwrap();
