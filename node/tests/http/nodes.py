@@ -2,6 +2,7 @@
 
 import json
 import os
+import signal
 import socket
 import ssl
 import subprocess
@@ -102,6 +103,11 @@ class Node:
             self.process.kill()
             self.process.wait(PATIENCE_S)
         assert "panicked" not in self.log()
+
+    def pause(self) -> None:
+        """Returns once all threads stand. On a busy machine, they answer for a while after the signal."""
+        self.process.send_signal(signal.SIGSTOP)
+        os.waitid(os.P_PID, self.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
 
     def log(self) -> str:
         return (self.directory / "log").read_text()

@@ -248,7 +248,7 @@ def test_a_batch_without_an_answer_is_stored_once(tmp_path: Path, go: GoNarad, n
         process, state = start(node, go), node.directory / f"{name}.json"
         assert go.stalled.wait(PATIENCE_S)
         assert "another import" in imported(node, go, exit_code=1)["error"]["message"]
-        node.process.send_signal(signal.SIGSTOP)
+        node.pause()
         go.released.set()
         until(lambda: '"sent"' in state.read_text())
         unanswered = state.read_text()

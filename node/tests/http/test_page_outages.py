@@ -28,7 +28,7 @@ def test_a_paused_node_a_lost_majority_and_the_recovery(browser: Browser, tmp_pa
         page.goto("/")
         expect_nodes(page, "3 of 3", "alive", "alive", "alive")
 
-        n3.process.send_signal(signal.SIGSTOP)
+        n3.pause()
         expect_nodes(page, "2 of 3", "alive", "alive", "unreachable")
         expect(page.locator("#outage")).to_have_text("n3 is unreachable. Its jobs wait.")
         expect(page.locator("#charts")).to_contain_text("unfinished ≥ 20")

@@ -1,7 +1,6 @@
 """The manual's configuration of HAProxy, in front of real nodes."""
 
 import csv
-import os
 import re
 import signal
 import subprocess
@@ -96,7 +95,7 @@ def test_a_paused_node_is_out_until_it_resumes(nodes: list[Node], balancer: Bala
         polls = [pool.submit(post, f"{balancer.url}/v1/topics/quiet/leases?max=1&wait=60s") for _ in nodes]
         until(lambda: balancer.counts(TOTAL) == [1, 1, 1])
 
-        nodes[2].process.send_signal(signal.SIGSTOP)
+        nodes[2].pause()
         until(lambda: balancer.states("healthy") == ["UP", "UP", "DOWN"])
         check_all_interfaces(balancer.url)
 
@@ -115,8 +114,7 @@ def test_no_produce_is_replayed_and_the_last_survivor_stays(nodes: list[Node], b
 
     # A node dies with a produce unanswered, which only a replay could save.
     with ThreadPoolExecutor(3) as pool:
-        third.process.send_signal(signal.SIGSTOP)
-        os.waitpid(third.process.pid, os.WUNTRACED)
+        third.pause()
         answers = [pool.submit(post, f"{balancer.url}/v1/topics/quiet/produce", "once") for _ in nodes]
         until(lambda: sum(balancer.counts(TOTAL)) == 3 and any(answer.done() for answer in answers))
         third.process.kill()

@@ -1,7 +1,6 @@
 """Queues as topics of a cluster: other clients, other nodes, moves and restarts."""
 
 import json
-import os
 import signal
 import threading
 from pathlib import Path
@@ -99,8 +98,7 @@ def test_a_node_that_stood_still_refuses_a_receive_and_keeps_the_message(tmp_pat
         queue = Queue.create(connect(node.url), name)
         queue.send("x")
         queue.settles_at(1)
-        node.process.send_signal(signal.SIGSTOP)
-        until(lambda: os.waitid(os.P_PID, node.process.pid, os.WSTOPPED | os.WNOHANG))
+        node.pause()
         resume = threading.Timer(2 * STALL_S, node.process.send_signal, [signal.SIGCONT])
         queue.sqs.meta.events.register("before-send", lambda **_: None if resume.ident else resume.start())
         with pytest.warns(match="stood still"):

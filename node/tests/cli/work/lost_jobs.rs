@@ -3,7 +3,7 @@
 use super::{GATED, Queue, STUCK, Worker, wait_for};
 use crate::support::commands::fails;
 use crate::support::wait_settled;
-use narad_launch::process::signal;
+use narad_launch::process::{pause, signal};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
@@ -54,7 +54,7 @@ fn paused_with_a_job_behind_its_key() -> Option<(Queue, Worker)> {
     queue.ok("topic purge t");
     queue.produce_json(&[json!({"value": "b", "key": "k"})]);
     wait_partition(&queue, "in_flight", 1);
-    signal(&worker.0, Signal::SIGSTOP);
+    pause(worker.0.id() as i32);
 
     if queue.text("errors").contains("t/0@0") {
         // Its commands would outlive it.
