@@ -216,9 +216,15 @@ pub fn can_share(dir: &Path) -> bool {
 
 /// Waits until a background task has made a file so long.
 pub async fn wait_len(file: &Path, bytes: u64) {
+    let is_long_enough = || std::fs::metadata(file).map_or(0, |found| found.len()) >= bytes;
+    until(&format!("{file:?} grows"), is_long_enough).await;
+}
+
+/// Waits until something holds, and fails the test after 90 s.
+pub async fn until(awaited: &str, mut holds: impl FnMut() -> bool) {
     let began = std::time::Instant::now();
-    while std::fs::metadata(file).map_or(0, |found| found.len()) < bytes {
-        assert!(began.elapsed().as_secs() < 90, "{file:?} stays short");
+    while !holds() {
+        assert!(began.elapsed().as_secs() < 90, "still waiting: {awaited}");
         glommio::timer::sleep(std::time::Duration::from_millis(2)).await;
     }
 }

@@ -11,7 +11,6 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::mpsc::channel;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 /// Counts flushes of the disk below a directory.
 struct Flushes(PathBuf, Rc<Cell<u64>>);
@@ -40,16 +39,10 @@ fn hold_lock(copy_lock: &Arc<Mutex<()>>) -> impl FnOnce() + use<> {
     }
 }
 
-async fn until(mut holds: impl FnMut() -> bool) {
-    while !holds() {
-        glommio::timer::sleep(Duration::from_millis(1)).await;
-    }
-}
-
 /// Waits until the executor has made twenty passes with a write in flight.
 async fn wait_held(gate: &WriteGate) {
     let mut passes = 0;
-    until(|| {
+    until("a write is held", || {
         passes += u32::from(gate.in_flight_bytes() > 0);
         passes == 20
     })
@@ -150,10 +143,11 @@ fn a_copy_that_is_dropped_while_it_waits_for_the_disk_writes_nothing_more() {
         drop(staging);
 
         // The copy's tasks end when the executor next runs them.
-        until(|| gate.in_flight_bytes() == 0).await;
+        until("the writes end", || gate.in_flight_bytes() == 0).await;
         end();
         // The thread that waited for the lock drops its reference when it is done.
-        until(|| Arc::strong_count(&copy_lock) == idle_lock_users).await;
+        let is_done = || Arc::strong_count(&copy_lock) == idle_lock_users;
+        until("the thread is done", is_done).await;
 
         let path = log.segment_path(manifest.segments[0].id).unwrap();
         let copy = std::fs::read(staged.join(path.file_name().unwrap())).unwrap();
