@@ -3,7 +3,7 @@
 
 use crate::support::*;
 use futures::FutureExt;
-use futures::future::{LocalBoxFuture, join_all};
+use futures::future::{LocalBoxFuture, join_all, select_all};
 use glommio::timer::sleep;
 use narad_hooks::tasks;
 use narad_raft::limits::{APPENDS_IN_FLIGHT_MAX, APPENDS_PER_ROUND_TRIP};
@@ -338,11 +338,13 @@ fn proposals_in_quick_succession_share_appends() {
 }
 
 #[test]
-fn a_wider_link_causes_a_warning_with_a_setting_that_fits() {
+fn a_wider_link_causes_one_warning_with_a_setting_that_fits() {
     with_pair(1, async |cluster, _, log| {
         let trip_ms = widen(cluster, 120);
         let warnings = || log.lines_with("election_min_ms");
         until("a warning", || !warnings().is_empty()).await;
+        // Either node may lead by now, and only a leader keeps calling.
+        select_all(["a", "b"].map(|id| cluster.net.wait_calls(id, 3).boxed_local())).await;
         let [warning] = &warnings()[..] else {
             panic!("{:?}", warnings());
         };
