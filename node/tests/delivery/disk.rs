@@ -4,7 +4,9 @@
 
 use crate::client::{ask, leases, one_node, topic, with_client};
 use crate::small_disk::small_disk;
-use crate::support::{Node, PATIENCE, founders, limit_files, survive_file_limits, wait_for};
+use crate::support::{
+    Node, PATIENCE, founders, limit_files, survive_file_limits, wait_for, wait_logged,
+};
 use narad_core::ids::PartitionIndex;
 use narad_core::meta::Setting;
 use narad_wire::client::calls::Settle;
@@ -159,8 +161,7 @@ fn decay_of_a_sealed_segment_is_told_before_a_consumer_meets_it() {
         0,
         "nobody met it"
     );
-    let log = node.log();
-    assert!(log.contains("the disk has lost records"), "{log}");
+    wait_logged(node, "the disk has lost records");
     // It is told once, however often the segment is read.
     let read = metric(node, "narad_scrubbed_bytes_total");
     wait_for("it is read again", || {

@@ -6,7 +6,7 @@ use crate::stage::{
     Plan, Steps, TOPIC, begin, check_end, names, order_planned, partitions, produce, produce_at,
     throttle,
 };
-use crate::support::{Node, wait_for};
+use crate::support::{Node, wait_for, wait_logged};
 use narad_core::routing::partition_for_key;
 use narad_wire::client::{Produced, Record};
 use std::collections::BTreeSet;
@@ -58,11 +58,7 @@ fn a_stall_over_records_that_name_the_partition_freezes_without_more_passes() {
     let steps = Steps::of_target(&mut cluster, &plan);
     let (source, target) = source_and_target(&cluster.nodes, &plan);
     let held = stall(source, target, &plan, &steps, &mut acked, || {});
-    assert!(
-        target
-            .log()
-            .contains("not converged: the copy failed to catch up")
-    );
+    wait_logged(target, "not converged: the copy failed to catch up");
     drop((steps, held));
     check_end(&mut cluster, &addrs, &plan, acked);
     assert!(!cluster.node(&plan.from).log().contains("its siblings"));

@@ -60,6 +60,14 @@ pub async fn watchdog(sleep: impl AsyncFn(Duration)) {
     }
 }
 
+/// Waits until the node has logged `text`, and returns its log. A metric or an answer can show an
+/// event before its line is written.
+pub fn wait_logged(node: &Node, text: &str) -> String {
+    wait_for(&format!("{} logs {text:?}", node.id), || {
+        Some(node.log()).filter(|log| log.contains(text))
+    })
+}
+
 /// An empty directory for steady nodes. `name` is unique among the tests.
 pub fn no_nodes(name: &str) -> Cluster {
     let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);

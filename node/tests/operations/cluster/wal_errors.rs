@@ -1,7 +1,7 @@
 //! A disk that refuses writes for a while: the ingress WAL stops, says so, and is opened again
 //! while the node runs.
 
-use crate::support::{limit_files, started, survive_file_limits, wait_for};
+use crate::support::{limit_files, started, survive_file_limits, wait_logged};
 use crate::{ok, producing, text, wait_consumed};
 
 /// Writes beyond this offset of any file fail with EFBIG while it is set. Above the segments of the
@@ -34,16 +34,13 @@ fn an_ingress_wal_that_an_error_has_stopped_is_open_again_without_a_restart() {
     let partition = partition.to_string();
     let args = ["produce", "t", "--partition", &partition];
     let child = producing(&server, &args, &lines);
-    wait_for("the WAL has stopped", || {
-        let log = cluster.nodes[through].log();
-        log.contains("an ingress WAL has stopped").then_some(())
-    });
+    wait_logged(&cluster.nodes[through], "an ingress WAL has stopped");
     limit_files(cluster.nodes[through].pid(), "unlimited");
     let output = child.wait_with_output().expect("it ends");
     assert!(output.status.success(), "{}", text(&output));
     assert!(cluster.nodes[through].runs(), "the node was not restarted");
-    let log = cluster.nodes[through].log();
-    assert!(log.contains("the ingress WAL is open again"), "{log}");
+    // The producer may have ended first, through another node.
+    wait_logged(&cluster.nodes[through], "the ingress WAL is open again");
 
     cluster.node(&owner).start_ready();
     wait_consumed(&server, "t", &lines);

@@ -1,7 +1,7 @@
 //! Drains at awkward moments: of a node that is dead, of one while another joins, of two at once.
 
 use crate::cluster::leaders::hand_lead_to;
-use crate::support::{founders, quick, rebalancing, votes, wait_for};
+use crate::support::{founders, quick, rebalancing, votes, wait_for, wait_logged};
 use crate::{fails, ok, produce_everywhere, wait_consumed, wait_dead};
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
@@ -268,7 +268,7 @@ fn a_throttled_move_names_the_throttle_in_the_table_the_json_and_the_history() {
     assert!(throttle_us(&ended) >= throttle_us(&running), "{ended}");
     names_throttle("cluster moves");
     names_throttle("cluster moves --history");
-    crate::says(&cluster.nodes[1].log(), &["bottleneck=\"throttle\""]);
+    wait_logged(&cluster.nodes[1], "bottleneck=\"throttle\"");
 }
 
 #[test]

@@ -3,7 +3,8 @@
 use crate::client::{ask, text, with_client};
 use crate::queue::retention_clocks::{set_clock, start_with_clocks, wait_retention, with_clocks};
 use crate::support::{
-    Cluster, Node, PATIENCE, founders, quick, sweeping_founders, wait_for, wait_settled,
+    Cluster, Node, PATIENCE, founders, quick, sweeping_founders, wait_for, wait_logged,
+    wait_settled,
 };
 use crate::{
     fails, move_to, numbered, ok, partition, produce, run, says, wait_appended, wait_consumed,
@@ -300,12 +301,7 @@ fn a_cursor_holds_retention_back_until_the_disk_is_full_as_root() {
         cluster.node("n1"),
         r#"narad_fanout_dropped_records_total{parent="t",child="late"} 3"#,
     );
-    assert_eq!(
-        cluster
-            .node("n1")
-            .log()
-            .matches("a child loses records")
-            .count(),
-        1
-    );
+    let warning = "a child loses records";
+    let log = wait_logged(cluster.node("n1"), warning);
+    assert_eq!(log.matches(warning).count(), 1);
 }

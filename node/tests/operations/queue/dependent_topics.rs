@@ -1,7 +1,7 @@
 //! Delete, detach and redrive say what they touch, their dry runs agree with them, and what they
 //! leave heals.
 
-use crate::support::{Cluster, founders, wait_for, wait_settled};
+use crate::support::{Cluster, founders, wait_for, wait_logged, wait_settled};
 use crate::{
     lines_and_notes, narad, numbered, produce, run, says, wait_consumed, with_topic, words,
 };
@@ -122,14 +122,9 @@ fn spent_records_wait_for_a_deleted_dead_letter_topic_and_block_nothing() {
         assert_eq!(topic["partitions"][0]["spent"], 300);
         assert_eq!(topic["partitions"][0]["frontier"], 0);
     }
-    assert_eq!(
-        cluster
-            .node("n2")
-            .log()
-            .matches("failed to move exhausted records")
-            .count(),
-        1
-    );
+    let warning = "failed to move exhausted records";
+    let log = wait_logged(cluster.node("n2"), warning);
+    assert_eq!(log.matches(warning).count(), 1);
 
     let (_, notes) = lines_and_notes(server, &words("topic create dead --partitions 1"));
     says(&notes, &["gets the dead letters of t"]);

@@ -2,7 +2,7 @@
 
 use crate::client::{ask, with_client};
 use crate::queue::retention_clocks::{set_clock, wait_retention, with_clocks};
-use crate::support::{founders, wait_for, wait_settled};
+use crate::support::{founders, wait_for, wait_logged, wait_settled};
 use crate::{
     fails, json, move_to, numbered, partition, producing, run, says, text, wait_appended,
     wait_metric, with_topic, words,
@@ -220,10 +220,7 @@ fn retention_by_age_spares_what_is_not_due_and_a_limit_of_bytes_says_what_it_tak
 
     run(&server, &format!("{lower} --accept-loss"));
     wait_metric(node, "narad_expired_delayed_records_total 2");
-    says(
-        &node.log(),
-        &["deleted delayed records before they were due"],
-    );
+    wait_logged(node, "deleted delayed records before they were due");
     assert_eq!(partition(&server)["scheduled"], 1);
 }
 
