@@ -197,17 +197,26 @@ fn appends_that_overtake_another_are_sent_again_and_accuse_nobody() {
 
 #[test]
 fn later_answers_wait_for_a_lost_one_whose_outcome_is_unknown() {
-    let applied = with_pair(2, async |cluster, lead, _| {
-        let sent = shape_appends(cluster, |number| match number {
-            0 => [at_once(), std::future::pending().boxed_local()],
+    let applied = with_pair(20, async |cluster, lead, _| {
+        let first_answer = Gate::default();
+        let gate = first_answer.clone();
+        let sent = shape_appends(cluster, move |number| match number {
+            0 => [at_once(), gate.passed()],
             _ => [at_once(), at_once()],
         });
         let committed = lead.status().committed;
         let lost = lead.propose_within(b"lost".to_vec(), SETTLE).await;
         assert!(matches!(lost, Err(ProposeError::Unknown(_))), "{lost:?}");
+        until("the first append", || sent.get() == 1).await;
         let proposals = propose_in_turn(lead, 2, &sent).await;
         settle(lead).await;
         assert_eq!((sent.get(), lead.status().committed), (3, committed));
+
+        // An answer that meets a cut link ends its call as a timeout does.
+        cluster.cut(lead.id());
+        first_answer.open();
+        until("the append is sent again", || sent.get() > 3).await;
+        cluster.heal();
         all_succeed(proposals).await;
     });
     assert_eq!(applied, ["lost", "0", "1"]);
