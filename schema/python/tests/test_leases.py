@@ -8,10 +8,10 @@ import signal
 import time
 from unittest import mock
 
-from support import CLUSTER, PROGRAMS, Case, counting, numbered, run, until
+from support import CLUSTER, PROGRAMS, Case, counting, numbered, rounds_of_extensions, run, until
 
 import narad
-from narad._worker.leases import LeaseState
+from narad._worker.leases import LeaseKeeper, LeaseState
 
 LOST = re.compile("has lost its lease|has no lease any more")
 
@@ -34,6 +34,18 @@ class Leases(Case):
             finally:
                 stop.set()
                 await worker
+
+    def count_time_in_rounds(self):
+        """Lets the leases' clock move only with the rounds of extensions, so that a stall costs no lease."""
+        clock = mock.Mock(**{"monotonic.return_value": 0.0})
+        begin_round = LeaseKeeper._begin_round
+
+        def begin_later(keeper):
+            clock.monotonic.return_value += keeper._interval_s
+            return begin_round(keeper)
+
+        self.patch("narad._worker.leases.time", clock)
+        self.patch("narad._worker.leases.LeaseKeeper._begin_round", begin_later)
 
     async def told(self, delivery, log, why):
         await until(lambda: any(LOST.search(line) for line in log))
@@ -72,12 +84,13 @@ class LostLeases(Leases):
 
     async def test_the_node_is_away_for_longer_than_the_lease(self):
         self.patch("narad._connection.connector.NEXT_DIAL_S", 600)  # the first address wins
+        self.count_time_in_rounds()
         relay = await self.start_relay()
         client = self.connect([relay.address, self.servers[0]])
         async with self.working(client, visibility_ms=600) as ((delivery,), log):
             relay.silence()
             await until(lambda: log)
-            await asyncio.sleep(0.6)
+            await rounds_of_extensions(3)  # the time of one more lease
             self.assertFalse(delivery.lease_lost)
             relay.refuse()
         self.assertEqual((len(log), await self.frontier()), (1, 1), log)
@@ -117,6 +130,7 @@ class OwnerAway(Leases):
     partitions = 3
 
     async def test_the_absent_owners_leases_are_logged_and_kept(self):
+        self.count_time_in_rounds()
         owners = [one.owner for one in (await self.client.describe_topic(self.topic)).partitions]
         leader = next(member.id for member in await self.client.members() if member.role == "leader")
         away = next(owner for owner in owners if owner not in (owners[0], leader))
@@ -127,6 +141,8 @@ class OwnerAway(Leases):
             try:
                 with counting(LeaseState, "report_unanswered") as reports:
                     await until(lambda: reports.call_count >= 2 * owners.count(away))
+                # Once the owner is back, its answer would hide a lease that has run out here.
+                self.assertEqual([one.lease_lost for one in begun], [False] * 3)
             finally:
                 await run(CLUSTER, "resume", away)
             self.assertEqual([one.lease_lost for one in begun], [False] * 3)
