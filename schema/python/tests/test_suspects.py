@@ -13,6 +13,7 @@ from narad._client.owners import partition_for_key
 from narad._connection.connection import Connection
 from narad._connection.known_nodes import KnownNode, KnownNodes, parse_address
 from narad._connection.suspects import _ADDRESSES_MAX, Suspects, Suspicion
+from narad._protocol.session import Failure
 
 
 class FullTables(unittest.TestCase):
@@ -139,6 +140,38 @@ class SilentFirstAddress(Case):
             self.relay.cut()
             program.say("back")
             await program.ended(0)
+
+
+class RetiredConsumer(Case):
+    """An answer to a closed socket would reset the connection, and could discard a job's confirmation."""
+
+    async def retire_with_open_probe(self):
+        """Returns the future of the probe, whose answer the relay holds."""
+        self.relay = await self.start_relay()
+        client = self.connect([self.relay.address], call_s=600)
+
+        await self.client.produce(self.topic, numbered(1))
+        while not await client.consume(self.topic, wait_ms=1_000):
+            pass
+
+        connection = client._channel.current_connection()
+        self.relay.hold_answers()
+        probe = connection.ask_for_info()
+        connection.retire()
+        return probe
+
+    async def test_it_reads_the_answer_that_is_due(self):
+        self.patch("narad._connection.connection._LINGER_S", 600)
+        probe = await self.retire_with_open_probe()
+
+        self.relay.pass_answers()
+        self.assertNotIsInstance(await probe, Failure)
+
+    async def test_it_closes_if_that_answer_never_comes(self):
+        self.patch("narad._connection.connection._LINGER_S", 0)
+        probe = await self.retire_with_open_probe()
+
+        self.assertIsInstance(await probe, Failure)
 
 
 class Queues(Case):

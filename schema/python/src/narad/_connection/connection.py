@@ -59,8 +59,8 @@ PROBE_AFTER_S = 0.2
 _QUIET_WAIT_S = 1.0
 #: The bound for a measured round trip. A longer one means that one of the two ends was stalled.
 _ROUND_TRIP_MAX_S = 0.5
-#: How long an abandoned connection stays open to give back the records that its polls bring. After
-#: that it closes, and its farewell message has the node take them back.
+#: How long a retired connection stays open for the answers that nobody waits for. If abandoned
+#: polls are still open after that, its farewell message has the node take their records back.
 _LINGER_S = 10.0
 #: The methods that do no harm if the original call arrives after its repeat: polls, lookups, and
 #: calls that name a lease.
@@ -126,7 +126,8 @@ class Connection:
         #: When a call was last reported as late.
         self._probed_at = -math.inf
         self._is_abandoned = False
-        #: Set while an abandoned connection stays open for the answers that nobody waits for.
+        self._has_confirmed_poll = False
+        #: Set while a retired connection stays open for the answers that nobody waits for.
         self._linger_timer: asyncio.TimerHandle | None = None
         #: One timer serves all attempts. It is set again only when it has fired, or would fire too
         #: late.
@@ -155,11 +156,20 @@ class Connection:
     def retire(self) -> None:
         """Takes no more calls, and closes the connection once the open ones are answered.
 
-        Closing at once would leave their outcome unknown. An abandoned connection also waits for
-        `_linger_timer`.
+        Closing at once would leave their outcome unknown.
+
+        A consumer's connection also lingers while other answers are due, such as a probe's. An
+        answer that reaches a closed socket resets the connection, which can discard the last
+        confirmation on its way. The node would then deliver a running job again.
         """
         self._is_retired = True
-        if not self._open_calls and not self._linger_timer:
+        if self._open_calls or self._linger_timer:
+            return
+
+        may_lose_confirmation = self._has_confirmed_poll and not self._session.is_idle()
+        if may_lose_confirmation and not self.transport.is_detached:
+            self._linger()
+        else:
             self.close()
 
     def abandon(self) -> bool:
@@ -181,14 +191,21 @@ class Connection:
 
         # The connection stays open for late answers, since a poll's records must be given back.
         if not self._session.is_idle():
-            self._linger_timer = self.transport.loop.call_later(_LINGER_S, self._stop_lingering)
+            self._linger()
         self.retire()
         return bool(self._open_calls)
 
+    def _linger(self) -> None:
+        """Keeps the connection open for `_LINGER_S` from now."""
+        if self._linger_timer:
+            self._linger_timer.cancel()
+        self._linger_timer = self.transport.loop.call_later(_LINGER_S, self._stop_lingering)
+
     def _stop_lingering(self) -> None:
-        """Stops waiting for the answers to abandoned calls, so that the connection can close."""
+        """Closes the connection, unless its last open call will, or the dial that replaces it."""
         self._linger_timer = None
-        self.retire()
+        if not self._open_calls and not self.transport.is_detached:
+            self.close()
 
     def has_open_calls(self) -> bool:
         return bool(self._open_calls)
@@ -375,6 +392,7 @@ class Connection:
                 # The confirmation tells the node that the caller has the records. On the event loop
                 # nothing is awaited from here on, so no cancellation can come before the return.
                 self._session.confirm(question)
+                self._has_confirmed_poll = True
                 self.transport.flush()
                 if self.transport.is_detached and self.transport.has_unwritten():
                     await switch_to_event_loop()  # only the event loop can send the rest
