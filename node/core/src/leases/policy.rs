@@ -102,9 +102,11 @@ impl DeliveryPolicy {
     /// common, as when a worker's machine fails, and isolation is slow. So it takes two, unless
     /// this is the job's last delivery.
     pub(super) fn needs_isolated_delivery(&self, job: &Job) -> bool {
-        self.max_deliveries.is_some_and(|max| {
-            job.silences >= 2 || (job.silences == 1 && job.deliveries.saturating_add(1) >= max)
-        })
+        let is_last_delivery = self
+            .max_deliveries
+            .is_some_and(|max| job.deliveries.saturating_add(1) >= max);
+
+        job.silences >= 2 || (job.silences == 1 && is_last_delivery)
     }
 
     /// The retry backoff of a failed job whose consumer gave no delay; 0 for an exhausted job.

@@ -195,6 +195,28 @@ fn only_the_record_that_kills_its_consumers_is_spent() {
 }
 
 #[test]
+fn the_neighbours_of_a_poison_record_finish_without_a_limit_on_deliveries() {
+    const POISON: Offset = Offset(3);
+    let mut t = table();
+    let mut finished_count = 0;
+
+    for round in 0..20 {
+        let now = round * VISIBLE;
+        let got = deliver(&mut t, now, 8, 8);
+        if got.iter().any(|(offset, _)| *offset == POISON) {
+            continue;
+        }
+        for (offset, grant) in got {
+            t.settle(offset, grant.nonce, Settle::Ack, MonoMs(now))
+                .unwrap();
+            finished_count += 1;
+        }
+    }
+
+    assert_eq!(finished_count, 7);
+}
+
+#[test]
 fn a_record_that_runs_alone_joins_no_other_and_holds_none_back() {
     let mut t = table_with(LEASES_MAX, Some(2));
     deliver(&mut t, 0, 2, 2);
