@@ -244,6 +244,7 @@ pub fn log_missing(partition: &PartitionLabel) -> WireFault {
         ErrorCode::Closed,
         format!("the log of partition {partition} is missing from this node's data directory"),
     )
+    .detail(Subcode::PartitionFailed)
     .hint("restore the data directory, or delete the topic; if the disk was put back to a snapshot, start the node once with --restored (handbook: Restoring)")
 }
 
@@ -260,6 +261,7 @@ pub fn salvage_running() -> WireFault {
 /// The partition's local copy predates the move that made this node its owner.
 pub fn outdated_partition_copy(partition: &PartitionLabel) -> WireFault {
     WireFault::new(ErrorCode::Closed, format!("the log of partition {partition} is from before the end of its move to this node"))
+    .detail(Subcode::PartitionFailed)
     .hint("the old owner keeps the whole log; restore a later copy of this node (handbook: Restoring)")
 }
 
@@ -269,6 +271,7 @@ pub fn log_open_failed(partition: &PartitionLabel, reason: &str) -> WireFault {
         ErrorCode::Closed,
         format!("the log of partition {partition} cannot be opened: {reason}"),
     )
+    .detail(Subcode::PartitionFailed)
     .hint("see the node's log; run narad verify on its data directory")
 }
 

@@ -1,8 +1,8 @@
 //! Maps keys to partitions, and routes produced records.
 //!
 //! Invariants: a key keeps its partition across versions and machines; a record is never refused
-//! because its partition is frozen or moving or its owner is away, but goes to another open
-//! partition of the topic or to the ingress WAL; a partition that the client named is never
+//! because its partition is frozen, moving or has failed, or its owner is away, but goes to another
+//! open partition of the topic or to the ingress WAL; a partition that the client named is never
 //! replaced.
 
 mod detours;
@@ -11,7 +11,7 @@ pub use crate::hash::stable_hash;
 pub use detours::{Detours, SiblingCache};
 
 use crate::hash::bucket;
-use crate::ids::{NodeId, PartitionIndex, PartitionKey, ShardIndex};
+use crate::ids::{CopyId, NodeId, PartitionIndex, PartitionKey, ShardIndex};
 use crate::meta::{MetaState, Topic};
 use crate::suspicion::Suspects;
 use alloc::collections::BTreeMap;
@@ -165,7 +165,7 @@ pub struct RouteContext<'a> {
     pub state: &'a MetaState,
     /// The topic being produced to, from the applied metadata.
     pub topic: &'a Topic,
-    /// The peers that this node routes around.
+    /// The peers and partitions that this node routes around.
     pub suspects: &'a Suspects,
     /// This node.
     pub node: &'a NodeId,
@@ -248,7 +248,8 @@ impl RouteContext<'_> {
         if partition.0 >= partitions {
             return RecordDestination::UnknownPartition { partitions };
         }
-        if self.is_open(partition) {
+        // The record has no other partition, so it tries even one that has failed lately.
+        if self.owner_of(partition) == self.node && (self.open)(partition) {
             return RecordDestination::Append(partition);
         }
         RecordDestination::Wal {
@@ -293,17 +294,13 @@ impl RouteContext<'_> {
             return Some(detours.for_key(self.state, self.topic, key_hash));
         }
 
-        let is_usable = |sibling| {
-            self.suspects
-                .can_route_to(self.state, self.owner_of(sibling))
-        };
-        let find = || self.all().any(is_usable);
+        let find = || self.all().any(|sibling| self.is_usable(sibling));
         if !self.siblings.has_usable_owner.get_or_init(find) {
             return None;
         }
 
         // A sibling that is frozen here is the last resort.
-        let takes_later = |sibling| sibling != home && is_usable(sibling);
+        let takes_later = |sibling| sibling != home && self.is_usable(sibling);
         let detours = Detours::among(self.topic, self.node, &takes_later)?;
         Some(detours.for_key(self.state, self.topic, key_hash))
     }
@@ -366,11 +363,9 @@ impl RouteContext<'_> {
         RecordDestination::Append(partition)
     }
 
-    /// No partition is open here, so any whose owner is not away will do. That includes a frozen
-    /// local one.
+    /// No partition is open here, so any usable one will do. That includes a frozen local one.
     fn any_by_wal(&self, bytes: u64, sticky: &mut StickyPartition) -> RecordDestination {
-        let is_usable =
-            |at: &PartitionIndex| self.suspects.can_route_to(self.state, self.owner_of(*at));
+        let is_usable = |at: &PartitionIndex| self.is_usable(*at);
         let stays = |at: &PartitionIndex| {
             sticky.bytes < STICKY_PARTITION_MAX_BYTES && at.0 < self.partitions() && is_usable(at)
         };
@@ -400,16 +395,26 @@ impl RouteContext<'_> {
     }
 
     fn is_open(&self, partition: PartitionIndex) -> bool {
-        self.topic
-            .partitions
-            .get(partition.0 as usize)
-            .is_some_and(|a| a.owner == *self.node)
-            && (self.open)(partition)
+        let Some(assignment) = self.topic.partitions.get(partition.0 as usize) else {
+            return false;
+        };
+        let copy = CopyId {
+            key: self.key(partition),
+            epoch: assignment.epoch,
+        };
+
+        assignment.owner == *self.node && !self.suspects.has_failed(copy) && (self.open)(partition)
+    }
+
+    /// Whether a partition has not failed, and its owner is not away.
+    fn is_usable(&self, partition: PartitionIndex) -> bool {
+        let assignment = &self.topic.partitions[partition.0 as usize];
+        self.suspects
+            .can_route_to_partition(self.state, self.key(partition), assignment)
     }
 
     fn is_on_usable_peer(&self, partition: PartitionIndex) -> bool {
-        let owner = self.owner_of(partition);
-        owner != self.node && self.suspects.can_route_to(self.state, owner)
+        self.owner_of(partition) != self.node && self.is_usable(partition)
     }
 
     fn owner_of(&self, partition: PartitionIndex) -> &NodeId {

@@ -10,15 +10,19 @@
 //!   └───────── probes fail, or report trouble, for a second ──▲
 //! ```
 //!
+//! A single partition can fail too, while its owner is well: its log cannot be opened or written.
+//! It is avoided like a suspect's partitions, from its first refusal until a probe of it succeeds.
+//!
 //! Invariants: suspicion steers only work that was never sent, so a false alarm costs a detour; it
 //! is no input to leases, promotions, votes or deletions; time passes only by looks, so a node that
 //! was paused does not blame its peers.
 
 use crate::disk_hang::DISK_STALLED_AFTER_MS;
-use crate::ids::NodeId;
+use crate::ids::{CopyId, NodeId, PartitionKey};
 use crate::lateness::Lateness;
-use crate::meta::{Member, MemberStatus, MetaState};
-use alloc::collections::BTreeMap;
+use crate::meta::{Assignment, Member, MemberStatus, MetaState};
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::sync::Arc;
 
 /// The time between two looks at a peer that is being probed.
 pub const PEER_LOOK_MS: u64 = 100;
@@ -80,9 +84,13 @@ impl Suspicion {
     }
 }
 
-/// One node's opinion of the peers that are not well.
+/// One node's opinion of the peers and partitions that are not well.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Suspects(BTreeMap<NodeId, Suspicion>);
+pub struct Suspects {
+    peers: BTreeMap<NodeId, Suspicion>,
+    /// Each is named with its epoch, so a partition that has moved is trusted again at once.
+    failed_partitions: Arc<BTreeSet<CopyId>>,
+}
 
 /// Of several opinions about one peer, the worst counts.
 impl FromIterator<(NodeId, Suspicion)> for Suspects {
@@ -92,14 +100,17 @@ impl FromIterator<(NodeId, Suspicion)> for Suspects {
             let worst = peers.entry(node).or_insert(suspicion);
             *worst = suspicion.max(*worst);
         }
-        Self(peers)
+        Self {
+            peers,
+            failed_partitions: Arc::default(),
+        }
     }
 }
 
 impl Suspects {
     /// What is wrong with a peer, even if it is only overdue.
     pub fn of(&self, node: &NodeId) -> Option<Suspicion> {
-        self.0.get(node).copied()
+        self.peers.get(node).copied()
     }
 
     /// Whether a peer is a suspect.
@@ -109,7 +120,10 @@ impl Suspects {
 
     /// The suspects, in the order of their ids.
     pub fn iter(&self) -> impl Iterator<Item = (&NodeId, Suspicion)> {
-        let peers = self.0.iter().map(|(node, suspicion)| (node, *suspicion));
+        let peers = self
+            .peers
+            .iter()
+            .map(|(node, suspicion)| (node, *suspicion));
         peers.filter(|(_, suspicion)| *suspicion != Suspicion::Overdue)
     }
 
@@ -133,6 +147,50 @@ impl Suspects {
     /// Whether new records may be routed to a node.
     pub fn can_route_to(&self, state: &MetaState, node: &NodeId) -> bool {
         state.is_alive(node) && !self.contains(node)
+    }
+
+    /// Whether new records may be routed to a partition, which has this assignment.
+    pub fn can_route_to_partition(
+        &self,
+        state: &MetaState,
+        key: PartitionKey,
+        assignment: &Assignment,
+    ) -> bool {
+        let epoch = assignment.epoch;
+        self.can_route_to(state, &assignment.owner) && !self.has_failed(CopyId { key, epoch })
+    }
+
+    /// Whether a partition is known to take no records in this epoch.
+    pub fn has_failed(&self, copy: CopyId) -> bool {
+        self.failed_partitions.contains(&copy)
+    }
+
+    /// Notes that a partition has failed, or works again.
+    pub fn set_failed(&mut self, copy: CopyId, has_failed: bool) {
+        let failed_partitions = Arc::make_mut(&mut self.failed_partitions);
+        if has_failed {
+            failed_partitions.insert(copy);
+        } else {
+            failed_partitions.remove(&copy);
+        }
+    }
+
+    /// Takes over another opinion of the peers, and keeps this one's of the partitions.
+    pub fn adopt_peers(&mut self, other: Self) {
+        self.peers = other.peers;
+    }
+
+    /// The partitions that have failed in only one of two opinions.
+    pub fn failures_differing_from<'a>(
+        &'a self,
+        other: &'a Self,
+    ) -> impl Iterator<Item = &'a CopyId> {
+        let is_shared = Arc::ptr_eq(&self.failed_partitions, &other.failed_partitions);
+        let differing = self
+            .failed_partitions
+            .symmetric_difference(&other.failed_partitions);
+
+        (!is_shared).then_some(differing).into_iter().flatten()
     }
 }
 

@@ -216,6 +216,8 @@ pub(crate) const REMOTE_SHORT_POLLS_MAX: usize = 16;
 pub(crate) const PEER_CALL_TIMEOUT_MS: u64 = 3_000;
 /// Deadline of a call that waits for the other node's disk.
 pub(crate) const PEER_APPEND_TIMEOUT_MS: u64 = 10_000;
+/// The pause before each probe of a failed partition. Its owner tries to open it no more often.
+pub(crate) const FAILED_PARTITION_PROBE_MS: u64 = RECONCILE_RETRY_MS;
 /// The pause between two probes of a peer in trouble, in looks. A shard sends it five a second.
 pub(crate) const LOOKS_BETWEEN_PROBES: u32 = 2;
 /// The most looks for which a list of members waits for probes: twice what it takes by default to

@@ -34,7 +34,8 @@ pub struct WatchedPool {
     ctx: Arc<NodeContext>,
     shard: ShardIndex,
     probers: RefCell<BTreeMap<NodeId, Rc<Prober>>>,
-    /// A copy of the node's list, so that routing takes no lock.
+    /// A copy of the node's list, so that routing takes no lock, with the partitions that this
+    /// shard has seen fail.
     suspects: RefCell<Rc<Suspects>>,
     suspects_changed: Notify,
 }
@@ -51,12 +52,20 @@ impl WatchedPool {
         })
     }
 
-    /// The peers that this node routes around.
+    /// The peers and partitions that this shard routes around.
     pub fn suspects(&self) -> Rc<Suspects> {
         self.suspects.borrow().clone()
     }
 
     pub(crate) fn set_suspects(&self, suspects: Suspects) {
+        self.change_suspects(|known| known.adopt_peers(suspects));
+    }
+
+    pub(crate) fn change_suspects(&self, change: impl FnOnce(&mut Suspects)) {
+        // A dispatcher notices a change by the pointer, so the list is never changed in place.
+        let mut suspects = Suspects::clone(&self.suspects());
+        change(&mut suspects);
+
         self.suspects.replace(Rc::new(suspects));
         self.suspects_changed.notify_waiters();
     }

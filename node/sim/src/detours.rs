@@ -1,6 +1,7 @@
 //! One node routes and dispatches records while it suspects its peers at random. Calls are lost or
-//! come late, reroutes fail, the node stops or crashes, and in some walks owners die. In others the
-//! records are so large that the queues overflow. The WAL is saved and compacted at any time.
+//! come late, partitions and reroutes fail, the node stops or crashes, and in some walks owners
+//! die. In others the records are so large that the queues overflow. The WAL is saved and compacted
+//! at any time.
 //!
 //! It checks that no record is lost, and that J5, J6 and J13 hold. A record may be stored twice
 //! only if it left a dead owner before a checkpoint had it as done, or if the node crashed between
@@ -17,7 +18,7 @@ use narad_core::dispatch::{
     DispatchEffect, DispatchInput, QUEUED_MAX, SendOutcome, WalDispatchMachine, WalRecordSummary,
 };
 use narad_core::ids::{
-    MonoMs, NodeId, PartitionIndex, PartitionKey, RaftIndex, ShardIndex, WalSeq,
+    CopyId, MonoMs, NodeId, PartitionIndex, PartitionKey, RaftIndex, ShardIndex, WalSeq,
 };
 use narad_core::meta::{Command, MemberStatus, MetaState, Rate, RateUnit, Topic};
 use narad_core::routing::{
@@ -40,6 +41,10 @@ pub enum Mutation {
     RerouteIsNotSaved,
     /// A send without an answer counts as refused.
     SilenceCountsAsRefusal,
+    /// A send whose write has failed counts as refused, although the recovered log may have it.
+    FailedWriteCountsAsRefusal,
+    /// The node goes on choosing a partition that has refused it as failed.
+    FailureIsForgotten,
     /// The records of an earlier process count as unsent.
     RestartForgetsDoubt,
     /// A record with a dedup id takes detours.
@@ -77,6 +82,8 @@ struct World {
     state: Arc<MetaState>,
     topic: Arc<Topic>,
     suspects: Suspects,
+    /// The partitions that this node has seen fail, and has not probed with success since.
+    failed: BTreeSet<PartitionIndex>,
     sticky: StickyPartition,
     dispatcher: WalDispatchMachine,
     wal: BTreeMap<WalSeq, (WalRecordSummary, Record)>,
@@ -95,6 +102,7 @@ struct World {
     confirmed: Vec<Record>,
     owners: Owners,
     has_chosen_suspect: bool,
+    has_chosen_failed: bool,
 }
 
 fn here() -> NodeId {
@@ -138,6 +146,7 @@ impl World {
             dispatcher: WalDispatchMachine::new(here(), state.clone(), WalSeq(1)),
             state,
             suspects: Suspects::default(),
+            failed: BTreeSet::new(),
             sticky: StickyPartition::default(),
             wal: BTreeMap::new(),
             done: BTreeSet::new(),
@@ -149,6 +158,7 @@ impl World {
             confirmed: Vec::new(),
             owners: Owners::default(),
             has_chosen_suspect: false,
+            has_chosen_failed: false,
         }
     }
 
@@ -272,8 +282,9 @@ impl World {
                     continue;
                 }
                 DispatchEffect::Evict { .. } => continue,
-                DispatchEffect::Send { to, .. } => {
-                    self.has_chosen_suspect |= self.suspects.of(to).is_some()
+                DispatchEffect::Send { key, to, .. } => {
+                    self.has_chosen_suspect |= self.suspects.of(to).is_some();
+                    self.has_chosen_failed |= self.failed.contains(&key.partition);
                 }
                 DispatchEffect::Reroute { key, to, seqs } => self.begin_reroute(*key, to, seqs),
                 _ => {}
@@ -289,6 +300,7 @@ impl World {
         seqs: &mut Vec<WalSeq>,
     ) {
         self.has_chosen_suspect |= to.iter().any(|at| self.suspects.contains(self.owner(*at)));
+        self.has_chosen_failed |= to.iter().any(|at| self.failed.contains(at));
         let is_owner_dead = !self.state.is_alive(self.owner(key.partition));
         let (pinned, unpinned): (Vec<_>, Vec<_>) = self
             .pending()
@@ -332,11 +344,20 @@ impl World {
             may_be_stored,
         };
 
-        let end = match self.rng.below(4) {
-            0 => again(false),
-            1 => {
+        let end = match self.rng.below(16) {
+            0..3 => again(false),
+            3..7 => {
                 self.late.push((key.partition, batch));
                 again(self.off != Some(Mutation::SilenceCountsAsRefusal))
+            }
+            7 => {
+                self.note_failure(key.partition);
+                again(false)
+            }
+            8 => {
+                self.owners.append_batch(key.partition, &batch);
+                self.note_failure(key.partition);
+                again(self.off != Some(Mutation::FailedWriteCountsAsRefusal))
             }
             _ => {
                 self.owners.append_batch(key.partition, &batch);
@@ -386,6 +407,27 @@ impl World {
         });
 
         self.suspects = opinions.collect();
+        self.failed.retain(|_| self.rng.percent(50));
+        self.publish_suspects();
+    }
+
+    fn note_failure(&mut self, partition: PartitionIndex) {
+        self.failed.insert(partition);
+        if self.off != Some(Mutation::FailureIsForgotten) {
+            self.publish_suspects();
+        }
+    }
+
+    fn publish_suspects(&mut self) {
+        for (index, assignment) in (0..).zip(self.topic.partitions.iter()) {
+            let key = PartitionKey {
+                topic: self.topic.id,
+                partition: PartitionIndex(index),
+            };
+            let epoch = assignment.epoch;
+            let has_failed = self.failed.contains(&key.partition);
+            self.suspects.set_failed(CopyId { key, epoch }, has_failed);
+        }
         self.feed(DispatchInput::Suspected(self.suspects.clone()));
     }
 
@@ -425,6 +467,7 @@ impl World {
 
         for _ in 0..100 * STEPS {
             self.suspects = Suspects::default();
+            self.failed.clear();
             self.now = self
                 .now
                 .max(self.dispatcher.next_wake().unwrap_or_default());
@@ -453,6 +496,10 @@ pub fn walk(seed: u64, off: Option<Mutation>) -> Result<(), String> {
 
     if world.has_chosen_suspect {
         return Err("records were sent or rerouted to a suspect".into());
+    }
+
+    if world.has_chosen_failed {
+        return Err("records were sent or rerouted to a failed partition".into());
     }
 
     world.owners.check(&world.confirmed)?;

@@ -6,6 +6,7 @@ mod controller;
 mod damaged_disks;
 mod debian_package;
 pub(crate) mod disk_kinds;
+mod failed_partitions;
 mod file_descriptors;
 mod founding;
 mod full_and_hung_disks;

@@ -63,6 +63,8 @@ subcodes! {
     DiskHangs = "disk_hangs",
     /// The node's disk could not have written the produce in time. None of its records is stored.
     DiskOverloaded = "disk_overloaded",
+    /// The partition's log cannot be opened or has stopped. Nothing was written to it.
+    PartitionFailed = "partition_failed",
     /// The topic has reached its quota.
     QuotaBytes = "quota_bytes",
     /// The partition's owner has no memory for more delayed records.

@@ -4,9 +4,9 @@ use super::queue::{OpenSend, seqs_of};
 use super::schedule::Destination;
 use super::{
     BATCHES_IN_FLIGHT_MAX, DispatchEffect, NODE_BATCHES_IN_FLIGHT_MAX, SEND_OVERDUE_MS,
-    SendOutcome, WalDispatchMachine,
+    SendOutcome, WalDispatchMachine, is_usable,
 };
-use crate::ids::{MonoMs, PartitionIndex, PartitionKey, WalSeq};
+use crate::ids::{MonoMs, PartitionKey, WalSeq};
 use crate::routing::{Detours, stable_hash};
 use alloc::vec::Vec;
 
@@ -88,10 +88,7 @@ impl WalDispatchMachine {
 
     fn begin_reroute(&mut self, key: PartitionKey, first: WalSeq) -> DispatchEffect {
         let topic = &self.state.topics[&key.topic];
-        let is_usable = |partition: PartitionIndex| {
-            let owner = &topic.partitions[partition.0 as usize].owner;
-            self.suspects.can_route_to(&self.state, owner)
-        };
+        let is_usable = |partition| is_usable(&self.state, &self.suspects, topic, partition);
         let detours = Detours::among(topic, &self.node, &is_usable)
             .expect("the queue is ready only while another partition is usable");
 
@@ -155,7 +152,7 @@ impl WalDispatchMachine {
                 }
 
                 // If the owner has changed or is avoided by now, its advice would delay other work.
-                if queue.attempt_state != owner || owner.is_some_and(|owner| owner.is_suspect) {
+                if queue.attempt_state != owner || owner.is_some_and(|owner| owner.is_avoided) {
                     queue.reset_backoff();
                 } else {
                     queue.back_off_after_failure(now, retry_after_ms);

@@ -35,7 +35,9 @@ impl WalDispatchMachine {
         };
 
         self.queues[&key].has_batch_to_send()
-            && self.suspects.can_route_to(&self.state, &assignment.owner)
+            && self
+                .suspects
+                .can_route_to_partition(&self.state, key, assignment)
     }
 
     /// A count that is too high would stop all sends in the end.

@@ -30,7 +30,8 @@
 //!
 //! To *reroute* a record is to give it to another partition of its topic. A peer is *overdue* when
 //! this node's probe of it is late, and a *suspect* once its probes have failed for a second. Only
-//! the leader declares a node *dead*, after a much longer silence.
+//! the leader declares a node *dead*, after a much longer silence. A partition that has *failed*,
+//! because its log takes no writes, is treated as if its owner were a suspect.
 //!
 //! Sending is idempotent. A partition remembers the highest sequence number that it has appended
 //! from each WAL, and drops anything at or below that mark. Rerouting has no such protection,
@@ -79,7 +80,7 @@ pub use types::{
 };
 
 use crate::ids::{MonoMs, NodeId, PartitionIndex, PartitionKey, TopicId, WalSeq};
-use crate::meta::{Assignment, MetaState};
+use crate::meta::{MetaState, Topic};
 use crate::suspicion::Suspects;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
@@ -104,6 +105,20 @@ fn keys_of(topic: TopicId) -> RangeInclusive<PartitionKey> {
         partition: PartitionIndex(index),
     };
     key(0)..=key(u32::MAX)
+}
+
+/// Whether records may be sent or rerouted to a partition, which the topic must have.
+fn is_usable(
+    state: &MetaState,
+    suspects: &Suspects,
+    topic: &Topic,
+    partition: PartitionIndex,
+) -> bool {
+    let key = PartitionKey {
+        topic: topic.id,
+        partition,
+    };
+    suspects.can_route_to_partition(state, key, &topic.partitions[partition.0 as usize])
 }
 
 /// The dispatcher's state machine.
@@ -313,7 +328,15 @@ impl WalDispatchMachine {
         // `iter` leaves out peers that are only overdue. A busy peer is often overdue, and that
         // changes no queue's destination, so it is not worth a visit to every queue.
         if !old.iter().eq(self.suspects.iter()) {
-            self.recheck_owners(self.queues.keys().copied().collect(), effects);
+            return self.recheck_owners(self.queues.keys().copied().collect(), effects);
+        }
+
+        // A partition's failure or repair also decides where its siblings' records may go.
+        let differing = self.suspects.failures_differing_from(&old);
+        let topics = BTreeSet::from_iter(differing.map(|copy| copy.key.topic));
+        if !topics.is_empty() {
+            let keys = topics.into_iter().flat_map(|topic| self.queues_of(topic));
+            self.recheck_owners(keys.collect(), effects);
         }
     }
 
@@ -380,16 +403,17 @@ impl WalDispatchMachine {
     }
 
     /// The lowest sequence number of a queue that may be rerouted. Returns `None` if the
-    /// partition's owner is usable, or if no other partition of the topic has a usable owner.
+    /// partition is usable, or if no other partition of the topic is.
     fn first_reroutable(&mut self, key: PartitionKey) -> Option<WalSeq> {
         let topic = self.state.topics.get(&key.topic)?;
         let owner = &topic.partitions.get(key.partition.0 as usize)?.owner;
-        if self.suspects.can_route_to(&self.state, owner) {
+        let is_usable = |index| is_usable(&self.state, &self.suspects, topic, index);
+        if is_usable(key.partition) {
             return None;
         }
 
-        let is_usable = |at: &Assignment| self.suspects.can_route_to(&self.state, &at.owner);
-        let look = || topic.partitions.iter().any(is_usable);
+        let mut partitions = (0..topic.partitions.len() as u32).map(PartitionIndex);
+        let look = || partitions.any(is_usable);
         if !*self.has_usable_owner.entry(topic.id).or_insert_with(look) {
             return None;
         }
@@ -434,7 +458,7 @@ impl WalDispatchMachine {
         // Only a damaged WAL can name a partition that its topic lacks. Such records wait, and
         // count as undispatched.
         let owner = &topic.partitions.get(key.partition.0 as usize)?.owner;
-        if self.suspects.can_route_to(&self.state, owner) {
+        if is_usable(&self.state, &self.suspects, topic, key.partition) {
             if !queue.has_batch_to_send() {
                 return None;
             }

@@ -38,7 +38,7 @@ use super::{
     PARTITION_QUEUED_RECORDS_MAX, RETRY_MAX_MS, RETRY_MIN_MS, Tally, WalRecordSummary,
 };
 use crate::backoff::Doubling;
-use crate::ids::{Epoch, HandoffId, MonoMs, NodeId, PartitionKey, WalSeq};
+use crate::ids::{CopyId, Epoch, HandoffId, MonoMs, NodeId, PartitionKey, WalSeq};
 use crate::meta::MetaState;
 use crate::suspicion::Suspects;
 use alloc::collections::VecDeque;
@@ -52,19 +52,25 @@ pub(super) struct PartitionOwnerState {
     epoch: Epoch,
     handoff: Option<HandoffId>,
     alive: bool,
-    pub(super) is_suspect: bool,
+    /// The owner is a suspect, or the partition has failed.
+    pub(super) is_avoided: bool,
 }
 
 impl PartitionOwnerState {
     pub(super) fn of(state: &MetaState, suspects: &Suspects, key: PartitionKey) -> Option<Self> {
         let topic = state.topics.get(&key.topic)?;
         let assignment = topic.partitions.get(key.partition.0 as usize)?;
+        let copy = CopyId {
+            key,
+            epoch: assignment.epoch,
+        };
+
         Some(Self {
             owner: assignment.owner.clone(),
             epoch: assignment.epoch,
             handoff: assignment.target.as_ref().and_then(|target| target.handoff),
             alive: state.is_alive(&assignment.owner),
-            is_suspect: suspects.contains(&assignment.owner),
+            is_avoided: suspects.contains(&assignment.owner) || suspects.has_failed(copy),
         })
     }
 }

@@ -122,7 +122,7 @@ pub enum SendOutcome {
 pub enum DispatchInput {
     /// This node has applied a new version of the cluster metadata.
     Applied(Arc<MetaState>),
-    /// This node has changed its opinion of its peers.
+    /// This node has changed its opinion of its peers, or of partitions that have failed.
     Suspected(Suspects),
     /// Records have become durable in the WAL.
     Arrived,
@@ -186,7 +186,7 @@ pub enum DispatchEffect {
     /// Make these records durable in the WAL under other partitions of the topic, as new entries.
     /// Then end the originals durably, and answer with `Rerouted`.
     Reroute {
-        /// The records' original partition, whose owner is dead or a suspect.
+        /// The records' original partition, which has failed or whose owner is away.
         key: PartitionKey,
         /// The partition that each record is rerouted to.
         to: Vec<PartitionIndex>,

@@ -67,7 +67,9 @@ impl WalDispatchMachine {
         match self.state.assignment(key) {
             None if self.deleted_topics.contains(&key.topic) => Outlook::Flowing,
             None => Outlook::Parked,
-            Some(at) if !self.suspects.can_route_to(&self.state, &at.owner) => Outlook::Parked,
+            Some(at) if !self.suspects.can_route_to_partition(&self.state, key, at) => {
+                Outlook::Parked
+            }
             Some(_) if queue.is_stuck && queue.len() > 0 => Outlook::Stuck,
             Some(_) => Outlook::Flowing,
         }

@@ -1,4 +1,4 @@
-//! Chooses other partitions for the records of an owner that is dead or a suspect.
+//! Chooses other partitions for the records of one that has failed, or whose owner is away.
 //!
 //! A produce and the dispatcher choose alike, so a key's waiting records and its new ones usually
 //! take the same detour.

@@ -7,13 +7,14 @@
 //!
 //! `ingress` writes to the shard's ingress WAL, or forwards to another node while this one is
 //! leaving. `wals` opens and recovers the WALs and runs a `dispatcher` for each, which drains its
-//! WAL to the partitions' owners.
+//! WAL to the partitions' owners. Both ways go round `failed_partitions`.
 
 mod admission;
 pub(super) mod append;
 mod call;
 mod dispatcher;
 mod extras;
+mod failed_partitions;
 mod flush;
 mod frames;
 mod ingress;

@@ -14,7 +14,7 @@ use super::call::{PendingProduce, ProduceCallMetrics, ProduceResourceGuards, Val
 use super::frames::{LogFrameBuilder, PendingLogFrame};
 use super::request::{ParsedProduceRequest, ProduceCallOptions};
 use super::steps::ProduceBatcher;
-use super::{ingress, ordered, relay, routing};
+use super::{failed_partitions, ingress, ordered, relay, routing};
 use crate::limits::{APPEND_SPLIT_BYTES, CHECKS_HOLD_WINDOW_MS, FRAME_MERGE_LIMIT_BYTES};
 use crate::placed::ProducedRecordOutcome;
 use crate::{Shard, sleep_ms};
@@ -27,7 +27,7 @@ use narad_core::meta::Topic;
 use narad_core::record::Sender;
 use narad_core::routing::RecordDestination;
 use narad_storage::{Record, WalEntry};
-use narad_wire::error::WireFault;
+use narad_wire::error::{ErrorCode, WireFault};
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -227,7 +227,12 @@ async fn push(
     // Frames that must keep their order share this lock.
     let _guard = OptionFuture::from(frame.order_lock.as_ref().map(|mutex| mutex.lock())).await;
     let append = pin!(append_to_local_partition(&shard, key, frame.batch, kind));
-    match steps(&shard, key.topic).track_in_flight(append).await {
+    let outcome = steps(&shard, key.topic).track_in_flight(append).await;
+    if matches!(&outcome, Err(failure) if failure.fault.code == ErrorCode::Closed) {
+        failed_partitions::avoid_until_it_works(&shard, key);
+    }
+
+    match outcome {
         Ok(appended) => {
             for (nth, (call, index)) in callers.iter().enumerate() {
                 call.set_record_outcome(

@@ -238,6 +238,8 @@ fn a_false_alarm_costs_only_a_detour_and_each_of_its_rules_is_needed() {
         (Mutation::SendPassesReroute, "lost:"),
         (Mutation::RerouteIsNotSaved, "doubled:"),
         (Mutation::SilenceCountsAsRefusal, "doubled:"),
+        (Mutation::FailedWriteCountsAsRefusal, "doubled:"),
+        (Mutation::FailureIsForgotten, "failed partition"),
         (Mutation::RestartForgetsDoubt, "doubled:"),
         (Mutation::IdTakesDetour, "J5"),
         (Mutation::OrderedKeyTakesDetour, "J6"),

@@ -17,6 +17,16 @@ impl Shell {
         let key = key(self.topic, 0);
         self.step(DispatchInput::Rerouted { key, durable })
     }
+
+    fn fail_partitions(&mut self, partitions: &[u32]) -> Vec<DispatchEffect> {
+        let mut suspects = Suspects::default();
+        for partition in partitions {
+            let key = key(self.topic, *partition);
+            let epoch = self.world.at(key).epoch;
+            suspects.set_failed(crate::ids::CopyId { key, epoch }, true);
+        }
+        self.step(DispatchInput::Suspected(suspects))
+    }
 }
 
 #[test]
@@ -80,4 +90,24 @@ fn a_node_that_owes_an_answer_for_too_long_gets_no_batch_of_another_partition() 
         s.sent(1, SendOutcome::Appended),
         [done(&[2]), s.send(2, &[3])]
     );
+}
+
+#[test]
+fn a_failed_partition_keeps_only_its_pinned_records_until_it_works() {
+    let mut s = Shell::new();
+    s.found(&[(1, 0, false), (2, 0, true)]);
+    s.sent(0, AGAIN);
+
+    assert_eq!(s.fail_partitions(&[0]), [s.reroute(&[1])]);
+    assert_eq!(s.rerouted(true), [done(&[1])]);
+    assert_eq!(s.fail_partitions(&[]), [s.send(0, &[2])]);
+}
+
+#[test]
+fn records_wait_while_all_partitions_have_failed_and_go_to_the_first_that_works() {
+    let mut s = Shell::new();
+    s.fail_partitions(&[0, 1, 2]);
+
+    assert_eq!(s.found(&[(1, 0, false)]), []);
+    assert_eq!(s.fail_partitions(&[0, 1]), [s.reroute(&[1])]);
 }

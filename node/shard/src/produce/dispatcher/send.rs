@@ -8,6 +8,7 @@ use crate::Shard;
 use crate::limits::PEER_APPEND_TIMEOUT_MS;
 use crate::peers;
 use crate::produce::dispatcher::IngressWalDispatcher;
+use crate::produce::failed_partitions;
 use futures::future::{Either, select};
 use narad_base::faults;
 use narad_base::messages::{ShardAppendRequest, WalSequencedBatch};
@@ -15,7 +16,7 @@ use narad_core::dispatch::SendOutcome;
 use narad_core::ids::{CopyId, Epoch, NodeId, Offset, PartitionKey, WalId, WalSeq};
 use narad_core::suspicion::Suspects;
 use narad_storage::{Record, RecordRef};
-use narad_wire::error::{ErrorCode, WireError};
+use narad_wire::error::{ErrorCode, Subcode, WireError};
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
@@ -92,8 +93,15 @@ pub(crate) async fn send_batch_to_owner(
                 .fault()
                 .map_or(0, |fault| u64::from(fault.retry_after_ms));
 
-            // A log that has failed may have written the batch first.
-            let may_be_stored = error.outcome_unknown() || error.code() == Some(ErrorCode::Closed);
+            let has_partition_failed = error.code() == Some(ErrorCode::Closed);
+            if has_partition_failed {
+                failed_partitions::avoid_until_it_works(shard, batch.key);
+            }
+
+            // The log may have failed in writing this very batch, unless its owner says otherwise.
+            let may_be_written =
+                has_partition_failed && error.subcode() != Some(Subcode::PartitionFailed);
+            let may_be_stored = error.outcome_unknown() || may_be_written;
             SendOutcome::Again {
                 retry_after_ms,
                 may_be_stored,
