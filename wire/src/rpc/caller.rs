@@ -17,7 +17,7 @@ use capnp::capability::FromClientHook;
 use capnp_rpc::rpc_twoparty_capnp::Side;
 use futures::future::LocalBoxFuture;
 use futures::stream::FuturesUnordered;
-use futures::{AsyncRead, AsyncWrite, StreamExt};
+use futures::{AsyncRead, AsyncWrite, AsyncWriteExt, StreamExt};
 use narad_schema::client_capnp::node;
 use questions::OutstandingCalls;
 use std::cell::RefCell;
@@ -54,7 +54,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientMessageLoop<S> {
         (caller, node)
     }
 
-    /// Closes the connection: fails the calls in flight, and flushes the queued messages.
+    /// Closes the connection: fails the calls in flight, flushes the queued messages, and waits for
+    /// the node to close too. The caller bounds the time.
     pub(super) async fn close(mut self) {
         // The usual Abort confirms all answers, also those that nobody has read.
         self.adopt_give_backs();
@@ -68,6 +69,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientMessageLoop<S> {
 
         self.questions.borrow_mut().fail_all(closed_here());
         let _ = poll_fn(|cx| self.poll_flush(cx)).await;
+
+        // An answer that reached a closed socket would reset the connection. That discards what is
+        // still on its way to the node, and a job whose confirmation is lost runs twice.
+        let stream = self.incoming.stream();
+        if stream.close().await.is_ok() {
+            let _ = futures::io::copy(stream, &mut futures::io::sink()).await;
+        }
     }
 
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {

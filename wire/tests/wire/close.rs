@@ -77,6 +77,25 @@ fn the_orderly_close_of_either_message_loop_confirms_an_answer_that_is_still_hel
     });
 }
 
+/// An answer to a closed socket would reset the connection, and could discard a confirmation.
+#[test]
+fn a_dropped_link_keeps_its_socket_until_the_node_has_closed_too() {
+    run(async {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let addr = listener.local_addr().unwrap().to_string();
+        let stream = Glommio.connect(&addr, Duration::from_secs(60)).await;
+        let (node_end, _) = listener.accept().unwrap();
+        let (link, driver) = Link::over(Glommio, stream.unwrap());
+        let mut driver = Box::pin(driver);
+
+        drop(link);
+        assert!(futures::poll!(&mut driver).is_pending());
+
+        drop(node_end);
+        driver.await;
+    });
+}
+
 #[test]
 fn what_a_call_in_flight_leases_is_not_confirmed() {
     run(async {
