@@ -14,6 +14,7 @@ mod persistence;
 mod power;
 pub mod private;
 pub mod restored;
+pub mod second_cluster;
 
 pub use error::DataDirError;
 pub use persistence::VolatileStorageKind;
@@ -288,7 +289,9 @@ fn allowed_to_make(path: &Path, config: &Config) -> Result<(), DataDirError> {
 
 fn read_node(path: &Path, config: &Config) -> Result<Option<NodeIdentityFile>, DataDirError> {
     let node = read_node_file(path)?;
-    if node.node_id == config.node_id {
+    if second_cluster::is_marked(config) {
+        second_cluster::check_may_begin_anew(config)?;
+    } else if node.node_id == config.node_id {
         return Ok(Some(node));
     }
     if claim::is_free(path) {

@@ -75,6 +75,9 @@ pub const FORWARDED_STATUS_QUERIES_MAX: usize = 16;
 pub const LEARNER_PROMOTION_LAG_MAX: u64 = 256;
 /// Polling rounds between log lines that name the founding members which startup still waits for.
 pub const BOOTSTRAP_LOG_EVERY_ROUNDS: u32 = 20;
+/// How much longer than an election timeout a sole founder listens for its old cluster, in ms. A
+/// caller's Raft and its connection pool each pause for up to a second after a failed call.
+pub const SOLE_FOUNDER_LISTEN_MARGIN_MS: u64 = 2_000;
 /// Polls of the founding members that must agree, half a second apart, before a founder with an
 /// empty disk exits because the cluster cannot have a leader: while a cluster is being founded the
 /// answers of one round may be of different moments.

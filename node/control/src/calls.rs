@@ -82,8 +82,8 @@ pub(crate) fn wrong_cluster_error(
     let ours = ctx.known_cluster_id().filter(|ours| *ours != theirs)?;
     let stranger = ProvenanceMismatch::OtherCluster { theirs, ours };
 
-    // A sole founder on an empty disk founds a second cluster, and only its old members' calls show
-    // that. They never stop calling, so it is said once.
+    // Founders on empty disks may have founded a second cluster, and only their old members' calls
+    // show that. Those never stop calling, so it is said once.
     LOGGED.call_once(|| {
         tracing::error!(
             "a node is refused: {stranger}. Its calls will fail until you correct the address that \
@@ -105,6 +105,7 @@ pub fn authorize_peer(
     params: &node::PeerParams,
 ) -> Result<PeerIdentity, WireFault> {
     let (sender, named) = identify_peer(ctx, caller, params)?;
+    refuse_stranger(ctx, &sender, named)?;
 
     // The connection outlasts this moment, and its later calls name no cluster. Topic ids and
     // epochs are much the same in every cluster, so a stranger's records would be stored.
@@ -159,12 +160,19 @@ fn identify_peer(
     };
     sender.check_claimed_id(id.as_str())?;
 
-    let named_cluster = cluster(params.get_cluster());
+    Ok((sender, cluster(params.get_cluster())))
+}
+
+/// Refuses a node of another cluster, and one that this cluster has removed.
+fn refuse_stranger(
+    ctx: &NodeContext,
+    sender: &PeerIdentity,
+    named_cluster: Option<ClusterId>,
+) -> Result<(), WireFault> {
     if let Some(fault) = wrong_cluster_error(ctx, named_cluster) {
         return Err(fault);
     }
-    refuse_removed(ctx, &id)?;
-    Ok((sender, named_cluster))
+    refuse_removed(ctx, &sender.node)
 }
 
 fn refuse_removed(ctx: &NodeContext, id: &NodeId) -> Result<(), WireFault> {
@@ -326,6 +334,9 @@ impl ControlCalls {
         params: peer::JoinParams,
         results: &mut peer::JoinResults,
     ) -> RpcResult {
+        if let Some(fault) = wrong_cluster_error(&self.ctx, self.named_cluster) {
+            return Err(fault);
+        }
         let request = read_join(&params)?;
         self.sender.check_claimed_id(request.node.as_str())?;
         let request = |answer| ControlPlaneRequest::Join { request, answer };
@@ -561,6 +572,9 @@ fn read_join(params: &peer::JoinParams) -> Result<JoinRequest, WireFault> {
 struct ControlBootstrap {
     caller: Caller,
     ctx: Arc<NodeContext>,
+    /// A node of another cluster is refused at each call instead of at once, because a
+    /// [sole founder](crate::sole_founder) has to see what it sends.
+    hears_other_clusters: bool,
 }
 
 impl node::Server for ControlBootstrap {
@@ -582,6 +596,11 @@ async fn control_peer(
     results: &mut node::PeerResults,
 ) -> RpcResult {
     let (sender, named) = identify_peer(&bootstrap.ctx, &bootstrap.caller, &params)?;
+    let is_of_other_cluster = wrong_cluster_error(&bootstrap.ctx, named).is_some();
+    if !(is_of_other_cluster && bootstrap.hears_other_clusters) {
+        refuse_stranger(&bootstrap.ctx, &sender, named)?;
+    }
+
     tracing::debug!(?sender, "a peer connects to the control core");
     let calls = ControlCalls {
         named_cluster: named,
@@ -597,7 +616,11 @@ impl peer::Server for ControlCalls {
 
 /// Serves, on the calling executor, a connection that a shard has accepted and whose first bytes
 /// asked for the control core.
-pub(crate) fn serve_control_connection(ctx: Arc<NodeContext>, socket: OwnedFd) {
+pub(crate) fn serve_control_connection(
+    ctx: Arc<NodeContext>,
+    socket: OwnedFd,
+    hears_other_clusters: bool,
+) {
     task::spawn("a connection to the control core", async move {
         // SAFETY: the descriptor is a connected socket that nobody else owns from here on.
         let stream = unsafe { glommio::net::TcpStream::from_raw_fd(socket.into_raw_fd()) };
@@ -618,6 +641,7 @@ pub(crate) fn serve_control_connection(ctx: Arc<NodeContext>, socket: OwnedFd) {
             let bootstrap = narad_wire::rpc::new_client(ControlBootstrap {
                 caller,
                 ctx: ctx.clone(),
+                hears_other_clusters,
             });
             let message_loop =
                 serve_over_library(stream, bootstrap, memory_slot.connection.clone());

@@ -108,6 +108,10 @@ impl ControlCore {
             glommio::timer::sleep(Duration::from_millis(limits::RETRY_BACKOFF_MAX_MS)).await;
         }
 
+        if founders.len() == 1 {
+            self.sole_founding.listen_before_founding(&self.ctx).await;
+        }
+
         let members: BTreeMap<String, RaftPeer> = founders
             .iter()
             .map(|(id, addr)| (id.0.clone(), RaftPeer { addr: addr.clone() }))

@@ -38,6 +38,7 @@ mod reach;
 pub(crate) mod registration;
 mod requests;
 pub mod restore;
+mod sole_founder;
 mod transport;
 pub mod views;
 mod voters;
@@ -178,6 +179,9 @@ pub enum FatalControlError {
          its raft directory back; if there never was a cluster, empty its --data-dir and start it again"
     )]
     LogLost(String),
+    /// This sole founder has the id and the address of another cluster's member.
+    #[error(transparent)]
+    OtherClustersMember(DataDirError),
     /// Most founders have empty disks, and one of the others has a cluster's metadata.
     #[error(
         "{lost} of the {voters} voters have an empty disk ({empty}), while {at} has the metadata of their \
@@ -427,6 +431,7 @@ struct ControlCore {
     /// Founding members that announced their exit with an empty disk, and have reported no other
     /// disk state since.
     ended_founders: RefCell<BTreeSet<NodeId>>,
+    sole_founding: sole_founder::SoleFounding,
     /// The extent to which this node participates in Raft: fully, except after a restore from
     /// backup.
     participation: Cell<RaftParticipation>,
@@ -492,6 +497,7 @@ impl ControlCore {
             finalization_lock: Default::default(),
             registering: RefCell::default(),
             ended_founders: RefCell::default(),
+            sole_founding: Default::default(),
             participation: Cell::new(participation),
             remembered_addrs,
             registered: watch::Sender::new(false),

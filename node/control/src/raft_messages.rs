@@ -40,6 +40,10 @@ impl ControlCore {
             return Err(WireFault::new(ErrorCode::Unsupported, why).hint("upgrade this node"));
         };
 
+        // Every other kind comes from a leader or a candidate, and goes only to its members.
+        if kind != RaftMessageKind::ReadIndex {
+            self.stop_if_second_cluster(sender, cluster).await;
+        }
         if let Some(fault) = calls::wrong_cluster_error(&self.ctx, cluster) {
             return Err(fault);
         }
@@ -54,6 +58,22 @@ impl ControlCore {
 
         let response = self.raft.handle(RaftMessage { kind, body }).await;
         response.map_err(|error| self.fault_of(error))
+    }
+
+    async fn stop_if_second_cluster(&self, sender: &PeerIdentity, cluster: Option<ClusterId>) {
+        // A member's own cluster sends nearly all messages, and those need no look at Raft.
+        if cluster == self.ctx.known_cluster_id() {
+            return;
+        }
+
+        let founding = &self.sole_founding;
+        if founding
+            .founder(&self.ctx, &self.raft)
+            .must_stop_for(cluster)
+            && let Some(error) = founding.give_way_to(&self.ctx, &sender.node).await
+        {
+            self.fail(error);
+        }
     }
 
     fn takes_part_in(&self, kind: RaftMessageKind) -> bool {

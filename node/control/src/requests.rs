@@ -198,7 +198,8 @@ async fn answer(core: &Rc<ControlCore>, request: ControlPlaneRequest) {
         }
         ControlPlaneRequest::ProbeCopyRate { answer } => send(answer, core.join_copy_probe()),
         ControlPlaneRequest::Connection { socket } => {
-            crate::calls::serve_control_connection(core.ctx.clone(), socket);
+            let founder = core.sole_founding.founder(&core.ctx, &core.raft);
+            crate::calls::serve_control_connection(core.ctx.clone(), socket, founder.is_in_doubt());
         }
     }
 }

@@ -4,8 +4,11 @@
 //! Invariants: a cluster is created only after every founder has reported that it was never part of
 //! one; a saved vote without a log is evidence of an earlier cluster; if a majority of founders has
 //! lost its disks, no second cluster is created beside the survivors.
+//!
+//! A sole founder has nobody to ask. If its disk was replaced, only the calls of its old cluster
+//! show that there is one, and [`SoleFounder`] decides which of them end the node.
 
-use crate::ids::NodeId;
+use crate::ids::{ClusterId, NodeId};
 use crate::quorum::majority_of;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -107,6 +110,35 @@ pub fn decide_bootstrap(
         BootstrapDecision::Found
     } else {
         BootstrapDecision::Ask(silent_founders)
+    }
+}
+
+/// What a node knows of itself when another cluster calls it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SoleFounder {
+    /// This process began without a Raft log, as the only founder.
+    pub began_at_this_start: bool,
+    /// Its Raft group has no other node.
+    pub is_alone: bool,
+    /// Its own cluster, once that has an identity.
+    pub cluster: Option<ClusterId>,
+}
+
+impl SoleFounder {
+    /// Whether the node may stand in the place of another cluster's member.
+    ///
+    /// Ids and addresses are used again, and every package's node is `n1`. So a call proves nothing
+    /// against a node that has restarted or was restored, or that others have joined. Its cluster
+    /// is real, and the caller is the one that is out of date.
+    pub const fn is_in_doubt(self) -> bool {
+        self.began_at_this_start && self.is_alone
+    }
+
+    /// Whether the node must stop, because a leader or a candidate of the cluster `caller` has sent
+    /// it a Raft message. Calls of other nodes do not count: a follower that was cut off goes on
+    /// calling a leader that is long gone.
+    pub fn must_stop_for(self, caller: Option<ClusterId>) -> bool {
+        self.is_in_doubt() && caller.is_some() && caller != self.cluster
     }
 }
 

@@ -26,6 +26,7 @@ pub mod drill;
 pub mod due;
 pub mod explore;
 pub mod fairness;
+pub mod first_node;
 pub mod forgetting;
 pub mod hash;
 pub mod jobs;

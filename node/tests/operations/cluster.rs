@@ -21,6 +21,7 @@ mod pages;
 mod raft_snapshots;
 mod registration;
 mod removed_node;
+mod second_cluster;
 pub(crate) mod sick_peers;
 mod systemd;
 mod upgrades;

@@ -9,6 +9,7 @@
 
 use super::copying::list_recursively;
 use super::restored::set_flag;
+use super::second_cluster::SECOND_CLUSTER;
 use super::{
     DataDirError, LOCK, NODE_FILE, io, is_leftover, lock, read_node_file, sync_dir, temporary,
 };
@@ -21,7 +22,13 @@ use std::path::{Path, PathBuf};
 /// An empty file: no cluster has registered this directory.
 const UNCLAIMED: &str = "unclaimed";
 /// What a node writes before it is a member, apart from Raft's preallocated files.
-const START_FILES: [&str; 4] = [NODE_FILE, "start.json", "clock.json", "identity"];
+const START_FILES: [&str; 5] = [
+    NODE_FILE,
+    "start.json",
+    "clock.json",
+    "identity",
+    SECOND_CLUSTER,
+];
 
 /// Whether an entry of a data directory leaves it as good as empty.
 pub(super) fn counts_as_empty(name: &str) -> bool {

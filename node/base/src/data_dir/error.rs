@@ -1,6 +1,7 @@
 //! Why a data directory or a port cannot be used, and what to do about it.
 
 use super::FORMAT_VERSION;
+use super::second_cluster::SECOND_CLUSTER;
 use narad_core::ids::NodeId;
 use narad_core::release::Release;
 use std::net::SocketAddr;
@@ -32,6 +33,33 @@ pub enum DataDirError {
         found: NodeId,
         /// The configured node id.
         asked: NodeId,
+    },
+    /// Another cluster has called the node as its member, before the node had founded one.
+    #[error(
+        "{node} founds no cluster, because a running one has called it as its member, and {path} is empty: mount \
+         its disk, or replace `peers` by `join` and see \"Replacing a dead disk\" in the handbook. If the other \
+         cluster is out of use, stop its nodes, and delete {path}/{SECOND_CLUSTER}"
+    )]
+    MemberOnEmptyDisk {
+        /// The data directory's path.
+        path: PathBuf,
+        /// The node's id.
+        node: NodeId,
+    },
+    /// Another cluster has called the node as its member, after the node had founded one.
+    #[error(
+        "{node} stays stopped: it has founded a second cluster on an empty disk, and the first has called it as \
+         its member. To save the jobs that it has confirmed, delete {path}/{SECOND_CLUSTER}, and as the owner of \
+         that directory run `narad serve --node-id {node} --data-dir {path} --listen 127.0.0.1:7520`. For each \
+         topic, run `narad replay TOPIC --json --server 127.0.0.1:7520 | narad produce TOPIC --from-json --server \
+         MEMBER`. Then see \"A second cluster\" in the handbook. If the first cluster is out of use, stop its nodes, \
+         and only delete that file"
+    )]
+    SecondCluster {
+        /// The data directory's path.
+        path: PathBuf,
+        /// The node's id.
+        node: NodeId,
     },
     /// A newer release wrote the directory.
     #[error(

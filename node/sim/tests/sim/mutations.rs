@@ -80,6 +80,18 @@ fn clusters_with_the_same_ids_stay_apart_and_each_of_their_rules_is_needed() {
 }
 
 #[test]
+fn a_first_node_gives_way_to_its_old_cluster_and_each_of_its_rules_is_needed() {
+    use narad_sim::first_node::{Mutation, check};
+    let mutations = [
+        (Mutation::CallIsOnlyRefused, "second cluster"),
+        (Mutation::StopIsNotSaved, "second cluster"),
+        (Mutation::RestartedNodeStops, "has stopped a cluster"),
+        (Mutation::JoinedNodeStops, "has stopped a cluster"),
+    ];
+    holds_only_with_each_rule("first node", check, &mutations);
+}
+
+#[test]
 fn a_wal_that_went_back_in_time_loses_no_new_record() {
     use narad_sim::senders::{Mutation, check};
     let mutations = [
