@@ -2,9 +2,11 @@
 
 mod new_disk;
 
+use crate::cluster::disk_kinds::put_on;
 use crate::cluster::systemd::Manager;
 use crate::support::{Cluster, quick, rebalancing, wait_for};
 use crate::{fails, narad, numbered, ok, produce, produce_everywhere, wait_consumed, wait_dead};
+use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 fn founders(name: &str, count: usize) -> (Cluster, String) {
@@ -112,7 +114,14 @@ fn a_dead_node_is_given_up_and_hands_over_what_it_has_when_it_comes_back() {
 
 #[test]
 fn a_survivor_becomes_the_only_voter_and_the_lost_ones_are_given_up() {
-    let (mut cluster, _) = founders("quorum", 4);
+    // The service's user must reach the survivor's data, and the clone may be closed to that user.
+    let disk = tempfile::tempdir_in("/var/tmp").unwrap();
+    std::fs::set_permissions(&disk, PermissionsExt::from_mode(0o755)).unwrap();
+    let mut cluster = quick::founders("quorum", 4, &[]);
+    put_on(cluster.node("n3"), disk.path());
+    cluster.start_ready();
+    cluster.leader();
+
     let server = cluster.nodes[2].addr();
     ok(&server, &["topic", "create", "t", "--partitions", "8"]);
     let lines = produce_everywhere(&server, "t", 8, 50);
