@@ -29,6 +29,13 @@ outside() {
   ensure_packages systemctl=systemd ip=iproute2 curl=curl jq=jq useradd=passwd setpriv=util-linux strip=binutils
   strip -o "$RUN/narad" "$NARAD"
   export RUN GROUP
+  # On a disk that keeps its data, the guides' commands must work without that permission.
+  if NARAD_ALLOW_VOLATILE_DISK=false "$NARAD" serve --check --node-id n1 --data-dir "$RUN/n1" \
+    --listen 127.0.0.1:7420 --peers n1=127.0.0.1:7420 &>/dev/null; then
+    export PERMISSION=NARAD_ALLOW_VOLATILE_DISK=false
+  else
+    export PERMISSION=NARAD_ALLOW_VOLATILE_DISK=true
+  fi
   if ! timeout -s KILL "$PATIENCE_SECONDS" unshare --mount --net --pid --fork --kill-child --mount-proc \
     "$SELF" workstation >"$RUN/output" 2>&1 </dev/null; then
     tail -n 12 "$RUN"/n?/var/log/* >&2 || true
@@ -70,6 +77,7 @@ machine() {
   for dir in sysinit basic multi-user network-online; do echo '[Unit]' >"etc/systemd/system/$dir.target"; done
   # There is no journal.
   printf '[Manager]\nDefaultStandardOutput=null\n' >etc/systemd/system.conf
+  echo "DefaultEnvironment=$PERMISSION" >>etc/systemd/system.conf
   mkdir etc/systemd/system/{narad,mail-worker}.service.d
   printf '[Service]\nStandardOutput=append:/var/log/worker\n' >etc/systemd/system/mail-worker.service.d/log.conf
   printf '[Service]\nStandardError=append:/var/log/narad\n' >etc/systemd/system/narad.service.d/log.conf
@@ -103,7 +111,7 @@ boot() {
 ssh() {
   # A real reboot would end the machine's namespaces.
   [[ "${*:2}" != "systemctl reboot" ]] || set -- "$1" systemctl restart --no-block narad
-  nsenter --all --target "$(<"$RUN/$1.pid")" env -i PATH=/usr/sbin:/usr/bin sh -c "${*:2}"
+  nsenter --all --target "$(<"$RUN/$1.pid")" env -i PATH=/usr/sbin:/usr/bin "$PERMISSION" sh -c "${*:2}"
 }
 scp() {
   local to="${*: -1}"

@@ -127,6 +127,7 @@ boot() {
   systemd-nspawn --quiet --boot --register=no --keep-unit --private-network --link-journal=no --console=passive \
     --directory "$1" &
   eventually booted
+  on 'systemctl set-environment NARAD_ALLOW_VOLATILE_DISK=true'
   trap '(($? == 0)) || on "journalctl -n 10 -u narad"' EXIT
 }
 
@@ -372,7 +373,7 @@ pod() {
 # [VOLUME=NAME] [PROFILE=FILE] container NAME OPTION...: starts a node. Podman's own limits may be above what this machine allows.
 container() {
   pod run --detach --pull never --network host --pids-limit 0 --ulimit host --volume "${VOLUME:-data}:/var/lib/narad" \
-    --security-opt "seccomp=${PROFILE:-packages/seccomp.json}" --name "$@" "$IMAGE" >/dev/null
+    --env NARAD_ALLOW_VOLATILE_DISK --security-opt "seccomp=${PROFILE:-packages/seccomp.json}" --name "$@" "$IMAGE" >/dev/null
 }
 
 stops_in_order() {

@@ -14,6 +14,9 @@ RUST_NEEDED=1.95
 export CARGO_TERM_COLOR="${CARGO_TERM_COLOR:-never}"
 # It slows a whole build down, and scripts that differed in it would compile everything twice.
 export CARGO_INCREMENTAL="${CARGO_INCREMENTAL:-0}"
+# The nodes of our scripts hold nothing of value, and must also start in a container. Earlier releases ignore this
+# variable, and would refuse the flag.
+export NARAD_ALLOW_VOLATILE_DISK=true
 
 say() { printf '%s: %s\n' "$SCRIPT_NAME" "$*" >&2; }
 

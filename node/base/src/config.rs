@@ -163,6 +163,8 @@ pub struct Config {
     pub start: BootstrapMode,
     /// Whether the data directory is a restored copy, if the operator says so.
     pub restored: Option<bool>,
+    /// Whether a new data directory may lie where jobs cannot last.
+    pub allows_volatile_disk: bool,
     /// Most topics that get their own metric series.
     pub metrics_topics: usize,
     /// The TLS and access control settings.

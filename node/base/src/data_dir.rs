@@ -18,7 +18,8 @@ pub mod second_cluster;
 
 pub use error::DataDirError;
 pub use persistence::VolatileStorageKind;
-pub use persistence::{disk_warning, warn_unless_persistent};
+use persistence::warn_unless_persistent;
+pub use persistence::{check_jobs_can_last, disk_warning};
 use power::sync_file_system;
 
 use crate::clock::wall_ms;
@@ -165,7 +166,7 @@ pub fn bind_ports(config: &Config) -> Result<BoundTcpListeners, DataDirError> {
 }
 
 /// Locks the directory for this process. Creates it if it is new and the configuration names a
-/// cluster to found or join.
+/// cluster to found or join, unless jobs cannot last there.
 ///
 /// # Errors
 /// [`DataDirError`]; a refused directory is left as it was.
@@ -175,6 +176,7 @@ pub fn open_and_lock(config: &Config) -> Result<DataDir, DataDirError> {
         private::create_dirs_durably(path).map_err(io("create", path))?;
     }
     let lock = lock(path)?;
+    warn_unless_persistent(path);
 
     // Another process may have initialised the directory between the first check and the lock.
     let (node, fresh) = match inspect(path, config)? {
@@ -206,15 +208,19 @@ pub fn open_and_lock(config: &Config) -> Result<DataDir, DataDirError> {
 pub fn check_can_open(config: &Config) -> Result<Release, DataDirError> {
     let path = config.data_dir.as_path();
     let node = inspect(path, config)?;
+    warn_unless_persistent(path);
 
-    let nearest = path.ancestors().find(|at| at.exists()).unwrap_or(path);
+    // A link that leads nowhere counts as well, because a start cannot make a directory there.
+    let is_present = |at: &&Path| at.symlink_metadata().is_ok();
+    let nearest = path.ancestors().find(is_present).unwrap_or(path);
     narad_storage::access::check(nearest).map_err(io("write to", path))?;
 
     let finalized = node.and_then(|node| node.oldest_release);
     Ok(finalized.unwrap_or(Release::BEFORE_FINALIZATION))
 }
 
-/// Locks the existing directory of a stopped node, whatever its id.
+/// Locks the existing directory of a stopped node, whatever its id, for a command that writes to
+/// it. What `narad backup` has made is refused.
 ///
 /// # Errors
 /// [`DataDirError`]; the directory is left as it was.
@@ -224,9 +230,16 @@ pub fn lock_existing(path: &Path) -> Result<DataDir, DataDirError> {
             path: path.to_path_buf(),
         });
     }
+
+    // This comes first, because taking the lock writes a file.
+    if read_node_file(path)?.backup.is_some() {
+        return Err(DataDirError::Backup {
+            path: path.to_path_buf(),
+        });
+    }
+
     let lock = lock(path)?;
     sync_file_system(&lock).map_err(io("sync", path))?;
-    contents::clear_backup_totals(path)?;
     Ok(DataDir {
         // The runtime opens no directory by a relative path.
         path: std::path::absolute(path).map_err(io("find", path))?,
@@ -279,12 +292,15 @@ fn inspect(path: &Path, config: &Config) -> Result<Option<NodeIdentityFile>, Dat
 }
 
 fn allowed_to_make(path: &Path, config: &Config) -> Result<(), DataDirError> {
-    match config.start {
-        BootstrapMode::Found(_) | BootstrapMode::Join(_) => Ok(()),
-        BootstrapMode::Restart => Err(DataDirError::NoCluster {
+    if config.start == BootstrapMode::Restart {
+        return Err(DataDirError::NoCluster {
             path: path.to_path_buf(),
-        }),
+        });
     }
+    if config.allows_volatile_disk {
+        return Ok(());
+    }
+    check_jobs_can_last(path)
 }
 
 fn read_node(path: &Path, config: &Config) -> Result<Option<NodeIdentityFile>, DataDirError> {

@@ -18,6 +18,10 @@ pub use node::Node;
 pub use running::check_nodes;
 use std::time::{Duration, Instant};
 
+/// Lets a node or a restore begin a data directory anywhere, as in a container. Earlier releases
+/// ignore this variable, and would refuse the flag.
+pub const ALLOW_VOLATILE_DISK: &str = "NARAD_ALLOW_VOLATILE_DISK";
+
 /// The deadline of one wait: far beyond what a busy machine needs.
 pub const PATIENCE: Duration = Duration::from_secs(90);
 /// The pause between two looks at a state.

@@ -2,7 +2,7 @@
 
 use crate::network::{self, Network};
 use crate::running::{Running, check_nodes, log_tail};
-use crate::{LOOK_EVERY, http, poll, process};
+use crate::{ALLOW_VOLATILE_DISK, LOOK_EVERY, http, poll, process};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use std::io::{Error, Result};
@@ -140,6 +140,7 @@ impl Node {
         let mut command = Command::new(words.next().expect("the program at least"));
         command.args(words).arg("serve").args(&self.args);
         command.env_remove("NARAD_CONFIG").stdin(Stdio::null());
+        command.env(ALLOW_VOLATILE_DISK, "true");
         command.envs(self.env.iter().cloned());
         command.envs(self.next_env.drain(..));
         if self.has_own_group {

@@ -107,7 +107,6 @@ fn prepare(mut config: Config) -> Result<(Config, TlsAndLoginState, MemlockBudge
         );
         config.movers = movers;
     }
-    data_dir::warn_unless_persistent(&config.data_dir);
     let security = TlsAndLoginState::load(&config)?;
     Ok((config, security, memory))
 }

@@ -4,6 +4,7 @@ use crate::disk::{Disk, Health, Kind, mount_kinds};
 use crate::sandbox::{command, run, sandboxed};
 use crate::support::quick::founders;
 use crate::support::{Node, wait_for};
+use narad_launch::ALLOW_VOLATILE_DISK;
 use nix::sys::signal::Signal;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -124,28 +125,60 @@ fn acknowledged_records_outlast_a_cut_on_ext4_with_fast_commit() {
     sandboxed(|dir| assert_eq!(survives(dir, mkfs, EXT4), [false; 2]));
 }
 
-fn only_a_disk_with_a_cache_gets_a_barrier_warning(mkfs: &'static str, options: &'static str) {
+/// Whether `serve --check` accepts a new data directory on the disk, and what it says.
+fn check(node: &mut Node, disk: &Disk) -> (bool, String) {
+    node.set("--data-dir", disk.dir.join("data").to_str().unwrap());
+    let mut check = node.command();
+    check.arg("--check").env_remove(ALLOW_VOLATILE_DISK);
+
+    let output = check.output().unwrap();
+    let told = String::from_utf8_lossy(&output.stderr).into_owned();
+    (output.status.success(), told)
+}
+
+fn only_a_disk_with_a_cache_needs_barriers(mkfs: &'static str, options: &'static str) {
     sandboxed(|dir| {
         let disks = with_and_without_cache(dir, mkfs, options);
         let mut cluster = founders("no-barriers", 1, &[]);
-        let warned = disks.iter().map(|disk| {
-            cluster.nodes[0].set("--data-dir", disk.dir.join("data").to_str().unwrap());
-            let checked = cluster.nodes[0].command().arg("--check").output().unwrap();
-            String::from_utf8_lossy(&checked.stderr).contains("mounted with nobarrier")
-        });
-        assert_eq!(warned.collect::<Vec<_>>(), [true, false]);
+        let node = &mut cluster.nodes[0];
+
+        let (is_accepted, told) = check(node, &disks[0]);
+        assert!(
+            !is_accepted && told.contains("mounted with nobarrier"),
+            "{told}"
+        );
+
+        // With permission, the warning is left.
+        let permitted = node.command().arg("--check").output().unwrap();
+        let told = String::from_utf8_lossy(&permitted.stderr);
+        assert!(permitted.status.success(), "{told}");
+        assert!(told.contains("mounted with nobarrier"), "{told}");
+
+        let (is_accepted, told) = check(node, &disks[1]);
+        assert!(is_accepted && !told.contains("nobarrier"), "{told}");
     });
 }
 
 #[test]
-fn a_mount_without_barriers_gets_a_warning_if_its_disk_has_a_cache() {
-    only_a_disk_with_a_cache_gets_a_barrier_warning("mkfs.ext4 -q -N 8192 -J size=16", "barrier=0");
+fn a_mount_without_barriers_is_refused_if_its_disk_has_a_cache() {
+    only_a_disk_with_a_cache_needs_barriers("mkfs.ext4 -q -N 8192 -J size=16", "barrier=0");
 }
 
 #[test]
-fn a_superblock_without_barriers_gets_the_same_warning() {
+fn a_superblock_without_barriers_is_refused_too() {
     let mkfs = "mkfs.ext4 -q -N 8192 -J size=16; tune2fs -o nobarrier";
-    only_a_disk_with_a_cache_gets_a_barrier_warning(mkfs, "rw");
+    only_a_disk_with_a_cache_needs_barriers(mkfs, "rw");
+}
+
+#[test]
+fn ext4_without_a_journal_only_gets_a_warning() {
+    sandboxed(|dir| {
+        let disks = with_and_without_cache(dir, "mkfs.ext4 -q -N 8192 -O ^has_journal", "rw");
+        let mut cluster = founders("no-journal", 1, &[]);
+
+        let (is_accepted, told) = check(&mut cluster.nodes[0], &disks[0]);
+        assert!(is_accepted && told.contains("without a journal"), "{told}");
+    });
 }
 
 /// The same cuts on the other file systems.

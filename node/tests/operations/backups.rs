@@ -8,3 +8,4 @@ mod restore;
 pub(crate) mod restore_drills;
 mod steps;
 mod taking;
+mod unchanged;

@@ -25,6 +25,7 @@ mod second_cluster;
 pub(crate) mod sick_peers;
 mod systemd;
 mod upgrades;
+mod volatile_disks;
 mod voters;
 mod wal_errors;
 mod wrong_cluster;

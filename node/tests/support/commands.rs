@@ -7,6 +7,7 @@ use std::process::{Command, Output, Stdio};
 pub fn narad(server: &str, args: &[&str]) -> Command {
     let mut command = Command::new(super::program());
     command.args(args).env("NARAD_SERVER", server);
+    command.env(narad_launch::ALLOW_VOLATILE_DISK, "true");
     narad_launch::process::limit_time(command.stdin(Stdio::null()), super::HANG);
     command
 }

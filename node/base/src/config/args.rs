@@ -93,7 +93,7 @@ serve_args! {
     /// With =false, partition copies are authenticated but not encrypted.
     #[arg(long, value_name = "BOOL", value_parser = BoolishValueParser::new(), help_heading = "Security", env = "NARAD_BULK_TLS")]
     bulk_tls: Option<bool>,
-    /// Allow binding beyond loopback although TLS and access are not both required.
+    /// Allow binding beyond loopback without required TLS and access.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true",
           value_name = "BOOL", value_parser = BoolishValueParser::new(), help_heading = "Security", env = "NARAD_INSECURE")]
     insecure: Option<bool>,
@@ -101,8 +101,8 @@ serve_args! {
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true",
           value_name = "BOOL", value_parser = BoolishValueParser::new(), help_heading = "Security", env = "NARAD_PRIVATE_TOPICS")]
     private_topics: Option<bool>,
-    /// Memory of the whole node, as in 2GiB. Default: half of the machine's, or three quarters of
-    /// the cgroup's limit.
+    /// Memory of the whole node, as in 2GiB. Default: half of the machine's, or 75 % of the
+    /// cgroup's limit.
     #[arg(long, value_name = "BYTES", value_parser = parse_size, help_heading = "Resources", env = "NARAD_MEMORY")]
     memory: Option<u64>,
     /// Topics that get metrics of their own, oldest first; the rest are summed. Default: 100, or 0
@@ -114,6 +114,10 @@ serve_args! {
     /// noticed.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", value_parser = BoolishValueParser::new(), help_heading = "Storage", env = "NARAD_RESTORED")]
     restored: Option<bool>,
+    /// Let a new data directory lie in memory, on an overlay, or on a disk without barriers.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true",
+          value_name = "BOOL", value_parser = BoolishValueParser::new(), help_heading = "Storage", env = "NARAD_ALLOW_VOLATILE_DISK")]
+    allow_volatile_disk: Option<bool>,
     /// Interval of heartbeats to the leader.
     #[arg(long, value_name = "MS", value_parser = parse_ms::<u64>, help_heading = "Timing", env = "NARAD_HEARTBEAT_MS")]
     heartbeat_ms: Option<u64>,
@@ -183,7 +187,7 @@ serve_args! {
     /// Learners become voters while there are fewer voters than this.
     #[arg(long, value_name = "N", value_parser = parse_integer::<usize>, help_heading = "Cluster", env = "NARAD_MAX_VOTERS")]
     max_voters: Option<usize>,
-    /// Bytes after which a segment is sealed.
+    /// Size at which a segment is sealed.
     #[arg(long, value_name = "BYTES", value_parser = parse_size, help_heading = "Storage", env = "NARAD_SEGMENT_BYTES")]
     segment_bytes: Option<u64>,
     /// Memory for recently written records, for each partition.

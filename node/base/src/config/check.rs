@@ -90,6 +90,7 @@ pub(super) fn build_validated_config(args: ServeArgs) -> Result<Config, ConfigEr
         http_addr,
         start,
         restored: args.restored,
+        allows_volatile_disk: args.allow_volatile_disk.unwrap_or(false),
         metrics_topics: args.metrics_topics.unwrap_or(if security.private_topics {
             0
         } else {

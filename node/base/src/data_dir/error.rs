@@ -120,6 +120,23 @@ pub enum DataDirError {
         /// The path of the new data directory.
         path: PathBuf,
     },
+    /// The directory is new, and lies where jobs cannot last.
+    #[error(
+        "jobs cannot last in {path}, which is {reason}. If they may be lost, as in a trial, add \
+         --allow-volatile-disk or set NARAD_ALLOW_VOLATILE_DISK=true"
+    )]
+    Volatile {
+        /// The path of the new data directory.
+        path: PathBuf,
+        /// What kind of place that is, and what to do.
+        reason: String,
+    },
+    /// A command that writes was given a backup.
+    #[error("{path} is a backup or a copy of a data directory, and this command would change it")]
+    Backup {
+        /// The path of the backup.
+        path: PathBuf,
+    },
     /// `--restored=false` was given for a directory made by `restore --new-cluster`.
     #[error("{path} was restored with --new-cluster, so it is a copy: leave out --restored=false")]
     NotOriginal {

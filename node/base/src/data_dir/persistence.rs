@@ -1,10 +1,14 @@
 //! Detects directories on non-persistent storage, such as tmpfs.
+//!
+//! No data directory is begun where jobs cannot last. An existing one only gets a warning, since a
+//! refusal would lock away the jobs that it holds.
 
+use super::DataDirError;
 use super::power::PowerLossRisk;
 use nix::sys::stat::{major, minor};
 use std::fmt;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 /// The reason why a location is not persistent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,22 +57,64 @@ impl fmt::Display for VolatileStorageKind {
     }
 }
 
+/// The real path of `dir`, or of the existing directory in which it would be made.
+fn nearest_real_path(dir: &Path) -> Option<PathBuf> {
+    let mut path = PathBuf::new();
+
+    // The kernel cannot resolve `..` after a directory that is yet to be made, so this goes step by
+    // step.
+    for part in std::path::absolute(dir).ok()?.components() {
+        if part == Component::ParentDir {
+            path.pop();
+        } else {
+            path.push(part);
+            path = path.canonicalize().unwrap_or(path);
+        }
+    }
+
+    path.ancestors().find(|at| at.exists()).map(Path::to_owned)
+}
+
 /// The real path of `dir` or of the place where it would be made, the numbers of its device, and
 /// the table of mounts.
 fn locate(dir: &Path) -> Option<(PathBuf, (u32, u32), String)> {
-    let real = dir.ancestors().find_map(|at| at.canonicalize().ok())?;
+    let real = nearest_real_path(dir)?;
     let device = real.metadata().map_or(0, |found| found.dev());
     let mounts = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
     let mounts = String::from_utf8_lossy(&mounts).into_owned();
     Some((real, (major(device) as u32, minor(device) as u32), mounts))
 }
 
+fn power_loss_risk(dir: &Path) -> Option<PowerLossRisk> {
+    let (real, device, mounts) = locate(dir)?;
+    PowerLossRisk::of_mount(nearest_mount(&real, &mounts)?, device)
+}
+
+/// Checks that jobs can last in a data directory that is to be begun at `dir`. Changes nothing.
+///
+/// # Errors
+/// [`DataDirError::Volatile`], with the reason.
+pub fn check_jobs_can_last(dir: &Path) -> Result<(), DataDirError> {
+    // Whether a /tmp on a disk is ever emptied depends on the system, so it only gets the warning.
+    let volatile =
+        VolatileStorageKind::detect(dir).filter(|kind| *kind != VolatileStorageKind::Tmp);
+    let risk = power_loss_risk(dir).filter(PowerLossRisk::skips_flushes);
+
+    let reason = match (volatile, risk) {
+        (Some(kind), _) => kind.to_string(),
+        (None, Some(risk)) => risk.to_string(),
+        (None, None) => return Ok(()),
+    };
+    Err(DataDirError::Volatile {
+        path: dir.to_path_buf(),
+        reason,
+    })
+}
+
 /// Why the data directory is not persistent or may lose data in a power cut, a sentence each.
 fn dangers(dir: &Path) -> impl Iterator<Item = String> {
     let volatile = VolatileStorageKind::detect(dir);
-    let risk = locate(dir).and_then(|(real, device, mounts)| {
-        PowerLossRisk::of_mount(nearest_mount(&real, &mounts)?, device)
-    });
+    let risk = power_loss_risk(dir);
     let volatile = volatile.map(|kind| format!("the data directory is {kind}"));
     let risk = risk.map(|risk| {
         format!("a power cut can lose confirmed records: the data directory is {risk}")
@@ -76,8 +122,8 @@ fn dangers(dir: &Path) -> impl Iterator<Item = String> {
     volatile.into_iter().chain(risk)
 }
 
-/// Logs why the data directory can lose records. The node still starts, to allow trials.
-pub fn warn_unless_persistent(dir: &Path) {
+/// Logs why the data directory can lose records.
+pub(super) fn warn_unless_persistent(dir: &Path) {
     for danger in dangers(dir) {
         tracing::warn!(data_dir = %dir.display(), "{danger}");
     }

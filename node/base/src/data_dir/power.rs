@@ -31,6 +31,11 @@ impl PowerLossRisk {
         Self::judge(mount, &all_options, has_cache, task.trim() == "<none>")
     }
 
+    /// Whether a sync leaves records in the disk's cache. The other risks are only possible losses.
+    pub(super) fn skips_flushes(&self) -> bool {
+        matches!(self, Self::NoBarriers { .. } | Self::NoBarriersInSuperblock)
+    }
+
     fn judge(mount: &str, all_options: &str, has_cache: bool, lacks_journal: bool) -> Option<Self> {
         let mut fields = mount.split_once(" - ")?.1.split(' ');
         let kind = fields.next()?;

@@ -31,6 +31,11 @@ struct Witness {
 }
 
 impl Witness {
+    /// `None` if the file is damaged.
+    fn noted_in(file: &File) -> Option<Self> {
+        serde_json::from_reader(file.take(IDENTITY_FILE_MAX_BYTES)).ok()
+    }
+
     fn of(file: &File, restored: bool) -> std::io::Result<Self> {
         let found = file.metadata()?;
         let born = found
@@ -89,9 +94,19 @@ fn is_copy(path: &Path) -> std::io::Result<bool> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
         file => file?,
     };
-    let noted: Option<Witness> =
-        serde_json::from_reader((&file).take(IDENTITY_FILE_MAX_BYTES)).ok();
-    Ok(noted != Some(Witness::of(&file, false)?))
+    Ok(Witness::noted_in(&file) != Some(Witness::of(&file, false)?))
+}
+
+/// Whether the directory is a copy that was neither made by a restore nor started since, and so may
+/// be somebody's backup. A missing or damaged file is no evidence of that.
+pub fn is_unused_copy(dir: &Path) -> bool {
+    let Ok(file) = File::open(dir.join(WITNESS)) else {
+        return false;
+    };
+    let Some(noted) = Witness::noted_in(&file) else {
+        return false;
+    };
+    Witness::of(&file, noted.restored).is_ok_and(|found| found != noted)
 }
 
 /// Durably records whether the directory is a restored copy whose node has not rejoined yet.

@@ -20,6 +20,7 @@ impl Place {
             data_dir: Some(self.root.path().join("data")),
             listen: Some("127.0.0.1:1".into()),
             cpus: Some("none".into()),
+            allow_volatile_disk: Some(true),
             join: join.then(|| vec!["127.0.0.1:9".into()]),
             ..ServeArgs::default()
         })

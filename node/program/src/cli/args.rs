@@ -36,7 +36,8 @@ pub enum Command {
     /// Run one node on loopback, with defaults for everything
     #[command(
         after_help = "By default the node is dev, at 127.0.0.1:7420, with HTTP two ports higher and its data in \
-                      ~/.local/share/narad. It takes every setting of narad serve; see narad serve --help."
+                      ~/.local/share/narad, even if jobs cannot last there. It takes every setting of narad serve; \
+                      see narad serve --help."
     )]
     Dev(Box<ServeArgs>),
     /// Run a node; without any settings, the same as dev

@@ -46,6 +46,7 @@ pub(super) fn with_dev_defaults(args: ServeArgs) -> ServeArgs {
         peers,
         shards: Some(1),
         cpus: Some("none".into()),
+        allow_volatile_disk: Some(true),
         ..ServeArgs::default()
     })
 }

@@ -2,7 +2,8 @@
 //! stopped node.
 //!
 //! Invariants: recovery without `--accept-loss` only prints what would be done and lost; the
-//! directory of a running node is refused; the node's account can open all files written there.
+//! directory of a running node is refused, and so is a backup; the node's account can open all
+//! files written there.
 
 use crate::salvage::{self, Redirect, SalvageError, SalvageOptions, SalvageScope};
 use clap::Args;
@@ -39,7 +40,8 @@ fn write_as_owner_of(path: &Path) {
 }
 
 fn hold(path: &Path) -> CliResult<DataDir> {
-    write_as_owner_of(path);
+    // The files are opened by their whole path, so that is what the owner must be able to reach.
+    write_as_owner_of(&std::path::absolute(path)?);
     data_dir::private::set_restrictive_umask();
     data_dir::lock_existing(path).map_err(unusable)
 }
@@ -47,6 +49,9 @@ fn hold(path: &Path) -> CliResult<DataDir> {
 fn unusable(error: DataDirError) -> CliError {
     let hint = match &error {
         DataDirError::InUse { .. } => "stop the node first",
+        DataDirError::Backup { .. } => {
+            "make a working copy with narad restore BACKUP --data-dir NEW, and name NEW instead"
+        }
         _ => "name the directory that the node ran on (--data-dir)",
     };
     CliError::new("dataDir", error.to_string(), hint)
@@ -202,6 +207,12 @@ pub fn run_salvage_command(args: &SalvageArgs, global: &GlobalArgs) -> CliResult
     narad_cli::announce_default_context(global);
     let (servers, credentials) = narad_cli::resolve_servers_and_credentials(global)?;
     super::uring()?;
+
+    // A salvage finishes the jobs that it sends, and a plain copy is a valid backup too.
+    if restored::is_unused_copy(&args.dir) {
+        let path = args.dir.clone();
+        return Err(unusable(DataDirError::Backup { path }));
+    }
     let dir = hold(&args.dir)?;
 
     let options = SalvageOptions {
@@ -286,7 +297,7 @@ pub struct RecoverQuorumArgs {
 /// The arguments of `narad salvage`.
 #[derive(Debug, Args)]
 pub struct SalvageArgs {
-    /// The data directory of the forgotten node
+    /// The data directory of the forgotten node; for a backup or a copy, run narad restore first
     #[arg(value_parser = tilde_path_parser())]
     pub dir: PathBuf,
     /// Send the jobs of a topic that a recovery has lost to an existing topic; may be repeated

@@ -2,8 +2,9 @@
 //!
 //! Invariants: no node starts on the directory before it is whole and has its final identity.
 
+use clap::builder::BoolishValueParser;
 use narad_base::data_dir::copying::{DirectoryCopy, list_recursively};
-use narad_base::data_dir::{self, DataDirError, VolatileStorageKind, claim, private, restored};
+use narad_base::data_dir::{self, DataDirError, claim, private, restored};
 use narad_cli::{CliError, CliResult, print_result};
 use narad_core::ids::NodeId;
 use narad_text::user_input::tilde_path_parser;
@@ -31,6 +32,10 @@ pub struct RestoreArgs {
     /// Make a separate cluster, which the original's nodes reject. Give every node the same name
     #[arg(long, value_name = "NAME", value_parser = parse_name)]
     new_cluster: Option<String>,
+    /// Restore even where jobs cannot last: in memory, on an overlay, or on a disk that is mounted
+    /// without barriers
+    #[arg(long, value_parser = BoolishValueParser::new(), env = "NARAD_ALLOW_VOLATILE_DISK")]
+    allow_volatile_disk: bool,
 }
 
 fn parse_name(name: &str) -> Result<String, String> {
@@ -139,10 +144,11 @@ pub(super) fn run_restore_command(args: &RestoreArgs, as_json: bool) -> CliResul
         ));
     }
 
-    if let Some(danger) =
-        VolatileStorageKind::detect(to).filter(|danger| danger.is_unfit_for_backup())
-    {
-        narad_cli::stderr_line!("narad: warning: {} is {danger}", to.display());
+    if !args.allow_volatile_disk {
+        data_dir::check_jobs_can_last(to).map_err(|error| CliError {
+            hint: "name a --data-dir on a disk that keeps its data".into(),
+            ..not_restored(error)
+        })?;
     }
 
     private::set_restrictive_umask();

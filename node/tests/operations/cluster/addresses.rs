@@ -139,7 +139,8 @@ fn a_client_is_told_what_is_wrong_with_its_address() {
 fn a_check_takes_units_a_tilde_and_empty_variables_and_touches_nothing() {
     let home = no_nodes("check");
     let settings = "\u{feff}node_id = 'a'\r\ndata_dir = '~/data'\nlisten = 'localhost:7000'\njoin = ['127.0.0.1:1, 127.0.0.1:2']\n\
-                    segment_bytes = '64 MiB'\nscrub_every_ms = '7d'\nscrub_bytes_per_s = '1MiB/s'\n";
+                    segment_bytes = '64 MiB'\nscrub_every_ms = '7d'\nscrub_bytes_per_s = '1MiB/s'\n\
+                    allow_volatile_disk = true\n";
     std::fs::write(home.dir.join("narad.toml"), settings).unwrap();
 
     let help = ok("", &["serve", "--help"]);

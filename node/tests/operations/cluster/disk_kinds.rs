@@ -1,9 +1,10 @@
-//! Disks as users have them: partitions, other block sizes, overlays, files of another owner.
+//! Disks as users have them: partitions, other block sizes, files of another owner.
 
 use crate::support::{Node, founders, wait_for};
 use crate::{
     lines_and_notes, move_to, numbered, ok, produce, says, small_disk, wait_metric, with_topic,
 };
+use narad_launch::ALLOW_VOLATILE_DISK;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
@@ -142,25 +143,6 @@ fn a_partition_that_cannot_be_opened_shows_everywhere_and_heals() {
 }
 
 #[test]
-fn data_on_an_overlay_gets_a_warning_as_root() {
-    narad_launch::skip_without!(Root);
-    let mut cluster = founders("overlay", 1, &[]);
-    let layers = ["lowerdir", "upperdir", "workdir"].map(|layer| {
-        std::fs::create_dir(cluster.dir.join(layer)).unwrap();
-        format!("{layer}={}", cluster.dir.join(layer).display())
-    });
-    let args = ["-t", "overlay", "-o", &layers.join(","), "none"];
-    let mount = small_disk::mount(&args, &cluster.dir.join("layer"));
-    put_on(&mut cluster.nodes[0], &mount.0);
-    let server = with_topic(&mut cluster);
-    produce(&server, "t", &numbered("a", 1));
-    says(
-        &cluster.nodes[0].log(),
-        &["WARN", "on an overlay", "volume"],
-    );
-}
-
-#[test]
 fn a_disk_that_can_lose_records_is_named_by_dev_and_by_every_member_as_root() {
     narad_launch::skip_without!(Root);
     let mut cluster = founders("disk-warning", 2, &[]);
@@ -177,6 +159,8 @@ fn a_disk_that_can_lose_records_is_named_by_dev_and_by_every_member_as_root() {
         .map(String::from)
         .into();
     node.set("--data-dir", "/tmp/n2");
+    // It needs no permission for that.
+    node.env.push((ALLOW_VOLATILE_DISK.into(), String::new()));
 
     cluster.start_ready();
     wait_for("the banner", || {

@@ -120,6 +120,7 @@ fn restore_all(cluster: &mut Cluster) {
             .arg("restore")
             .arg(cluster.dir.join("backup").join(&node.id));
         restore.arg("--data-dir").arg(&node.dir);
+        restore.env(narad_launch::ALLOW_VOLATILE_DISK, "true");
         printed(restore.args((node.id == "n1").then_some("--first")));
 
         // A restored node waits out an election and its original's lease.

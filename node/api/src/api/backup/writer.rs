@@ -279,17 +279,9 @@ fn wait_for_previous_backup(to: &Path, is_wanted: IsWanted<'_>) {
 }
 
 fn begin_copy(from: &Path, to: &Path) -> io::Result<DirectoryCopy> {
-    check_place(to)?;
-    let copy = DirectoryCopy::begin(from, to)?;
-    // A path with `..` after a new directory can be resolved only now that the directory exists.
-    check_place(&copy.partial)?;
-    Ok(copy)
-}
-
-fn check_place(dir: &Path) -> io::Result<()> {
-    match VolatileStorageKind::detect(dir).filter(|danger| danger.is_unfit_for_backup()) {
-        Some(danger) => Err(io::Error::other(format!("{} is {danger}", dir.display()))),
-        None => Ok(()),
+    match VolatileStorageKind::detect(to).filter(|danger| danger.is_unfit_for_backup()) {
+        Some(danger) => Err(io::Error::other(format!("{} is {danger}", to.display()))),
+        None => DirectoryCopy::begin(from, to),
     }
 }
 
