@@ -9,6 +9,8 @@ mod connection;
 mod exposition;
 mod go;
 mod go_batches;
+mod go_leniency;
+mod idempotency;
 mod io;
 mod jobs;
 mod leases;

@@ -86,8 +86,7 @@ def test_a_larger_detail_is_cut_or_clearly_refused(node: Node, topic: str, dead:
 
 
 @pytest.mark.parametrize(
-    ("body", "media"),
-    [("", "application/json"), ("it broke", "text/plain"), ("delay=2h", "application/x-www-form-urlencoded")],
+    ("body", "media"), [("", "application/json"), ("delay=2h", "application/x-www-form-urlencoded")]
 )
 def test_a_nack_takes_a_body_that_is_no_json(node: Node, topic: str, dead: str, body: str, media: str) -> None:
     query = lease(node, topic) | {"reason": "no"}
@@ -95,3 +94,8 @@ def test_a_nack_takes_a_body_that_is_no_json(node: Node, topic: str, dead: str, 
     assert answer.status_code == 204, answer.text
     job = failed_job(node, topic, dead)
     assert job["reason"] == "no" and "detail" not in job
+
+
+def test_a_nack_refuses_a_text_that_it_would_drop(node: Node, topic: str) -> None:
+    answer = node.http.post(f"{topic}/nack", params=lease(node, topic), content="it broke")
+    assert refusal(answer) == (400, "invalid") and "detail" in answer.json()["error"]["hint"]

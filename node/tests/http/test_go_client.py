@@ -134,6 +134,23 @@ def test_other_requests_know_nothing_of_batches(node: Node, go: httpx.Client, to
     assert go.patch(topic, json={"schema": {"type": "object"}, "schema_base_version": 1}).status_code == 400
 
 
+def test_what_the_go_narad_overlooks_is_overlooked(node: Node, go: httpx.Client, topic: str) -> None:
+    for _ in range(2):
+        query = "key=&partition=&trace_id=1&token=2&dry_run=false"
+        go.post(f"{topic}/produce?{query}", content="1", headers={"Idempotency-Key": "a"}).raise_for_status()
+    assert node.stored(topic) == 2
+
+    handle = go.get(f"{topic}/consume?wait=30s&search=zzz&offset=").json()["receipt_handle"]
+    go.post(f"{topic}/ack?receipt_handle={handle}&extend=", headers={"Idempotency-Key": "a"}).raise_for_status()
+    assert node.get(topic)["partitions"][0]["frontier"] == 1
+
+
+def test_an_option_or_a_route_of_ours_stays_strict(go: httpx.Client, topic: str) -> None:
+    for path in "/v1/cluster/members/none/decommission?dry_run=true", f"{topic}/produce?ttl=5", f"{topic}/purge?x=1":
+        answer = go.post(path)
+        assert answer.status_code == 400 and "is not taken here" in answer.json()["error"], path
+
+
 @pytest.mark.parametrize(("action", "statuses"), [("produce", [403, 403, 202]), ("consume", [204, 200, 403])])
 def test_batches_need_their_grants(secure: Node, name: str, action: str, statuses: list[int]) -> None:
     topic = secure.create(name)

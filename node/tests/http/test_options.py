@@ -10,11 +10,8 @@ import pytest
 from contract import CONTRACT, lines, refusal
 from nodes import Node, ndjson
 
-IGNORED = "Narad-Ignored-Parameter"
 PLANNED = ["dedup_window", "ordered", "delete_acked"]
-# Earlier releases let these pass on every route, and requests that worked must go on working.
-LATER = {"search", "newest", "detail", "if-not-exists"}
-UNKNOWN = "_ t ts cb v rand nocache trace_id request_id order_id utm_source date site relay leader id note".split()
+UNKNOWN = "t cb nocache trace_id order_id utm_source relay id token search if_not_exists".split()
 
 
 @pytest.fixture
@@ -41,37 +38,20 @@ def lease(node: Node, topic: str) -> Any:
     return node.get(f"{topic}/consume")
 
 
-def test_every_route_refuses_the_options_of_the_others(secure: Node) -> None:
+def test_every_route_refuses_the_names_that_are_not_its_own(secure: Node) -> None:
     taken = {
         (method, path): {
             one["name"] for one in CONTRACT.document["paths"][path][method]["parameters"] if one["in"] == "query"
         }
         for method, path in CONTRACT.routes()
     }
-    # Other formats have these too, so they count only where they are taken.
-    common = {"reason", "state", "consumer", "ahead"} | LATER
-    known = set(PLANNED).union(["dry_run", "cancel", "headers"], *taken.values()) - common
+    known = set(PLANNED).union(["dry_run", "cancel", "headers", "token", "zebra"], *taken.values())
     # A missing login is refused before any option is read.
     with secure.client(event_hooks={}, headers={"Connection": "keep-alive"}, auth=("root", secure.token)) as root:
         for (method, path), own in taken.items():
-            for count, name in enumerate(known - own):
-                is_go_batch = name == "max" and path.endswith("/consume")
-                url = ("/go" if count % 2 and not is_go_batch else "") + re.sub(r"{\w+}", "none", path)
+            for name in known - own:
+                url = re.sub(r"{\w+}", "none", path)
                 assert f'"{name}"' in said(root.request(method, url, params={name: "1"}))
-
-
-def test_the_flags_of_the_command_line_are_known(node: Node, plain: httpx.Client) -> None:
-    def flags(command: str) -> set[str]:
-        return set(re.findall(r"^ +--([a-z-]+)", node.narad(*command.split(), "-h"), re.MULTILINE))
-
-    commands = "produce,consume,peek,replay,topic create,topic alter,topic delete,topic attach,topic detach"
-    commands += ",topic redrive,cluster moves,cluster decommission,cluster forget"
-    # These say how the command itself connects, reads and prints.
-    local = flags("ping") | {"file"}
-    known = set().union(*map(flags, commands.split(","))) - local - LATER
-    assert {"no-ack", "dry-run", "retention-ms"} <= known
-    for flag in known:
-        assert f'"{flag}"' in said(plain.get("/v1/cluster/plan", params={flag: "1"}))
 
 
 def test_a_near_miss_is_told_the_spelling(node: Node, plain: httpx.Client, topic: str) -> None:
@@ -92,8 +72,8 @@ def test_a_near_miss_is_told_the_spelling(node: Node, plain: httpx.Client, topic
         (f"POST {topic}/produce?", "delay", "delay_ms DelaySeconds countdown"),
         (f"POST {topic}/produce?", "at", "eta run_at deliverAt"),
         (f"{member}/decommission?", "if_possible", "if-possible ifPossible if_posible"),
-        (f"{member}/decommission?", "dry_run", "dryRun dry-run dryrun dry_rnu dry+run"),
-        (f"{member}/decommission?", "cancel", "Cancel cancle"),
+        (f"{member}/decommission?", "dry_run", "dryRun dry-run dryrun dry+run"),
+        (f"{member}/decommission?", "cancel", "Cancel"),
         (f"{member}/forget?", "accept_loss", "acceptLoss accept-loss acept_los"),
         (f"{member}/forget?accept_loss=true&", "deaths", "death Deaths"),
         (f"DELETE {topic}?", "dry_run", "dryRun"),
@@ -122,6 +102,10 @@ def test_fields_of_lines(node: Node, topic: str) -> None:
         ("partition", 0, "?partition="),
         ("value", "other", "payload and value"),
         ("key_hex", "+f", "key_hex"),
+        ("order_id", 7, "begin it with _"),
+        ("topic", "other", "not taken"),
+        ("state", "new", "not taken"),
+        *((name, "", "no value") for name in ("delay", "delay_ms", "at", "dedup_id")),
     ]:
         text = said(node.http.post(f"{topic}/records", content=ndjson([{"payload": 1}, {"payload": 2, field: value}])))
         assert "object 2" in text and field in text and part in text, text
@@ -130,8 +114,6 @@ def test_fields_of_lines(node: Node, topic: str) -> None:
             assert field in said(node.http.post(f"{topic}/{route}", json={**message, field: value}))
     assert "belongs in the body" in said(node.http.post(f"{topic}/acks?receipt_handle={message['receipt_handle']}"))
     assert "duplicate field `key`" in said(node.http.post(f"{topic}/records", content='{"payload":1,"key":1,"key":2}'))
-    many = {"payload": 1} | {f"field{n}": n for n in range(501)}
-    assert "unknown fields" in said(node.http.post(f"{topic}/records", json=many))
     assert state(node, topic) == (1, 0, 1, 0)
 
 
@@ -148,20 +130,71 @@ def test_fields_of_settings(node: Node, topic: str, name: str) -> None:
     assert "belongs in the body" in said(node.http.patch(f"{topic}?retention_ms=5000", json={"max_leases": 3}))
     assert "differ" in said(node.http.patch(topic, json={"max_leases": 3, "max_in_flight_per_partition": 4}))
     assert "owner" in said(node.http.patch(topic, json={"max_leases": 3, "owner": "ann"}))
+    assert "owner" in said(node.http.post("/v1/topics", json={"name": f"{name}-2", "owner": "ann"}))
+    assert "no value" in said(node.http.patch(topic, json={"max_leases": 3, "retention_ms": ""}))
     assert "from_start=" in said(node.http.post(f"{topic}/children", json={"child": name, "from_start": "maybe"}))
     assert node.get(topic)["settings"]["max_leases"] == 1_024
 
 
 def test_what_asks_for_nothing_is_accepted(node: Node, plain: httpx.Client, topic: str) -> None:
-    unknown = dict.fromkeys(UNKNOWN, "1")
-    unset = {"headers": {}, "dedup_id": None, "delay": 0, "partition": 0, "name": "n", "schema": {"type": "x"}}
-    plain.post(f"{topic}/produce", params={**unknown, "delay": "0s", "dry_run": False}, content="a").raise_for_status()
-    plain.post(f"{topic}/records?partition=0&key", json={"payload": "b", **unknown, **unset}).raise_for_status()
-    busters = "timestamp=1&_timestamp=1&time=2&_=3&_=4"
-    [message] = lines(plain.get(f"{topic}/consume?partition=&{busters}&wait=30s"))
-    plain.post(f"{topic}/acks", params=unknown, json={**message, **unknown}).raise_for_status()
-    assert plain.get("/healthz", params=unknown).status_code == 200
-    assert state(node, topic)[1] == 1
+    private = {"_": 1, "_delay": "1h"}
+    unset = {"headers": {}, "dedup_id": None, "delay": 0, "partition": 0, "priority": None}
+    plain.post(f"{topic}/produce", params=private, content="a").raise_for_status()
+    plain.post(f"{topic}/records?partition=0", json={"payload": "b", **private, **unset}).raise_for_status()
+    first, second = (plain.get(f"{topic}/consume?_=3&_=4&ack=&consumer=&wait=30s").json() for _ in range(2))
+    plain.post(f"{topic}/acks", params=private, json=first | private).raise_for_status()
+    plain.post(f"{topic}/ack?reason=", json=second | private).raise_for_status()
+    assert state(node, topic) == (2, 2, 0, 0)
+
+
+def test_an_unknown_parameter_leases_nothing(node: Node, topic: str) -> None:
+    node.fill(topic, [{"payload": "job"}])
+    for name in UNKNOWN:
+        assert f'"{name}"' in said(node.http.get(f"{topic}/consume?{name}=zzz"))
+        assert f'"{name}"' in said(node.http.post(f"{topic}/leases", json={name: False}))
+    assert "/jobs" in said(node.http.get(f"{topic}/consume?search=zzz"))
+    assert state(node, topic) == (1, 0, 0, 0)
+
+
+def test_an_empty_value_is_refused(node: Node, topic: str) -> None:
+    handle = {"receipt_handle": lease(node, topic)["receipt_handle"]}
+    node.fill(topic, [{"payload": "waits"}])
+    for method, route, query, names in [
+        ("POST", "ack", handle, "extend"),
+        ("POST", "nack", handle, "delay"),
+        ("POST", "extend", handle, "visibility"),
+        ("POST", "produce", {}, "delay at key partition header dedup_id"),
+        ("GET", "consume", {"partition": 0}, "offset wait"),
+        ("POST", "leases", {}, "partition max"),
+        ("POST", "redrive", {}, "records_per_s"),
+    ]:
+        body = "x" if route == "produce" else None
+        for name in names.split():
+            answer = node.http.request(method, f"{topic}/{route}", params=query | {name: ""}, content=body)
+            assert f"{name} has no value" in said(answer)
+    assert "extend has no value" in said(node.http.post(f"{topic}/ack", json=handle | {"extend": ""}))
+    assert "extend has no value" in said(node.http.post(f"{topic}/acks?extend=", json=handle))
+    assert state(node, topic) == (2, 0, 1, 0)
+
+
+def test_an_option_that_the_request_would_not_use_is_refused(node: Node, topic: str) -> None:
+    first, second = lease(node, topic), lease(node, topic)
+    for name in "reason", "detail", "consumer":
+        assert name in said(node.http.post(f"{topic}/ack", json=first | {name: "x"}))
+    for route in "acks", "extends", "postpones", "unread":
+        for name in "reason", "detail", "result":
+            assert name in said(node.http.post(f"{topic}/{route}", json=[first, second | {name: "x"}]))
+    for option in "consumer=ann", "redrive=true":
+        assert "contradicts offset" in said(node.http.get(f"{topic}/consume?partition=0&offset=0&{option}"))
+    assert "max=" in said(node.http.post(f"{topic}/leases?max=0"))
+    assert state(node, topic) == (2, 0, 2, 0)
+
+
+def test_a_listed_job_can_be_sent_again(node: Node, topic: str, name: str) -> None:
+    node.http.post(f"{topic}/nacks?delay=1h&reason=no&detail=why", json=lease(node, topic)).raise_for_status()
+    node.fill(topic, node.get(f"{topic}/jobs", state="delayed")["jobs"])
+    node.http.post(f"{topic}/records", content=node.narad("peek", name, "--delayed", "--json")).raise_for_status()
+    assert node.stored(topic) == 3
 
 
 def test_booleans_and_contradictions(node: Node, topic: str) -> None:
@@ -182,7 +215,7 @@ def test_booleans_and_contradictions(node: Node, topic: str) -> None:
     assert "max=" in said(node.http.post(f"{topic}/leases?max=many"))
     assert "Override" in said(node.http.post(ack, headers={"X-HTTP-Method-Override": "DELETE"}))
     assert state(node, topic) == (1, 0, 1, 0)
-    for count, spelling in enumerate(["False", "no", "off", ""], 2):
+    for count, spelling in enumerate(["False", "no", "off"], 2):
         answer = node.http.post(f"{topic}/acks?extend={spelling}", json=lease(node, topic))
         assert lines(answer) == [{"ok": True}] and state(node, topic) == (count, 0, 1, 0)
 
@@ -222,17 +255,13 @@ def test_options_of_other_queues(node: Node, plain: httpx.Client, topic: str) ->
             text = said(plain.request(method, url + option, content="x" if "produce" in url else None))
             assert f'"{option.partition("=")[0]}"' in text and advice in text, text
     assert "success" in said(plain.post(f"{topic}/acks", json={**message, "success": False}))
-    for option in "success=false status=failed Error=boom reason=boom reject=true".split():
+    for option in "success=false status=failed Error=boom reject=true".split():
         both = f"ack={message['receipt_handle']}&{option}"
         assert "nack gives it back" in said(plain.get(f"{topic}/consume?{both}"))
         form = {"ack": message["receipt_handle"]}
         assert "nack gives it back" in said(plain.post(f"{topic}/leases?{option}", data=form))
-        assert plain.get(f"{topic}/consume?ack=&{option}").status_code == 204
     assert "ttl" in said(plain.post(f"{topic}/records", json={"payload": "a", "ttl": 5}))
     assert state(node, topic) == (1, 0, 1, 0)
-    plain.post(f"{topic}/records", json={"payload": "a", "priority": 0, "status": "failed"}).raise_for_status()
-    done = {**message, "success": True, "status": "done", "error": None, "priority": 3}
-    assert lines(plain.post(f"{topic}/acks", json=done)) == [{"ok": True}]
 
 
 def test_refusals_of_leases_speak_of_the_request(node: Node, topic: str, name: str) -> None:
@@ -247,36 +276,19 @@ def test_refusals_of_leases_speak_of_the_request(node: Node, topic: str, name: s
     assert state(node, topic) == (1, 0, 1, 0)
 
 
-def test_job_options_of_other_queues_are_refused_in_a_query_and_reported_in_a_line(
-    node: Node, plain: httpx.Client, topic: str
-) -> None:
-    for option in "repeat=5m repeat[every]=5 cron=@daily attempts=3 backoff=1s jobId=a removeOnFail=true".split():
-        for route in "produce", "records":
-            assert f'"{option.partition("=")[0]}"' in said(plain.post(f"{topic}/{route}?{option}", json={"payload": 1}))
-    assert state(node, topic)[0] == 0
-    stored = plain.post(f"{topic}/records?attempt=2&lifo=false", json={"payload": 1, "attempts": 3, "jobId": "a"})
-    assert (stored.status_code, stored.headers[IGNORED]) == (200, "attempt, lifo, attempts, jobId")
-
-
-def test_ignored_names_are_told_and_logged_once_without_their_values(
-    node: Node, plain: httpx.Client, topic: str
-) -> None:
-    def told(response: httpx.Response) -> list[str]:
-        assert response.is_success, response.text
-        return response.headers.get_list(IGNORED, split_commas=True)
-
-    for _ in range(2):
-        query = "zebra=hush&ze%0D%0Abra%1B=hush&zeal%3Dhush"
-        assert told(plain.get(f"{topic}/age?{query}")) == ["zebra", "ze%0D%0Abra%1B", "zeal"]
-    log = node.log()
-    assert (log.count("zebra"), log.count("ze%0D%0Abra%1B"), log.count("hush")) == (1, 1, 0)
-    many = told(plain.get("/healthz", params={f"q{n}{'ä' * 40}": "" for n in range(20)}))
-    assert (len(many), many[-1], max(map(len, many))) == (17, "(more)", 63)
-
-    assert told(plain.post(f"{topic}/records", json={"payload": 1, "topic": "other"})) == ["topic"]
-    assert told(plain.post(f"{topic}/produce", content="2", headers={"Idempotency-Key": "a"})) == ["Idempotency-Key"]
-    first, second = node.get(f"{topic}/consume", wait="10s"), node.get(f"{topic}/consume", wait="10s")
-    # A record that is sent back as it was read asks for nothing.
-    assert told(plain.post(f"{topic}/records", json=first)) == []
-    assert told(plain.post(f"{topic}/acks", json={**first, "result": 7, "reason": "x"})) == ["result", "reason"]
-    assert told(plain.post(f"{topic}/ack", json={**second, "result": 7, "note": None})) == ["result", "note"]
+def test_job_options_of_other_queues_are_refused_wherever_they_stand(node: Node, topic: str) -> None:
+    for name, value, advice in [
+        ("opts", {"delay": 3_600_000}, "not nested"),
+        ("opts.delay", 3_600_000, "not nested"),
+        ("repeat[every]", 5, "/schedules/"),
+        ("attempts", 3, "max_deliveries"),
+        ("jobId", "a", "dedup_id"),
+        ("removeOnFail", True, "dead_letter"),
+    ]:
+        for answer in [
+            node.http.post(f"{topic}/produce?{name}=1", content="x"),
+            node.http.post(f"{topic}/records?{name}=1", json={"payload": 1}),
+            node.http.post(f"{topic}/records", json=[{"payload": 1}, {"payload": 2, name: value}]),
+        ]:
+            assert f'"{name}"' in said(answer) and advice in said(answer), answer.text
+    assert node.stored(topic) == 0

@@ -3,6 +3,7 @@
 use super::bodies::{BatchRequestBody, JsonLinesResponse, ResponseBody};
 use super::call::HttpCall;
 use super::outcomes::{BatchOutcomesResponse, Outcome, build_batch_response};
+use super::query::may_be_empty;
 use super::records::{self, Destination, LeaseParams, Message};
 use super::reply::{HandlerResult, Problem, Reply};
 use narad_shard::placed::ProducedRecordOutcome;
@@ -16,7 +17,7 @@ pub(super) async fn produce(
     body: BatchRequestBody<NewRecord<'static>>,
 ) -> HandlerResult<BatchOutcomesResponse> {
     let records = (1..)
-        .zip(body.parse_items::<NewRecord<'_>>(&call.ignored)?)
+        .zip(body.parse_items::<NewRecord<'_>>()?)
         .map(|(number, line)| {
             line.decode_json_fields(destination.partition)
                 .map_err(|why| why.with_location(format_args!("object {number}")))
@@ -67,6 +68,7 @@ pub(super) struct LeasesQuery {
     params: LeaseParams,
     /// Most records to lease; capped at 10,000.
     #[serde(default = "default_max")]
+    #[schemars(range(min = 1))]
     max: usize,
     /// After `max` records, up to so many more (256 at most) for a worker that starts them within
     /// milliseconds. Only first deliveries come so, and none to a call that had to wait.
@@ -76,6 +78,7 @@ pub(super) struct LeasesQuery {
     /// `Narad-Acks` has a letter for each: `d` for done, `g` for a lease that is gone, or `r` for
     /// an ack to repeat. Without that header, repeat them all.
     #[serde(default)]
+    #[schemars(transform = may_be_empty)]
     acks: String,
 }
 

@@ -9,8 +9,7 @@ use super::reply::{
 use hyper::body::Bytes;
 use hyper::header::RETRY_AFTER;
 use narad_text::json::fields::{self, CheckedJsonParser};
-use narad_text::json::ignored::IgnoredNames;
-use narad_text::json::line::PRINTED_RECORD_FIELDS;
+use narad_text::json::line::{LISTED_JOB_FIELDS, NewRecord, PRINTED_RECORD_FIELDS};
 use narad_text::json::options::{AcceptedFieldNames, ListKnownOptionsFn};
 use narad_wire::limits::BATCH_MAX_RECORDS;
 use schemars::{JsonSchema, SchemaGenerator};
@@ -138,14 +137,10 @@ impl<T> BatchRequestBody<T> {
         ))
     }
 
-    pub(super) fn parse_items<'a, L: Deserialize<'a>>(
-        &'a self,
-        ignored: &IgnoredNames,
-    ) -> HandlerResult<Vec<L>> {
+    pub(super) fn parse_items<'a, L: Deserialize<'a>>(&'a self) -> HandlerResult<Vec<L>> {
         let text = fields::body_as_utf8(&self.0).map_err(|why| why.with_location("the body"))?;
         let mut parser = CheckedJsonParser::new(self.1);
         let lines = parser.parse_objects(text, BATCH_MAX_RECORDS)?;
-        ignored.extend(parser.ignored);
         if lines.len() > BATCH_MAX_RECORDS {
             return Err(Problem::new(
                 413,
@@ -158,13 +153,24 @@ impl<T> BatchRequestBody<T> {
     }
 }
 
-impl<T: JsonSchema> RequestBody for BatchRequestBody<T> {
+/// One of the objects of a batch.
+pub(super) trait BatchItem: JsonSchema {
+    /// The lists of fields that it may have besides its own, if it is a record that was read.
+    const PRINTED_FIELDS: &[&[&str]];
+}
+
+impl BatchItem for NewRecord<'_> {
+    const PRINTED_FIELDS: &'static [&'static [&'static str]] =
+        &[PRINTED_RECORD_FIELDS, LISTED_JOB_FIELDS];
+}
+
+impl<T: BatchItem> RequestBody for BatchRequestBody<T> {
     const MAX_BYTES: Option<usize> = Some(limits::BATCH_BODY_MAX_BYTES);
 
     fn names(elsewhere: ListKnownOptionsFn) -> AcceptedFieldNames {
         AcceptedFieldNames::from_json_schema(
             schemars::schema_for!(T).as_value(),
-            PRINTED_RECORD_FIELDS,
+            T::PRINTED_FIELDS,
             elsewhere,
         )
     }

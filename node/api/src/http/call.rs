@@ -15,7 +15,6 @@ use hyper::http::request::Parts;
 use narad_base::faults::{Quantity, check_size_limit};
 use narad_core::access::Operation;
 use narad_core::overload::CallTimeout;
-use narad_text::json::ignored::IgnoredNames;
 use narad_wire::error::WireFault;
 use narad_wire::rpc::{MemoryReservation, MemoryShare};
 use serde::de::DeserializeOwned;
@@ -32,10 +31,11 @@ pub(super) struct HttpCall<'a> {
     /// Whether the URL path began with [`super::go::GO_CLIENT_PATH_PREFIX`], which selects
     /// responses for Go Narad clients.
     pub(super) go: bool,
+    /// Whether the route is also one of the Go Narad's, and so overlooks what that one does.
+    pub(super) has_go_ways: bool,
     /// The operation for which the caller must be authorised.
     pub(super) operation: Operation,
     pub(super) body_unread: std::cell::Cell<bool>,
-    pub(super) ignored: IgnoredNames,
     /// The owners that a consume has not reached, for the header `Narad-Unreached`.
     pub(super) unreached: std::cell::Cell<Vec<narad_core::ids::NodeId>>,
     /// Whether the response names this node, and says if it can store records.
@@ -128,7 +128,7 @@ impl HttpCall<'_> {
         };
 
         let query = self.head.uri.query().unwrap_or_default();
-        let parameters = inputs.gather_parameters(query, &parameters, &self.ignored)?;
+        let parameters = inputs.gather_parameters(query, &parameters, self.has_go_ways)?;
         Ok(Input { parameters, body })
     }
 

@@ -2,7 +2,8 @@
 //! different there.
 //!
 //! Its clients get it by adding [`GO_CLIENT_PATH_PREFIX`] to the server's address, which also gives
-//! them [its batches](super::go_batches). Everything else is the same under both.
+//! them [its batches](super::go_batches) and [its leniency](super::go_leniency). Everything else is
+//! the same under both.
 
 use super::call::HttpCall;
 use super::reply::{Reply, empty_response};

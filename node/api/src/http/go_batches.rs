@@ -149,9 +149,6 @@ pub(super) async fn produce(
 ) -> HandlerResult<Reply> {
     let count = body.messages.len();
     check_count("the number of messages", count, GO_MESSAGES_MAX)?;
-    if call.head.headers.contains_key("idempotency-key") {
-        call.ignored.note("Idempotency-Key");
-    }
 
     let api = call.caller_api_session().await?;
     let stored = api

@@ -2,6 +2,7 @@
 
 use super::bodies::Json;
 use super::call::HttpCall;
+use super::query::may_be_empty;
 use super::records::Message;
 use super::reply::{HandlerResult, Problem};
 use narad_core::ids::Offset;
@@ -11,7 +12,6 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 #[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
 pub(super) struct WhichJobs {
     /// The state of the jobs to list: `ready` (also called `waiting`; with the blocked and spent
     /// ones), `in_flight`, `delayed` or `any`. The default is `ready`, but `any` with `search`.
@@ -24,6 +24,7 @@ pub(super) struct WhichJobs {
     /// List only the jobs of this partition.
     partition: Option<u32>,
     /// `next_page_token` of the page before.
+    #[schemars(transform = may_be_empty)]
     page_token: Option<String>,
     /// Most jobs per page; default 100, capped at 1,000.
     max: Option<u32>,

@@ -1,10 +1,10 @@
 //! Acks, nacks, postpones, rejects and extensions, of one lease or of many.
 
-use super::bodies::{BatchRequestBody, EmptyResponse};
+use super::bodies::{BatchItem, BatchRequestBody, EmptyResponse};
 use super::call::HttpCall;
 use super::limits::CARRIED_ACKS_MAX;
 use super::outcomes::{BatchOutcomesResponse, Outcome, build_batch_response};
-use super::query::parse_lease_ms;
+use super::query::{may_be_empty, parse_lease_ms};
 use super::reply::{HandlerResult, Problem};
 use narad_base::faults::{Quantity, check_size_limit};
 use narad_base::messages::{self, LeaseRef, Settle};
@@ -12,6 +12,7 @@ use narad_base::metrics::Call as Counted;
 use narad_core::ids::{Nonce, Offset, PartitionIndex};
 use narad_shard::consumers::owners::SettleResults;
 use narad_text::json::input_error::quote_truncated;
+use narad_text::json::line::PRINTED_RECORD_FIELDS;
 use narad_wire::error::{ErrorCode, WireFault};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -41,32 +42,34 @@ pub(super) struct Nack {
     /// backoff, or at once.
     delay: Option<String>,
     /// Why the job has failed; cut to 512 bytes. A dead letter has that of its last delivery.
+    #[schemars(transform = may_be_empty)]
     reason: Option<String>,
     /// A stack trace or the like, best sent in the body; cut to 4,096 bytes.
+    #[schemars(transform = may_be_empty)]
     detail: Option<String>,
 }
 
 #[derive(Deserialize, JsonSchema)]
-#[schemars(deny_unknown_fields)]
 pub(super) struct Postpone {
     /// How long until the record is delivered again, as in `30s`; default: 5s.
     delay: Option<String>,
     /// Refused unless empty: a postponed job has not failed, so no reason is kept.
     #[serde(default)]
+    #[schemars(transform = may_be_empty)]
     reason: String,
 }
 
 #[derive(Deserialize, JsonSchema)]
-#[schemars(deny_unknown_fields)]
 pub(super) struct Reject {
     /// Why the job can never succeed; cut to 512 bytes. Its dead letter has it as `narad.reason`.
+    #[schemars(transform = may_be_empty)]
     reason: Option<String>,
     /// A stack trace or the like, best sent in the body; cut to 4,096 bytes.
+    #[schemars(transform = may_be_empty)]
     detail: Option<String>,
 }
 
 #[derive(Deserialize, JsonSchema)]
-#[schemars(deny_unknown_fields)]
 pub(super) struct Unread {}
 
 /// A line of `acks`, `nacks`, `postpones`, `rejects`, `unread` or `extends`.
@@ -77,6 +80,10 @@ pub(super) struct Line {
     reason: Option<serde_json::Value>,
     /// In `nacks` and `rejects`: the stack trace of that failure, or the like.
     detail: Option<serde_json::Value>,
+}
+
+impl BatchItem for Line {
+    const PRINTED_FIELDS: &[&[&str]] = &[PRINTED_RECORD_FIELDS];
 }
 
 impl Line {
@@ -95,13 +102,13 @@ pub(super) struct Extend {
     visibility: Option<String>,
     /// The consumer name used for the lease, for nodes that have restarted since.
     #[serde(default)]
+    #[schemars(transform = may_be_empty)]
     consumer: String,
 }
 
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Ack {
-    /// Absent, empty or `false`: ack. `true` or `1`: extend, with `visibility`. `0`: nack, with
-    /// `delay`.
+    /// Absent or `false`: ack. `true` or `1`: extend, with `visibility`. `0`: nack, with `delay`.
     #[serde(default)]
     extend: String,
     #[serde(flatten)]
@@ -157,8 +164,7 @@ impl SettleParams for Nack {
 
 impl SettleParams for Postpone {
     fn how(&self) -> HandlerResult<Settle> {
-        let given = self.delay.as_deref().filter(|text| !text.is_empty());
-        let delay_ms = parse_lease_ms("delay", given.or(Some("5s")))?.into();
+        let delay_ms = parse_lease_ms("delay", self.delay.as_deref().or(Some("5s")))?.into();
         Ok(Settle::Postpone { delay_ms })
     }
 
@@ -202,10 +208,7 @@ impl SettleParams for Extend {
     /// Other queues release a record for a visibility of 0, but `ack?extend=true` must keep
     /// treating 0 as the topic's default.
     fn how(&self) -> HandlerResult<Settle> {
-        let is_given = self
-            .visibility
-            .as_ref()
-            .is_some_and(|text| !text.is_empty());
+        let is_given = self.visibility.is_some();
         match self.extension()? {
             Settle::Extend { visibility_ms: 0 } if is_given => Err(Problem::bad_request(
                 "a lease cannot be extended by a visibility of 0",
@@ -222,7 +225,7 @@ impl SettleParams for Ack {
     }
 
     fn how(&self) -> HandlerResult<Settle> {
-        let hint = "extend is false to ack, true or 1 to extend, 0 to give back; visibility goes with extend=true, delay with extend=0";
+        let hint = "extend is false to ack, true or 1 to extend, 0 to give back; visibility and consumer go with extend=true, delay with extend=0";
         let how = match (
             self.extend.as_str(),
             narad_text::user_input::parse_boolean(&self.extend),
@@ -245,6 +248,9 @@ impl SettleParams for Ack {
         if self.later.delay.is_some() && !matches!(how, Settle::Nack { .. }) {
             return Err(Problem::bad_request("delay needs extend=0", hint));
         }
+        if !self.longer.consumer.is_empty() && !matches!(how, Settle::Extend { .. }) {
+            return Err(Problem::bad_request("consumer needs extend=true", hint));
+        }
         Ok(how)
     }
 
@@ -261,25 +267,9 @@ impl SettleParams for Ack {
     }
 }
 
-/// Workers also put results into lines that they ack, so a reason or a detail counts only for a
-/// nack or a reject.
-fn note_ignored(call: &HttpCall<'_>, how: Settle, verdict: &impl SettleParams, lines: &[Line]) {
-    if !matches!(how, Settle::Nack { .. } | Settle::Reject) {
-        if lines.iter().any(|line| line.reason.is_some()) {
-            call.ignored.note("reason");
-        }
-        if lines.iter().any(|line| line.detail.is_some()) || !verdict.detail().is_empty() {
-            call.ignored.note("detail");
-        }
-    }
-
-    if !matches!(how, Settle::Extend { .. }) && !verdict.consumer().is_empty() {
-        call.ignored.note("consumer");
-    }
-}
-
-/// A nack or a reject with the line's own reason and detail, or else with the query's.
-fn failure(
+/// The action with the line's own reason and detail, or else with the query's. Only a nack or a
+/// reject may have them.
+fn action_for(
     how: Settle,
     verdict: &impl SettleParams,
     line: Option<&Line>,
@@ -324,9 +314,14 @@ async fn settle(
         }
     };
 
-    note_ignored(call, how, params, lines);
-
     let is_failure = matches!(how, Settle::Nack { .. } | Settle::Reject);
+    if !is_failure {
+        // Only the first line's action is sent, so a later line's reason would be dropped.
+        for line in lines {
+            action_for(how, params, Some(line))?;
+        }
+    }
+
     let has_same_cause = |line: &Line, next: &Line| {
         !is_failure || (line.reason == next.reason && line.detail == next.detail)
     };
@@ -335,10 +330,7 @@ async fn settle(
     let empty_run = lines.is_empty().then_some(lines);
     let mut settled = Vec::with_capacity(lines.len());
     for run in lines.chunk_by(has_same_cause).chain(empty_run) {
-        let action = match is_failure {
-            true => failure(how, params, run.first())?,
-            false => messages::SettleAction::new(how, params.reason(), "")?,
-        };
+        let action = action_for(how, params, run.first())?;
         let leases = leases.by_ref().take(run.len()).collect();
         let local_only = false;
         let settling =
@@ -371,15 +363,7 @@ fn gone(fault: WireFault, topic: &str) -> WireFault {
     }
 }
 
-/// Carries `deny_unknown_fields` over from a flattened type.
-fn as_strict_as<V: JsonSchema>(schema: &mut schemars::Schema) {
-    if let Some(rule) = schemars::schema_for!(V).remove("additionalProperties") {
-        schema.insert("additionalProperties".into(), rule);
-    }
-}
-
 #[derive(Deserialize, JsonSchema)]
-#[schemars(transform = as_strict_as::<V>)]
 pub(super) struct One<V> {
     receipt_handle: String,
     #[serde(flatten)]
@@ -482,10 +466,10 @@ pub(super) async fn many<V: SettleParams>(
     verdict: V,
     body: BatchRequestBody<Line>,
 ) -> HandlerResult<BatchOutcomesResponse> {
-    let lines = body.parse_items(&call.ignored).or_else(|why| {
+    let lines = body.parse_items().or_else(|why| {
         let has_failed = matches!(verdict.how(), Ok(Settle::Nack { .. } | Settle::Reject));
         let mended = has_failed.then(|| body.with_repaired_text()).flatten();
-        mended.map_or(Err(why), |body| body.parse_items(&call.ignored))
+        mended.map_or(Err(why), |body| body.parse_items())
     })?;
     drop(body);
     let settled = settle(call, &verdict, &lines).await?;

@@ -22,8 +22,8 @@ pub(super) const CARRIED_ACKS_MAX: usize = 1_000;
 pub(super) const GO_MESSAGES_MAX: usize = 1_000;
 /// Most leases that one request under `/go` takes or settles, as at the Go Narad.
 pub(super) const GO_LEASES_MAX: usize = 100;
-/// Most parameters in a query or form. Each unknown one is compared with every option, also for a
-/// caller without a login.
+/// Most parameters in a query or form. Under `/go`, each unknown one is compared with every
+/// option, also for a caller without a login.
 pub(super) const QUERY_PARAMETERS_MAX: usize = 100;
 /// How long a new connection may take to send its first request.
 pub(super) const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);

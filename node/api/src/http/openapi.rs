@@ -2,6 +2,8 @@
 
 use super::bodies::{RequestBody, ResponseBody, openapi_content};
 use super::call::HttpCall;
+use super::idempotency::IDEMPOTENCY_KEY;
+use super::query::ALLOW_EMPTY_VALUE;
 use super::reply::{Failure, HandlerResult, JSON_CONTENT_TYPE};
 use narad_core::access::{Operation, RequiredPermission};
 use schemars::generate::SchemaSettings;
@@ -13,6 +15,7 @@ pub(super) struct RouteEntry {
     pub(super) method: &'static str,
     pub(super) path: &'static str,
     pub(super) summary: &'static str,
+    pub(super) is_produce: bool,
     pub(super) describe: fn(&mut SchemaGenerator) -> Value,
 }
 
@@ -38,6 +41,16 @@ fn timeout_header() -> Value {
     })
 }
 
+fn idempotency_header() -> Value {
+    json!({
+        "name": IDEMPOTENCY_KEY,
+        "in": "header",
+        "required": false,
+        "description": "The same as `dedup_id`, bare or in quotes. It is refused for several records.",
+        "schema": { "type": "string", "minLength": 1 },
+    })
+}
+
 fn request_body(max_bytes: usize, content: Value) -> Value {
     let description = format!("At most {max_bytes} bytes");
     json!({ "required": true, "description": description, "content": content })
@@ -59,7 +72,14 @@ fn assemble(query: Value, body: Option<Value>, responses: Vec<(u16, Value)>) -> 
             if let Some(kind) = schema["type"].get(0).cloned() {
                 schema["type"] = kind;
             }
-            json!({ "name": name, "in": "query", "required": is_required, "schema": schema })
+
+            let mut parameter = json!({ "name": name, "in": "query", "required": is_required });
+            let keywords = schema.as_object_mut();
+            if let Some(mark) = keywords.and_then(|all| all.remove(ALLOW_EMPTY_VALUE)) {
+                parameter[ALLOW_EMPTY_VALUE] = mark;
+            }
+            parameter["schema"] = schema;
+            parameter
         });
 
     let mut operation = json!({ "parameters": parameters.collect::<Value>() });
@@ -106,11 +126,10 @@ pub(super) fn build_document(routes: impl Iterator<Item = RouteEntry>) -> Value 
             operation["security"] = json!([]);
         }
 
-        if ["produce", "records"].contains(&words.last().copied().unwrap_or_default())
-            && method == "post"
+        if route.is_produce
             && let Some(parameters) = operation["parameters"].as_array_mut()
         {
-            parameters.push(timeout_header());
+            parameters.extend([timeout_header(), idempotency_header()]);
         }
 
         let path_parameters = route
@@ -134,7 +153,8 @@ pub(super) fn build_document(routes: impl Iterator<Item = RouteEntry>) -> Value 
         "info": {
             "title": "Narad",
             "version": env!("CARGO_PKG_VERSION"),
-            "description": "The schema of an application/x-ndjson body is that of each line.",
+            "description": "The schema of an application/x-ndjson body is that of each line. \
+                A parameter or field that is not listed is refused, unless its name begins with `_`.",
         },
         "paths": paths,
         "security": [{}, { "basic": [] }, { "bearer": [] }, { "certificate": [] }],

@@ -2,17 +2,15 @@
 //! takes no other.
 
 use super::bodies::RequestBody;
+use super::go_leniency::is_ignored_by_go_narad;
 use super::limits::QUERY_PARAMETERS_MAX;
 use super::reply::{HandlerResult, Problem};
 use super::text_repair::replace_invalid_characters;
 use narad_core::defaults::VISIBILITY_MAX_MS;
 use narad_text::json::fields::{self, skip_whitespace_and_bom};
-use narad_text::json::ignored::IgnoredNames;
 use narad_text::json::input_error::{InputError, quote_truncated};
-use narad_text::json::line::{PRINTED_RECORD_FIELDS, READ_RECORD_FIELDS};
-use narad_text::json::options::{
-    AcceptedFieldNames, ListKnownOptionsFn, is_job_outcome_name, is_no_op_value,
-};
+use narad_text::json::line::PRINTED_RECORD_FIELDS;
+use narad_text::json::options::{AcceptedFieldNames, ListKnownOptionsFn, is_private_name};
 use narad_text::json::scalar::json_to_unquoted_text;
 use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
@@ -28,9 +26,6 @@ pub(super) struct RouteInputs {
     /// The size limit of the body; `None` if the route takes only parameters.
     pub(super) body_max_bytes: Option<usize>,
     parameters: Vec<Parameter>,
-    /// Whether the query denies unknown fields, because an ignored one could have narrowed what the
-    /// route does.
-    is_strict: bool,
 }
 
 struct Parameter {
@@ -39,6 +34,16 @@ struct Parameter {
     is_list: bool,
     /// Whether the parameter is an `Option`, so that its absence differs from every value.
     optional: bool,
+    /// Whether an empty value says "none", as a loop's first `page_token` does.
+    may_be_empty: bool,
+}
+
+/// The keyword that marks a parameter's schema if its value may be empty, as OpenAPI spells it.
+pub(super) const ALLOW_EMPTY_VALUE: &str = "allowEmptyValue";
+
+/// Sets that mark, as in `#[schemars(transform = may_be_empty)]`.
+pub(super) fn may_be_empty(schema: &mut schemars::Schema) {
+    schema.insert(ALLOW_EMPTY_VALUE.into(), true.into());
 }
 
 /// The names and values of a query or form. A name without `=` has no value.
@@ -108,19 +113,24 @@ impl Parameter {
             name: name.to_owned(),
             is_list: schema["type"] == "array",
             optional: schema["type"].is_array(),
+            may_be_empty: schema[ALLOW_EMPTY_VALUE] == true,
         }
     }
 
-    fn read(&self, text: Option<&str>, names: &AcceptedFieldNames) -> Result<Value, InputError> {
-        let name = &self.name;
+    fn read(
+        &self,
+        text: Option<&str>,
+        names: &AcceptedFieldNames,
+        has_go_ways: bool,
+    ) -> Result<Value, InputError> {
         // Some libraries write an unset parameter without `=`.
-        let Some(text) = text.or(self.optional.then_some("")) else {
-            return Err(InputError::new(
-                format!("{name} has no value"),
-                format!("write {name}=VALUE"),
-            ));
-        };
-        match names.find_scalar_field(name) {
+        let text = text
+            .or(self.optional.then_some(""))
+            .filter(|text| !text.is_empty() || self.may_be_empty || has_go_ways)
+            .ok_or_else(|| InputError::empty_value(&self.name))?;
+
+        match names.find_scalar_field(&self.name) {
+            Some(_) if text.is_empty() && self.optional => Ok(Value::Null),
             Some(scalar) => scalar.parse_text(text),
             None if self.is_list => Ok(Value::Array(vec![text.into()])),
             None => Ok(text.into()),
@@ -143,9 +153,6 @@ impl RouteInputs {
         elsewhere: ListKnownOptionsFn,
     ) -> Self {
         let mut query = AcceptedFieldNames::from_json_schema(schema, &[], elsewhere);
-        if query.denies_unknown() {
-            body.deny_unknown();
-        }
         query.add_misplaced_field_hints(&body, "the body");
         body.add_misplaced_field_hints(&query, "the query, where it counts for the whole request");
         let properties = schema["properties"].as_object().into_iter().flatten();
@@ -156,7 +163,6 @@ impl RouteInputs {
             parameters: properties
                 .map(|(name, schema)| Parameter::new(name, schema))
                 .collect(),
-            is_strict: schema["additionalProperties"] == false,
         }
     }
 
@@ -176,41 +182,31 @@ impl RouteInputs {
         &self,
         query: &str,
         body: &[u8],
-        ignored: &IgnoredNames,
+        has_go_ways: bool,
     ) -> Result<Value, InputError> {
         let mut parameters = self
-            .gather(decode_url_pairs(query), ignored)
+            .gather(decode_url_pairs(query), has_go_ways)
             .map_err(|why| why.with_location("the query"))?;
 
         if !body.is_empty() {
             // A nack's reason may hold any bytes, so its body gets a second try after a repair.
-            let body_parameters = self.parse_body_parameters(body, ignored).or_else(|why| {
-                let repaired_body = self
-                    .accepts_nack_reason()
-                    .then(|| replace_invalid_characters(body))
-                    .flatten();
-                repaired_body.map_or(Err(why), |text| {
-                    self.parse_body_parameters(text.as_bytes(), ignored)
-                })
-            });
+            let body_parameters = self
+                .parse_body_parameters(body, has_go_ways)
+                .or_else(|why| {
+                    let repaired_body = self
+                        .accepts_nack_reason()
+                        .then(|| replace_invalid_characters(body))
+                        .flatten();
+                    repaired_body.map_or(Err(why), |text| {
+                        self.parse_body_parameters(text.as_bytes(), has_go_ways)
+                    })
+                });
             for (name, value) in body_parameters.map_err(|why| why.with_location("the body"))? {
                 if *parameters.entry(&name).or_insert(value.clone()) != value {
                     let message = format!("the query and the body differ in {name}");
                     return Err(InputError::new(message, "send it once"));
                 }
             }
-        }
-
-        // An ack removes the record, so a name that suggests another outcome is not just ignored.
-        // `gather` has kept such names.
-        let is_given = |name| parameters.get(name).is_some_and(|handles| handles != "");
-        if (is_given("ack") || is_given("acks"))
-            && let Some(name) = parameters.keys().find(|name| !self.query.accepts(name))
-        {
-            return Err(InputError::new(
-                format!("{} is not taken beside ack", quote_truncated(name)),
-                "ack removes a record; POST /v1/topics/{topic}/nack gives it back and takes a reason",
-            ));
         }
 
         Ok(parameters.into())
@@ -234,7 +230,7 @@ impl RouteInputs {
     fn parse_body_parameters(
         &self,
         body: &[u8],
-        ignored: &IgnoredNames,
+        has_go_ways: bool,
     ) -> Result<Map<String, Value>, InputError> {
         let text = skip_whitespace_and_bom(fields::body_as_utf8(body)?).trim_end();
         if text.starts_with("--") && text.contains('\n') {
@@ -245,7 +241,7 @@ impl RouteInputs {
         }
 
         if !text.starts_with(['{', '[']) || text == "[]" {
-            return self.gather(decode_url_pairs(text), ignored);
+            return self.gather(decode_url_pairs(text), has_go_ways);
         }
 
         let Ok(Members(members)) = serde_json::from_str(text) else {
@@ -257,37 +253,25 @@ impl RouteInputs {
         // A client may send back the whole record that it got. Its printed fields are no
         // parameters.
         let takes_lease = self.query.accepts("receipt_handle");
-        let has_field = |field: &&str| members.iter().any(|(name, _)| name == field);
-        let is_read_record = READ_RECORD_FIELDS.iter().all(has_field);
         let parameters = members.into_iter().filter(|(name, value)| {
-            let is_taken = self.query.accepts(name);
-            let is_printed_field =
-                takes_lease && PRINTED_RECORD_FIELDS.contains(&name.as_str()) && !is_taken;
-            let should_report = if is_printed_field {
-                !is_read_record
-            } else {
-                !is_taken && value.is_null()
-            };
-            if should_report {
-                ignored.note(name);
-            }
-            !is_printed_field && !value.is_null()
+            let is_printed_field = takes_lease && PRINTED_RECORD_FIELDS.contains(&name.as_str());
+            !value.is_null() && (self.query.accepts(name) || !is_printed_field)
         });
 
         self.gather(
             parameters.map(|(name, value)| {
                 (name.into(), Some(json_to_unquoted_text(value).into_bytes()))
             }),
-            ignored,
+            has_go_ways,
         )
     }
 
-    /// Parses the route's own parameters from `pairs`. Any other name is refused, or noted as
-    /// ignored.
+    /// Parses the route's own parameters from `pairs`. Any other name is refused, unless it is
+    /// the caller's own or the Go Narad would overlook it.
     fn gather<'a>(
         &self,
         pairs: impl Iterator<Item = (Cow<'a, str>, Option<Vec<u8>>)>,
-        ignored: &IgnoredNames,
+        has_go_ways: bool,
     ) -> Result<Map<String, Value>, InputError> {
         let mut parameters = Map::new();
         for (count, (name, value)) in (1..).zip(pairs) {
@@ -299,48 +283,27 @@ impl RouteInputs {
             }
 
             let text = value.as_deref().map(String::from_utf8_lossy);
-            let has_effect = || {
-                !text
-                    .as_ref()
-                    .is_some_and(|text| is_no_op_value(&name, text))
+            let text = text.as_deref();
+            let Some(parameter) = self.parameters.iter().find(|known| known.name == name) else {
+                let is_ignored = is_private_name(&name)
+                    || (has_go_ways && is_ignored_by_go_narad(&name, text, &self.query));
+                if is_ignored {
+                    continue;
+                }
+                return Err(self.query.error_for_unknown_name(&name));
             };
 
-            if let Some(parameter) = self
-                .parameters
-                .iter()
-                .find(|parameter| parameter.name == name)
+            let value = parameter.read(text, &self.query, has_go_ways)?;
+            // Only a list may be given more than once.
+            if let (Some(Value::Array(list)), Value::Array(more_items)) =
+                (parameters.get_mut(&*name), &value)
             {
-                let value = parameter.read(text.as_deref(), &self.query)?;
-                // Only a list may be given more than once.
-                if let (Some(Value::Array(list)), Value::Array(more_items)) =
-                    (parameters.get_mut(&*name), &value)
-                {
-                    list.extend_from_slice(more_items);
-                } else if parameters.insert(name.into(), value).is_some() {
-                    return Err(InputError::new(
-                        format!("{} is given twice", parameter.name),
-                        "send it once",
-                    ));
-                }
-            } else if has_effect()
-                && let Some(refusal) = self.query.error_for_parameter(&name, text.as_deref())
-            {
-                return Err(refusal);
-            } else if self.is_strict {
-                let hint = match self.parameters.is_empty() {
-                    true => "this route takes no parameters".into(),
-                    false => format!("this route takes only {}", self.query.comma_separated()),
-                };
+                list.extend_from_slice(more_items);
+            } else if parameters.insert(name.into(), value).is_some() {
                 return Err(InputError::new(
-                    format!("{} is not taken", quote_truncated(&name)),
-                    hint,
+                    format!("{} is given twice", parameter.name),
+                    "send it once",
                 ));
-            } else {
-                ignored.note(&name);
-                if self.query.accepts("ack") && has_effect() && is_job_outcome_name(&name) {
-                    // Kept until the query and the body have shown whether there is an ack.
-                    parameters.insert(name.into(), Value::Null);
-                }
             }
         }
 

@@ -2,6 +2,7 @@
 
 use super::bodies::{EmptyResponse, Json, NoQuery};
 use super::call::HttpCall;
+use super::query::may_be_empty;
 use super::records::query_values_as_bytes;
 use super::reply::{HandlerResult, Problem};
 use crate::api::purge::PurgeOutcome;
@@ -19,7 +20,6 @@ fn raw_bytes(call: &HttpCall<'_>, name: &str, text: String) -> Vec<u8> {
 }
 
 #[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
 pub(super) struct PurgeQuery {
     /// `true`: only count the records that a purge would remove.
     #[serde(default)]
@@ -53,7 +53,6 @@ pub(super) async fn purge(
 }
 
 #[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
 pub(super) struct PurgeKeyQuery {
     /// The key whose jobs end.
     key: String,
@@ -92,11 +91,11 @@ fn purge_response(purged: PurgeOutcome, is_dry_run: bool) -> HandlerResult<Json<
 }
 
 #[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
 pub(super) struct WhichId {
     /// The dedup id of the job to cancel.
     dedup_id: String,
-    /// The job's record key, if it has one.
+    /// The job's record key; absent or empty if it has none.
+    #[schemars(transform = may_be_empty)]
     key: Option<String>,
     /// The job's partition, if its producer has named one.
     partition: Option<u32>,
@@ -135,14 +134,9 @@ pub(super) async fn cancel(
     }
 }
 
-/// No parameters: the HTTP method selects pause or resume, so `paused=false` is refused.
-#[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub(super) struct PauseQuery {}
-
 pub(super) async fn pause(
     call: &HttpCall<'_>,
-    _: PauseQuery,
+    _: NoQuery,
     (): (),
 ) -> HandlerResult<Json<PauseView>> {
     let paused = call.head.method == Method::POST;
@@ -168,7 +162,6 @@ pub(super) async fn consumers(
 }
 
 #[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
 pub(super) struct KeysQuery {
     /// The most keys to list: 1 to 100, and 20 by default.
     max: Option<u32>,
@@ -186,7 +179,6 @@ pub(super) async fn keys(
 }
 
 #[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
 pub(super) struct WhichRecord {
     partition: u32,
     offset: u64,

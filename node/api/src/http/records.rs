@@ -3,7 +3,8 @@
 
 use super::bodies::{EmptyResponse, Json, ResponseBody};
 use super::call::HttpCall;
-use super::query::{parse_duration_ms, parse_lease_ms};
+use super::idempotency::{IDEMPOTENCY_KEY, dedup_id_from_header};
+use super::query::{may_be_empty, parse_duration_ms, parse_lease_ms};
 use super::reply::{HandlerResult, Problem, Reply};
 use crate::api::disk_wait::ClientSocket;
 use crate::api::records::{ConsumeCallParams, ParsedProduceRequest};
@@ -17,7 +18,7 @@ use narad_core::record::{Extras, Fields};
 use narad_shard::placed::ProducedRecordOutcome;
 use narad_storage::RecordRef;
 use narad_text::json::extras::{self, HeaderValue};
-use narad_text::json::input_error::quote_truncated;
+use narad_text::json::input_error::{merge_alias_fields, quote_truncated};
 use narad_text::json::payload::{Encoding, encode_text_or_base64};
 use narad_wire::convert::trouble_of;
 use narad_wire::limits::{BATCH_MAX_BYTES, READ_MAX_BYTES, WAIT_MAX_MS};
@@ -159,13 +160,9 @@ impl Destination {
         call: &HttpCall<'_>,
         records: Vec<RecordRef<'_>>,
     ) -> HandlerResult<ParsedProduceRequest> {
-        if call.head.headers.contains_key("idempotency-key") {
-            call.ignored.note("Idempotency-Key");
-        }
-
         let key = self.key.as_ref().filter(|key| !key.is_empty());
         let key = key.and_then(|_| query_values_as_bytes(call, "key").next());
-        let shared_extras = self.extras(call)?;
+        let shared_extras = self.extras(call, &records)?;
         // Two records with the same dedup id would make the second a duplicate.
         let mut records_without_id = records
             .iter()
@@ -213,13 +210,13 @@ impl Destination {
         )?)
     }
 
-    fn extras(&self, call: &HttpCall<'_>) -> HandlerResult<Extras> {
-        // An empty dedup id, as from an unset variable, is refused later, when the record's limits
-        // are checked.
-        let text_id = self.dedup_id.as_deref().map(str::as_bytes);
-        let raw_id = text_id.and_then(|_| query_values_as_bytes(call, "dedup_id").next());
+    fn extras(&self, call: &HttpCall<'_>, records: &[RecordRef<'_>]) -> HandlerResult<Extras> {
+        let text_id = self.dedup_id.as_ref();
+        let raw_id = text_id.map(|_| query_values_as_bytes(call, "dedup_id").flatten().collect());
+        let header_id = dedup_id_from_header(call, records)?;
+        let dedup_id = merge_alias_fields([("dedup_id", raw_id), (IDEMPOTENCY_KEY, header_id)])?;
         let fields = Fields {
-            dedup_id: raw_id.as_deref().or(text_id),
+            dedup_id: dedup_id.as_deref(),
             ..extras::parse_delay_and_due_time(
                 (self.delay.as_deref(), None),
                 (self.at.as_deref(), None),
@@ -323,8 +320,10 @@ pub(super) struct LeaseParams {
     /// Lease only from this partition.
     partition: Option<u32>,
     /// The caller's name in the topic's `consumers`.
+    #[schemars(transform = may_be_empty)]
     consumer: Option<String>,
     /// A receipt handle to ack first; empty: none. If that fails, nothing is leased.
+    #[schemars(transform = may_be_empty)]
     ack: Option<String>,
     /// `true`: the caller only moves records to another topic, so a `max_leases` below 1024 does
     /// not apply.
@@ -390,24 +389,20 @@ impl LeaseParams {
         partition: u32,
         offset: u64,
     ) -> HandlerResult<ReplayBatch> {
-        if parse_duration_ms("visibility", self.visibility.as_deref())? > 0 || self.ack().is_some()
-        {
-            let name = if self.ack().is_some() {
-                "ack"
-            } else {
-                "visibility"
-            };
-            return Err(Problem::bad_request(
-                format!("{name} contradicts offset, which reads without a lease"),
-                "leave one of them out",
-            ));
-        }
-
-        if self.consumer.is_some() {
-            call.ignored.note("consumer");
-        }
-        if self.redrive.is_some() {
-            call.ignored.note("redrive");
+        let visibility_ms = parse_duration_ms("visibility", self.visibility.as_deref())?;
+        let has_consumer = self.consumer.as_ref().is_some_and(|name| !name.is_empty());
+        for (name, is_given) in [
+            ("ack", self.ack().is_some()),
+            ("visibility", visibility_ms > 0),
+            ("consumer", has_consumer),
+            ("redrive", self.redrive == Some(true)),
+        ] {
+            if is_given {
+                return Err(Problem::bad_request(
+                    format!("{name} contradicts offset, which reads without a lease"),
+                    "leave one of them out",
+                ));
+            }
         }
 
         let wait_ms = parse_duration_ms("wait", self.wait.as_deref())?.min(WAIT_MAX_MS);

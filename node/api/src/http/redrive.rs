@@ -10,9 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 
-/// Parameters of a redrive. Unknown names are refused, since they could be meant as filters.
 #[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
 pub(super) struct StartQuery {
     /// Most records a second; default: no bound.
     records_per_s: Option<NonZeroU32>,

@@ -201,8 +201,8 @@ impl From<WireFault> for Problem {
     }
 }
 
-/// Lists the ignored names in a successful response, and logs the new ones. A request that failed
-/// had no effect anyway.
+/// Lists the ignored names in a successful SQS response, and logs the new ones. A request that
+/// failed had no effect anyway.
 pub(super) fn report_ignored_names(
     ignored: &IgnoredNames,
     reply: &mut Reply,

@@ -1,21 +1,22 @@
 //! Which handler answers which request, and the checks that come before it.
 
-use super::bodies::{Json, NoQuery, RequestBody};
+use super::bodies::{BatchRequestBody, Json, NoQuery, RequestBody};
 use super::call::{HttpCall, Input, is_cross_origin, joined_header_values};
 use super::connection::HttpConnection;
+use super::go_leniency::is_route_of_go_narad;
 use super::leases::{self, Ack, Extend, Nack, Postpone, Reject, Unread};
 use super::query::RouteInputs;
 use super::reply::{HandlerResult, Problem, Reply};
 use super::{
-    batches, children, cluster, go, go_batches, jobs, limits, openapi, page, queues, records,
-    redrive, schedules, sqs, topics, users,
+    batches, children, cluster, go, go_batches, idempotency, jobs, limits, openapi, page, queues,
+    records, redrive, schedules, sqs, topics, users,
 };
 use futures::future::LocalBoxFuture;
 use hyper::body::Incoming;
 use hyper::header::{ALLOW, CONNECTION, HeaderValue};
 use hyper::http::request::Parts;
 use narad_core::access::Operation;
-use narad_text::json::line::{NewRecord, PRINTED_RECORD_FIELDS};
+use narad_text::json::line::NewRecord;
 use narad_text::json::options::{self, AcceptedFieldNames, KnownRequestOption};
 use std::sync::LazyLock;
 
@@ -166,10 +167,8 @@ fn routes_for(is_go_client: bool) -> impl Iterator<Item = &'static Route> {
 }
 
 /// The field names accepted in a JSON record line outside HTTP, as in `narad produce --from-json`.
-pub static LINE_NAMES: LazyLock<AcceptedFieldNames> = LazyLock::new(|| {
-    let schema = schemars::schema_for!(NewRecord<'_>);
-    AcceptedFieldNames::from_json_schema(schema.as_value(), PRINTED_RECORD_FIELDS, all_options)
-});
+pub static LINE_NAMES: LazyLock<AcceptedFieldNames> =
+    LazyLock::new(|| BatchRequestBody::<NewRecord<'_>>::names(all_options));
 
 fn takes<Q: schemars::JsonSchema, B: RequestBody, R>(
     _handler: impl AsyncFn(&HttpCall<'_>, Q, B) -> HandlerResult<R>,
@@ -197,6 +196,7 @@ async fn document(
             method: route.method,
             path: route.path,
             summary: route.summary,
+            is_produce: route.is_produce(),
             describe: route.describe,
         }))
     });
@@ -223,6 +223,11 @@ impl Route {
         self.method == "GET" && !self.path.ends_with("/consume")
     }
 
+    fn is_produce(&self) -> bool {
+        self.method == "POST"
+            && (self.path.ends_with("/produce") || self.path.ends_with("/records"))
+    }
+
     fn answers(&self, method: &str) -> bool {
         self.method == method || (method == "HEAD" && self.is_safe())
     }
@@ -230,6 +235,11 @@ impl Route {
     /// Reads the request, and runs the handler of this route or of its batch form under `/go`.
     async fn handle(&self, call: &HttpCall<'_>, body: Incoming) -> HandlerResult<Reply> {
         let (body, _body_memory) = call.read_route_body(body, (self.takes)()).await?;
+
+        // A request that changes nothing is idempotent anyway.
+        if idempotency::has_key(call) && !self.is_safe() && !self.is_produce() {
+            return Err(idempotency::route_cannot_obey());
+        }
 
         let is_batch = call.go && go_batches::asks_for_batch(call, self.path, &body);
         let batch_form = GO_BATCH_ROUTES
@@ -268,14 +278,15 @@ pub(super) async fn route_http_request(
         .filter(|route| route.answers(head.method.as_str()))
         .find_map(|route| Some((route, route.args(path)?)));
     let (route, args) = matched_route.unzip();
+    let template = route.map_or("", |route| route.path);
     let call = HttpCall {
         connection,
         head: &head,
         args: args.unwrap_or_default(),
         go: is_go_client,
+        has_go_ways: is_go_client && is_route_of_go_narad(template),
         operation: route.map_or(Operation::Greet, |route| route.operation),
         body_unread: (!hyper::body::Body::is_end_stream(&body)).into(),
-        ignored: Default::default(),
         unreached: Default::default(),
         reports_condition: false.into(),
     };
@@ -290,11 +301,9 @@ pub(super) async fn route_http_request(
     };
     let mut reply = handling.await.unwrap_or_else(Problem::into_http_response);
 
-    let template = route.map_or("", |route| route.path);
     if is_go_client {
         reply = go::rewrite_for_go_client(&call, template, reply);
     }
-    super::reply::report_ignored_names(&call.ignored, &mut reply, template, connection.caller.from);
     super::reply::report_unreached_owners(&call.unreached.take(), &mut reply);
     if call.reports_condition.get() {
         super::reply::report_condition(&connection.ctx, &mut reply);

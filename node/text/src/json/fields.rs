@@ -1,18 +1,14 @@
 //! Parses JSON objects in one pass, and checks each field name against the accepted
 //! [`AcceptedFieldNames`].
 
-use super::ignored::IgnoredNames;
 use super::input_error::InputError;
-use super::limits::UNKNOWN_JSON_FIELDS_MAX;
-use super::line::READ_RECORD_FIELDS;
-use super::options::{AcceptedFieldNames, is_no_op_value};
+use super::line::{READ_RECORD_MARKS, SELF_CHECKED_FIELDS};
+use super::options::{AcceptedFieldNames, is_private_name};
 use narad_wire::text::NotUtf8;
 use serde::de::value::{MapAccessDeserializer, StrDeserializer};
 use serde::de::{DeserializeSeed, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
-use serde_json::value::RawValue;
 use std::borrow::Cow;
-use std::collections::HashMap;
 use std::marker::PhantomData;
 
 /// Detects a compression format by its magic bytes.
@@ -50,29 +46,19 @@ pub fn skip_whitespace_and_bom(text: &str) -> &str {
 /// Parses the JSON objects of one request or batch, and checks their field names.
 pub struct CheckedJsonParser {
     names: &'static AcceptedFieldNames,
-    /// Caches whether each unknown field name is ignored or refused, since the lines of a batch
-    /// repeat them.
-    seen: HashMap<String, Option<InputError>>,
     /// The structured error that stopped parsing, kept here because serde's own error carries only
     /// a string.
     refusal: Option<InputError>,
     /// The field whose value could not be read.
     field: Option<String>,
-    /// The printed fields of the current object that the route does not use.
-    passed: Vec<&'static str>,
-    /// The names that were ignored in all objects so far.
-    pub ignored: IgnoredNames,
 }
 
 impl CheckedJsonParser {
     pub fn new(names: &'static AcceptedFieldNames) -> Self {
         Self {
             names,
-            seen: HashMap::new(),
             refusal: None,
             field: None,
-            passed: Vec::new(),
-            ignored: IgnoredNames::default(),
         }
     }
 
@@ -187,45 +173,10 @@ impl CheckedJsonParser {
         )
     }
 
-    /// Notes the unused printed fields of an object that has ended, unless it is a record that was
-    /// read.
-    fn end_object(&mut self) {
-        if !READ_RECORD_FIELDS
-            .iter()
-            .all(|name| self.passed.contains(name))
-        {
-            self.passed.iter().for_each(|name| self.ignored.note(name));
-        }
-        self.passed.clear();
-    }
-
-    /// Skips or refuses a field that the route does not accept.
-    fn skip<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
-        let value = map.next_value::<&RawValue>()?.get();
-        if !self.seen.contains_key(name) {
-            let refusal = if self.seen.len() < UNKNOWN_JSON_FIELDS_MAX {
-                self.names.error_for_unknown_name(name)
-            } else {
-                let message =
-                    format!("more than {UNKNOWN_JSON_FIELDS_MAX} different unknown fields");
-                Some(InputError::new(message, "leave them out"))
-            };
-            self.seen.insert(name.into(), refusal);
-            self.ignored.note(name);
-        }
-
-        // A field that would be refused is let pass if its value asks for nothing.
-        let is_unset = matches!(value, "null" | "\"\"" | "{}" | "[]")
-            || is_no_op_value(name, value.trim_matches('"'));
-        let is_ignorable =
-            is_unset && !self.names.denies_unknown() && self.seen.len() <= UNKNOWN_JSON_FIELDS_MAX;
-        match &self.seen[name] {
-            Some(refusal) if !is_ignorable => {
-                self.refusal = Some(refusal.clone());
-                Err(Error::custom("refused"))
-            }
-            _ => Ok(()),
-        }
+    /// Stops the parsing at a field that is not accepted.
+    fn refuse<E: Error>(&mut self, name: &str) -> E {
+        self.refusal = Some(self.names.error_for_unknown_name(name));
+        E::custom("refused")
     }
 }
 
@@ -251,6 +202,8 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for Object<'_, T> {
             reader: self.0,
             map,
             name: Cow::Borrowed(""),
+            is_read_record: false,
+            printed_field: None,
         }))
     }
 }
@@ -282,6 +235,9 @@ struct Taken<'r, 'de, A> {
     reader: &'r mut CheckedJsonParser,
     map: A,
     name: Cow<'de, str>,
+    is_read_record: bool,
+    /// The first field that only a record which was read may have.
+    printed_field: Option<&'static str>,
 }
 
 #[derive(Deserialize)]
@@ -295,17 +251,26 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Taken<'_, 'de, A> {
         seed: K,
     ) -> Result<Option<K::Value>, A::Error> {
         while let Some(Name(name)) = self.map.next_key()? {
-            if self.reader.names.accepts(&name) {
-                let passed = self.reader.names.find_passed(&name);
-                let is_new = |name: &&str| !self.reader.passed.contains(name);
-                self.reader.passed.extend(passed.filter(is_new));
+            let printed = self.reader.names.find_printed(&name);
+            if printed.is_some() || self.reader.names.accepts(&name) {
+                let unchecked = printed.filter(|field| !SELF_CHECKED_FIELDS.contains(field));
+                self.printed_field = self.printed_field.or(unchecked);
+                self.is_read_record |= READ_RECORD_MARKS.contains(&&*name);
                 self.name = name;
                 return seed.deserialize(StrDeserializer::new(&self.name)).map(Some);
             }
-            self.reader.skip(&name, &mut self.map)?;
+
+            // A field that is `null` counts as absent.
+            let value = self.map.next_value::<Option<IgnoredAny>>()?;
+            if value.is_some() && !is_private_name(&name) {
+                return Err(self.reader.refuse(&name));
+            }
         }
-        self.reader.end_object();
-        Ok(None)
+
+        match self.printed_field {
+            Some(name) if !self.is_read_record => Err(self.reader.refuse(name)),
+            _ => Ok(None),
+        }
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, A::Error> {

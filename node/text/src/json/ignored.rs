@@ -1,4 +1,4 @@
-//! The names that a request carried and its route ignored, for a response header and the log.
+//! The names that an SQS request carried and its action ignored, for a response header and the log.
 //!
 //! Invariants: no value is ever kept; names are escaped when they are noted; their number and
 //! length are bounded.
@@ -14,7 +14,7 @@ const MORE: &str = "(more)";
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'_').remove(b'-').remove(b'.');
 
 /// The names that this process has reported, and how many of them each route has added. A bound for
-/// each route keeps strangers at `/healthz` from using up the room of the others.
+/// each route keeps the callers of one from using up the room of the others.
 static REPORTED: Mutex<(BTreeSet<String>, BTreeMap<&str, usize>)> =
     Mutex::new((BTreeSet::new(), BTreeMap::new()));
 
@@ -41,14 +41,7 @@ fn escape(name: &str) -> String {
 
 impl IgnoredNames {
     pub fn note(&self, name: &str) {
-        self.add(escape(name));
-    }
-
-    pub fn extend(&self, other: Self) {
-        other.0.take().into_iter().for_each(|name| self.add(name));
-    }
-
-    fn add(&self, escaped: String) {
+        let escaped = escape(name);
         let mut names = self.0.borrow_mut();
         if names.len() <= IGNORED_NAMES_TOLD_MAX && !names.contains(&escaped) {
             let is_room = names.len() < IGNORED_NAMES_TOLD_MAX;
@@ -84,6 +77,28 @@ impl IgnoredNames {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn names_are_escaped_and_lose_their_values() {
+        let ignored = IgnoredNames::default();
+        for name in ["zebra", "ze\r\nbra\x1b", "zeal=hush", "zebra"] {
+            ignored.note(name);
+        }
+        assert_eq!(ignored.list().unwrap(), "zebra, ze%0D%0Abra%1B, zeal");
+    }
+
+    #[test]
+    fn the_list_is_bounded() {
+        let ignored = IgnoredNames::default();
+        for n in 0..20 {
+            ignored.note(&format!("q{n}{}", "ä".repeat(40)));
+        }
+
+        let list = ignored.list().unwrap();
+        let names: Vec<&str> = list.split(", ").collect();
+        assert_eq!(names[IGNORED_NAMES_TOLD_MAX..], [MORE]);
+        assert_eq!(names.iter().map(|name| name.len()).max(), Some(63));
+    }
 
     #[test]
     fn one_route_cannot_use_up_the_log() {

@@ -18,6 +18,14 @@ impl InputError {
         }
     }
 
+    /// An empty value usually comes from an unset variable, so it must not count as absent.
+    pub fn empty_value(name: &str) -> Self {
+        Self::new(
+            format!("{name} has no value"),
+            format!("give {name} a value, or leave it out"),
+        )
+    }
+
     /// Adds the error's location in the input to the message.
     pub fn with_location(mut self, place: impl std::fmt::Display) -> Self {
         self.message = format!("{place}: {}", self.message);

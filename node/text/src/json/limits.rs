@@ -1,8 +1,5 @@
 //! The bounds on names that a request should not have carried.
 
-/// Most distinct unknown fields in a body. Each is compared with every option, which blocks the
-/// shard.
-pub(super) const UNKNOWN_JSON_FIELDS_MAX: usize = 500;
 /// Most ignored names in a response header. Proxies allow some 4 KiB for all headers.
 pub(super) const IGNORED_NAMES_TOLD_MAX: usize = 16;
 /// Longest ignored name in that header or the log, after escaping. Real options are shorter.

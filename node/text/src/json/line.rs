@@ -36,9 +36,25 @@ pub const PRINTED_RECORD_FIELDS: &[&str] = &[
     "alone",
 ];
 
-/// An object with both of these is a record that was read. Its printed fields ask for nothing, so
-/// they are not reported as ignored.
-pub const READ_RECORD_FIELDS: [&str; 2] = ["partition", "offset"];
+/// The further fields that HTTP and the command line print in a list of jobs.
+pub const LISTED_JOB_FIELDS: &[&str] = &[
+    "state",
+    "held_ms",
+    "due_in_ms",
+    "holder",
+    "consumer",
+    "user",
+    "address",
+    "reason",
+    "reason_kept",
+    "detail",
+];
+
+/// An object with one of these is a record that was read. Its printed fields ask for nothing.
+pub(super) const READ_RECORD_MARKS: [&str; 3] = ["offset", "receipt_handle", "deliveries"];
+
+/// The printed fields that [`NewRecord::decode_json_fields`] checks in any other object.
+pub(super) const SELF_CHECKED_FIELDS: [&str; 2] = ["partition", "timestamp"];
 
 /// A record to produce. It needs `payload`, `value` or `value_hex`. Records that were read can be
 /// sent again as they are.
@@ -216,6 +232,16 @@ impl<'a> NewRecord<'a> {
 
     /// Encodes the line's delay, due time, dedup id and headers.
     fn extras(&self) -> Result<Extras, InputError> {
+        for (name, json) in [
+            ("delay", self.delay),
+            ("at", self.at),
+            ("dedup_id", self.dedup_id),
+        ] {
+            if json.is_some_and(|json| json.get() == r#""""#) {
+                return Err(InputError::empty_value(name));
+            }
+        }
+
         let [(_, delay), (_, at)] = [
             from_json("delay", self.delay, None)?,
             from_json("at", self.at, None)?,
@@ -236,7 +262,7 @@ impl<'a> NewRecord<'a> {
             None,
         )?;
         let fields = Fields {
-            dedup_id: dedup_id.as_deref().filter(|id| !id.is_empty()),
+            dedup_id: dedup_id.as_deref(),
             ..fields
         };
 

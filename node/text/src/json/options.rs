@@ -1,9 +1,8 @@
 //! Validates the parameter and field names in a query, a JSON body or a JSON line (each called a
 //! "place").
 //!
-//! A name that the place accepts is parsed. A name that is valid elsewhere, or a likely typo, is
-//! refused, since the client expects an effect. Any other name is ignored, and
-//! [reported](super::ignored). The accepted names come from the handlers' types.
+//! A name that the place accepts is parsed, and any other is refused, since the client expects an
+//! effect. The accepted names come from the handlers' types. The tables here only find the advice.
 
 use super::input_error::{InputError, quote_truncated};
 use super::scalar::NumberOrBoolField;
@@ -128,7 +127,7 @@ const SYNONYMS: &[(&str, &[&str])] = &[
 ];
 
 /// Field names that identify a query or line as one that settles leases.
-const SETTLING: &[&str] = &["receipt_handle", "extend", "reason"];
+const SETTLING: &[&str] = &["receipt_handle", "extend", "reason", "ack"];
 /// The field name that identifies a query or line as one that produces records.
 const PRODUCING: &[&str] = &["timestamp_ms"];
 
@@ -141,6 +140,11 @@ const VERDICTS: &[&str] = &[
 /// Options of other queues that have no counterpart: the places, the names and the advice. Many are
 /// everyday words, so they count only in those places, and without typo matching.
 const FOREIGN: &[(&[&str], &[&str], &str)] = &[
+    (
+        &["wait"],
+        &["ack_mode", "auto_ack"],
+        "a leased record is acked only on request; GET /v1/topics/{topic}/records reads without leases",
+    ),
     (
         SETTLING,
         VERDICTS,
@@ -155,11 +159,6 @@ const FOREIGN: &[(&[&str], &[&str], &str)] = &[
         SETTLING,
         &["multiple"],
         "a receipt_handle stands for one record; acks, nacks and extends take many",
-    ),
-    (
-        &["wait"],
-        &["ack_mode", "auto_ack"],
-        "a leased record is acked only on request; GET /v1/topics/{topic}/records reads without leases",
     ),
     (
         PRODUCING,
@@ -191,16 +190,18 @@ const FOREIGN: &[(&[&str], &[&str], &str)] = &[
         &["max_attempts", "max_retries", "ttr"],
         "the topic's max_deliveries and visibility_ms hold for all its records",
     ),
-];
-
-/// Job options of other queues that are refused in the query of a produce, with the advice. In a
-/// line they are only reported, since producers copy whole job objects there.
-const FOREIGN_IN_QUERY: &[(&[&str], &str)] = &[
     (
+        PRODUCING,
+        &["opts", "options"],
+        "options are not nested; write delay, at or dedup_id by itself, and leave retries to the topic's settings",
+    ),
+    (
+        PRODUCING,
         &["cron", "repeat", "repeat_job_key"],
         "a record is delivered once; PUT /v1/topics/{topic}/schedules/{name} stores one periodically",
     ),
     (
+        PRODUCING,
         &[
             "attempts",
             "backoff",
@@ -211,6 +212,7 @@ const FOREIGN_IN_QUERY: &[(&[&str], &str)] = &[
         "the topic's max_deliveries and retry_backoff hold for all its records",
     ),
     (
+        PRODUCING,
         &[
             "debounce",
             "deduplication",
@@ -221,100 +223,20 @@ const FOREIGN_IN_QUERY: &[(&[&str], &str)] = &[
         "dedup_id drops repeats; on a topic with dedup_until_done it counts until the job is done, and cancels it",
     ),
     (
+        PRODUCING,
         &["lifo"],
         "the oldest record comes first; use a topic for urgent ones, and a worker of several topics: narad work urgent,normal",
     ),
     (
+        PRODUCING,
         &["remove_on_complete", "remove_on_fail"],
         "the topic's delete_acked and dead_letter hold for all its records",
     ),
 ];
 
-/// Cache busters, proxies and other formats use these names too, so they count only on the routes
-/// that take them.
-const COMMON: &[&str] = &[
-    "adaptive",
-    "ahead",
-    "consumer",
-    "cron",
-    "detail",
-    "every_ms",
-    "max_late_ms",
-    "newest",
-    "paused",
-    "search",
-    "state",
-    "name",
-    "owner",
-    "password",
-    "reason",
-    "schema",
-    "time",
-    "timestamp",
-    "token",
-    "username",
-    "zone",
-];
-
-/// Names excluded from typo matching, because everyday words such as `order_id` and `site` are one
-/// letter away.
-const NO_SLIPS: &[&str] = &[
-    "acks",
-    "child",
-    "contains",
-    "count",
-    "deaths",
-    "force",
-    "from",
-    "key",
-    "max",
-    "nack",
-    "ordered",
-    "parent",
-    "peek",
-    "rate",
-    "size",
-    "time_ms",
-    "timestamp_ms",
-    "value",
-    "watch",
-    "yes",
-];
-
-/// Prefixes of the status words with which workers report an unfinished job.
-const FAILURES: &[&str] = &[
-    "abandon", "err", "extend", "fail", "nack", "nak", "postpone", "reject", "release", "requeue",
-    "retry",
-];
-
-/// Whether an option's value is a no-op, so that ignoring it is safe. Typed clients send such
-/// values for unset fields.
-pub fn is_no_op_value(name: &str, value: &str) -> bool {
-    match name {
-        "delay" | "delay_ms" => matches!(value, "0" | "0s" | "0ms"),
-        "attempts" | "backoff" | "countdown" | "priority" | "ttl" => value == "0",
-        "auto_ack" | "dry_run" | "error" | "failed" | "if_empty" | "if_unused" | "multiple"
-        | "postpone" | "reject" | "retry" | "snooze" | "unread" => {
-            crate::user_input::parse_boolean(value) == Some(false)
-        }
-        "success" => crate::user_input::parse_boolean(value) == Some(true),
-        // Workers note their results in the lines that they send back.
-        "action" | "outcome" | "status" => {
-            let value = value.to_ascii_lowercase();
-            !FAILURES.iter().any(|word| value.starts_with(word))
-        }
-        _ => false,
-    }
-}
-
-/// Whether a name says that a job is not done. Ignoring it beside an `ack` would remove that job.
-pub fn is_job_outcome_name(name: &str) -> bool {
-    let given = NormalizedName::of_user_input(name);
-    let mut verdicts = VERDICTS.iter().chain(&["reason", "release", "renew"]);
-    verdicts.any(|verdict| {
-        NormalizedName::of_user_input(verdict).lowercase_alphanumerics()
-            == given.lowercase_alphanumerics()
-    })
+/// Whether a name is the caller's own, such as a cache buster's, which asks nothing of Narad.
+pub fn is_private_name(name: &str) -> bool {
+    name.starts_with('_')
 }
 
 /// A known option, against which unknown names are matched.
@@ -331,7 +253,7 @@ impl KnownRequestOption {
         Self {
             name: name.into(),
             spelling: NormalizedName::of_known_name(name),
-            slips: true,
+            slips: false,
             hint: hint.into(),
         }
     }
@@ -353,14 +275,11 @@ pub fn collect_known_options<'a>(
     let mut all: Vec<KnownRequestOption> = advised.collect();
     for (method, path, names) in places {
         for name in &names.own {
-            if !COMMON.contains(&name.as_str()) && all.iter().all(|known| known.name != *name) {
+            if all.iter().all(|known| known.name != *name) {
                 let hint = format!("leave it out; it is for routes such as {method} {path}");
                 all.push(KnownRequestOption::new(name, hint));
             }
         }
-    }
-    for known in &mut all {
-        known.slips = !NO_SLIPS.contains(&known.name.as_str());
     }
     all
 }
@@ -370,27 +289,28 @@ pub struct AcceptedFieldNames {
     own: Vec<String>,
     /// The accepted fields that are numbers or booleans.
     scalars: Vec<NumberOrBoolField>,
-    /// Names that are ignored although they are known.
-    passed: &'static [&'static str],
+    /// The fields that a record has when it is printed, which may be sent back with it.
+    printed: Vec<&'static str>,
     /// The own names, their synonyms, other queues' options for this place, and the names of the
     /// other part of the request.
     near: Vec<KnownRequestOption>,
     elsewhere: ListKnownOptionsFn,
-    /// Whether every other name is refused.
-    closed: bool,
 }
 
 impl AcceptedFieldNames {
     /// The properties of an object's JSON Schema.
     pub fn from_json_schema(
         schema: &serde_json::Value,
-        passed: &'static [&'static str],
+        printed: &[&[&'static str]],
         elsewhere: ListKnownOptionsFn,
     ) -> Self {
         let properties = || schema["properties"].as_object().into_iter().flatten();
         let own: Vec<String> = properties().map(|(name, _)| name.clone()).collect();
 
-        let own_option = |name: &str| KnownRequestOption::new(name, format!("write {name}"));
+        let own_option = |name: &str| KnownRequestOption {
+            slips: true,
+            ..KnownRequestOption::new(name, format!("write {name}"))
+        };
         let mut near: Vec<KnownRequestOption> = own.iter().map(|name| own_option(name)).collect();
         for (name, synonyms) in SYNONYMS {
             if own.iter().any(|own| own == name) {
@@ -405,22 +325,25 @@ impl AcceptedFieldNames {
         // Another queue's options count only in a place that accepts one of their marker names.
         for (marker_names, names, hint) in FOREIGN {
             if own.iter().any(|own| marker_names.contains(&own.as_str())) {
-                near.extend(names.iter().map(|name| KnownRequestOption {
-                    slips: false,
-                    ..KnownRequestOption::new(name, *hint)
-                }));
+                near.extend(
+                    names
+                        .iter()
+                        .map(|name| KnownRequestOption::new(name, *hint)),
+                );
             }
         }
+
+        let mut printed = printed.concat();
+        printed.retain(|name| own.iter().all(|own| own != name));
 
         Self {
             own,
             scalars: properties()
                 .filter_map(|(name, schema)| NumberOrBoolField::from_schema_property(name, schema))
                 .collect(),
-            passed,
+            printed,
             near,
             elsewhere,
-            closed: schema["additionalProperties"] == false,
         }
     }
 
@@ -432,13 +355,12 @@ impl AcceptedFieldNames {
     }
 
     pub fn accepts(&self, name: &str) -> bool {
-        self.own.iter().any(|own| own == name) || self.passed.contains(&name)
+        self.own.iter().any(|own| own == name)
     }
 
-    /// The name as it is listed, if it is accepted only to be ignored.
-    pub(super) fn find_passed(&self, name: &str) -> Option<&'static str> {
-        let passed = self.passed.iter().find(|passed| **passed == name)?;
-        self.own.iter().all(|own| own != name).then_some(passed)
+    /// The name as it is listed, if it only describes a record that was read.
+    pub(super) fn find_printed(&self, name: &str) -> Option<&'static str> {
+        self.printed.iter().copied().find(|field| *field == name)
     }
 
     pub fn find_scalar_field(&self, name: &str) -> Option<&NumberOrBoolField> {
@@ -449,41 +371,23 @@ impl AcceptedFieldNames {
         self.own.join(", ")
     }
 
-    pub fn deny_unknown(&mut self) {
-        self.closed = true;
+    /// Whether a name that is not accepted stands for an option, here or in another place.
+    pub fn resembles_an_option(&self, name: &str) -> bool {
+        self.closest_known_option(name).is_some()
     }
 
-    pub fn denies_unknown(&self) -> bool {
-        self.closed
-    }
-
-    /// As `error_for_unknown_name`, for a parameter of a query.
-    pub fn error_for_parameter(&self, name: &str, value: Option<&str>) -> Option<InputError> {
-        let foreign = || {
-            // `backoff[type]` and `repeat.every` are parts of those options.
-            let given = NormalizedName::of_user_input(name.split(['[', '.']).next()?);
-            let is_given = |known: &&str| known.replace('_', "") == given.lowercase_alphanumerics();
-            let (_, hint) = FOREIGN_IN_QUERY
-                .iter()
-                .find(|(names, _)| names.iter().any(is_given))?;
-            let refused = format!("{} is not taken here", quote_truncated(name));
-            Some(InputError::new(refused, *hint))
-        };
-        let is_produce = PRODUCING.iter().any(|mark| self.accepts(mark));
-        // Typed clients send these values for what is not set.
-        let is_set = !matches!(value, Some("" | "false" | "null"));
-        let refusal = self.error_for_unknown_name(name);
-        refusal.or_else(|| (is_produce && is_set).then(foreign)?)
-    }
-
-    /// The error for a name that is not accepted. `None` if it can safely be ignored.
-    pub(super) fn error_for_unknown_name(&self, name: &str) -> Option<InputError> {
-        let closest_option = self.closest_known_option(name);
+    /// The error for a name that is not accepted.
+    pub fn error_for_unknown_name(&self, name: &str) -> InputError {
         let refusal = format!("{} is not taken here", quote_truncated(name));
-        let Some(option) = closest_option else {
-            // A name that resembles no option is refused only where all other names are.
-            let hint = || format!("the fields are {}", self.comma_separated());
-            return self.closed.then(|| InputError::new(refusal, hint()));
+        let Some(option) = self.closest_known_option(name) else {
+            let advice = "leave it out, or begin it with _ to have it ignored";
+            return match self.own.is_empty() {
+                true => InputError::new(refusal, advice),
+                false => {
+                    let names = self.comma_separated();
+                    InputError::new(refusal, format!("{advice}; the names here are {names}"))
+                }
+            };
         };
 
         let known_name = &option.name;
@@ -494,14 +398,13 @@ impl AcceptedFieldNames {
         } else {
             format!("{refusal}, and neither is {known_name}")
         };
-        Some(InputError::new(message, &option.hint))
+        InputError::new(message, &option.hint)
     }
 
     /// The known option that an unknown name most likely stands for.
     fn closest_known_option(&self, name: &str) -> Option<&KnownRequestOption> {
         let spelling = NormalizedName::of_user_input(name);
-        let is_common = COMMON.contains(&spelling.lowercase_alphanumerics());
-        let options_elsewhere = (self.elsewhere)().iter().filter(|_| !is_common);
+        let options_elsewhere = (self.elsewhere)().iter();
         let options_here = self.near.iter().map(|option| (option, false));
         let options = options_here.chain(options_elsewhere.map(|option| (option, true)));
 

@@ -34,14 +34,14 @@ impl NumberOrBoolField {
         })
     }
 
-    /// Parses the field's value from text. An empty text leaves an optional field unset.
+    /// Parses the field's value from text.
     pub fn parse_text(&self, text: &str) -> Result<Value, InputError> {
         let name = &self.name;
         let invalid = |why: &str, hint| {
             InputError::new(format!("{name}={}: {why}", quote_truncated(text)), hint)
         };
-        if self.optional && text.is_empty() {
-            return Ok(Value::Null);
+        if text.is_empty() {
+            return Err(InputError::empty_value(name));
         }
 
         // A field without a range is a boolean.

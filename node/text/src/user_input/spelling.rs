@@ -85,11 +85,6 @@ impl NormalizedName {
         }
     }
 
-    /// The name's letters and digits, in lower case.
-    pub(crate) fn lowercase_alphanumerics(&self) -> &str {
-        &self.whole
-    }
-
     /// How this name is a misspelling of `known`; `None` if it is an unrelated word.
     pub(crate) fn classify_misspelling(&self, known: &Self) -> Option<MisspellingKind> {
         let any = |alike: fn(&str, &str) -> bool| {
