@@ -104,6 +104,7 @@ pub(super) struct Paging {
     /// Most topics per page; default: all.
     limit: Option<std::num::NonZeroUsize>,
     /// `next_page_token` of the page before.
+    #[schemars(transform = super::query::may_be_empty)]
     page_token: Option<u64>,
 }
 
@@ -292,8 +293,7 @@ macro_rules! wanted {
             max_acked_ahead_per_partition: Option<u32>,
             /// Refused: records are not checked against a JSON Schema.
             schema: Option<serde_json::Value>,
-            /// The topic's owner. Ignored at creation, where the caller becomes the owner. It
-            /// cannot be changed.
+            /// The topic's owner, who is always the user that creates it.
             owner: Option<String>,
         }
 
@@ -369,8 +369,12 @@ pub(super) async fn create(
     let name = parse_topic_name(&request.name.unwrap_or_default())?;
     let partitions = request.partitions.filter(|count| *count > 0);
 
-    if request.owner.is_some_and(|owner| !owner.is_empty()) {
-        call.ignored.note("owner");
+    let owner = request.owner.filter(|owner| !owner.is_empty());
+    if owner.is_some() && owner.as_deref() != api.caller.who.user() && !call.has_go_ways {
+        return Err(Problem::bad_request(
+            "owner can only be the user who creates the topic",
+            "leave it out, and grant that user admin on the topic",
+        ));
     }
 
     let parent = request.parent.filter(|parent| !parent.is_empty());
