@@ -2,6 +2,8 @@
 
 import { isUint8Array } from "node:util/types";
 import { checkMs } from "./checks.js";
+import { readJson } from "./json/read.js";
+import { writeJson } from "./json/write.js";
 import type { JobOptions } from "./types.js";
 
 /** Marks a value as bytes, since bytes can look like JSON. */
@@ -38,24 +40,11 @@ function encodeText(name: string, value: string | Uint8Array): HeaderValue {
   throw new TypeError(`${name} must be a string or bytes`);
 }
 
-function encodeData(data: unknown): string {
-  const text = JSON.stringify(data);
-
-  // JSON would drop these, or turn them into something else without a word.
-  const isLost = text === undefined || (text === "null" && data !== null);
-  const isEmptied =
-    text === "{}" && (Symbol.toStringTag in (data as object) || data instanceof Error);
-  if (isLost || isEmptied || ArrayBuffer.isView(data))
-    throw new TypeError("a job's data must be JSON, or a Uint8Array");
-
-  return text;
-}
-
 export function encodeJob(data: unknown, options: JobOptions, dedupId: string | undefined): string {
   const isBytes = isUint8Array(data);
   const line: Record<string, unknown> = isBytes
     ? { payload: base64(data), payload_encoding: "base64" }
-    : { payload: encodeData(data) };
+    : { payload: writeJson(data) };
 
   if (options.key !== undefined) {
     const key = encodeText("key", options.key);
@@ -114,14 +103,20 @@ export function decodeBytes(message: Payload): Buffer {
   return Buffer.from(message.payload, message.payload_encoding ?? "utf8");
 }
 
-export function decodeData(message: Payload): unknown {
+/**
+ * Data that would change fails only the code that reads it. So a handler can still use the job's
+ * bytes, and one schedule does not keep the others from being listed.
+ */
+export function setData(holder: { data: unknown }, message: Payload): void {
   const isBytes = message.payload_encoding || message.headers?.[TYPE_HEADER] === BYTES_TYPE;
-  if (isBytes) return decodeBytes(message);
 
   try {
-    return JSON.parse(message.payload);
-  } catch {
-    return message.payload;
+    holder.data = isBytes ? decodeBytes(message) : readJson(message.payload);
+  } catch (error) {
+    const get = (): never => {
+      throw error;
+    };
+    Object.defineProperty(holder, "data", { get });
   }
 }
 

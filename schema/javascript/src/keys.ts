@@ -28,11 +28,9 @@ export interface PurgedLine {
 }
 
 export function checkKey(key: string | Uint8Array): string | Uint8Array {
-  // Half a surrogate pair would be sent as U+FFFD, and so name another key.
-  const isText = typeof key === "string" && Buffer.from(key).toString() === key;
-  if ((isText || isUint8Array(key)) && key.length > 0) return key;
+  if ((typeof key === "string" || isUint8Array(key)) && key.length > 0) return key;
 
-  throw new TypeError("key must be well-formed text or bytes, and cannot be empty");
+  throw new TypeError("key must be text or bytes, and cannot be empty");
 }
 
 function decodeRow(line: KeyLine): KeyJobs {

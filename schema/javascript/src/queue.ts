@@ -4,6 +4,7 @@ import { type Cluster, clusterOf } from "./cluster.js";
 import { checkDedupId, encodeJob } from "./codec.js";
 import type { Answer, Request } from "./endpoint.js";
 import { asValue, BulkError, mayHaveHappened, NaradError } from "./errors.js";
+import { checkExisting, snakeCase, type TopicLine } from "./existing.js";
 import {
   checkKey,
   decodeKeys,
@@ -62,18 +63,27 @@ export class Queue<Data = unknown> {
     this.#outbox = new Outbox(this.#cluster, this.#path, this.#giveUpMs);
   }
 
-  /** Creates the topic. One that exists keeps its settings, and needs no `create` grant. */
+  /**
+   * Creates the topic. One that exists keeps its settings, and needs no `create` grant. The call
+   * fails if its `ordered` or `replaceWaiting` is not as given, and logs other differences.
+   */
   async create(settings: TopicSettings = {}): Promise<void> {
     checkNames("create", settings, SETTINGS);
 
-    const found = await this.#call({ method: "GET", path: this.#path, expects: "topic" });
-    if (!(found instanceof NaradError)) return;
+    const lookup = { method: "GET", path: this.#path, expects: "topic" } as const;
+    const found = await this.#call(lookup);
+    if (!(found instanceof NaradError)) return checkExisting(found.lines[0] as TopicLine, settings);
     if (found.code !== "unknownTopic") throw found;
 
     const fields = Object.entries(settings).map(([name, value]) => [snakeCase(name), value]);
     const body = JSON.stringify({ name: this.name, ...Object.fromEntries(fields) });
     const made = await this.#call({ method: "POST", path: "/v1/topics", expects: "created", body });
-    if (made instanceof NaradError && made.code !== "topicExists") throw made;
+    if (!(made instanceof NaradError)) return;
+    if (made.code !== "topicExists") throw made;
+
+    // Another program was quicker, and may have asked for something else.
+    const other = await this.#cluster.call(lookup, this.#giveUpMs);
+    checkExisting(other.lines[0] as TopicLine, settings);
   }
 
   /** Resolves when the job is on disk. Concurrent calls share a request. */
@@ -223,10 +233,11 @@ export class Queue<Data = unknown> {
   }
 }
 
-function snakeCase(name: string): string {
-  return name.replace(/[A-Z]/g, "_$&").toLowerCase();
-}
-
 function escaped(value: string | Uint8Array): string {
+  // Half a surrogate pair would be sent as U+FFFD, and so name another key or id.
+  if (typeof value === "string" && Buffer.from(value).toString() !== value) {
+    throw new TypeError("a key or dedupId must be well-formed text, without half a surrogate pair");
+  }
+
   return Buffer.from(value).toString("hex").replace(/../g, "%$&");
 }

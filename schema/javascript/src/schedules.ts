@@ -1,7 +1,7 @@
 // Schedules, to and from the JSON of a node.
 
 import { checkNames, checkWhole } from "./checks.js";
-import { decodeData, encodeJob, type Payload } from "./codec.js";
+import { encodeJob, type Payload, setData } from "./codec.js";
 import type { Schedule, ScheduleOptions } from "./types.js";
 
 const OPTIONS = ["data", "cron", "zone", "everyMs", "maxLateMs", "key", "headers", "dedupId"];
@@ -44,14 +44,14 @@ function optionalDate(ms: number | null): Date | undefined {
 }
 
 export function decodeSchedule<Data>(line: ScheduleLine): Schedule<Data> {
-  return {
+  const schedule: Schedule<Data> = {
     name: line.name,
     cron: line.cron ?? undefined,
     zone: line.zone ?? undefined,
     everyMs: line.every_ms ?? undefined,
     maxLateMs: line.max_late_ms ?? undefined,
     paused: line.paused,
-    data: line.job ? (decodeData(line.job) as Data) : undefined,
+    data: undefined,
     nextRuns: line.next_runs_ms.map((ms) => new Date(ms)),
     pendingRun: optionalDate(line.pending_run_ms),
     lastRun: optionalDate(line.last_run_ms),
@@ -59,4 +59,7 @@ export function decodeSchedule<Data>(line: ScheduleLine): Schedule<Data> {
     skipped: line.skipped,
     problem: line.problem ?? undefined,
   };
+
+  if (line.job) setData(schedule, line.job);
+  return schedule;
 }

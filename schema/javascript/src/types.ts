@@ -99,7 +99,7 @@ export interface Schedule<Data> {
   everyMs: number | undefined;
   maxLateMs: number | undefined;
   paused: boolean;
-  /** Undefined for a caller who may not consume the topic. */
+  /** As `Job.data`. Undefined for a caller who may not consume the topic. */
   data: Data | undefined;
   /** The next three times; none while it is paused. */
   nextRuns: Date[];
@@ -152,7 +152,11 @@ export interface Added {
 }
 
 export interface Job<Data = unknown> {
-  /** What was added. A value that is no JSON comes as a string, or as bytes if it is no text. */
+  /**
+   * What was added. A value that is no JSON comes as a string, or as bytes if it is no text. An
+   * integer beyond `Number.MAX_SAFE_INTEGER` comes as a `bigint`. Reading this throws if the data
+   * has another number that JavaScript would round; `bytes` still works then.
+   */
   readonly data: Data;
   /** The stored value, unparsed. */
   readonly bytes: Uint8Array;

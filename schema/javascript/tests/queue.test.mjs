@@ -2,15 +2,7 @@ import assert from "node:assert/strict";
 import { copyFileSync, mkdirSync, readFileSync, writeFileSync } from "node:fs";
 import { test } from "node:test";
 import { BulkError, NaradError, Queue, UnknownOutcomeError, Worker } from "narad";
-import { Balancer, Nodes, numbered, run, until } from "./support.mjs";
-
-async function take(topic, count, connection) {
-  const jobs = [];
-  const handle = (job) => jobs.push(job) === count && void worker.close();
-  const worker = new Worker(topic, handle, { connection });
-  await worker.done;
-  return jobs;
-}
+import { Balancer, Nodes, numbered, run, take, until } from "./support.mjs";
 
 test("producing", async (t) => {
   const nodes = await Nodes.start(t, "1");
@@ -83,6 +75,54 @@ test("producing", async (t) => {
     await assert.rejects(new Queue("typo", { connection }).add(1), { code: "unknownTopic" });
     assert.throws(() => new Queue("a/pause"), /a topic's name/);
     assert.equal(await nodes.sum("wrong", "hwm"), 0);
+  });
+
+  await t.test("create fails if a topic differs in what only a creation can set", async () => {
+    const plain = await created("plain");
+    const latest = await created("latest", { replaceWaiting: true });
+    const refusal = (message) => ({ code: "topicExists", message });
+
+    await assert.rejects(plain.create({ ordered: true }), refusal(/ordered is false, not true/));
+    await assert.rejects(plain.create({ replaceWaiting: true }), refusal(/replaceWaiting is/));
+    await assert.rejects(latest.create({ ordered: false }), refusal(/ordered is true, not false/));
+    await plain.create({ ordered: false, replaceWaiting: false });
+    await latest.create({ ordered: true, replaceWaiting: undefined });
+  });
+
+  await t.test("create also fails if such a topic appears during the call", async () => {
+    balancer.holds = /^\/v1\/topics$/;
+    const creating = new Queue("raced", { connection }).create({ ordered: true });
+    await until(() => !balancer.holds);
+
+    await created("raced");
+    balancer.release();
+    await assert.rejects(creating, { code: "topicExists", message: /ordered is false/ });
+  });
+
+  await t.test("create logs other differences, but not other spellings", async (t) => {
+    const logged = t.mock.method(console, "error", () => {});
+    const spellings = [
+      { retryBackoff: "1.5s..90s", maxRate: "5/m", maxDeliveries: 0, visibilityMs: 0 },
+      { retryBackoff: "500ms", maxRate: "off", fair: false, deadLetter: "" },
+      { retryBackoff: "2 minutes .. 1h", maxRate: "2 / Hour", keyMaxLeases: 2, fair: true },
+    ];
+    for (const [index, settings] of spellings.entries()) {
+      await (await created(`spelt${index}`, settings)).create(settings);
+    }
+
+    const other = { partitions: 2, retryBackoff: "500s", maxRate: "5/s", deleteAcked: true };
+    await new Queue("spelt1", { connection }).create(other);
+
+    const differences = [
+      ...["partitions is 1, not 2", 'retryBackoff is "500ms..500ms", not "500s"'],
+      ...['maxRate is "", not "5/s"', "deleteAcked is false, not true"],
+    ];
+    assert.deepEqual(
+      logged.mock.calls.map((call) => call.arguments[1]),
+      [
+        `narad: topic spelt1 exists, and differs from what was asked for: ${differences.join("; ")}`,
+      ],
+    );
   });
 
   await t.test("concurrent calls share requests, and a refused job fails alone", async () => {

@@ -9,6 +9,7 @@ import { join, resolve } from "node:path";
 import { json } from "node:stream/consumers";
 import { setTimeout as sleep } from "node:timers/promises";
 import { promisify } from "node:util";
+import { Worker } from "narad";
 
 export const ROOT = process.env.NARAD_ROOT;
 const PATIENCE_MS = 120_000;
@@ -39,6 +40,15 @@ function isRunning(pid) {
 
 export function numbered(count, first = 0) {
   return Array.from({ length: count }, (_, at) => ({ data: first + at }));
+}
+
+/** The first jobs of a topic, as a handler gets them. */
+export async function take(topic, count, connection) {
+  const jobs = [];
+  const handle = (job) => jobs.push(job) === count && void worker.close();
+  const worker = new Worker(topic, handle, { connection });
+  await worker.done;
+  return jobs;
 }
 
 /** A Node.js process that ends with the test. */

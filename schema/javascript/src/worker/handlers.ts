@@ -55,7 +55,7 @@ export class Handlers<Data> {
 
     const beganMs = performance.now();
     try {
-      await this.#handle(lease);
+      await this.#handle(lease, beganMs);
     } catch (error) {
       lease.interrupt = undefined;
       // The worker has caused this error, so it is no failure.
@@ -90,10 +90,9 @@ export class Handlers<Data> {
     return true;
   }
 
-  #handle(lease: Lease): Promise<unknown> {
+  #handle(lease: Lease, beganMs: number): Promise<unknown> {
     const job = new LeasedJob<Data>(lease);
     const { timeLimitMs } = this.#setup;
-    const beganMs = performance.now();
 
     return new Promise((resolve, reject) => {
       const interrupt = (why: Error): void => {

@@ -1,4 +1,4 @@
-import { decodeBytes, decodeData, decodeHeaders, decodeKey } from "../codec.js";
+import { decodeBytes, decodeHeaders, decodeKey, setData } from "../codec.js";
 import type { Job } from "../types.js";
 import type { Lease } from "./state.js";
 
@@ -7,7 +7,7 @@ export class LeasedJob<Data> implements Job<Data> {
   readonly topic: string;
   readonly partition: number;
   readonly offset: number;
-  readonly data: Data;
+  readonly data!: Data;
   readonly key: string | Uint8Array | undefined;
   readonly headers: Record<string, string | Uint8Array>;
   readonly dedupId: string | undefined;
@@ -21,7 +21,7 @@ export class LeasedJob<Data> implements Job<Data> {
     this.topic = message.topic;
     this.partition = message.partition;
     this.offset = message.offset;
-    this.data = decodeData(message) as Data;
+    setData(this, message);
     this.key = decodeKey(message);
     this.headers = message.headers ? decodeHeaders(message) : {};
     this.dedupId = message.dedup_id;
