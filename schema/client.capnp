@@ -130,10 +130,12 @@ interface Node {
   # The interface between nodes. cluster: the asking node's, 0 while it has not learnt it; a node of
   # another cluster refuses (detail "other_cluster").
 
-  alterTopic @20 (name :Text, settings :TopicSettings, change :List(Setting))
+  alterTopic @20 (name :Text, settings :TopicSettings, change :List(Setting), acceptLoss :Bool = false)
       -> (topic :Topic, error :Common.Error);
   # Changes the named settings of a living topic to the values in `settings` (0 or empty: the
   # default, or none) and leaves the others. All at once; in force on every node within moments.
+  # From 0.22.0 on, a lower retention or feedOnly that could lose unfinished jobs is refused (detail "would_delete")
+  # unless acceptLoss is set. An older node makes no such check.
 
   pauseRebalance @21 (paused :Bool = true, set :Bool = true)
       -> (paused :Bool, error :Common.Error);
@@ -299,7 +301,8 @@ interface Node {
       -> (records :UInt64, unreached :List(Unreached), error :Common.Error, idsStillCount :Bool);
   # As purgeTopic, for the records with this key, which must not be empty. A repeat also ends the key's newer jobs.
 
-  alterAndGrowTopic @62 (name :Text, settings :TopicSettings, change :List(Setting), partitions :UInt32)
+  alterAndGrowTopic @62 (name :Text, settings :TopicSettings, change :List(Setting), partitions :UInt32,
+                         acceptLoss :Bool = false)
       -> (topic :Topic, error :Common.Error);
   # alterTopic and growTopic in one. Both are checked first, so a refusal of one leaves the other undone. From 0.21.0 on.
 }

@@ -94,9 +94,10 @@ enum Block {
 }
 
 struct Expiring {
-  # What a retention would delete of a partition now. Null where it was not asked for, or is not known.
+  # What a retention would delete of a partition now, with an estimate of the records that exceed a size limit and
+  # only wait for the rest of their segment. Null where it was not asked for, or is not known.
   records @0 :UInt64;
-  unread @1 :UInt64;         # of them, those that nobody has acked
+  unread @1 :UInt64;         # of them, those that nobody has acked, or that a child still lacks
   bytes @2 :UInt64;
   notDue @3 :UInt64;         # of the unread ones, those whose own due time has not come
 }

@@ -81,7 +81,10 @@ pub use replayer::Replay;
 pub use spreader::RoundRobinProducer;
 pub use users::{AccessKey, NewSecret};
 #[doc(hidden)]
-pub use {settings_check::release_needed_for, upgrades::probe_before_stop};
+pub use {
+    settings_check::{differing_settings, release_needed_for},
+    upgrades::probe_before_stop,
+};
 
 // Programs written against earlier releases use these names.
 #[doc(hidden)]

@@ -15,6 +15,7 @@ mod full_moves;
 mod full_plan;
 mod full_topics;
 mod holds;
+mod job_loss;
 mod job_search;
 mod keys;
 mod load;

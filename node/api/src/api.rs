@@ -18,6 +18,7 @@ mod key_listing;
 pub(crate) mod keys;
 mod lease_holders;
 mod login;
+mod loss_guard;
 mod move_retry;
 pub(crate) mod moves;
 mod previews;

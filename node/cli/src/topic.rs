@@ -11,7 +11,6 @@ mod purge;
 pub(crate) mod queues;
 mod redrive;
 mod removal;
-mod retention;
 mod settings;
 mod tables;
 mod trim;
@@ -92,7 +91,9 @@ pub(crate) async fn run_topic_command(
         }
         TopicCommand::Redrive(args) => redrive::run_redrive_command(session, args).await?,
         TopicCommand::RedriveOne(args) => queues::run_redrive_one_command(session, &args).await?,
-        TopicCommand::Delete(args) => removal::run_topic_delete_command(session, &args).await?,
+        TopicCommand::Delete(args) => {
+            removal::run_topic_delete_command(session, &args, interrupt).await?
+        }
     }
     out.flush()
 }
@@ -133,7 +134,7 @@ async fn create_unless_it_exists(
     out: &mut BufferedStdout,
 ) -> CliResult {
     // Looking comes first, because a repeated creation could be refused for the user's quota.
-    let wanted = existing::WantedTopic::of(&args)?;
+    let wanted = existing::WantedTopic::of(&args);
     if wanted.report_if_it_exists(session, out).await? {
         return Ok(());
     }

@@ -33,6 +33,7 @@ pub mod wal_compaction;
 // Consuming: who gets a record, and how long the record is kept.
 pub mod compaction;
 pub mod consumers;
+pub mod job_loss;
 pub mod leases;
 pub mod poll_line;
 pub mod redrive;

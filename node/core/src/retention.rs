@@ -13,7 +13,7 @@ pub use crate::defaults::CLOCK_JUMP_MS;
 use crate::fanout::{self, Cursor};
 pub use crate::ids::BootTime;
 use crate::ids::{Offset, WallMs};
-use crate::leases::DeliveryPolicy;
+use crate::leases::{DeliveryPolicy, OffsetRange};
 use crate::meta::AttachedChildTopic;
 use alloc::sync::Arc;
 use serde::{Deserialize, Serialize};
@@ -90,12 +90,12 @@ pub struct Retention {
     pub bytes: u64,
 }
 
-/// What a retention would delete now.
+/// What a retention would delete now, or as soon as the records' segment can go.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Expiring {
     /// The number of records that would be deleted.
     pub records: u64,
-    /// The unacked records among those to be deleted.
+    /// Those of them that are unacked, or that a child still lacks.
     pub unread: u64,
     /// The unacked records whose own due time has not come.
     #[serde(default)]
@@ -135,6 +135,22 @@ impl SizeLimit {
             true => first_bytes,
             false => 0,
         }
+    }
+
+    /// The offset below which the later records of a log fill the limit by themselves. `bytes_from`
+    /// gives the size of the log from an offset on.
+    pub fn excess_end(self, log: OffsetRange, bytes_from: impl Fn(Offset) -> u64) -> Offset {
+        let mut low = log.from.0;
+        let mut high = log.to.0;
+        while low < high {
+            let middle = low + (high - low).div_ceil(2);
+            if bytes_from(Offset(middle)) >= self.0 {
+                low = middle;
+            } else {
+                high = middle - 1;
+            }
+        }
+        Offset(low)
     }
 
     /// Whether a full disk gains enough from rewriting a [spared](Self::spared_bytes) segment
@@ -223,6 +239,21 @@ mod tests {
         assert!(limit.deletes(18, 2, false) && !limit.deletes(18, 3, false));
         let spared = [(16, 3), (18, 3), (18, 2)].map(|(log, first)| limit.spared_bytes(log, first));
         assert_eq!(spared, [0, 3, 0]);
+    }
+
+    #[test]
+    fn the_excess_ends_where_the_later_records_just_fill_the_limit() {
+        let log = OffsetRange {
+            from: Offset(5),
+            to: Offset(15),
+        };
+        let end = |limit| {
+            SizeLimit(limit)
+                .excess_end(log, |from| 10 * (15 - from.0))
+                .0
+        };
+
+        assert_eq!([1, 30, 31, 100, 101].map(end), [14, 12, 11, 5, 5]);
     }
 
     #[test]

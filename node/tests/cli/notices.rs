@@ -178,32 +178,30 @@ fn the_audit_log_has_a_name_beside_each_number_of_a_topic() {
 }
 
 #[test]
-fn a_bare_number_keeps_its_meaning_and_the_command_says_which() {
+fn an_implausible_bare_number_is_refused_and_one_with_a_unit_is_taken() {
     let (_cluster, server) = founding(1, &[]);
-    let notes = |line| lines_and_notes(&server, &words(line)).1;
-
+    let create = words("topic create t --delete-acked --dedup-window 3600ms");
     says(
-        &notes("topic create t --delete-acked --dedup-window 3600"),
-        &[
-            "3600 has no unit, so it means 3.6 s",
-            "its settings: dedup window 3.6 s, delete acked on",
-        ],
+        &lines_and_notes(&server, &create).1,
+        &["its settings: dedup window 3.6 s, delete acked on"],
     );
-    says(&run(&server, "topic describe t"), &["for 3.6 s"]);
-    assert!(!notes("topic alter t --dedup-window 3600ms").contains("no unit"));
 
     for (line, meaning) in [
         ("topic alter t --retention-ms 7 --accept-loss", "7 ms"),
-        ("topic alter t --quota-bytes 500000", "488 KiB"),
+        ("topic alter t --quota-bytes 500000 --json", "488 KiB"),
         ("topic create late --parent t --delay 3600", "3.6 s"),
         ("consume t --visibility-ms 300", "300 ms"),
         ("replay t --from-time 15", "a time in January 1970"),
         ("cluster throttle 50", "50 B/s"),
     ] {
-        // The warning also explains a refusal of the value.
-        let told = text(&output(&server, &words(line)));
-        says(&told, &[&format!("has no unit, so it means {meaning}")]);
+        let refused = output(&server, &words(line));
+        assert_eq!(refused.status.code(), Some(2), "{line}");
+        says(
+            &text(&refused),
+            &[&format!("has no unit, so it means {meaning}")],
+        );
     }
+    says(&run(&server, "topic describe t"), &["any age", "for 3.6 s"]);
 }
 
 #[test]

@@ -360,7 +360,7 @@ fn a_time_limit_the_grace_a_second_signal_and_sigkill_leave_no_process() {
 
 #[test]
 fn a_lost_lease_is_told_and_a_deleted_topic_ends_the_worker() {
-    let queue = Queue::new("--visibility-ms 500");
+    let queue = Queue::new("--visibility-ms 500ms");
     produce(&queue.server, "t", "a\n");
     let worker = queue.work("--grace 10m", GATED);
     queue.wait_lines("began", 1);

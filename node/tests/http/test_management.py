@@ -27,6 +27,17 @@ def test_topics(node: Node, name: str) -> None:
     assert refusal(node.http.get(topic)) == (404, "unknownTopic")
 
 
+def test_a_setting_that_loses_unfinished_jobs_needs_accept_loss(node: Node, topic: str) -> None:
+    node.fill(topic, [{"payload": "waits"}])
+
+    for setting in {"retention_ms": 1}, {"feed_only": True}:
+        assert refusal(node.http.patch(topic, json=setting)) == (409, "wouldDelete")
+    assert node.get(topic)["settings"].items() >= {"retention_ms": 0, "feed_only": False}.items()
+
+    accepted = node.http.patch(topic, params={"accept_loss": "true"}, json={"feed_only": True})
+    assert accepted.json()["settings"]["feed_only"]
+
+
 def test_paging(node: Node, topic: str, name: str) -> None:
     node.create(f"{name}-2")
     first = node.get("/v1/topics", limit=1, page_token="")

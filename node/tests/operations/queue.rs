@@ -20,4 +20,5 @@ mod replacing;
 mod retention;
 mod retention_clocks;
 mod schedules;
+mod settings_guard;
 mod shared_turns;

@@ -37,6 +37,19 @@ def test_a_new_queue_has_the_defaults_of_sqs(node: Node, sqs: Any, name: str) ->
         assert topic["settings"].items() >= {"delete_acked": True, "ordered": bool(suffix)}.items()
 
 
+def test_a_shorter_retention_period_implies_accept_loss(node: Node, sqs: Any, name: str) -> None:
+    queue = Queue.create(sqs, name + ".fifo")
+    for number in range(3):
+        queue.send_message(MessageBody="waits", MessageGroupId="a", MessageDeduplicationId=str(number))
+    # Both limits count when one is lowered, and the dedup window keeps the jobs that exceed this one.
+    node.narad("topic", "alter", name + ".fifo", "--retention-bytes", "1B", "--accept-loss")
+    assert node.http.patch(queue.topic, json={"retention_ms": 60_000}).status_code == 409
+
+    queue.set(MessageRetentionPeriod=60)
+
+    assert queue.attributes("MessageRetentionPeriod") == {"MessageRetentionPeriod": "60"}
+
+
 def test_attributes_and_tags_are_read_back_through_another_node(pair: tuple[Node, Node], sqs: Any, name: str) -> None:
     sqs.create_queue(QueueName=name, Attributes={"VisibilityTimeout": "7"}, tags={"team": "a", "gone": "soon"})
     queue, there = Queue(sqs, name), Queue(connect(pair[1].url), name)

@@ -1,7 +1,7 @@
 //! Notices a number whose unit was probably forgotten, as in `--retention-ms 7`.
 //!
-//! Such a number keeps its meaning, because scripts rely on it. It only causes a warning, which any
-//! explicit unit avoids.
+//! A command refuses such a number, and any explicit unit avoids that. A node's own settings only
+//! cause a warning, since a node must start after an upgrade as it did before.
 
 use crate::units::{format_millis, format_rate, format_size};
 use crate::user_input::number::parse_rounded_up;

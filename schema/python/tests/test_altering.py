@@ -44,6 +44,37 @@ class Altering(Case):
 
         self.assertEqual((len(altered.partitions), altered.settings.keyMaxLeases), (9, 2))
 
+    async def test_a_setting_that_loses_unfinished_jobs_needs_accept_loss(self):
+        await self.client.produce(self.topic, [narad.Record(b"waits")])
+        await self.until_settled()
+
+        with self.assertRaises(narad.NaradError) as refused:
+            await self.client.alter_topic(self.topic, retention_ms=1)
+        self.assertEqual((refused.exception.code, refused.exception.detail), ("refused", "would_delete"))
+
+        altered = await self.client.alter_topic(self.topic, feed_only=True, accept_loss=True)
+        self.assertTrue(altered.settings.feedOnly)
+        altered = await self.client.alter_topic(self.topic, partitions=2, retention_ms=1, accept_loss=True)
+        self.assertEqual(altered.settings.retentionMs, 1)
+
+    async def test_exist_ok_fails_for_a_topic_of_another_order(self):
+        ordered = f"{self.topic}-ordered"
+        await self.client.create_topic(ordered, ordered=True)
+
+        for topic, is_ordered in (self.topic, True), (ordered, False):
+            with self.assertRaisesRegex(narad.NaradError, "only a creation can set: ordered"):
+                await self.client.create_topic(topic, exist_ok=True, ordered=is_ordered)
+        await self.client.create_topic(ordered, exist_ok=True)
+
+    async def test_exist_ok_logs_other_differences_but_not_other_spellings(self):
+        same = {"retry_backoff": "1500ms..5400s", "max_rate": "5/Minute", "visibility_ms": 0, "fair": False}
+        await self.client.alter_topic(self.topic, **same)
+
+        with self.assertLogs("narad", "WARNING") as logs:
+            await self.client.create_topic(self.topic, 2, exist_ok=True, max_leases=7, **same)
+
+        self.assertRegex(logs.output[0], "asked for in: max_leases, partitions$")
+
     async def test_an_older_node_grows_last_unless_a_setting_would_forbid_that(self):
         node = OldNode("0.20.0")
         client = await self.connect_to_mock(node)
@@ -59,6 +90,7 @@ class Altering(Case):
 
         with self.assertRaisesRegex(narad.NaradError, "replace_waiting needs release 0.20.0"):
             await client.create_topic("new", exist_ok=True, replace_waiting=True)
-        await client.create_topic("known", exist_ok=True, replace_waiting=True)
+        with self.assertRaisesRegex(narad.NaradError, "only a creation can set: replace_waiting"):
+            await client.create_topic("known", exist_ok=True, replace_waiting=True)
 
         self.assertEqual(node.changes, [])

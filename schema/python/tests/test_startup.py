@@ -56,7 +56,7 @@ class Startup(Case):
         with self.assertRaisesRegex(narad.NaradError, "topicExists"):
             await self.client.create_topic(self.topic)
         for name, partitions in [(self.topic, 1), (f"{self.topic}-new", 2)]:
-            topic = await self.client.create_topic(name, 2, exist_ok=True, ordered=True)
+            topic = await self.client.create_topic(name, 2, exist_ok=True, fair=True)
             self.assertEqual(len(topic.partitions), partitions)
 
     async def test_a_topic_that_exists_needs_no_create_grant(self):

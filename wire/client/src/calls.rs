@@ -134,11 +134,11 @@ impl Client {
             .await
     }
 
-    /// Creates a topic unless it exists. One that exists is returned as it is, whatever its
-    /// partitions and settings.
+    /// Creates a topic unless it exists, as [`Queue::create`](crate::Queue::create) does, and
+    /// returns it. 0 `partitions` selects the default.
     ///
     /// # Errors
-    /// [`WireError`]; calling again is harmless.
+    /// As [`Queue::create`](crate::Queue::create).
     pub async fn ensure_topic(
         &self,
         name: &str,

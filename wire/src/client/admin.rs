@@ -5,9 +5,9 @@
 
 use super::handle::Client;
 use super::handle::answer;
-use super::settings_check::check_node_knows;
+use super::settings_check::{check_node_knows, differing_settings, node_info};
 use crate::convert::{
-    check, read_even_out, read_full_topic, read_loss, read_node, read_topic, write_settings_view,
+    check, read_even_out, read_full_topic, read_loss, read_topic, write_settings_view,
 };
 use crate::error::{ErrorCode, Subcode, WireError};
 use crate::rpc::call_on;
@@ -24,14 +24,8 @@ use narad_schema::client_capnp::topic;
 impl<R: Runtime> Client<R> {
     /// The id, version and limits of the node that serves this call.
     pub async fn info(&self) -> Result<NodeView, WireError> {
-        self.call_idempotent(async |node, _, time| {
-            let request = node.info_request();
-            call_on(self.runtime(), time, request.send(), |r| {
-                read_node(r.get_info()?)
-            })
+        self.call_idempotent(async |node, _, time| node_info(self.runtime(), &node, time).await)
             .await
-        })
-        .await
     }
 
     /// Creates a topic. Its partitions avoid the nodes of `parent`, but it gets none of the
@@ -75,23 +69,25 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// Creates a topic unless it exists. One that exists is returned as it is, whatever its
-    /// partitions and settings.
+    /// Creates a topic unless it exists. One that exists is returned as it is, and a warning is
+    /// logged if it differs from what the call names. 0 `partitions` selects the default.
     ///
     /// # Errors
-    /// [`WireError`]; calling again is harmless.
+    /// `topicExists` if the topic lacks `ordered` or `replace_waiting`, which only a creation can
+    /// set. After any other [`WireError`], calling again is harmless.
     pub async fn ensure_topic(
         &self,
         name: &str,
         partitions: u32,
         settings: &Settings,
     ) -> Result<TopicView, WireError> {
-        match self
-            .create_topic_with(name, partitions, None, settings)
-            .await
-        {
+        let count = match partitions {
+            0 => settings.default_partitions(),
+            count => count,
+        };
+        let topic = match self.create_topic_with(name, count, None, settings).await {
             Err(error) if error.code() == Some(ErrorCode::TopicExists) => {
-                self.describe_topic(name).await
+                self.describe_topic(name).await?
             }
             // The grant and the release are checked before anybody looks for the topic.
             Err(WireError::Fault(fault))
@@ -99,12 +95,26 @@ impl<R: Runtime> Client<R> {
                     || fault.code == ErrorCode::Unsupported =>
             {
                 match self.describe_topic(name).await {
-                    Err(error) if !error.is_transient() => Err(WireError::Fault(fault)),
-                    described => described,
+                    Err(error) if !error.is_transient() => return Err(WireError::Fault(fault)),
+                    described => described?,
                 }
             }
-            created => created,
+            created => return created,
+        };
+
+        let mut differences = differing_settings(&topic, settings, &settings.named())?;
+        if partitions != 0 && partitions as usize != topic.partitions.len() {
+            differences.push("partitions");
         }
+        if !differences.is_empty() {
+            let differences = differences.join(", ");
+            tracing::warn!(
+                topic = name,
+                differences,
+                "the topic exists, and differs from what was asked for"
+            );
+        }
+        Ok(topic)
     }
 
     /// Lists all topics, without partition statistics.
@@ -213,7 +223,11 @@ impl<R: Runtime> Client<R> {
         Ok(self.describe(name, retention).await?.topic)
     }
 
-    async fn describe(&self, name: &str, retention: Retention) -> Result<FullTopicView, WireError> {
+    pub(super) async fn describe(
+        &self,
+        name: &str,
+        retention: Retention,
+    ) -> Result<FullTopicView, WireError> {
         self.call_idempotent(async |node, _, time| {
             let mut request = node.describe_topic_request();
             request.get().set_retention_ms(retention.ms);

@@ -1,13 +1,14 @@
-//! Keeps a new topic's settings from a node that would leave them out.
+//! Keeps a creation from succeeding without the settings that it names.
 //!
 //! An older node ignores the settings that it does not know. The topic could not be deleted
-//! afterwards, since it may hold jobs by then. So the node's release is checked first.
+//! afterwards, since it may hold jobs by then. So the node's release is checked first. A topic
+//! that exists already is compared with the call.
 
 use crate::convert::{read_node, settings_from_view};
 use crate::error::{ErrorCode, WireError, WireFault};
 use crate::rpc::call_on;
 use crate::runtime::Runtime;
-use crate::view::Settings;
+use crate::view::{NodeView, Settings, TopicView};
 use narad_core::features::Feature;
 use narad_core::meta::Setting;
 use narad_core::release::Release;
@@ -22,6 +23,19 @@ pub fn release_needed_for(settings: &Settings) -> Option<Release> {
     features.map(Feature::since).max()
 }
 
+/// The id, version and limits of the node at this connection.
+pub(super) async fn node_info<R: Runtime>(
+    runtime: &R,
+    node: &node::Client,
+    timeout: Duration,
+) -> Result<NodeView, WireError> {
+    let request = node.info_request();
+    call_on(runtime, timeout, request.send(), |r| {
+        read_node(r.get_info()?)
+    })
+    .await
+}
+
 /// Asks on the connection that is to carry the creation, since a retry may go to another node.
 pub(super) async fn check_node_knows<R: Runtime>(
     runtime: &R,
@@ -33,11 +47,7 @@ pub(super) async fn check_node_knows<R: Runtime>(
         return Ok(());
     };
 
-    let request = node.info_request();
-    let info = call_on(runtime, timeout, request.send(), |r| {
-        read_node(r.get_info()?)
-    })
-    .await?;
+    let info = node_info(runtime, node, timeout).await?;
     if Release::of_version(&info.version) >= needed {
         return Ok(());
     }
@@ -49,6 +59,37 @@ pub(super) async fn check_node_knows<R: Runtime>(
     let fault = WireFault::new(ErrorCode::Unsupported, message);
     Err(fault
         .hint("nothing was created; upgrade every member first")
+        .into())
+}
+
+/// The names of the `named` settings in which a topic that exists differs from `wanted`.
+///
+/// # Errors
+/// `topicExists` if only a creation can set one of them.
+pub fn differing_settings(
+    topic: &TopicView,
+    wanted: &Settings,
+    named: &[Setting],
+) -> Result<Vec<&'static str>, WireError> {
+    let wanted = settings_from_view(wanted)?;
+    let found = settings_from_view(&topic.all_settings)?;
+    let mut differing = Vec::from_iter(wanted.differences(&found));
+    differing.retain(|setting| named.contains(setting));
+
+    let fixed = differing.iter().filter(|one| one.is_fixed_at_creation());
+    let fixed = Vec::from_iter(fixed.copied().map(Setting::name));
+    if fixed.is_empty() {
+        return Ok(differing.into_iter().map(Setting::name).collect());
+    }
+
+    let message = format!(
+        "topic {} exists, and differs in what only a creation can set: {}",
+        topic.name,
+        fixed.join(", ")
+    );
+    let fault = WireFault::new(ErrorCode::TopicExists, message);
+    Err(fault
+        .hint("use another name, or delete the topic once its jobs are done")
         .into())
 }
 

@@ -84,6 +84,8 @@ subcodes! {
     DoneAlready = "done_already",
     /// The topic has no schedule of this name.
     UnknownSchedule = "unknown_schedule",
+    /// The new settings could lose unfinished jobs, and the call has not accepted that.
+    WouldDelete = "would_delete",
 
     /// A worker has ended because none of its jobs could be started.
     NotStarted = "not_started",

@@ -92,23 +92,34 @@ impl fmt::Display for Count {
     }
 }
 
+impl Relation {
+    const fn as_str(self) -> &'static str {
+        match self {
+            Self::Itself => "itself",
+            Self::Parent => "parent",
+            Self::Child => "child",
+            Self::DeadLetter => "dead_letter",
+            Self::DeadLetterSource => "dead_letter_source",
+        }
+    }
+}
+
 impl TouchView {
     /// Describes how a delete or a detach affects one topic, and how many of its records.
     pub fn new(topic: &str, relation: Relation, count: Count, note: String) -> Self {
-        let relation = match relation {
-            Relation::Itself => "itself",
-            Relation::Parent => "parent",
-            Relation::Child => "child",
-            Relation::DeadLetter => "dead_letter",
-            Relation::DeadLetterSource => "dead_letter_source",
-        };
         Self {
             topic: topic.into(),
-            relation: relation.into(),
+            relation: relation.as_str().into(),
             records: count.records(),
             exact: matches!(count, Count::Exactly(_)),
             note,
         }
+    }
+
+    /// Whether the affected records are unfinished jobs that are lost, or may be.
+    pub fn may_lose_jobs(&self) -> bool {
+        let losing = [Relation::Itself, Relation::Parent, Relation::Child].map(Relation::as_str);
+        losing.contains(&self.relation.as_str()) && (self.records > 0 || !self.exact)
     }
 
     /// Lists the effects of deleting `topic`. `topics` must include its parent, its dead-letter

@@ -1,6 +1,6 @@
 //! The settings of a topic, as clients give and see them.
 
-use narad_core::meta::Rate;
+use narad_core::meta::{Rate, Setting};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -12,6 +12,14 @@ macro_rules! all_settings {
         #[schemars(rename = "TopicSettingsView")]
         #[non_exhaustive]
         pub struct Settings { $($(#[$doc])* pub $field: $sent,)* }
+
+        impl Settings {
+            /// The settings that are neither 0 nor empty.
+            pub(crate) fn named(&self) -> Vec<Setting> {
+                let named = [$((self.$field != <$sent>::default()).then_some(Setting::$variant)),*];
+                named.into_iter().flatten().collect()
+            }
+        }
     };
 }
 narad_core::topic_settings!(all_settings);

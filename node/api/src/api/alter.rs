@@ -64,17 +64,22 @@ fn alteration(
 
 impl Api {
     /// Changes the topic settings listed in `change` to their values in `settings`, and increases
-    /// the number of partitions if that is given.
+    /// the number of partitions if that is given. Without `accept_loss`, it refuses to lose
+    /// unfinished jobs.
     pub(crate) async fn alter_topic(
         &self,
         name: &str,
         settings: TopicSettings,
         change: Vec<Setting>,
         partitions: Option<u32>,
+        accept_loss: bool,
     ) -> Result<TopicView, WireFault> {
         let _permit = self.enter(Operation::ChangeTopic, name).await?;
         self.check_topic_settings(name, &settings).await?;
         self.may_name(change.iter().copied()).await?;
+        if !accept_loss {
+            self.refuse_to_lose_jobs(name, &settings, &change).await?;
+        }
         if partitions.is_some() {
             self.confirm_fan_out().await?;
             self.may_still_change(name)?;
@@ -120,7 +125,9 @@ impl Api {
         name: &str,
         partitions: u32,
     ) -> Result<TopicView, WireFault> {
-        self.alter_topic(name, TopicSettings::default(), Vec::new(), Some(partitions))
+        let settings = TopicSettings::default();
+        let accept_loss = false;
+        self.alter_topic(name, settings, Vec::new(), Some(partitions), accept_loss)
             .await
     }
 

@@ -182,7 +182,8 @@ impl Api {
         }
     }
 
-    /// Changes a queue's attributes or tags.
+    /// Changes a queue's attributes or tags. A shorter `MessageRetentionPeriod` implies
+    /// `accept_loss`, since SQS has no other way to say that. No other attribute can lose a job.
     pub(crate) async fn alter_sqs_queue<E: From<WireFault>>(
         &self,
         name: &str,

@@ -357,7 +357,8 @@ impl Api {
             paused,
             ..TopicSettings::default()
         };
-        self.alter_topic(name, settings, vec![Setting::Paused], None)
+        let accept_loss = false;
+        self.alter_topic(name, settings, vec![Setting::Paused], None, accept_loss)
             .await?;
 
         let command = if paused {

@@ -9,7 +9,7 @@ use narad_core::meta::{Setting, TopicSettings};
 use narad_text::json::input_error::merge_alias_fields;
 use narad_text::names::parse_topic_name;
 use narad_wire::convert::{settings_from_view, settings_to_view};
-use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::error::{ErrorCode, Subcode, WireFault};
 use narad_wire::view::{Attach, FullTopicView, Retention, Settings, TouchView};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -411,9 +411,16 @@ pub(super) async fn create(
     Ok(Json(Topic::from_topic_view(call, view)))
 }
 
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct AlterQuery {
+    /// Sets a lower retention or `feed_only` even if that loses unfinished jobs.
+    #[serde(default)]
+    accept_loss: bool,
+}
+
 pub(super) async fn alter(
     call: &HttpCall<'_>,
-    _: NoQuery,
+    query: AlterQuery,
     Json(mut request): Json<TopicRequest>,
 ) -> HandlerResult<Json<Topic>> {
     let api = call.caller_api_session().await?;
@@ -454,8 +461,23 @@ pub(super) async fn alter(
     }
 
     let view = api
-        .alter_topic(call.args[0], settings, change, partitions)
-        .await?;
+        .alter_topic(
+            call.args[0],
+            settings,
+            change,
+            partitions,
+            query.accept_loss,
+        )
+        .await
+        .map_err(|fault| match fault.subcode() {
+            Some(Subcode::WouldDelete) => Problem::new(
+                409,
+                "wouldDelete",
+                fault.message,
+                "nothing was changed; ?accept_loss=true does it",
+            ),
+            _ => fault.into(),
+        })?;
     Ok(Json(Topic::from_topic_view(call, view)))
 }
 

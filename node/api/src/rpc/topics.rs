@@ -101,8 +101,11 @@ pub(super) async fn alter(
     let name = params.get_name()?.to_str()?;
     let settings = read_settings(params.get_settings()?).map_err(WireFault::malformed)?;
     let change = read_change(params.get_change()?)?;
+    let accept_loss = params.get_accept_loss();
 
-    let topic = api.alter_topic(name, settings, change, None).await?;
+    let topic = api
+        .alter_topic(name, settings, change, None, accept_loss)
+        .await?;
     write_topic(results.get().init_topic(), &topic);
     Ok(())
 }
@@ -117,8 +120,11 @@ pub(super) async fn alter_and_grow(
     let settings = read_settings(params.get_settings()?).map_err(WireFault::malformed)?;
     let change = read_change(params.get_change()?)?;
     let partitions = Some(params.get_partitions());
+    let accept_loss = params.get_accept_loss();
 
-    let topic = api.alter_topic(name, settings, change, partitions).await?;
+    let topic = api
+        .alter_topic(name, settings, change, partitions, accept_loss)
+        .await?;
     write_topic(results.get().init_topic(), &topic);
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use super::args::TopicAlterArgs;
 use super::tables::spread;
-use super::{retention, settings, warn};
+use super::{settings, warn};
 use crate::cluster::noting_finalization;
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
@@ -12,6 +12,7 @@ use narad_core::meta::{Setting, TopicSettings};
 use narad_core::release::Release;
 use narad_wire::client::{FullTopicView, Settings, TopicView, release_needed_for};
 use narad_wire::convert::settings_from_view;
+use narad_wire::error::{Subcode, WireError};
 
 /// An older node takes new settings and new partitions only in two calls.
 const ALTER_AND_GROW_SINCE: Release = Release([0, 21, 0]);
@@ -28,35 +29,75 @@ fn is_growth_refused(topic: &TopicView, change: &[Setting], partitions: u32) -> 
     is_bound || !(count..=PARTITIONS_MAX).contains(&partitions)
 }
 
-async fn send_alteration(
-    session: &CliSession,
-    name: &str,
-    partitions: Option<u32>,
-    settings: &Settings,
-    change: &[Setting],
-) -> CliResult<TopicView> {
-    Ok(match (partitions, change.is_empty()) {
-        (None, true) => {
-            let hint = "name a setting; narad topic alter --help lists them";
-            return Err(CliError::usage("nothing to change", hint));
-        }
-        (None, false) => session.alter_topic_with(name, settings, change).await?,
-        (Some(count), true) => session.grow_topic(name, count).await?,
-        (Some(count), false) if session.is_node_at_least(ALTER_AND_GROW_SINCE).await? => {
-            session
-                .alter_and_grow_topic(name, settings, change, count)
-                .await?
-        }
-        (Some(count), false) => {
-            // Adding partitions cannot be undone, so it comes last, unless it would be refused.
-            let topic = session.locate(name).await?.topic;
-            if is_growth_refused(&topic, change, count) {
-                session.grow_topic(name, count).await?;
+/// The settings that the command changes.
+struct Alteration<'a> {
+    name: &'a str,
+    settings: &'a Settings,
+    change: &'a [Setting],
+    accept_loss: bool,
+}
+
+impl Alteration<'_> {
+    async fn send(&self, session: &CliSession, partitions: Option<u32>) -> CliResult<TopicView> {
+        let name = self.name;
+        Ok(match (partitions, self.change.is_empty()) {
+            (None, true) => {
+                let hint = "name a setting; narad topic alter --help lists them";
+                return Err(CliError::usage("nothing to change", hint));
             }
-            session.alter_topic_with(name, settings, change).await?;
-            session.grow_topic(name, count).await?
+            (None, false) => self.send_settings(session, None).await?,
+            (Some(count), true) => session.grow_topic(name, count).await?,
+            (Some(count), false) if session.is_node_at_least(ALTER_AND_GROW_SINCE).await? => {
+                self.send_settings(session, Some(count)).await?
+            }
+            (Some(count), false) => {
+                // Adding partitions cannot be undone, so it comes last, unless it would be refused.
+                let topic = session.locate(name).await?.topic;
+                if is_growth_refused(&topic, self.change, count) {
+                    session.grow_topic(name, count).await?;
+                }
+                self.send_settings(session, None).await?;
+                session.grow_topic(name, count).await?
+            }
+        })
+    }
+
+    /// The first call accepts no loss, because only its refusal says what is lost.
+    async fn send_settings(
+        &self,
+        session: &CliSession,
+        partitions: Option<u32>,
+    ) -> CliResult<TopicView> {
+        let Self {
+            name,
+            settings,
+            change,
+            accept_loss,
+        } = *self;
+
+        let altered = match partitions {
+            None => session.alter_topic_with(name, settings, change).await,
+            Some(count) => {
+                session
+                    .alter_and_grow_topic(name, settings, change, count)
+                    .await
+            }
+        };
+        let loss = match altered {
+            Err(WireError::Fault(fault)) if fault.subcode() == Some(Subcode::WouldDelete) => {
+                fault.message
+            }
+            altered => return Ok(altered?),
+        };
+        if !accept_loss {
+            let hint = "nothing was changed; --accept-loss does it";
+            return Err(CliError::new("wouldDelete", loss, hint));
         }
-    })
+
+        ProgressDisplay::new(session.json).print_notice(&loss);
+        let altering = session.alter_topic_accepting_loss(name, settings, change, partitions);
+        Ok(altering.await?)
+    }
 }
 
 pub(super) async fn run_alter_command(
@@ -65,8 +106,6 @@ pub(super) async fn run_alter_command(
     out: &mut BufferedStdout,
 ) -> CliResult {
     let (new_settings, changed_settings) = args.settings.named();
-    retention::refuse_unaccepted_data_loss(session, &args.name, &new_settings, args.accept_loss)
-        .await?;
     if changed_settings.contains(&Setting::DedupWindowMs) && new_settings.dedup_window_ms == 0 {
         ProgressDisplay::new(session.json).print_notice(
             "a dedup window of 0 is the default of 5m; only records without ids are never dropped",
@@ -81,13 +120,13 @@ pub(super) async fn run_alter_command(
         ));
     }
 
-    let sending = send_alteration(
-        session,
-        &args.name,
-        args.partitions,
-        &new_settings,
-        &changed_settings,
-    );
+    let alteration = Alteration {
+        name: &args.name,
+        settings: &new_settings,
+        change: &changed_settings,
+        accept_loss: args.accept_loss,
+    };
+    let sending = alteration.send(session, args.partitions);
     let topic = noting_finalization(session, release_needed_for(&new_settings), sending).await?;
     if let Some(partitions) = args.partitions {
         ProgressDisplay::new(session.json).print_notice(&format!(

@@ -84,8 +84,8 @@ pub enum TopicCommand {
     Redrive(super::redrive::RedriveArgs),
     /// Move one record of a dead-letter topic back; narad peek --ready lists them
     RedriveOne(RecordLocationArgs),
-    /// Delete a topic and all its records; says first which other topics are affected
-    Delete(super::removal::TopicRemovalArgs),
+    /// Delete a topic and all its records; on a terminal, asks first if jobs are unfinished
+    Delete(super::removal::TopicDeleteArgs),
 }
 
 impl TopicCommand {
@@ -96,7 +96,8 @@ impl TopicCommand {
             | Self::Children { .. }
             | Self::Consumers { .. }
             | Self::Keys(_) => false,
-            Self::Detach(args) | Self::Delete(args) => !args.dry_run,
+            Self::Detach(args) => !args.dry_run,
+            Self::Delete(args) => !args.removal.dry_run,
             Self::Purge(args) => !args.dry_run,
             Self::Redrive(args) => !args.dry_run,
             Self::Create(_)
@@ -127,7 +128,7 @@ pub struct TopicCreateArgs {
     /// Topic that feeds this one
     #[arg(long, value_name = "TOPIC")]
     pub parent: Option<String>,
-    /// Succeed if the topic exists, and leave it as it is
+    /// Leave a topic that exists as it is; fail if its order differs
     #[arg(long)]
     pub if_not_exists: bool,
     /// How it is fed
@@ -146,7 +147,7 @@ pub struct TopicAlterArgs {
     /// Grow to this many partitions; keys then hash over all of them
     #[arg(long, value_name = "N", value_parser = whole::<u32>(..))]
     pub partitions: Option<u32>,
-    /// Set a retention or --feed-only even if that discards records now
+    /// Set a retention or --feed-only even if that loses unfinished jobs
     #[arg(long)]
     pub accept_loss: bool,
     /// Its settings

@@ -4,9 +4,8 @@ use super::args::TopicCreateArgs;
 use crate::connect::CliSession;
 use crate::error::CliResult;
 use crate::terminal::output::{BufferedStdout, print_warning};
-use narad_core::meta::{Setting, TopicSettings};
-use narad_wire::client::TopicView;
-use narad_wire::convert::settings_from_view;
+use narad_core::meta::Setting;
+use narad_wire::client::{Settings, TopicView, differing_settings};
 use narad_wire::error::ErrorCode;
 use serde_json::json;
 
@@ -15,21 +14,23 @@ pub(super) struct WantedTopic {
     name: String,
     partitions: Option<u32>,
     parent: Option<String>,
-    settings: TopicSettings,
+    delay_ms: Option<u64>,
+    settings: Settings,
     given: Vec<Setting>,
 }
 
 impl WantedTopic {
-    pub(super) fn of(args: &TopicCreateArgs) -> CliResult<Self> {
+    pub(super) fn of(args: &TopicCreateArgs) -> Self {
         let (settings, given) = args.settings.clone().named();
 
-        Ok(Self {
+        Self {
             name: args.name.clone(),
             partitions: args.partitions,
             parent: args.parent.clone(),
-            settings: settings_from_view(&settings)?,
+            delay_ms: args.feed.delay,
+            settings,
             given,
-        })
+        }
     }
 
     /// Prints the command's result if the topic exists, and returns whether it does.
@@ -60,29 +61,28 @@ impl WantedTopic {
         Ok(true)
     }
 
-    /// The names of the given options that the topic does not match.
-    fn differences(&self, topic: &TopicView) -> CliResult<Vec<String>> {
+    /// The names of the given options that the topic does not match. It fails if only a creation
+    /// can set one of them.
+    fn differences(&self, topic: &TopicView) -> CliResult<Vec<&'static str>> {
         let mut names = Vec::new();
         if self
             .partitions
             .is_some_and(|count| count as usize != topic.partitions.len())
         {
-            names.push("partitions".to_owned());
+            names.push("partitions");
         }
         if self
             .parent
             .as_ref()
             .is_some_and(|parent| !topic.attached || *parent != topic.parent)
         {
-            names.push("parent".to_owned());
+            names.push("parent");
+        }
+        if self.delay_ms.is_some_and(|ms| ms != topic.delay_ms) {
+            names.push("delay");
         }
 
-        let found = settings_from_view(&topic.all_settings)?;
-        for setting in self.settings.differences(&found) {
-            if self.given.contains(&setting) {
-                names.extend(json!(setting).as_str().map(str::to_owned));
-            }
-        }
+        names.extend(differing_settings(topic, &self.settings, &self.given)?);
         Ok(names)
     }
 }

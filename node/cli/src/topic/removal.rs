@@ -3,13 +3,16 @@
 //! A dry run and a real run request the same preview and print the same notes.
 
 use crate::connect::CliSession;
-use crate::error::CliResult;
+use crate::error::{CliError, CliResult};
 use crate::schedule;
+use crate::terminal::interrupt::Interrupt;
 use crate::terminal::output::{ProgressDisplay, print_result};
+use crate::terminal::question::is_answered_yes;
 use narad_core::plural::count_with_noun;
 use narad_wire::error::{ErrorCode, WireError};
 use narad_wire::view::TouchView;
 use serde_json::json;
+use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
 /// Timeout for the preview before a real run. A node waits one second for an unresponsive owner.
@@ -28,14 +31,52 @@ pub struct TopicRemovalArgs {
     pub(super) dry_run: bool,
 }
 
+/// The arguments of `narad topic delete`.
+#[derive(Debug, clap::Args)]
+pub struct TopicDeleteArgs {
+    #[command(flatten)]
+    pub(super) removal: TopicRemovalArgs,
+    /// Do not ask on a terminal
+    #[arg(long)]
+    yes: bool,
+}
+
+/// Fails unless the user agrees to lose the unfinished jobs that the preview has just named.
+async fn confirm_delete(session: &CliSession, name: &str, interrupt: &mut Interrupt) -> CliResult {
+    let _ = write!(
+        std::io::stderr(),
+        "narad: delete {name}{}, and lose the jobs that are unfinished? [y/N] ",
+        session.in_context
+    );
+
+    match is_answered_yes(interrupt).await {
+        true => Ok(()),
+        false => Err(CliError::new(
+            "declined",
+            "nothing was deleted",
+            "answer y, or use --yes",
+        )),
+    }
+}
+
 pub(super) async fn run_topic_delete_command(
     session: &CliSession,
-    args: &TopicRemovalArgs,
+    args: &TopicDeleteArgs,
+    interrupt: &mut Interrupt,
 ) -> CliResult {
-    let TopicRemovalArgs { name, dry_run } = args;
-    let touches = announce(session, args, session.preview_delete(name)).await?;
+    let TopicRemovalArgs { name, dry_run } = &args.removal;
+    let touches = announce(session, &args.removal, session.preview_delete(name)).await?;
     let schedules = schedule::names_in_topic(session, name).await;
+
+    let may_lose_jobs = touches
+        .as_ref()
+        .is_none_or(|touches| touches.iter().any(TouchView::may_lose_jobs));
+    // A script that captures the notes would wait for the answer to a question that nobody sees.
+    let is_at_terminal = std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
     if !dry_run {
+        if may_lose_jobs && is_at_terminal && !args.yes {
+            confirm_delete(session, name, interrupt).await?;
+        }
         session.delete_topic(name).await?;
     }
 

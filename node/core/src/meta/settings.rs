@@ -77,6 +77,13 @@ macro_rules! stored {
         #[serde(rename_all = "snake_case")]
         pub enum Setting { $($(#[$doc])* $variant,)* }
 
+        impl Setting {
+            /// The setting's name, as in `retention_ms`.
+            pub const fn name(self) -> &'static str {
+                match self { $(Self::$variant => stringify!($field),)* }
+            }
+        }
+
         impl TopicSettings {
             /// The settings that do not have their default.
             pub fn chosen(&self) -> impl Iterator<Item = Setting> + use<> {
@@ -116,6 +123,11 @@ macro_rules! stored {
 topic_settings!(stored);
 
 impl Setting {
+    /// Whether a topic keeps the value with which it was created.
+    pub const fn is_fixed_at_creation(self) -> bool {
+        matches!(self, Self::Ordered | Self::ReplaceWaiting)
+    }
+
     /// The feature that every member must support before a command may use this setting.
     pub const fn feature(self) -> Option<Feature> {
         match self {

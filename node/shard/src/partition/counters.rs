@@ -5,10 +5,13 @@ use narad_base::clock::{mono_ms, wall_ms};
 use narad_base::messages::PartitionCounters;
 use narad_core::ids::{Offset, WallMs};
 use narad_core::leases::{Backlog, OffsetRange};
-use narad_core::retention::{Expiring, Retention, estimate_acked_bytes, expiry_cutoff_time};
+use narad_core::retention::{
+    Expiring, Retention, SizeLimit, deletable_end_offset, estimate_acked_bytes, expiry_cutoff_time,
+};
 
 impl Partition {
-    /// What the next retention tick would delete under `retention`, whose limits of 0 are unset.
+    /// What the next retention tick would delete under `retention`, whose limits of 0 are unset,
+    /// and what exceeds its size limit already.
     fn preview_retention(&self, retention: Retention) -> Expiring {
         // A retention tick would stamp the records first, and only stamped ones expire by age.
         self.ctx.clock.now().inspect(|now| self.log.stamp(*now));
@@ -19,15 +22,35 @@ impl Partition {
         let max_bytes = (retention.bytes > 0).then_some(retention.bytes);
         let mut expiring = self.log.expiring(stored_before, max_bytes);
 
+        // Records beyond a size limit stay only until their segment can go, or the disk is full.
+        let start = self.log.start();
+        let mut end = start.plus(expiring.records);
+        if let Some(limit) = max_bytes.map(SizeLimit) {
+            let log = OffsetRange {
+                from: start,
+                to: self.log.hwm(),
+            };
+            end = end.max(limit.excess_end(log, |from| self.log.bytes_from(from)));
+            let kept_bytes = self.log.bytes_from(end);
+            let excess_bytes = self.log.bytes_from(start).saturating_sub(kept_bytes);
+            expiring.bytes = expiring.bytes.max(excess_bytes);
+        }
+
         // Offsets whose records compaction has removed do not count.
-        let end = self.log.start().plus(expiring.records);
         let removed = self.log.removed_within(OffsetRange {
-            from: self.log.start(),
+            from: start,
             to: end,
         });
-        expiring.records = expiring.records.saturating_sub(removed);
+        expiring.records = (end.0 - start.0).saturating_sub(removed);
 
-        expiring.unread = self.leases.borrow().unfinished_count_below(end);
+        // A child holds its records back only until the disk is nearly full.
+        let state = self.ctx.applied_metadata();
+        let fed_end = state.topics.get(&self.key().topic).map_or(end, |topic| {
+            deletable_end_offset(end, &self.log.cursors(), &topic.children)
+        });
+        let unfed = (end.0 - fed_end.0).min(expiring.records);
+        expiring.unread = self.leases.borrow().unfinished_count_below(end).max(unfed);
+
         // Retention by age deletes a delayed record only after its due time.
         let not_due_end = if retention.bytes > 0 { end } else { Offset(0) };
         expiring.not_due = self

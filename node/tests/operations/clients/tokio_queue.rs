@@ -150,6 +150,19 @@ fn create_sets_the_options_and_leaves_an_existing_topic_alone() {
 }
 
 #[test]
+fn create_fails_if_the_topic_lacks_what_only_a_creation_can_set() {
+    let (_cluster, client) = queue("typed-create-order", "--ordered");
+    let create = |options| run(client.queue::<Mail>("t").create(options));
+
+    create(TopicOptions::new()).unwrap();
+    create(TopicOptions::new().ordered()).unwrap();
+    let error = create(TopicOptions::new().replace_waiting()).unwrap_err();
+
+    assert_eq!(error.code(), Some(ErrorCode::TopicExists));
+    assert!(error.to_string().contains("can set: replace_waiting"));
+}
+
+#[test]
 fn a_batch_tells_which_jobs_have_failed() {
     let (_cluster, client) = queue("typed-batch", "--max-record-bytes 1KiB");
     // JSON has no keys that are lists.

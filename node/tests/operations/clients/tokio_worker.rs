@@ -212,7 +212,7 @@ fn a_key_goes_on_when_its_hanging_record_is_discarded() {
 
 #[test]
 fn a_lease_is_extended_and_the_end_of_the_grace_gives_the_record_back_at_once() {
-    let (_cluster, client) = queue("worker-grace", "--retry-backoff 1h --visibility-ms 300");
+    let (_cluster, client) = queue("worker-grace", "--retry-backoff 1h --visibility-ms 300ms");
     run(async {
         produce(&client, &["a"]).await;
         let (began, mut running) = mpsc::unbounded_channel();

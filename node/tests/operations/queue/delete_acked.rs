@@ -87,7 +87,7 @@ fn records_stay_for_a_consumer_and_for_a_child_and_a_feeding_topic_has_no_backlo
     let feed_only = "topic alter t --delete-acked --feed-only";
     says(
         &fails(&server, &words(feed_only)),
-        &["5 unacked records", "--accept-loss"],
+        &["unfinished jobs: 5 stored", "--accept-loss"],
     );
     run(&server, &format!("{feed_only} --accept-loss"));
     says(

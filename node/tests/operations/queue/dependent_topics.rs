@@ -321,7 +321,7 @@ fn a_dry_run_of_redrive_counts_only_what_can_go() {
         &[
             "create last --partitions 1",
             "create dead --partitions 1 --max-deliveries 1 --dead-letter last",
-            "create late --parent t --delay 1d --max-deliveries 1 --dead-letter dead --max-record-bytes 20",
+            "create late --parent t --delay 1d --max-deliveries 1 --dead-letter dead --max-record-bytes 20B",
             "create other --parent t --delay 1d",
         ],
     );
@@ -346,14 +346,14 @@ fn a_dry_run_of_redrive_counts_only_what_can_go() {
     );
 
     // A delay child takes its own dead letters, at once.
-    run(server, "topic alter late --max-record-bytes 21");
+    run(server, "topic alter late --max-record-bytes 21B");
     let (_, touches) = agreed(server, "topic redrive dead", 1);
     assert_eq!(touches, json!([["last", "dead_letter", 1]]));
     run(server, "topic create last --partitions 1");
     wait_consumed(server, "last", &lines[..1]);
     wait_consumed(server, "late", &lines[1..]);
 
-    run(server, "topic alter late --max-record-bytes 20");
+    run(server, "topic alter late --max-record-bytes 20B");
     produce(server, "dead", &lines[1..]);
     wait_stored(server, "dead", 5);
     let (notes, touches) = agreed(server, "topic redrive dead", 1);

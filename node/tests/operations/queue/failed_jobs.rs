@@ -205,7 +205,7 @@ fn one_dead_job_goes_back_once_with_its_key_and_headers() {
             )),
         )
     };
-    run(&server, "topic alter t --max-record-bytes 10");
+    run(&server, "topic alter t --max-record-bytes 10B");
     wait_for("the owner knows the limit", || {
         (cluster.nodes[0].get("/v1/topics/t")?["settings"]["max_record_bytes"] == 10).then_some(())
     });

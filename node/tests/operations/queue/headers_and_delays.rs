@@ -215,7 +215,7 @@ fn retention_by_age_spares_what_is_not_due_and_a_limit_of_bytes_says_what_it_tak
     let lower = "topic alter t --retention-bytes 800KiB";
     says(
         &fails(&server, &words(lower)),
-        &["deletes 2 records", "2 delayed (scheduled)"],
+        &["would lose unfinished jobs: 2 stored (2 not due yet)"],
     );
 
     run(&server, &format!("{lower} --accept-loss"));
@@ -382,7 +382,7 @@ fn a_redrive_passes_a_closed_destination_and_a_second_death_keeps_the_origin() {
         &server,
         "topic alter dead --max-deliveries 0 --dead-letter=",
     );
-    run(&server, "topic alter a --quota-bytes 1");
+    run(&server, "topic alter a --quota-bytes 1B");
     wait_for("the quota is reached", || {
         (crate::described(&server, "a")["at_quota"] == true).then_some(())
     });

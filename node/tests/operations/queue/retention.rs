@@ -70,7 +70,10 @@ fn a_disk_that_is_full_just_above_the_limit_takes_records_again_as_root() {
     let server = with_topic(&mut cluster);
     run(&server, "produce t --count 300 --size 100KiB");
     wait_appended(&server, 300);
-    run(&server, "topic alter t --retention-bytes 18MiB");
+    run(
+        &server,
+        "topic alter t --retention-bytes 18MiB --accept-loss",
+    );
     let free = nix::sys::statvfs::statvfs(&disk.0).unwrap();
     let filler = free.blocks_available() * free.fragment_size() - 250 * MIB;
     let mut fill = std::process::Command::new("fallocate");
@@ -147,8 +150,8 @@ impl Topic {
             .map(Duration::from_secs);
 
         let mut settings = "--accept-loss".to_owned();
-        settings.extend(limit_bytes.map(|bytes| format!(" --retention-bytes {bytes}")));
-        settings.extend(age.map(|age| format!(" --retention-ms {}", age.as_millis())));
+        settings.extend(limit_bytes.map(|bytes| format!(" --retention-bytes {bytes}B")));
+        settings.extend(age.map(|age| format!(" --retention-ms {}ms", age.as_millis())));
         let others = [
             " --delete-acked",
             " --dedup-until-done",

@@ -143,9 +143,9 @@ fn alter_says_what_it_would_delete_and_wants_a_flag() {
     ok(&server, &["consume", "t", "--count", "3"]);
 
     let other = cluster.nodes[1].addr();
-    let loss = ["deletes 10 records", "7 of them unread"];
+    let loss = ["would lose unfinished jobs: 7 stored"];
     says(
-        &fails(&other, &["topic", "alter", "t", "--retention-ms", "1"]),
+        &fails(&other, &["topic", "alter", "t", "--retention-ms", "1ms"]),
         &loss,
     );
     assert_eq!(
@@ -161,7 +161,7 @@ fn alter_says_what_it_would_delete_and_wants_a_flag() {
                 "alter",
                 "t",
                 "--retention-ms",
-                "1",
+                "1ms",
                 "--accept-loss",
             ],
         )

@@ -101,6 +101,21 @@ fn a_new_owner_reads_nothing_again_for_the_ids_and_keys_of_an_old_source() {
 
 #[test]
 #[ignore = "needs an earlier release: scripts/releases.sh runs it"]
+fn the_command_guards_unfinished_jobs_where_its_node_does_not() {
+    let cluster = mixed_pair("mixed-guard", LAST, "n1");
+    let old = cluster.nodes[0].addr();
+    crate::run(&old, "topic create t --partitions 1");
+    crate::run(&old, "produce t --count 2 --size 1");
+    crate::wait_appended(&old, 2);
+
+    let refusal = crate::fails(&old, &crate::words("topic alter t --retention-ms 1ms"));
+
+    crate::says(&refusal, &["2 stored", "--accept-loss"]);
+    crate::run(&old, "topic alter t --retention-ms 7d");
+}
+
+#[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn its_surface_is_listed() {
     assert_surface_listed(LAST);
 }

@@ -86,6 +86,7 @@ class Topic(View):
     name: str
     parent: str
     attached: bool
+    delayMs: int
     settings: TopicSettings
     partitions: list[PartitionInfo]
     children: list[Child]

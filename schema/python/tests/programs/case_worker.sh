@@ -13,7 +13,7 @@ esac'
 FLAGS=(
   --reject-on 65 --postpone-on 75 --postpone-for "$((DELAY_MS > 0 ? DELAY_MS : 0))ms"
   ${CONCURRENCY:+--concurrency $CONCURRENCY} ${COUNT:+--count $COUNT} ${AHEAD:+--ahead $AHEAD}
-  ${TIME_LIMIT_MS:+--time-limit ${TIME_LIMIT_MS}ms} ${VISIBILITY_MS:+--visibility-ms $VISIBILITY_MS}
+  ${TIME_LIMIT_MS:+--time-limit ${TIME_LIMIT_MS}ms} ${VISIBILITY_MS:+--visibility-ms ${VISIBILITY_MS}ms}
   ${UNTIL_EMPTY_MS:+--until-empty --timeout ${UNTIL_EMPTY_MS}ms}
 )
 

@@ -45,7 +45,8 @@ impl<T> Queue<T> {
     }
 
     /// Creates the topic unless it exists. One that exists keeps its settings, and needs no
-    /// `create` grant, so a program can call this at every start.
+    /// `create` grant, so a program can call this at every start. A warning is logged if the topic
+    /// differs from an option.
     ///
     /// ```no_run
     /// # async fn example(mails: narad_client::Queue<String>) -> anyhow::Result<()> {
@@ -54,13 +55,14 @@ impl<T> Queue<T> {
     /// ```
     ///
     /// # Errors
-    /// [`WireError`]; calling again is harmless.
+    /// `topicExists` if the topic lacks [`ordered`](TopicOptions::ordered) or
+    /// [`replace_waiting`](TopicOptions::replace_waiting), which only a creation can set. After any
+    /// other [`WireError`], calling again is harmless.
     pub async fn create(&self, options: TopicOptions) -> Result<(), WireError> {
         let TopicOptions {
             partitions,
             settings,
         } = options;
-        let partitions = partitions.unwrap_or(settings.default_partitions());
 
         let created = self.client.ensure_topic(&self.name, partitions, &settings);
         created.await.map(drop)

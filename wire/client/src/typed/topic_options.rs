@@ -8,7 +8,7 @@ use std::time::Duration;
 #[derive(Clone, Debug, Default)]
 #[must_use]
 pub struct TopicOptions {
-    pub(super) partitions: Option<u32>,
+    pub(super) partitions: u32,
     pub(super) settings: Settings,
 }
 
@@ -21,7 +21,7 @@ impl From<Settings> for TopicOptions {
     /// For the settings that have no method here.
     fn from(settings: Settings) -> Self {
         Self {
-            partitions: None,
+            partitions: 0,
             settings,
         }
     }
@@ -44,7 +44,7 @@ impl TopicOptions {
     /// let options = TopicOptions::new().partitions(6);
     /// ```
     pub fn partitions(mut self, count: u32) -> Self {
-        self.partitions = Some(count);
+        self.partitions = count;
         self
     }
 

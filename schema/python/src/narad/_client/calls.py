@@ -48,6 +48,7 @@ from .._records import (
 )
 from .._views import Consumers, FoundJobs, Jobs, Keys, Member, Moves, NodeInfo, Topic, Unreached, enumerant, view
 from .base import Unsettled
+from .existing import check_existing
 from .listing import JobState, read_found_jobs, read_jobs, read_keys, schema_state
 from .poll_router import PLAIN_WAIT_MAX_MS
 from .schedules import ScheduleCalls
@@ -301,7 +302,8 @@ class Calls(ScheduleCalls):
         `ordered=True` delivers each key's records in order, one at a time. `dedup_window` takes a timedelta.
         `max_rate="100/s"` limits deliveries, and each partition gets an equal share of it. So `partitions` is 1 by
         default with a rate, and 3 without.
-        With `exist_ok`, a topic that exists is returned as it is, whatever its partitions and settings.
+        With `exist_ok`, a topic that exists is returned as it is, and what differs from the call is logged. But if
+        `ordered` or `replace_waiting` differs, which only a creation can set, it raises `topicExists`.
         `parent` only keeps the topic off that topic's nodes, and warns: `create_child` makes a child.
         """
         if parent:
@@ -309,11 +311,14 @@ class Calls(ScheduleCalls):
             warn(message)
 
         fields = setting_fields(settings, ("partitions", "parent", "exist_ok"))
+        wanted = dict(fields)
         if partitions is None:
             partitions = 1 if has_max_rate(fields) else 3
-        partitions = count("partitions", partitions)
+        else:
+            partitions = wanted["partitions"] = count("partitions", partitions)
+
         return await self._create(
-            topic, fields, exist_ok, lambda node: node.createTopic(topic, partitions, parent, fields), _read_topic
+            topic, wanted, exist_ok, lambda node: node.createTopic(topic, partitions, parent, fields), _read_topic
         )
 
     async def create_child(
@@ -332,7 +337,7 @@ class Calls(ScheduleCalls):
 
         With `from_start` it also gets those that `parent` holds. `partitions` is the parent's by default, or 1 with
         a rate. `settings` are as in `create_topic`.
-        With `exist_ok`, a child of this parent that exists is returned as it is, whatever its delay and settings.
+        With `exist_ok`, a child of this parent that exists is treated as in `create_topic`.
         """
         fields = setting_fields(settings, ("partitions", "delay", "from_start", "exist_ok"))
         partitions = 0 if partitions is None else count("partitions", partitions, least=1)
@@ -341,9 +346,15 @@ class Calls(ScheduleCalls):
             raise TypeError(f"from_start must be True or False, not {from_start!r}")
         attach = {"parent": parent, "delayMs": delay_ms, "fromStart": from_start}
 
+        wanted = dict(fields)
+        if partitions:
+            wanted["partitions"] = partitions
+        if delay is not None:
+            wanted["delayMs"] = delay_ms
+
         child = await self._create(
             topic,
-            fields,
+            wanted,
             exist_ok,
             lambda node: node.createChild(topic, partitions, fields, attach),
             lambda answer: _read_topic(answer.attached),
@@ -354,64 +365,77 @@ class Calls(ScheduleCalls):
         return child
 
     async def _create(
-        self, topic: str, fields: Fields, exist_ok: bool, send: Send, read: Callable[[Any], Topic]
+        self, topic: str, wanted: Fields, exist_ok: bool, send: Send, read: Callable[[Any], Topic]
     ) -> Topic:
-        """Creates a topic with `send`, unless the node is too old for the settings in `fields`.
+        """Creates a topic with `send`, unless the node is too old for the settings in `wanted`.
 
-        With `exist_ok`, returns the existing topic instead of failing.
+        With `exist_ok`, returns the existing topic instead of failing, once it is compared with `wanted`.
         """
         # Only `exist_ok` retries an unknown outcome, since the first attempt may have succeeded.
         retry_codes = TRANSIENT if exist_ok else TRY_AGAIN
         try:
-            created = await self._call(_with_version_check(fields, send), read, retry_codes)
+            created = await self._call(_with_version_check(wanted, send), read, retry_codes)
         except NaradError as error:
             if not exist_ok:
                 raise
-            if error.code == "topicExists":
-                return await self.describe_topic(topic)
-
-            # The user's permission and the node's release are checked before the name, so the topic
-            # may exist despite these errors. A lookup that fails for good leaves the first error.
-            if error.detail == "missing_grant" or error.code == "unsupported":
-                try:
-                    return await self.describe_topic(topic)
-                except NaradError as lookup_error:
-                    if lookup_error.code in TRANSIENT:
-                        raise
-            raise
+            existing = await self._find_existing(topic, error)
+            check_existing(existing, wanted)
+            return existing
 
         self._order.remember(topic, created.settings.ordered)
         log_warnings(created)
         return created
 
-    async def alter_topic(self, /, topic: str, *, partitions: int | None = None, **settings: Setting) -> Topic:
+    async def _find_existing(self, topic: str, error: NaradError) -> Topic:
+        """Returns the topic whose creation has failed with `error`, or raises that if there is none."""
+        if error.code == "topicExists":
+            return await self.describe_topic(topic)
+
+        # The user's permission and the node's release are checked before the name, so the topic
+        # may exist despite these errors. A lookup that fails for good leaves the first error.
+        if error.detail == "missing_grant" or error.code == "unsupported":
+            try:
+                return await self.describe_topic(topic)
+            except NaradError as lookup_error:
+                if lookup_error.code in TRANSIENT:
+                    raise
+        raise error
+
+    async def alter_topic(
+        self, /, topic: str, *, partitions: int | None = None, accept_loss: bool = False, **settings: Setting
+    ) -> Topic:
         """Changes these settings and leaves the others. With `partitions` it grows, and keys hash over all of them.
 
         A call that is refused changes nothing, except at a node before 0.21.0, which may have done a part.
-        Unlike the command line, it does not ask before a lower retention or `feed_only` discards records.
-        `describe_topic` says what a retention would delete.
+        Without `accept_loss`, a lower retention or `feed_only` that could lose unfinished jobs is `refused`, with the
+        detail `would_delete`. A node before 0.22.0 makes no such check.
         """
-        fields = setting_fields(settings, ("partitions",))
+        fields = setting_fields(settings, ("partitions", "accept_loss"))
+        if not isinstance(accept_loss, bool):
+            raise TypeError(f"accept_loss must be True or False, not {accept_loss!r}")
+
         if partitions is None:
-            altered = await self._alter(topic, fields)
+            altered = await self._alter(topic, fields, accept_loss)
         else:
-            altered = await self._alter_and_grow(topic, fields, count("partitions", partitions, least=1))
+            altered = await self._alter_and_grow(topic, fields, count("partitions", partitions, least=1), accept_loss)
 
         if fields:
             log_warnings(altered)
         return altered
 
-    async def _alter(self, topic: str, fields: Fields) -> Topic:
+    async def _alter(self, topic: str, fields: Fields, accept_loss: bool) -> Topic:
         """Changes these settings of a topic."""
-        send = _with_version_check(fields, lambda node: node.alterTopic(topic, fields, list(fields)))
+        send = _with_version_check(fields, lambda node: node.alterTopic(topic, fields, list(fields), accept_loss))
         return await self._call(send, _read_topic)
 
-    async def _alter_and_grow(self, topic: str, fields: Fields, partitions: int) -> Topic:
+    async def _alter_and_grow(self, topic: str, fields: Fields, partitions: int, accept_loss: bool) -> Topic:
         """Changes settings and grows the topic to `partitions`, in one call if the node can."""
         if not fields:
             return await self._grow(topic, partitions)
 
-        send = _with_version_check(fields, lambda node: node.alterAndGrowTopic(topic, fields, list(fields), partitions))
+        send = _with_version_check(
+            fields, lambda node: node.alterAndGrowTopic(topic, fields, list(fields), partitions, accept_loss)
+        )
         try:
             return await self._call(send, _read_topic)
         except NaradError as error:
@@ -421,8 +445,8 @@ class Calls(ScheduleCalls):
         # An older node takes two calls.
         if must_grow_first(await self.describe_topic(topic), fields, partitions):
             await self._grow(topic, partitions)
-            return await self._alter(topic, fields)
-        await self._alter(topic, fields)
+            return await self._alter(topic, fields, accept_loss)
+        await self._alter(topic, fields, accept_loss)
         return await self._grow(topic, partitions)
 
     async def _grow(self, topic: str, partitions: int) -> Topic:

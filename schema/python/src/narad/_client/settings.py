@@ -53,7 +53,7 @@ class WorkerSettings(NamedTuple):
         )
 
 
-def _keyword(field: str) -> str:
+def keyword_of(field: str) -> str:
     """Returns the Python keyword for a field of the schema: `retention_ms` for `retentionMs`."""
     return re.sub("([A-Z])", r"_\1", field).lower()
 
@@ -69,7 +69,7 @@ def _field_name(keyword: str, other_keywords: tuple[str, ...]) -> str:
     if name in known_fields:
         return name
 
-    settings = [_keyword(field) for field in known_fields]
+    settings = [keyword_of(field) for field in known_fields]
     nearest = difflib.get_close_matches(keyword.lower(), [*settings, *other_keywords], n=1)
     if nearest:
         hint = f"did you mean {nearest[0]}?"
@@ -120,7 +120,7 @@ def has_max_rate(settings: Fields) -> bool:
     return str(settings.get("maxRate", "")).strip().lower() not in ("", "off")
 
 
-def _is_in_use(name: str, value: object) -> bool:
+def is_in_use(name: str, value: object) -> bool:
     """Returns whether this value differs from what a node without the setting does."""
     if name == "maxRate":
         return has_max_rate({name: value})
@@ -138,9 +138,9 @@ def check_node_knows(version: str, settings: Fields) -> None:
     release = tuple(int(number) for number in re.findall(r"\d+", version)[:3])
     for name, value in settings.items():
         since = _KNOWN_SINCE.get(name, ())
-        if release < since and _is_in_use(name, value):
+        if release < since and is_in_use(name, value):
             needed = ".".join(map(str, since))
-            message = f"{_keyword(name)} needs release {needed}, and the node that was asked is older"
+            message = f"{keyword_of(name)} needs release {needed}, and the node that was asked is older"
             raise NaradError("unsupported", message, "nothing was changed; upgrade all nodes first")
 
 
