@@ -18,12 +18,16 @@ pub enum ClientCommand {
     #[command(subcommand)]
     Topic(TopicCommand),
     /// Store records, by default one for each line of standard input
+    ///
+    /// The input is text: UTF-8, or UTF-16 with a byte order mark. That mark, the CR of CRLF and
+    /// empty lines are not stored. If the command fails on a pipe, it saves the lines that were not
+    /// confirmed in a file, and names it.
     Produce(ProduceArgs),
     /// Lease records, print one on each line, and ack those that were printed
     ///
     /// Into a pipe, records go one at a time, and only those that its reader has read are acked: `|
     /// head -n 1` takes one. A program in between, such as grep or jq, reads ahead and takes more.
-    /// To look without taking, use peek.
+    /// A file is synced before its records are acked. To look without taking, use peek.
     Consume(ConsumeArgs),
     /// Run a command for each record; exit code 0 acks it, and any other retries it
     Work(crate::work::WorkArgs),

@@ -1,8 +1,9 @@
 //! `narad consume`: leases records, prints them one a line, and acknowledges what was printed.
 //!
-//! Invariants: a record is acked only after it is written, or with a pipe, read. When the reader
-//! exits or the user interrupts, the remaining leases are released. Records left in the topic are
-//! reported. An interrupt counts as success only with --follow.
+//! Invariants: without --buffered, a record is acked only after its line is synced to a file, read
+//! from a pipe, or written to a device such as a terminal. When the reader exits or the user
+//! interrupts, the remaining leases are released. Records left in the topic are reported. An
+//! interrupt counts as success only with --follow.
 
 mod acks;
 
@@ -12,8 +13,8 @@ use crate::number::whole;
 use crate::remaining::{self, RemainingRecordCounts};
 use crate::replay::record_json;
 use crate::terminal::interrupt::Interrupt;
-use crate::terminal::output::{BufferedStdout, ProgressDisplay};
-use crate::terminal::pipe::{LineByLinePipe, reader_is_gone};
+use crate::terminal::output::{BufferedStdout, ProgressDisplay, sync_directory_of_stdout};
+use crate::terminal::pipe::{LineByLinePipe, is_shared_with_stderr, reader_is_gone};
 use crate::terminal::totals::ThroughputTotals;
 use acks::Acks;
 use clap::Args;
@@ -21,6 +22,7 @@ use narad_core::plural::count_with_noun;
 use narad_text::units;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
 use narad_wire::client::{self, FullRecord, Lease};
+use narad_wire::error::ErrorCode;
 use serde_json::Value;
 use std::time::{Duration, Instant};
 
@@ -42,6 +44,8 @@ const PIPE_RECORDS: u32 = 16;
 /// How long to wait for a pipe's reader before acking the records it has read and checking for
 /// signals.
 const PIPE_TURN: Duration = Duration::from_millis(100);
+/// How long a line may stay unread before the command says what it waits for.
+const TELL_AFTER: Duration = Duration::from_secs(2);
 
 /// How long the line that is in the pipe is waited for after a signal. If it is read later, it is
 /// delivered again.
@@ -71,8 +75,10 @@ struct Run<'a> {
     tally: Tally,
     /// Leases of the records printed with --no-ack.
     held: Vec<Lease>,
-    /// Leases of the records that the reader never received.
-    unread: Vec<Lease>,
+    /// The records of the current batch that the reader has not received.
+    unread: Vec<Delivery>,
+    /// Whether a wait for the reader is still to be reported.
+    should_tell_of_wait: bool,
 }
 
 /// `narad consume`.
@@ -93,12 +99,20 @@ pub struct ConsumeArgs {
     /// Keep waiting for new records
     #[arg(long)]
     pub follow: bool,
-    /// Write to a pipe without waiting for its reader: faster, but unread records are acked too
+    /// Ack what is written, without waiting for a pipe's reader or a file's sync: faster, but it
+    /// can lose records
     #[arg(long)]
     pub buffered: bool,
     /// How long the leases last: ms, or as in 5m (default: the topic's)
     #[arg(long, value_name = "MS", value_parser = units::parse_ms::<u32>)]
     pub visibility_ms: Option<u32>,
+}
+
+impl ConsumeArgs {
+    /// Whether acks wait until the lines are read or synced.
+    fn waits_for_output(&self) -> bool {
+        !self.buffered && !self.no_ack
+    }
 }
 
 /// Runs `narad consume`.
@@ -123,10 +137,11 @@ pub(crate) async fn run_consume_command(
     };
 
     // A pipe gets one line at a time, so that only the records that were read are acked.
-    let pipe = if args.buffered || args.no_ack {
-        None
+    let pipe = if args.waits_for_output() {
+        sync_directory_of_stdout();
+        LineByLinePipe::of_stdout()?
     } else {
-        LineByLinePipe::of_stdout()
+        None
     };
     let mut run = Run {
         session,
@@ -138,6 +153,8 @@ pub(crate) async fn run_consume_command(
         tally: Tally::default(),
         held: Vec::new(),
         unread: Vec::new(),
+        // In the same pipe nobody would read the notice, and it could land inside a record.
+        should_tell_of_wait: !is_shared_with_stderr(),
     };
 
     let result = interrupt
@@ -148,9 +165,9 @@ pub(crate) async fn run_consume_command(
         .await
         .unwrap_or_else(|| run.interrupted());
 
-    // Dropping the pipe finishes a line that was begun.
-    run.pipe = None;
     let give_back_outcome = interrupt.run_with_grace_period(run.give_back()).await;
+    // Dropping the pipe finishes a line that was begun, which may have to wait for the reader.
+    run.pipe = None;
     if !matches!(give_back_outcome, Some(Ok(()))) {
         stderr_line!(
             "narad: some records could not be given back; they come again when their leases end"
@@ -276,18 +293,18 @@ impl Run<'_> {
                 visibility_ms: self.args.visibility_ms.unwrap_or(0),
                 local_only: false,
             };
-            let deliveries = self
+            self.unread = self
                 .session
                 .consume_once_full(&self.args.topic, request)
                 .await?;
-            if deliveries.is_empty() {
+            if self.unread.is_empty() {
                 if self.args.follow {
                     continue;
                 }
                 return Ok(());
             }
 
-            let turns = self.hand_over(&deliveries).await?;
+            let turns = self.hand_over(&progress).await?;
             // The next batch is sized so that the reader needs about four turns for it.
             batch_records = (4 * batch_records / turns.max(1)).clamp(1, BATCH_RECORDS);
             progress.set_message_if_terminal(format!(
@@ -313,82 +330,113 @@ impl Run<'_> {
 
     /// Prints and acks a batch, keeping the leases of records that a slow reader has not reached.
     /// Returns the number of rounds.
-    async fn hand_over(&mut self, mut rest: &[Delivery]) -> CliResult<u32> {
-        self.unread = rest.iter().map(|delivery| delivery.lease).collect();
-        let visibility_ms = self.visibility_ms;
-        let renew_after = Duration::from_millis(visibility_ms.into()) / 3;
+    async fn hand_over(&mut self, progress: &ProgressDisplay) -> CliResult<u32> {
+        let renew_after = Duration::from_millis(self.visibility_ms.into()) / 3;
         let mut turns = 0_u32;
         let mut renewed_at = Instant::now();
+        let mut last_read_at = Instant::now();
         let mut is_last_turn = false;
 
-        while !rest.is_empty() && !is_last_turn {
+        while !self.unread.is_empty() && !is_last_turn {
+            if renewed_at.elapsed() >= renew_after {
+                renewed_at = Instant::now();
+                self.renew_leases().await?;
+            }
+
             is_last_turn = self.interrupt.is_requested();
             // After a signal, only a line that is in the pipe already is still waited for.
-            let (offered, turn_time) = if !is_last_turn {
-                (rest, PIPE_TURN)
-            } else if self
-                .pipe
-                .as_ref()
-                .is_some_and(LineByLinePipe::has_unread_line)
-            {
-                (&rest[..1], LAST_TURN)
+            let (offered_count, turn_time) = if !is_last_turn {
+                (self.unread.len(), PIPE_TURN)
+            } else if self.has_line_in_pipe() {
+                (1, LAST_TURN)
             } else {
                 break;
             };
 
-            if renewed_at.elapsed() >= renew_after {
-                renewed_at = Instant::now();
-                let extend = Settle::Extend { visibility_ms };
-                self.session
-                    .settle_once(&self.args.topic, &self.unread, extend)
-                    .await?;
-            }
-
             let mut printed_count = 0;
-            let turn_end = Instant::now() + turn_time.min(renew_after);
-            let print_outcome = self.print(offered, turn_end, &mut printed_count);
-            let printed_records;
-            (printed_records, rest) = rest.split_at(printed_count);
-            self.tally.printed += printed_count as u64;
-            self.tally.bytes += printed_records
-                .iter()
-                .map(|delivery| delivery.record.bytes() as u64)
-                .sum::<u64>();
-
-            let leases: Vec<Lease> = self.unread.drain(..printed_count).collect();
-            if self.args.no_ack {
-                self.held.extend(leases);
-                self.held.drain(..self.held.len().saturating_sub(HELD_MAX));
-            } else if printed_count > 0 {
-                self.tally
-                    .acks
-                    .send(self.session, &self.args, leases)
-                    .await?;
+            // However long the command was held up, a turn ends before its leases do.
+            let turn_end = (Instant::now() + turn_time).min(renewed_at + 2 * renew_after);
+            let print_outcome = self.print(offered_count, turn_end, &mut printed_count);
+            if printed_count > 0 {
+                self.finish_printed(printed_count).await?;
+                last_read_at = Instant::now();
             }
 
             // An error of the output waits until what was printed before it has been counted and
             // acked.
             print_outcome?;
+            if self.should_tell_of_wait && last_read_at.elapsed() >= TELL_AFTER {
+                self.should_tell_of_wait = false;
+                progress.print_notice(
+                    "waiting for standard output to be read, since a record is acked only then; \
+                     --buffered does not wait, but can lose records",
+                );
+            }
             turns = turns.saturating_add(1);
         }
         Ok(turns)
     }
 
-    /// Prints a batch's records in order, for a pipe no longer than `until`; `printed_count` says
-    /// how many, also after an error.
+    fn has_line_in_pipe(&self) -> bool {
+        self.pipe
+            .as_ref()
+            .is_some_and(LineByLinePipe::has_unread_line)
+    }
+
+    fn unread_leases(&self) -> Vec<Lease> {
+        self.unread.iter().map(|delivery| delivery.lease).collect()
+    }
+
+    /// Extends the leases of the unread records. A record whose lease has ended, as it does while
+    /// the command is suspended, is dropped: another consumer may have it by now.
+    async fn renew_leases(&mut self) -> CliResult {
+        let extend = Settle::Extend {
+            visibility_ms: self.visibility_ms,
+        };
+        let results = self
+            .session
+            .settle_once(&self.args.topic, &self.unread_leases(), extend)
+            .await?;
+
+        // A line that is in the pipe cannot be taken back.
+        let written_count = usize::from(self.has_line_in_pipe());
+        let mut results = results.into_iter().enumerate();
+        self.unread.retain(|_| match results.next() {
+            Some((at, Err(fault))) => at < written_count || fault.code != ErrorCode::StaleLease,
+            _ => true,
+        });
+        Ok(())
+    }
+
+    /// Counts and acks the first records of the batch, which the reader now has.
+    async fn finish_printed(&mut self, printed_count: usize) -> CliResult {
+        let mut leases = Vec::with_capacity(printed_count);
+        for delivery in self.unread.drain(..printed_count) {
+            self.tally.printed += 1;
+            self.tally.bytes += delivery.record.bytes() as u64;
+            leases.push(delivery.lease);
+        }
+
+        if self.args.no_ack {
+            self.held.extend(leases);
+            self.held.drain(..self.held.len().saturating_sub(HELD_MAX));
+            return Ok(());
+        }
+        self.tally.acks.send(self.session, &self.args, leases).await
+    }
+
+    /// Prints the first records of the batch in order, for a pipe no longer than `until`;
+    /// `printed_count` says how many may be acked, also after an error.
     fn print(
         &mut self,
-        deliveries: &[Delivery],
+        offered_count: usize,
         until: Instant,
         printed_count: &mut usize,
     ) -> CliResult {
         let as_json = self.session.json;
-        // A parent that reads only after this process has ended would wait for ever, so from here
-        // on the pipe is filled like a file.
-        if let Some(mut pipe) = self.pipe.take_if(|pipe| pipe.is_parent_not_reading()) {
-            pipe.write_rest_of_line()?;
-            *printed_count = 1;
-        } else if let Some(pipe) = &mut self.pipe {
+        let deliveries = &self.unread[..offered_count];
+
+        if let Some(pipe) = &mut self.pipe {
             for delivery in deliveries {
                 let line = || {
                     if as_json {
@@ -405,17 +453,22 @@ impl Run<'_> {
                     break;
                 }
             }
-        } else {
-            for delivery in deliveries {
-                if as_json {
-                    self.out.write_json_line(&delivery_json(delivery))?;
-                } else {
-                    self.out.write_record_line(&delivery.record.value)?;
-                }
-            }
-            self.out.flush()?;
-            *printed_count = deliveries.len();
+            return Ok(());
         }
+
+        for delivery in deliveries {
+            if as_json {
+                self.out.write_json_line(&delivery_json(delivery))?;
+            } else {
+                self.out.write_record_line(&delivery.record.value)?;
+            }
+        }
+        if self.args.waits_for_output() {
+            self.out.sync()?;
+        } else {
+            self.out.flush()?;
+        }
+        *printed_count = deliveries.len();
         Ok(())
     }
 
@@ -428,7 +481,9 @@ impl Run<'_> {
                 .await?;
         }
         if !self.unread.is_empty() {
-            self.session.return_unread(topic, &self.unread).await?;
+            self.session
+                .return_unread(topic, &self.unread_leases())
+                .await?;
         }
         Ok(())
     }

@@ -56,7 +56,7 @@ pub struct LoginArgs {
 /// `narad context`.
 #[derive(Debug, clap::Subcommand)]
 pub enum ContextCommand {
-    /// Save --server and the login options; the first context becomes the default
+    /// Save --server and the login options, for --context or narad context use
     Add {
         /// Its name
         name: String,
@@ -356,7 +356,6 @@ pub(super) fn run_context_command(command: ContextCommand, global: &GlobalArgs) 
             NodeId::parse(&name).map_err(|error| {
                 CliError::usage(format!("the name {error}"), "choose another one")
             })?;
-            saved.current.get_or_insert(name.clone());
             let context = merged(global, Context::default())?;
             if let Some(replaced_context) = saved.contexts.insert(name.clone(), context) {
                 let servers = replaced_context.server.join(",");

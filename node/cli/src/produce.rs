@@ -1,10 +1,14 @@
 //! `narad produce`: lines or generated records into a topic.
 //!
 //! Invariants: every record that was read is confirmed, or the command fails and names those
-//! that are not. A batch whose answer was lost is sent again (at least once), and that is reported.
+//! that are not, and saves them if they came from a pipe. A batch whose answer was lost is sent
+//! again (at least once), and that is reported.
 
 mod input;
 mod lines;
+mod saved;
+mod sending;
+mod source;
 mod unconfirmed;
 
 pub(crate) use input::ProduceArgs;
@@ -12,39 +16,31 @@ pub(crate) use input::ProduceArgs;
 use crate::LineNames;
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
-use crate::terminal::interrupt::Interrupt;
+use crate::terminal::interrupt::{Interrupt, allow_time_to_save};
 use crate::terminal::output::{BufferedStdout, ProgressDisplay};
 use crate::terminal::totals::ThroughputTotals;
 use futures::FutureExt;
 use futures::future::select;
 use futures::stream::{FuturesUnordered, StreamExt};
-use lines::{BATCH_TARGET_BYTES, BatchLimits, InputLineBatch, ProduceInput};
-use narad_core::backoff::Doubling;
-use narad_core::ids::PartitionIndex;
+use input::ParsedLines;
+use lines::{BATCH_TARGET_BYTES, BatchLimits, InputLineBatch, InputReader, ProduceInput};
 use narad_core::plural::count_with_noun;
 use narad_core::record::Record;
 use narad_text::units;
-use narad_wire::client::{Produced, RoundRobinProducer, Stored};
-use narad_wire::error::{ErrorCode, WireError, WireFault};
+use narad_wire::client::RoundRobinProducer;
 use narad_wire::runtime::Tokio;
+use sending::{Sent, send};
+use source::Source;
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
-use unconfirmed::{FailedRecord, UnconfirmedRecords};
+use unconfirmed::UnconfirmedRecords;
 
 /// Most produce requests in flight: enough to share group commits, few enough that a lost
 /// connection leaves few outcomes unknown.
 const IN_FLIGHT: usize = 4;
-/// How long a batch is retried after transient errors, unless `--timeout` is given.
-const GIVE_UP_AFTER: Duration = Duration::from_secs(60);
-/// Extra wait for the last call after the retry deadline. Aborting the call would leave its outcome
-/// unknown.
-const LAST_ANSWER: Duration = Duration::from_millis(500);
-/// After retrying for this long, the command prints the error and keeps retrying.
-const TELL_AFTER: Duration = Duration::from_secs(10);
-/// The pauses before a batch is sent again.
-const BACKOFF: Doubling = Doubling::from_ms(50, 1_000);
 
 /// Running totals of the produce command.
 #[derive(Debug, Default)]
@@ -58,7 +54,16 @@ struct Tally {
     unconfirmed: UnconfirmedRecords,
     /// The number of the last record that was sent.
     last: u64,
+    /// The lines of the batches so far that were not confirmed, or not even sent.
+    unconfirmed_lines: NumberedLines,
+    empty_lines: u64,
+    /// Whether a record has got `--dedup-id`.
+    is_id_used: bool,
+    /// Whether the user has been told that dedup ids are dropped.
+    has_told_of_dropped_id: bool,
 }
+
+type NumberedLines = Vec<(u64, Vec<u8>)>;
 
 /// Runs `narad produce`.
 ///
@@ -71,13 +76,12 @@ pub(crate) async fn run_produce_command(
     interrupt: &mut Interrupt,
 ) -> CliResult {
     let extras_bytes = args.optional_record_fields()?.as_ref().cost_bytes();
-    let source = match (&args.file, args.count, args.size) {
-        (Some(path), _, _) => ProduceInput::open_file(path)?,
-        (None, Some(count), Some(size)) => ProduceInput::Generated {
+    let input = match (args.count, args.size) {
+        (Some(count), Some(size)) => ProduceInput::Generated {
             count,
             size: usize::try_from(size).unwrap_or(usize::MAX),
         },
-        _ => ProduceInput::Stdin,
+        _ => ProduceInput::Read(Source::open(args.file.as_deref())?),
     };
 
     // Detect an unknown topic before reading any input. A description would wait for sick owners.
@@ -106,21 +110,34 @@ pub(crate) async fn run_produce_command(
         IN_FLIGHT
     };
 
+    let must_save = matches!(&input, ProduceInput::Read(source) if source.is_fleeting());
+    if must_save {
+        allow_time_to_save();
+    }
+
     let began = Instant::now();
     let mut tally = Tally::default();
-    let result = pump(
+    let mut reader = InputReader::start(input, args.input_form(), bounds);
+    let mut result = pump(
         session,
         &args,
         line_names,
-        source,
+        &mut reader,
         SendLimits { bounds, in_flight },
         interrupt,
         &mut tally,
     )
     .await;
+
+    let mut saved_path = None;
+    if must_save && let Err(error) = &mut result {
+        let lines = std::mem::take(&mut tally.unconfirmed_lines);
+        saved_path = saved::save_lines(lines, &reader.stop().await, args.input_form(), error);
+    }
+
     // The totals are printed even after a failure, since its message may refer to them.
-    report(session.json, &tally, began.elapsed())?;
-    result
+    let reported = report(session.json, &tally, began.elapsed(), saved_path.as_deref());
+    result.and(reported)
 }
 
 /// How large a batch may be, and how many may be under way at once.
@@ -135,7 +152,7 @@ async fn pump(
     session: &CliSession,
     args: &ProduceArgs,
     line_names: LineNames,
-    source: ProduceInput,
+    reader: &mut InputReader,
     limits: SendLimits,
     interrupt: &mut Interrupt,
     tally: &mut Tally,
@@ -143,13 +160,12 @@ async fn pump(
     let SendLimits { bounds, in_flight } = limits;
     let progress = ProgressDisplay::new(session.json);
     let began = Instant::now();
-    let mut batches = source.spawn_reader_thread(bounds);
+    let batches = &mut reader.batches;
     let round_robin = session.round_robin_producer(&args.topic);
     let mut requests = FuturesUnordered::new();
     let mut failure: Option<CliError> = None;
     let mut is_reading = true;
     let mut read_bytes = 0_u64;
-    let mut is_id_used = false;
 
     while is_reading || !requests.is_empty() {
         let room = match is_reading {
@@ -157,27 +173,26 @@ async fn pump(
             false => futures::future::pending().right_future(),
         };
         let rate_pause = rate_limit_pause(args.rate, read_bytes, began);
-        match next_event(room, rate_pause, &mut batches, &mut requests, interrupt).await {
+        match next_event(room, rate_pause, batches, &mut requests, interrupt).await {
             Event::Read(Ok(batch)) => {
                 read_bytes += batch.size_bytes(bounds.key_bytes) as u64;
-                let first_line = batch.values.first().filter(|_| batch.first == 1);
-                if let Some(warning) = first_line.and_then(|line| args.first_line_warning(line)) {
-                    progress.print_notice(&warning);
-                }
-
-                let mut records = Vec::with_capacity(batch.values.len());
-                let parse_outcome = args.lines_to_records(batch, line_names, &mut records);
-                let dedup_outcome = args.apply_dedup_ids(&mut records, &mut is_id_used);
-                if let Err(error) = dedup_outcome.and(parse_outcome) {
+                let (mut records, outcome) = parse(args, &batch, line_names, &progress, tally);
+                if let Err(error) = outcome {
                     failure.get_or_insert(error);
                     is_reading = false;
                 }
 
                 // The records before a bad line are still sent.
-                if let Some((last_number, _)) = records.last() {
-                    tally.last = *last_number;
-                    let sent = send(session, &round_robin, args, records, interrupt.clone());
-                    requests.push(sent.boxed_local());
+                if !records.is_empty() {
+                    let round_robin = &round_robin;
+                    let interrupt = interrupt.clone();
+                    let request = async move {
+                        let sent = send(session, round_robin, args, &mut records, interrupt).await;
+                        let numbers =
+                            BTreeSet::from_iter(records.iter().map(|(number, _)| *number));
+                        (sent, batch.copy_lines(|number| numbers.contains(&number)))
+                    };
+                    requests.push(request.boxed_local());
                 }
             }
             Event::Read(Err(error)) => {
@@ -192,7 +207,7 @@ async fn pump(
                 ));
                 is_reading = false;
             }
-            Event::Sent(sent) => is_reading &= settle(sent, tally),
+            Event::Sent(sent, lines) => is_reading &= settle(sent, lines, tally),
         }
 
         let speed = units::average_bytes_per_s(tally.bytes, began.elapsed());
@@ -203,7 +218,44 @@ async fn pump(
         ));
     }
 
+    if args.whole && tally.last == 0 {
+        let hint = "check the file or program that gives it; nothing was stored";
+        failure.get_or_insert(CliError::new("input", "the input is empty", hint));
+    }
     std::mem::take(&mut tally.unconfirmed).into_result(tally.last, failure)
+}
+
+/// The records of a batch up to its first bad line, and the error of that line. The lines from
+/// there on count as unconfirmed.
+fn parse(
+    args: &ProduceArgs,
+    batch: &InputLineBatch,
+    line_names: LineNames,
+    progress: &ProgressDisplay,
+    tally: &mut Tally,
+) -> (Vec<(u64, Record)>, CliResult) {
+    let mut parsed = ParsedLines::default();
+    let parse_outcome = args.lines_to_records(batch, line_names, &mut parsed);
+    let dedup_outcome = args.apply_dedup_ids(&mut parsed.records, &mut tally.is_id_used);
+    let outcome = dedup_outcome.and(parse_outcome);
+
+    tally.empty_lines += parsed.empty_count;
+    if let Some((number, _)) = parsed.records.last() {
+        tally.last = *number;
+    }
+    if outcome.is_err() {
+        let unsent_lines = batch.copy_lines(|number| number > tally.last);
+        tally.unconfirmed_lines.extend(unsent_lines);
+    }
+
+    if parsed.has_dropped_id && !tally.has_told_of_dropped_id {
+        tally.has_told_of_dropped_id = true;
+        progress.print_notice(
+            "the dedup_id of a line with an offset is dropped, so that a record that was read is \
+             no repeat of itself; to keep it, pass the lines through jq -c 'del(.offset, .partition)'",
+        );
+    }
+    (parsed.records, outcome)
 }
 
 /// Waits until another batch may be sent. All open ones may be stuck at a sick node, so as many
@@ -230,13 +282,14 @@ fn batch_bytes(rate: Option<u64>) -> usize {
 }
 
 /// Adds a finished batch to the totals. Returns `false` if no more input should be read.
-fn settle(done: Sent, tally: &mut Tally) -> bool {
+fn settle(done: Sent, unconfirmed_lines: NumberedLines, tally: &mut Tally) -> bool {
     tally.records += done.committed + done.accepted;
     tally.committed += done.committed;
     tally.accepted += done.accepted;
     tally.duplicates += done.duplicates;
     tally.bytes += done.bytes;
     tally.sent_again += done.sent_again;
+    tally.unconfirmed_lines.extend(unconfirmed_lines);
     tally.unconfirmed.merge(done.unconfirmed);
     tally.unconfirmed.is_empty()
 }
@@ -249,13 +302,13 @@ enum Event {
     End,
     /// A stop signal arrived.
     Interrupted,
-    /// A batch's produce request has finished.
-    Sent(Sent),
+    /// A batch's produce request has finished, and has left these lines unconfirmed.
+    Sent(Sent, NumberedLines),
 }
 
 /// Waits for the next event of the produce loop. Blocked input or a rate-limit pause never delays
 /// the handling of finished requests.
-async fn next_event<F: Future<Output = Sent>>(
+async fn next_event<F: Future<Output = (Sent, NumberedLines)>>(
     room: impl Future<Output = ()>,
     rate_pause: Duration,
     batches: &mut mpsc::Receiver<CliResult<InputLineBatch>>,
@@ -279,7 +332,7 @@ async fn next_event<F: Future<Output = Sent>>(
 
     let sent = async {
         match requests.next().await {
-            Some(sent) => Event::Sent(sent),
+            Some((sent, lines)) => Event::Sent(sent, lines),
             None => futures::future::pending().await,
         }
     };
@@ -297,176 +350,8 @@ fn rate_limit_pause(rate: Option<u64>, bytes: u64, began: Instant) -> Duration {
     }
 }
 
-/// The outcome of producing one batch.
-#[derive(Default)]
-struct Sent {
-    committed: u64,
-    accepted: u64,
-    duplicates: u64,
-    bytes: u64,
-    sent_again: u64,
-    unconfirmed: UnconfirmedRecords,
-}
-
-/// Produces a batch of numbered records, and sends those with transient errors again until the time
-/// is up.
-async fn send(
-    session: &CliSession,
-    round_robin: &RoundRobinProducer<Tokio>,
-    args: &ProduceArgs,
-    mut records: Vec<(u64, Record)>,
-    mut interrupt: Interrupt,
-) -> Sent {
-    let mut sent = Sent::default();
-    let began = Instant::now();
-    let patience = session.timeout.unwrap_or(GIVE_UP_AFTER);
-    let mut failures = 0;
-    let mut has_reported_retry = false;
-    let mut previous_error = None;
-    let mut maybe_stored = BTreeSet::new();
-    let deadline = began + patience + LAST_ANSWER;
-    let round_robin = round_robin.with_deadline(deadline);
-
-    loop {
-        let call = attempt(&round_robin, args, &mut records, previous_error.is_none());
-        // The call ends by itself, but a lookup of the owners before it does not know the deadline.
-        let call = tokio::time::timeout_at((deadline + LAST_ANSWER).into(), call);
-        let Some(response) = interrupt.run_with_grace_period(call).await else {
-            break;
-        };
-
-        let errors = match response.unwrap_or(Err(WireError::timeout(patience))) {
-            Ok(results) => take_results(&mut records, results, &mut sent),
-            Err(WireError::Timeout { .. }) if began.elapsed() >= patience => {
-                vec![unanswered(patience, previous_error); records.len()]
-            }
-            Err(error) => vec![error; records.len()],
-        };
-        if errors.is_empty() {
-            return sent;
-        }
-
-        // The refusal of a later attempt says nothing about one whose answer was lost.
-        for ((number, _), error) in records.iter().zip(&errors) {
-            if error.outcome_unknown() {
-                maybe_stored.insert(*number);
-            }
-        }
-
-        let error = errors[0].clone();
-        failures += 1;
-        let wait = retry_wait(BACKOFF.wait(failures), &error);
-        if !errors.iter().all(WireError::is_transient) || began.elapsed() + wait >= patience {
-            for ((number, _), error) in records.into_iter().zip(errors) {
-                sent.unconfirmed.failed.push(FailedRecord {
-                    number,
-                    error,
-                    may_be_stored: maybe_stored.contains(&number),
-                });
-            }
-            return sent;
-        }
-
-        if began.elapsed() >= TELL_AFTER && !session.json && !has_reported_retry {
-            has_reported_retry = true;
-            stderr_line!("narad: record {} is sent again: {error}", records[0].0);
-        }
-        if interrupt.interruptible_sleep(wait).await {
-            break;
-        }
-
-        // That attempt may have been stored, and only a dedup id keeps a record from being
-        // stored twice.
-        if error.outcome_unknown() {
-            let without_ids = records
-                .iter()
-                .filter(|(_, record)| record.extras.dedup_id().is_none());
-            sent.sent_again += without_ids.count() as u64;
-        }
-        previous_error = Some(error);
-    }
-    // Only a signal breaks the loop.
-    sent.unconfirmed.in_doubt_from = Some(records[0].0);
-    sent
-}
-
-/// After `busy`, follows the node's advice, with jitter so that batches do not return together.
-fn retry_wait(pause: Duration, error: &WireError) -> Duration {
-    let Some(fault) = error.fault().filter(|fault| fault.code == ErrorCode::Busy) else {
-        return pause;
-    };
-    let advised = Duration::from_millis(fault.retry_after_ms.into());
-    advised
-        .clamp(pause, BACKOFF.longest)
-        .mul_f64(rand::random_range(1.0..1.5))
-}
-
-/// Sends a batch once. Before that, the first attempt draws the ids of `--auto-dedup`.
-async fn attempt(
-    round_robin: &RoundRobinProducer<Tokio>,
-    args: &ProduceArgs,
-    records: &mut [(u64, Record)],
-    is_first: bool,
-) -> Result<Vec<Result<Stored, WireFault>>, WireError> {
-    let mut batch: Vec<Record> = records.iter().map(|(_, record)| record.clone()).collect();
-    if let Some(partition) = args.partition.map(PartitionIndex) {
-        return round_robin.produce_to_partition(&batch, partition).await;
-    }
-    if !args.auto_dedup || !is_first {
-        return round_robin.produce_once(&batch).await;
-    }
-
-    // Retries must have the same ids. None follows if this future is dropped.
-    let response = round_robin.produce_with_dedup_ids(&mut batch).await;
-    for ((_, record), with_id) in records.iter_mut().zip(batch) {
-        *record = with_id;
-    }
-    response
-}
-
-/// The error for a call aborted at the deadline. `before` is the previous attempt's error, which
-/// may give the cause.
-fn unanswered(patience: Duration, before: Option<WireError>) -> WireError {
-    let timeout = WireError::timeout(patience);
-    before.map(CliError::from).map_or(timeout.clone(), |cause| {
-        let message = format!("{timeout}; before that: {}", cause.message);
-        WireFault::new(ErrorCode::Timeout, message)
-            .hint(cause.hint)
-            .into()
-    })
-}
-
-/// Removes the confirmed records from a batch, and returns the errors of the refused ones that
-/// remain.
-fn take_results(
-    records: &mut Vec<(u64, Record)>,
-    results: Vec<Result<Stored, WireFault>>,
-    sent: &mut Sent,
-) -> Vec<WireError> {
-    let mut results = results.into_iter();
-    let mut errors = Vec::new();
-    records.retain(
-        |(_, record)| match results.next().expect("the client has counted them") {
-            Ok(produced) => {
-                sent.duplicates += u64::from(produced.is_duplicate);
-                match produced.place {
-                    Produced::Committed { .. } => sent.committed += 1,
-                    Produced::Accepted => sent.accepted += 1,
-                }
-                sent.bytes += record.bytes() as u64;
-                false
-            }
-            Err(fault) => {
-                errors.push(fault.into());
-                true
-            }
-        },
-    );
-    errors
-}
-
 /// Prints the totals: as JSON to standard output, or as a sentence to standard error.
-fn report(as_json: bool, tally: &Tally, took: Duration) -> CliResult {
+fn report(as_json: bool, tally: &Tally, took: Duration, saved_path: Option<&Path>) -> CliResult {
     let totals = ThroughputTotals {
         records: tally.records,
         bytes: tally.bytes,
@@ -474,13 +359,18 @@ fn report(as_json: bool, tally: &Tally, took: Duration) -> CliResult {
     };
 
     if as_json {
-        let mut out = BufferedStdout::new();
-        out.write_json_line(&totals.to_json(&[
+        let mut totals = totals.to_json(&[
             ("committed", tally.committed),
             ("accepted", tally.accepted),
             ("duplicates", tally.duplicates),
             ("sent_again", tally.sent_again),
-        ]))?;
+        ]);
+        if let Some(path) = saved_path {
+            totals["saved_in"] = path.to_string_lossy().into();
+        }
+
+        let mut out = BufferedStdout::new();
+        out.write_json_line(&totals)?;
         return out.flush();
     }
 
@@ -514,6 +404,11 @@ fn report(as_json: bool, tally: &Tally, took: Duration) -> CliResult {
             "; {} sent again after a lost answer and may be there twice",
             count_with_noun(units::format_count(tally.sent_again), "was", "were")
         ));
+    }
+    if tally.empty_lines > 0 {
+        let count = units::format_count(tally.empty_lines);
+        let lines = count_with_noun(count, "empty line", "empty lines");
+        text.push_str(&format!("; {lines} skipped"));
     }
 
     stderr_line!("narad: {text}");

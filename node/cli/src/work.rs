@@ -19,7 +19,7 @@ use crate::contexts::GlobalArgs;
 use crate::error::{CliError, CliResult};
 use crate::number::whole;
 use crate::remaining::{self, RemainingRecordCounts};
-use crate::terminal::interrupt::run_until_cancelled;
+use crate::terminal::interrupt::{block_stop_signals, run_until_cancelled};
 use crate::terminal::pipe::reader_is_gone;
 use crate::terminal::totals::ThroughputTotals;
 use command::{ChildProcessExit, SpawnError};
@@ -33,7 +33,6 @@ use narad_wire::client::{
 };
 use narad_wire::error::{Subcode, WireError};
 use narad_wire::limits::{WORKER_AHEAD_MAX, WORKER_GRACE_MS, WORKER_LAST_CALL_MS};
-use nix::sys::signal::{SigHandler, SigSet, Signal, signal};
 use program::WorkerProgram;
 use slots::Supervisors;
 use std::cell::{Cell, RefCell};
@@ -417,16 +416,7 @@ impl Run<'_> {
 /// Starts handling the stop signals. Separate threads enforce the shutdown deadlines, since the
 /// main thread can block writing to standard error.
 fn take_signals(grace: Duration) -> watch::Receiver<Wish> {
-    let mut signals = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM]);
-    // SAFETY: ignoring a signal runs no code of ours, and no handler is set that this could put
-    // back.
-    let set_hangup_action = |action| unsafe { signal(Signal::SIGHUP, action) };
-    // Under nohup, SIGHUP stays ignored.
-    if set_hangup_action(SigHandler::SigIgn) == Ok(SigHandler::SigDfl) {
-        let _ = set_hangup_action(SigHandler::SigDfl);
-        signals.add(Signal::SIGHUP);
-    }
-    signals.thread_block().expect("signals can be blocked");
+    let signals = block_stop_signals();
 
     let (sender, wish) = watch::channel(Wish::Work);
     let end_commands = |sender: watch::Sender<Wish>| {

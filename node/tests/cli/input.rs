@@ -2,22 +2,14 @@
 
 use crate::setup::{fails, founding};
 use crate::support::commands::{narad, ok};
+use crate::support::wait_settled;
 use std::io::Write;
 use std::process::{Command, Stdio};
 
-/// The text in each wide encoding, with and without a byte order mark.
-fn wide(text: &str) -> Vec<(&'static str, Vec<u8>)> {
-    let forms = [text.to_owned(), format!("\u{feff}{text}")].map(|text| {
-        let short = || text.encode_utf16();
-        let long = || text.chars().map(u32::from);
-        [
-            ("UTF-16LE", short().flat_map(u16::to_le_bytes).collect()),
-            ("UTF-16BE", short().flat_map(u16::to_be_bytes).collect()),
-            ("UTF-32LE", long().flat_map(u32::to_le_bytes).collect()),
-            ("UTF-32BE", long().flat_map(u32::to_be_bytes).collect()),
-        ]
-    });
-    forms.concat()
+/// The text as Windows PowerShell saves it.
+fn utf16(text: &str) -> Vec<u8> {
+    let marked = format!("\u{feff}{text}");
+    marked.encode_utf16().flat_map(u16::to_le_bytes).collect()
 }
 
 /// The exit code, and everything that was printed.
@@ -41,55 +33,92 @@ fn ends((code, printed): (Option<i32>, String), wanted: i32, part: &str) {
     );
 }
 
+/// The keys and values of a topic's records, as the JSON of `replay` has them.
+fn stored(server: &str) -> Vec<String> {
+    wait_settled(server);
+    let records = crate::json_lines(&ok(server, &["replay", "t", "--json"]));
+    let fields = |record: &serde_json::Value| {
+        let texts = ["key", "value", "value_hex"].map(|name| record[name].as_str());
+        Vec::from_iter(texts.into_iter().flatten()).join("=")
+    };
+    records.iter().map(fields).collect()
+}
+
 #[test]
-fn wide_text_is_named_and_binary_records_are_stored() {
+fn a_file_as_people_save_it_gives_the_jobs_of_a_clean_one() {
     let (cluster, server) = founding(1, &[]);
+    ok(&server, &["topic", "create", "t", "--partitions", "1"]);
+    let file = cluster.dir.join("input");
+    let mut expected = Vec::new();
+
+    for (flags, [first, second]) in [
+        (&[][..], ["k=é", "k=上"]),
+        (&["--key-separator", ":"], ["k:é", "k:上"]),
+        (
+            &["--from-json"],
+            [r#"{"key":"k","value":"é"}"#, r#"{"key":"k","value":"上"}"#],
+        ),
+    ] {
+        let produce = || narad(&server, &[&["produce", "t"], flags].concat());
+        let windows = format!("{first}\r\n\r\n{second}\r\n \r\n");
+        let joined = format!("\u{feff}{first}\n\n\n\u{feff}{second}\r");
+
+        ends(fed(&mut produce(), &utf16(&windows)), 0, "2 empty lines");
+        ends(fed(&mut produce(), joined.as_bytes()), 0, "2 empty lines");
+        std::fs::write(&file, format!("\u{feff}{windows}")).unwrap();
+        ends(fed(produce().arg("--file").arg(&file), b""), 0, "2 records");
+        expected.extend(["k=é", "k=上"].repeat(3));
+    }
+    assert_eq!(stored(&server), expected);
+}
+
+#[test]
+fn a_line_that_is_no_text_is_refused_and_raw_keeps_each_byte() {
+    let (_cluster, server) = founding(1, &[]);
     ok(&server, &["topic", "create", "t", "--partitions", "1"]);
     let produce =
         |flags: &[&str], input: &[u8]| fed(narad(&server, &["produce", "t"]).args(flags), input);
 
-    for text in ["a\r\nb\r\n", "\nодин\nдва", "上海の注文\n二番\n"] {
-        for (name, bytes) in wide(text) {
-            ends(produce(&[], &bytes), 1, name);
-        }
-    }
+    ends(produce(&[], b"\ngr\xfc\xdf\n"), 1, "line 2 is not UTF-8");
+    ends(produce(&[], b"a\0\n\0"), 1, "line 1 has a NUL byte");
+    ends(produce(&[], b"a\rb\r"), 1, "a CR that ends no line");
+    ends(produce(&["--raw"], b"\xff\xfea\0\n\nb\r\n"), 0, "3 records");
 
-    let file = cluster.dir.join("input");
-    for (name, bytes) in wide("{\"value\":1}\r\n") {
-        std::fs::write(&file, &bytes).unwrap();
-        ends(
-            produce(&["--from-json", "--file", file.to_str().unwrap()], b""),
-            1,
-            name,
-        );
-        ends(produce(&["--key-separator", ":"], &bytes), 1, name);
-    }
-    assert_eq!(ok(&server, &["replay", "t"]), "");
+    assert_eq!(stored(&server), ["fffe6100", "", "b\r"]);
+}
 
+#[test]
+fn whole_stores_all_input_as_one_record() {
+    let (_cluster, server) = founding(1, &[]);
+    let create = "topic create t --partitions 1 --max-record-bytes 1KiB";
+    crate::support::commands::run(&server, create);
+    let produce = |input: &[u8]| fed(&mut narad(&server, &["produce", "t", "--whole"]), input);
+
+    ends(produce(b""), 1, "the input is empty");
+    ends(produce(&[b'\n'; 1_025]), 1, "more than 1024 bytes");
+    ends(produce(b"a\r\n\nb\n"), 0, "1 record ");
+
+    assert_eq!(stored(&server), ["a\r\n\nb\n"]);
+}
+
+#[test]
+fn a_dropped_dedup_id_is_reported() {
+    let (_cluster, server) = founding(1, &[]);
+    ok(&server, &["topic", "create", "t", "--partitions", "1"]);
+    let produce = |line: &str| {
+        let mut command = narad(&server, &["produce", "t", "--from-json"]);
+        fed(&mut command, line.as_bytes())
+    };
+
+    let (_, told) = produce(r#"{"value":"x","dedup_id":"a"}"#);
+    assert!(!told.contains("dropped"), "{told}");
+    wait_settled(&server);
+    let read = ok(&server, &["replay", "t", "--json"]);
     ends(
-        produce(&["--file", "-"], b"kept\n\xff\xfea\0\n\0"),
-        1,
-        "UTF-16LE from line 2",
+        produce(&read),
+        0,
+        "dedup_id of a line with an offset is dropped",
     );
-
-    let binary: [&[u8]; 7] = [
-        b"\xff\xfe\n",
-        b"\xff\xfe\x00\x01\x02\n\xfe\xff\x80\n",
-        b"a\0b\0c\n",
-        b"hello\0\nworld!\0\n",
-        b"hello!\0\nworld!\0\n",
-        b"\x01\0\x02\0\n\0\x03\0\n",
-        b"\0\0\0\n",
-    ];
-    for bytes in binary {
-        ends(produce(&[], bytes), 0, "confirmed");
-    }
-    let stored = narad(&server, &["replay", "t"]).output().unwrap().stdout;
-    assert_eq!(stored, [&b"kept\n"[..], &binary.concat()].concat());
-
-    ends(produce(&[], b"o\0n\0l\0y\0"), 0, "begins like UTF-16LE");
-    ends(produce(&[], b"\x1f\x8b\x08\0"), 0, "begins like gzip");
-    ends(produce(&[], b"a\rb"), 0, "a CR that ends no line");
 }
 
 #[test]
@@ -149,8 +178,9 @@ fn a_context_that_cannot_be_followed_is_an_error_and_can_be_repaired() {
     ends(
         run(&format!("context add prod --server {server}")),
         0,
-        "yes",
+        "prod",
     );
+    ends(run("context use prod"), 0, "yes");
     let good = std::fs::read_to_string(&file).unwrap();
     let edit = |from: &str, to: &str| std::fs::write(&file, good.replace(from, to)).unwrap();
 
@@ -223,9 +253,7 @@ fn a_file_of_settings_is_read_whole_or_named() {
         );
         assert!(error.contains(part), "{part}: {error}");
     };
-    for (name, bytes) in wide("node_id = \"n1\"\r\n") {
-        check(&bytes, name);
-    }
+    check(&utf16("node_id = \"n1\"\r\n"), "UTF-16");
     check(b"node_id = \"n1\"\n# gr\xfc\xdf\n", "line 2 is not UTF-8");
     check(b"data-dir = \"x\"", "did you mean data_dir?");
     check(b"dead_after = 5", "did you mean dead_after_ms?");
@@ -238,24 +266,20 @@ fn wide_contexts_and_secrets_are_named() {
     let secret = cluster.dir.join("secret");
     let contexts = cluster.dir.join("narad/contexts.toml");
     std::fs::create_dir(cluster.dir.join("narad")).unwrap();
-    for (name, bytes) in wide("# correct horse\r\n") {
-        std::fs::write(&secret, &bytes).unwrap();
-        for flag in ["--password-file", "--token-file"] {
-            ends(
-                fed(narad(&server, &["ping", flag]).arg(&secret), b""),
-                2,
-                name,
-            );
-        }
-        ends(
-            fed(&mut narad(&server, &["user", "add", "ann"]), &bytes),
-            1,
-            name,
-        );
-        std::fs::write(&contexts, &bytes).unwrap();
-        let mut list = narad(&server, &["context", "list"]);
-        ends(fed(list.env("XDG_CONFIG_HOME", &cluster.dir), b""), 1, name);
+    let bytes = utf16("# correct horse\r\n");
+
+    std::fs::write(&secret, &bytes).unwrap();
+    for flag in ["--password-file", "--token-file"] {
+        let mut ping = narad(&server, &["ping", flag]);
+        ends(fed(ping.arg(&secret), b""), 2, "UTF-16");
     }
+    let mut add = narad(&server, &["user", "add", "ann"]);
+    ends(fed(&mut add, &bytes), 1, "UTF-16");
+
+    std::fs::write(&contexts, &bytes).unwrap();
+    let mut list = narad(&server, &["context", "list"]);
+    list.env("XDG_CONFIG_HOME", &cluster.dir);
+    ends(fed(&mut list, b""), 1, "UTF-16");
 }
 
 #[test]

@@ -7,10 +7,12 @@
 mod support;
 
 mod build;
+mod consume;
 mod help;
 mod input;
 mod manual;
 mod notices;
+mod saved_lines;
 mod scripts;
 mod setup;
 mod spread;
@@ -22,7 +24,7 @@ use setup::{fails, founding, produce, window};
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Child, ChildStdout, Stdio};
-use support::commands::{narad, ok, output};
+use support::commands::{narad, ok, output, producing};
 use support::{Node, free_ports, wait_for, wait_settled};
 
 fn json_lines(text: &str) -> Vec<Value> {
@@ -170,7 +172,10 @@ fn what_is_produced_is_consumed_and_replayed() {
         "nothing is half-created"
     );
     ok(&server, &["topic", "create", "t", "--partitions", "1"]);
-    produce(&server, "t", "one\ntwo\n\nfour");
+    let lines = ["one\ntwo\n\nfour".to_owned()];
+    let producer = producing(&server, &["produce", "t", "--raw"], &lines);
+    assert!(producer.wait_with_output().unwrap().status.success());
+    wait_settled(&server);
     let expected = BTreeSet::from(["one", "two", "", "four"]);
 
     let kept = ok(&server, &["consume", "t", "--no-ack"]);
@@ -296,12 +301,16 @@ fn piped(server: &str, args: &[&str]) -> (Child, BufReader<ChildStdout>) {
     (child, output)
 }
 
-/// What a command told on standard error until it ended, and its exit code.
+/// What a command told on standard error until it ended, and its exit code. Whether it had to wait
+/// for its reader depends on the machine, and is left out.
 fn end_of(mut child: Child) -> (String, Option<i32>) {
     let mut told = String::new();
     let mut error = child.stderr.take().expect("a pipe");
     error.read_to_string(&mut told).expect("read");
-    (told, child.wait().expect("ends").code())
+    let told = told
+        .split_inclusive('\n')
+        .filter(|line| !line.contains("waiting for standard output"));
+    (told.collect(), child.wait().expect("ends").code())
 }
 
 #[test]

@@ -29,7 +29,23 @@ fn notes_of(command: &mut Command) -> String {
 fn production() -> (Cluster, String) {
     let (cluster, server) = founding(1, &[]);
     notes_of(with_contexts(&cluster, "context add prod --server").arg(&server));
+    notes_of(&mut with_contexts(&cluster, "context use prod"));
     (cluster, server)
+}
+
+#[test]
+fn only_context_use_makes_a_context_the_default() {
+    let home = tempfile::tempdir().unwrap();
+    let default_after = |line: &str| {
+        let mut command = narad("", &words(line));
+        command.arg("--json").env("XDG_CONFIG_HOME", home.path());
+        let saved: Value = serde_json::from_slice(&command.output().unwrap().stdout).unwrap();
+        saved["current"].clone()
+    };
+
+    let added = default_after("context add prod --server 127.0.0.1:1");
+    assert_eq!(added, Value::Null);
+    assert_eq!(default_after("context use prod"), "prod");
 }
 
 #[test]

@@ -47,10 +47,8 @@ def test_forms_of_a_batch(node: Node, topic: str, body: str) -> None:
 
 
 def test_what_cannot_be_read_is_named(node: Node, topic: str) -> None:
-    wide = ["UTF-16LE", "UTF-16BE", "UTF-32LE", "UTF-32BE"]
     for body, cause in [
-        *(((mark + LINES).encode(name), name) for name in wide for mark in ("", "\ufeff")),
-        ('{"payload":1}'.encode("UTF-16LE"), "UTF-16LE"),
+        (LINES.encode("utf-16"), "not UTF-8"),
         (LINES.encode("latin-1"), "not UTF-8"),
         (gzip.compress(LINES.encode()), "gzip"),
         ("name=a&payload=b", "form-encoded"),

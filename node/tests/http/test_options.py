@@ -230,7 +230,7 @@ def test_parameters_in_the_body(node: Node, topic: str) -> None:
     assert "differ in extend" in said(node.http.post(ack, params={**handle, "extend": 1}, json={"extend": 0}))
     assert "twice" in said(node.http.post(ack, params=handle, content='{"extend":0,"extend":false}'))
     assert "multipart" in said(node.http.post(ack, params=handle, files={"extend": (None, "true")}))
-    assert "UTF-16" in said(node.http.post(ack, params=handle, content="extend=true".encode("utf-16")))
+    assert "not UTF-8" in said(node.http.post(ack, params=handle, content="extend=true".encode("utf-16")))
     for body in "dry_run=true", '{"dryRun":true}', "'{dry_run:true}'", "{dry_run:true}", "cancel":
         said(node.http.post(drain, content=body))
     assert state(node, topic) == (1, 0, 1, 0)

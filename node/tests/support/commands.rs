@@ -8,6 +8,8 @@ pub fn narad(server: &str, args: &[&str]) -> Command {
     let mut command = Command::new(super::program());
     command.args(args).env("NARAD_SERVER", server);
     command.env(narad_launch::ALLOW_VOLATILE_DISK, "true");
+    // A produce that fails saves its lines there.
+    command.env("XDG_STATE_HOME", env!("CARGO_TARGET_TMPDIR"));
     narad_launch::process::limit_time(command.stdin(Stdio::null()), super::HANG);
     command
 }

@@ -17,7 +17,6 @@ use narad_wire::rpc::{
     records_room, with_room,
 };
 use narad_wire::runtime::{Behind, short_slices, stand};
-use narad_wire::text::Wide;
 use narad_wire::tls::Unfit;
 use narad_wire::view::HoldView;
 use narad_wire::{pool::PeerPool, runtime::Glommio, tls::Certificates, view::MemberView};

@@ -2,17 +2,16 @@
 //! not make the nack fail.
 
 use narad_text::json::fields::{detect_compression, skip_whitespace_and_bom};
-use narad_wire::text::{NotUtf8, utf8};
 use std::fmt::Write;
 
 /// Returns the body with invalid characters replaced by U+FFFD. In the strings of JSON, control
-/// characters are escaped. `None` if all of it is in another encoding.
+/// characters are escaped. `None` if it is compressed, or invalid before any reason has begun.
 pub(super) fn replace_invalid_characters(body: &[u8]) -> Option<String> {
-    if detect_compression(body).is_some() || matches!(utf8(body), Err(NotUtf8::Wide(_))) {
+    let text = String::from_utf8_lossy(body);
+    if detect_compression(body).is_some() || text.starts_with(char::REPLACEMENT_CHARACTER) {
         return None;
     }
 
-    let text = String::from_utf8_lossy(body);
     if !skip_whitespace_and_bom(&text).starts_with(['{', '[']) {
         return Some(text.into_owned());
     }

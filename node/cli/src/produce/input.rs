@@ -1,6 +1,6 @@
 //! The options of `narad produce`, and the conversion of input lines to records.
 
-use super::lines::InputLineBatch;
+use super::lines::{InputForm, InputLineBatch};
 use crate::LineNames;
 use crate::error::{CliError, CliResult};
 use crate::number::whole;
@@ -13,14 +13,12 @@ use narad_text::json::input_error::InputError;
 use narad_text::json::line::NewRecord;
 use narad_text::units::{parse_byte_rate_limit, parse_size};
 use narad_text::user_input::tilde_path_parser;
-use narad_wire::text::WideEncoding;
 use std::path::PathBuf;
 
 /// JSON escapes a control character as six bytes, the most that one input byte can grow.
 const JSON_GROWTH: usize = 6;
 /// Bytes allowed for field names and numbers in a line of JSON input.
 const JSON_FIELDS_BYTES: usize = 1 << 10;
-const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 /// Parses a delay in ms. Other queues count seconds, so a bare number would run a job far too
 /// early.
@@ -44,10 +42,16 @@ pub struct ProduceArgs {
     pub key_separator: Option<String>,
     /// Each line is a record as consume, peek and replay print it with --json
     ///
-    /// In a pipe, consume acks what this command has read, even if it then cannot be stored. To
-    /// move records from one topic to another without that risk, use topic redrive --to.
+    /// Such a record is stored as a new one, without its dedup id. To move records from one topic
+    /// to another, use topic redrive --to.
     #[arg(long, conflicts_with_all = ["key", "key_separator", "count"])]
     pub from_json: bool,
+    /// Keep each byte of a line but its LF, and store empty lines too; the input need not be text
+    #[arg(long, conflicts_with_all = ["from_json", "count"])]
+    pub raw: bool,
+    /// Store all input as one record, byte for byte
+    #[arg(long, conflicts_with_all = ["from_json", "key_separator", "count"])]
+    pub whole: bool,
     /// Partition to append to; by default, the key or the node decides
     #[arg(long, value_name = "P", value_parser = whole::<u32>(..))]
     pub partition: Option<u32>,
@@ -125,9 +129,14 @@ impl ProduceArgs {
         Ok(())
     }
 
-    /// Whether each input line is used unparsed as a record's value.
-    fn is_plain(&self) -> bool {
-        !self.from_json && self.key_separator.is_none()
+    pub(super) fn input_form(&self) -> InputForm {
+        if self.whole {
+            InputForm::Whole
+        } else if self.raw || self.count.is_some() {
+            InputForm::Raw
+        } else {
+            InputForm::Text
+        }
     }
 
     /// The longest input line that can encode a record of the given size.
@@ -139,77 +148,34 @@ impl ProduceArgs {
         }
     }
 
-    /// A warning if the first line has content that would be stored in the records, probably by
-    /// mistake.
-    pub(super) fn first_line_warning(&self, first_line: &[u8]) -> Option<String> {
-        if self.from_json {
-            return None;
-        }
-
-        let has_byte_order_mark = self.is_plain() && first_line.starts_with(BYTE_ORDER_MARK);
-        let (finding, advice) = if let Some(name) = fields::detect_compression(first_line) {
-            (format!("begins like {name}"), "decompress it".into())
-        } else if let Some(encoding) = WideEncoding::of(first_line) {
-            (format!("begins like {}", encoding.name), encoding.advice())
-        } else if first_line.trim_ascii_end().contains(&b'\r') && str::from_utf8(first_line).is_ok()
-        {
-            (
-                "has a CR that ends no line".into(),
-                "convert it with mac2unix".into(),
-            )
-        } else {
-            let finding = match (has_byte_order_mark, first_line.ends_with(b"\r")) {
-                (true, true) => "has a byte order mark and CRLF line ends",
-                (true, false) => "has a byte order mark",
-                (false, true) => "has CRLF line ends",
-                (false, false) => return None,
-            };
-            (finding.into(), "convert it with dos2unix".into())
-        };
-
-        Some(format!(
-            "the input {finding}; lines are stored byte for byte, so {advice} if that is not meant"
-        ))
-    }
-
-    /// Converts a batch of input lines to records with their line numbers, up to the first line
-    /// that cannot be parsed.
+    /// Converts a batch of input lines to records, up to the first line that cannot be parsed.
     pub(super) fn lines_to_records(
         &self,
-        batch: InputLineBatch,
+        batch: &InputLineBatch,
         line_names: LineNames,
-        records: &mut Vec<(u64, Record)>,
+        parsed: &mut ParsedLines,
     ) -> CliResult {
         let mut parser = CheckedJsonParser::new(line_names);
         let extras = self.optional_record_fields()?;
-        for (number, line) in (batch.first..).zip(batch.values) {
-            if self.is_plain() {
-                let key = self.key.clone().map(String::into_bytes);
-                records.push((
-                    number,
-                    Record {
-                        key,
-                        extras: extras.clone(),
-                        ..Record::new(line)
-                    },
-                ));
+        let form = self.input_form();
+
+        for (number, line) in batch.lines() {
+            if form.skips(line) {
+                parsed.empty_count += 1;
                 continue;
             }
 
-            // Files of JSON that were joined can have a byte order mark before any line.
-            let line = line
-                .strip_prefix(BYTE_ORDER_MARK)
-                .filter(|_| number == 1 || self.from_json)
-                .unwrap_or(&line);
-            if line.trim_ascii().is_empty() {
-                continue;
-            }
-
-            let record = match &self.key_separator {
-                Some(separator) => split(line, separator),
-                None => self.parse(line, &mut parser),
+            let record = if self.from_json {
+                self.parse(line, &mut parser, &mut parsed.has_dropped_id)
+            } else if let Some(separator) = &self.key_separator {
+                split(line, separator)
+            } else {
+                Ok(Record {
+                    key: self.key.clone().map(String::into_bytes),
+                    ..Record::new(line)
+                })
             };
-            let record = record.map_err(|InputError { message, hint }| {
+            let mut record = record.map_err(|InputError { message, hint }| {
                 CliError::new(
                     "input",
                     format!("line {number}: {message}"),
@@ -217,8 +183,12 @@ impl ProduceArgs {
                 )
             })?;
 
-            let extras = merge_request_wide_options(record.extras.as_ref(), extras.as_ref());
-            records.push((number, Record { extras, ..record }));
+            record.extras = if record.extras.as_ref().is_empty() {
+                extras.clone()
+            } else {
+                merge_request_wide_options(record.extras.as_ref(), extras.as_ref())
+            };
+            parsed.records.push((number, record));
         }
 
         for name in parser.ignored.not_yet_reported("--from-json") {
@@ -227,13 +197,30 @@ impl ProduceArgs {
         Ok(())
     }
 
-    fn parse(&self, line: &[u8], reader: &mut CheckedJsonParser) -> Result<Record, InputError> {
+    fn parse(
+        &self,
+        line: &[u8],
+        reader: &mut CheckedJsonParser,
+        has_dropped_id: &mut bool,
+    ) -> Result<Record, InputError> {
         let line: NewRecord<'_> = reader.parse_object(fields::body_as_utf8(line)?)?;
+        *has_dropped_id |= line.drops_dedup_id();
         Ok(line
             .decode_json_fields(self.partition)?
             .as_ref()
             .to_record())
     }
+}
+
+/// What the lines of a batch have yielded.
+#[derive(Default)]
+pub(super) struct ParsedLines {
+    /// The records, with the numbers of their lines.
+    pub records: Vec<(u64, Record)>,
+    /// How many lines were skipped as empty.
+    pub empty_count: u64,
+    /// Whether a line had a dedup id that its record does not get.
+    pub has_dropped_id: bool,
 }
 
 fn split(line: &[u8], separator: &str) -> Result<Record, InputError> {

@@ -1,5 +1,6 @@
-//! Ctrl-c and SIGTERM for client commands: the first asks the command to finish what it holds and
-//! print its totals, within three seconds; the second ends the process at once.
+//! Ctrl-c, SIGTERM and SIGHUP for client commands: the first asks the command to finish what it
+//! holds and print its totals, within three seconds; the second ends the process at once. A command
+//! that holds the only copy of some records is given the time to save them.
 //!
 //! Invariants: signals are blocked before any thread or executor starts and taken by one thread
 //! only, so no system call of the command is interrupted half-way.
@@ -7,9 +8,10 @@
 use crate::error::{CliError, CliResult};
 use futures::future::{Either, select};
 use narad_text::user_input::SIGNAL_DEBOUNCE;
-use nix::sys::signal::{SigSet, Signal};
+use nix::sys::signal::{SigHandler, SigSet, Signal, signal};
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -20,10 +22,20 @@ pub(crate) const GRACE_AFTER_SIGNAL: Duration = Duration::from_secs(2);
 /// How long after the signal the process ends, even if it hangs in a write to a reader that does
 /// not read.
 const LAST: Duration = GRACE_AFTER_SIGNAL.saturating_add(Duration::from_secs(1));
+/// How much longer a command may take that has records to save: enough for a sync on a busy disk.
+const SAVING_MAX: Duration = Duration::from_secs(20);
 /// Exit code after the second signal: failed.
 const EXIT_AT_ONCE: i32 = 1;
 
-/// Tracks whether SIGINT or SIGTERM has asked the command to stop.
+/// Whether ending the process from outside the command would lose records.
+static HAS_RECORDS_TO_SAVE: AtomicBool = AtomicBool::new(false);
+
+/// Keeps signals from ending the process before the command has saved its records, and said where.
+pub(crate) fn allow_time_to_save() {
+    HAS_RECORDS_TO_SAVE.store(true, Ordering::SeqCst);
+}
+
+/// Tracks whether a signal has asked the command to stop.
 #[derive(Clone)]
 pub(crate) struct Interrupt {
     /// When the first signal arrived.
@@ -31,15 +43,12 @@ pub(crate) struct Interrupt {
 }
 
 impl Interrupt {
-    /// Starts handling SIGINT and SIGTERM. Call this before any other thread exists.
+    /// Starts handling the signals. Call this before any other thread exists.
     ///
     /// # Panics
     /// When the kernel refuses to block signals or no thread can be made.
     pub(crate) fn install_signal_handler(as_json: bool) -> Self {
-        let mut signals = SigSet::empty();
-        signals.add(Signal::SIGINT);
-        signals.add(Signal::SIGTERM);
-        signals.thread_block().expect("signals can be blocked");
+        let signals = block_stop_signals();
         let (sender, wanted) = watch::channel(None);
         std::thread::Builder::new()
             .name("signals".into())
@@ -49,7 +58,9 @@ impl Interrupt {
                     let first = *first.get_or_insert_with(Instant::now);
                     if sender.send_replace(Some(first)).is_none() {
                         std::thread::spawn(move || end_at_last(as_json));
-                    } else if first.elapsed() >= SIGNAL_DEBOUNCE {
+                    } else if first.elapsed() >= SIGNAL_DEBOUNCE
+                        && !HAS_RECORDS_TO_SAVE.load(Ordering::SeqCst)
+                    {
                         std::process::exit(EXIT_AT_ONCE);
                     }
                 }
@@ -63,7 +74,7 @@ impl Interrupt {
         self.wanted.borrow().is_some()
     }
 
-    /// Waits for SIGINT or SIGTERM.
+    /// Waits for a stop signal.
     pub(crate) async fn wait_for_signal(&mut self) {
         // Waiters are woken one at a time, so each also checks the value: once one has seen the
         // signal, all see it.
@@ -157,8 +168,27 @@ fn unanswered() -> CliError {
     CliError::in_doubt("interrupted", message, "")
 }
 
+/// Blocks the signals that ask a command to stop, and returns them for one thread to wait for.
+pub(crate) fn block_stop_signals() -> SigSet {
+    let mut signals = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM]);
+    // SAFETY: ignoring a signal runs no code of ours, and no handler is set that this could put
+    // back.
+    let set_hangup_action = |action| unsafe { signal(Signal::SIGHUP, action) };
+    // Under nohup, SIGHUP stays ignored.
+    if set_hangup_action(SigHandler::SigIgn) == Ok(SigHandler::SigDfl) {
+        let _ = set_hangup_action(SigHandler::SigDfl);
+        signals.add(Signal::SIGHUP);
+    }
+    signals.thread_block().expect("signals can be blocked");
+    signals
+}
+
 fn end_at_last(as_json: bool) {
     std::thread::sleep(LAST);
+    if HAS_RECORDS_TO_SAVE.load(Ordering::SeqCst) {
+        std::thread::sleep(SAVING_MAX);
+    }
+
     // Writing to standard error could block too, if it shares the full pipe with standard output.
     std::thread::spawn(move || unanswered().print_to_stderr(as_json));
     std::thread::sleep(Duration::from_millis(100));

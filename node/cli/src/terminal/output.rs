@@ -8,6 +8,7 @@ use crate::error::CliResult;
 use comfy_table::{CellAlignment, ColumnConstraint, ContentArrangement, Table, Width, presets};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use narad_core::plural::count_with_noun;
+use nix::errno::Errno;
 use serde::Serialize;
 use std::cell::Cell;
 use std::io::{self, BufWriter, IsTerminal, StdoutLock, Write};
@@ -92,6 +93,27 @@ impl BufferedStdout {
     pub fn flush(&mut self) -> CliResult {
         self.writer.flush()?;
         Ok(())
+    }
+
+    /// Flushes standard output and, if it is a file, waits until a power cut cannot undo that.
+    pub(crate) fn sync(&mut self) -> CliResult {
+        self.flush()?;
+        match nix::unistd::fdatasync(io::stdout()) {
+            // A terminal and /dev/null have nothing to sync.
+            Ok(()) | Err(Errno::EINVAL) => Ok(()),
+            Err(errno) => Err(io::Error::from(errno).into()),
+        }
+    }
+}
+
+/// Makes the name of the file on standard output durable, since the shell may just have created it.
+/// The directory may be out of reach, and the common file systems sync a new name with its file.
+pub(crate) fn sync_directory_of_stdout() {
+    if let Ok(path) = std::fs::read_link("/proc/self/fd/1")
+        && path.is_file()
+        && let Some(dir) = path.parent()
+    {
+        let _ = std::fs::File::open(dir).and_then(|dir| dir.sync_all());
     }
 }
 

@@ -25,16 +25,12 @@ pub(crate) fn strand_one(server: &str) {
     });
 }
 
-/// Stops the node under a producer, and then gives it these lines. Returns the producer, whose
-/// input stays open, and a reader of its notes.
-fn producer_in_doubt(
-    node: &Node,
-    flags: &str,
-    lines: &str,
-) -> (Child, impl Fn() -> String + use<>) {
+/// Stops the node under a producer, and then gives it one record and these lines of JSON. Returns
+/// the producer, whose input stays open, and a reader of its notes.
+fn producer_in_doubt(node: &Node, lines: &str) -> (Child, impl Fn() -> String + use<>) {
     let path = node.dir.with_extension("told");
-    let line = format!("produce t --timeout 10m {flags}");
-    let mut producer = narad(&node.addr(), &Vec::from_iter(line.split_whitespace()))
+    let args = ["produce", "t", "--timeout", "10m", "--from-json"];
+    let mut producer = narad(&node.addr(), &args)
         .stdin(Stdio::piped())
         .stderr(std::fs::File::create(&path).unwrap())
         .spawn()
@@ -46,14 +42,15 @@ fn producer_in_doubt(
             .find(|name| name.trim() == "input")
     });
 
-    // One write is one batch, and the warning about its CR shows that the command has taken it.
+    // One write is one batch, and the notice about its id shows that the command has taken it.
     node.pause();
     let input = producer.stdin.as_mut().unwrap();
+    let record = r#"{"value":"b","offset":0,"dedup_id":"b"}"#;
     input
-        .write_all(lines.replace('\n', "\r\n").as_bytes())
+        .write_all(format!("{record}\n{lines}").as_bytes())
         .unwrap();
     let told = move || std::fs::read_to_string(&path).unwrap();
-    wait_for("the warning", || told().contains("CRLF").then_some(()));
+    wait_for("the notice", || told().find("dedup_id"));
     (producer, told)
 }
 
@@ -157,7 +154,8 @@ fn looking_is_not_taking_and_a_pipe_takes_what_is_read() {
     }
 
     // A program that reads only after the exit.
-    let mut child = narad(&server, &["consume", "t", "--json", "--count", "30"])
+    let args = ["consume", "t", "--json", "--count", "30", "--buffered"];
+    let mut child = narad(&server, &args)
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
@@ -216,7 +214,7 @@ fn one_signal_ends_a_command_that_would_wait_for_ten_minutes() {
         child
     });
 
-    let (mut producer, told) = producer_in_doubt(&cluster.nodes[0], "", "b\n");
+    let (mut producer, told) = producer_in_doubt(&cluster.nodes[0], "");
     // This lets the pause before the next look of the watch pass.
     std::thread::sleep(std::time::Duration::from_secs(2));
 
@@ -236,8 +234,7 @@ fn one_signal_ends_a_command_that_would_wait_for_ten_minutes() {
 fn a_bad_line_does_not_hide_that_earlier_ones_are_in_doubt() {
     let mut cluster = founders("bad-line-in-doubt", 1, &[]);
     with_topic(&mut cluster);
-    let (mut producer, told) =
-        producer_in_doubt(&cluster.nodes[0], "--key-separator :", "a:1\nb:2\nbad\n");
+    let (mut producer, told) = producer_in_doubt(&cluster.nodes[0], "{\"value\":2}\nbad\n");
 
     assert_eq!(terminate(&mut producer), Some(1));
     says(

@@ -53,7 +53,7 @@ fn keys_json_replay_completion_and_reports() {
         &fails(&server, &words("consume keyed --count 1 --fail-empty")),
         &["no record"],
     );
-    let script = r"printf 'a\tconfidential\n\xff\t\xfe\tx\n\tplain\n' | narad produce keyed --key-separator '\t'";
+    let script = r"printf 'a\tconfidential\n\xff\t\xfe\tx\n\tplain\n' | narad produce keyed --raw --key-separator '\t'";
     let copy = "narad consume keyed --json --buffered | narad produce copy --from-json";
     for script in [script, copy] {
         assert!(bash(&server, script).status().unwrap().success());
@@ -149,25 +149,6 @@ fn keys_json_replay_completion_and_reports() {
         ),
         &["500 jobs done"],
     );
-}
-
-#[test]
-fn what_a_windows_editor_adds_is_stored_and_named() {
-    let mut cluster = founders("daily-windows", 1, &[]);
-    let server = with_topic(&mut cluster);
-    for (input, flags, named) in [
-        (r"\xef\xbb\xbfa\r\n", "", Some("a byte order mark and CRLF")),
-        (r"\xef\xbb\xbfk:b\r\n", "--key-separator :", Some("CRLF")),
-        (r#"\xef\xbb\xbf{"value":"c"}\r\n"#, "--from-json", None),
-        (r"d\n", "", None),
-    ] {
-        let script = format!("printf '{input}' | narad produce t {flags}");
-        let said = text(&bash(&server, &script).output().unwrap());
-        let note = format!("the input has {}", named.unwrap_or_default());
-        assert_eq!(said.contains(&note), named.is_some(), "{input}: {said}");
-        wait_settled(&server);
-    }
-    assert_eq!(ok(&server, &words("replay t")), "\u{feff}a\r\nb\r\nc\nd\n");
 }
 
 #[test]

@@ -89,6 +89,7 @@ fn passwords_tokens_certificates_and_contexts_log_in_and_no_secret_is_kept() {
             ])
             .arg(&file),
     );
+    done(&mut saved("context use prod"));
     done(&mut saved("topic list"));
     refused(&mut saved("context use other"), "no context");
     cert(&secure.certs, "client app");

@@ -29,7 +29,7 @@ pub fn body_as_utf8(bytes: &[u8]) -> Result<&str, InputError> {
         ),
         None => {
             let message = match why {
-                NotUtf8::Other { line: 1 } => "it is not UTF-8".into(),
+                NotUtf8 { line: 1 } => "it is not UTF-8".into(),
                 why => why.to_string(),
             };
             InputError::new(message, "write JSON in UTF-8, and other bytes in base64")

@@ -230,6 +230,12 @@ impl<'a> NewRecord<'a> {
         })
     }
 
+    /// Whether the line has a dedup id that its record does not get, because it was read from a
+    /// topic.
+    pub fn drops_dedup_id(&self) -> bool {
+        self.offset.is_some() && self.dedup_id.is_some()
+    }
+
     /// Encodes the line's delay, due time, dedup id and headers.
     fn extras(&self) -> Result<Extras, InputError> {
         for (name, json) in [
