@@ -146,6 +146,7 @@ fn an_option_in_a_line_is_refused_by_name() {
         (r#"{"value":"x","time":5}"#, "did you mean time_ms?"),
         (r#"{"value":"x","partition":0}"#, "--partition"),
         (r#"{"value":"x","value_hex":"00"}"#, "differ"),
+        (r#"{"value":"x","opts":{"delay":5}}"#, "not nested"),
         (r#"{"key":"k"}"#, "no payload"),
         (r#"[{"value":"x"}]"#, "array"),
         ("{\n  \"value\": \"x\"\n}\n", "jq -c"),
@@ -154,7 +155,7 @@ fn an_option_in_a_line_is_refused_by_name() {
     }
 
     ends(
-        produce(r#"{"payload":{"n":1},"order_id":7,"headers":null}"#),
+        produce(r#"{"payload":{"n":1},"_order_id":7,"headers":null}"#),
         0,
         "1 record ",
     );

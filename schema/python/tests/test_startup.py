@@ -22,6 +22,7 @@ class Startup(Case):
 
     async def test_a_context_counts_only_if_it_is_named(self):
         await run("env", f"XDG_CONFIG_HOME={self.home}", NARAD, "context", "add", "prod")
+        await run("env", f"XDG_CONFIG_HOME={self.home}", NARAD, "context", "use", "prod")
         with self.only():
             self.assertEqual(resolve(None, None, None), (["127.0.0.1"], narad.Credentials()))
         with self.only(NARAD_CONTEXT="prod"):

@@ -191,9 +191,6 @@ impl ProduceArgs {
             parsed.records.push((number, record));
         }
 
-        for name in parser.ignored.not_yet_reported("--from-json") {
-            stderr_line!("narad: the field {name} of the input is ignored");
-        }
         Ok(())
     }
 
