@@ -125,6 +125,19 @@ fn each_job_of_a_batch_gets_its_own_options() {
 }
 
 #[test]
+fn a_number_that_json_cannot_hold_is_refused_and_an_absent_one_is_not() {
+    let (_cluster, client) = queue("typed-nan", "");
+    let prices = client.queue::<BTreeMap<&str, Vec<Option<f64>>>>("t");
+    let add = |price| {
+        let job = BTreeMap::from([("prices", vec![Some(1.5), price])]);
+        run(async { prices.add(&job).await }).map_err(|error| error.code())
+    };
+
+    assert_eq!(add(Some(f64::NAN)).unwrap_err(), Some(ErrorCode::Invalid));
+    add(None).unwrap();
+}
+
+#[test]
 fn create_sets_the_options_and_leaves_an_existing_topic_alone() {
     let (_cluster, client) = queue("typed-create", "");
     let mails = client.queue::<Mail>("mails");

@@ -1,8 +1,10 @@
 //! Turns a job's data into a record and back.
 
 use crate::FullRecord;
+use ciborium::Value;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::ser::Error;
 
 /// A payload that is stored as it is, instead of as JSON. Node.js receives it as a `Buffer`.
 ///
@@ -53,7 +55,27 @@ pub trait Decode: Sized {
 
 impl<T: Serialize> Encode for T {
     fn to_record(&self) -> serde_json::Result<FullRecord> {
-        serde_json::to_vec(self).map(FullRecord::new)
+        let json = serde_json::to_string(self)?;
+
+        // serde_json writes NaN and infinity as `null`, which a worker would read as `None`. CBOR's
+        // values keep them, but cost a second pass, so only data with a `null` is looked at.
+        let is_changed = json.contains("null")
+            && Value::serialized(self).is_ok_and(|value| has_non_finite_number(&value));
+        if is_changed {
+            return Err(Error::custom(
+                "it has a NaN or an infinity; send None or a string instead",
+            ));
+        }
+        Ok(FullRecord::new(json.into_bytes()))
+    }
+}
+
+fn has_non_finite_number(value: &Value) -> bool {
+    match value {
+        Value::Float(number) => !number.is_finite(),
+        Value::Array(items) => items.iter().any(has_non_finite_number),
+        Value::Map(fields) => fields.iter().any(|(_, field)| has_non_finite_number(field)),
+        _ => false,
     }
 }
 
