@@ -15,6 +15,7 @@ pub mod rescue;
 mod restore;
 
 use args::{Cli, Command};
+use clap::error::ErrorKind;
 use clap::{ArgMatches, CommandFactory, FromArgMatches};
 use narad_api::http::LINE_NAMES;
 use narad_base::config::{Config, ServeArgs};
@@ -68,12 +69,22 @@ fn parse_arguments() -> Result<Cli, clap::Error> {
     let matches = command.try_get_matches_from_mut(std::env::args_os())?;
     let cli = Cli::from_arg_matches(&matches)?;
 
-    warn_of_forgotten_units(&command, &matches, cli.global.json);
+    // A node must start after an upgrade as it did before, so its settings only cause a warning.
+    let is_node = matches!(cli.command, Command::Serve { .. } | Command::Dev(_));
+    for doubt in forgotten_units(&command, &matches) {
+        if !is_node {
+            let text = format!("{doubt}\n\nFor more information, try '--help'.\n");
+            return Err(clap::Error::raw(ErrorKind::ValueValidation, text));
+        }
+        narad_cli::print_warning(&doubt, cli.global.json);
+    }
     Ok(cli)
 }
 
-/// Looks at the values as they were typed, since a parsed one does not tell whether it had a unit.
-fn warn_of_forgotten_units(command: &clap::Command, matches: &ArgMatches, as_json: bool) {
+/// A sentence for each number that is implausible without a unit. It looks at the values as they
+/// were typed, since a parsed one does not tell whether it had a unit.
+fn forgotten_units(command: &clap::Command, matches: &ArgMatches) -> Vec<String> {
+    let mut doubts = Vec::new();
     for arg in command.get_arguments() {
         let id = arg.get_id().as_str();
         let Ok(Some(mut values)) = matches.try_get_raw(id) else {
@@ -85,15 +96,16 @@ fn warn_of_forgotten_units(command: &clap::Command, matches: &ArgMatches, as_jso
                 Some(flag) => format!("--{flag}"),
                 None => format!("the {id}"),
             };
-            narad_cli::print_warning(&format!("{name} {warning}"), as_json);
+            doubts.push(format!("{name} {warning}"));
         }
     }
 
     if let Some((name, inner_matches)) = matches.subcommand()
         && let Some(inner) = command.find_subcommand(name)
     {
-        warn_of_forgotten_units(inner, inner_matches, as_json);
+        doubts.extend(forgotten_units(inner, inner_matches));
     }
+    doubts
 }
 
 /// Treats empty environment variables as unset, since container configurations often leave them
