@@ -6,6 +6,7 @@ mod alter;
 mod args;
 mod children;
 mod existing;
+mod history;
 mod keys;
 mod purge;
 pub(crate) mod queues;

@@ -1,6 +1,7 @@
 //! `narad topic alter`.
 
 use super::args::TopicAlterArgs;
+use super::history::refuse_to_delete_history;
 use super::tables::spread;
 use super::{settings, warn};
 use crate::cluster::noting_finalization;
@@ -106,6 +107,9 @@ pub(super) async fn run_alter_command(
     out: &mut BufferedStdout,
 ) -> CliResult {
     let (new_settings, changed_settings) = args.settings.named();
+    if !args.accept_loss {
+        refuse_to_delete_history(session, &args.name, &new_settings, &changed_settings).await?;
+    }
     if changed_settings.contains(&Setting::DedupWindowMs) && new_settings.dedup_window_ms == 0 {
         ProgressDisplay::new(session.json).print_notice(
             "a dedup window of 0 is the default of 5m; only records without ids are never dropped",

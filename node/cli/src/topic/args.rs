@@ -147,7 +147,7 @@ pub struct TopicAlterArgs {
     /// Grow to this many partitions; keys then hash over all of them
     #[arg(long, value_name = "N", value_parser = whole::<u32>(..))]
     pub partitions: Option<u32>,
-    /// Set a retention or --feed-only even if that loses unfinished jobs
+    /// Set a retention or --feed-only even if that deletes records or loses jobs
     #[arg(long)]
     pub accept_loss: bool,
     /// Its settings
