@@ -41,6 +41,8 @@ pub const FORMAT_VERSION: u32 = 2;
 /// The format version of new data directories, which every release opens.
 const FIRST_FORMAT_VERSION: u32 = 1;
 pub(crate) const LOCK: &str = "LOCK";
+/// An empty file: the node's id and address are those of a member of another cluster.
+const SECOND_CLUSTER: &str = "second-cluster";
 
 /// Held while a running node changes `node.json`, so that two threads lose none of their changes.
 static CHANGING_NODE_FILE: Mutex<()> = Mutex::new(());

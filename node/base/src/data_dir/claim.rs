@@ -9,9 +9,9 @@
 
 use super::copying::list_recursively;
 use super::restored::set_flag;
-use super::second_cluster::SECOND_CLUSTER;
 use super::{
-    DataDirError, LOCK, NODE_FILE, io, is_leftover, lock, read_node_file, sync_dir, temporary,
+    DataDirError, LOCK, NODE_FILE, SECOND_CLUSTER, io, is_leftover, lock, read_node_file, sync_dir,
+    temporary,
 };
 use narad_wire::error::{ErrorCode, Subcode, WireError, WireFault};
 use narad_wire::runtime::wakers::blocking;

@@ -1,7 +1,6 @@
 //! Why a data directory or a port cannot be used, and what to do about it.
 
-use super::FORMAT_VERSION;
-use super::second_cluster::SECOND_CLUSTER;
+use super::{FORMAT_VERSION, SECOND_CLUSTER};
 use narad_core::ids::NodeId;
 use narad_core::release::Release;
 use std::net::SocketAddr;

@@ -4,11 +4,8 @@
 //! or would found one while the others are down. So the finding is kept in the data directory.
 
 use super::restored::set_flag;
-use super::{DataDirError, claim};
+use super::{DataDirError, SECOND_CLUSTER, claim};
 use crate::config::{BootstrapMode, Config};
-
-/// An empty file: the node's id and address are those of a member of another cluster.
-pub(super) const SECOND_CLUSTER: &str = "second-cluster";
 
 /// Durably marks a directory that this process has locked.
 ///
