@@ -6,6 +6,7 @@
 //! interrupt counts as success only with --follow.
 
 mod acks;
+mod destination;
 
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
@@ -13,7 +14,7 @@ use crate::number::whole;
 use crate::remaining::{self, RemainingRecordCounts};
 use crate::replay::record_json;
 use crate::terminal::interrupt::Interrupt;
-use crate::terminal::output::{BufferedStdout, ProgressDisplay, sync_directory_of_stdout};
+use crate::terminal::output::{BufferedStdout, ProgressDisplay};
 use crate::terminal::pipe::{LineByLinePipe, is_shared_with_stderr, reader_is_gone};
 use crate::terminal::totals::ThroughputTotals;
 use acks::Acks;
@@ -136,9 +137,11 @@ pub(crate) async fn run_consume_command(
         }
     };
 
+    if !args.no_ack {
+        destination::prepare_stdout()?;
+    }
     // A pipe gets one line at a time, so that only the records that were read are acked.
     let pipe = if args.waits_for_output() {
-        sync_directory_of_stdout();
         LineByLinePipe::of_stdout()?
     } else {
         None

@@ -130,3 +130,32 @@ fn a_network_socket_is_refused() {
     says(&text(&refused), &["network socket", "--buffered"]);
     assert_eq!(run(&server, "peek t"), JOBS);
 }
+
+#[test]
+fn a_file_that_is_open_only_for_reading_is_refused() {
+    let (cluster, server) = with_jobs();
+    let path = cluster.dir.join("jobs");
+    std::fs::write(&path, "").unwrap();
+
+    let mut command = narad(&server, &["consume", "t"]);
+    let refused = command.stdout(File::open(path).unwrap()).output().unwrap();
+
+    says(&text(&refused), &["only for reading"]);
+    assert_eq!(run(&server, "peek t"), JOBS);
+}
+
+#[test]
+fn no_record_is_joined_to_the_half_line_of_an_earlier_run() {
+    let (cluster, server) = with_jobs();
+    let path = cluster.dir.join("jobs");
+    std::fs::write(&path, "hal").unwrap();
+    let file = File::options().append(true).open(&path).unwrap();
+
+    let mut command = narad(&server, &["consume", "t"]);
+    assert!(command.stdout(file).output().unwrap().status.success());
+
+    assert_eq!(
+        std::fs::read_to_string(path).unwrap(),
+        format!("hal\n{JOBS}")
+    );
+}

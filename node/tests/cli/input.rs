@@ -81,6 +81,8 @@ fn a_line_that_is_no_text_is_refused_and_raw_keeps_each_byte() {
 
     ends(produce(&[], b"\ngr\xfc\xdf\n"), 1, "line 2 is not UTF-8");
     ends(produce(&[], b"a\0\n\0"), 1, "line 1 has a NUL byte");
+    ends(produce(&[], b"\xff\xfe\x3d\xd8b\0"), 1, "line 1 is damaged");
+    ends(produce(&["--file", "-", "--size", "5"], b""), 2, "--size");
     ends(produce(&[], b"a\rb\r"), 1, "a CR that ends no line");
     ends(produce(&["--raw"], b"\xff\xfea\0\n\nb\r\n"), 0, "3 records");
 

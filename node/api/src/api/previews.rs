@@ -2,15 +2,18 @@
 //! whenever the change would be.
 
 use super::Api;
+use super::queues::UnreachedNodes;
 use narad_base::faults;
 use narad_base::lookup::topic_in_local_metadata;
 use narad_core::access::Operation;
 use narad_core::ids::TopicId;
 use narad_core::meta::{MetaState, Topic};
+use narad_core::plural::count_with_noun;
 use narad_core::retention::Retention;
 use narad_shard::upkeep::describe::StatsFrom;
 use narad_wire::error::WireFault;
-use narad_wire::view::{TopicView, TouchView};
+use narad_wire::view::{Count, Relation, TopicView, TouchView};
+use std::sync::Arc;
 
 impl Api {
     /// The topics that [`Self::delete_topic`] would affect.
@@ -37,7 +40,26 @@ impl Api {
         let topics = Vec::from_iter(views.into_iter().map(|view| view.topic));
         let mut touches = TouchView::of_delete(named(&topics, name)?, &topics);
         touches.extend(undispatched);
+
+        // A preview that names no loss must mean that there is none.
+        if !touches.iter().any(TouchView::may_lose_jobs) {
+            touches.extend(self.loss_at_unreached_nodes(&topic).await);
+        }
         Ok(self.redact_affected_topics(touches))
+    }
+
+    /// A node that does not answer may hold jobs of any topic in its ingress WALs.
+    async fn loss_at_unreached_nodes(&self, topic: &Arc<Topic>) -> Option<TouchView> {
+        let mut unreached = UnreachedNodes::default();
+        let wait = false;
+        self.ask_ingress_wals(topic, wait, None, &mut unreached)
+            .await;
+
+        let name = topic.name.as_str();
+        let node_count = unreached.into_views().len();
+        let nodes = count_with_noun(node_count, "node", "nodes");
+        let note = format!("{name} loses any jobs that wait at {nodes} that cannot be asked");
+        (node_count > 0).then(|| TouchView::new(name, Relation::Itself, Count::AtLeast(0), note))
     }
 
     /// The topics that [`Self::detach_child_topic`] would affect.

@@ -75,7 +75,8 @@ pub struct ProduceArgs {
     #[arg(long, value_name = "N", requires = "size", value_parser = whole::<u64>(..))]
     pub count: Option<u64>,
     /// Bytes of each generated record, as in 1KiB
-    #[arg(long, value_name = "SIZE", value_parser = parse_size, requires = "count")]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size, requires = "count",
+          conflicts_with_all = ["file", "key_separator", "from_json", "raw", "whole"])]
     pub size: Option<u64>,
     /// Produce no faster than this, as in 2MiB/s
     #[arg(long, value_name = "RATE", value_parser = parse_byte_rate_limit)]

@@ -7,7 +7,7 @@
 
 use super::source::{Source, Stop};
 use crate::error::{CliError, CliResult};
-use encoding_rs_io::DecodeReaderBytesBuilder;
+use encoding_rs_io::DecodeReaderBytes;
 use std::io::{self, BufRead, BufReader, Read};
 use std::thread::JoinHandle;
 use tokio::sync::mpsc;
@@ -234,17 +234,38 @@ fn cannot_read(number: u64, error: &io::Error) -> CliError {
     )
 }
 
+/// The input in UTF-8, unless its bytes are to be kept.
+struct Decoded<'a> {
+    text: Box<dyn Read + 'a>,
+    is_from_utf16: bool,
+}
+
 /// Turns text that begins with the byte order mark of UTF-16 into UTF-8.
-fn decoded<'a>(input: impl Read + 'a, form: InputForm) -> io::Result<Box<dyn Read + 'a>> {
+fn decoded<'a>(input: impl Read + 'a, form: InputForm) -> io::Result<Decoded<'a>> {
     let mut input = BufReader::with_capacity(READ_BUFFER_BYTES, input);
     // The decoder waits for three bytes, which would hold up a first line of one letter.
-    if form != InputForm::Text || input.fill_buf()?.first().is_some_and(u8::is_ascii) {
-        return Ok(Box::new(input));
+    let is_from_utf16 = form == InputForm::Text && matches!(input.fill_buf()?, [0xfe | 0xff, ..]);
+
+    let text: Box<dyn Read> = match is_from_utf16 {
+        true => Box::new(DecodeReaderBytes::new(input)),
+        false => Box::new(input),
+    };
+    Ok(Decoded {
+        text,
+        is_from_utf16,
+    })
+}
+
+/// The decoder has no strict mode, and puts U+FFFD in the place of what it cannot decode.
+fn check_undamaged(number: u64, line: &[u8]) -> CliResult {
+    if !String::from_utf8_lossy(line).contains(char::REPLACEMENT_CHARACTER) {
+        return Ok(());
     }
-    let decoder = DecodeReaderBytesBuilder::new()
-        .utf8_passthru(true)
-        .build(input);
-    Ok(Box::new(decoder))
+    Err(CliError::new(
+        "input",
+        format!("line {number} is damaged UTF-16"),
+        "mend it, or save the input as UTF-8; the lines before it are stored",
+    ))
 }
 
 /// A line of text, without what an editor adds to it.
@@ -293,13 +314,17 @@ fn read(
     stop: &Stop,
     mut send: impl FnMut(CliResult<InputLineBatch>) -> bool,
 ) -> Option<u64> {
-    let mut input = match decoded(input, form) {
-        Ok(input) => BufReader::with_capacity(READ_BUFFER_BYTES, input),
+    let Decoded {
+        text,
+        is_from_utf16,
+    } = match decoded(input, form) {
+        Ok(decoded) => decoded,
         Err(error) => {
             send(Err(cannot_read(1, &error)));
             return Some(1);
         }
     };
+    let mut input = BufReader::with_capacity(READ_BUFFER_BYTES, text);
     let mut batch = InputLineBatch::starting_at(1);
     let mut line = Vec::new();
 
@@ -319,7 +344,11 @@ fn read(
             Err(error) => break cannot_read(number, &error),
             Ok(Err(error)) => break error,
             Ok(Ok(_)) if line.is_empty() => return None,
-            Ok(Ok(content)) => batch.push(content),
+            Ok(Ok(content)) if !is_from_utf16 => batch.push(content),
+            Ok(Ok(content)) => match check_undamaged(number, content) {
+                Ok(()) => batch.push(content),
+                Err(error) => break error,
+            },
         }
 
         // Send slow input line by line. Keep filling the batch only while another line is already

@@ -29,7 +29,8 @@ pub(super) fn save_lines(
     lines.sort_by_key(|(number, _)| *number);
 
     if let Some(number) = unsent.unread_from {
-        error.message += &format!("; from line {number} on, the input was not read");
+        error.message +=
+            &format!("; from line {number} on, the input was not read, or only in part");
     }
     if lines.is_empty() {
         return None;

@@ -106,17 +106,6 @@ impl BufferedStdout {
     }
 }
 
-/// Makes the name of the file on standard output durable, since the shell may just have created it.
-/// The directory may be out of reach, and the common file systems sync a new name with its file.
-pub(crate) fn sync_directory_of_stdout() {
-    if let Ok(path) = std::fs::read_link("/proc/self/fd/1")
-        && path.is_file()
-        && let Some(dir) = path.parent()
-    {
-        let _ = std::fs::File::open(dir).and_then(|dir| dir.sync_all());
-    }
-}
-
 /// Bytes with control characters and what is not UTF-8 written as `\x1b`.
 pub(crate) fn escape_bytes(bytes: &[u8]) -> String {
     let escape = |c: char| c.to_string().as_bytes().escape_ascii().to_string();

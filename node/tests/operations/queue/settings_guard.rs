@@ -133,6 +133,17 @@ fn a_delete_asks_at_a_terminal_while_jobs_are_unfinished() {
 }
 
 #[test]
+fn a_delete_asks_while_a_node_that_may_hold_jobs_is_down() {
+    let mut cluster = founders("guard-delete-wal", 3, &[]);
+    let server = with_topic(&mut cluster);
+    cluster.nodes[2].stop();
+
+    let declined = at_a_terminal(&server, "topic delete t", "n\n");
+
+    says(&text(&declined), &["1 node that cannot be asked", "[y/N]"]);
+}
+
+#[test]
 fn if_not_exists_fails_for_a_topic_of_another_order() {
     let mut cluster = founders("guard-create", 1, &[]);
     let server = with_topic(&mut cluster);
