@@ -126,7 +126,17 @@ impl World {
         let copy = part.copies.get(&source.side.partition_copy_id().epoch)?;
         let mut leases = source.table.leases.clone();
         let later = self.now.plus_ms(2 * VISIBILITY_MS);
-        let runs = leases.reserve_for_delivery(later, Offset(copy.hwm), usize::MAX, true);
+
+        // A suspected poison record comes in a response of its own.
+        let mut runs = Vec::new();
+        loop {
+            let response = leases.reserve_for_delivery(later, Offset(copy.hwm), usize::MAX, true);
+            if response.is_empty() {
+                break;
+            }
+            runs.extend(response);
+        }
+
         let mut shown = copy.segments.iter().filter(|(at, _)| *at < copy.hwm);
         let stuck = shown.find(|(at, record)| {
             let taken = runs.iter().any(|run| run.from.0 <= *at && *at < run.to.0);
