@@ -10,8 +10,20 @@ use narad_core::retention::{
 };
 
 impl Partition {
+    /// The records below `end` that are unfinished, or that a child still lacks. A child holds its
+    /// records back only until the disk is nearly full.
+    fn needed_count_below(&self, end: Offset) -> u64 {
+        let state = self.ctx.applied_metadata();
+        let fed_end = state.topics.get(&self.key().topic).map_or(end, |topic| {
+            deletable_end_offset(end, &self.log.cursors(), &topic.children)
+        });
+
+        let unfed_count = end.0 - fed_end.0;
+        unfed_count.max(self.leases.borrow().unfinished_count_below(end))
+    }
+
     /// What the next retention tick would delete under `retention`, whose limits of 0 are unset,
-    /// and what exceeds its size limit already.
+    /// and the jobs that exceed its size limit already.
     fn preview_retention(&self, retention: Retention) -> Expiring {
         // A retention tick would stamp the records first, and only stamped ones expire by age.
         self.ctx.clock.now().inspect(|now| self.log.stamp(*now));
@@ -22,7 +34,7 @@ impl Partition {
         let max_bytes = (retention.bytes > 0).then_some(retention.bytes);
         let mut expiring = self.log.expiring(stored_before, max_bytes);
 
-        // Records beyond a size limit stay only until their segment can go, or the disk is full.
+        // Jobs beyond a size limit stay only until their segment can go, or the disk is full.
         let start = self.log.start();
         let mut end = start.plus(expiring.records);
         if let Some(limit) = max_bytes.map(SizeLimit) {
@@ -30,10 +42,13 @@ impl Partition {
                 from: start,
                 to: self.log.hwm(),
             };
-            end = end.max(limit.excess_end(log, |from| self.log.bytes_from(from)));
-            let kept_bytes = self.log.bytes_from(end);
-            let excess_bytes = self.log.bytes_from(start).saturating_sub(kept_bytes);
-            expiring.bytes = expiring.bytes.max(excess_bytes);
+            let excess_end = limit.excess_end(log, |from| self.log.bytes_from(from));
+            if excess_end > end && self.needed_count_below(excess_end) > 0 {
+                end = excess_end;
+                let kept_bytes = self.log.bytes_from(end);
+                let excess_bytes = self.log.bytes_from(start).saturating_sub(kept_bytes);
+                expiring.bytes = expiring.bytes.max(excess_bytes);
+            }
         }
 
         // Offsets whose records compaction has removed do not count.
@@ -42,14 +57,7 @@ impl Partition {
             to: end,
         });
         expiring.records = (end.0 - start.0).saturating_sub(removed);
-
-        // A child holds its records back only until the disk is nearly full.
-        let state = self.ctx.applied_metadata();
-        let fed_end = state.topics.get(&self.key().topic).map_or(end, |topic| {
-            deletable_end_offset(end, &self.log.cursors(), &topic.children)
-        });
-        let unfed = (end.0 - fed_end.0).min(expiring.records);
-        expiring.unread = self.leases.borrow().unfinished_count_below(end).max(unfed);
+        expiring.unread = self.needed_count_below(end).min(expiring.records);
 
         // Retention by age deletes a delayed record only after its due time.
         let not_due_end = if retention.bytes > 0 { end } else { Offset(0) };

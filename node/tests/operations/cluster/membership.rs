@@ -194,7 +194,7 @@ fn what_a_client_of_the_admin_port_claims_or_leaves_out_harms_nobody() {
     // A small body is read over.
     let answer = raw_http(
         node,
-        b"GET /healthz HTTP/1.1\r\nContent-Length: 3\r\n\r\nabc",
+        b"GET /healthz HTTP/1.1\r\nContent-Length: 3\r\n\r\n_bc",
     );
     assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
     let answer = raw_http(node, b"HEAD /healthz HTTP/1.0\r\n\r\n");

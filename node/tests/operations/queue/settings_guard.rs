@@ -46,23 +46,18 @@ fn a_size_limit_counts_the_jobs_that_only_their_segment_spares() {
     says(&refusal(&server, "--retention-bytes 250KiB"), &["7 stored"]);
 
     run(&server, "consume t --follow --count 7");
-    let mut settings = Settings::default();
-    settings.retention_bytes = 250 << 10;
-    with_client(vec![server], async move |client| {
-        let altering = client.alter_topic_with("t", &settings, &[Setting::RetentionBytes]);
-        altering.await.unwrap();
-    });
+    run(&server, "topic alter t --retention-bytes 250KiB");
 }
 
 #[test]
 fn the_command_also_keeps_acked_records_until_their_loss_is_accepted() {
     let mut cluster = founders("guard-history", 1, &[]);
     let server = with_topic(&mut cluster);
-    run(&server, "produce t --count 10 --size 100KiB");
+    run(&server, "produce t --count 10 --size 1");
     run(&server, "consume t --follow --count 10");
 
-    let retention = "--retention-bytes 250KiB";
-    says(&refusal(&server, retention), &["7 acked records"]);
+    let retention = "--retention-ms 1ms";
+    says(&refusal(&server, retention), &["10 acked records"]);
     run(&server, &format!("topic alter t {retention} --accept-loss"));
 }
 
