@@ -89,6 +89,19 @@ fn deliver(t: &mut LeaseTable, now: u64, hwm: u64, max: usize) -> Vec<(Offset, G
         .collect()
 }
 
+/// Joins responses until one is empty, since a suspected poison record comes in one of its own.
+/// `ask` is told how many records have come.
+fn ask_until_empty<T>(mut ask: impl FnMut(usize) -> Vec<T>) -> Vec<T> {
+    let mut all = Vec::new();
+    loop {
+        let response = ask(all.len());
+        if response.is_empty() {
+            return all;
+        }
+        all.extend(response);
+    }
+}
+
 #[test]
 fn acks_out_of_order_move_the_frontier_only_over_what_is_done() {
     let mut t = table();

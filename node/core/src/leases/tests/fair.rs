@@ -309,7 +309,7 @@ fn lease_counts(log: &KeyedLog) -> BTreeMap<KeyHash, u32> {
 fn take_all_and_check(log: &mut KeyedLog, seed: u64) -> Vec<u64> {
     log.table.expire(MonoMs(log.now_ms));
     let before = lease_counts(log);
-    let taken = log.take(usize::MAX);
+    let taken = ask_until_empty(|_| log.take(usize::MAX));
     let after = lease_counts(log);
 
     let bound = log.table.policy().key_max_leases.unwrap_or(u32::MAX);

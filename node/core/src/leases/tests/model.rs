@@ -39,12 +39,14 @@ impl History {
     fn take(&mut self) {
         let now = MonoMs(self.now);
         let max = 1 + self.rng.below(12);
-        let taken = offsets(&self.table.reserve_for_delivery(
-            now,
-            Offset(self.model.len() as u64),
-            max,
-            true,
-        ));
+        let hwm = Offset(self.model.len() as u64);
+        let taken = ask_until_empty(|taken_count| {
+            offsets(
+                &self
+                    .table
+                    .reserve_for_delivery(now, hwm, max - taken_count, true),
+            )
+        });
         let free = (0..self.model.len()).filter(|at| self.available(*at));
         assert_eq!(
             taken.len(),

@@ -288,7 +288,7 @@ fn a_standby_indexes_only_the_front_of_a_backlog_of_deliverable_records() {
 fn deliveries_by_key(t: &mut LeaseTable, log: &[KeySummary], now: u64) -> Vec<Option<KeyHash>> {
     t.expire(MonoMs(now));
     fill_lines(t, log, now);
-    let delivered = deliver(t, now, log.len() as u64, log.len());
+    let delivered = ask_until_empty(|_| deliver(t, now, log.len() as u64, log.len()));
 
     let mut keys = Vec::from_iter(delivered.iter().map(|(at, _)| log[at.0 as usize].key));
     keys.sort_unstable();

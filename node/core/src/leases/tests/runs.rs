@@ -63,6 +63,11 @@ fn a_run_comes_again_up_to_the_first_record_that_is_still_held() {
         assert!(settles(&mut t, first[held], extend(10 * VISIBLE), 0));
         let again = receive(&mut t, keys, VISIBLE, 9);
         assert_eq!(places(&again), [0, 1][..held]);
+
+        // After a second silence they would come alone.
+        for lease in again {
+            assert!(settles(&mut t, lease, nack(0), VISIBLE));
+        }
         let last = receive(&mut t, keys, 10 * VISIBLE, 9);
         assert_eq!(places(&last), [0, 1, 2]);
     }
