@@ -83,7 +83,7 @@ pub use users::{AccessKey, NewSecret};
 #[doc(hidden)]
 pub use {
     settings_check::{differing_settings, release_needed_for},
-    upgrades::probe_before_stop,
+    upgrades::{check_certificates, probe_before_stop},
 };
 
 // Programs written against earlier releases use these names.

@@ -13,6 +13,7 @@ mod verify;
 pub use files::{Certificates, Check, Tls, signing_key};
 pub use formats::File;
 pub use rustls;
+pub(crate) use stream::is_certificate_refused;
 #[cfg(feature = "glommio")]
 pub use stream::starts_handshake;
 pub use stream::{Stream, is_hello};

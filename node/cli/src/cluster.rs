@@ -41,7 +41,7 @@ pub(crate) async fn run_cluster_command(
     match command {
         ClusterCommand::Members(args) => {
             let render_members = async || {
-                let view = session.full_members().await?;
+                let view = session.members_with_certificates().await?;
                 Ok(if session.json {
                     serde_json::to_string(&view).expect("a view is JSON")
                 } else {

@@ -54,6 +54,8 @@ pub struct MemberFacts<'a> {
     pub is_moving: bool,
     /// `None` if it has not answered.
     pub probe: Option<StopProbe>,
+    /// Why its certificate is refused in a new connection.
+    pub certificate_problem: Option<&'a str>,
 }
 
 /// One reason not to stop a node.
@@ -65,6 +67,8 @@ pub enum StopObstacle {
     Unwell(String, Health),
     /// Another member has not answered its probe.
     NoAnswer(String),
+    /// A member's certificate is refused, for this reason.
+    Certificate(String, String),
     /// Another member has answered that it does not serve, for this reason.
     NotServing(String, &'static str),
     /// A partition moves to the node, or from it.
@@ -82,6 +86,7 @@ impl StopObstacle {
             Self::NoLeader => "no_leader",
             Self::Unwell(..) => "unwell",
             Self::NoAnswer(_) => "no_answer",
+            Self::Certificate(..) => "certificate",
             Self::NotServing(..) => "not_serving",
             Self::Moving(_) => "moving",
             Self::Draining(_) => "draining",
@@ -95,6 +100,7 @@ impl StopObstacle {
             Self::NoLeader => None,
             Self::Unwell(id, _)
             | Self::NoAnswer(id)
+            | Self::Certificate(id, _)
             | Self::NotServing(id, _)
             | Self::Moving(id)
             | Self::Draining(id)
@@ -109,6 +115,7 @@ impl fmt::Display for StopObstacle {
             Self::NoLeader => f.write_str("no leader confirms the list of members"),
             Self::Unwell(id, health) => write!(f, "{id} is {}", health.name()),
             Self::NoAnswer(id) => write!(f, "{id} does not answer at its address"),
+            Self::Certificate(id, why) => write!(f, "new TLS connections to {id} fail: {why}"),
             Self::NotServing(id, reason) => write!(f, "{id} does not serve: {reason}"),
             Self::Moving(id) => write!(f, "a partition moves to or from {id}"),
             Self::Draining(id) => write!(f, "{id} is being drained"),
@@ -144,7 +151,10 @@ pub fn judge(node: &MemberFacts<'_>, members: &[MemberFacts<'_>], has_leader: bo
     }
 
     for member in members {
-        if member.id != node.id {
+        // The node's own certificate counts too, since it would not start again with an expired one.
+        if let Some(why) = member.certificate_problem {
+            obstacles.push(StopObstacle::Certificate(member.id.into(), why.into()));
+        } else if member.id != node.id {
             obstacles.extend(trouble_of(member, has_leader));
         }
         if member.is_draining {
@@ -202,6 +212,7 @@ mod tests {
             is_draining: false,
             is_moving: false,
             probe: Some(StopProbe::default()),
+            certificate_problem: None,
         })
     }
 
@@ -230,6 +241,17 @@ mod tests {
         assert_eq!(kinds(1, |n2| n2.health = Health::Degraded), ["unwell"]);
         assert_eq!(kinds(1, |n2| n2.probe = None), ["no_answer"]);
         assert_eq!(kinds(1, |n2| n2.probe = starting), ["not_serving"]);
+    }
+
+    #[test]
+    fn a_refused_certificate_is_named_in_place_of_the_silence_and_also_at_the_node_itself() {
+        let expire = |member: &mut MemberFacts<'_>| {
+            member.probe = None;
+            member.certificate_problem = Some("it has expired");
+        };
+
+        assert_eq!(kinds(1, expire), ["certificate"]);
+        assert_eq!(kinds(0, expire), ["certificate"]);
     }
 
     #[test]

@@ -6,11 +6,14 @@ use crate::error::{ErrorCode, WireError, WireFault};
 use crate::limits::STOP_PROBE_TIMEOUT_MS;
 use crate::rpc::call_on;
 use crate::runtime::{Runtime, within};
-use crate::view::{CanStopView, MemberView};
+use crate::tls::{Stream, Tls, is_certificate_refused};
+use crate::view::{CanStopView, FullMembersView, MemberView};
 use futures::future::join_all;
+use futures::{AsyncReadExt, AsyncWriteExt};
 use narad_core::stopping::StopProbe;
 use narad_core::suspicion::Suspicion;
 use narad_schema::client_capnp::node;
+use std::io;
 use std::time::Duration;
 
 impl<R: Runtime> Client<R> {
@@ -20,7 +23,7 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// [`WireError`]; `notMember` if there is no such member.
     pub async fn can_stop(&self, id: &str) -> Result<CanStopView, WireError> {
-        let view = self.full_members().await?;
+        let view = self.members_with_certificates().await?;
 
         let probes = view.members.iter().map(|member| {
             let connecting = async {
@@ -30,6 +33,14 @@ impl<R: Runtime> Client<R> {
             probe_before_stop(self.runtime(), member, connecting)
         });
         Ok(CanStopView::judge(id, &view, join_all(probes).await)?)
+    }
+
+    /// As [`Self::full_members`], with the problems of the certificates that this client can reach.
+    #[doc(hidden)]
+    pub async fn members_with_certificates(&self) -> Result<FullMembersView, WireError> {
+        let mut view = self.full_members().await?;
+        check_certificates(self.runtime(), self.pool().tls(), &mut view).await;
+        Ok(view)
     }
 
     /// Ends the time in which nodes can go back to an earlier release, for good. Returns the oldest
@@ -52,6 +63,45 @@ impl<R: Runtime> Client<R> {
             _ => error,
         })
     }
+}
+
+/// Sets each member's `certificate_problem`. That takes a new connection, because an open one
+/// outlives its certificate.
+pub async fn check_certificates<R: Runtime>(
+    runtime: &R,
+    tls: Option<&Tls>,
+    view: &mut FullMembersView,
+) {
+    let Some(tls) = tls else {
+        return;
+    };
+    let timeout = Duration::from_millis(STOP_PROBE_TIMEOUT_MS);
+
+    let checks = view.members.iter_mut().map(|member| async move {
+        let handshake = async {
+            let outcome = shake_hands(runtime, tls, &member.addr, timeout).await;
+            Ok::<_, WireError>(outcome.err())
+        };
+        let error = within(runtime, timeout, handshake).await.ok().flatten();
+
+        let refusal = error.filter(is_certificate_refused);
+        member.certificate_problem = refusal.map(|error| error.to_string());
+    });
+    join_all(checks).await;
+}
+
+async fn shake_hands<R: Runtime>(
+    runtime: &R,
+    tls: &Tls,
+    addr: &str,
+    timeout: Duration,
+) -> io::Result<()> {
+    let socket = runtime.connect(addr, timeout).await?;
+    let mut stream = Stream::dial(tls, socket).await?;
+
+    // The node may still be sending its part. It would count a reset as a failed handshake.
+    stream.close().await?;
+    stream.read(&mut [0]).await.map(drop)
 }
 
 /// Asks a member how it is. Returns `None` if it does not answer in time, or another node does.

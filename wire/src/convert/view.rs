@@ -267,6 +267,7 @@ pub fn read_full_member(reader: member::Reader<'_>) -> Result<FullMemberView, Wi
     Ok(FullMemberView {
         member,
         facts,
+        certificate_problem: None,
         load: reader
             .has_load()
             .then(|| read_load(reader.get_load()?))

@@ -140,6 +140,11 @@ impl<R: Runtime> NodePool<R> {
         &self.inner.dialler.options
     }
 
+    /// The certificates with which the pool connects, if it uses TLS.
+    pub(crate) fn tls(&self) -> Option<&crate::tls::Tls> {
+        self.inner.dialler.credentials.tls.as_deref()
+    }
+
     /// The client interface of whichever node is at `addr`. Dropping the future leaves the
     /// connection attempt running for the next caller.
     ///

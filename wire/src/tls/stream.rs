@@ -199,11 +199,26 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Stream<S> {
 
 const NO_TLS: &str = "the other side does not speak TLS";
 
+/// A TLS error in an operator's words.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", words(.0))]
+struct Explained(rustls::Error);
+
 pub(crate) fn explain_tls_error(error: io::Error) -> io::Error {
-    match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-        Some(tls) => io::Error::new(io::ErrorKind::ConnectionAborted, words(tls)),
+    let inner = error.get_ref();
+    match inner.and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
+        Some(tls) => io::Error::new(io::ErrorKind::ConnectionAborted, Explained(tls.clone())),
         None => error,
     }
+}
+
+/// Whether a handshake has failed because this side refuses the other's certificate.
+pub(crate) fn is_certificate_refused(error: &io::Error) -> bool {
+    let explained = error.get_ref().and_then(|inner| inner.downcast_ref());
+    matches!(
+        explained,
+        Some(Explained(rustls::Error::InvalidCertificate(_)))
+    )
 }
 
 /// Explains a TLS error to an operator, with its remedy where one is known.

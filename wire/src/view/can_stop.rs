@@ -29,7 +29,8 @@ pub struct CanStopView {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[non_exhaustive]
 pub struct StopReasonView {
-    /// `no_leader`, `unwell`, `no_answer`, `not_serving`, `moving`, `draining` or `backup`.
+    /// `no_leader`, `unwell`, `no_answer`, `certificate`, `not_serving`, `moving`, `draining` or
+    /// `backup`.
     pub kind: String,
     /// The member that the reason is about; absent for `no_leader`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -73,6 +74,7 @@ impl CanStopView {
             is_draining: member.draining,
             is_moving: member.inbound > 0 || member.outbound > 0,
             probe,
+            certificate_problem: member.certificate_problem.as_deref(),
         }));
 
         let Some(node) = members.iter().find(|member| member.id == id) else {

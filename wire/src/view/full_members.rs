@@ -51,6 +51,11 @@ pub struct FullMemberView {
     /// if the node has not reported it.
     #[serde(skip)]
     pub first_release: String,
+    /// Why the node's certificate is refused, for example because it has expired. Nodes do not
+    /// report this: `narad cluster members` finds it out by connecting to each.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(skip)]
+    pub certificate_problem: Option<String>,
 }
 
 impl From<MemberView> for FullMemberView {
@@ -65,6 +70,7 @@ impl From<MemberView> for FullMemberView {
             health: String::new(),
             finalizes_manually: false,
             first_release: String::new(),
+            certificate_problem: None,
         }
     }
 }

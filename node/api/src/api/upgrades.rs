@@ -10,7 +10,9 @@ use narad_core::ids::NodeId;
 use narad_core::meta::{Command, MetaState, Refusal, Reply};
 use narad_core::release::Release;
 use narad_core::stopping::{StopProbe, obstacle_to_finalizing};
-use narad_wire::client::{CanStopView, FullMembersView, MemberView, probe_before_stop};
+use narad_wire::client::{
+    CanStopView, FullMembersView, MemberView, check_certificates, probe_before_stop,
+};
 use narad_wire::convert::trouble_of;
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::runtime::Glommio;
@@ -21,7 +23,8 @@ const PROBES_SINCE: Release = Release([0, 21, 0]);
 impl Api {
     /// Whether a member may be stopped now.
     pub(crate) async fn can_stop(&self, id: &NodeId) -> Result<CanStopView, WireFault> {
-        let view = self.list_cluster_members().await?;
+        let mut view = self.list_cluster_members().await?;
+        check_certificates(&Glommio, self.ctx().security.tls.as_deref(), &mut view).await;
 
         let probes = view.members.iter().map(|member| self.probe(member));
         CanStopView::judge(id.as_str(), &view, join_all(probes).await)

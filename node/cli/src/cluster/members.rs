@@ -32,6 +32,15 @@ pub(super) fn format_members(view: &FullMembersView) -> String {
             "leader {}, term {}, applied {}",
             view.leader, view.term, view.applied
         ));
+    } else if view
+        .members
+        .iter()
+        .any(|member| is_untrusted_leader(view, member))
+    {
+        notes.push(format!(
+            "{} was the leader, and may still be; the node that was asked cannot connect to it",
+            view.leader
+        ));
     } else {
         notes.push(NO_LEADER.into());
     }
@@ -45,6 +54,11 @@ pub(super) fn format_members(view: &FullMembersView) -> String {
     format!("{table}\n{loads}\n{}", lines.join("\n"))
 }
 
+/// A leader goes on leading over its open connections, although no node can open another to ask it.
+fn is_untrusted_leader(view: &FullMembersView, member: &FullMemberView) -> bool {
+    member.id == view.leader && member.certificate_problem.is_some()
+}
+
 fn format_table(view: &FullMembersView) -> String {
     let heads = [
         "node", "status", "role", ">owned", ">in/out", ">WAL", ">used", ">free", ">sh", "version",
@@ -53,7 +67,10 @@ fn format_table(view: &FullMembersView) -> String {
     let mut rows = table_with_headers(&heads);
 
     for member in &view.members {
-        let status = format_status(member);
+        let mut status = format_status(member);
+        if member.certificate_problem.is_some() {
+            status += ", untrusted";
+        }
         let role = match member.role.as_str() {
             "leader" if !view.has_leader() => "voter",
             role => role,
@@ -140,6 +157,10 @@ fn notes_about(member: &FullMemberView) -> Vec<String> {
     let id = &member.id;
     let mut notes = Vec::new();
 
+    if let Some(why) = &member.certificate_problem {
+        let why = escape_bytes(why.as_bytes());
+        notes.push(format!("new TLS connections to {id} fail: {why}"));
+    }
     if !member.held.is_empty() {
         notes.push(format!("{id} cannot leave yet: {}", member.held));
     }
@@ -332,6 +353,16 @@ mod tests {
             ],
         );
         assert_shows(&view, &["1 of 3 nodes alive", "no leader:"]);
+    }
+
+    #[test]
+    fn a_leader_with_an_expired_certificate_is_not_said_to_be_gone() {
+        let mut view = three(&[]);
+        view.local = true;
+        view.members[1].certificate_problem = Some("its certificate has expired".into());
+
+        assert_shows(&view, &["n2 alive, untrusted", "n2 was the leader"]);
+        assert!(!judged_and_formatted(view).contains("no leader"));
     }
 
     #[test]

@@ -147,9 +147,9 @@ fn a_renewal_keeps_the_lifetime_and_says_when_there_was_nothing_to_renew() {
     }
 }
 
-#[test]
-fn a_node_logs_that_its_certificate_has_expired() {
-    let secure = Secure::start("access-expiry", 1);
+/// Lets the certificate of a running node expire, and waits until the node has logged that.
+fn expire_certificate(secure: &Secure, index: usize) {
+    let number = index + 1;
     let mut lifetime_s = 1;
     let mut renew_at = Instant::now();
 
@@ -159,15 +159,38 @@ fn a_node_logs_that_its_certificate_has_expired() {
             lifetime_s *= 2;
             cert(
                 &secure.certs,
-                &format!("node n1 --renew --lifetime {lifetime_s}s"),
+                &format!("node n{number} --renew --lifetime {lifetime_s}s"),
             );
             renew_at = Instant::now() + Duration::from_secs(3 * lifetime_s);
         }
 
-        let log = secure.cluster.nodes[0].log();
+        let log = secure.cluster.nodes[index].log();
         log.contains("this node's certificate expired at")
             .then_some(())
     });
+}
+
+#[test]
+fn an_expired_certificate_is_logged_and_named_by_members_and_can_stop() {
+    let secure = Secure::start("access-expiry", 2);
+    let root = secure.root("user add root admin --token");
+    let can_stop_over_http = || secure.http(&root, "GET /v1/cluster/members/n1/can-stop", "");
+    // This also opens the connections between the nodes, which will outlive the certificate.
+    wait_for("n1 may stop", || {
+        (can_stop_over_http().0 == 200).then_some(())
+    });
+
+    expire_certificate(&secure, 1);
+
+    let why = "connections to n2 fail: its certificate has expired";
+    let members = secure.root("cluster members");
+    says(&members, &[why]);
+    assert!(!members.contains("no leader"), "{members}");
+    for id in ["n1", "n2"] {
+        let line = format!("cluster can-stop {id}");
+        refused(&mut secure.user(&root, &line), why);
+    }
+    says(&can_stop_over_http().1, &[why]);
 }
 
 #[test]
