@@ -65,7 +65,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: A partition on {{ $labels.instance }} cannot be opened, written or read
-          description: /readyz names it and the cause.
+          description: The node's log names it and the cause, and so does /readyz to a caller who may see all topics.
 
       - alert: NaradDiskLow
         expr: narad_disk_free_bytes / narad_disk_size_bytes < 0.2
@@ -339,3 +339,12 @@ groups:
         annotations:
           summary: Cluster {{ $labels.job }} keeps denying calls ({{ $labels.reason }})
           description: The nodes' logs name the callers.
+
+      - alert: NaradTopicsWithheld
+        # A node that is starting may be unable to check a login.
+        expr: max by (job) (narad_withheld_topics) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Prometheus may not see {{ $value }} topics of {{ $labels.job }}, so no alert can name them
+          description: Give Prometheus a login, or on a node without logins the node's group. See "Logins" in monitoring.md of the manual.

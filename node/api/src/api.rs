@@ -22,7 +22,7 @@ mod loss_guard;
 mod move_retry;
 pub(crate) mod moves;
 mod previews;
-mod privacy;
+pub(crate) mod privacy;
 pub(crate) mod purge;
 mod queues;
 pub(crate) mod records;

@@ -30,6 +30,7 @@ mod sqs;
 mod text_repair;
 mod topics;
 mod users;
+mod viewer;
 
 pub use routes::LINE_NAMES;
 pub(crate) use server::accept_http_connections;

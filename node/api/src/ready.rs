@@ -12,8 +12,12 @@ use narad_core::ids::PartitionKey;
 /// Most failed partitions listed in the response; a bad disk can cause thousands.
 const NAMED_MAX: usize = 10;
 
-/// Returns `Ok` if the node is ready, or else the reason why not.
-pub(crate) async fn check_node_readiness(ctx: &NodeContext) -> Result<(), String> {
+/// Returns `Ok` if the node is ready, or else the reason why not. `may_see_topics` is asked only if
+/// there are topics to name, since it may have to check a password.
+pub(crate) async fn check_node_readiness(
+    ctx: &NodeContext,
+    may_see_topics: impl AsyncFnOnce() -> bool,
+) -> Result<(), String> {
     // This comes first, since a shard may be waiting for the disk.
     if ctx.disk_watch.is_hung() {
         return Err("the disk hangs: it ends no writes".into());
@@ -28,8 +32,7 @@ pub(crate) async fn check_node_readiness(ctx: &NodeContext) -> Result<(), String
         "{} of this node's partitions failed, the others are served",
         failures.len()
     );
-    // Unauthenticated clients can call the readiness check, so private topic names are left out.
-    if ctx.config.security.private_topics {
+    if !may_see_topics().await {
         return Err(format!("{summary}. The log names them"));
     }
 

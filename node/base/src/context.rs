@@ -352,10 +352,14 @@ impl NodeContext {
     }
 
     /// The metrics as text. If a shard is slow to answer, the topics keep their earlier figures.
-    pub async fn render_metrics(&self) -> String {
+    pub async fn render_metrics(&self, audience: crate::metrics::Audience<'_>) -> String {
+        let state = self.applied_metadata();
+        let max_topics = self.config.metrics_topics;
         self.metrics
             .topics
-            .select_labelled_topics(&self.applied_metadata(), self.config.metrics_topics);
+            .select_labelled_topics(&state, max_topics);
+        let withheld_count = audience.count_withheld(&state, max_topics);
+
         let asked = futures::future::try_join_all(self.shards.iter().map(|shard| {
             shard.send_and_await_reply(|answer| ShardAdminRequest::Depths { answer })
         }));
@@ -371,7 +375,7 @@ impl NodeContext {
         }
         self.metrics.show_disk(&self.disk_watch, &self.disk_gate);
         self.metrics.show_suspects(&self.suspects.get());
-        self.metrics.render()
+        self.metrics.render(audience, withheld_count)
     }
 
     pub fn lock_shard_table(&self) -> std::sync::MutexGuard<'_, ShardTable> {

@@ -5,6 +5,7 @@
 //! exception: each has four.
 
 mod access;
+mod audience;
 mod children;
 mod declare;
 mod labels;
@@ -14,7 +15,8 @@ mod topics;
 mod work;
 
 pub use access::AccessMetrics;
-pub use children::{ChildLabel, ChildMetrics};
+pub use audience::Audience;
+pub use children::ChildMetrics;
 pub use labels::{
     Call, CallLabel, ConsumeLabel, ConsumeOutcome, DirectionLabel, FreezeLabel, MoveDirection,
     MoveFreezePhase, MoveLabel, MoveOutcome, PathLabel, ProduceLabel, ProduceOutcome, ShardLabel,
@@ -23,6 +25,7 @@ pub use topics::{PartitionDepth, TopicEventCounts, TopicMetrics};
 
 use crate::disk_gate::DiskGate;
 use crate::disk_watch::DiskWatch;
+use audience::{TopicRegistries, new_registry, render_registry};
 use declare::declare;
 use narad_core::ids::NodeId;
 use narad_core::moves::target::StuckReason;
@@ -220,6 +223,7 @@ declare! {
         pub planned_moves: Counter = "planned_moves";
     } and {
         registry: Registry,
+        topic_registries: TopicRegistries,
         resolved: Resolved,
         pub work: work::WorkMetrics,
         pub memory: memory::MemoryMetrics,
@@ -297,14 +301,17 @@ impl Metrics {
 
     /// Creates and registers all metrics, at the start of the process.
     pub fn new() -> Self {
-        let mut registry = Registry::with_prefix("narad");
+        let mut registry = new_registry();
         let made = Self::default();
         made.register(&mut registry);
-        made.topics.register(&mut registry);
         made.children.register(&mut registry);
         made.memory.register(&mut registry);
         made.access.register(&mut registry);
         made.work.register(&mut registry);
+
+        let mut topic_registries = TopicRegistries::default();
+        made.topics.register_series(&mut topic_registries);
+        made.children.register_series(&mut topic_registries);
 
         for reason in StuckReason::ALL {
             made.stuck_moves(reason).set(0);
@@ -314,7 +321,11 @@ impl Metrics {
         made.build_info.get_or_create(&version).set(1);
         let now_s = crate::clock::wall_ms().0 / 1_000;
         made.start_time_seconds.set(now_s as i64);
-        Self { registry, ..made }
+        Self {
+            registry,
+            topic_registries,
+            ..made
+        }
     }
 
     /// Counts a completed call by its outcome.
@@ -357,10 +368,12 @@ impl Metrics {
         self.copy_path.get_or_create(&PathLabel { path }).set(1);
     }
 
-    /// Renders all metrics in the OpenMetrics text format.
-    pub fn render(&self) -> String {
+    /// Renders the metrics that a scraper may see, in the OpenMetrics text format.
+    pub fn render(&self, audience: Audience<'_>, withheld_count: usize) -> String {
         let mut text = crate::failpoint::live_allocation_samples();
-        prometheus_client::encoding::text::encode(&mut text, &self.registry)
+        text += &render_registry(&self.registry);
+        text += &self.topic_registries.render(audience, withheld_count);
+        prometheus_client::encoding::text::encode_eof(&mut text)
             .expect("writing to a string succeeds");
         text
     }
@@ -389,7 +402,7 @@ mod tests {
         let busy = WireFault::new(ErrorCode::Busy, "full");
         metrics.count_call(Call::Produce, &Err::<(), _>(busy));
 
-        let text = metrics.render();
+        let text = metrics.render(Audience::AllTopics, 0);
         for outcome in ["ok", "busy"] {
             let line = format!(r#"narad_calls_total{{call="Produce",outcome="{outcome}"}} 1"#);
             assert!(text.contains(&line), "{text}");

@@ -96,6 +96,21 @@ def start() -> None:
         move.result()
 
 
+def scraper_gets_a_login() -> None:
+    paused = 'ALERTS{alertname="NaradTopicPaused",job="narad-tls",topic="%s"}'
+    small.ask("topic pause t")
+    fires("TopicsWithheld", job="narad-tls")
+    prometheus.sees(paused % "(other)")
+    assert not prometheus.query('{job="narad-tls",topic="t"}')
+
+    (RUN / "narad.token").write_text(small.ask("user add prometheus --token"))
+    prometheus.sees(paused % "t")
+    small.ask("topic resume t")
+    # A later step must make these fire by its own causes.
+    ended = "Narad(TopicsWithheld|TopicPaused|AccessDenied)"
+    prometheus.sees(f'absent(ALERTS{{alertname=~"{ended}"}})')
+
+
 def healthy_cluster_is_quiet() -> None:
     global quiet_at
     prometheus.sees("sum(up) == 4")
@@ -321,6 +336,7 @@ def main() -> None:
     manual.lists_every_alert()
     try:
         start()
+        scraper_gets_a_login()
         healthy_cluster_is_quiet()
         queue_is_held_up()
         node_dies()

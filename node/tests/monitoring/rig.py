@@ -25,6 +25,17 @@ PATIENCE_SECONDS = 90
 SETTINGS = """--election-min-ms 3s --election-max-ms 5s --dead-after-ms 8s
     --segment-bytes 1MiB --scrub-every-ms 1s --disk-hung-after-ms 3s
     --wal-cap-bytes 64MiB"""
+PROMETHEUS_CONFIG = """\
+global: {{scrape_interval: 1s, evaluation_interval: 500ms}}
+rule_files: [alerts.yml]
+scrape_configs:
+  - job_name: narad
+    static_configs:
+      - targets: {cluster}
+  - job_name: narad-tls
+    static_configs:
+      - targets: {secured}
+"""
 
 
 def wait_for(what: str, done: Callable[[], object]) -> None:
@@ -103,24 +114,16 @@ class Prometheus(Server):
         rules = re.sub(r"15m(?!\]\) > 3)", "20s", rules).replace("[5m]", "[6s]")
         # Ages are written as minutes times 60.
         (RUN / "alerts.yml").write_text(re.sub(r"> \d+ \* (60|1000)\b", "> 2", rules))
-        jobs = [
-            {
-                "job_name": "narad",
-                "static_configs": [{"targets": [node.http for node in cluster]}],
-            },
-            {
-                "job_name": "narad-tls",
-                "static_configs": [{"targets": [secured.http]}],
-                "scheme": "https",
-                "tls_config": {"ca_file": "certs/ca.crt", "server_name": "localhost"},
-            },
-        ]
-        config = {
-            "global": {"scrape_interval": "1s", "evaluation_interval": "500ms"},
-            "rule_files": ["alerts.yml"],
-            "scrape_configs": jobs,
-        }
-        (RUN / "prometheus.yml").write_text(json.dumps(config))
+        # The secure job has the manual's own lines, which name these two files.
+        page = (ROOT / "node/docs/reference/monitoring.md").read_text()
+        [login] = re.findall(r"```yaml\n( +scheme: https\n.*?)```", page, re.S)
+        (RUN / "ca.crt").symlink_to("certs/ca.crt")
+        (RUN / "narad.token").write_text("none-yet")
+        config = PROMETHEUS_CONFIG.format(
+            cluster=json.dumps([node.http for node in cluster]),
+            secured=json.dumps([secured.http]),
+        )
+        (RUN / "prometheus.yml").write_text(config + login)
         self.spawn(
             "prometheus",
             "--config.file=prometheus.yml --storage.tsdb.path=tsdb "

@@ -5,20 +5,23 @@
 //! all topics stay.
 
 use super::Api;
+use narad_base::context::NodeContext;
+use narad_core::access::Principal;
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::{
     EvenOutView, FullMembersView, FullMovesView, FullPlanView, HIDDEN_TOPIC, LossView, TopicView,
     TouchView,
 };
 
+/// Whether a caller who may list topics may know of this one. Only administrators see `*`.
+pub(crate) fn is_topic_visible(ctx: &NodeContext, who: &Principal, topic: &str) -> bool {
+    !ctx.config.security.private_topics || ctx.applied_metadata().has_any_topic_grant(who, topic)
+}
+
 impl Api {
-    /// Whether the caller may know of a topic of this name. Only administrators see `*`.
+    /// Whether the caller may know of a topic of this name.
     pub(crate) fn may_see_topic(&self, topic: &str) -> bool {
-        let ctx = self.ctx();
-        !ctx.config.security.private_topics
-            || ctx
-                .applied_metadata()
-                .has_any_topic_grant(&self.caller.who, topic)
+        is_topic_visible(self.ctx(), &self.caller.who, topic)
     }
 
     /// Whether a sentence names no topic that is hidden from the caller.

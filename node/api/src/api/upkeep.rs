@@ -5,6 +5,7 @@ use super::Api;
 use narad_base::faults;
 use narad_base::lookup::{read_barrier_before_delete, resolve_topic};
 use narad_base::messages::ShardAdminRequest;
+use narad_base::metrics::Audience;
 use narad_core::access::Operation;
 use narad_core::retention::{Retention, UNDELETABLE_ACKED_WARN_BYTES};
 use narad_shard::placed::ProducedRecordOutcome;
@@ -153,7 +154,7 @@ impl Api {
         .into();
 
         let settings = to_lines(format!("{:#?}", ctx.config));
-        let metrics = to_lines(ctx.render_metrics().await);
+        let metrics = to_lines(ctx.render_metrics(Audience::AllTopics).await);
         Ok(json!({
             "settings": settings,
             "machine": machine,

@@ -4,10 +4,12 @@ use super::bodies::{Json, NoQuery};
 use super::call::{HttpCall, joined_header_values};
 use super::exposition;
 use super::reply::{HandlerResult, Problem, Reply, response_with_body};
+use super::viewer::Viewer;
 use futures::future::Either;
 use hyper::Method;
 use narad_base::context::NodeContext;
 use narad_base::faults::refusal::refusal_of;
+use narad_base::metrics::Audience;
 use narad_core::ids::NodeId;
 use narad_core::meta::Refusal;
 use narad_wire::client::{CanStopView, FullMembersView, FullMovesView, FullPlanView, LossView};
@@ -73,7 +75,7 @@ pub(super) async fn ready(
     {
         return Err(not_ready(reason.into()));
     }
-    crate::ready::check_node_readiness(ctx)
+    crate::ready::check_node_readiness(ctx, async || Viewer::of(call).await.may_see_topic("*"))
         .await
         .map_err(not_ready)?;
     Ok(Json(Health {
@@ -83,9 +85,19 @@ pub(super) async fn ready(
 }
 
 pub(super) async fn metrics(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResult<Reply> {
+    let viewer = Viewer::of(call).await;
+    let may_see_topic = |topic: &str| viewer.may_see_topic(topic);
+    let audience = if viewer.may_see_topic("*") {
+        Audience::AllTopics
+    } else if viewer.may_list_topics() {
+        Audience::SomeTopics(&may_see_topic)
+    } else {
+        Audience::NoTopics
+    };
+
     let (content_type, body) = exposition::negotiate_metrics_format(
         &joined_header_values(&call.head.headers, "accept"),
-        call.connection.ctx.render_metrics().await,
+        call.connection.ctx.render_metrics(audience).await,
     );
     Ok(response_with_body(200, content_type, body))
 }

@@ -64,6 +64,7 @@ fn prometheus(open_metrics: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use narad_base::metrics::{Audience, Metrics};
 
     #[test]
     fn the_preferred_format_is_chosen() {
@@ -92,7 +93,7 @@ mod tests {
 
     #[test]
     fn every_metric_has_a_type_that_the_older_format_knows() {
-        let text = prometheus(&narad_base::metrics::Metrics::new().render());
+        let text = prometheus(&Metrics::new().render(Audience::AllTopics, 0));
         assert!(text.contains("# TYPE narad_heartbeats_failed_total counter\n"));
         for line in text
             .lines()

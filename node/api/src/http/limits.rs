@@ -9,6 +9,8 @@ pub(super) const HTTP_HEADERS_MAX: usize = 64;
 /// How often a long poll checks whether its client has disconnected, which frees that user's memory
 /// share.
 pub(super) const DISCONNECT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a route that needs no login waits for one. Prometheus waits 10 s for a scrape.
+pub(super) const OPTIONAL_LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest parser error message that a response quotes.
 pub(super) const PARSE_ERROR_MAX_BYTES: usize = 1 << 10;
 /// Largest read buffer of an HTTP connection, which also limits how much of an oversized request

@@ -2,9 +2,10 @@
 //!
 //! Invariants: a child has series only while it is attached.
 
+use super::audience::TopicRegistries;
 use super::declare::declare;
 use narad_core::fanout::Lag;
-use narad_core::ids::AttachEpoch;
+use narad_core::ids::{AttachEpoch, TopicId};
 use narad_core::meta::{MetaState, TopicKind};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::{counter::Counter, family::Family, gauge::Gauge};
@@ -16,18 +17,14 @@ type Seconds = Gauge<f64, AtomicU64>;
 
 /// The metric label of a child topic.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct ChildLabel {
+struct ChildLabel {
     parent: String,
     child: String,
 }
 
 impl ChildLabel {
     /// The metric label of a child topic. Unless `named`, all child topics share one label.
-    pub fn for_child_topic(
-        state: &MetaState,
-        child: narad_core::ids::TopicId,
-        named: bool,
-    ) -> Option<Self> {
+    fn for_child_topic(state: &MetaState, child: TopicId, named: bool) -> Option<Self> {
         let child = state.topics.get(&child)?;
         let shown = |name: &str| {
             if named {
@@ -45,8 +42,8 @@ impl ChildLabel {
 }
 
 declare! {
-    /// Metrics on copying records from parent topics to their child topics.
-    pub struct ChildMetrics {
+    /// The metrics that have a child topic as their label.
+    struct ChildSeries {
         /// Records that a child has not received, due or not
         lag_records: Family<ChildLabel, Gauge> = "fanout_lag_records";
         /// Records whose delay for a child is not over
@@ -56,15 +53,38 @@ declare! {
         /// How long the oldest record that a child lacks has been due
         lag_seconds: Family<ChildLabel, Seconds> = "fanout_lag" in Seconds;
         /// Records that retention or damage took before a child had them
-        pub dropped_records: Family<ChildLabel, Counter> = "fanout_dropped_records";
-        /// By how much at least the leader's clock is ahead of this node's
-        pub clock_skew_seconds: Seconds = "clock_skew" in Seconds;
+        dropped_records: Family<ChildLabel, Counter> = "fanout_dropped_records";
     } and {
         shown: Mutex<HashSet<ChildLabel>>,
     }
 }
 
+declare! {
+    /// Metrics on copying records from parent topics to their child topics.
+    pub struct ChildMetrics {
+        /// By how much at least the leader's clock is ahead of this node's
+        pub clock_skew_seconds: Seconds = "clock_skew" in Seconds;
+    } and {
+        named: ChildSeries,
+        combined: ChildSeries,
+    }
+}
+
 impl ChildMetrics {
+    pub(super) fn register_series(&self, registries: &mut TopicRegistries) {
+        self.named.register(&mut registries.named);
+        self.combined.register(&mut registries.combined);
+    }
+
+    /// Counts records that a child never gets.
+    pub fn count_dropped(&self, state: &MetaState, is_named: bool, child: TopicId, records: u64) {
+        for (series, is_named) in [(&self.named, is_named), (&self.combined, false)] {
+            if let Some(label) = ChildLabel::for_child_topic(state, child, is_named) {
+                series.dropped_records.get_or_create(&label).inc_by(records);
+            }
+        }
+    }
+
     /// Updates the children's lag gauges for this node's parent partitions.
     pub fn update_lag_gauges<'a>(
         &self,
@@ -77,6 +97,18 @@ impl ChildMetrics {
             *lag_by_epoch.entry(lag.epoch).or_default() += *lag;
         }
 
+        self.named.show_lags(state, is_named, &lag_by_epoch);
+        self.combined.show_lags(state, false, &lag_by_epoch);
+    }
+}
+
+impl ChildSeries {
+    fn show_lags(
+        &self,
+        state: &MetaState,
+        is_named: bool,
+        lag_by_epoch: &HashMap<AttachEpoch, Lag>,
+    ) {
         let mut exported_labels = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
         let previous_labels = std::mem::take(&mut *exported_labels);
         let mut lag_by_label: HashMap<ChildLabel, Lag> = HashMap::new();
@@ -84,7 +116,7 @@ impl ChildMetrics {
         for child in parents.iter().flat_map(|topic| &topic.children) {
             if let Some(label) = ChildLabel::for_child_topic(state, child.topic, is_named) {
                 *lag_by_label.entry(label).or_default() +=
-                    lag_by_epoch.remove(&child.epoch).unwrap_or_default();
+                    lag_by_epoch.get(&child.epoch).copied().unwrap_or_default();
             }
         }
 

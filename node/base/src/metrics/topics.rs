@@ -3,6 +3,7 @@
 //! The oldest topics have series of their own, so all nodes choose the same ones. The rest share
 //! one.
 
+use super::audience::TopicRegistries;
 use narad_core::ids::TopicId;
 use narad_core::leases::Backlog;
 use narad_core::meta::MetaState;
@@ -142,18 +143,17 @@ const COUNTERS: [(&str, &str); 6] = [
     ),
 ];
 
-/// The per-topic metrics of this node's partitions.
+/// The metrics that have a topic as their label.
 #[derive(Default)]
-pub struct TopicMetrics {
+struct TopicSeries {
     gauges: [Family<Label, Gauge>; GAUGES.len()],
     counters: [Family<Label, Counter>; COUNTERS.len()],
     without_series: Gauge,
     pinned: Family<[(&'static str, String); 3], Gauge>,
-    labels: Mutex<HashMap<TopicId, Label>>,
 }
 
-impl TopicMetrics {
-    pub(super) fn register(&self, r: &mut Registry) {
+impl TopicSeries {
+    fn register(&self, r: &mut Registry) {
         for ((name, help, _), family) in GAUGES.into_iter().zip(&self.gauges) {
             r.register(name, help, family.clone());
         }
@@ -170,6 +170,74 @@ impl TopicMetrics {
             "Topics beyond metrics_topics, which are summed as (other)",
             self.without_series.clone(),
         );
+    }
+
+    fn add_counts(&self, label: &Label, counts: [u64; COUNTERS.len()]) {
+        for (family, count) in self.counters.iter().zip(counts) {
+            family.get_or_create(label).inc_by(count);
+        }
+    }
+
+    /// Sets the gauges of all `labels`, even of those that have no partition here.
+    fn show_depths<'a>(
+        &self,
+        labels: impl Iterator<Item = &'a Label>,
+        depths: impl Iterator<Item = (&'a Label, &'a PartitionDepth)>,
+    ) {
+        let mut sums: HashMap<&Label, [u64; GAUGES.len()]> =
+            labels.map(|label| (label, Default::default())).collect();
+        // For each label: the most bytes that one unfinished record keeps on the disk, and that
+        // record's partition and offset.
+        let mut largest_pins: HashMap<&Label, (u64, (u32, u64))> = HashMap::new();
+
+        for (label, depth) in depths {
+            if depth.backlog.pinned_bytes >= UNDELETABLE_ACKED_WARN_BYTES {
+                let largest = largest_pins.entry(label).or_default();
+                *largest = (depth.backlog.pinned_bytes, depth.first_unfinished).max(*largest);
+            }
+            for (value, (_, _, add)) in sums.entry(label).or_default().iter_mut().zip(GAUGES) {
+                *value = add(*value, depth);
+            }
+        }
+
+        self.pinned.clear();
+        for ([topic], (bytes, (partition, offset))) in largest_pins {
+            let record = [
+                topic.clone(),
+                ("partition", partition.to_string()),
+                ("offset", offset.to_string()),
+            ];
+            self.pinned.get_or_create(&record).set(bytes as i64);
+        }
+
+        for (label, values) in sums {
+            for (family, value) in self.gauges.iter().zip(values) {
+                family.get_or_create(label).set(value as i64);
+            }
+            // Export the counters at zero, so that alerts see their first increase.
+            for family in &self.counters {
+                family.get_or_create(label).inc_by(0);
+            }
+        }
+    }
+}
+
+fn other_topics_label() -> Label {
+    [("topic", OTHER_TOPICS_LABEL.into())]
+}
+
+/// The per-topic metrics of this node's partitions.
+#[derive(Default)]
+pub struct TopicMetrics {
+    named: TopicSeries,
+    combined: TopicSeries,
+    labels: Mutex<HashMap<TopicId, Label>>,
+}
+
+impl TopicMetrics {
+    pub(super) fn register_series(&self, registries: &mut TopicRegistries) {
+        self.named.register(&mut registries.named);
+        self.combined.register(&mut registries.combined);
     }
 
     fn labels(&self) -> MutexGuard<'_, HashMap<TopicId, Label>> {
@@ -200,32 +268,37 @@ impl TopicMetrics {
             .values()
             .filter(|label| !labels_in_use.contains(label))
         {
-            for family in &self.gauges {
+            for family in &self.named.gauges {
                 family.remove(stale_label);
             }
-            for family in &self.counters {
+            for family in &self.named.counters {
                 family.remove(stale_label);
             }
         }
 
         *labels = new_labels;
-        self.without_series
-            .set(state.topics.len().saturating_sub(max_topics) as i64);
+
+        let topic_count = state.topics.len();
+        let beyond_count = topic_count.saturating_sub(max_topics);
+        self.named.without_series.set(beyond_count as i64);
+        self.combined.without_series.set(topic_count as i64);
     }
 
     /// Adds a shard's counts to the topic's counters.
     pub fn add_counts(&self, topic: TopicId, flow: &TopicEventCounts) {
         if let Some(label) = self.labels().get(&topic) {
-            for (family, sum) in self.counters.iter().zip([
+            let counts = [
                 &flow.appended,
                 &flow.acked,
                 &flow.dead_letters,
                 &flow.duplicates,
                 &flow.expired,
                 &flow.failures,
-            ]) {
-                family.get_or_create(label).inc_by(sum.take());
-            }
+            ]
+            .map(Cell::take);
+
+            self.named.add_counts(label, counts);
+            self.combined.add_counts(&other_topics_label(), counts);
         }
     }
 
@@ -234,45 +307,14 @@ impl TopicMetrics {
         depths: impl Iterator<Item = (TopicId, PartitionDepth)>,
     ) {
         let labels = self.labels();
-        let mut sums: HashMap<&Label, [u64; GAUGES.len()]> = labels
-            .values()
-            .map(|label| (label, Default::default()))
-            .collect();
-        // For each label: the most bytes that one unfinished record keeps on the disk, and that
-        // record's partition and offset.
-        let mut largest_pins: HashMap<&Label, (u64, (u32, u64))> = HashMap::new();
+        let labelled = depths.filter_map(|(topic, depth)| Some((labels.get(&topic)?, depth)));
+        let depths = Vec::from_iter(labelled);
 
-        for (topic, depth) in depths {
-            let Some(label) = labels.get(&topic) else {
-                continue;
-            };
-            if depth.backlog.pinned_bytes >= UNDELETABLE_ACKED_WARN_BYTES {
-                let largest = largest_pins.entry(label).or_default();
-                *largest = (depth.backlog.pinned_bytes, depth.first_unfinished).max(*largest);
-            }
-            for (value, (_, _, add)) in sums.entry(label).or_default().iter_mut().zip(GAUGES) {
-                *value = add(*value, &depth);
-            }
-        }
+        let by_topic = depths.iter().map(|(label, depth)| (*label, depth));
+        self.named.show_depths(labels.values(), by_topic);
 
-        self.pinned.clear();
-        for ([topic], (bytes, (partition, offset))) in largest_pins {
-            let record = [
-                topic.clone(),
-                ("partition", partition.to_string()),
-                ("offset", offset.to_string()),
-            ];
-            self.pinned.get_or_create(&record).set(bytes as i64);
-        }
-
-        for (label, values) in sums {
-            for (family, value) in self.gauges.iter().zip(values) {
-                family.get_or_create(label).set(value as i64);
-            }
-            // Export the counters at zero, so that alerts see their first increase.
-            for family in &self.counters {
-                family.get_or_create(label).inc_by(0);
-            }
-        }
+        let other = other_topics_label();
+        let as_other = depths.iter().map(|(_, depth)| (&other, depth));
+        self.combined.show_depths(std::iter::once(&other), as_other);
     }
 }

@@ -16,7 +16,6 @@ use futures::{StreamExt, future::select, stream};
 use glommio::timer::sleep;
 use narad_base::clock::wall_ms;
 use narad_base::faults;
-use narad_base::metrics::ChildLabel;
 use narad_core::backoff::Doubling;
 use narad_core::fanout::{self, Cursor, DelaySchedule, PartitionMapping};
 use narad_core::ids::{CopyId, Offset, PartitionKey, StreamId, WallMs};
@@ -319,23 +318,21 @@ impl Feeder {
     fn advance(&self, cursor: Cursor, next: Offset, dropped: u64) -> Cursor {
         let ctx = &self.shard.ctx;
         if dropped > 0
-            && let Some(child) = ChildLabel::for_child_topic(
-                &ctx.applied_metadata(),
-                cursor.child,
-                ctx.config.metrics_topics > 0,
-            )
+            && let state = ctx.applied_metadata()
+            && let Some(child) = state.topics.get(&cursor.child)
+            && let Some(parent) = &child.parent
         {
+            let is_named = ctx.config.metrics_topics > 0;
             ctx.metrics
                 .children
-                .dropped_records
-                .get_or_create(&child)
-                .inc_by(dropped);
+                .count_dropped(&state, is_named, child.id, dropped);
+
             let dropped_before = self.progress.dropped.get();
             self.progress.dropped.set(dropped_before + dropped);
             // Only the first loss is logged.
             if dropped_before == 0 {
                 tracing::warn!(
-                    copy = %self.partition.copy, ?child, dropped,
+                    copy = %self.partition.copy, %parent, child = %child.name, dropped,
                     "a child loses records: retention deleted them on a full disk, or they are \
                      damaged. This is logged once; narad topic children counts further losses"
                 );

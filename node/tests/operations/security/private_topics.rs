@@ -33,7 +33,7 @@ fn a_private_topic_is_named_only_to_those_with_a_grant_on_it() {
     });
     wait_for("a child's series", || {
         secure
-            .http(&ann, "GET /metrics", "")
+            .http(&root, "GET /metrics", "")
             .1
             .contains("narad_fanout_lag_records{")
             .then_some(())
