@@ -16,6 +16,7 @@ pub(crate) mod gate;
 pub(crate) mod jobs;
 mod key_listing;
 pub(crate) mod keys;
+mod lasting_access;
 mod lease_holders;
 mod login;
 mod loss_guard;

@@ -5,4 +5,5 @@ pub(crate) mod output;
 pub(crate) mod pipe;
 pub(crate) mod question;
 pub(crate) mod screen;
+pub(crate) mod secrets;
 pub(crate) mod totals;

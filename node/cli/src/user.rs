@@ -4,6 +4,7 @@ use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
 use crate::number::whole;
 use crate::terminal::output::{print_result, print_warning, render_table, table_with_headers};
+use crate::terminal::secrets::close_stdout_to_others;
 use narad_core::access::{Grant, Secret};
 use narad_core::plural::count_with_noun;
 use narad_wire::client::{AccessKey, NewSecret};
@@ -32,6 +33,9 @@ pub enum UserCommand {
     /// Give a user grants
     Grant(GrantArgs),
     /// Take grants away; running polls end within seconds
+    ///
+    /// This is refused while the user could still read a revoked topic's records in a child or in a
+    /// dead-letter topic. Revoke the grant on that topic in the same command, or end the copying.
     Revoke(GrantArgs),
     /// Replace a user's password, token or access key, and end the logins made with it
     Passwd(UserCredentialArgs),
@@ -44,6 +48,10 @@ pub enum UserCommand {
         partitions: u32,
     },
     /// Delete a user
+    ///
+    /// The user's certificates and schedules never work again. So a later user of this name needs a
+    /// password, token or access key, and can be added only once those schedules are deleted or set
+    /// by somebody else.
     Delete {
         /// The user
         name: String,
@@ -55,13 +63,15 @@ pub enum UserCommand {
 pub struct UserCredentialArgs {
     /// The user
     name: String,
-    /// Print a new random token instead of asking for a password
+    /// Print a new random token instead of asking for a password; a file that gets it is closed to
+    /// other accounts
     #[arg(long)]
     token: bool,
-    /// Only a certificate logs in (narad cert user)
+    /// Only a certificate logs in (narad cert user); refused for the name of a deleted user
     #[arg(long, conflicts_with = "token")]
     no_password: bool,
-    /// Print a new id and secret with which SQS clients sign, instead of asking for a password
+    /// Print a new id and secret with which SQS clients sign, instead of asking for a password; a
+    /// file that gets them is closed to other accounts
     #[arg(long, conflicts_with_all = ["token", "no_password"])]
     access_key: bool,
 }
@@ -214,6 +224,12 @@ pub(super) async fn run_user_command(session: &CliSession, command: UserCommand)
 }
 
 async fn carry_out(session: &CliSession, command: UserCommand) -> CliResult {
+    if let UserCommand::Add { who: login, .. } | UserCommand::Passwd(login) = &command
+        && (login.token || login.access_key)
+    {
+        close_stdout_to_others()?;
+    }
+
     let render_user = |user: UserView| (json!(user), listed(&[user]));
     let mut token = Secret::default();
     let (mut value, mut text) = match command {
@@ -260,7 +276,8 @@ async fn carry_out(session: &CliSession, command: UserCommand) -> CliResult {
 
             let mut text = format!("user {name} is deleted");
             if !schedules.is_empty() {
-                text += "\nthese schedules need the grants of that name, so set them as another user or delete them: ";
+                text +=
+                    "\nthese schedules no longer run, so set them as another user or delete them: ";
                 text += &schedules.join(", ");
             }
             (json!({ "deleted": name, "schedules": schedules }), text)

@@ -3,6 +3,7 @@
 //! A session holds only a [`Principal`]. Its grants are looked up for every call, so a revocation
 //! counts at once.
 
+mod lasting;
 mod operations;
 mod quotas;
 #[cfg(test)]
@@ -12,6 +13,7 @@ mod users;
 pub use crate::meta::users::{
     AccessChange, AccessControlState, Action, Grant, Secret, TopicCreationInfo, User,
 };
+pub use lasting::{CopyRoute, LastingAccess, ReadableCopy};
 pub use operations::{Operation, RequiredPermission};
 
 use crate::ids::{NodeId, RaftIndex};

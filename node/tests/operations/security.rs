@@ -9,9 +9,12 @@ mod distant_clients;
 mod grant_matrix;
 mod logins;
 mod playbooks;
+mod printed_secrets;
 mod private_topics;
 mod quotas;
+mod revocations;
 mod schedules;
+mod scrapers;
 mod turning_on_and_off;
 
 use crate::on_tokio;

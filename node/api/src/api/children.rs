@@ -204,6 +204,10 @@ impl Api {
                 return Err(fault.hint("ask another node, or attach from the start"));
             };
 
+            // A revocation since the first check has not seen this child, and so was not refused.
+            self.caller
+                .authorize(ctx, Operation::Consume, &attach.parent)?;
+
             let attachment = ChildAttachmentSpec {
                 parent: parent.id,
                 delay_ms: attach.delay_ms,

@@ -1,9 +1,10 @@
 //! Users and their grants.
 
 use super::Api;
+use super::lasting_access::explain_refusal;
 use narad_base::clock::wall_ms;
 use narad_base::faults::{self, refusal};
-use narad_base::security::secrets;
+use narad_base::security::{audit, secrets};
 use narad_core::access::{AccessChange, Grant, Operation, Secret, User};
 use narad_core::features::Feature;
 use narad_core::meta::{Command, Refusal};
@@ -204,7 +205,8 @@ impl Api {
         })
     }
 
-    /// Proposes a change of `user`, once the name is known to be fit for the Raft log.
+    /// Proposes a change of `user`, unless the name is unfit for the Raft log, or access would
+    /// outlive its revocation.
     pub(super) async fn propose_user_change(
         &self,
         user: &str,
@@ -228,12 +230,20 @@ impl Api {
             }
         }
 
-        self.change(Command::ChangeAccess {
+        let state = self.ctx().applied_metadata();
+        let verdict = state.check_user_change(user, &change);
+        let command = Command::ChangeAccess {
             user: user.into(),
             change,
             at_ms: wall_ms().0,
-        })
-        .await
-        .map(drop)
+        };
+
+        if let Err(refusal) = verdict {
+            let caller = &self.caller;
+            let details = audit::describe_command(&command, &state);
+            audit::log_event("change", &caller.who, caller.from, details, "refused");
+            return Err(explain_refusal(user, &refusal));
+        }
+        self.change(command).await.map(drop)
     }
 }

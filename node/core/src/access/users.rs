@@ -55,16 +55,13 @@ impl MetaState {
             },
             AccessChange::Grants { revoke, grant } => {
                 let user = existing_user?;
-                let revoke = revoke.as_ref().unwrap_or(&user.grants);
+                let revoked = revoke.as_ref().unwrap_or(&user.grants);
                 // Revoking a mistyped grant must fail, or the operator would think that access was
                 // removed.
-                if let Some(missing_grant) = revoke.difference(&user.grants).next() {
+                if let Some(missing_grant) = revoked.difference(&user.grants).next() {
                     return Err(bad(format!("{name} has no grant {missing_grant}")));
                 }
-                User {
-                    grants: &(&user.grants - revoke) | grant,
-                    ..user
-                }
+                user.with_grants_changed(revoke.as_ref(), grant)
             }
             AccessChange::Quota { partitions } => User {
                 quota_partitions: *partitions,

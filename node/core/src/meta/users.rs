@@ -111,6 +111,19 @@ pub struct User {
 }
 
 impl User {
+    /// The user after an [`AccessChange::Grants`].
+    pub(crate) fn with_grants_changed(
+        &self,
+        revoke: Option<&BTreeSet<Grant>>,
+        grant: &BTreeSet<Grant>,
+    ) -> Self {
+        let kept = &self.grants - revoke.unwrap_or(&self.grants);
+        Self {
+            grants: &kept | grant,
+            ..self.clone()
+        }
+    }
+
     /// Whether a grant covers the action on a topic. Only the pattern `*` covers the name `*`.
     pub fn has_permission(&self, action: Action, name: &str) -> bool {
         self.grants

@@ -45,7 +45,7 @@ fn a_dry_run_needs_the_grants_of_the_real_run_and_no_others() {
         &["1 of 3 records went to late"],
     );
 
-    secure.root("user revoke ann admin:late produce:late");
+    secure.root("user revoke ann admin:late produce:late consume:dead");
     secure.root("user grant ann admin:dead");
     let told = done(&mut ann("topic delete dead --json"));
     says(&told, &["late loses its dead-letter topic"]);

@@ -5,6 +5,7 @@ mod finalization;
 mod forget;
 mod heritage;
 mod index;
+mod lasting_access;
 mod members;
 mod moves;
 mod queues;
