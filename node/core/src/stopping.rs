@@ -151,7 +151,7 @@ pub fn judge(node: &MemberFacts<'_>, members: &[MemberFacts<'_>], has_leader: bo
     }
 
     for member in members {
-        // The node's own certificate counts too, since it would not start again with an expired one.
+        // The node's own certificate counts too, since no node starts with an expired one.
         if let Some(why) = member.certificate_problem {
             obstacles.push(StopObstacle::Certificate(member.id.into(), why.into()));
         } else if member.id != node.id {

@@ -3,12 +3,13 @@
 //! These metrics are kept twice: by name, and combined as `(other)`. Combining them for each scrape
 //! would make a counter fall when a topic is deleted, which Prometheus takes for new events.
 
-use super::topics::OTHER_TOPICS_LABEL;
 use narad_core::meta::MetaState;
 use prometheus_client::encoding::text::encode_registry;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
+/// The label shared by topics without their own series. No topic can have this name.
+pub(super) const OTHER_TOPICS_LABEL: &str = "(other)";
 /// How a label begins whose value is a topic's name. No name contains a quote.
 const TOPIC_LABELS: [&str; 3] = ["topic=\"", "parent=\"", "child=\""];
 

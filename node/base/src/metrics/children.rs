@@ -30,7 +30,7 @@ impl ChildLabel {
             if named {
                 name
             } else {
-                super::topics::OTHER_TOPICS_LABEL
+                super::audience::OTHER_TOPICS_LABEL
             }
             .to_owned()
         };

@@ -3,7 +3,7 @@
 //! The oldest topics have series of their own, so all nodes choose the same ones. The rest share
 //! one.
 
-use super::audience::TopicRegistries;
+use super::audience::{OTHER_TOPICS_LABEL, TopicRegistries};
 use narad_core::ids::TopicId;
 use narad_core::leases::Backlog;
 use narad_core::meta::MetaState;
@@ -13,9 +13,6 @@ use prometheus_client::registry::Registry;
 use std::cell::Cell;
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-
-/// The label shared by topics without their own series. No topic can have this name.
-pub(super) const OTHER_TOPICS_LABEL: &str = "(other)";
 
 type Label = [(&'static str, String); 1];
 

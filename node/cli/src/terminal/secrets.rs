@@ -10,7 +10,7 @@ use std::os::unix::fs::PermissionsExt;
 const OPEN_TO_OTHERS: u32 = 0o077;
 
 /// Closes the file on standard output to other accounts, since a shell creates it readable by all.
-/// Call it before the secret is made: a secret is shown only once, so a later failure would lose it.
+/// Call it before the secret is made: it is shown only once, so a later failure would lose it.
 pub(crate) fn close_stdout_to_others() -> CliResult {
     restrict_stdout().map_err(|error| {
         CliError::new(

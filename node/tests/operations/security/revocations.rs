@@ -66,7 +66,7 @@ fn a_revocation_is_refused_and_audited_until_the_child_is_detached() {
 
     secure.root("topic detach ann.copy");
     secure.root(revoke);
-    refused(&mut secure.user(&ann, "peek t"), "lacks the grant");
+    refused(&mut secure.user(&ann, "consume t"), "lacks the grant");
 }
 
 #[test]
@@ -83,7 +83,10 @@ fn grants_are_replaced_over_http_only_if_the_child_goes_too() {
     says(&body, &["ann.copy"]);
 
     assert_eq!(keep_only("produce").0, 200);
-    refused(&mut secure.user(&ann, "peek ann.copy"), "lacks the grant");
+    refused(
+        &mut secure.user(&ann, "consume ann.copy"),
+        "lacks the grant",
+    );
 }
 
 #[test]
@@ -92,7 +95,7 @@ fn no_child_stands_in_the_way_of_a_deletion_which_ends_all_reading() {
 
     secure.root("user delete ann");
 
-    refused(&mut secure.user(&ann, "peek ann.copy"), "wrong token");
+    refused(&mut secure.user(&ann, "consume ann.copy"), "wrong token");
 }
 
 #[test]
