@@ -98,14 +98,16 @@ def start() -> None:
 
 def scraper_gets_a_login() -> None:
     paused = 'ALERTS{alertname="NaradTopicPaused",job="narad-tls",topic="%s"}'
-    small.ask("topic pause t")
+    small.ask("topic create merger --partitions 1")
+    small.ask("produce merger --count 1 --size 10")
+    small.ask("topic pause merger")
     fires("TopicsWithheld", job="narad-tls")
     prometheus.sees(paused % "(other)")
-    assert not prometheus.query('{job="narad-tls",topic="t"}')
+    assert not prometheus.query('{job="narad-tls",topic="merger"}')
 
     (RUN / "narad.token").write_text(small.ask("user add prometheus --token"))
-    prometheus.sees(paused % "t")
-    small.ask("topic resume t")
+    prometheus.sees(paused % "merger")
+    small.ask("topic delete merger")
     # A later step must make these fire by its own causes.
     ended = "Narad(TopicsWithheld|TopicPaused|AccessDenied)"
     prometheus.sees(f'absent(ALERTS{{alertname=~"{ended}"}})')
