@@ -14,7 +14,7 @@ TARGET=aarch64-unknown-linux-gnu
 # The first release that has a kernel with pages of 16 KiB.
 DEBIAN=trixie
 # In the order in which they are loaded. The kernel may have some of them built in.
-MODULES=(virtio_pci virtio_blk crc16 crc32c_generic mbcache jbd2 ext4)
+MODULES=(virtio_pci virtio_blk crc16 crc32c_generic mbcache jbd2 ext4 inet_diag tcp_diag)
 # A run takes a few minutes, so this only ends one that hangs.
 HANG_SECONDS=3600
 

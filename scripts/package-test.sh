@@ -184,6 +184,37 @@ deb_upgrade_and_go_back() {
   next_job_is 3
 }
 
+# as_account NAME COMMAND: runs it on the booted machine.
+as_account() { on "setpriv --reuid $1 --regid $1 --init-groups $2"; }
+
+deb_other_accounts() {
+  say "an upgrade stops before the restart while an account is connected that it would refuse"
+  on 'useradd --user-group ann'
+  on 'echo "insecure = true" >>/etc/narad/narad.toml; systemctl restart narad; sed -i /^insecure/d /etc/narad/narad.toml'
+  on "systemd-run --quiet --unit ann --uid ann bash -c 'exec 3</dev/tcp/127.0.0.1/7420 sleep infinity'"
+  eventually on 'test -S "/proc/$(systemctl show ann -P MainPID)/fd/3"'
+  spares_node 1 'usermod -aG narad ann' "dpkg -i $SECOND"
+  restarts_node 'usermod -aG narad ann; dpkg --configure narad'
+  on 'systemctl stop ann'
+
+  say "only the members of the group are served"
+  as_account ann 'narad topic create mails'
+  says 1 'usermod -aG narad daemon' as_account daemon 'narad topic list'
+  says 0 'n1 answers' as_account daemon 'narad ping'
+}
+
+deb_worker_unit() {
+  say "the worker's unit is refused with a dynamic user, and works with the account that it describes"
+  local unit=deb/etc/systemd/system/mail-worker.service
+  sed -e '/^LoadCredential=/d; /^Environment=/d' -e 's|/usr/local/bin/send-mail|cat|' "$ROOT/node/docs/narad-worker.service" >"$unit"
+  on 'echo ann@example.org | narad produce mails; systemctl start mail-worker'
+  eventually on 'journalctl -u mail-worker | grep "useradd --system"'
+
+  on "systemctl stop mail-worker; $(sed -n 's/^# *useradd/useradd/p' "$unit"); systemctl start mail-worker"
+  eventually on 'journalctl -u mail-worker | grep ann@example.org'
+  on 'systemctl stop mail-worker'
+}
+
 deb_bad_release() {
   say "a release that cannot start fails the upgrade"
   # Debian's own helper would not start a unit again that has failed and is not enabled.
@@ -338,6 +369,8 @@ test_deb() {
   boot deb
   deb_install
   deb_upgrade_and_go_back
+  deb_other_accounts
+  deb_worker_unit
   deb_bad_release
   deb_without_restart
   deb_refused_downgrades
@@ -359,6 +392,7 @@ test_tarball() {
   as_user 'echo $$ >~/pid; exec narad serve' &
   local node=$!
   eventually as_user 'narad topic create t --partitions 1'
+  says 1 'uid 1001' on 'setpriv --reuid 1001 /home/u/bin/narad topic list'
   says 0 hello as_user 'echo hello | narad produce t; narad consume t --count 1'
   as_user 'test -d ~/.local/share/narad'
   on "kill $(<tarball/home/u/pid)"
@@ -394,6 +428,7 @@ test_image() {
   grep -q '^==== glommio ' "/proc/$(pod inspect --format '{{.State.Pid}}' first)/root/usr/share/doc/narad/NOTICES"
   eventually pod exec first narad topic create t --partitions 1
   echo hello | pod exec --interactive first narad produce t
+  says 1 'uid 1000' pod exec --user 1000 first narad topic list
   pod kill --signal STOP first >/dev/null
   says 1 '' pod healthcheck run first
   pod kill --signal CONT first >/dev/null
@@ -412,6 +447,25 @@ test_image() {
   says 0 hello pod exec second narad consume t --count 1
   stops_in_order joiner
   stops_in_order second
+
+  say "with the host's files of accounts, it serves a group of the host"
+  echo 'ann:x:1000:1000::/:/bin/sh' >passwd
+  echo 'queue:x:4200:ann' >group
+  chmod 644 passwd group
+  VOLUME=shared container shared --user 7420:4200 --volume "$RUN/passwd:/etc/passwd:ro" --volume "$RUN/group:/etc/group:ro"
+  eventually pod exec --user 1000 shared narad topic list
+  stops_in_order shared
+
+  say "in a user namespace, as without root, it serves the account that is root there, and none from outside"
+  chmod 755 "$RUN"
+  VOLUME=mapped container mapped --uidmap 0:100000:65536 --gidmap 0:100000:65536
+  eventually pod healthcheck run mapped
+  eventually pod exec mapped narad topic list
+  local program
+  program="/proc/$(pod inspect --format '{{.State.Pid}}' mapped)/exe"
+  setpriv --reuid 100000 /proc/self/fd/3 topic list 3<"$program"
+  says 1 'outside its user namespace' "$program" topic list
+  stops_in_order mapped
 
   say "without io_uring it says what is missing"
   jq 'del(.syscalls[] | select(.names | index("io_uring_setup")))' packages/seccomp.json >narrow.json

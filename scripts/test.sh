@@ -39,6 +39,7 @@ run_tests() { ONLY_TESTS="($CHOSEN) & ($1)" scripts/lib/nextest.sh default "${TA
 ensure_build_tools
 ensure_locked_memory
 stage build compile test --workspace --locked --no-run "${TARGETS[@]}"
+serve_all_accounts_if_needed
 has_stage_failed || stage "cheap checks" run_tests "$CHEAP_CHECKS"
 if has_stage_failed; then
   say "the other tests were not run"

@@ -162,6 +162,16 @@ ensure_locked_memory() {
   fi
 }
 
+# serve_all_accounts_if_needed: a node without logins does not start on a kernel that cannot say who connects. The tests'
+# nodes are then insecure, as the node's own message advises. Call it after the debug build.
+serve_all_accounts_if_needed() {
+  local checked
+  checked="$("$TARGET_DIR/debug/narad" serve --check --json --node-id n1 --data-dir /nowhere --listen 127.0.0.1:1 2>&1 || true)"
+  [[ "$checked" == *'"code":"accounts"'* ]] || return 0
+  say "this kernel does not say which account connects, so the tests' nodes serve all accounts of this machine"
+  export NARAD_INSECURE=true
+}
+
 # real_disk DIR: fails when DIR is on a memory file system, where O_DIRECT means nothing.
 real_disk() {
   case "$(stat -f -c %T "$1" 2>/dev/null)" in

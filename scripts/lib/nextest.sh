@@ -27,6 +27,7 @@ skip_tests() {
 }
 may_mount || skip_tests 'test(/_as_root$/)' "they need root, loop devices and namespaces"
 may_run_chaos || skip_tests 'binary(chaos) & test(/^(cases|disk|found|limits|overload|power|releases)::/) | test(/_over_a_link$/)' "they need root, FUSE and TUN"
+[[ -z "${NARAD_INSECURE:-}" ]] || skip_tests 'test(/^security::accounts::/)' "NARAD_INSECURE is set"
 has_xfs || skip_tests 'test(/its_clones|_on_xfs$/)' "this kernel has no XFS"
 
 OPTIONS=(--workspace --locked --profile "$1" "${@:2}")

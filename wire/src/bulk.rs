@@ -36,7 +36,7 @@ mod slots;
 mod stream;
 
 pub use header::{BulkStatus, RangeRequest};
-pub use listener::{BulkOptions, BulkServer, BulkStats};
+pub use listener::{AdmitConnection, BulkOptions, BulkServer, BulkStats};
 pub use piece::Piece;
 pub use reads::ReadScheduler;
 pub use secure::{BulkTls, OnUnauthenticated, TLS_BUFFER_BYTES};

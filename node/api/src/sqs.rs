@@ -57,7 +57,7 @@ fn error(fault: &WireFault) -> Error {
         (Some(Subcode::WrongSecret | Subcode::Unconfirmed | Subcode::LoginEnded), _) => {
             Kind::InvalidClientTokenId
         }
-        (Some(Subcode::MissingGrant), _) => Kind::AccessDenied,
+        (Some(Subcode::MissingGrant | Subcode::OtherAccount), _) => Kind::AccessDenied,
         (Some(Subcode::TlsRequired), _) => Kind::InvalidSecurity,
         // Some clients match on this exact message.
         (_, C::UnknownTopic) => {

@@ -1,10 +1,11 @@
 //! New connections: the accept loop, the TLS handshake, and the bounds for unauthenticated clients.
 //!
 //! Where TLS or a login is required, a client is unauthenticated (a "stranger") until it has
-//! completed them. A client that exceeds its share of connections is treated the same. Such
-//! connections have a small byte limit and a short deadline, and one is closed when there are too
-//! many. That is one which has cost nothing yet, if there are enough of those, so that the
-//! handshakes of a storm of connections can end.
+//! completed them. A client that exceeds its share of connections is treated the same, and so is an
+//! [account](crate::security::accounts) that the node does not serve. Such connections have a small
+//! byte limit and a short deadline, and one is closed when there are too many. That is one which
+//! has cost nothing yet, if there are enough of those, so that the handshakes of a storm of
+//! connections can end.
 //!
 //! A connection that finds no descriptor but in the [reserve](crate::process::files) stays a
 //! stranger unless it is a member's. That is enough for a probe, and a client's calls are answered
@@ -26,6 +27,7 @@ use futures::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use glommio::net::{TcpListener, TcpStream};
 use glommio::timer::sleep;
 use narad_core::access::Principal;
+use narad_core::access::accounts::Verdict;
 use narad_wire::error::WireError;
 use narad_wire::rpc::ConnectionState;
 use narad_wire::runtime::{Socket, tasks};
@@ -34,7 +36,7 @@ use send_batching::BatchedSocket;
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::net::SocketAddr;
-use std::os::fd::{FromRawFd, IntoRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, FromRawFd, IntoRawFd, OwnedFd, RawFd};
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -68,6 +70,35 @@ const LINGER: Duration = Duration::from_millis(500);
 /// The stream of an accepted connection, after the TLS handshake if there is one.
 pub type AcceptedStream = Stream<CreditLimitedSocket<BatchedSocket<Socket>>>;
 
+/// A connection that has just been accepted, and the verdict on the account at its other end.
+pub struct NewConnection {
+    pub stream: TcpStream,
+    from: SocketAddr,
+    verdict: Verdict,
+}
+
+impl NewConnection {
+    /// Judges the account at once, because a socket has no owner after its client has closed it.
+    /// Returns `None` if the connection has ended.
+    pub fn judge(ctx: &NodeContext, stream: TcpStream) -> Option<Self> {
+        let from = stream.peer_addr().ok()?;
+        let verdict = match &ctx.accounts {
+            Some(guard) => guard.judge(stream.as_raw_fd(), from, stream.local_addr().ok()?),
+            None => Verdict::Served,
+        };
+        Some(Self {
+            stream,
+            from,
+            verdict,
+        })
+    }
+
+    /// Whether the client has yet to prove anything. Without TLS no login is required.
+    pub fn is_stranger(&self, ctx: &NodeContext) -> bool {
+        ctx.security.tls.is_some() || self.verdict != Verdict::Served
+    }
+}
+
 /// An unauthenticated connection. Dropping this expires its login deadline.
 struct Stranger {
     connection: ConnectionState,
@@ -88,7 +119,7 @@ thread_local! {
 pub async fn accept_loop<F: Future<Output = ()> + 'static>(
     ctx: &Arc<NodeContext>,
     listener: TcpListener,
-    serve: impl Fn(TcpStream, Rc<ConnectionMemorySlot>) -> F,
+    serve: impl Fn(NewConnection, Rc<ConnectionMemorySlot>) -> F,
 ) {
     let mut reserve_connections = 0u64;
     for accepts in 1u64.. {
@@ -104,16 +135,18 @@ pub async fn accept_loop<F: Future<Output = ()> + 'static>(
                 continue;
             }
         };
-        let Ok(from) = stream.peer_addr() else {
+        let Some(connection) = NewConnection::judge(ctx, stream) else {
             continue;
         };
 
-        let is_in_reserve = files::is_in_descriptor_reserve(&stream);
+        let is_in_reserve = files::is_in_descriptor_reserve(&connection.stream);
         let memory_slot = ShardMemory::for_current_shard(ctx).register_connection();
         memory_slot.is_in_reserve.set(is_in_reserve);
 
-        let serving = Box::pin(serve(stream, memory_slot.clone()));
-        let running = run_client_connection(ctx.clone(), memory_slot, from, serving);
+        let from = connection.from;
+        let is_stranger = connection.is_stranger(ctx);
+        let serving = Box::pin(serve(connection, memory_slot.clone()));
+        let running = run_client_connection(ctx.clone(), memory_slot, from, is_stranger, serving);
         task::spawn("a connection", running);
 
         if is_in_reserve {
@@ -137,15 +170,16 @@ async fn run_client_connection(
     ctx: Arc<NodeContext>,
     memory_slot: Rc<ConnectionMemorySlot>,
     from: SocketAddr,
+    is_stranger: bool,
     serving: impl Future<Output = ()>,
 ) {
     let anonymous_caller = Caller {
         from,
         encrypted: false,
         who: Principal::Nobody,
+        account_refusal: None,
     };
-    // Without TLS no login is required, so a connection is admitted at once if the limit allows.
-    let is_admitted = ctx.security.tls.is_none()
+    let is_admitted = !is_stranger
         && ShardMemory::for_current_shard(&ctx)
             .charge_connection_to_caller(&ctx, &memory_slot, &anonymous_caller)
             .is_ok();
@@ -245,14 +279,24 @@ fn make_room(all: &mut VecDeque<Stranger>, most: usize) {
     };
 }
 
-/// Performs the TLS handshake if the client starts one. Returns `None` if the connection has ended.
+/// Waits until the verdict on the client's account is final, and performs the TLS handshake if the
+/// client starts one. Returns `None` if the connection has ended.
 pub async fn negotiate_tls(
     ctx: &NodeContext,
     port: &'static str,
-    stream: TcpStream,
+    connection: NewConnection,
     credit: Rc<ConnectionReadCredit>,
 ) -> Option<(AcceptedStream, Caller)> {
-    let from = stream.peer_addr().ok()?;
+    let NewConnection {
+        stream,
+        from,
+        verdict,
+    } = connection;
+    let account_refusal = match &ctx.accounts {
+        Some(guard) => guard.settle(verdict, async |time| sleep(time).await).await,
+        None => None,
+    };
+
     let tls = ctx.security.tls.as_deref();
     let is_tls = tls.is_some() && starts_handshake(&stream).await.ok()?;
     let (socket, begin_batching) = BatchedSocket::new(Socket::tuned(stream).ok()?);
@@ -286,6 +330,7 @@ pub async fn negotiate_tls(
         from,
         encrypted: is_tls,
         who: stream.peer().unwrap_or_default(),
+        account_refusal: account_refusal.map(Arc::new),
     };
     Some((stream, caller))
 }

@@ -2,18 +2,23 @@
 
 use crate::config::AccessControlMode;
 use crate::context::NodeContext;
-use crate::security::audit;
+use crate::security::{accounts, audit};
+use narad_core::access::accounts::AccountRefusal;
 use narad_core::access::{AccessDenial, Operation, Principal};
 use narad_core::ids::TopicName;
 use narad_wire::error::{ErrorCode, Subcode, WireFault};
 use narad_wire::tls::TlsMode;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 #[derive(Clone, Debug)]
 pub struct Caller {
     pub from: SocketAddr,
     pub encrypted: bool,
     pub who: Principal,
+    /// Why a node without logins does not serve the account at the other end. Such a caller gets
+    /// only what needs no login.
+    pub account_refusal: Option<Arc<AccountRefusal>>,
 }
 
 pub fn denial_error(
@@ -44,7 +49,13 @@ impl Caller {
             from: SocketAddr::from((std::net::Ipv4Addr::LOCALHOST, 0)),
             encrypted: true,
             who,
+            account_refusal: None,
         }
+    }
+
+    fn account_refusal_for(&self, operation: Operation) -> Option<&AccountRefusal> {
+        let refusal = self.account_refusal.as_deref();
+        refusal.filter(|_| operation != Operation::Greet)
     }
 
     fn enforces(&self, ctx: &NodeContext, operation: Operation) -> bool {
@@ -64,8 +75,13 @@ impl Caller {
         !self.lacks_required_tls(ctx) && !self.is_denied(ctx, Operation::Locate, "")
     }
 
-    /// Whether the metadata applied here refuses a call. Nothing is counted or logged.
+    /// Whether the caller's account or the metadata applied here refuses a call. Nothing is counted
+    /// or logged.
     pub fn is_denied(&self, ctx: &NodeContext, operation: Operation, name: &str) -> bool {
+        if self.account_refusal_for(operation).is_some() {
+            return true;
+        }
+
         self.enforces(ctx, operation)
             && ctx
                 .applied_metadata()
@@ -78,6 +94,7 @@ impl Caller {
         let unchecked =
             ctx.config.security.access == AccessControlMode::Off && !self.enforces(ctx, operation);
         !self.lacks_required_tls(ctx)
+            && self.account_refusal_for(operation).is_none()
             && (unchecked
                 || ctx
                     .applied_metadata()
@@ -94,6 +111,12 @@ impl Caller {
     ) -> Result<(), WireFault> {
         if self.is_granted(ctx, operation, name) {
             return Ok(());
+        }
+
+        if let Some(refusal) = self.account_refusal_for(operation) {
+            let details = serde_json::json!({ "operation": operation });
+            audit::log_other_account(&ctx.metrics.access, self.from, details, refusal);
+            return Err(accounts::refusal_error(refusal));
         }
 
         let is_enforced = self.lacks_required_tls(ctx) || self.enforces(ctx, operation);

@@ -201,6 +201,8 @@ pub struct NodeContext {
     pub config: Config,
     /// Certificates and password hashing.
     pub security: crate::security::TlsAndLoginState,
+    /// Keeps other accounts out, unless the node has logins or is `insecure`.
+    pub accounts: Option<Arc<crate::security::accounts::AccountGuard>>,
     /// The applied metadata, updated once per batch of applied Raft entries.
     pub meta: watch::Receiver<Arc<MetaState>>,
     /// Set after the first Raft read barrier since startup. Until then, no partition is opened for

@@ -1,5 +1,6 @@
 //! The TLS and login state that a node's executors share.
 
+pub mod accounts;
 pub mod audit;
 mod expiry;
 pub mod secrets;

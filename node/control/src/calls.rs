@@ -624,11 +624,15 @@ pub(crate) fn serve_control_connection(
     task::spawn("a connection to the control core", async move {
         // SAFETY: the descriptor is a connected socket that nobody else owns from here on.
         let stream = unsafe { glommio::net::TcpStream::from_raw_fd(socket.into_raw_fd()) };
+        let Some(new) = accept::NewConnection::judge(&ctx, stream) else {
+            return;
+        };
+        let is_stranger = new.is_stranger(&ctx);
         let memory_slot = narad_base::memory::ConnectionMemorySlot::default();
 
         let serving = async {
             let negotiation =
-                accept::negotiate_tls(&ctx, "control", stream, memory_slot.credit.clone());
+                accept::negotiate_tls(&ctx, "control", new, memory_slot.credit.clone());
             let Some((stream, caller)) = negotiation.await else {
                 return;
             };
@@ -647,6 +651,6 @@ pub(crate) fn serve_control_connection(
                 serve_over_library(stream, bootstrap, memory_slot.connection.clone());
             accept::run_rpc_task(&ctx, "control", message_loop).await;
         };
-        accept::with_login_deadline(ctx.security.tls.is_some(), &memory_slot, serving).await;
+        accept::with_login_deadline(is_stranger, &memory_slot, serving).await;
     });
 }

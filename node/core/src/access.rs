@@ -3,6 +3,8 @@
 //! A session holds only a [`Principal`]. Its grants are looked up for every call, so a revocation
 //! counts at once.
 
+pub mod accounts;
+pub mod hosts;
 mod lasting;
 mod operations;
 mod quotas;

@@ -163,7 +163,11 @@ fn check(args: ServeArgs, as_json: bool) -> ExitCode {
     let config_or_error = crate::serve::run_startup_checks(args).map_err(|error| CliError {
         usage: error.exit_code() == 2,
         ..CliError::new(
-            "config",
+            // The package's postinst stops an upgrade for this code.
+            match error {
+                crate::serve::ServeError::Accounts(_) => "accounts",
+                _ => "config",
+            },
             error.to_string(),
             "correct that and check again; nothing was changed",
         )

@@ -17,9 +17,10 @@ use narad_base::data_dir::{self, DataDir, DataDirError};
 use narad_base::process::memlock::{ExecutorSetupError, MemlockBudget};
 use narad_base::process::{files, log, notify, panics, signals};
 use narad_base::security::TlsAndLoginState;
+use narad_base::security::accounts::{AccountsError, CheckedKernel};
 use narad_core::release::Release;
 use narad_wire::credentials::Credentials;
-use parts::{ExecutorRole, MainThreadEvent, NodeExecutors};
+use parts::{Defences, ExecutorRole, MainThreadEvent, NodeExecutors};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -40,6 +41,9 @@ pub enum ServeError {
     /// io_uring cannot be used.
     #[error(transparent)]
     Executor(#[from] ExecutorSetupError),
+    /// A node without logins cannot tell accounts apart, or would refuse one that is connected.
+    #[error(transparent)]
+    Accounts(#[from] AccountsError),
     /// A basic operating system call failed.
     #[error("cannot {action}: {message}")]
     System {
@@ -79,6 +83,7 @@ impl ServeError {
             Self::Config(_) => 2,
             Self::DataDir(_)
             | Self::Executor(_)
+            | Self::Accounts(_)
             | Self::System { .. }
             | Self::Part { .. }
             | Self::Salvage(_)
@@ -111,15 +116,23 @@ fn prepare(mut config: Config) -> Result<(Config, TlsAndLoginState, MemlockBudge
     Ok((config, security, memory))
 }
 
-/// `narad serve --check`: everything that can be checked beside a running node. Binds and changes
-/// nothing. Returns the settings, and the oldest release that may open the data directory.
+/// `narad serve --check`: everything that can be checked beside a running node. Takes none of
+/// its ports, and changes nothing. Returns the settings, and the oldest release that may open the
+/// data directory.
 ///
 /// # Errors
-/// The [`ServeError`] that a start would end with.
+/// The [`ServeError`] that a start would end with, or the connected accounts that it would refuse.
 pub fn run_startup_checks(args: ServeArgs) -> Result<(Config, Release), ServeError> {
     log::start(watch::channel(Arc::default()).1);
     narad_base::config::warn_of_misspelt_variables();
-    let (config, ..) = prepare(Config::from_args_and_file(args)?)?;
+    let config = Config::from_args_and_file(args)?;
+
+    // This comes first, because the package asks for it under other limits than the service's.
+    if let Some(kernel) = CheckedKernel::for_node(&config)? {
+        kernel.check_connected(&config)?;
+    }
+
+    let (config, ..) = prepare(config)?;
     let oldest_release = data_dir::check_can_open(&config)?;
     Ok((config, oldest_release))
 }
@@ -135,9 +148,11 @@ pub fn run_node(args: &ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeEr
     narad_base::config::warn_of_misspelt_variables();
 
     let patience = late_addresses::Patience::new();
-    let (config, security, memory) = prepare(patience.resolve(args)?)?;
-    let tls = security.tls.clone();
+    let (config, logins, memory) = prepare(patience.resolve(args)?)?;
+    let tls = logins.tls.clone();
     let listeners = patience.bind(&config)?;
+    let kernel = CheckedKernel::for_node(&config)?;
+    let defences = Defences { logins, kernel };
     data_dir::private::set_restrictive_umask();
     let dir = data_dir::open_and_lock(&config)?;
 
@@ -174,7 +189,7 @@ pub fn run_node(args: &ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeEr
     }
 
     let mut parts =
-        NodeExecutors::start(config, security, &dir, listeners, memory, metadata, &events)?;
+        NodeExecutors::start(config, defences, &dir, listeners, memory, metadata, &events)?;
     drop(events);
     parts.announce_ready(when_ready);
 

@@ -1,5 +1,6 @@
 //! TLS, logins and grants on real processes.
 
+mod accounts;
 mod careless_clients;
 mod certificates;
 mod company_certificates;

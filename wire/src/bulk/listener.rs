@@ -17,13 +17,16 @@ use narad_core::throttle::{DiskMeter, DiskWork};
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
 use std::io;
-use std::net::{Shutdown, TcpListener};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::fd::AsRawFd;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
+
+/// Says whether a new connection is served. It runs on the thread that accepts them.
+pub type AdmitConnection = Arc<dyn Fn(&TcpStream) -> bool + Send + Sync>;
 
 /// Options of a [`BulkServer`].
 #[derive(Clone, Debug)]
@@ -99,10 +102,10 @@ impl BulkServer {
         sessions: Arc<SessionTable>,
         options: BulkOptions,
     ) -> io::Result<Self> {
-        Self::start_secure(listener, sessions, options, None)
+        Self::start_secure(listener, sessions, options, None, Arc::new(|_| true))
     }
 
-    /// Like [`Self::start`], with optional TLS.
+    /// Like [`Self::start`], with optional TLS, and only for the connections that `admit` lets in.
     ///
     /// # Errors
     /// When the accept thread cannot be started.
@@ -111,6 +114,7 @@ impl BulkServer {
         sessions: Arc<SessionTable>,
         options: BulkOptions,
         tls: Option<(BulkTls, OnUnauthenticated)>,
+        admit: AdmitConnection,
     ) -> io::Result<Self> {
         let pipes = SplicePipePool::default();
         let path = options.path.unwrap_or_else(|| choose(&options, &pipes));
@@ -155,7 +159,7 @@ impl BulkServer {
             let listener = listener.clone();
             std::thread::Builder::new()
                 .name("bulk-accept".into())
-                .spawn(move || accept_loop(&shared, &listener, tls))?
+                .spawn(move || accept_loop(&shared, &listener, tls, admit))?
         };
         tracing::info!(path = path.as_str(), "bulk channel ready");
 
@@ -294,12 +298,18 @@ fn accept_loop(
     shared: &Arc<BulkServerState>,
     listener: &TcpListener,
     tls: Option<(BulkTls, OnUnauthenticated)>,
+    admit: AdmitConnection,
 ) {
     reset_affinity(&shared.cpus);
 
+    let server = shared.clone();
+    let start = move |channel: BulkConnection| {
+        if admit(&channel.socket) {
+            start_stream(&server, channel);
+        }
+    };
+
     if let Some((tls, on_unauthenticated)) = tls {
-        let server = shared.clone();
-        let start = move |channel| start_stream(&server, channel);
         if let Err(error) = tls.run_accept_loop(
             listener,
             &on_unauthenticated,
@@ -321,7 +331,7 @@ fn accept_loop(
             return;
         }
         match accepted {
-            Ok((stream, _)) => start_stream(shared, BulkConnection::plaintext(stream)),
+            Ok((stream, _)) => start(BulkConnection::plaintext(stream)),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => {
                 tracing::warn!(%error, "failed to accept a connection on the bulk port; retrying");

@@ -43,6 +43,8 @@ subcodes! {
     MissingGrant = "missing_grant",
     /// There were too many logins.
     TooManyLogins = "too_many_logins",
+    /// The node has no logins, and does not serve the account under which the client runs.
+    OtherAccount = "other_account",
 
     /// The node was removed from the cluster.
     MemberRemoved = "member_removed",

@@ -12,8 +12,9 @@ use hyper::HeaderMap;
 use hyper::body::{Body, Bytes, Incoming};
 use hyper::header::{CONTENT_ENCODING, TRANSFER_ENCODING};
 use hyper::http::request::Parts;
+use narad_base::config::SecuritySettings;
 use narad_base::faults::{Quantity, check_size_limit};
-use narad_core::access::Operation;
+use narad_core::access::{Operation, hosts};
 use narad_core::overload::CallTimeout;
 use narad_wire::error::WireFault;
 use narad_wire::rpc::{MemoryReservation, MemoryShare};
@@ -283,6 +284,31 @@ pub(super) fn joined_header_values(headers: &HeaderMap, name: &str) -> String {
         .map(|value| String::from_utf8_lossy(value.as_bytes()))
         .collect();
     values.join(",").to_ascii_lowercase()
+}
+
+/// Refuses a browser that calls a node without logins by a name that is not the node's.
+pub(super) fn refuse_foreign_host(
+    security: &SecuritySettings,
+    headers: &HeaderMap,
+) -> HandlerResult<()> {
+    let header = |name: &str| {
+        let is_present = headers.contains_key(name);
+        is_present.then(|| joined_header_values(headers, name))
+    };
+    if !security.is_private || !hosts::is_from_browser(header) {
+        return Ok(());
+    }
+
+    let host = joined_header_values(headers, "host");
+    if hosts::is_own_host(&host, &security.named_hosts) {
+        return Ok(());
+    }
+    Err(Problem::new(
+        403,
+        "foreignHost",
+        "a node without logins answers a browser only under an address, localhost, or a name in its settings",
+        "use one of those; or give the node logins (certs_dir), or allow every name with insecure = true",
+    ))
 }
 
 /// Whether a browser sent the request for a page of another origin. A page cannot forge these

@@ -174,6 +174,7 @@ impl From<WireFault> for Problem {
             Some(Subcode::WrongSecret | Subcode::Unconfirmed) => (401, "wrongSecret"),
             Some(Subcode::LoginEnded) => (401, "loginEnded"),
             Some(Subcode::MissingGrant) => (403, "missingGrant"),
+            Some(Subcode::OtherAccount) => (403, "otherAccount"),
             Some(Subcode::TlsRequired) => (403, "tlsRequired"),
             Some(Subcode::TooManyLogins) => (429, "tooManyLogins"),
             Some(Subcode::UnknownSchedule) => (404, "unknownSchedule"),

@@ -1,7 +1,7 @@
 //! Which handler answers which request, and the checks that come before it.
 
 use super::bodies::{BatchRequestBody, Json, NoQuery, RequestBody};
-use super::call::{HttpCall, Input, is_cross_origin, joined_header_values};
+use super::call::{HttpCall, Input, is_cross_origin, joined_header_values, refuse_foreign_host};
 use super::connection::HttpConnection;
 use super::go_leniency::is_route_of_go_narad;
 use super::leases::{self, Ack, Extend, Nack, Postpone, Reject, Unread};
@@ -368,6 +368,7 @@ fn check_request(connection: &HttpConnection, head: &Parts, is_safe: bool) -> Ha
             "use narad, curl or another program",
         ));
     }
+    refuse_foreign_host(&connection.ctx.config.security, &head.headers)?;
 
     // Ignoring a method override header would turn the DELETE that cancels a decommission into the
     // POST that starts one.

@@ -5,11 +5,11 @@ use super::io::{HyperIoAdapter, IoActivity};
 use super::{limits, routes};
 use futures::FutureExt;
 use futures::future::{LocalBoxFuture, select};
-use glommio::net::{TcpListener, TcpStream};
+use glommio::net::TcpListener;
 use hyper::body::{Body, Bytes, Frame, SizeHint};
 use hyper::header::CONNECTION;
 use hyper::server::conn::http1;
-use narad_base::accept::{self, AcceptedStream};
+use narad_base::accept::{self, AcceptedStream, NewConnection};
 use narad_base::context::NodeContext;
 use narad_base::memory::ConnectionMemorySlot;
 use narad_wire::rpc::MonitoredStream;
@@ -56,8 +56,8 @@ pub(crate) async fn accept_http_connections(
     opening: ShardReadyFuture,
     listener: TcpListener,
 ) {
-    accept::accept_loop(&ctx, listener, |stream, memory_slot| {
-        serve(ctx.clone(), opening.clone(), stream, memory_slot)
+    accept::accept_loop(&ctx, listener, |new, memory_slot| {
+        serve(ctx.clone(), opening.clone(), new, memory_slot)
     })
     .await;
 }
@@ -65,12 +65,12 @@ pub(crate) async fn accept_http_connections(
 async fn serve(
     ctx: Arc<NodeContext>,
     opening: ShardReadyFuture,
-    stream: TcpStream,
+    new: NewConnection,
     memory_slot: Rc<ConnectionMemorySlot>,
 ) {
-    let socket = stream.as_raw_fd();
+    let socket = new.stream.as_raw_fd();
     let Some((stream, caller)) =
-        accept::negotiate_tls(&ctx, "http", stream, memory_slot.credit.clone()).await
+        accept::negotiate_tls(&ctx, "http", new, memory_slot.credit.clone()).await
     else {
         return;
     };

@@ -5,7 +5,7 @@ use crate::api::{Api, Frontend};
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
 use glommio::net::{TcpListener, TcpStream};
-use narad_base::accept::{self, AcceptedStream};
+use narad_base::accept::{self, AcceptedStream, NewConnection};
 use narad_base::memory::ConnectionMemorySlot;
 use narad_base::messages::ControlPlaneRequest;
 use narad_core::access::Principal;
@@ -34,25 +34,25 @@ async fn hand_on(shard: &Rc<Shard>, stream: &TcpStream) {
 
 /// Accepts connections until the future is dropped.
 pub(crate) async fn accept_rpc_connections(frontend: Frontend, listener: TcpListener) {
-    let serve = |stream, memory_slot| serve_new(frontend.clone(), stream, memory_slot);
+    let serve = |new, memory_slot| serve_new(frontend.clone(), new, memory_slot);
     accept::accept_loop(&frontend.router.shard.ctx, listener, serve).await;
 }
 
 /// Serves a newly accepted connection, or hands it on if its first bytes ask for the control core.
 async fn serve_new(
     frontend: Frontend,
-    mut stream: TcpStream,
+    mut new: NewConnection,
     memory_slot: Rc<ConnectionMemorySlot>,
 ) {
     let shard = frontend.router.shard.clone();
     let ctx = &shard.ctx;
 
-    match Endpoint::read_preamble(&mut stream).await {
+    match Endpoint::read_preamble(&mut new.stream).await {
         Ok(Endpoint::Shard) => {
-            let socket = stream.as_raw_fd();
+            let socket = new.stream.as_raw_fd();
             let serving = async {
                 let negotiation =
-                    accept::negotiate_tls(ctx, "rpc", stream, memory_slot.credit.clone());
+                    accept::negotiate_tls(ctx, "rpc", new, memory_slot.credit.clone());
                 if let Some((stream, caller)) = negotiation.await {
                     accept::admit_if_authenticated(ctx, &memory_slot, &caller);
                     let api = Api::new(frontend, caller, memory_slot.clone());
@@ -61,7 +61,7 @@ async fn serve_new(
             };
             accept::run_rpc_until_shutdown(ctx, &memory_slot.connection, serving).await;
         }
-        Ok(Endpoint::Control) => hand_on(&shard, &stream).await,
+        Ok(Endpoint::Control) => hand_on(&shard, &new.stream).await,
         Err(error) => tracing::debug!(%error, "a connection ended before it began"),
     }
 }

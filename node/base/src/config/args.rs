@@ -93,7 +93,8 @@ serve_args! {
     /// With =false, partition copies are authenticated but not encrypted.
     #[arg(long, value_name = "BOOL", value_parser = BoolishValueParser::new(), help_heading = "Security", env = "NARAD_BULK_TLS")]
     bulk_tls: Option<bool>,
-    /// Allow binding beyond loopback without required TLS and access.
+    /// Without logins, serve every account and any host name; also allow binding beyond loopback
+    /// without required TLS and access.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true",
           value_name = "BOOL", value_parser = BoolishValueParser::new(), help_heading = "Security", env = "NARAD_INSECURE")]
     insecure: Option<bool>,
@@ -105,8 +106,7 @@ serve_args! {
     /// cgroup's limit.
     #[arg(long, value_name = "BYTES", value_parser = parse_size, help_heading = "Resources", env = "NARAD_MEMORY")]
     memory: Option<u64>,
-    /// Topics that get metrics of their own, oldest first; the rest are summed. Default: 100, or 0
-    /// with private topics.
+    /// Topics that get metrics of their own, oldest first; the rest are summed. Default: 100.
     #[arg(long, value_name = "N", value_parser = parse_integer::<usize>, help_heading = "Resources", env = "NARAD_METRICS_TOPICS")]
     metrics_topics: Option<usize>,
     /// For one start: the data directory is older than what this node has done (a disk snapshot),

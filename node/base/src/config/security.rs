@@ -19,6 +19,11 @@ pub struct SecuritySettings {
     pub bulk_tls: bool,
     /// A topic is shown only to those with a grant on it.
     pub private_topics: bool,
+    /// Whether the node refuses other accounts, and browsers that call it by a foreign name. It
+    /// does unless it requires logins or is `insecure`.
+    pub is_private: bool,
+    /// Every `HOST[:PORT]` in the node's settings, as it is written there.
+    pub named_hosts: Vec<String>,
 }
 
 impl SecuritySettings {
@@ -68,10 +73,31 @@ impl SecuritySettings {
             access,
             bulk_tls: args.bulk_tls.unwrap_or(true),
             private_topics,
+            is_private: access != AccessControlMode::Required && args.insecure != Some(true),
+            named_hosts: named_hosts(args),
         }
     }
 
     pub(super) fn requires_tls_and_login(&self) -> bool {
         self.tls == TlsMode::Required && self.access == AccessControlMode::Required
     }
+}
+
+fn named_hosts(args: &ServeArgs) -> Vec<String> {
+    let own = [
+        &args.listen,
+        &args.bulk,
+        &args.http,
+        &args.advertise,
+        &args.advertise_bulk,
+    ];
+    let mut hosts: Vec<String> = own.into_iter().flatten().cloned().collect();
+
+    for members in [&args.peers, &args.join].into_iter().flatten() {
+        for member in narad_text::user_input::split_list(members) {
+            // A founder is written as `ID=HOST:PORT`.
+            hosts.extend(member.rsplit('=').next().map(String::from));
+        }
+    }
+    hosts
 }

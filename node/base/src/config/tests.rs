@@ -3,14 +3,13 @@
 use super::*;
 
 fn args(words: &[&str]) -> ServeArgs {
-    #[derive(clap::Parser)]
-    struct Program {
-        #[command(flatten)]
-        serve: ServeArgs,
-    }
-    <Program as clap::Parser>::try_parse_from(std::iter::once(&"narad").chain(words))
-        .expect("the words are flags")
-        .serve
+    use clap::{Args, FromArgMatches};
+
+    // The variables that a script sets for its nodes must not count here.
+    let command = ServeArgs::augment_args(clap::Command::new("narad"));
+    let command = command.mut_args(|flag| flag.env(None));
+    let matches = command.try_get_matches_from(std::iter::once(&"narad").chain(words));
+    ServeArgs::from_arg_matches(&matches.expect("the words are flags")).expect("they are valid")
 }
 
 const GOOD: [&str; 8] = [

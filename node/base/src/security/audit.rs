@@ -1,8 +1,11 @@
 //! The audit log: one line of JSON after `audit: `, with who, what and from where.
 
+use super::accounts::refusal_error;
 use narad_core::access::Principal;
+use narad_core::access::accounts::AccountRefusal;
 use narad_core::ids::TopicId;
 use narad_core::meta::{Command, MetaState};
+use narad_wire::error::Subcode;
 use serde_json::{Value, json};
 use std::cell::Cell;
 use std::net::SocketAddr;
@@ -89,6 +92,24 @@ fn has_room(count: &Cell<(u64, u32)>) -> bool {
     let lines = if second == last { lines } else { 0 };
     count.set((second, lines.saturating_add(1)));
     lines < REFUSALS_PER_S
+}
+
+/// Counts and audits that a node without logins has refused an account.
+pub(crate) fn log_other_account(
+    metrics: &crate::metrics::AccessMetrics,
+    from: SocketAddr,
+    mut what: Value,
+    refusal: &AccountRefusal,
+) {
+    // The node's own clients also close a connection that it has been slow to accept.
+    if *refusal == AccountRefusal::NoOwner {
+        return;
+    }
+
+    let reason = Subcode::OtherAccount.as_str();
+    metrics.denied.get_or_create(&[("reason", reason)]).inc();
+    what["why"] = refusal_error(refusal).message.into();
+    log_event_unless_flooded("denied", &Principal::Nobody, from, what, reason);
 }
 
 /// Counts and audits a connection without TLS, or a failed TLS handshake with its error.

@@ -46,7 +46,8 @@ pub enum Command {
                       The manual's narad.toml gives every default."
     )]
     Serve {
-        /// Check the settings, the data directory and io_uring, and start nothing; takes --json
+        /// Check the settings, the data directory, io_uring and the connected accounts, and start
+        /// nothing; takes --json
         #[arg(long)]
         check: bool,
         /// Its settings

@@ -21,6 +21,7 @@ use narad_base::process::executors::{self, ExecutorMain, ExecutorWorkload};
 use narad_base::process::memlock::MemlockBudget;
 use narad_base::process::notify;
 use narad_base::security::TlsAndLoginState;
+use narad_base::security::accounts::{AccountGuard, CheckedKernel};
 use narad_control as control;
 use narad_control::ControlCoreChannels;
 use narad_core::ids::NodeIncarnation;
@@ -66,6 +67,33 @@ impl std::fmt::Display for ExecutorRole {
     }
 }
 
+/// What keeps strangers out of a node, before its threads run.
+pub(super) struct Defences {
+    pub(super) logins: TlsAndLoginState,
+    pub(super) kernel: Option<CheckedKernel>,
+}
+
+impl Defences {
+    fn start(
+        self,
+        metrics: &Metrics,
+    ) -> Result<(TlsAndLoginState, Option<Arc<AccountGuard>>), ServeError> {
+        let expiry = metrics.access.certificate_expiry.clone();
+        let watching = self.logins.watch_certificates(expiry);
+        watching.map_err(|error| ServeError::System {
+            action: "watch the certificates",
+            message: error.to_string(),
+        })?;
+
+        let guard = self.kernel.map(CheckedKernel::start_guard).transpose();
+        let guard = guard.map_err(|error| ServeError::System {
+            action: "start the thread that looks up accounts",
+            message: error.to_string(),
+        })?;
+        Ok((self.logins, guard))
+    }
+}
+
 /// The node's running executors and its bulk server.
 pub(super) struct NodeExecutors {
     stop: watch::Sender<bool>,
@@ -84,7 +112,7 @@ impl NodeExecutors {
     /// Starts the bulk server, the control core, the shards and the movers.
     pub(super) fn start(
         config: Config,
-        security: TlsAndLoginState,
+        defences: Defences,
         dir: &DataDir,
         listeners: BoundTcpListeners,
         memory: MemlockBudget,
@@ -113,12 +141,7 @@ impl NodeExecutors {
         let sessions = Arc::new(SessionTable::new());
         let pace = Arc::<SharedCopyThrottleState>::default();
         let metrics = Metrics::new();
-        security
-            .watch_certificates(metrics.access.certificate_expiry.clone())
-            .map_err(|error| ServeError::System {
-                action: "watch the certificates",
-                message: error.to_string(),
-            })?;
+        let (security, accounts) = defences.start(&metrics)?;
         let disk_watch = DiskWatch::start(&config).map_err(|error| ServeError::System {
             action: "watch the disk",
             message: error.to_string(),
@@ -155,6 +178,7 @@ impl NodeExecutors {
             sessions,
             metrics,
             security,
+            accounts,
             pace,
             stop: stop_receiver,
             closing: false.into(),
@@ -352,11 +376,19 @@ fn start_bulk(
         narad_base::security::audit::log_insecure_connection(&metrics, "bulk", from, why)
     });
 
+    let guard = ctx.accounts.clone();
+    let metrics = ctx.metrics.access.clone();
+    let admit: narad_wire::bulk::AdmitConnection = Arc::new(move |stream| {
+        let guard = guard.as_deref();
+        guard.is_none_or(|guard| guard.admits_to_bulk_port(stream, &metrics))
+    });
+
     let bulk = BulkServer::start_secure(
         listener,
         ctx.sessions.clone(),
         options,
         tls.zip(Some(on_unauthenticated)),
+        admit,
     )
     .map_err(|error| ServeError::System {
         action: "start the bulk channel",

@@ -246,7 +246,8 @@ fn a_bad_line_does_not_hide_that_earlier_ones_are_in_doubt() {
 
 #[test]
 fn the_admin_port_minds_the_format_and_the_origin() {
-    let mut cluster = founders("origins", 1, &[]);
+    // The requests name this host, which a browser may do only if it is in the settings.
+    let mut cluster = founders("origins", 1, &["--advertise-bulk=narad"]);
     let server = with_topic(&mut cluster);
     ok(&server, &["cluster", "pause"]);
     let node = &cluster.nodes[0];
