@@ -91,11 +91,9 @@ pub(super) fn build_validated_config(args: ServeArgs) -> Result<Config, ConfigEr
         start,
         restored: args.restored,
         allows_volatile_disk: args.allow_volatile_disk.unwrap_or(false),
-        metrics_topics: args.metrics_topics.unwrap_or(if security.private_topics {
-            0
-        } else {
-            limits::DEFAULT_TOPICS_WITH_METRICS
-        }),
+        metrics_topics: args
+            .metrics_topics
+            .unwrap_or(limits::DEFAULT_TOPICS_WITH_METRICS),
         security,
         shards,
         move_connections: shards > 1 && args.move_connections.unwrap_or(true),
