@@ -79,11 +79,11 @@ pub struct NewConnection {
 
 impl NewConnection {
     /// Judges the account at once, because a socket has no owner after its client has closed it.
-    /// Returns `None` if the connection has ended.
-    pub fn judge(ctx: &NodeContext, stream: TcpStream) -> Option<Self> {
+    /// `server` is the listener's address. Returns `None` if the connection has ended.
+    pub fn judge(ctx: &NodeContext, stream: TcpStream, server: SocketAddr) -> Option<Self> {
         let from = stream.peer_addr().ok()?;
         let verdict = match &ctx.accounts {
-            Some(guard) => guard.judge(stream.as_raw_fd(), from, stream.local_addr().ok()?),
+            Some(guard) => guard.judge(stream.as_raw_fd(), from, server),
             None => Verdict::Served,
         };
         Some(Self {
@@ -121,6 +121,7 @@ pub async fn accept_loop<F: Future<Output = ()> + 'static>(
     listener: TcpListener,
     serve: impl Fn(NewConnection, Rc<ConnectionMemorySlot>) -> F,
 ) {
+    let server = listener.local_addr().expect("a listener is bound");
     let mut reserve_connections = 0u64;
     for accepts in 1u64.. {
         if accepts.is_multiple_of(ACCEPTS_IN_ROUND) {
@@ -135,7 +136,7 @@ pub async fn accept_loop<F: Future<Output = ()> + 'static>(
                 continue;
             }
         };
-        let Some(connection) = NewConnection::judge(ctx, stream) else {
+        let Some(connection) = NewConnection::judge(ctx, stream, server) else {
             continue;
         };
 

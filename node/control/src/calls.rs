@@ -624,7 +624,7 @@ pub(crate) fn serve_control_connection(
     task::spawn("a connection to the control core", async move {
         // SAFETY: the descriptor is a connected socket that nobody else owns from here on.
         let stream = unsafe { glommio::net::TcpStream::from_raw_fd(socket.into_raw_fd()) };
-        let Some(new) = accept::NewConnection::judge(&ctx, stream) else {
+        let Some(new) = accept::NewConnection::judge(&ctx, stream, ctx.config.listen) else {
             return;
         };
         let is_stranger = new.is_stranger(&ctx);

@@ -26,12 +26,12 @@ fn with_accounts(name: &str) -> Cluster {
     std::fs::write(cluster.dir.join("passwd"), PASSWD).unwrap();
     std::fs::write(cluster.dir.join("group"), "queue:x:4200:\n").unwrap();
 
+    let prefix = "setpriv --regid 4200 --clear-groups --pdeathsig keep unshare -m sh -c";
     let script = r#"mount --bind "$0/passwd" /etc/passwd && mount --bind "$0/group" /etc/group &&
-        exec setpriv --regid 4200 --clear-groups --pdeathsig keep "$@""#;
+        exec "$@""#;
     let dir = cluster.dir.display().to_string();
-    cluster.nodes[0].starter = ["unshare", "-m", "sh", "-c", script, &dir]
-        .map(String::from)
-        .into();
+    let words = prefix.split(' ').chain([script, &dir]);
+    cluster.nodes[0].starter = words.map(String::from).collect();
     cluster
 }
 

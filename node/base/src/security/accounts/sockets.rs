@@ -1,7 +1,8 @@
 //! Asks the kernel, through `sock_diag`, which account owns a TCP socket of this network namespace.
 
 use netlink_packet_core::{
-    NLM_F_DUMP, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage, NetlinkPayload,
+    DecodeError, NLM_F_DUMP, NLM_F_REQUEST, NetlinkDeserializable, NetlinkHeader, NetlinkMessage,
+    NetlinkPayload, Parseable,
 };
 use netlink_packet_sock_diag::SockDiagMessage;
 use netlink_packet_sock_diag::constants::{
@@ -120,8 +121,8 @@ impl SocketTable {
             )?;
             let mut unread = &self.buffer[..len];
             while !unread.is_empty() {
-                let answer = NetlinkMessage::<SockDiagMessage>::deserialize(unread)
-                    .map_err(io::Error::other)?;
+                let answer =
+                    NetlinkMessage::<Found>::deserialize(unread).map_err(io::Error::other)?;
                 unread = &unread[answer.header.length as usize..];
 
                 // What is left of a request that has failed is about another socket.
@@ -129,9 +130,7 @@ impl SocketTable {
                     continue;
                 }
                 match answer.payload {
-                    NetlinkPayload::InnerMessage(SockDiagMessage::InetResponse(found)) => {
-                        on_socket(&found.header);
-                    }
+                    NetlinkPayload::InnerMessage(Found(socket)) => on_socket(&socket),
                     NetlinkPayload::Error(error) => return Err(error.to_io()),
                     _ => return Ok(()),
                 }
@@ -140,6 +139,17 @@ impl SocketTable {
                 }
             }
         }
+    }
+}
+
+/// A socket in an answer, without its attributes. Parsing those costs as much as asking the kernel.
+struct Found(InetResponseHeader);
+
+impl NetlinkDeserializable for Found {
+    type Error = DecodeError;
+
+    fn deserialize(_: &NetlinkHeader, payload: &[u8]) -> Result<Self, DecodeError> {
+        InetResponseHeader::parse(payload).map(Self)
     }
 }
 
