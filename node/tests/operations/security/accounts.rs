@@ -96,6 +96,20 @@ fn another_account_gets_only_the_health_checks_as_root() {
 }
 
 #[test]
+fn metrics_name_no_topic_to_another_account_as_root() {
+    narad_launch::skip_without!(Root);
+    let mut cluster = with_accounts("accounts-metrics");
+    with_topic(&mut cluster);
+    let names_topic = |uid| {
+        let (_, metrics) = request_as(uid, &cluster.nodes[0], "GET /metrics");
+        metrics.contains(r#"topic="t""#)
+    };
+
+    assert!(names_topic(0));
+    assert!(!names_topic(ANN));
+}
+
+#[test]
 fn a_node_of_another_account_cannot_join_as_root() {
     narad_launch::skip_without!(Root);
     let mut cluster = with_accounts("accounts-join");
