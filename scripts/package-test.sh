@@ -128,7 +128,7 @@ boot() {
     --directory "$1" &
   eventually booted
   on 'systemctl set-environment NARAD_ALLOW_VOLATILE_DISK=true'
-  trap '(($? == 0)) || on "journalctl -n 10 -u narad"' EXIT
+  trap '(($? == 0)) || on "journalctl -n 10 -u narad -u mail-worker"' EXIT
 }
 
 FIRST='/packages/narad_*-1_*.deb'
@@ -206,7 +206,7 @@ deb_other_accounts() {
 deb_worker_unit() {
   say "the worker's unit is refused with a dynamic user, and works with the account that it describes"
   local unit=deb/etc/systemd/system/mail-worker.service
-  sed -e '/^LoadCredential=/d; /^Environment=/d' -e 's|/usr/local/bin/send-mail|cat|' "$ROOT/node/docs/narad-worker.service" >"$unit"
+  sed -e '/^LoadCredential=/d; /^Environment=/d' -e 's|/usr/local/bin/send-mail|awk 1|' "$ROOT/node/docs/narad-worker.service" >"$unit"
   on 'echo ann@example.org | narad produce mails; systemctl start mail-worker'
   eventually on 'journalctl -u mail-worker | grep "useradd --system"'
 
