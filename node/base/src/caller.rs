@@ -2,7 +2,7 @@
 
 use crate::config::AccessControlMode;
 use crate::context::NodeContext;
-use crate::security::{accounts, audit};
+use crate::security::{account_refusals, audit};
 use narad_core::access::accounts::AccountRefusal;
 use narad_core::access::{AccessDenial, Operation, Principal};
 use narad_core::ids::TopicName;
@@ -116,7 +116,7 @@ impl Caller {
         if let Some(refusal) = self.account_refusal_for(operation) {
             let details = serde_json::json!({ "operation": operation });
             audit::log_other_account(&ctx.metrics.access, self.from, details, refusal);
-            return Err(accounts::refusal_error(refusal));
+            return Err(account_refusals::refusal_error(refusal));
         }
 
         let is_enforced = self.lacks_required_tls(ctx) || self.enforces(ctx, operation);

@@ -1,5 +1,6 @@
 //! The TLS and login state that a node's executors share.
 
+pub(crate) mod account_refusals;
 pub mod accounts;
 pub mod audit;
 mod expiry;

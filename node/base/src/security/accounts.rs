@@ -3,11 +3,9 @@
 //! Loopback is open to every account, so the node asks the kernel who owns the other end of each
 //! new connection. [`Accounts`] decides. A thread looks up groups for it, since that can block.
 
-mod refusals;
 mod sockets;
 
-pub(crate) use refusals::refusal_error;
-
+use super::account_refusals::refusal_error;
 use crate::clock::mono_ms;
 use crate::config::Config;
 use crate::metrics::AccessMetrics;

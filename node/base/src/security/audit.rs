@@ -1,6 +1,6 @@
 //! The audit log: one line of JSON after `audit: `, with who, what and from where.
 
-use super::accounts::refusal_error;
+use super::account_refusals::refusal_error;
 use narad_core::access::Principal;
 use narad_core::access::accounts::AccountRefusal;
 use narad_core::ids::TopicId;

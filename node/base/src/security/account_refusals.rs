@@ -1,6 +1,5 @@
 //! What a refused account is told.
 
-use crate::caller::denial_error;
 use narad_core::access::accounts::{Account, AccountRefusal};
 use narad_wire::error::{ErrorCode, Subcode, WireFault};
 use std::ops::RangeInclusive;
@@ -30,11 +29,11 @@ pub(crate) fn refusal_error(refusal: &AccountRefusal) -> WireFault {
         }
     };
 
-    denial_error(
-        Subcode::OtherAccount,
-        format!("a node without logins serves only its own account, root and its group, not {who}"),
-        format!("{remedy}; or {OTHER_WAYS}"),
-    )
+    let message =
+        format!("a node without logins serves only its own account, root and its group, not {who}");
+    WireFault::new(ErrorCode::Refused, message)
+        .hint(format!("{remedy}; or {OTHER_WAYS}"))
+        .detail(Subcode::OtherAccount)
 }
 
 fn describe(account: &Account) -> String {
