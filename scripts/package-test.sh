@@ -353,8 +353,8 @@ deb_without_quorum() {
   says 0 'is still starting' cat upgrade.log
 
   say "once the node serves, finishing the upgrade does not restart it"
-  on 'systemd-run --quiet -p LimitMEMLOCK=infinity narad serve --node-id n2 --data-dir /srv/n2 \
-    --listen 127.0.0.1:7430 --peers n1=127.0.0.1:7420,n2=127.0.0.1:7430'
+  on 'systemd-run --quiet --uid narad -p StateDirectory=n2 -p LimitMEMLOCK=infinity \
+    narad serve --node-id n2 --data-dir /var/lib/n2 --listen 127.0.0.1:7430 --peers n1=127.0.0.1:7420,n2=127.0.0.1:7430'
   eventually on 'systemctl is-active narad'
   spares_node 0 '' 'dpkg --configure narad'
 }
