@@ -224,10 +224,12 @@ pub(super) async fn run_user_command(session: &CliSession, command: UserCommand)
 }
 
 async fn carry_out(session: &CliSession, command: UserCommand) -> CliResult {
+    let mut secret_owner = None;
     if let UserCommand::Add { who: login, .. } | UserCommand::Passwd(login) = &command
         && (login.token || login.access_key)
     {
         close_stdout_to_others()?;
+        secret_owner = Some(login.name.clone());
     }
 
     let render_user = |user: UserView| (json!(user), listed(&[user]));
@@ -290,5 +292,16 @@ async fn carry_out(session: &CliSession, command: UserCommand) -> CliResult {
         value["token"] = json!(token.0);
         text = token.0;
     }
-    print_result(session.json, &value, text)
+    print_result(session.json, &value, text).map_err(|error| match secret_owner {
+        Some(name) => secret_is_lost(&name, &error),
+        None => error,
+    })
+}
+
+fn secret_is_lost(name: &str, cause: &CliError) -> CliError {
+    CliError::new(
+        &cause.code,
+        format!("{name} has a new secret now, which is lost: {cause}"),
+        format!("let an administrator run narad user passwd {name}, with output that works"),
+    )
 }

@@ -80,7 +80,10 @@ impl CanStopView {
         let Some(node) = members.iter().find(|member| member.id == id) else {
             return Err(no_member(id, view.has_leader()));
         };
-        let verdict = stopping::judge(node, &members, view.has_leader());
+        let mut verdict = stopping::judge(node, &members, view.has_leader());
+        if view.is_leader_untrusted() {
+            verdict.obstacles.retain(|it| *it != StopObstacle::NoLeader);
+        }
 
         Ok(Self {
             id: id.into(),

@@ -132,6 +132,14 @@ impl FullMembersView {
         !self.local && !self.leader.is_empty()
     }
 
+    /// Whether the last leader's certificate is refused. It goes on leading over its open
+    /// connections, although no node can open another to ask it.
+    #[doc(hidden)]
+    pub fn is_leader_untrusted(&self) -> bool {
+        let mut members = self.members.iter();
+        members.any(|member| member.id == self.leader && member.certificate_problem.is_some())
+    }
+
     /// Sets each member's `health`.
     #[doc(hidden)]
     pub fn judge_health(&mut self) {

@@ -32,11 +32,7 @@ pub(super) fn format_members(view: &FullMembersView) -> String {
             "leader {}, term {}, applied {}",
             view.leader, view.term, view.applied
         ));
-    } else if view
-        .members
-        .iter()
-        .any(|member| is_untrusted_leader(view, member))
-    {
+    } else if view.is_leader_untrusted() {
         notes.push(format!(
             "{} was the leader, and may still be; the node that was asked cannot connect to it",
             view.leader
@@ -52,11 +48,6 @@ pub(super) fn format_members(view: &FullMembersView) -> String {
     let loads = format_member_loads(&view.members);
     let lines = Vec::from_iter(notes.iter().map(|note| wrap_text(note)));
     format!("{table}\n{loads}\n{}", lines.join("\n"))
-}
-
-/// A leader goes on leading over its open connections, although no node can open another to ask it.
-fn is_untrusted_leader(view: &FullMembersView, member: &FullMemberView) -> bool {
-    member.id == view.leader && member.certificate_problem.is_some()
 }
 
 fn format_table(view: &FullMembersView) -> String {

@@ -190,7 +190,9 @@ fn an_expired_certificate_is_logged_and_named_by_members_and_can_stop() {
         let line = format!("cluster can-stop {id}");
         refused(&mut secure.user(&root, &line), why);
     }
-    says(&can_stop_over_http().1, &[why]);
+    let (_, reasons) = can_stop_over_http();
+    says(&reasons, &[why]);
+    assert!(!reasons.contains("no_leader"), "{reasons}");
 }
 
 #[test]

@@ -27,3 +27,15 @@ fn only_a_secret_closes_its_file_to_other_accounts() {
         assert_eq!(printed.permissions().mode() & 0o777, mode, "{line}");
     }
 }
+
+#[test]
+fn a_secret_that_cannot_be_printed_is_reported_as_lost() {
+    let secure = Secure::start("lost-secret", 1);
+    let full = File::options().write(true).open("/dev/full").unwrap();
+
+    let mut command = secure.narad("user add ann --token");
+    let failed = command.args(["--as-node", "n1"]).stdout(full).output();
+
+    let told = crate::text(&failed.unwrap());
+    crate::says(&told, &["ann has a new secret now", "user passwd ann"]);
+}
