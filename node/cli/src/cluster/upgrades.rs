@@ -5,7 +5,7 @@ use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
 use crate::terminal::interrupt::Interrupt;
 use crate::terminal::output::{BufferedStdout, ProgressDisplay, print_result};
-use crate::terminal::question::is_answered_yes;
+use crate::terminal::question::require_yes;
 use crate::terminal::screen::REFRESH_INTERVAL;
 use narad_core::release::Release;
 use narad_wire::client::{CanStopView, FullMembersView};
@@ -83,10 +83,7 @@ pub(super) async fn run_finalize_command(
             "finalise the upgrade{}? No node can go back to an earlier release afterwards [y/N]",
             session.in_context
         ));
-        if !is_answered_yes(interrupt).await {
-            let message = "the upgrade is not finalised";
-            return Err(CliError::new("declined", message, "answer y, or use --yes"));
-        }
+        require_yes(interrupt, "the upgrade is not finalised").await?;
     }
 
     let release = session.finalize_upgrade().await?;

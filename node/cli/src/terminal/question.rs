@@ -1,6 +1,15 @@
 //! Reads the user's answer to a question.
 
 use super::interrupt::Interrupt;
+use crate::error::{CliError, CliResult};
+
+/// Fails unless the user answers yes. `refusal` says what was therefore not done.
+pub(crate) async fn require_yes(interrupt: &mut Interrupt, refusal: &str) -> CliResult {
+    match is_answered_yes(interrupt).await {
+        true => Ok(()),
+        false => Err(CliError::new("declined", refusal, "answer y, or use --yes")),
+    }
+}
 
 /// Whether the user answers yes. The end of the input and a signal count as no.
 pub(crate) async fn is_answered_yes(interrupt: &mut Interrupt) -> bool {

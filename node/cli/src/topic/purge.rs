@@ -6,7 +6,7 @@ use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
 use crate::terminal::interrupt::Interrupt;
 use crate::terminal::output::{ProgressDisplay, print_result};
-use crate::terminal::question::is_answered_yes;
+use crate::terminal::question::require_yes;
 use narad_core::plural::count_with_noun;
 use narad_text::json::payload::encode_text_or_base64;
 use narad_text::units;
@@ -109,14 +109,7 @@ async fn confirm(session: &CliSession, args: &PurgeArgs, interrupt: &mut Interru
         session.in_context
     );
 
-    match is_answered_yes(interrupt).await {
-        true => Ok(()),
-        false => Err(CliError::new(
-            "declined",
-            "nothing was purged",
-            "answer y, or use --yes",
-        )),
-    }
+    require_yes(interrupt, "nothing was purged").await
 }
 
 fn print_outcome(session: &CliSession, args: &PurgeArgs, view: &PurgeView) -> CliResult {

@@ -3,11 +3,11 @@
 //! A dry run and a real run request the same preview and print the same notes.
 
 use crate::connect::CliSession;
-use crate::error::{CliError, CliResult};
+use crate::error::CliResult;
 use crate::schedule;
 use crate::terminal::interrupt::Interrupt;
 use crate::terminal::output::{ProgressDisplay, print_result};
-use crate::terminal::question::is_answered_yes;
+use crate::terminal::question::require_yes;
 use narad_core::plural::count_with_noun;
 use narad_wire::error::{ErrorCode, WireError};
 use narad_wire::view::TouchView;
@@ -49,14 +49,7 @@ async fn confirm_delete(session: &CliSession, name: &str, interrupt: &mut Interr
         session.in_context
     );
 
-    match is_answered_yes(interrupt).await {
-        true => Ok(()),
-        false => Err(CliError::new(
-            "declined",
-            "nothing was deleted",
-            "answer y, or use --yes",
-        )),
-    }
+    require_yes(interrupt, "nothing was deleted").await
 }
 
 pub(super) async fn run_topic_delete_command(
