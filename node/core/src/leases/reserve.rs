@@ -135,7 +135,8 @@ impl LeaseTable {
 
     /// Leases a reserved record for `visibility_ms` from `now`.
     ///
-    /// Returns `None` if the record must not be delivered after all, for one of these reasons:
+    /// Returns `None` if the record must not be delivered after all. It is then no longer reserved.
+    /// These are the reasons:
     ///
     /// - The record was marked as done during its read, or the table was closed.
     /// - The previous record of its same-key batch was not leased.
@@ -173,6 +174,7 @@ impl LeaseTable {
         // The table's final update may have been sent during the read. The next owner would not
         // know of this lease, and would give the record to a second consumer.
         if self.closed {
+            self.release_reservation(offset, now);
             return None;
         }
 

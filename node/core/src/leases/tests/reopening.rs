@@ -100,3 +100,15 @@ fn a_table_that_was_handed_over_stays_closed() {
 
     assert!(deliver(&mut recovered, 0, 1, 1).is_empty());
 }
+
+#[test]
+fn a_handover_during_a_read_leaves_no_reservation() {
+    let mut t = table();
+    t.reserve_for_delivery(MonoMs(0), Offset(1), 1, true);
+    assert!(t.accept_sync_request(LeaseSyncCursor::new(1).next_request(true)));
+    assert_eq!(t.grant(Offset(0), MonoMs(0), VISIBLE), None);
+
+    let recovered = t.take_for_recovered_log(Offset(1));
+
+    assert!(!recovered.is_done(Offset(0)));
+}
