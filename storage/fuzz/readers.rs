@@ -341,7 +341,8 @@ pub(crate) fn staged(bytes: &[u8]) {
 /// peer sends.
 pub(crate) fn journal_file(bytes: &[u8]) {
     const END: Offset = Offset(1_000);
-    let content = Content::decode(bytes, |_| true);
+    let content = Content::read(std::io::Cursor::new(bytes), |_| true).unwrap();
+    assert_eq!(content.file_bytes, bytes.len() as u64);
     assert!(content.frames.len() + content.damage.len() <= bytes.len().div_ceil(512));
 
     let framed = content.frames.iter().map(|(_, frame)| &frame.update[..]);

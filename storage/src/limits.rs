@@ -3,6 +3,7 @@
 //! Invariants: nothing in this crate grows without one of these limits. Compile-time assertions tie
 //! dependent limits together.
 
+use narad_core::defaults::{TRACKED_JOBS_MAX, UNSEEN_RANGES_MAX};
 use std::time::Duration;
 
 /// Newest on-disk format that this build reads and writes.
@@ -44,9 +45,22 @@ pub const FRAME_HEADER_BYTES: usize = 72;
 /// Frames start at multiples of this.
 pub const FRAME_ALIGN_BYTES: usize = 8;
 
-/// Longest file of a journal that is read: several times the description of the largest lease
-/// table.
+/// The size below which a journal's file is kept. Recovery reads a longer one too, but 0.21.0
+/// removes it.
 pub const JOURNAL_MAX_BYTES: usize = 256 << 20;
+/// Bytes of changes that a journal takes before a large table is described again.
+pub const JOURNAL_LARGE_SLACK_BYTES: u64 = 32 << 20;
+/// What a journal needs for a range of done records, and for a job without its reason's text, in a
+/// log of up to four trillion records.
+const JOURNAL_RANGE_BYTES: usize = 13;
+const JOURNAL_JOB_BYTES: usize = 32;
+// Done records can lie before each entry of a table.
+const _: () = assert!(
+    (UNSEEN_RANGES_MAX + TRACKED_JOBS_MAX) * JOURNAL_RANGE_BYTES
+        + TRACKED_JOBS_MAX * JOURNAL_JOB_BYTES
+        + JOURNAL_LARGE_SLACK_BYTES as usize
+        <= JOURNAL_MAX_BYTES
+);
 /// Bytes of changes that a journal takes before a small table is described again: some ten seconds
 /// of saves.
 pub const JOURNAL_SLACK_BYTES: u64 = 256 << 10;

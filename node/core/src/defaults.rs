@@ -44,6 +44,9 @@ pub const WAITING_RECORDS_MAX: usize = 2_000_000;
 /// Records that may wait in a partition before it refuses delayed ones. The rest of
 /// [`WAITING_RECORDS_MAX`] is for retries, and for delayed records that other nodes have accepted.
 pub const DELAYED_RECORDS_MAX: usize = 1_500_000;
+/// With so many gaps between its undelivered records, a partition lets neither a purge of a key nor
+/// a delayed record add one. They take 128 MB of memory, and seconds to restore or to move.
+pub const GAPS_MAX: usize = 4_000_000;
 /// The default deduplication window, in ms, as in SQS.
 pub const DEDUP_WINDOW_MS: u64 = 5 * 60 * 1_000;
 /// The longest dedup window, in ms. A new owner rereads this much of the log.
@@ -83,6 +86,12 @@ pub const RESTORED_LEASE_GRACE_MS: u64 = 5_000;
 pub const LEASE_HANDOVER_TIMEOUT_MS: u64 = 5_000;
 /// The maximum number of leases that a topic may allow a partition; it bounds their memory.
 pub const CONFIGURABLE_LEASES_MAX: u32 = 65_536;
+/// The most jobs that a lease table tracks. Its journal and a handover have to carry them.
+pub const TRACKED_JOBS_MAX: usize = WAITING_RECORDS_MAX + CONFIGURABLE_LEASES_MAX as usize;
+/// The most ranges of undelivered records in a lease table, which have to be carried too. Beyond
+/// [`GAPS_MAX`], only deliveries by key split a range. Each such range holds an indexed record, and
+/// an index holds at most [`WAITING_RECORDS_MAX`] first records of keys and as many others.
+pub const UNSEEN_RANGES_MAX: usize = GAPS_MAX + 2 * WAITING_RECORDS_MAX;
 /// The highest `key_max_leases`. With the default `max_leases`, one key can have no more.
 pub const KEY_LEASES_MAX: u32 = LEASES_MAX as u32;
 /// The most uncopied bytes at which a move may freeze. Below this cap, the bound is what can be

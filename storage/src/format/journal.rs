@@ -8,7 +8,9 @@ use super::segment::Owner;
 use super::update::decode_update;
 use super::{put, u32_at, u64_at};
 use crate::format::crc;
+use crate::limits::JOURNAL_MAX_BYTES;
 use narad_core::ids::{Epoch, Offset, WallMs};
+use std::io::{self, BufReader, Read, Seek};
 
 /// The files of even and of odd generations.
 pub const FILES: [&str; 2] = ["deliveries.0", "deliveries.1"];
@@ -16,6 +18,8 @@ const MAGIC: &[u8; 8] = b"NARADJOB";
 const HEADER_BYTES: usize = 64;
 /// Frames start at multiples of this, whatever the block size of the disk that wrote them.
 const ALIGN_BYTES: usize = 512;
+/// A file is read in pieces of this size, so that most journals take one read.
+const READ_BYTES: usize = 256 << 10;
 
 /// One save of a lease table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,11 +55,17 @@ impl Frame {
         bytes
     }
 
+    /// The length of the frame, without padding, if `bytes` begin with a header.
+    fn length_in_header(bytes: &[u8]) -> Option<usize> {
+        let header = bytes.get(..HEADER_BYTES).filter(|h| h.starts_with(MAGIC))?;
+        Some(HEADER_BYTES + u32_at(header, 12) as usize)
+    }
+
     /// Reads the frame at the start of `bytes`. Also returns whether its update is
     /// [whole](narad_core::leases::LeaseTableUpdate::whole).
     fn decode(bytes: &[u8]) -> Option<(Self, bool)> {
-        let header = bytes.get(..HEADER_BYTES).filter(|h| h.starts_with(MAGIC))?;
-        let bytes = bytes.get(..HEADER_BYTES + u32_at(header, 12) as usize)?;
+        let bytes = bytes.get(..Self::length_in_header(bytes)?)?;
+        let header = &bytes[..HEADER_BYTES];
         if crc::of(&bytes[12..]) != u32_at(header, 8) {
             return None;
         }
@@ -84,27 +94,55 @@ pub struct Content {
     /// Positions of blocks that are neither zeros nor part of an intact frame. Those from `end` on
     /// may be a torn write.
     pub damage: Vec<u64>,
+    /// The file's length.
+    pub file_bytes: u64,
 }
 
 impl Content {
-    /// Reads a file of any length. A frame that is not `wanted` counts as damage.
-    pub fn decode(file: &[u8], wanted: impl Fn(&Frame) -> bool) -> Self {
+    /// Reads a file of any length, frame by frame, so that only intact frames stay in memory. A
+    /// frame that is not `wanted` counts as damage.
+    ///
+    /// # Errors
+    /// If the file cannot be read.
+    pub fn read(file: impl Read + Seek, wanted: impl Fn(&Frame) -> bool) -> io::Result<Self> {
+        let mut file = BufReader::with_capacity(READ_BYTES, file);
         let mut content = Self::default();
-        let mut at = 0;
-        while let Some(rest) = file.get(at..).filter(|rest| !rest.is_empty()) {
-            let Some((frame, whole)) = Frame::decode(rest).filter(|(frame, _)| wanted(frame))
-            else {
-                let used = rest.iter().take(ALIGN_BYTES).any(|byte| *byte != 0);
-                content.damage.extend(used.then_some(at as u64));
-                at += ALIGN_BYTES;
+        let mut bytes = Vec::new();
+
+        loop {
+            let position = content.file_bytes;
+            read_frame_bytes(&mut file, &mut bytes)?;
+            if bytes.is_empty() {
+                return Ok(content);
+            }
+
+            if let Some((frame, whole)) = Frame::decode(&bytes).filter(|(frame, _)| wanted(frame)) {
+                content.frames.push((position, frame));
+                content.end = position + bytes.len().next_multiple_of(ALIGN_BYTES) as u64;
+                content.whole_at = content.whole_at.or(whole.then_some(content.end));
+                content.file_bytes += bytes.len() as u64;
                 continue;
-            };
-            let len = (HEADER_BYTES + frame.update.len()).next_multiple_of(ALIGN_BYTES);
-            content.frames.push((at as u64, frame));
-            at += len;
-            content.end = at as u64;
-            content.whole_at = content.whole_at.or(whole.then_some(content.end));
+            }
+
+            // The header's length cannot be trusted, so the next frame may begin at the next block.
+            let block = &bytes[..bytes.len().min(ALIGN_BYTES)];
+            let is_used = block.iter().any(|byte| *byte != 0);
+            content.damage.extend(is_used.then_some(position));
+            content.file_bytes += block.len() as u64;
+            file.seek_relative(block.len() as i64 - bytes.len() as i64)?;
         }
-        content
     }
+}
+
+/// Replaces `bytes` with the next block, and with the further blocks of a frame that begins there.
+fn read_frame_bytes(file: &mut impl Read, bytes: &mut Vec<u8>) -> io::Result<()> {
+    bytes.clear();
+    file.take(ALIGN_BYTES as u64).read_to_end(bytes)?;
+
+    let frame_bytes = Frame::length_in_header(bytes).filter(|len| *len <= JOURNAL_MAX_BYTES);
+    if let Some(frame_bytes) = frame_bytes {
+        let missing_bytes = frame_bytes.next_multiple_of(ALIGN_BYTES) - bytes.len();
+        file.take(missing_bytes as u64).read_to_end(bytes)?;
+    }
+    Ok(())
 }

@@ -12,7 +12,7 @@ use crate::format::record::Records;
 use crate::format::segment::{SegmentHeader, SegmentIdent, parse_file_name};
 use crate::format::update::decode_update;
 use crate::layout::META_FILE;
-use crate::limits::{FRAME_HEADER_BYTES, JOURNAL_MAX_BYTES, MAX_LIST_BYTES, META_SLOT_BYTES};
+use crate::limits::{FRAME_HEADER_BYTES, MAX_LIST_BYTES, META_SLOT_BYTES};
 use crate::scan::ScanEvent;
 use narad_core::leases::JobStateChange;
 use narad_core::plural::count_with_noun;
@@ -72,8 +72,7 @@ fn dump_meta(path: &Path, out: &mut dyn Write) -> io::Result<()> {
 }
 
 fn dump_journal(path: &Path, out: &mut dyn Write) -> io::Result<()> {
-    let bytes = read_small_blocking(path, JOURNAL_MAX_BYTES)?.unwrap_or_default();
-    let content = Content::decode(&bytes, |_| true);
+    let content = Content::read(std::fs::File::open(path)?, |_| true)?;
     for (at, frame) in &content.frames {
         let update = decode_update(&frame.update).map_err(io::Error::other)?;
         let partial_note = if update.whole { "" } else { ", not whole yet" };

@@ -15,7 +15,7 @@ use crate::format::meta::{self, Meta};
 use crate::format::progress::Progress;
 use crate::format::segment::{Owner, parse_file_name};
 use crate::layout::{ASIDE, DAMAGED, LIST_FILE, META_FILE, STAGED_FILE, STAGING};
-use crate::limits::{JOURNAL_MAX_BYTES, MAX_LIST_BYTES, MAX_STAGED_FILE_BYTES};
+use crate::limits::{MAX_LIST_BYTES, MAX_STAGED_FILE_BYTES};
 use crate::store::age::JUST_STORED;
 use crate::store::missing::MissingSegment;
 use narad_core::ids::Offset;
@@ -209,12 +209,12 @@ fn verify_journal(dir: &Path, meta: &Meta, report: &mut LogReport) {
     const COST: &str = "no record is lost, but some may be delivered again";
     let mut missing_files = 0;
     for name in journal::FILES {
-        match read_small_blocking(&dir.join(name), JOURNAL_MAX_BYTES) {
-            Ok(None) => missing_files += 1,
-            Ok(Some(bytes)) => {
-                let content = Content::decode(&bytes, |frame| {
-                    (frame.owner, frame.epoch) == (meta.owner, meta.epoch)
-                });
+        let is_own =
+            |frame: &journal::Frame| (frame.owner, frame.epoch) == (meta.owner, meta.epoch);
+        let file = std::fs::File::open(dir.join(name));
+        match file.and_then(|file| Content::read(file, is_own)) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => missing_files += 1,
+            Ok(content) => {
                 match content.damage.first() {
                     Some(position) if *position < content.end => report
                         .problems

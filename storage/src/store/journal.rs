@@ -37,8 +37,12 @@ use super::report::RecoveryReport;
 use crate::disk::{self, DiskFile, Flush};
 use crate::error::StorageError;
 use crate::format::journal::{Content, FILES, Frame};
-use crate::limits::{JOURNAL_GROWTH_BYTES, JOURNAL_MAX_BYTES, JOURNAL_SLACK_BYTES, PAGE_BYTES};
+use crate::limits::{
+    JOURNAL_GROWTH_BYTES, JOURNAL_LARGE_SLACK_BYTES, JOURNAL_MAX_BYTES, JOURNAL_SLACK_BYTES,
+    PAGE_BYTES,
+};
 use narad_core::ids::Offset;
+use std::fs::File;
 use std::path::PathBuf;
 
 /// The state of the journal's current file, to which frames are appended.
@@ -76,8 +80,10 @@ impl Journal {
             return false;
         };
 
-        // Recovery reads a file only up to a maximum size.
-        if self.end > JOURNAL_MAX_BYTES as u64 / 2 {
+        // A large file cannot wait until it has doubled. It still has to take some changes, or a
+        // large snapshot would be written over and over.
+        let is_large = self.end > JOURNAL_MAX_BYTES as u64 / 2;
+        if is_large && self.end > whole_at + JOURNAL_LARGE_SLACK_BYTES {
             return true;
         }
 
@@ -219,22 +225,20 @@ impl Store {
         let owned_path = path.clone();
         let read = disk::blocking("read", &path, move || {
             crate::access::check(&owned_path)?;
-            let bytes =
-                disk::read_small_blocking(&owned_path, JOURNAL_MAX_BYTES)?.unwrap_or_default();
+            let file = File::open(&owned_path)?;
 
             // A correct checksum is not enough. A frame of another copy, or of a log that was
             // longer, describes other records than this log has. Such a frame counts as damage.
-            let content = Content::decode(&bytes, |frame| {
+            Content::read(file, |frame| {
                 frame.owner == owner
                     && frame.epoch == epoch
                     && frame.generation % 2 == parity
                     && frame.hwm <= hwm
-            });
-            Ok((content, bytes.len() as u64))
+            })
         });
 
-        let (content, mut len) = match read.await {
-            Ok(file_content) => file_content,
+        let content = match read.await {
+            Ok(content) => content,
             Err(error) => {
                 // Delivering some records again is better than a partition that cannot be opened.
                 self.warn_of_journal(report, &error.to_string());
@@ -252,6 +256,7 @@ impl Store {
         // Frames that reach beyond the log are at the end of the file, because the high-watermark
         // only grows. Ignoring them is not enough: once the log has grown again, the next recovery
         // would accept them and apply their acks to the new records.
+        let mut len = content.file_bytes;
         if let Some(&last_damage) = content.damage.last()
             && last_damage >= content.end
         {

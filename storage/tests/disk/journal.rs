@@ -8,7 +8,7 @@ use narad_core::leases::{DeliveryPolicy, LeaseTable, OffsetRange, Settle};
 use narad_storage::backup::FileContent;
 use narad_storage::fault::{self, Op, Probe};
 use narad_storage::format::journal::FILES;
-use narad_storage::limits::{JOURNAL_GROWTH_BYTES, JOURNAL_SLACK_BYTES};
+use narad_storage::limits::{JOURNAL_GROWTH_BYTES, JOURNAL_MAX_BYTES, JOURNAL_SLACK_BYTES};
 use narad_storage::{Log, RecoveryReport, offline};
 use rand::Rng as _;
 use std::cell::RefCell;
@@ -379,5 +379,21 @@ fn every_image_after_a_power_cut_has_what_was_saved_and_no_more_than_was_done() 
             found.log.abandon().await;
             let _ = fs::remove_dir_all(&at);
         }
+    });
+}
+
+#[test]
+fn a_journal_of_any_length_is_restored() {
+    run("journal-long", |root| async move {
+        let file = written(&root).await;
+        let bytes = fs::read(&file).unwrap();
+        let second = (512..).step_by(512).find(|at| bytes[*at] != 0).unwrap();
+        // Zeros between two frames are no damage, and a hole takes no space.
+        fs::write(&file, &bytes[..second]).unwrap();
+        patch(&file, JOURNAL_MAX_BYTES as u64, &bytes[second..]);
+
+        let queue = Queue::open(&root).await;
+
+        assert_eq!((queue.figures(), queue.report.notes), ((15, 15), vec![]));
     });
 }

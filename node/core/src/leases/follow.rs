@@ -30,9 +30,7 @@ use super::{
     ChangeTracker, END, Held, Job, JobSnapshot, JobStateChange, LeaseTable, LeaseTableUpdate,
     OffsetRange,
 };
-use crate::defaults::{
-    CONFIGURABLE_LEASES_MAX, LEASE_UPDATE_CHANGES_MAX, RESTORED_LEASE_GRACE_MS, WAITING_RECORDS_MAX,
-};
+use crate::defaults::{LEASE_UPDATE_CHANGES_MAX, RESTORED_LEASE_GRACE_MS, TRACKED_JOBS_MAX};
 use crate::ids::{MonoMs, Offset};
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -274,8 +272,7 @@ impl LeaseTable {
 
         // Updates come from a disk or a peer, so they must not grow the table without bound. A
         // record that does not fit stays unseen, and is later delivered as if it were new.
-        let has_room =
-            self.tracked_job_count() < WAITING_RECORDS_MAX + CONFIGURABLE_LEASES_MAX as usize;
+        let has_room = self.tracked_job_count() < TRACKED_JOBS_MAX;
 
         // The target of a move indexes keys while updates still arrive.
         let may_be_indexed = self.policy.ordered && has_room && self.unseen.contains(range.from);

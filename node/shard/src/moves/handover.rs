@@ -11,7 +11,7 @@ use crate::partition::Partition;
 use crate::partition::takeover::TakeoverStep;
 use crate::{Shard, peers, sleep_ms};
 use narad_base::clock::mono_ms;
-use narad_core::defaults::LEASE_HANDOVER_TIMEOUT_MS;
+use narad_core::defaults::{LEASE_HANDOVER_TIMEOUT_MS, LEASE_UPDATE_CHANGES_MAX};
 use narad_core::features::Feature;
 use narad_core::ids::{CopyId, NodeId, Offset, PartitionKey};
 use narad_core::leases::{
@@ -152,6 +152,14 @@ impl Shard {
         let mut failures_in_a_row = 0;
         let mut update_count = 0;
 
+        // A table that 0.21.0 has saved can have more gaps, but never more than it has records.
+        let record_count = partition
+            .log
+            .hwm()
+            .0
+            .saturating_sub(partition.log.start().0) as usize;
+        let updates_max = LEASE_SYNC_UPDATES_MAX + record_count / LEASE_UPDATE_CHANGES_MAX;
+
         while partition.leases.borrow().awaits_handover() {
             // A handover follows the copy session, and is granted without that session's token.
             let is_handover = true;
@@ -169,7 +177,7 @@ impl Shard {
             let now = mono_ms();
             match response {
                 Ok(update)
-                    if update_count < LEASE_SYNC_UPDATES_MAX
+                    if update_count < updates_max
                         && previous_owner.stream.accept_response(request) =>
                 {
                     partition
