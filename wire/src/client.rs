@@ -62,10 +62,10 @@ pub use crate::view::{
     ConsumersView, CopyTimesView, EvenOutView, Fact, FactKind, FoundJobs, FreezeSplitView,
     FullJobView, FullJobsView, FullMemberView, FullMembersView, FullMoveView, FullMovesView,
     FullPlanView, FullTopicView, JobAction, JobSearch, JobState, JobView, JobsQuery, JobsView,
-    KeyJobs, KeysView, LoadView, LocationView, LossView, LostCopyView, LostPartitionView,
-    MemberView, MembersView, MoveView, MovesView, NodeOutlookView, NodeView, PartitionView,
-    PauseView, PlanStepView, PlanView, PurgeView, Schedule, ScheduleView, Settings, StopReasonView,
-    TopicSettingsView, TopicView, TouchView, Unreached,
+    KeyJobs, KeyPurgeView, KeysView, LoadView, LocationView, LossView, LostCopyView,
+    LostPartitionView, MemberView, MembersView, MoveView, MovesView, NodeOutlookView, NodeView,
+    PartitionView, PauseView, PlanStepView, PlanView, PurgeView, Schedule, ScheduleView, Settings,
+    StopReasonView, TopicSettingsView, TopicView, TouchView, Unreached,
 };
 pub use consumer::worker::{Failure, SlotGuard, Task, Topics, Worker, WorkerOptions, WorkerStats};
 pub use consumer::{Consumer, ConsumerOptions, Settled};

@@ -38,8 +38,8 @@ pub use job_search::{FoundJobs, JobSearch};
 pub use keys::{KeyJobs, KeysView};
 pub use load::{EvenOutView, LoadView, NodeOutlookView};
 pub use queues::{
-    CancelOutcome, ConsumerView, ConsumersView, JobAction, JobView, JobsQuery, JobsView, PauseView,
-    PurgeView, Unreached,
+    CancelOutcome, ConsumerView, ConsumersView, JobAction, JobView, JobsQuery, JobsView,
+    KeyPurgeView, PauseView, PurgeView, Unreached,
 };
 pub use removal_impact::{Count, Relation, TouchView};
 pub use schedules::{Schedule, ScheduleView};

@@ -131,11 +131,6 @@ pub fn should_hold_rebalancing() -> bool {
     wanted("NARAD_HOLD", Some("rebalancing"))
 }
 
-/// Whether a purge of a key has the time for only one step: `NARAD_HURRY=key_purge`.
-pub fn should_hurry_key_purge() -> bool {
-    wanted("NARAD_HURRY", Some("key_purge"))
-}
-
 /// Awaits a read of a log. One that goes to the disk is held there for as long as the file exists
 /// that `NARAD_HOLD_READS` names.
 pub async fn hold_read<F: Future + Unpin>(mut read: F) -> F::Output {

@@ -220,6 +220,12 @@ impl ShardMemory {
         memory_slot.close_if_login_ended(ctx);
     }
 
+    /// Charges memory for the shard's own work, whether or not there is room.
+    #[must_use]
+    pub fn charge(&self, share: MemoryShare, bytes: u64) -> MemoryReservation {
+        MemoryAccount::new(&self.pool).charge(share, bytes)
+    }
+
     /// The use of the fullest share of this shard's memory.
     pub fn fullest_share_percent(&self) -> u64 {
         let percent = |(share, _)| 100 * self.pool.used(share) / self.pool.limit(share).max(1);

@@ -9,7 +9,7 @@ mod delivery;
 pub(crate) use delivery::FEW_KEYS;
 pub use delivery::{
     DELAY_AND_DEDUP_MEMORY_PERCENT, DelayShortage, DeliveryBudget, DeliveryCharge, DeliveryUsage,
-    IndexRoom, TableAllowance, TableMemory,
+    GapShortage, IndexRoom, TableAllowance, TableMemory,
 };
 
 const KIB: u64 = 1 << 10;

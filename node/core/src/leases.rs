@@ -62,6 +62,7 @@
 //! - A record has at most one lease at a time, and each lease gets a new nonce.
 //! - Memory is bounded. The table takes no further records from the log while it tracks
 //!   [`WAITING_RECORDS_MAX`] jobs. An ordered topic still delivers the records that it has indexed.
+//!   The ranges of `unseen` are [bounded too](crate::defaults::UNSEEN_RANGES_MAX).
 //!
 //! [`LeaseTable::check_invariants`] checks the collections and the indexes of keys.
 //! `tests/model.rs` compares deliveries and the frontier with a model of a plain topic, and the
@@ -99,6 +100,7 @@ mod newest;
 mod operator_commands;
 mod policy;
 mod prepared_keys;
+mod purge_queue;
 mod queue_delay;
 mod ranges;
 mod rate;
@@ -131,6 +133,10 @@ pub use lining_up::NEIGHBOUR_RECORDS;
 pub use operator_commands::{GiveBackError, JobState, UnfinishedJob};
 pub use policy::DeliveryPolicy;
 pub use prepared_keys::{Arrival, KeySummary, PreparedKeys};
+pub use purge_queue::{
+    KeyPurgeQueue, PURGE_PASSES_MAX, PassId, PassReport, PassState, PassStop, PurgeQueueFull,
+    PurgeTurn,
+};
 pub(crate) use ranges::OffsetRangeSet;
 pub use rate::RateShare;
 use rate::TokenBucket;

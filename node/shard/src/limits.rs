@@ -4,7 +4,10 @@
 //! together the bounds that depend on each other.
 
 use narad_core::budget::DELAY_AND_DEDUP_MEMORY_PERCENT;
-use narad_core::defaults::{HEARTBEAT_MS, MOVE_FREEZE_TIMEOUT_MS, STORED_RECORD_MAX_BYTES};
+use narad_core::defaults::{
+    HEARTBEAT_MS, LEASE_UPDATE_CHANGES_MAX, MOVE_FREEZE_TIMEOUT_MS, STORED_RECORD_MAX_BYTES,
+    TRACKED_JOBS_MAX, UNSEEN_RANGES_MAX,
+};
 use narad_core::dispatch;
 use narad_core::dispatch::{BYTES_PER_WAL_READ, QUEUED_MAX};
 use narad_core::lateness::Lateness;
@@ -89,7 +92,7 @@ pub const LEASE_HANDOVER_RETRY_MS: u64 = 10;
 /// Most updates that a move's target fetches in one sync of the source's lease table: twice those
 /// of the largest table.
 pub(crate) const LEASE_SYNC_UPDATES_MAX: usize =
-    2 * narad_core::defaults::WAITING_RECORDS_MAX / narad_core::defaults::LEASE_UPDATE_CHANGES_MAX;
+    2 * (TRACKED_JOBS_MAX + UNSEEN_RANGES_MAX) / LEASE_UPDATE_CHANGES_MAX;
 /// Most partitions whose ack positions are written to disk concurrently.
 pub(crate) const CONCURRENT_LEASE_SAVES_MAX: usize = 16;
 /// Interval at which a move's source checks its write freeze for expiry and retries Raft proposals.
@@ -117,13 +120,16 @@ pub(crate) const COMMAND_METADATA_WAIT_MS: u64 = 2_000;
 /// The wait far exceeds a move's write freeze.
 pub(crate) const WAL_DRAIN_TIMEOUT_MS: u64 = 3_000;
 pub(crate) const WAL_DRAIN_POLL_MS: u64 = 10;
-/// A purge of a key stops after so long, which leaves its command the time to save and to answer.
-pub(crate) const KEY_PURGE_BUDGET_MS: u64 = 3_000;
-const _: () = assert!(KEY_PURGE_BUDGET_MS < COMMAND_CALL_TIMEOUT_MS);
-/// One step of such a purge reads about so much.
+/// How long a call waits for its purge of a key. The purge goes on afterwards.
+pub(crate) const KEY_PURGE_WAIT_MS: u64 = 3_000;
+const _: () = assert!(KEY_PURGE_WAIT_MS < COMMAND_CALL_TIMEOUT_MS);
+/// After so long, such a purge is saved, and a shorter one may go first. It is many syncs long, so
+/// that saving takes little of the time.
+pub(crate) const KEY_PURGE_TURN_MS: u64 = 200;
+/// One step of a turn reads about so much, a batch at a time.
 pub(crate) const KEY_PURGE_STEP_BYTES: usize = 4 << 20;
-/// A partition remembers how far so many purges have come, for when they are repeated.
-pub(crate) const REMEMBERED_KEY_PURGES_MAX: usize = 16;
+/// The memory for such a batch, which may exceed its size by one record.
+pub(crate) const KEY_PURGE_READ_BYTES: u64 = (LOG_SCAN_BATCH_BYTES + FULL_RECORD_BYTES) as u64;
 /// Timeout of an operator's command at another node. A purge sends two in sequence, within a
 /// client's timeout.
 pub const COMMAND_CALL_TIMEOUT_MS: u64 = WAL_DRAIN_TIMEOUT_MS + COMMAND_METADATA_WAIT_MS;

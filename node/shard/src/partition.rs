@@ -10,6 +10,7 @@ pub(crate) mod dedup;
 mod delivery;
 pub(crate) mod feeders;
 mod kept_records;
+pub(crate) mod key_purge;
 mod memory;
 pub(crate) mod prepared;
 pub mod read_failures;

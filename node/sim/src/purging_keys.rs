@@ -1,15 +1,19 @@
 //! An operator purges one key while a producer, a consumer and a crash or a move go on. It checks
 //! J19: the purge ends all jobs of its key that were stored before it read the log's end, and no
-//! others. In an ordered topic, no job starts because an earlier one of its key was purged.
+//! others. In an ordered topic, no job starts because an earlier one of its key was purged. The
+//! operator may repeat the purge once, which then has to end the key's newer jobs too.
 //!
-//! Invariants: it follows `node/shard/src/upkeep/key_purge.rs`; the checks know the keys only from
-//! the producer, and the acks from the consumer.
+//! Invariants: it follows `node/shard/src/upkeep/key_purges.rs` and `partition/key_purge.rs`; the
+//! checks know the keys only from the producer, and the acks from the consumer.
 
 use crate::hash::Hash128;
 use crate::keyed::{Event, KeyedPartition, SCENARIOS, TICK_MS};
 use crate::search::{Successors, explore_by};
-use narad_core::ids::{Offset, WallMs};
-use narad_core::leases::{Arrival, DeliveryPolicy, KeyHash, KeyPurgeStep, KeySummary, Settle};
+use narad_core::ids::{MonoMs, Offset, WallMs};
+use narad_core::leases::{
+    Arrival, DeliveryPolicy, KeyHash, KeyPurgeQueue, KeyPurgeStep, KeySummary, OffsetRange, PassId,
+    PurgeTurn, Settle,
+};
 
 /// One rule that does not hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -26,21 +30,27 @@ pub enum Mutation {
     HeadGoesFirst,
     /// The purge is answered before it is saved.
     AnswerIsNotSaved,
+    /// A repeat joins the purge, and leaves it the end that it has.
+    RepeatKeepsEnd,
+    /// A partition that is opened again goes on where the purge was.
+    ProgressIsInherited,
 }
 
 const PURGED: KeyHash = KeyHash([0, 0]);
 const OTHER: KeyHash = KeyHash([1, 0]);
 /// The key of each record. The first three are there from the start.
 const KEYS: [KeyHash; 4] = [PURGED, OTHER, PURGED, PURGED];
+const FIRST_END: Offset = Offset(3);
 const CONSUMES: u8 = 2;
+/// Too little time passes for the queue to forget a pass.
+const QUEUE_TIME: MonoMs = MonoMs(0);
 /// A retry with a delay leaves the index of a fair topic.
 const OPERATIONS: [Settle; 2] = [Settle::Ack, Settle::Nack { delay_ms: TICK_MS }];
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Phase {
     NotBegun,
-    /// The next step goes on below this offset.
-    Planning(Offset),
+    Planning,
     Reading(KeyPurgeStep),
     Answered,
     /// The owner has crashed, so the outcome is unknown.
@@ -52,8 +62,11 @@ struct State {
     off: Option<Mutation>,
     partition: KeyedPartition,
     phase: Phase,
-    /// Where the log ended when the purge began.
+    queue: KeyPurgeQueue<u8>,
+    opening_count: u8,
+    /// Where the log ended when the purge was last asked for.
     end: Offset,
+    may_repeat: bool,
     consumes: u8,
     has_settled: bool,
     acked: Option<Offset>,
@@ -91,7 +104,8 @@ impl State {
         };
 
         let is_ordered = self.partition.table.policy().ordered;
-        if let Some(lease) = lease.filter(|lease| is_ordered && self.is_to_be_purged(lease.offset))
+        if let Some(lease) = lease.filter(|lease| is_ordered && lease.offset < FIRST_END)
+            && self.is_to_be_purged(lease.offset)
             && (0..lease.offset.0).any(|earlier| self.is_done_without_ack(Offset(earlier)))
         {
             self.broken = Some("J19: a job starts because its predecessor was purged");
@@ -104,9 +118,27 @@ impl State {
         self.acked = settled.filter(|_| how == Settle::Ack);
     }
 
+    const fn pass(&self) -> PassId<u8> {
+        PassId {
+            opening: self.opening_count,
+            key: PURGED,
+            dry_run: None,
+        }
+    }
+
+    fn join(&mut self, end: Offset) {
+        let unfinished = OffsetRange {
+            from: Offset(0),
+            to: end,
+        };
+        let joined = self.queue.join(self.pass(), unfinished, QUEUE_TIME);
+        joined.expect("the queue has one pass");
+    }
+
     fn begin(&mut self) {
         self.end = self.partition.hwm();
-        self.phase = Phase::Planning(self.end);
+        self.join(self.end);
+        self.phase = Phase::Planning;
 
         let table = &mut self.partition.table;
         match self.off {
@@ -116,10 +148,44 @@ impl State {
         }
     }
 
-    fn plan(&mut self, cursor: Offset, max_records: u64) {
+    fn is_worth_repeating(&self) -> bool {
+        let has_newer_job = self.phase != Phase::NotBegun && self.end < self.partition.hwm();
+        self.may_repeat && (has_newer_job || self.phase == Phase::Lost)
+    }
+
+    fn repeat(&mut self) {
+        let first_end = std::mem::replace(&mut self.end, self.partition.hwm());
+        self.may_repeat = false;
+
+        self.join(match self.off {
+            Some(Mutation::RepeatKeepsEnd) => first_end,
+            _ => self.end,
+        });
+
+        if !matches!(self.phase, Phase::Reading(_)) {
+            self.phase = Phase::Planning;
+        }
+    }
+
+    fn plan(&mut self, max_records: u64) {
+        let (_, offsets) = self.queue.next_turn().expect("the pass is queued");
         let table = &self.partition.table;
-        if let Some(step) = table.next_key_purge_step(PURGED, cursor, max_records) {
-            self.phase = Phase::Reading(step);
+
+        match table.next_key_purge_step(PURGED, offsets.to, max_records) {
+            Some(step) => self.phase = Phase::Reading(step),
+            None => self.end_turn(offsets),
+        }
+    }
+
+    fn end_turn(&mut self, covered: OffsetRange) {
+        let turn = PurgeTurn {
+            covered,
+            record_count: 0,
+            stop: None,
+        };
+        self.queue.end_turn(self.pass(), turn, QUEUE_TIME);
+        if self.queue.is_queued(self.pass()) {
+            self.phase = Phase::Planning;
             return;
         }
 
@@ -141,31 +207,41 @@ impl State {
 
         let purged = self.partition.table.purge_found(&step);
         assert!(purged.is_some(), "a move begins the purge anew");
-        self.phase = Phase::Planning(step.offsets.from);
+        self.end_turn(step.offsets);
     }
 
     fn take(&mut self, event: Event) {
         self.partition.take(event, |summary| summary);
 
-        let is_running = matches!(self.phase, Phase::Planning(_) | Phase::Reading(_));
-        match event {
-            Event::Crash if is_running => self.phase = Phase::Lost,
-            Event::Move if is_running && self.off == Some(Mutation::EndIsNotKept) => {
-                self.phase = Phase::Planning(self.partition.hwm());
-            }
-            Event::Move if is_running => self.phase = Phase::Planning(self.end),
-            _ => {}
+        if !matches!(event, Event::Crash | Event::Move) {
+            return;
         }
+
+        if self.off != Some(Mutation::ProgressIsInherited) {
+            self.opening_count += 1;
+            self.queue = KeyPurgeQueue::default();
+        }
+        if !matches!(self.phase, Phase::Planning | Phase::Reading(_)) {
+            return;
+        } else if event == Event::Crash {
+            self.phase = Phase::Lost;
+            return;
+        }
+
+        self.phase = Phase::Planning;
+        self.join(match self.off {
+            Some(Mutation::EndIsNotKept) => self.partition.hwm(),
+            _ => self.end,
+        });
     }
 
     fn next(&self) -> Vec<Self> {
         let mut all = Successors::of(self);
 
         all.offer(self.phase == Phase::NotBegun, Self::begin);
-        if let Phase::Planning(cursor) = self.phase {
-            all.offer(true, |next| next.plan(cursor, 1));
-            all.offer(true, |next| next.plan(cursor, 3));
-        }
+        all.offer(self.phase == Phase::Planning, |next| next.plan(1));
+        all.offer(self.phase == Phase::Planning, |next| next.plan(3));
+        all.offer(self.is_worth_repeating(), Self::repeat);
         if let Phase::Reading(step) = &self.phase {
             all.offer(true, |next| next.finish(step.clone()));
         }
@@ -207,7 +283,7 @@ impl State {
 /// # Errors
 /// What is broken, and the path to it.
 pub fn check(off: Option<Mutation>) -> Result<usize, String> {
-    let explore = |is_ordered: bool, is_delayed: bool, events: &[Event]| {
+    let explore = |is_ordered: bool, is_delayed: bool, may_repeat: bool, events: &[Event]| {
         let policy = DeliveryPolicy {
             ordered: is_ordered,
             fair: !is_ordered,
@@ -217,8 +293,12 @@ pub fn check(off: Option<Mutation>) -> Result<usize, String> {
             off,
             partition: KeyedPartition::new(policy, events),
             phase: Phase::NotBegun,
+            queue: KeyPurgeQueue::default(),
+            opening_count: 0,
             end: Offset(0),
-            consumes: 0,
+            may_repeat,
+            // With all that a consumer can do, a repeat would make five times as many states.
+            consumes: if may_repeat { CONSUMES } else { 0 },
             has_settled: false,
             acked: None,
             broken: None,
@@ -233,7 +313,9 @@ pub fn check(off: Option<Mutation>) -> Result<usize, String> {
     let mut state_count = 0;
     for events in SCENARIOS {
         for [is_ordered, is_delayed] in [[true, false], [false, true]] {
-            state_count += explore(is_ordered, is_delayed, events)?;
+            for may_repeat in [true, false] {
+                state_count += explore(is_ordered, is_delayed, may_repeat, events)?;
+            }
         }
     }
     Ok(state_count)

@@ -14,6 +14,7 @@ mod job_search;
 pub(crate) mod key_commands;
 mod key_memory;
 mod key_purge_ledger;
+mod long_key_purges;
 mod purge_and_pause;
 mod rate_setting;
 mod replacing;

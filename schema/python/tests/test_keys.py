@@ -29,6 +29,7 @@ class Mock(narad.schema.Node.Server):
     async def purgeKey_context(self, context):
         self.purges += 1
         context.results.records = 7
+        context.results.remaining = 100
         context.results.unreached = [{"node": "n2", "reason": "it is dead"}]
 
 
@@ -107,6 +108,12 @@ class Keys(Case):
             with self.assertRaisesRegex(narad.NaradError, "7 records are purged, but n2 is left out: it is dead"):
                 await client.purge_key("any", b"ann")
         self.assertEqual(node.purges, 1)
+
+    async def test_a_purge_that_goes_on_says_so(self):
+        async with await self.connect_to_mock(Mock()) as client:
+            with self.assertRaises(narad.NaradError) as raised:
+                await client.purge_key("any", b"ann")
+        self.assertEqual(raised.exception.detail, "purge_running")
 
     async def test_a_listing_tells_what_it_leaves_out(self):
         async with await self.connect_to_mock(Mock()) as client:

@@ -118,7 +118,8 @@ impl Client {
     }
 
     /// Ends every job with this key that was confirmed before the call, also those in flight. A dry
-    /// run only counts them. It has failed in part unless [`PurgeView::unreached`] is empty.
+    /// run only counts them. It is complete only if [`PurgeView::unreached`] is empty. A purge that
+    /// takes longer than a call goes on at the nodes, and a repeat waits for it again.
     ///
     /// # Errors
     /// As [`Self::keys`]; see [`WireError::outcome_unknown`]. A repeat also ends newer jobs.
@@ -130,8 +131,8 @@ impl Client {
     ) -> Result<PurgeView, WireError> {
         let topic = topic.to_owned();
         let key = key.to_vec();
-        self.with(async move |client| client.purge_key(&topic, &key, dry_run).await)
-            .await
+        let answer = self.with(async move |client| client.purge_key(&topic, &key, dry_run).await);
+        Ok(answer.await?.purged)
     }
 
     /// Creates a topic unless it exists, as [`Queue::create`](crate::Queue::create) does, and

@@ -10,7 +10,7 @@ use crate::read_fields;
 use crate::runtime::Runtime;
 use crate::view::{
     CancelOutcome, ConsumersView, FoundJobs, FullJobView, FullJobsView, JobAction, JobSearch,
-    JobState, JobView, JobsQuery, JobsView, KeysView, PauseView, PurgeView,
+    JobState, JobView, JobsQuery, JobsView, KeyPurgeView, KeysView, PauseView, PurgeView,
 };
 use narad_core::record::header;
 use narad_schema::client_capnp::{CancelOutcome as WireOutcome, job};
@@ -103,16 +103,17 @@ impl<R: Runtime> Client<R> {
         topic: &str,
         key: &[u8],
         dry_run: bool,
-    ) -> Result<PurgeView, WireError> {
+    ) -> Result<KeyPurgeView, WireError> {
         self.call_non_idempotent(async |node, _, time| {
             let mut request = node.purge_key_request();
             let mut params = request.get();
             params.set_topic(topic);
             params.set_key(key);
             params.set_dry_run(dry_run);
-            answer!(self, time, request, |r| Ok(
-                read_fields!(r, PurgeView; records, unreached[unreached])
-            ))
+            answer!(self, time, request, |r| Ok(KeyPurgeView {
+                purged: read_fields!(r, PurgeView; records, unreached[unreached]),
+                remaining: r.get_remaining(),
+            }))
         })
         .await
         .map_err(|error| explain_unsupported(error, "purging a key", "0.21.0"))

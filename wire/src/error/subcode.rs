@@ -84,6 +84,8 @@ subcodes! {
     NoDeadLetter = "no_dead_letter",
     /// The job that a command names is finished already.
     DoneAlready = "done_already",
+    /// The purge of a key is not complete, and goes on. A repeat waits for it.
+    PurgeRunning = "purge_running",
     /// The topic has no schedule of this name.
     UnknownSchedule = "unknown_schedule",
     /// The new settings could lose unfinished jobs, and the call has not accepted that.

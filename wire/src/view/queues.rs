@@ -43,6 +43,21 @@ impl PurgeView {
     }
 }
 
+/// How far the purge of a key has come when a call returns.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KeyPurgeView {
+    /// The records that no earlier call was told of, and the nodes that have not finished.
+    pub purged: PurgeView,
+    /// At most so many records are left to look through, where the purge goes on by itself. While
+    /// this is not 0, a repeat waits for the same purge.
+    pub remaining: u64,
+}
+
+impl KeyPurgeView {
+    /// What to do about a purge that goes on.
+    pub const RUNNING_HINT: &str = "the purge goes on; repeat it until it succeeds, which also ends the key's records that have come since";
+}
+
 /// The outcome of a pause or a resume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PauseView {

@@ -26,6 +26,8 @@ pub(crate) struct PurgeOutcome {
     /// Whether the dedup ids of purged records may still cause new records to be dropped as
     /// duplicates.
     pub(crate) ids_still_count: bool,
+    /// See [`QueueCommandOutcome::remaining`].
+    pub(crate) remaining: u64,
 }
 
 /// What a purge is to do in each partition.
@@ -53,6 +55,7 @@ impl Purged {
                 unreached: self.unreached.into_views(),
             },
             ids_still_count: self.outcome.has_ids && !are_ids_free,
+            remaining: self.outcome.remaining,
         }
     }
 }
@@ -85,7 +88,8 @@ impl Api {
         Ok(purged.into_outcome(forget_ids))
     }
 
-    /// As [`Self::purge_topic`], for the records with one key.
+    /// As [`Self::purge_topic`], for the records with one key. The owners go on with a purge that
+    /// takes longer than this call, and a repeat waits for that purge again.
     pub(crate) async fn purge_key(
         &self,
         name: &str,

@@ -9,7 +9,10 @@ use crate::api::purge::PurgeOutcome;
 use hyper::Method;
 use narad_core::ids::{Offset, PartitionIndex};
 use narad_text::json::keys::KeysJson;
-use narad_wire::view::{CancelOutcome, ConsumersView, JobAction, KeysView, PauseView, PurgeView};
+use narad_wire::error::{ErrorCode, Subcode, WireFault};
+use narad_wire::view::{
+    CancelOutcome, ConsumersView, JobAction, KeyPurgeView, KeysView, PauseView, PurgeView,
+};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -82,12 +85,15 @@ fn purge_response(purged: PurgeOutcome, is_dry_run: bool) -> HandlerResult<Json<
             ids_still_count,
         }));
     }
-    Err(Problem::new(
-        503,
-        "unavailable",
-        view.failure(),
-        PurgeView::HINT,
-    ))
+
+    let fault = WireFault::new(ErrorCode::Unavailable, view.failure());
+    let fault = match purged.remaining {
+        0 => fault.hint(PurgeView::HINT),
+        _ => fault
+            .hint(KeyPurgeView::RUNNING_HINT)
+            .detail(Subcode::PurgeRunning),
+    };
+    Err(fault.into())
 }
 
 #[derive(Deserialize, JsonSchema)]

@@ -62,7 +62,8 @@ pub(super) struct Problem {
     /// A stable error code for programs.
     code: &'static str,
     /// `unconfirmed` if the node could not ask the leader about a login; another may accept it.
-    /// `disk_overloaded` if a produce has not had its turn at the disk.
+    /// `disk_overloaded` if a produce has not had its turn at the disk. `purge_running` if the
+    /// purge of a key goes on.
     #[serde(skip_serializing_if = "Option::is_none")]
     detail: Option<&'static str>,
     /// Advice on how to fix the error.
@@ -182,9 +183,12 @@ impl From<WireFault> for Problem {
             _ => (status(fault.code), code_name(fault.code)),
         };
 
-        let subcode = fault
-            .subcode()
-            .filter(|subcode| matches!(subcode, Subcode::Unconfirmed | Subcode::DiskOverloaded));
+        let subcode = fault.subcode().filter(|subcode| {
+            matches!(
+                subcode,
+                Subcode::Unconfirmed | Subcode::DiskOverloaded | Subcode::PurgeRunning
+            )
+        });
         let hint = if fault.hint.is_empty() {
             "try again; see /v1/cluster/members if it lasts".into()
         } else {

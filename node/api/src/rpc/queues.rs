@@ -47,6 +47,7 @@ pub(super) async fn purge_key(
         .purge_key(name, params.get_key()?, params.get_dry_run())
         .await?;
     results.get().set_ids_still_count(purged.ids_still_count);
+    results.get().set_remaining(purged.remaining);
     let view = purged.view;
     write_fields!(results.get(), view; records, unreached[unreached]);
     Ok(())

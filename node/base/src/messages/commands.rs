@@ -159,8 +159,10 @@ pub struct QueueCommandOutcome {
     pub has_ids: bool,
     /// The keys with the most jobs, the largest first.
     pub keys: Vec<(PartitionIndex, KeyJobCounts)>,
-    /// The partitions in which the purge of a key has stopped early, each with the reason.
+    /// The partitions in which the purge of a key is not complete, each with the reason.
     pub stopped: BTreeMap<PartitionIndex, String>,
+    /// The offsets that the purge of a key has yet to look through, where it goes on by itself.
+    pub remaining: u64,
 }
 
 impl QueueCommandOutcome {
@@ -233,6 +235,7 @@ impl QueueCommandOutcome {
         self.reasons.truncate(LISTED_JOBS_MAX + 1);
         self.details.extend(other.details);
         self.stopped.extend(other.stopped);
+        self.remaining = self.remaining.saturating_add(other.remaining);
 
         self.keys.extend(other.keys);
         self.keys

@@ -26,7 +26,9 @@ declare! {
         pub key_index_bytes: Gauge,
         /// The part of those indexes which belongs to fair and replacing topics.
         pub read_ahead_bytes: Gauge,
-        /// The keys of delayed jobs for which no memory could be reserved.
-        pub key_overdraft_bytes: Gauge,
+        /// The gaps between undelivered records, as purges of keys leave them.
+        pub gap_bytes: Gauge,
+        /// The keys of delayed jobs, and the jobs of opened partitions, that found no room.
+        pub overdraft_bytes: Gauge,
     }
 }

@@ -10,7 +10,7 @@ use crate::terminal::question::require_yes;
 use narad_core::plural::count_with_noun;
 use narad_text::json::payload::encode_text_or_base64;
 use narad_text::units;
-use narad_wire::client::PurgeView;
+use narad_wire::client::{KeyPurgeView, PurgeView};
 use narad_wire::error::WireError;
 use serde_json::json;
 use std::ffi::OsString;
@@ -50,7 +50,7 @@ impl PurgeArgs {
 
     async fn send(&self, session: &CliSession, is_dry_run: bool) -> Result<PurgeView, WireError> {
         match self.key() {
-            Some(key) => session.purge_key(&self.name, key, is_dry_run).await,
+            Some(key) => Ok(session.purge_key(&self.name, key, is_dry_run).await?.purged),
             None if self.forget_ids => session.purge_topic_and_ids(&self.name, is_dry_run).await,
             None => session.purge_topic(&self.name, is_dry_run).await,
         }
@@ -112,6 +112,38 @@ async fn confirm(session: &CliSession, args: &PurgeArgs, interrupt: &mut Interru
     require_yes(interrupt, "nothing was purged").await
 }
 
+/// Repeats the purge of a key for as long as an owner is at work on it. Each call waits at the
+/// owners for some seconds.
+async fn purge_key_to_end(
+    session: &CliSession,
+    args: &PurgeArgs,
+    key: &[u8],
+    interrupt: &mut Interrupt,
+) -> CliResult<PurgeView> {
+    let progress = ProgressDisplay::new(session.json);
+    let is_dry_run = false;
+    let mut answer = session.purge_key(&args.name, key, is_dry_run).await?;
+
+    while answer.remaining > 0 {
+        let ended_count = answer.purged.records;
+        let so_far = format!(
+            "the purge of {} has ended {} so far",
+            args.subject(),
+            count_with_noun(units::format_count(ended_count), "record", "records")
+        );
+        let remaining = units::format_count(answer.remaining);
+        progress.set_message(format!("{so_far}; up to {remaining} to look through"));
+
+        let repeat = session.purge_key(&args.name, key, is_dry_run);
+        let Some(repeated) = interrupt.unless_interrupted(repeat).await else {
+            return Err(CliError::interrupted(&so_far, KeyPurgeView::RUNNING_HINT));
+        };
+        answer = repeated.inspect_err(|_| progress.print_notice(&so_far))?;
+        answer.purged.records += ended_count;
+    }
+    Ok(answer.purged)
+}
+
 fn print_outcome(session: &CliSession, args: &PurgeArgs, view: &PurgeView) -> CliResult {
     let mut result = json!({ "topic": args.name, "dry_run": args.dry_run, "records": view.records, "unreached": view.unreached });
     if let Some((key, encoding)) = args.key().map(encode_text_or_base64) {
@@ -160,7 +192,10 @@ pub(super) async fn run_purge_command(
     if !args.dry_run && !args.yes && std::io::stdin().is_terminal() {
         confirm(session, args, interrupt).await?;
     }
-    let view = args.send(session, args.dry_run).await?;
+    let view = match args.key() {
+        Some(key) if !args.dry_run => purge_key_to_end(session, args, key, interrupt).await?,
+        _ => args.send(session, args.dry_run).await?,
+    };
 
     // In text, a real purge that has missed nodes is reported only by the error below.
     if view.unreached.is_empty() || session.json || args.dry_run {

@@ -1,16 +1,18 @@
-//! Divides the share for delivery state between jobs, dedup ids and the indexes of keys.
+//! Divides the share for delivery state between jobs, the indexes of keys and gaps.
 //!
-//! The rule: **whatever the indexes of keys hold, every partition can deliver a due job, and other
-//! topics can store their ids and delays.** An index costs up to ten times as much as the jobs in
-//! it, and is built long after they were admitted. So each byte counts in one of these accounts,
-//! and no account's limit looks at the accounts below it:
+//! The rule: **whatever the indexes hold, a purge leaves or a move brings, every partition can
+//! deliver a due job, and small topics can store their ids and delays.** An index costs up to ten
+//! times as much as the jobs in it, and is built long after they were admitted. So each byte counts
+//! in one of these accounts, and no account's limit looks at the accounts below it:
 //!
 //! | account   | holds                                   | grows until                            |
 //! | --------- | --------------------------------------- | -------------------------------------- |
 //! | jobs      | leases, retries, delays and dedup ids   | the limit for that kind                |
 //! | indexes   | the keys of fair and replacing topics   | a quarter, or two fifths for consumers |
 //! |           | the keys of other ordered topics        | it fills the share, with the jobs      |
+//! | gaps      | what tells fresh records from others    | a third, if a purge of a key adds them |
 //! | overdraft | keys of delayed jobs that found no room | those jobs are indexed                 |
+//! |           | jobs that arrived and found no room     | their partition has opened             |
 //!
 //! An ordered topic cannot pass a waiting job without knowing its key. So such a job *reserves* the
 //! memory for its key among the jobs, and an index uses its reservation first. Delayed records are
@@ -19,11 +21,18 @@
 //! alternative is that a ready job waits for days behind them. A reservation also turns into an
 //! overdraft before it would make another topic refuse records.
 //!
+//! A partition that opens, after a move or a start, brings jobs that cannot be refused. If they
+//! filled the account, all partitions would stop until those jobs are done, which can take days. So
+//! they count only until the account is [crowded](CROWDED_MEMORY_PERCENT), and the rest is an
+//! overdraft too, as are their keys. It returns to the account as room becomes free. Until then it
+//! counts against new ids and delays of its own partition, and against nothing else.
+//!
 //! When the indexes have no room left, each may still take [a few keys](FEW_KEYS) for a consumer.
 //!
 //! `leases/tests/shared_budget.rs` checks the rule.
 
-use super::MemoryShareUsage;
+use super::{MEMORY_PER_GAP_BYTES, MemoryShareUsage};
+use crate::defaults::GAPS_MAX;
 
 /// New delayed records and dedup ids are refused at this percentage of the share. The rest is kept
 /// for deliveries.
@@ -31,8 +40,8 @@ pub const DELAY_AND_DEDUP_MEMORY_PERCENT: u64 = 75;
 /// The limit for delayed records whose keys need a reservation. However many partitions reach it,
 /// they leave the other topics a part of [`DELAY_AND_DEDUP_MEMORY_PERCENT`].
 const RESERVATION_MEMORY_PERCENT: u64 = 67;
-/// Reservations give way when the jobs take more. That is above what they can reach by themselves,
-/// and below what makes a small topic refuse records.
+/// When the jobs take more, reservations and arriving jobs become an overdraft. That is above what
+/// reservations can reach by themselves, and below what makes a small topic refuse records.
 const CROWDED_MEMORY_PERCENT: u64 = 62;
 const _: () = {
     assert!(RESERVATION_MEMORY_PERCENT * 9 / 10 < CROWDED_MEMORY_PERCENT);
@@ -44,9 +53,9 @@ const READ_AHEAD_MEMORY_PERCENT: u64 = 25;
 const INDEX_MEMORY_PERCENT: u64 = 40;
 /// Records are kept for later turns only while the indexes are far from their limit.
 const KEPT_RECORDS_MEMORY_PERCENT: u64 = 18;
-/// A purge of a key stops once its partition's gaps take this percentage. Each job that it ends
-/// between those of other keys leaves one.
-const PURGE_GAPS_MEMORY_PERCENT: u64 = 25;
+/// The limit for the gaps that purges of keys leave. As in any [share](MemoryShareUsage), one
+/// partition gets seven tenths of it, which is a quarter, and all get nine tenths, or a third.
+const GAPS_MEMORY_PERCENT: u64 = 36;
 /// An index below this size may use the last tenth of a limit, so that other topics' backlogs do
 /// not turn off a small topic's replacing or fairness. It holds 500 keys, or 25,000 jobs.
 const SMALL_INDEX_BYTES: u64 = 256 << 10;
@@ -57,10 +66,12 @@ pub(crate) const FEW_KEYS: usize = 32;
 /// What a partition holds, and what the keys of its waiting jobs need.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TableMemory {
-    /// Everything but the index of keys.
+    /// The leases, the waiting jobs and the dedup ids.
     pub job_bytes: u64,
     /// The index of keys, with the records that a fair topic keeps for later turns.
     pub index_bytes: u64,
+    /// The gaps between the records that were never delivered.
+    pub gap_bytes: u64,
     /// Whether the topic reads keys that no consumer has asked for.
     pub reads_ahead: bool,
     /// In an ordered topic, what the keys of its delayed jobs and retries take once indexed.
@@ -69,6 +80,8 @@ pub struct TableMemory {
     pub delayed_key_bytes: u64,
     /// The part of the index that may be an overdraft.
     pub indispensable_bytes: u64,
+    /// The partition is still loading what it had before a move or a start.
+    pub is_arriving: bool,
 }
 
 impl TableMemory {
@@ -87,12 +100,14 @@ impl TableMemory {
 /// The accounts of one partition, or their sums over a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DeliveryUsage {
-    /// All three accounts together.
+    /// All four accounts together.
     pub total_bytes: u64,
     /// The account of the indexes.
     pub index_bytes: u64,
     /// The part of that which belongs to fair and replacing topics.
     pub read_ahead_bytes: u64,
+    /// The account of the gaps.
+    pub gap_bytes: u64,
     /// The account of the overdraft.
     pub overdraft_bytes: u64,
 }
@@ -100,8 +115,8 @@ pub struct DeliveryUsage {
 impl DeliveryUsage {
     /// The account of the jobs. A node's sums are not read at one instant, so they may disagree.
     const fn job_bytes(self) -> u64 {
-        let key_bytes = self.index_bytes + self.overdraft_bytes;
-        self.total_bytes.saturating_sub(key_bytes)
+        let other_bytes = self.index_bytes + self.gap_bytes + self.overdraft_bytes;
+        self.total_bytes.saturating_sub(other_bytes)
     }
 }
 
@@ -112,6 +127,10 @@ pub struct DeliveryCharge {
     pub usage: DeliveryUsage,
     table: TableMemory,
     reserved_bytes: u64,
+    /// The part of its overdraft that is jobs.
+    job_overdraft_bytes: u64,
+    /// What the keys take of the retries that it has arrived with.
+    arrived_key_bytes: u64,
 }
 
 /// How much memory an index of keys may count on.
@@ -146,6 +165,15 @@ pub enum DelayShortage {
     Keys,
 }
 
+/// Why a purge of a key may add no further gaps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GapShortage {
+    /// The node's account for them is full.
+    Node,
+    /// The partition would have more than [`GAPS_MAX`].
+    Partition,
+}
+
 /// A node's share for delivery state at one moment.
 #[derive(Clone, Copy, Debug)]
 pub struct DeliveryBudget {
@@ -155,25 +183,65 @@ pub struct DeliveryBudget {
     pub used: DeliveryUsage,
 }
 
+/// An ordered topic has to index the retries that it arrives with, as it does its delayed jobs. The
+/// keys of later retries count as index, which is what limits them.
+fn arrived_key_bytes(before: &DeliveryCharge, table: TableMemory) -> u64 {
+    let retry_key_bytes = table.waiting_key_bytes - table.delayed_key_bytes;
+
+    match table.is_arriving {
+        true => retry_key_bytes,
+        false => retry_key_bytes.min(before.arrived_key_bytes),
+    }
+}
+
 impl DeliveryBudget {
     /// The charge that takes the place of `before`, now that the partition holds `table`.
     pub fn charge(&self, before: &DeliveryCharge, table: TableMemory) -> DeliveryCharge {
         let reserved_bytes = self.reservation_bytes(before, table);
-        let overdraft_bytes = table.indispensable_bytes.saturating_sub(reserved_bytes);
-        let paid_bytes = reserved_bytes + overdraft_bytes;
+        let job_overdraft_bytes = self.job_overdraft_bytes(before, table);
+        let arrived_key_bytes = arrived_key_bytes(before, table);
+
+        let indispensable_bytes = table.indispensable_bytes + arrived_key_bytes;
+        let indexed_bytes = indispensable_bytes.min(table.index_bytes);
+        let key_overdraft_bytes = indexed_bytes.saturating_sub(reserved_bytes);
+        let paid_bytes = reserved_bytes + key_overdraft_bytes;
         let index_bytes = table.index_bytes.saturating_sub(paid_bytes);
 
         let usage = DeliveryUsage {
-            total_bytes: table.job_bytes + paid_bytes + index_bytes,
+            total_bytes: table.job_bytes + paid_bytes + index_bytes + table.gap_bytes,
             index_bytes,
             read_ahead_bytes: if table.reads_ahead { index_bytes } else { 0 },
-            overdraft_bytes,
+            gap_bytes: table.gap_bytes,
+            overdraft_bytes: job_overdraft_bytes + key_overdraft_bytes,
         };
         DeliveryCharge {
             usage,
             table,
             reserved_bytes,
+            job_overdraft_bytes,
+            arrived_key_bytes,
         }
+    }
+
+    /// Once a partition has arrived, its overdraft only shrinks. So the jobs that it takes later
+    /// count like those of any other.
+    fn job_overdraft_bytes(&self, before: &DeliveryCharge, table: TableMemory) -> u64 {
+        let others_bytes = self.others_job_bytes(before);
+        let free_bytes = self.crowded_bytes().saturating_sub(others_bytes);
+        let excess_bytes = table.job_bytes.saturating_sub(free_bytes);
+
+        match table.is_arriving {
+            true => excess_bytes,
+            false => excess_bytes.min(before.job_overdraft_bytes),
+        }
+    }
+
+    const fn others_job_bytes(&self, own: &DeliveryCharge) -> u64 {
+        self.used.job_bytes().saturating_sub(own.usage.job_bytes())
+    }
+
+    const fn crowded_bytes(&self) -> u64 {
+        self.limit_bytes / 100 * CROWDED_MEMORY_PERCENT
     }
 
     /// The keys of delayed jobs compete with other delays. Those of retries were admitted by
@@ -183,11 +251,9 @@ impl DeliveryBudget {
             return 0;
         }
 
-        let all_bytes = self.used.job_bytes();
-        let others_bytes = all_bytes.saturating_sub(before.usage.job_bytes());
-        let unreserved_bytes = others_bytes + table.job_bytes;
+        let unreserved_bytes = self.others_job_bytes(before) + table.job_bytes;
 
-        let is_crowded = all_bytes > self.limit_bytes / 100 * CROWDED_MEMORY_PERCENT;
+        let is_crowded = self.used.job_bytes() > self.crowded_bytes();
         let kept_bytes = if is_crowded { 0 } else { before.reserved_bytes };
 
         let delays = self.share(
@@ -210,7 +276,15 @@ impl DeliveryBudget {
     /// Whether a partition's jobs and ids may grow within `percent` of the share. One that holds
     /// none is always allowed a batch.
     pub const fn has_room_for_jobs(&self, own: &DeliveryCharge, percent: u64) -> bool {
-        let jobs = self.jobs(own, percent);
+        let mut jobs = self.jobs(own, percent);
+        jobs.used += own.job_overdraft_bytes;
+        jobs.held == 0 || jobs.may_reserve(0)
+    }
+
+    /// Whether a partition may deliver records for the first time, each of which may become a
+    /// retry. One that holds no jobs is always allowed a batch.
+    const fn has_room_for_deliveries(&self, own: &DeliveryCharge) -> bool {
+        let jobs = self.jobs(own, 100);
         jobs.held == 0 || jobs.may_reserve(0)
     }
 
@@ -253,7 +327,7 @@ impl DeliveryBudget {
         };
 
         TableAllowance {
-            is_out_of_memory: !self.has_room_for_jobs(own, 100),
+            is_out_of_memory: !self.has_room_for_deliveries(own),
             index_room,
             is_overdrawn: own.reserved_bytes < own.table.waiting_key_bytes,
         }
@@ -271,9 +345,27 @@ impl DeliveryBudget {
         share.free_bytes()
     }
 
-    /// Whether a purge of a key may go on in a partition whose gaps take so much.
-    pub const fn has_room_for_gaps(&self, gap_bytes: u64) -> bool {
-        gap_bytes < self.limit_bytes / 100 * PURGE_GAPS_MEMORY_PERCENT
+    /// Why a purge of a key may not add so many gaps to a partition, if it may not.
+    pub const fn gap_shortage(
+        &self,
+        own: &DeliveryCharge,
+        added_count: u64,
+    ) -> Option<GapShortage> {
+        // Such a step may be the very one that frees the memory.
+        if added_count == 0 {
+            return None;
+        }
+
+        let added_bytes = added_count * MEMORY_PER_GAP_BYTES;
+        let held_bytes = own.usage.gap_bytes;
+        let gaps = self.share(GAPS_MEMORY_PERCENT, self.used.gap_bytes, held_bytes);
+        if held_bytes + added_bytes > GAPS_MAX as u64 * MEMORY_PER_GAP_BYTES {
+            Some(GapShortage::Partition)
+        } else if gaps.may_reserve(added_bytes) {
+            None
+        } else {
+            Some(GapShortage::Node)
+        }
     }
 
     /// Whether an index may grow while those of fair and replacing topics stay within `percent`.
@@ -291,7 +383,8 @@ impl DeliveryBudget {
     }
 
     const fn jobs(&self, own: &DeliveryCharge, percent: u64) -> MemoryShareUsage {
-        self.share(percent, self.used.job_bytes(), own.usage.job_bytes())
+        let held_bytes = own.usage.job_bytes() + own.job_overdraft_bytes;
+        self.share(percent, self.used.job_bytes(), held_bytes)
     }
 
     const fn share(&self, percent: u64, used_bytes: u64, held_bytes: u64) -> MemoryShareUsage {

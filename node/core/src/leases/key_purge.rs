@@ -8,6 +8,9 @@
 //! The pass goes from the newest offset down. In an ordered topic, ending a key's head would let
 //! its next job start before the next step.
 //!
+//! Jobs that end between fresh records of other keys leave a gap, which takes memory until the
+//! records beside it have gone too. So the owner first asks how many gaps a step would add.
+//!
 //! # Invariants
 //!
 //! - Only single offsets whose key is known end, and none at or above the purge's end.
@@ -82,6 +85,27 @@ impl LeaseTable {
         };
         let is_indexed = self.keys.is_indexed(offset);
         is_indexed.then(|| self.keys.records_of(key).is_some_and(is_among))
+    }
+
+    /// How many more gaps the table would have after a step. A step closes a gap where it ends all
+    /// records between two others, so it may add none although it opens some.
+    pub fn gaps_added_by(&self, step: &KeyPurgeStep) -> u64 {
+        let mut fresh = step.found.clone();
+        fresh.retain(|offset| self.unseen.contains(*offset));
+        fresh.sort_unstable();
+        fresh.dedup();
+
+        let mut opened_count = 0u64;
+        let mut closed_count = 0;
+        for range in OffsetRange::from_sorted_offsets(fresh) {
+            let previous = range.from.0.checked_sub(1).map(Offset);
+            let is_previous_fresh = previous.is_some_and(|offset| self.unseen.contains(offset));
+            let is_next_fresh = self.unseen.contains(range.to);
+
+            opened_count += u64::from(is_previous_fresh && is_next_fresh);
+            closed_count += u64::from(!is_previous_fresh && !is_next_fresh);
+        }
+        opened_count.saturating_sub(closed_count)
     }
 
     /// Ends the records that a step has found, whatever their state, and returns how many were not

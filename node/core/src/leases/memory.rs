@@ -29,11 +29,13 @@ impl LeaseTable {
 
         TableMemory {
             job_bytes: self.job_bytes(),
-            index_bytes: self.key_index_bytes() + self.gap_bytes(),
+            index_bytes: self.key_index_bytes(),
+            gap_bytes: self.gap_count() as u64 * MEMORY_PER_GAP_BYTES,
             reads_ahead: self.policy.indexes_whole_log(),
             waiting_key_bytes: self.waiting_key_bytes(),
             delayed_key_bytes: delayed_count * self.waiting_job_key_bytes(),
             indispensable_bytes: self.keys.memory_bytes().min(order_bytes),
+            is_arriving: false,
         }
     }
 
@@ -62,14 +64,10 @@ impl LeaseTable {
             + self.lines.as_deref().map_or(0, KeyLines::memory_bytes)
     }
 
-    /// What it takes to tell the fresh records from those that have gone out of the log's order, as
-    /// by turns or a purge of their key. This counts as index: a limit on jobs would stop the very
-    /// deliveries that close the gaps.
-    pub fn gap_bytes(&self) -> u64 {
-        match self.policy.needs_keys() {
-            true => self.unseen.range_count().saturating_sub(1) as u64 * MEMORY_PER_GAP_BYTES,
-            false => 0,
-        }
+    /// The number of gaps between the fresh records. Records leave one if they go out of the log's
+    /// order, as by a purge of their key, by a delay or by turns.
+    pub(super) fn gap_count(&self) -> usize {
+        self.unseen.range_count().saturating_sub(1)
     }
 
     const fn delayed_job_count(&self) -> u64 {

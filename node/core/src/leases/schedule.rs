@@ -7,7 +7,7 @@
 //! clock is adjusted, scheduled jobs shift with it.
 
 use super::{Held, Job, LeaseTable, OffsetRange};
-use crate::defaults::WAITING_RECORDS_MAX;
+use crate::defaults::{GAPS_MAX, WAITING_RECORDS_MAX};
 use crate::ids::{BootTime, MonoMs, Offset, WallMs};
 
 /// The smallest change that counts as a clock adjustment, since wall and monotonic clocks are not
@@ -77,7 +77,9 @@ impl LeaseTable {
     /// Notes the due time of a record that was never taken, so that no consumer has to read past
     /// it. Without room for it, [`Self::defer_if_not_due`] finds it later.
     pub fn schedule_delayed_record(&mut self, offset: Offset, at: WallMs, clock: ClockSnapshot) {
+        // The gap that the record leaves outlasts its job, if a backlog waits on both sides of it.
         let has_room = !self.allowance.is_out_of_memory
+            && self.gap_count() < GAPS_MAX
             && self.tracked_job_count() + self.later.len() < WAITING_RECORDS_MAX;
         let waits = has_room
             && !clock.has_passed(at)

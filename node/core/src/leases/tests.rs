@@ -18,6 +18,7 @@ mod keys;
 mod model;
 mod orders;
 mod prepared_keys;
+mod purge_queue;
 mod rate;
 mod reasons;
 mod reopening;

@@ -5,13 +5,11 @@
 use super::Partition;
 use super::kept_records::KeptRecords;
 use super::read_failures::LogReadFailures;
-use crate::limits::{REMEMBERED_KEY_PURGES_MAX, SPARE_RESERVATIONS};
+use crate::limits::SPARE_RESERVATIONS;
 use narad_base::clock::mono_ms;
 use narad_core::ids::{Offset, WallMs};
-use narad_core::leases::{KeyHash, OffsetRange};
 use narad_wire::error::WireFault;
 use std::cell::{Cell, Ref, RefCell};
-use std::collections::VecDeque;
 use std::rc::Rc;
 use tokio::sync::{Mutex, MutexGuard};
 
@@ -35,8 +33,6 @@ pub(crate) struct Delivery {
     failures: Cell<u64>,
     /// The mean size of the records last leased, if they reached their request's limit of bytes.
     record_bytes: Cell<Option<usize>>,
-    /// The ranges in which the latest purges have left no job of their keys.
-    purged: RefCell<VecDeque<(KeyHash, OffsetRange)>>,
 }
 
 impl Partition {
@@ -152,23 +148,6 @@ impl Delivery {
 
     pub(crate) fn forget_ready_since(&self) {
         self.first_undelivered.set(None);
-    }
-
-    pub(crate) fn note_purged(&self, key: KeyHash, range: OffsetRange) {
-        let mut purged = self.purged.borrow_mut();
-        purged.push_front((key, range));
-        purged.truncate(REMEMBERED_KEY_PURGES_MAX);
-    }
-
-    /// Where a purge of this key goes on, if it has come down to `cursor`.
-    pub(crate) fn skip_purged(&self, key: KeyHash, cursor: Offset) -> Offset {
-        let purged = self.purged.borrow();
-        let reached = purged
-            .iter()
-            .filter(|(of, range)| *of == key && cursor <= range.to);
-        reached
-            .map(|(_, range)| range.from)
-            .fold(cursor, Offset::min)
     }
 
     pub(super) fn failures(&self) -> u64 {

@@ -7,8 +7,8 @@ use crate::partition::Partition;
 use narad_base::context::NodeContext;
 use narad_base::invariants::CheckSchedule;
 use narad_core::budget::{
-    DelayShortage, DeliveryBudget, DeliveryCharge, DeliveryUsage, MemoryShares, TableAllowance,
-    TableMemory,
+    DelayShortage, DeliveryBudget, DeliveryCharge, DeliveryUsage, GapShortage, MemoryShares,
+    TableAllowance, TableMemory,
 };
 use narad_core::leases::LeaseTable;
 use std::cell::Cell;
@@ -45,7 +45,8 @@ impl TableAccount {
             total_bytes: sums.delivery_bytes.get() as u64,
             index_bytes: sums.key_index_bytes.get() as u64,
             read_ahead_bytes: sums.read_ahead_bytes.get() as u64,
-            overdraft_bytes: sums.key_overdraft_bytes.get() as u64,
+            gap_bytes: sums.gap_bytes.get() as u64,
+            overdraft_bytes: sums.overdraft_bytes.get() as u64,
         };
 
         DeliveryBudget {
@@ -69,8 +70,9 @@ impl TableAccount {
                 before.read_ahead_bytes,
                 after.read_ahead_bytes,
             ),
+            (&sums.gap_bytes, before.gap_bytes, after.gap_bytes),
             (
-                &sums.key_overdraft_bytes,
+                &sums.overdraft_bytes,
                 before.overdraft_bytes,
                 after.overdraft_bytes,
             ),
@@ -105,6 +107,7 @@ impl Partition {
         let mut memory = table.memory();
         memory.job_bytes += self.dedup.memory_bytes();
         memory.index_bytes += self.delivery.kept.memory_bytes();
+        memory.is_arriving = self.takeover.is_running();
         self.memory.charge(memory);
     }
 
@@ -120,9 +123,9 @@ impl Partition {
         self.memory.budget().free_bytes_for_kept_records(&own)
     }
 
-    pub(crate) fn has_room_for_gaps(&self) -> bool {
-        let gap_bytes = self.leases.borrow().gap_bytes();
-        self.memory.budget().has_room_for_gaps(gap_bytes)
+    pub(super) fn gap_shortage(&self, added_count: u64) -> Option<GapShortage> {
+        let own = self.memory.charge.get();
+        self.memory.budget().gap_shortage(&own, added_count)
     }
 
     pub(super) fn delay_shortage(&self) -> Option<DelayShortage> {

@@ -105,7 +105,7 @@ impl Partition {
     }
 
     /// Makes the node refuse new delayed records well before the waiting ones would block the
-    /// delivery of ready ones.
+    /// delivery of ready ones. The caller has just charged the partition's memory.
     pub(crate) fn update_delayed_backpressure(self: &Rc<Self>) {
         if !self.mark_delay_limit() {
             return;
@@ -121,10 +121,14 @@ impl Partition {
         let partition = Rc::downgrade(self);
         task::spawn("watching a limit of delayed records", async move {
             let recheck = async || {
-                let owned = partition.upgrade().filter(Self::may_consume);
-                owned
-                    .map(|partition| partition.mark_delay_limit())
-                    .is_some()
+                let Some(partition) = partition.upgrade().filter(Self::may_consume) else {
+                    return false;
+                };
+
+                // Keys that found no memory earlier may find it now.
+                partition.charge_memory(&partition.leases.borrow());
+                partition.mark_delay_limit();
+                true
             };
             ctx.full_of_delays.watch(key, recheck).await;
         });
@@ -132,9 +136,6 @@ impl Partition {
 
     /// Marks the limit that the partition has reached, if any. Returns whether the mark is new.
     fn mark_delay_limit(&self) -> bool {
-        // Keys that found no memory earlier may find it now.
-        self.charge_memory(&self.leases.borrow());
-
         let reached = match self.leases.borrow().tracked_job_count() >= DELAYED_RECORDS_MAX {
             true => Some(DelayedRecordsLimitCause::Records),
             false => self.delay_shortage().map(DelayedRecordsLimitCause::Memory),

@@ -52,7 +52,7 @@ impl Drop for TakeoverStep {
 }
 
 impl Takeover {
-    fn is_running(&self) -> bool {
+    pub(super) fn is_running(&self) -> bool {
         self.ended_after.get().is_none()
     }
 

@@ -5,19 +5,18 @@
 //! the save is not listed either: its records are counted, and the command continues at the next
 //! owner.
 
-use super::key_purge::{KeyPurge, KeyPurgeStop};
 use super::listing;
 use crate::Shard;
-use crate::limits::{COMMAND_METADATA_WAIT_MS, CONCURRENT_LEASE_SAVES_MAX, KEY_PURGE_BUDGET_MS};
+use crate::limits::{COMMAND_METADATA_WAIT_MS, CONCURRENT_LEASE_SAVES_MAX};
 use crate::partition::Partition;
 use futures::stream::{self, StreamExt};
 use narad_base::clock::mono_ms;
 use narad_base::context::NodeContext;
+use narad_base::faults;
 use narad_base::messages::ShardAdminRequest;
 use narad_base::messages::commands::{
     ConsumerLeaseSummary, PurgeEnds, QueueCommand, QueueCommandOutcome, QueueCommandRequest,
 };
-use narad_base::{failpoint, faults};
 use narad_core::ids::{MonoMs, Offset, PartitionIndex, PartitionKey, TopicId};
 use narad_core::leases::{GiveBackError, JobState, OffsetRange, UnfinishedJob};
 use narad_wire::error::{ErrorCode, Subcode, WireFault};
@@ -50,31 +49,15 @@ pub async fn run_on_all_shards(
     Ok(all)
 }
 
-/// Runs a purge in each partition, up to its entry in `ends`. A partition whose epoch differs from
-/// that entry's is left out.
-async fn purge_each(
-    partitions: Vec<Rc<Partition>>,
-    ends: &PurgeEnds,
-    purge: impl AsyncFn(&Rc<Partition>, Offset) -> Result<QueueCommandOutcome, WireFault>,
-) -> Result<QueueCommandOutcome, WireFault> {
-    let purges = stream::iter(partitions).map(async |partition| {
+/// Each partition with the offset at which its purge ends. A partition whose epoch differs from its
+/// entry in `ends` is left out.
+fn with_ends(partitions: Vec<Rc<Partition>>, ends: &PurgeEnds) -> Vec<(Rc<Partition>, Offset)> {
+    let with_end = |partition: Rc<Partition>| {
         let (epoch, end) = *ends.get(&partition.key().partition)?;
         let end = end.min(partition.log.hwm());
-        match epoch == partition.copy.epoch {
-            true => Some(purge(&partition, end).await),
-            false => None,
-        }
-    });
-    let results: Vec<_> = purges
-        .buffer_unordered(CONCURRENT_LEASE_SAVES_MAX)
-        .collect()
-        .await;
-
-    let mut outcome = QueueCommandOutcome::default();
-    for result in results.into_iter().flatten() {
-        outcome.merge(result?);
-    }
-    Ok(outcome)
+        (epoch == partition.copy.epoch).then_some((partition, end))
+    };
+    partitions.into_iter().filter_map(with_end).collect()
 }
 
 /// Explains to an operator why a record cannot be given back.
@@ -186,11 +169,12 @@ impl Shard {
                 outcome.records = self.count_undispatched(topic, ids_in, wait).await?
             }
             QueueCommand::Purge { ends } => {
-                let purge = async |partition: &_, end| self.purge(partition, end).await;
-                return purge_each(partitions, &ends, purge).await;
+                return self.purge_each(with_ends(partitions, &ends)).await;
             }
             QueueCommand::PurgeKey { ends, key, dry_run } => {
-                return self.purge_key(partitions, &ends, &key, dry_run).await;
+                let ends = with_ends(partitions, &ends);
+                let purges = &self.upkeep.key_purges;
+                return Ok(purges.purge(self, ends, &key, dry_run).await);
             }
             QueueCommand::Keys { max } => return Ok(listing::list_keys(&partitions, max).await),
             QueueCommand::Cancel {
@@ -276,6 +260,23 @@ impl Shard {
         outcome
     }
 
+    async fn purge_each(
+        &self,
+        ends: Vec<(Rc<Partition>, Offset)>,
+    ) -> Result<QueueCommandOutcome, WireFault> {
+        let results: Vec<_> = stream::iter(ends)
+            .map(async |(partition, end)| self.purge(&partition, end).await)
+            .buffer_unordered(CONCURRENT_LEASE_SAVES_MAX)
+            .collect()
+            .await;
+
+        let mut outcome = QueueCommandOutcome::default();
+        for result in results {
+            outcome.merge(result?);
+        }
+        Ok(outcome)
+    }
+
     /// Acks a partition's records below `end`.
     async fn purge(
         &self,
@@ -294,52 +295,7 @@ impl Shard {
         }
     }
 
-    /// Acks or counts one key's records below each partition's end.
-    async fn purge_key(
-        &self,
-        partitions: Vec<Rc<Partition>>,
-        ends: &PurgeEnds,
-        key: &[u8],
-        is_dry_run: bool,
-    ) -> Result<QueueCommandOutcome, WireFault> {
-        let budget_ms = match failpoint::should_hurry_key_purge() {
-            true => 0,
-            false => KEY_PURGE_BUDGET_MS,
-        };
-        let deadline = mono_ms().plus_ms(budget_ms);
-
-        purge_each(partitions, ends, async |partition, end| {
-            let index = partition.key().partition;
-            let purge = KeyPurge {
-                key,
-                end,
-                is_dry_run,
-                deadline,
-            };
-            let (records, result) = partition.purge_key(&purge).await;
-
-            let mut outcome = match is_dry_run {
-                true => QueueCommandOutcome {
-                    records,
-                    partitions: [index].into(),
-                    ..QueueCommandOutcome::default()
-                },
-                false => self.save_purge(partition, records).await?,
-            };
-            match result {
-                Ok(()) => return Ok(outcome),
-                // The next owner goes on, and would count these records again in a dry run.
-                Err(KeyPurgeStop::Moved) if is_dry_run => outcome.records = 0,
-                Err(KeyPurgeStop::Moved) => {}
-                Err(stop) => drop(outcome.stopped.insert(index, stop.to_string())),
-            }
-            outcome.partitions.clear();
-            Ok(outcome)
-        })
-        .await
-    }
-
-    async fn save_purge(
+    pub(super) async fn save_purge(
         &self,
         partition: &Rc<Partition>,
         records: u64,

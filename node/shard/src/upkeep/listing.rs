@@ -121,7 +121,7 @@ pub(super) fn details(
 }
 
 impl Partition {
-    pub(super) fn accepts_operator_commands(self: &Rc<Self>) -> bool {
+    pub(crate) fn accepts_operator_commands(self: &Rc<Self>) -> bool {
         self.may_consume() && self.leases.borrow().accepts_operator_commands()
     }
 

@@ -2,8 +2,8 @@
 //!
 //! `lifecycle` starts the loops. `reconcile` opens and retires partitions as the metadata changes,
 //! `timers` expires freezes, `retention` deletes expired records, `idle_logs` releases unused
-//! resources, and `scrub` rereads sealed segments. `trim` deletes acked records. `commands` and
-//! `backup` run on an operator's request.
+//! resources, and `scrub` rereads sealed segments. `trim` deletes acked records. `commands`,
+//! `key_purges` and `backup` run on an operator's request.
 //!
 //! `health` reports each partition's counters and failure, `describe` merges those reports from all
 //! owners into topic views, and `depth` computes the queue depths for the metrics.
@@ -15,7 +15,7 @@ pub(super) mod depth;
 pub mod describe;
 mod health;
 pub(super) mod idle_logs;
-mod key_purge;
+mod key_purges;
 mod listing;
 pub(super) mod reconcile;
 pub(super) mod retention;
@@ -37,6 +37,7 @@ use std::rc::Rc;
 pub(super) struct ShardMaintenanceState {
     /// The backups that are running.
     backups: RefCell<Vec<Rc<backup::ShardBackup>>>,
+    key_purges: key_purges::KeyPurges,
     /// Each topic's counts since the metrics were last read.
     pub(super) flows: RefCell<HashMap<TopicId, Rc<narad_base::metrics::TopicEventCounts>>>,
     /// The shard has tried to open every owned log since startup.

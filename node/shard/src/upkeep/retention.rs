@@ -46,6 +46,8 @@ impl Partition {
         let Some(topic) = state.topics.get(&self.key().topic) else {
             return false;
         };
+        // An idle partition's overdraft ends only if it is charged again.
+        self.charge_memory(&self.leases.borrow());
         if state.allows_extras {
             self.update_delayed_backpressure();
         }

@@ -187,6 +187,8 @@ fn the_purge_of_a_key_ends_its_earlier_jobs_and_no_others() {
         (Mutation::UnknownKeysAreNotRead, "is left"),
         (Mutation::HeadGoesFirst, "its predecessor"),
         (Mutation::AnswerIsNotSaved, "is left"),
+        (Mutation::RepeatKeepsEnd, "is left"),
+        (Mutation::ProgressIsInherited, "is left"),
     ];
     holds_only_with_each_rule("purging keys", check, &mutations);
 }

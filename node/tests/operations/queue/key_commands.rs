@@ -4,7 +4,7 @@ use super::fair_keys::lease_keys;
 use super::job_control::{expect, put, quick_with_settings, take, with_settings};
 use crate::moves::drain_confirmation::at_a_terminal;
 use crate::support::commands::producing;
-use crate::support::{founders, started, wait_for, wait_settled};
+use crate::support::{started, wait_for, wait_settled};
 use crate::{fails, json, move_to, on_tokio, run, says, text, wait_appended, wait_dead, words};
 use serde_json::{Value, json};
 
@@ -151,23 +151,6 @@ fn a_purge_reads_the_records_beyond_a_full_index() {
         json(&server, &words("topic purge t --dry-run"))["records"],
         45_000
     );
-}
-
-#[test]
-fn a_purge_that_runs_out_of_time_is_continued_by_the_next() {
-    let mut cluster = founders("keys-hurried", 1, &[]);
-    let hurry = ("NARAD_HURRY".into(), "key_purge".into());
-    cluster.nodes[0].env.push(hurry);
-    cluster.start_ready();
-    let server = cluster.nodes[0].addr();
-    run(&server, "topic create t --partitions 1 --ordered");
-    run(&server, "produce t --count 3 --size 1 --key flood");
-    run(&server, "produce t --count 20 --size 1 --key other");
-
-    let first = fails(&server, &words("topic purge t --key flood"));
-
-    says(&first, &["the next one goes on from there"]);
-    assert_eq!(purge(&server, "flood"), 3);
 }
 
 #[test]

@@ -1,7 +1,7 @@
-//! Indexes of keys on a node with the least memory, which has 15 MB for delivery state.
+//! Indexes of keys, and jobs that a move brings, on a node with the least memory, which has 15 MB for delivery state.
 
 use super::job_control::{post, put, take};
-use crate::support::{Cluster, Node, started, wait_for};
+use crate::support::{Cluster, Node, started, wait_for, wait_settled};
 use crate::{run, says};
 use std::ops::Range;
 
@@ -95,4 +95,39 @@ fn many_fair_partitions_keep_their_share_after_a_restart() {
 
     assert_other_topic_works(&server);
     assert!(node.metric(DELIVERY_USED).unwrap() < limit_bytes / 3);
+}
+
+#[test]
+fn the_reminders_of_a_drained_node_hold_back_no_ready_job() {
+    let options = ["--shards=1", "--memory=236MiB", "--min-voters=1"];
+    let cluster = started("keys-drained", 2, &options);
+    let server = cluster.nodes[0].addr();
+    run(&server, "topic create t --partitions 2");
+    run(&server, "topic create other --partitions 2");
+    for partition in 0..2 {
+        let with_id =
+            format!("produce other --count 1 --size 20 --partition {partition} --auto-dedup");
+        run(&server, &with_id);
+        let reminders =
+            format!("produce t --count 160000 --size 1 --partition {partition} --delay 24h");
+        run(&server, &reminders);
+    }
+    run(&server, "consume other --follow --count 2");
+    wait_settled(&server);
+
+    cluster.nodes[1].may_fail();
+    run(&server, "cluster decommission n2 --wait");
+    wait_for("the survivor holds more than its share", || {
+        let node = &cluster.nodes[0];
+        (node.metric(DELIVERY_USED) > node.metric(DELIVERY_LIMIT)).then_some(())
+    });
+
+    for partition in 0..2 {
+        let ready = format!("produce t --count 5 --size 20 --partition {partition}");
+        run(&server, &ready);
+    }
+    let jobs = run(&server, "consume t --follow --count 10");
+    assert_eq!(jobs.lines().count(), 10);
+    run(&server, "produce other --count 1 --size 20");
+    assert_other_topic_works(&server);
 }

@@ -298,8 +298,10 @@ interface Node {
   # that count for no key, because their owner has not indexed them. This and the next need a fair, ordered or replacing
   # topic, and are unsupported until every member is of 0.21.0.
   purgeKey @61 (topic :Text, key :Data, dryRun :Bool = false)
-      -> (records :UInt64, unreached :List(Unreached), error :Common.Error, idsStillCount :Bool);
-  # As purgeTopic, for the records with this key, which must not be empty. A repeat also ends the key's newer jobs.
+      -> (records :UInt64, unreached :List(Unreached), error :Common.Error, idsStillCount :Bool, remaining :UInt64);
+  # As purgeTopic, for the records with this key, which must not be empty. It answers after 3 s. If remaining is not 0, the
+  # purge goes on, and has at most so many records left to look through. A repeat waits for the same purge, and also ends
+  # the key's newer jobs. records counts those that no earlier call was told of.
 
   alterAndGrowTopic @62 (name :Text, settings :TopicSettings, change :List(Setting), partitions :UInt32,
                          acceptLoss :Bool = false)

@@ -2,6 +2,7 @@
 
 use super::keyed_log::{KeyedLog, NO_KEY};
 use super::*;
+use crate::budget::{MEMORY_PER_GAP_BYTES, TableMemory};
 use crate::testing::Rng;
 
 const A: u64 = 0;
@@ -45,7 +46,13 @@ fn purge_step(log: &mut KeyedLog, of: u64, end: Offset, max_records: u64) -> Opt
     let has_key = |offset: &&Offset| log.records[offset.0 as usize].key == key(of);
     step.found.extend(step.unknown.iter().filter(has_key));
 
+    let gap_count = log.table.gap_count() as u64;
+    let added_count = log.table.gaps_added_by(&step);
     log.table.purge_found(&step).unwrap();
+
+    // In an ordered topic, the key's next record may be delayed, and then leaves a gap too.
+    let grown_count = (log.table.gap_count() as u64).saturating_sub(gap_count);
+    assert!(grown_count.abs_diff(added_count) <= u64::from(log.table.policy().ordered));
     Some(step.offsets.from)
 }
 
@@ -107,14 +114,17 @@ fn a_purge_frees_the_index_of_an_ordered_key_with_a_newer_job() {
 }
 
 #[test]
-fn the_gaps_of_a_scattered_purge_count_as_index() {
+fn the_gaps_of_a_scattered_purge_count_neither_as_index_nor_as_jobs() {
     let mut log = KeyedLog::new(ordered(false));
     (0..2_000).for_each(|number| _ = log.append(number % 2, None, false));
 
     purge(&mut log, B);
 
-    assert!(log.table.memory().index_bytes >= 1_000 * 16);
-    assert_eq!(log.table.memory().job_bytes, 0);
+    let gaps_only = TableMemory {
+        gap_bytes: 1_000 * MEMORY_PER_GAP_BYTES,
+        ..TableMemory::default()
+    };
+    assert_eq!(log.table.memory(), gaps_only);
 }
 
 #[test]

@@ -1,12 +1,14 @@
 //! Plain, fair, ordered and replacing partitions that share one budget for delivery state. Whatever
-//! their indexes hold, each can deliver a due job, and a bystander can store ids and delays.
+//! their indexes hold, purges leave or moves bring, each can deliver a due job, and a bystander can
+//! store ids and delays.
 
 use super::keyed_log::KeyedLog;
 use super::*;
 use crate::budget::{
     DELAY_AND_DEDUP_MEMORY_PERCENT, DelayShortage, DeliveryBudget, DeliveryCharge, DeliveryUsage,
-    FEW_KEYS, TableMemory,
+    FEW_KEYS, GapShortage, IndexRoom, MEMORY_PER_GAP_BYTES, TableMemory,
 };
+use crate::defaults::GAPS_MAX;
 use crate::testing::Rng;
 use alloc::vec;
 use core::ops::Range;
@@ -17,6 +19,8 @@ const BATCH_BYTES: u64 = 520_000;
 const PRODUCE_RECORDS: usize = 200;
 const SOON_MS: u64 = 20;
 const DAY_MS: u64 = 86_400_000;
+/// The keys of two floods.
+const FLOODS: [u64; 2] = [u64::MAX - 2, u64::MAX - 3];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
@@ -67,6 +71,7 @@ impl Node {
             total_bytes: sum(|usage| usage.total_bytes),
             index_bytes: sum(|usage| usage.index_bytes),
             read_ahead_bytes: sum(|usage| usage.read_ahead_bytes),
+            gap_bytes: sum(|usage| usage.gap_bytes),
             overdraft_bytes: sum(|usage| usage.overdraft_bytes),
         };
 
@@ -82,6 +87,15 @@ impl Node {
 
         let allowance = self.budget().allowance(&self.charges[at]);
         self.logs[at].table.set_allowance(allowance);
+    }
+
+    /// The first charge of a partition that has opened.
+    fn charge_arrival(&mut self, at: usize) {
+        let memory = TableMemory {
+            is_arriving: true,
+            ..self.logs[at].table.memory()
+        };
+        self.charges[at] = self.budget().charge(&self.charges[at], memory);
     }
 
     fn delay_shortage(&self, at: usize) -> Option<DelayShortage> {
@@ -194,6 +208,7 @@ impl Node {
     fn restart(&mut self) {
         self.charges.fill(DeliveryCharge::default());
         self.logs.iter_mut().for_each(KeyedLog::restart);
+        (0..self.logs.len()).for_each(|at| self.charge_arrival(at));
         (0..self.logs.len()).for_each(|at| self.follow_log(at));
     }
 
@@ -201,6 +216,7 @@ impl Node {
     fn move_in(&mut self, at: usize) {
         self.logs[at].restart();
         self.charges[at] = DeliveryCharge::default();
+        self.charge_arrival(at);
         let mut prepared = PreparedKeys::default();
         prepared.add(&self.logs[at].records, &self.logs[at].table);
 
@@ -217,6 +233,47 @@ impl Node {
         self.follow_log(at);
     }
 
+    /// Takes over the partitions of a node that is drained.
+    fn inherit(&mut self, drained: Self) {
+        self.last_key = self.last_key.max(drained.last_key);
+        for log in drained.logs {
+            self.logs.push(log);
+            self.charges.push(DeliveryCharge::default());
+            self.move_in(self.logs.len() - 1);
+        }
+    }
+
+    /// Stores the records of both floods in turns.
+    fn flood(&mut self, at: usize, count_each: usize) {
+        self.store(at, &FLOODS.repeat(count_each), None);
+    }
+
+    /// Purges a key as `node/shard/src/partition/key_purge.rs` does.
+    fn purge(&mut self, at: usize, of: u64) -> Result<(), GapShortage> {
+        let hash = key(of).unwrap();
+        let mut cursor = self.logs[at].hwm();
+
+        loop {
+            let log = &self.logs[at];
+            let step = log
+                .table
+                .next_key_purge_step(hash, cursor, KEY_PURGE_STEP_RECORDS);
+            let Some(mut step) = step else {
+                return Ok(());
+            };
+            let has_key = |offset: &&Offset| log.records[offset.0 as usize].key == Some(hash);
+            step.found.extend(step.unknown.iter().filter(has_key));
+
+            let added_count = log.table.gaps_added_by(&step);
+            if let Some(shortage) = self.budget().gap_shortage(&self.charges[at], added_count) {
+                return Err(shortage);
+            }
+            self.logs[at].table.purge_found(&step).unwrap();
+            self.charge(at);
+            cursor = step.offsets.from;
+        }
+    }
+
     fn wait(&mut self, ms: u64) {
         self.logs.iter_mut().for_each(|log| log.now_ms += ms);
     }
@@ -226,6 +283,10 @@ impl Node {
         let all = self.logs.iter().map(|log| log.table.memory());
         let bytes: u64 = all.map(|it| it.job_bytes + it.waiting_key_bytes).sum();
         bytes < LIMIT_BYTES / 100 * 65
+    }
+
+    fn gap_bytes(&self) -> u64 {
+        self.budget().used.gap_bytes
     }
 
     fn index_percent(&self, of: fn(DeliveryUsage) -> u64) -> u64 {
@@ -240,7 +301,7 @@ fn disturb(node: &mut Node, rng: &mut Rng, has_busy_key: &mut [bool]) {
     let at = rng.below(node.logs.len());
     let count = *rng.pick(&[3, 300, 3_000, 8_000]);
 
-    match rng.below(12) {
+    match rng.below(14) {
         0..=3 => {
             let keys = node.new_keys(count);
             let delay_ms = *rng.pick(&[None, None, Some(SOON_MS), Some(DAY_MS)]);
@@ -261,6 +322,14 @@ fn disturb(node: &mut Node, rng: &mut Rng, has_busy_key: &mut [bool]) {
         }
         9 => node.restart(),
         10 => node.move_in(at),
+        11 | 12 if node.logs[at].table.policy().needs_keys() => {
+            has_busy_key[at] = true;
+            node.flood(at, 3 * count);
+
+            let bytes_before = node.gap_bytes();
+            let _ = node.purge(at, *rng.pick(&FLOODS));
+            assert!(node.gap_bytes() <= bytes_before.max(LIMIT_BYTES / 3));
+        }
         _ => node.wait(SOON_MS),
     }
 
@@ -414,4 +483,117 @@ fn a_blocked_key_may_fill_most_of_the_share_and_stops_nobody() {
 
     assert!(node.runs_new_job(0) && node.runs_new_job(1));
     assert!(node.has_room_for_bystander());
+}
+
+#[test]
+fn the_gaps_of_all_purges_share_one_limit() {
+    let mut node = Node::new(&[Kind::Fair; 6]);
+
+    for at in 0..6 {
+        node.flood(at, 20_000);
+        let _ = node.purge(at, FLOODS[0]);
+    }
+
+    assert!((LIMIT_BYTES / 4..LIMIT_BYTES / 3).contains(&node.gap_bytes()));
+}
+
+#[test]
+fn the_gaps_of_a_purge_leave_other_indexes_their_room() {
+    let mut node = Node::new(&[Kind::Fair, Kind::Replacing]);
+    node.flood(0, 40_000);
+
+    assert_eq!(node.purge(0, FLOODS[0]), Err(GapShortage::Node));
+
+    let allowance = node.budget().allowance(&node.charges[1]);
+    assert_eq!(allowance.index_room, IndexRoom::Ample);
+}
+
+#[test]
+fn a_purge_that_closes_gaps_goes_on_while_their_account_is_full() {
+    let mut node = Node::new(&[Kind::Fair]);
+    node.flood(0, 40_000);
+    assert_eq!(node.purge(0, FLOODS[0]), Err(GapShortage::Node));
+
+    assert_eq!(node.purge(0, FLOODS[1]), Ok(()));
+}
+
+#[test]
+fn no_budget_lets_a_purge_leave_more_gaps_than_a_table_may_have() {
+    let budget = DeliveryBudget {
+        limit_bytes: 1 << 40,
+        used: DeliveryUsage::default(),
+    };
+    let memory = TableMemory {
+        gap_bytes: (GAPS_MAX as u64 - 1) * MEMORY_PER_GAP_BYTES,
+        ..TableMemory::default()
+    };
+    let own = budget.charge(&DeliveryCharge::default(), memory);
+
+    let shortages = [1, 2].map(|added_count| budget.gap_shortage(&own, added_count));
+
+    assert_eq!(shortages, [None, Some(GapShortage::Partition)]);
+}
+
+/// A node whose partition holds all the reminders that it may take, or many retries.
+fn node_with_waiting_jobs(kind: Kind, are_retries: bool) -> Node {
+    let mut node = Node::new(&[kind]);
+    let keys = node.new_keys(if are_retries { 7_000 } else { 50_000 });
+    node.produce(0, &keys, (!are_retries).then_some(DAY_MS));
+
+    while !node.consume(0, nack(DAY_MS)).is_empty() {}
+    node
+}
+
+#[test]
+fn whatever_a_drain_brings_due_jobs_run_and_other_topics_have_room() {
+    for (kind, are_retries) in KINDS.into_iter().flat_map(|it| [(it, false), (it, true)]) {
+        let mut node = node_with_waiting_jobs(kind, are_retries);
+        while node.budget().used.total_bytes < LIMIT_BYTES / 10 * 11 {
+            node.inherit(node_with_waiting_jobs(kind, are_retries));
+        }
+
+        for _ in 0..2 {
+            assert!(node.has_room_for_bystander(), "{kind:?} {are_retries}");
+            let mut partitions = 0..node.logs.len();
+            assert!(
+                partitions.all(|at| node.runs_new_job(at)),
+                "{kind:?} {are_retries}"
+            );
+            node.restart();
+        }
+    }
+}
+
+#[test]
+fn a_partition_that_has_arrived_without_room_takes_no_more_reminders() {
+    let mut node = node_with_waiting_jobs(Kind::Plain, false);
+
+    node.inherit(node_with_waiting_jobs(Kind::Plain, false));
+
+    assert_eq!(node.delay_shortage(1), Some(DelayShortage::Jobs));
+}
+
+#[test]
+fn the_retries_of_a_partition_that_has_arrived_without_room_are_still_limited() {
+    let mut node = node_with_waiting_jobs(Kind::Plain, false);
+    node.inherit(node_with_waiting_jobs(Kind::Plain, false));
+    let bytes_before = node.budget().used.total_bytes;
+    let keys = node.new_keys(40_000);
+    node.produce(1, &keys, None);
+
+    while !node.consume(1, nack(DAY_MS)).is_empty() {}
+
+    assert!(node.budget().used.total_bytes < bytes_before + LIMIT_BYTES / 10);
+}
+
+#[test]
+fn an_overdraft_of_jobs_ends_when_the_node_has_room_for_them() {
+    let mut node = node_with_waiting_jobs(Kind::Plain, false);
+    node.inherit(node_with_waiting_jobs(Kind::Plain, false));
+    let end = node.logs[0].hwm();
+    node.logs[0].table.purge(end).unwrap();
+
+    (0..2).for_each(|at| node.charge(at));
+
+    assert_eq!(node.budget().used.overdraft_bytes, 0);
 }

@@ -480,6 +480,7 @@ class Calls(ScheduleCalls):
         """As `purge_topic`, for the records of one key. The topic must be fair or ordered, as for `keys`.
 
         It is not repeated after an unknown outcome, since that would also end the key's newer records.
+        If the error's `detail` is `purge_running`, the purge goes on, and a repeat waits for it.
         """
         key = as_bytes("key", key)
         return await self._purge(lambda node: node.purgeKey(topic=topic, key=key, dryRun=dry_run), dry_run)
@@ -488,12 +489,15 @@ class Calls(ScheduleCalls):
         """Makes a purge call, and returns the number of records. Raises if a node was left out."""
         # Only a dry run retries an unknown outcome, since a second purge would end newer records.
         retry_codes = TRANSIENT if dry_run else TRY_AGAIN
-        records, unreached = await self._call(send, _read_purged, retry_codes, wait_s=_PURGE_S)
+        records, unreached, is_running = await self._call(send, _read_purged, retry_codes, wait_s=_PURGE_S)
 
         if unreached:
             verb = "counted" if dry_run else "purged"
             missing = "; ".join(f"{missed.node} is left out: {missed.reason}" for missed in unreached)
             message = f"{counted(records, 'record is', 'records are')} {verb}, but {missing}"
+            if is_running:
+                hint = "the purge goes on; repeat it until it succeeds"
+                raise NaradError("unavailable", message, hint, detail="purge_running")
             raise NaradError("unavailable", message, "repeat it later")
         return records
 
@@ -731,9 +735,11 @@ def _read_unreached(answer: Any) -> list[Unreached]:
     return [view(Unreached, missed) for missed in answer.unreached]
 
 
-def _read_purged(answer: Any) -> tuple[int, list[Unreached]]:
-    """Returns how many records a purge has found, and the nodes that it has not reached."""
-    return int(answer.records), _read_unreached(answer)
+def _read_purged(answer: Any) -> tuple[int, list[Unreached], bool]:
+    """Returns how many records a purge has found, the nodes that have not finished, and whether it goes on."""
+    # Only the purge of a key has that field.
+    is_running = getattr(answer, "remaining", 0) > 0
+    return int(answer.records), _read_unreached(answer), is_running
 
 
 def _read_topic(answer: Any) -> Topic:
