@@ -135,7 +135,7 @@ pub use policy::DeliveryPolicy;
 pub use prepared_keys::{Arrival, KeySummary, PreparedKeys};
 pub use purge_queue::{
     KeyPurgeQueue, PURGE_PASSES_MAX, PassId, PassReport, PassState, PassStop, PurgeQueueFull,
-    PurgeTurn,
+    PurgeRank, PurgeTurn,
 };
 pub(crate) use ranges::OffsetRangeSet;
 pub use rate::RateShare;
@@ -181,7 +181,8 @@ impl OffsetRange {
         ranges
     }
 
-    const fn records(self) -> u64 {
+    /// The number of offsets in the range.
+    pub const fn records(self) -> u64 {
         self.to.0.saturating_sub(self.from.0)
     }
 }

@@ -12,7 +12,7 @@ use crate::search::{Successors, explore_by};
 use narad_core::ids::{MonoMs, Offset, WallMs};
 use narad_core::leases::{
     Arrival, DeliveryPolicy, KeyHash, KeyPurgeQueue, KeyPurgeStep, KeySummary, OffsetRange, PassId,
-    PurgeTurn, Settle,
+    PurgeRank, PurgeTurn, Settle,
 };
 
 /// One rule that does not hold.
@@ -131,7 +131,9 @@ impl State {
             from: Offset(0),
             to: end,
         };
-        let joined = self.queue.join(self.pass(), unfinished, QUEUE_TIME);
+        let joined = self
+            .queue
+            .join(self.pass(), unfinished, PurgeRank::default(), QUEUE_TIME);
         joined.expect("the queue has one pass");
     }
 

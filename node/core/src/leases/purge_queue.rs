@@ -6,7 +6,7 @@
 //!
 //! The unit is the *pass*: one key in one partition. The shard works on one pass at a time, so the
 //! memory for reads does not grow with the number of purges or partitions. After each *turn* it
-//! takes the pass that has the least left to do, so that a short purge does not wait for a long one.
+//! takes the pass of the first [rank](PurgeRank), so a short purge does not wait for a long one.
 //!
 //! A finished pass is kept for a while. A purge is complete only when one call finds it finished at
 //! all owners, and that might never happen if each repeat made the quicker owners begin anew.
@@ -27,7 +27,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// The most passes in a shard's queue, which then takes about 4 MiB. That is a purge of the widest
+/// The most passes in a shard's queue, which then takes about 5 MiB. That is a purge of the widest
 /// topic, or 750 purges of a topic with 16 partitions.
 pub const PURGE_PASSES_MAX: usize = 12_000;
 const _: () = assert!(PURGE_PASSES_MAX > PARTITIONS_MAX as usize);
@@ -45,6 +45,24 @@ pub struct PassId<Opening> {
     pub key: KeyHash,
     /// Set if the jobs are only counted. Each dry run has its own number, and is never joined.
     pub dry_run: Option<u64>,
+}
+
+/// The order in which purges get their turns. Shorter ones go first. Those of about the same length
+/// go in the order of their calls, and so finish one after the other instead of all at the end.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct PurgeRank {
+    magnitude: Option<u32>,
+    call_number: u64,
+}
+
+impl PurgeRank {
+    /// The rank of a call that has so many offsets to cover in all its passes.
+    pub const fn new(offset_count: u64, call_number: u64) -> Self {
+        Self {
+            magnitude: offset_count.checked_ilog10(),
+            call_number,
+        }
+    }
 }
 
 /// Why a pass has stopped before its end.
@@ -99,6 +117,7 @@ struct Pass {
     /// a repeat has raised the end after the pass had begun.
     pending: Vec<OffsetRange>,
     end: Offset,
+    rank: PurgeRank,
     state: PassState,
     unreported_count: u64,
     /// When the pass last had a turn or a call.
@@ -150,9 +169,8 @@ impl Pass {
 #[derive(Clone, Debug, Hash)]
 pub struct KeyPurgeQueue<Opening> {
     passes: BTreeMap<PassId<Opening>, Pass>,
-    /// The queued passes, by the number of offsets that they have yet to cover.
-    queued: BTreeSet<(u64, PassId<Opening>)>,
-    /// The other passes, by when they were last used.
+    queued: BTreeSet<(PurgeRank, PassId<Opening>)>,
+    /// The passes that are not queued, by when they were last used.
     idle: BTreeSet<(MonoMs, PassId<Opening>)>,
 }
 
@@ -167,8 +185,8 @@ impl<Opening> Default for KeyPurgeQueue<Opening> {
 }
 
 impl<Opening: Copy + Ord> KeyPurgeQueue<Opening> {
-    /// Begins a pass over the `unfinished` offsets. A pass that exists keeps its progress, is
-    /// extended to their end, and goes on if it had stopped.
+    /// Begins a pass over the `unfinished` offsets. A pass that exists keeps its progress and its
+    /// rank, is extended to their end, and goes on if it had stopped.
     ///
     /// # Errors
     /// If the pass is new, and there is no room for it.
@@ -176,12 +194,13 @@ impl<Opening: Copy + Ord> KeyPurgeQueue<Opening> {
         &mut self,
         id: PassId<Opening>,
         unfinished: OffsetRange,
+        rank: PurgeRank,
         now: MonoMs,
     ) -> Result<(), PurgeQueueFull> {
         self.forget_old_passes(now);
 
         let Some(mut pass) = self.take(id) else {
-            return self.begin(id, unfinished, now);
+            return self.begin(id, unfinished, rank, now);
         };
 
         pass.raise_end(unfinished.to);
@@ -196,6 +215,7 @@ impl<Opening: Copy + Ord> KeyPurgeQueue<Opening> {
         &mut self,
         id: PassId<Opening>,
         unfinished: OffsetRange,
+        rank: PurgeRank,
         now: MonoMs,
     ) -> Result<(), PurgeQueueFull> {
         if self.passes.len() >= PURGE_PASSES_MAX {
@@ -207,6 +227,7 @@ impl<Opening: Copy + Ord> KeyPurgeQueue<Opening> {
         let pass = Pass {
             pending: Vec::from_iter((unfinished.records() > 0).then_some(unfinished)),
             end: unfinished.to,
+            rank,
             state: PassState::Queued,
             unreported_count: 0,
             used_at: now,
@@ -277,7 +298,7 @@ impl<Opening: Copy + Ord> KeyPurgeQueue<Opening> {
     fn take(&mut self, id: PassId<Opening>) -> Option<Pass> {
         let pass = self.passes.remove(&id)?;
         let was_listed = match pass.state {
-            PassState::Queued => self.queued.remove(&(pass.remaining_count(), id)),
+            PassState::Queued => self.queued.remove(&(pass.rank, id)),
             PassState::Done | PassState::Stopped(_) => self.idle.remove(&(pass.used_at, id)),
         };
 
@@ -288,7 +309,7 @@ impl<Opening: Copy + Ord> KeyPurgeQueue<Opening> {
     fn put(&mut self, id: PassId<Opening>, mut pass: Pass, now: MonoMs) {
         pass.used_at = now;
         match pass.state {
-            PassState::Queued => self.queued.insert((pass.remaining_count(), id)),
+            PassState::Queued => self.queued.insert((pass.rank, id)),
             PassState::Done | PassState::Stopped(_) => self.idle.insert((now, id)),
         };
 

@@ -13,7 +13,8 @@ use narad_base::summaries::hash_key;
 use narad_base::task;
 use narad_core::ids::{Offset, PartitionKey};
 use narad_core::leases::{
-    KeyPurgeQueue, OffsetRange, PassId, PassReport, PassState, PassStop, PurgeQueueFull, PurgeTurn,
+    KeyPurgeQueue, OffsetRange, PassId, PassReport, PassState, PassStop, PurgeQueueFull, PurgeRank,
+    PurgeTurn,
 };
 use narad_wire::rpc::MemoryShare;
 use narad_wire::runtime::slices::give_way;
@@ -31,7 +32,7 @@ pub(super) struct KeyPurges {
     queue: RefCell<KeyPurgeQueue<Opening>>,
     is_working: Cell<bool>,
     turn_ended: Notify,
-    dry_run_count: Cell<u64>,
+    call_count: Cell<u64>,
 }
 
 impl KeyPurges {
@@ -44,23 +45,27 @@ impl KeyPurges {
         key: &[u8],
         is_dry_run: bool,
     ) -> QueueCommandOutcome {
+        let call_number = self.call_count.replace(self.call_count.get() + 1);
+        let offset_counts = ends
+            .iter()
+            .map(|(partition, end)| unfinished_below(partition, *end).records());
+        let rank = PurgeRank::new(offset_counts.sum(), call_number);
         let key = hash_key(key);
-        let dry_run = is_dry_run.then(|| self.next_dry_run_number());
-        let mut outcome = QueueCommandOutcome::default();
 
+        let mut outcome = QueueCommandOutcome::default();
         let mut passes = Vec::new();
         for (partition, end) in ends {
             let id = PassId {
                 opening: (partition.key(), partition.opened_at),
                 key,
-                dry_run,
+                dry_run: is_dry_run.then_some(call_number),
             };
-            let unfinished = OffsetRange {
-                from: partition.leases.borrow().ack_frontier(),
-                to: end,
-            };
+            let unfinished = unfinished_below(&partition, end);
 
-            let joined = self.queue.borrow_mut().join(id, unfinished, mono_ms());
+            let joined = self
+                .queue
+                .borrow_mut()
+                .join(id, unfinished, rank, mono_ms());
             match joined {
                 Ok(()) => passes.push((id, partition)),
                 Err(PurgeQueueFull) => {
@@ -83,11 +88,6 @@ impl KeyPurges {
             }
         }
         outcome
-    }
-
-    fn next_dry_run_number(&self) -> u64 {
-        self.dry_run_count.update(|count| count + 1);
-        self.dry_run_count.get()
     }
 
     async fn wait_for(&self, passes: impl Iterator<Item = PassId<Opening>>) {
@@ -121,6 +121,13 @@ impl KeyPurges {
             purges.turn_ended.notify_waiters();
             give_way().await;
         }
+    }
+}
+
+fn unfinished_below(partition: &Partition, end: Offset) -> OffsetRange {
+    OffsetRange {
+        from: partition.leases.borrow().ack_frontier(),
+        to: end,
     }
 }
 

@@ -1,4 +1,5 @@
-//! Indexes of keys, and jobs that a move brings, on a node with the least memory, which has 15 MB for delivery state.
+//! Indexes of keys, and jobs that a move brings, on a node with the least memory, which has 15 MB
+//! for delivery state.
 
 use super::job_control::{post, put, take};
 use crate::support::{Cluster, Node, started, wait_for, wait_settled};

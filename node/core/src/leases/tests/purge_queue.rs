@@ -6,6 +6,7 @@ use crate::testing::Rng;
 type Queue = KeyPurgeQueue<u64>;
 
 const NOW: MonoMs = MonoMs(0);
+const RANK: PurgeRank = PurgeRank::new(100, 0);
 
 fn pass(opening: u64) -> PassId<u64> {
     PassId {
@@ -32,7 +33,7 @@ fn take_turn(queue: &mut Queue, max: u64) -> Option<(PassId<u64>, OffsetRange)> 
 fn full_queue() -> Queue {
     let mut queue = Queue::default();
     for opening in 0..PURGE_PASSES_MAX as u64 {
-        queue.join(pass(opening), run(0, 10), NOW).unwrap();
+        queue.join(pass(opening), run(0, 10), RANK, NOW).unwrap();
     }
     queue
 }
@@ -40,48 +41,68 @@ fn full_queue() -> Queue {
 #[test]
 fn a_short_purge_does_not_wait_for_a_long_one() {
     let mut queue = Queue::default();
-    queue.join(pass(0), run(0, 1_000), NOW).unwrap();
+    queue
+        .join(pass(0), run(0, 1_000), PurgeRank::new(1_000, 0), NOW)
+        .unwrap();
     take_turn(&mut queue, 10);
 
-    queue.join(pass(1), run(0, 20), NOW).unwrap();
+    queue
+        .join(pass(1), run(0, 20), PurgeRank::new(20, 1), NOW)
+        .unwrap();
 
     assert_eq!(queue.next_turn(), Some((pass(1), run(0, 20))));
 }
 
 #[test]
+fn a_purge_of_about_the_same_length_waits_for_an_earlier_one() {
+    let mut queue = Queue::default();
+    queue
+        .join(pass(1), run(0, 900), PurgeRank::new(900, 0), NOW)
+        .unwrap();
+
+    queue
+        .join(pass(0), run(0, 800), PurgeRank::new(800, 1), NOW)
+        .unwrap();
+
+    assert_eq!(queue.next_turn(), Some((pass(1), run(0, 900))));
+}
+
+#[test]
 fn a_purge_keeps_its_progress_beside_any_number_of_others() {
     let mut queue = Queue::default();
-    queue.join(pass(0), run(0, 100), NOW).unwrap();
+    queue.join(pass(0), run(0, 100), RANK, NOW).unwrap();
     take_turn(&mut queue, 30);
 
     for other in 1..3 * PURGE_PASSES_MAX as u64 {
-        queue.join(pass(other), run(0, 1), NOW).unwrap();
+        queue
+            .join(pass(other), run(0, 1), PurgeRank::new(1, other), NOW)
+            .unwrap();
         take_turn(&mut queue, 1);
     }
-    queue.join(pass(0), run(0, 100), NOW).unwrap();
+    queue.join(pass(0), run(0, 100), RANK, NOW).unwrap();
 
     assert_eq!(queue.next_turn(), Some((pass(0), run(0, 70))));
 }
 
 #[test]
 fn a_full_queue_refuses_a_new_purge() {
-    let joined = full_queue().join(pass(u64::MAX), run(0, 10), NOW);
+    let joined = full_queue().join(pass(u64::MAX), run(0, 10), RANK, NOW);
 
     assert_eq!(joined, Err(PurgeQueueFull));
 }
 
 #[test]
 fn a_full_queue_takes_a_repeat() {
-    assert_eq!(full_queue().join(pass(7), run(0, 20), NOW), Ok(()));
+    assert_eq!(full_queue().join(pass(7), run(0, 20), RANK, NOW), Ok(()));
 }
 
 #[test]
 fn a_repeat_of_a_finished_purge_covers_only_newer_records() {
     let mut queue = Queue::default();
-    queue.join(pass(0), run(0, 100), NOW).unwrap();
+    queue.join(pass(0), run(0, 100), RANK, NOW).unwrap();
     take_turn(&mut queue, 100);
 
-    queue.join(pass(0), run(0, 105), NOW).unwrap();
+    queue.join(pass(0), run(0, 105), RANK, NOW).unwrap();
 
     assert_eq!(queue.next_turn(), Some((pass(0), run(100, 105))));
 }
@@ -89,7 +110,7 @@ fn a_repeat_of_a_finished_purge_covers_only_newer_records() {
 #[test]
 fn a_stopped_purge_goes_on_when_it_is_repeated() {
     let mut queue = Queue::default();
-    queue.join(pass(0), run(0, 100), NOW).unwrap();
+    queue.join(pass(0), run(0, 100), RANK, NOW).unwrap();
     let turn = PurgeTurn {
         covered: run(60, 100),
         record_count: 0,
@@ -98,7 +119,7 @@ fn a_stopped_purge_goes_on_when_it_is_repeated() {
     queue.end_turn(pass(0), turn, NOW);
     assert_eq!(queue.next_turn(), None);
 
-    queue.join(pass(0), run(0, 100), NOW).unwrap();
+    queue.join(pass(0), run(0, 100), RANK, NOW).unwrap();
 
     assert_eq!(queue.next_turn(), Some((pass(0), run(0, 60))));
 }
@@ -106,11 +127,11 @@ fn a_stopped_purge_goes_on_when_it_is_repeated() {
 #[test]
 fn a_purge_on_the_next_day_is_not_told_of_an_earlier_ones_records() {
     let mut queue = Queue::default();
-    queue.join(pass(0), run(0, 100), NOW).unwrap();
+    queue.join(pass(0), run(0, 100), RANK, NOW).unwrap();
     take_turn(&mut queue, 100);
 
     let next_day = NOW.plus_ms(86_400_000);
-    queue.join(pass(0), run(0, 100), next_day).unwrap();
+    queue.join(pass(0), run(0, 100), RANK, next_day).unwrap();
 
     assert_eq!(queue.report(pass(0), next_day).unwrap().record_count, 0);
 }
@@ -122,7 +143,7 @@ fn a_dry_run_ends_with_its_call() {
         dry_run: Some(1),
         ..pass(0)
     };
-    queue.join(dry_run, run(0, 100), NOW).unwrap();
+    queue.join(dry_run, run(0, 100), RANK, NOW).unwrap();
 
     queue.report(dry_run, NOW);
 
@@ -146,7 +167,9 @@ fn in_random_histories_each_record_is_reported_once() {
             match rng.below(3) {
                 0 => {
                     ends[at] += rng.below(30) as u64;
-                    queue.join(pass(at as u64), run(0, ends[at]), NOW).unwrap();
+                    queue
+                        .join(pass(at as u64), run(0, ends[at]), RANK, NOW)
+                        .unwrap();
                 }
                 1 => _ = take_turn(&mut queue, 1 + rng.below(9) as u64),
                 _ => report(&mut queue, at),
