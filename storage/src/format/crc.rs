@@ -16,12 +16,15 @@ pub fn of(bytes: &[u8]) -> u32 {
 /// The CRC32C of earlier bytes whose CRC is `crc`, followed by `bytes`.
 ///
 /// On Arm the crate crc32c calls a function for every 8 bytes, unless the whole program is compiled
-/// with `+crc`, which a manifest cannot ask for. crc-fast needs no flag, but the processor's
-/// extension for cryptography. Without that it would use tables, which are slower than those calls.
+/// with `+crc`, which a manifest cannot ask for. crc-fast needs no flag, but two extensions of
+/// the processor. Without AES it would use tables, which are slower than those calls. With AES it
+/// also executes CRC instructions, and does not check that the processor has them.
 #[inline]
 pub fn append(crc: u32, bytes: &[u8]) -> u32 {
     #[cfg(target_arch = "aarch64")]
-    if std::arch::is_aarch64_feature_detected!("aes") {
+    if std::arch::is_aarch64_feature_detected!("aes")
+        && std::arch::is_aarch64_feature_detected!("crc")
+    {
         use crc_fast::{CrcAlgorithm, Digest};
 
         // A digest's state is the sum before its final inversion.
