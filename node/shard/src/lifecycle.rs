@@ -112,7 +112,7 @@ pub fn close_shard(shard: &Rc<Shard>) -> LocalBoxFuture<'_, ()> {
                     shard.close_partition(&slot, partition.copy).await;
                 })
                 .await;
-            shard.dispatchers.close().await;
+            shard.dispatchers.close(&shard.ctx).await;
             Ok::<(), glommio::GlommioError<()>>(())
         };
         let grace = Duration::from_millis(SHARD_SHUTDOWN_TIMEOUT_MS);

@@ -1,7 +1,7 @@
 //! One node routes and dispatches records while it suspects its peers at random. Calls are lost or
 //! come late, partitions and reroutes fail, the node stops or crashes, and in some walks owners
 //! die. In others the records are so large that the queues overflow. The WAL is saved and compacted
-//! at any time.
+//! at any time, and a failed write may stop it, for a while or for good.
 //!
 //! It checks that no record is lost, and that J5, J6 and J13 hold. A record may be stored twice
 //! only if it left a dead owner before a checkpoint had it as done, or if the node crashed between
@@ -65,6 +65,10 @@ pub enum Mutation {
     CompactionRenumbers,
     /// Compaction leaves out the records of open sends.
     CompactionDropsOpenSends,
+    /// The dispatcher ends when a failed write stops its WAL.
+    StoppedWalSendsNothing,
+    /// A recovered WAL knows only those done records that the stopped one had saved.
+    RecoveryForgetsDone,
 }
 
 const HERE: &str = "n3";
@@ -92,6 +96,10 @@ struct World {
     saved: BTreeSet<WalSeq>,
     /// The records that a crash must not bring back, whatever the mutation saves.
     promised: BTreeSet<WalSeq>,
+    /// The records that only a crash may bring back, because they were done at a recovery.
+    inherited: BTreeSet<WalSeq>,
+    /// The WAL writes nothing until it is recovered.
+    is_wal_stopped: bool,
     record_bytes: u64,
     /// The dispatcher has seen the records below this sequence.
     read_end: WalSeq,
@@ -152,6 +160,8 @@ impl World {
             done: BTreeSet::new(),
             saved: BTreeSet::new(),
             promised: BTreeSet::new(),
+            inherited: BTreeSet::new(),
+            is_wal_stopped: false,
             read_end: WalSeq(1),
             open: Vec::new(),
             late: Vec::new(),
@@ -174,6 +184,7 @@ impl World {
                 let (partition, batch) = self.late.swap_remove(self.rng.below(self.late.len()));
                 self.owners.append_batch(partition, &batch);
             }
+            87..90 if self.is_wal_stopped => self.recover_wal(),
             87 => self.save_frontier(),
             88 => self.checkpoint(),
             89 => self.compact(),
@@ -183,6 +194,7 @@ impl World {
                 self.set_dead(dead);
             }
             96 => self.restart_in_order(),
+            97 => self.stop_wal(),
             _ => self.feed(DispatchInput::Tick),
         }
     }
@@ -230,6 +242,9 @@ impl World {
 
         match context.route_record(affinity, 1, &mut self.sticky) {
             RecordDestination::Append(partition) => self.owners.append(partition, record),
+            RecordDestination::Wal { .. } if self.is_wal_stopped => {
+                self.confirmed.pop();
+            }
             RecordDestination::Wal { partition, pinned } => self.write(partition, pinned, record),
             RecordDestination::UnknownPartition { .. } => unreachable!("a key's partition exists"),
         }
@@ -269,7 +284,8 @@ impl World {
     }
 
     fn excuse(&mut self, seqs: &[WalSeq]) {
-        let unpromised = seqs.iter().filter(|seq| !self.promised.contains(seq));
+        let is_promised = |seq| self.promised.contains(seq) || self.inherited.contains(seq);
+        let unpromised = seqs.iter().filter(|seq| !is_promised(*seq));
         let numbers = unpromised.map(|seq| self.wal[seq].1.number);
         self.owners.excused.extend(numbers);
     }
@@ -377,7 +393,7 @@ impl World {
     }
 
     fn end_reroute(&mut self, key: PartitionKey, to: &[PartitionIndex], seqs: &[WalSeq]) {
-        if self.rng.percent(25) {
+        if self.is_wal_stopped || self.rng.percent(25) {
             return self.feed(DispatchInput::Rerouted {
                 key,
                 durable: false,
@@ -461,7 +477,8 @@ impl World {
         }
     }
 
-    /// Lets all peers be well, until the dispatcher rests and every late batch has arrived.
+    /// Lets all peers be well, until the dispatcher rests and every late batch has arrived. A
+    /// stopped WAL stays stopped.
     fn heal(&mut self) {
         self.set_dead(None);
 

@@ -23,6 +23,7 @@ mod journal;
 mod lost;
 mod ranges;
 mod reading;
+mod reopening;
 mod rerouted;
 mod runs;
 mod waiting;
@@ -432,7 +433,8 @@ impl Wal {
         self.0.store.dir.clone()
     }
 
-    /// Stops appends, waits for those in flight, and saves the WAL's state.
+    /// Stops appends, waits for those in flight, and saves the WAL's state. Afterwards the WAL
+    /// writes nothing, but its entries can still be read and marked as done in memory.
     ///
     /// # Errors
     /// The disk's error; the next open recovers.

@@ -342,6 +342,88 @@ fn a_segment_that_has_lost_entries_is_kept_for_the_operator() {
     });
 }
 
+#[test]
+fn an_inherited_loss_keeps_its_segment_for_the_operator() {
+    run("wal-inherited-loss", |root| async move {
+        let (stopped, _, _) = damaged(&root).await;
+        stopped.clone().close().await.unwrap();
+        stopped.done(&seqs(all(&stopped).await));
+
+        let (wal, _) = Wal::open(&stopped.dir(), &small()).await.unwrap();
+        wal.inherit_done(&stopped);
+        wal.checkpoint().await.unwrap();
+
+        assert_eq!(segment_files(&wal.dir().join("damaged")).len(), 1);
+    });
+}
+
+/// Fails the chosen operations with this code.
+struct Refuse(fn(&Op<'_>) -> bool, i32);
+
+impl Probe for Refuse {
+    fn before(&mut self, op: &Op<'_>) -> std::io::Result<()> {
+        match self.0(op) {
+            true => Err(std::io::Error::from_raw_os_error(self.1)),
+            false => Ok(()),
+        }
+    }
+}
+
+#[test]
+fn a_stopped_wal_is_read_and_the_recovered_one_saves_what_was_done_meanwhile() {
+    let is_write = |op: &Op<'_>| !matches!(op, Op::Read { .. } | Op::Open { create: false, .. });
+    let is_sync = |op: &Op<'_>| matches!(op, Op::Sync { .. } | Op::Flush { .. });
+
+    // After a failed sync, the recovery finds the entry that was refused.
+    let cases: [(Refuse, &[u64]); 3] = [
+        (Refuse(is_write, nix::libc::EROFS), &[2, 5]),
+        (Refuse(is_write, nix::libc::ENOSPC), &[2, 5]),
+        (Refuse(is_sync, nix::libc::EIO), &[2, 5, 7]),
+    ];
+    for (fault, left) in cases {
+        run("wal-stopped", move |root| async move {
+            let (stopped, _) = Wal::open(&root.join("wal"), &small()).await.unwrap();
+            stopped.append(entries(0, 6)).await.unwrap();
+
+            fault::set(Box::new(fault));
+            stopped.append(entries(6, 1)).await.unwrap_err();
+            let _ = stopped.clone().close().await;
+            assert_eq!(all(&stopped).await, [1, 2, 3, 4, 5, 6]);
+            stopped.done(&seqs([1, 3, 4, 6]));
+
+            fault::clear();
+            let (wal, _) = Wal::open(&stopped.dir(), &small()).await.unwrap();
+            wal.inherit_done(&stopped);
+            wal.checkpoint().await.unwrap();
+
+            crash(&wal, &root.join("crash"));
+            let (wal, _) = Wal::open(&root.join("crash"), &small()).await.unwrap();
+            assert_eq!(all(&wal).await, left);
+        });
+    }
+}
+
+#[test]
+fn a_wal_that_is_recovered_without_its_tail_inherits_no_end_of_a_new_entry() {
+    run("wal-inherited-tail", |root| async move {
+        let (stopped, _) = Wal::open(&root.join("wal"), &small()).await.unwrap();
+        stopped.append(entries(0, 2)).await.unwrap();
+        crash(&stopped, &root.join("short"));
+        stopped.append(entries(2, 2)).await.unwrap();
+        stopped.clone().close().await.unwrap();
+        stopped.done(&seqs([2, 3, 4]));
+
+        let (wal, _) = Wal::open(&root.join("short"), &small()).await.unwrap();
+        wal.inherit_done(&stopped);
+        wal.append(entries(2, 2)).await.unwrap();
+        wal.clone().close().await.unwrap();
+
+        let (wal, _) = Wal::open(&wal.dir(), &small()).await.unwrap();
+        assert_eq!(all(&wal).await, [1, 3, 4]);
+        assert_ne!(wal.sender_of(WalSeq(3)), stopped.sender_of(WalSeq(3)));
+    });
+}
+
 /// Restores the original bytes after the first read of the file.
 struct Misread {
     file: PathBuf,

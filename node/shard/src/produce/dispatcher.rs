@@ -337,7 +337,7 @@ impl IngressWalDispatcher {
 
     fn mark_done(&self, seqs: &[WalSeq]) {
         self.wal.done(seqs);
-        self.needs_checkpoint.set(true);
+        self.request_checkpoint();
         self.cache.borrow_mut().remove(seqs);
     }
 
@@ -444,6 +444,12 @@ impl IngressWalDispatcher {
         seqs: &[WalSeq],
     ) -> bool {
         let _rerouting = self.write_lock.read().await;
+
+        // A stopped WAL would refuse the new entries, and each retry would read and warn in vain.
+        if shard.wal().failed().is_some() {
+            return false;
+        }
+
         let records = match self.read_records(seqs).await {
             Ok(records) => records,
             Err(error) => {

@@ -1,8 +1,12 @@
 //! Opens, recovers and closes the ingress WALs of one shard, each with its dispatcher.
 //!
-//! Invariants: WALs left behind by a run with more shards are adopted; a WAL that a disk error has
-//! stopped takes no records until it is recovered, which happens while the node runs; a WAL is
-//! never open twice.
+//! A WAL that a disk error has stopped takes no records, but those that it holds are confirmed. So
+//! its dispatcher goes on sending them until the WAL has been recovered from the disk. A send needs
+//! no write: each entry was stored with its sender, and owners recognise a repeat by that. Reroutes
+//! do write, and wait for the recovery. The recovered WAL inherits which entries are done.
+//!
+//! Invariants: WALs left behind by a run with more shards are adopted; a stopped WAL writes nothing
+//! from before its recovery on; a WAL has one running dispatcher at most.
 
 use crate::limits::{WAL_RECOVERY_INTERVAL_MS, WAL_SEGMENTS_MIN};
 use crate::produce::dispatcher::IngressWalDispatcher;
@@ -26,6 +30,8 @@ pub struct IngressWalDispatchers {
     all: Vec<RefCell<RunningDispatcher>>,
     options: WalOptions,
     reroutes: Cell<u64>,
+    /// Held during a recovery, so that a shutdown does not cancel one whose writes are in flight.
+    recovery_lock: tokio::sync::Mutex<()>,
 }
 
 /// The dispatcher of one WAL, and its tasks while they run.
@@ -124,6 +130,7 @@ impl IngressWalDispatchers {
             all: dispatchers,
             options,
             reroutes: Cell::new(0),
+            recovery_lock: tokio::sync::Mutex::default(),
         })
     }
 
@@ -164,8 +171,10 @@ impl IngressWalDispatchers {
                 );
             }
 
-            match self.reopen(wal_index, shard, &dispatcher).await {
+            let _recovering = self.recovery_lock.lock().await;
+            match self.reopen(&self.all[wal_index], &shard.ctx).await {
                 Ok(()) => {
+                    self.all[wal_index].borrow_mut().start(shard);
                     logged_reason.clear();
                     self.count_missing_records(wal_index).await;
                 }
@@ -195,37 +204,53 @@ impl IngressWalDispatchers {
         }
     }
 
-    /// Recovers the WAL from the disk and replaces its dispatcher. Records that the old dispatcher
-    /// sent but did not checkpoint are sent again, and their owners drop the duplicates.
+    /// Recovers a stopped WAL from the disk, and gives it a new dispatcher for the caller to start.
+    /// After an error the old dispatcher still runs.
     async fn reopen(
         &self,
-        at: usize,
-        shard: &Rc<Shard>,
-        old: &Rc<IngressWalDispatcher>,
+        running: &RefCell<RunningDispatcher>,
+        ctx: &NodeContext,
     ) -> Result<(), StorageError> {
+        let old = running.borrow().dispatcher.clone();
+
         // Closing waits for writes in flight. Its error is expected, since the WAL has failed.
-        if let Err(error) = close_wal(&self.all[at]).await {
+        if let Err(error) = old.close_wal().await {
             tracing::debug!(%error, "the stopped WAL did not close cleanly");
         }
         let wal = open_wal(&old.wal.dir(), &self.options).await?;
+
+        // A batch that ends after this is sent again, and its owner drops the duplicates.
+        stop_tasks(running).await;
+        wal.inherit_done(&old.wal);
         tracing::warn!(dir = %wal.dir().display(), records = wal.pending().records, "the ingress WAL is open again");
-        let mut running = self.all[at].borrow_mut();
-        running.dispatcher = IngressWalDispatcher::new(&shard.ctx, wal);
+
+        let mut running = running.borrow_mut();
+        running.dispatcher = IngressWalDispatcher::new(ctx, wal);
+        running.dispatcher.request_checkpoint();
         running.counted_losses = 0;
-        running.start(shard);
         Ok(())
     }
 
     /// Stops the dispatchers and closes the WALs.
-    pub async fn close(&self) {
+    pub async fn close(&self, ctx: &NodeContext) {
+        let _no_recovery = self.recovery_lock.lock().await;
+
         for running in &self.all {
             // Stop the supervisor first, or it could restart the other tasks.
             let supervisor = running.borrow_mut().supervisor.take();
             if let Some(supervisor) = supervisor {
                 supervisor.cancel().await;
             }
+            stop_tasks(running).await;
 
-            if let Err(error) = close_wal(running).await {
+            // The disk may work again, and only a recovered WAL saves which entries are done.
+            let has_stopped = running.borrow().dispatcher.wal.failed().is_some();
+            if has_stopped && let Err(error) = self.reopen(running, ctx).await {
+                tracing::debug!(%error, "the ingress WAL cannot be recovered yet");
+            }
+
+            let dispatcher = running.borrow().dispatcher.clone();
+            if let Err(error) = dispatcher.close_wal().await {
                 tracing::warn!(
                     %error,
                     "failed to close an ingress WAL cleanly; the next start recovers it"
@@ -353,8 +378,8 @@ impl IngressWalDispatchers {
     }
 }
 
-/// Stops a dispatcher's tasks, and closes its WAL.
-async fn close_wal(running: &RefCell<RunningDispatcher>) -> Result<(), StorageError> {
+/// Stops a dispatcher's tasks, if they run.
+async fn stop_tasks(running: &RefCell<RunningDispatcher>) {
     let dispatcher = running.borrow().dispatcher.clone();
     let dispatching = running.borrow_mut().dispatching.take();
     if let Some(task) = dispatching {
@@ -362,14 +387,12 @@ async fn close_wal(running: &RefCell<RunningDispatcher>) -> Result<(), StorageEr
         task.cancel().await;
     }
 
-    // The lock comes first, so that no checkpoint or compaction is cancelled halfway.
+    // The lock comes first, so that no reroute, checkpoint or compaction is left halfway.
     let _no_writes = dispatcher.write_lock.write().await;
     let upkeep = running.borrow_mut().upkeep.take();
     if let Some(task) = upkeep {
         task.cancel().await;
     }
-
-    dispatcher.wal.clone().close().await
 }
 
 /// Opens a WAL and logs any damage.

@@ -1,9 +1,9 @@
-//! How the WAL is read, and what its disk keeps through checkpoints, compactions and restarts.
+//! How the WAL is read, and what it keeps through checkpoints, compactions, failures and restarts.
 
 use super::{Mutation, World, here};
 use narad_core::dispatch::{DispatchEffect, DispatchInput, SendOutcome, WalDispatchMachine};
 use narad_core::ids::WalSeq;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 impl World {
     pub(super) fn end_read(&mut self, from: WalSeq) {
@@ -71,7 +71,25 @@ impl World {
         self.saved.extend(self.done.range(from..));
     }
 
-    /// The owners respond to all open sends in time.
+    pub(super) fn stop_wal(&mut self) {
+        self.is_wal_stopped = true;
+        if self.off == Some(Mutation::StoppedWalSendsNothing) {
+            self.feed(DispatchInput::Stop);
+        }
+    }
+
+    /// The open sends may end at any time, also after the new dispatcher has begun.
+    pub(super) fn recover_wal(&mut self) {
+        self.inherited.extend(&self.done);
+
+        let done = match self.off {
+            Some(Mutation::RecoveryForgetsDone) => &self.saved,
+            _ => &self.done,
+        };
+        self.open_wal(done.clone());
+    }
+
+    /// The owners respond to all open sends in time, and the disk works.
     pub(super) fn restart_in_order(&mut self) {
         self.feed(DispatchInput::Stop);
 
@@ -94,6 +112,12 @@ impl World {
     }
 
     pub(super) fn crash(&mut self) {
+        self.inherited.clear();
+        self.open_wal(self.saved.clone());
+    }
+
+    /// Replaces the dispatcher by one whose WAL has these records as done.
+    fn open_wal(&mut self, done: BTreeSet<WalSeq>) {
         for effect in std::mem::take(&mut self.open) {
             if let DispatchEffect::Send { key, seqs, .. } = effect {
                 self.late.push((key.partition, self.batch(&seqs)));
@@ -105,7 +129,8 @@ impl World {
             _ => self.wal_end(),
         };
         self.read_end = WalSeq(1);
-        self.done = self.saved.clone();
+        self.done = done;
+        self.is_wal_stopped = false;
         self.dispatcher = WalDispatchMachine::new(here(), self.state.clone(), recovered_end);
         self.suspect_at_random();
     }

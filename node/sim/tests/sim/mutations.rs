@@ -264,6 +264,8 @@ fn a_false_alarm_costs_only_a_detour_and_each_of_its_rules_is_needed() {
         (Mutation::StopAbandonsSends, "doubled:"),
         (Mutation::CompactionRenumbers, "doubled:"),
         (Mutation::CompactionDropsOpenSends, "lost:"),
+        (Mutation::StoppedWalSendsNothing, "lost:"),
+        (Mutation::RecoveryForgetsDone, "doubled:"),
     ];
     holds_only_with_each_rule("detours", check, &mutations);
 }

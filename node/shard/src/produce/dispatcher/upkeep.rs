@@ -1,4 +1,4 @@
-//! Saves and compacts a dispatcher's WAL, and ends its batches before a stop.
+//! Saves, compacts and closes a dispatcher's WAL, and ends its batches before a stop.
 
 use super::IngressWalDispatcher;
 use crate::limits::{WAL_CHECKPOINT_MS, WAL_DRAIN_POLL_MS, WAL_STOP_TIMEOUT_MS};
@@ -7,6 +7,7 @@ use futures::future::select;
 use narad_base::clock::mono_ms;
 use narad_core::dispatch::DispatchInput;
 use narad_core::wal_compaction::FIRST_REST_MS;
+use narad_storage::StorageError;
 use std::pin::pin;
 use std::rc::Rc;
 
@@ -39,10 +40,15 @@ impl IngressWalDispatcher {
         }
     }
 
+    /// Has the upkeep save the WAL's done entries at its next checkpoint.
+    pub(crate) fn request_checkpoint(&self) {
+        self.needs_checkpoint.set(true);
+    }
+
     async fn checkpoint(&self) {
         // The flag is cleared before the write, so that entries which finish during the write get
-        // another checkpoint. A failed WAL is left alone, as it will be reopened with a new
-        // dispatcher.
+        // another checkpoint. A stopped WAL is left alone, since the recovered one inherits its
+        // done entries.
         let has_new_deliveries = self.needs_checkpoint.replace(false);
         let is_due = self.wal.needs_checkpoint() || has_new_deliveries;
         if !is_due || self.wal.failed().is_some() {
@@ -51,8 +57,14 @@ impl IngressWalDispatcher {
 
         if let Err(error) = self.wal.checkpoint_lazily().await {
             tracing::warn!(%error, "failed to write the WAL checkpoint; retrying");
-            self.needs_checkpoint.set(true);
+            self.request_checkpoint();
         }
+    }
+
+    /// Ends all writes to the WAL. Its records can still be sent.
+    pub(crate) async fn close_wal(&self) -> Result<(), StorageError> {
+        let _no_writes = self.write_lock.write().await;
+        self.wal.clone().close().await
     }
 
     /// Begins no further batch, and gives the open ones a moment to end. Without a response they
