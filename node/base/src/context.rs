@@ -360,6 +360,7 @@ impl NodeContext {
         self.metrics
             .topics
             .select_labelled_topics(&state, max_topics);
+        self.metrics.topics.show_pauses(&state);
         let withheld_count = audience.count_withheld(&state, max_topics);
 
         let asked = futures::future::try_join_all(self.shards.iter().map(|shard| {

@@ -11,7 +11,7 @@ use narad_core::retention::UNDELETABLE_ACKED_WARN_BYTES;
 use prometheus_client::metrics::{counter::Counter, family::Family, gauge::Gauge};
 use prometheus_client::registry::Registry;
 use std::cell::Cell;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 type Label = [(&'static str, String); 1];
@@ -36,7 +36,6 @@ pub struct PartitionDepth {
     pub backlog: Backlog,
     pub bytes: u64,
     pub at_quota: bool,
-    pub paused: bool,
     /// Some topic sends its dead letters to this one.
     pub holds_dead_letters: bool,
     /// The partition's index and its lowest unacked offset.
@@ -46,12 +45,7 @@ pub struct PartitionDepth {
 /// A gauge's name, its help, and the function that folds a partition into its value.
 type DepthGauge = (&'static str, &'static str, fn(u64, &PartitionDepth) -> u64);
 
-const GAUGES: [DepthGauge; 14] = [
-    (
-        "topic_paused",
-        "1 while the topic is paused",
-        |most, depth| most.max(depth.paused.into()),
-    ),
+const GAUGES: [DepthGauge; 13] = [
     (
         "topic_at_quota",
         "1 while the topic has reached its quota and refuses produce",
@@ -145,6 +139,7 @@ const COUNTERS: [(&str, &str); 6] = [
 struct TopicSeries {
     gauges: [Family<Label, Gauge>; GAUGES.len()],
     counters: [Family<Label, Counter>; COUNTERS.len()],
+    paused: Family<Label, Gauge>,
     without_series: Gauge,
     pinned: Family<[(&'static str, String); 3], Gauge>,
 }
@@ -157,6 +152,11 @@ impl TopicSeries {
         for ((name, help), family) in COUNTERS.into_iter().zip(&self.counters) {
             r.register(name, help, family.clone());
         }
+        r.register(
+            "topic_paused",
+            "1 while the topic is paused",
+            self.paused.clone(),
+        );
         r.register(
             "topic_pinned_bytes",
             "Acked records that stay for the unfinished one that the labels name; a topic's worst here, from 64 MiB on",
@@ -258,9 +258,7 @@ impl TopicMetrics {
             .collect();
 
         let mut labels = self.labels();
-        let labels_in_use = new_labels
-            .values()
-            .collect::<std::collections::HashSet<_>>();
+        let labels_in_use = new_labels.values().collect::<HashSet<_>>();
         for stale_label in labels
             .values()
             .filter(|label| !labels_in_use.contains(label))
@@ -271,6 +269,7 @@ impl TopicMetrics {
             for family in &self.named.counters {
                 family.remove(stale_label);
             }
+            self.named.paused.remove(stale_label);
         }
 
         *labels = new_labels;
@@ -279,6 +278,21 @@ impl TopicMetrics {
         let beyond_count = topic_count.saturating_sub(max_topics);
         self.named.without_series.set(beyond_count as i64);
         self.combined.without_series.set(topic_count as i64);
+    }
+
+    /// Shows which topics are paused. The metadata tells, since a topic that has never had a record
+    /// has no open partition.
+    pub(crate) fn show_pauses(&self, state: &MetaState) {
+        let labels = self.labels();
+        let paused = state.topics.values().filter(|topic| topic.settings.paused);
+        let paused: HashSet<&Label> = paused.filter_map(|topic| labels.get(&topic.id)).collect();
+
+        for label in labels.values() {
+            let gauge = self.named.paused.get_or_create(label);
+            gauge.set(paused.contains(label).into());
+        }
+        let combined = self.combined.paused.get_or_create(&other_topics_label());
+        combined.set((!paused.is_empty()).into());
     }
 
     /// Adds a shard's counts to the topic's counters.

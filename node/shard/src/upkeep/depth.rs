@@ -120,7 +120,6 @@ impl Shard {
                 bytes: counters.bytes,
                 at_quota: state.at_quota.contains(&partition.key().topic),
                 holds_dead_letters: dead_letter_topics.contains(&partition.key().topic),
-                paused: partition.leases.borrow().policy().paused,
                 first_unfinished: (partition.key().partition.0, counters.frontier.0),
             };
             depths.push((partition.key().topic, depth));

@@ -212,6 +212,19 @@ fn no_order_or_question_fails_because_its_partition_moves() {
 }
 
 #[test]
+fn the_metrics_show_the_pause_of_a_topic_that_has_never_had_a_record() {
+    let mut cluster = founders("pause-unwritten", 1, &[]);
+    cluster.start_ready();
+    let node = &cluster.nodes[0];
+    run(&node.addr(), "topic create t");
+
+    for (action, value) in [("pause", 1), ("resume", 0)] {
+        order(&node.addr(), &format!("topic {action} t"));
+        assert_eq!(node.metric(r#"narad_topic_paused{topic="t"}"#), Some(value));
+    }
+}
+
+#[test]
 fn a_pause_stops_deliveries_alone_and_holds_through_a_move_and_a_restart() {
     let mut cluster = founders("pause", 3, &[]);
     let server = with_topic(&mut cluster);
