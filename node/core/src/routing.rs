@@ -406,11 +406,9 @@ impl RouteContext<'_> {
         assignment.owner == *self.node && !self.suspects.has_failed(copy) && (self.open)(partition)
     }
 
-    /// Whether a partition has not failed, and its owner is not away.
     fn is_usable(&self, partition: PartitionIndex) -> bool {
-        let assignment = &self.topic.partitions[partition.0 as usize];
         self.suspects
-            .can_route_to_partition(self.state, self.key(partition), assignment)
+            .can_route_to_partition(self.state, self.topic, partition)
     }
 
     fn is_on_usable_peer(&self, partition: PartitionIndex) -> bool {

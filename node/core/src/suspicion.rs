@@ -18,9 +18,9 @@
 //! was paused does not blame its peers.
 
 use crate::disk_hang::DISK_STALLED_AFTER_MS;
-use crate::ids::{CopyId, NodeId, PartitionKey};
+use crate::ids::{CopyId, NodeId, PartitionIndex, PartitionKey};
 use crate::lateness::Lateness;
-use crate::meta::{Assignment, Member, MemberStatus, MetaState};
+use crate::meta::{Member, MemberStatus, MetaState, Topic};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 
@@ -149,15 +149,25 @@ impl Suspects {
         state.is_alive(node) && !self.contains(node)
     }
 
-    /// Whether new records may be routed to a partition, which has this assignment.
+    /// Whether new records may be routed to a partition: it exists, it has not failed, and its
+    /// owner is not away.
     pub fn can_route_to_partition(
         &self,
         state: &MetaState,
-        key: PartitionKey,
-        assignment: &Assignment,
+        topic: &Topic,
+        partition: PartitionIndex,
     ) -> bool {
-        let epoch = assignment.epoch;
-        self.can_route_to(state, &assignment.owner) && !self.has_failed(CopyId { key, epoch })
+        let key = PartitionKey {
+            topic: topic.id,
+            partition,
+        };
+        topic
+            .partitions
+            .get(partition.0 as usize)
+            .is_some_and(|at| {
+                let epoch = at.epoch;
+                self.can_route_to(state, &at.owner) && !self.has_failed(CopyId { key, epoch })
+            })
     }
 
     /// Whether a partition is known to take no records in this epoch.

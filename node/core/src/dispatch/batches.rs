@@ -4,7 +4,7 @@ use super::queue::{OpenSend, seqs_of};
 use super::schedule::Destination;
 use super::{
     BATCHES_IN_FLIGHT_MAX, DispatchEffect, NODE_BATCHES_IN_FLIGHT_MAX, SEND_OVERDUE_MS,
-    SendOutcome, WalDispatchMachine, is_usable,
+    SendOutcome, WalDispatchMachine,
 };
 use crate::ids::{MonoMs, PartitionKey, WalSeq};
 use crate::routing::{Detours, stable_hash};
@@ -88,7 +88,10 @@ impl WalDispatchMachine {
 
     fn begin_reroute(&mut self, key: PartitionKey, first: WalSeq) -> DispatchEffect {
         let topic = &self.state.topics[&key.topic];
-        let is_usable = |partition| is_usable(&self.state, &self.suspects, topic, partition);
+        let is_usable = |partition| {
+            self.suspects
+                .can_route_to_partition(&self.state, topic, partition)
+        };
         let detours = Detours::among(topic, &self.node, &is_usable)
             .expect("the queue is ready only while another partition is usable");
 

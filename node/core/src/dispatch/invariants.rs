@@ -30,14 +30,14 @@ impl WalDispatchMachine {
     }
 
     fn can_send(&self, key: PartitionKey) -> bool {
-        let Some(assignment) = self.state.assignment(key) else {
+        let Some(topic) = self.state.topics.get(&key.topic) else {
             return false;
         };
 
         self.queues[&key].has_batch_to_send()
             && self
                 .suspects
-                .can_route_to_partition(&self.state, key, assignment)
+                .can_route_to_partition(&self.state, topic, key.partition)
     }
 
     /// A count that is too high would stop all sends in the end.

@@ -80,7 +80,7 @@ pub use types::{
 };
 
 use crate::ids::{MonoMs, NodeId, PartitionIndex, PartitionKey, TopicId, WalSeq};
-use crate::meta::{MetaState, Topic};
+use crate::meta::MetaState;
 use crate::suspicion::Suspects;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
@@ -105,20 +105,6 @@ fn keys_of(topic: TopicId) -> RangeInclusive<PartitionKey> {
         partition: PartitionIndex(index),
     };
     key(0)..=key(u32::MAX)
-}
-
-/// Whether records may be sent or rerouted to a partition, which the topic must have.
-fn is_usable(
-    state: &MetaState,
-    suspects: &Suspects,
-    topic: &Topic,
-    partition: PartitionIndex,
-) -> bool {
-    let key = PartitionKey {
-        topic: topic.id,
-        partition,
-    };
-    suspects.can_route_to_partition(state, key, &topic.partitions[partition.0 as usize])
 }
 
 /// The dispatcher's state machine.
@@ -407,7 +393,10 @@ impl WalDispatchMachine {
     fn first_reroutable(&mut self, key: PartitionKey) -> Option<WalSeq> {
         let topic = self.state.topics.get(&key.topic)?;
         let owner = &topic.partitions.get(key.partition.0 as usize)?.owner;
-        let is_usable = |index| is_usable(&self.state, &self.suspects, topic, index);
+        let is_usable = |index| {
+            self.suspects
+                .can_route_to_partition(&self.state, topic, index)
+        };
         if is_usable(key.partition) {
             return None;
         }
@@ -458,7 +447,10 @@ impl WalDispatchMachine {
         // Only a damaged WAL can name a partition that its topic lacks. Such records wait, and
         // count as undispatched.
         let owner = &topic.partitions.get(key.partition.0 as usize)?.owner;
-        if is_usable(&self.state, &self.suspects, topic, key.partition) {
+        if self
+            .suspects
+            .can_route_to_partition(&self.state, topic, key.partition)
+        {
             if !queue.has_batch_to_send() {
                 return None;
             }

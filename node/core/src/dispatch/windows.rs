@@ -64,12 +64,14 @@ impl WalDispatchMachine {
         }
 
         let queue = &self.queues[&key];
-        match self.state.assignment(key) {
+        let is_usable = |topic| {
+            self.suspects
+                .can_route_to_partition(&self.state, topic, key.partition)
+        };
+        match self.state.topics.get(&key.topic) {
             None if self.deleted_topics.contains(&key.topic) => Outlook::Flowing,
             None => Outlook::Parked,
-            Some(at) if !self.suspects.can_route_to_partition(&self.state, key, at) => {
-                Outlook::Parked
-            }
+            Some(topic) if !is_usable(topic) => Outlook::Parked,
             Some(_) if queue.is_stuck && queue.len() > 0 => Outlook::Stuck,
             Some(_) => Outlook::Flowing,
         }
