@@ -8,6 +8,7 @@ use crate::error::{CliError, CliResult};
 use narad_core::job_loss::{RiskyChange, may_lose_jobs};
 use narad_core::meta::Setting;
 use narad_core::plural::count_with_noun;
+use narad_core::retention::Retention;
 use narad_text::units::format_count;
 use narad_wire::client::Settings;
 use narad_wire::convert::settings_from_view;
@@ -26,11 +27,12 @@ pub(super) async fn refuse_to_delete_history(
 
     let old = settings_from_view(&session.locate(name).await?.topic.all_settings)?;
     let risk = RiskyChange::of(&old, &settings, change);
-    let Some(risk) = risk.filter(|_| !old.delete_acked) else {
+    let retention = risk.map(RiskyChange::retention).unwrap_or_default();
+    if old.delete_acked || retention == Retention::default() {
         return Ok(());
-    };
+    }
 
-    let topic = session.preview_retention(name, risk.retention()).await?;
+    let topic = session.preview_retention(name, retention).await?;
     let previews = topic.partitions.iter().filter_map(|one| one.expiring);
     let loses_jobs = previews.clone().any(|expiring| expiring.unread > 0);
     let record_count = previews.fold(0_u64, |sum, one| sum.saturating_add(one.records));
