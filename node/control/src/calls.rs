@@ -105,7 +105,8 @@ pub fn authorize_peer(
     params: &node::PeerParams,
 ) -> Result<PeerIdentity, WireFault> {
     let (sender, named) = identify_peer(ctx, caller, params)?;
-    refuse_stranger(ctx, &sender, named)?;
+    wrong_cluster_error(ctx, named).map_or(Ok(()), Err)?;
+    refuse_removed(ctx, &sender.node)?;
 
     // The connection outlasts this moment, and its later calls name no cluster. Topic ids and
     // epochs are much the same in every cluster, so a stranger's records would be stored.
@@ -161,18 +162,6 @@ fn identify_peer(
     sender.check_claimed_id(id.as_str())?;
 
     Ok((sender, cluster(params.get_cluster())))
-}
-
-/// Refuses a node of another cluster, and one that this cluster has removed.
-fn refuse_stranger(
-    ctx: &NodeContext,
-    sender: &PeerIdentity,
-    named_cluster: Option<ClusterId>,
-) -> Result<(), WireFault> {
-    if let Some(fault) = wrong_cluster_error(ctx, named_cluster) {
-        return Err(fault);
-    }
-    refuse_removed(ctx, &sender.node)
 }
 
 fn refuse_removed(ctx: &NodeContext, id: &NodeId) -> Result<(), WireFault> {
@@ -596,9 +585,10 @@ async fn control_peer(
     results: &mut node::PeerResults,
 ) -> RpcResult {
     let (sender, named) = identify_peer(&bootstrap.ctx, &bootstrap.caller, &params)?;
-    let is_of_other_cluster = wrong_cluster_error(&bootstrap.ctx, named).is_some();
-    if !(is_of_other_cluster && bootstrap.hears_other_clusters) {
-        refuse_stranger(&bootstrap.ctx, &sender, named)?;
+    match wrong_cluster_error(&bootstrap.ctx, named) {
+        None => refuse_removed(&bootstrap.ctx, &sender.node)?,
+        Some(_) if bootstrap.hears_other_clusters => {}
+        Some(fault) => return Err(fault),
     }
 
     tracing::debug!(?sender, "a peer connects to the control core");
