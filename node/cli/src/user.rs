@@ -50,8 +50,8 @@ pub enum UserCommand {
     /// Delete a user
     ///
     /// The user's certificates and schedules never work again. So a later user of this name needs a
-    /// password, token or access key, and can be added only once those schedules are deleted or set
-    /// by somebody else.
+    /// password, token or access key, and can be added only once another user has deleted those
+    /// schedules or set them again.
     Delete {
         /// The user
         name: String,

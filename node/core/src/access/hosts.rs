@@ -1,7 +1,8 @@
 //! Which requests come from a web page that has taken a node for its own site.
 //!
-//! Whoever owns a name can point it at 127.0.0.1 after a browser has loaded a page from it. The
-//! page and the node then have one origin, and only `Host` shows that the name is not the node's.
+//! In DNS rebinding, a site's owner points the site's name at 127.0.0.1 after a browser has loaded
+//! one of its pages. The page and the node then have one origin, and only `Host` shows that the
+//! name is not the node's.
 //! Programs may name any host, since they do so behind a proxy.
 
 use alloc::string::String;
