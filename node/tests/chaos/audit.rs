@@ -110,6 +110,7 @@ impl World {
         }
         self.audit_schedule()?;
         self.audit_keyed_jobs()?;
+        self.audit_key_purges()?;
         self.audit_waiting_jobs()?;
 
         if access::tls().is_some() {

@@ -38,6 +38,7 @@ fn round() {
             world.add_waiting_jobs()?;
             world.add_schedule()?;
             world.add_keyed_jobs()?;
+            world.add_key_purges()?;
             world.start(&[Job::Operate]);
             if options.upkeep {
                 world.start(&[Job::PurgeOrPause]);
@@ -508,6 +509,35 @@ mod long {
                 );
             }
             world.finish().assert_clean();
+        });
+    }
+
+    #[test]
+    #[ignore = "takes long: scripts/long.sh runs it"]
+    fn purges_of_keys_hold_through_moves_kills_and_restarts() {
+        let lines: [Line; 5] = [
+            ("pass", 2_000, &[(Delay, Target)]),
+            ("source_freeze", 500, &[(Kill, Source)]),
+            ("serve", 500, &[(Kill, Target)]),
+            ("install", 500, &[(Stop, Source)]),
+            ("source_report", 0, &[(Blackout, Source)]),
+        ];
+
+        sandboxed(|dir| {
+            let mut world = without_planner(dir, 3);
+            world.add_key_purges().unwrap();
+            world.aim = Some(crate::setup::PURGED_KEYS);
+            for line in lines {
+                world.await_key_purges(2).unwrap();
+                play_all(&mut world, &[line]);
+            }
+
+            let verdict = world.finish();
+            eprint!("{}", report::figures(&verdict.counts));
+            verdict.assert_clean();
+            for counter in [crate::key_purges::ENDED, crate::key_purges::SPARED] {
+                assert!(verdict.counts.contains_key(counter), "{counter}");
+            }
         });
     }
 

@@ -6,7 +6,7 @@ use crate::history::{Key, Span, Time, now, say};
 use crate::plan::{ANY_TIME, Episode, Fault, Nudge, ROLES, Role, detour, side};
 use crate::report::cell;
 use crate::sandbox::sleep_ms;
-use crate::setup::{FAIR, REPLACING, SCHEDULED, WAITING};
+use crate::setup::{FAIR, PURGED_KEYS, REPLACING, SCHEDULED, WAITING};
 use crate::steps::PauseGuard;
 use crate::world::World;
 use narad_core::ids::PartitionIndex;
@@ -120,6 +120,9 @@ impl World {
         }
         if detour(step).is_empty() && self.load.recorder.get().keyed.is_some() {
             names.extend([REPLACING, FAIR]);
+        }
+        if detour(step).is_empty() && self.load.recorder.get().key_purges.is_some() {
+            names.push(PURGED_KEYS);
         }
         let any = names.choose(&mut self.rng)?;
         let name = self.aim.unwrap_or(any).to_owned();

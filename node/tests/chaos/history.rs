@@ -153,6 +153,7 @@ pub(crate) struct History {
     pub(crate) waiting: Vec<WaitingJob>,
     pub(crate) has_schedule: bool,
     pub(crate) keyed: Option<crate::keys::KeyedJobs>,
+    pub(crate) key_purges: Option<crate::key_purges::KeyPurges>,
     pub(crate) orders: Vec<Order>,
     /// The topic of the SQS queue. Only the values of its records are compared.
     pub(crate) sqs_topic: Option<u64>,

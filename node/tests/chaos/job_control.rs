@@ -13,7 +13,7 @@ use crate::world::World;
 use futures::future::pending;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
 use narad_wire::client::{CancelOutcome, FullRecord, Produced, Settings, Task, WorkerOptions};
-use narad_wire::error::{ErrorCode, WireError};
+use narad_wire::error::WireError;
 use rand::prelude::*;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -278,14 +278,7 @@ impl World {
         })?;
         judge_breaches(&mut recorder.get(), key);
 
-        for name in [WAITING, DEAD] {
-            self.until(|world| {
-                world.ask(async |client| match client.delete_topic(name).await {
-                    Err(error) if error.code() != Some(ErrorCode::UnknownTopic) => Err(error),
-                    _ => Ok(()),
-                })
-            })?;
-        }
-        Ok(())
+        self.delete_topic(WAITING)?;
+        self.delete_topic(DEAD)
     }
 }

@@ -13,7 +13,7 @@ use crate::world::World;
 use narad_core::ids::{Offset, PartitionIndex};
 use narad_wire::client::calls::{ConsumeRequest, Settle};
 use narad_wire::client::{Delivery, FullRecord, Lease, Produced, Settings};
-use narad_wire::error::{ErrorCode, WireError};
+use narad_wire::error::WireError;
 use rand::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -299,13 +299,7 @@ impl World {
             let owed =
                 self.until(|world| world.ask(async |client| owed_values(client, topic).await))?;
             judge(&mut recorder.get(), index, topic, &owed);
-
-            self.until(|world| {
-                world.ask(async |client| match client.delete_topic(topic).await {
-                    Err(error) if error.code() != Some(ErrorCode::UnknownTopic) => Err(error),
-                    _ => Ok(()),
-                })
-            })?;
+            self.delete_topic(topic)?;
         }
         Ok(())
     }

@@ -88,6 +88,7 @@ pub(crate) enum Job {
     PurgeOrPause,
     TouchWaiting,
     TouchKeys,
+    PurgeKeys,
 }
 
 impl Job {
@@ -99,6 +100,7 @@ impl Job {
                 | Self::PurgeOrPause
                 | Self::TouchWaiting
                 | Self::TouchKeys
+                | Self::PurgeKeys
         )
     }
 }
@@ -205,6 +207,12 @@ impl Load {
                     ),
                     Job::TouchKeys => (
                         crate::keys::touch(&client, &self.recorder, &mut rng)
+                            .await
+                            .is_ok(),
+                        100,
+                    ),
+                    Job::PurgeKeys => (
+                        crate::key_purges::touch(&client, &self.recorder, &mut rng)
                             .await
                             .is_ok(),
                         100,

@@ -20,6 +20,7 @@ mod found;
 mod history;
 mod identity;
 mod job_control;
+mod key_purges;
 mod keys;
 mod limits;
 mod load;

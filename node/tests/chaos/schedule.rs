@@ -8,7 +8,7 @@ use narad_core::defaults::SCHEDULE_REWIND_MS;
 use narad_core::ids::{Offset, PartitionIndex};
 use narad_core::meta::RUN_AT_HEADER;
 use narad_wire::client::{Schedule, ScheduleView, Settings};
-use narad_wire::error::{ErrorCode, WireError};
+use narad_wire::error::WireError;
 use std::time::{Duration, UNIX_EPOCH};
 
 const NAME: &str = "every-second";
@@ -167,12 +167,7 @@ impl World {
         history.count("schedule: skips", counts.skipped);
         drop(history);
 
-        self.until(|world| {
-            world.ask(async |client| match client.delete_topic(SCHEDULED).await {
-                Err(error) if error.code() != Some(ErrorCode::UnknownTopic) => Err(error),
-                _ => Ok(()),
-            })
-        })
+        self.delete_topic(SCHEDULED)
     }
 }
 

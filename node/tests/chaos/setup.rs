@@ -49,6 +49,8 @@ pub(crate) const SCHEDULED: &str = "ticks";
 /// The topics of `keys.rs`. The usual load leaves them alone.
 pub(crate) const REPLACING: &str = "latest";
 pub(crate) const FAIR: &str = "tenants";
+/// The topic of `key_purges.rs`. The usual load leaves it alone.
+pub(crate) const PURGED_KEYS: &str = "accounts";
 pub(crate) const SQS_QUEUE: &str = "letters";
 
 impl Options {

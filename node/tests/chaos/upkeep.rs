@@ -9,7 +9,7 @@ use rand::prelude::*;
 
 /// An order without an answer may wait in a stopped node or on a cut link. No episode keeps it
 /// there for longer.
-const LATE_US: Time = 60_000_000;
+pub(crate) const LATE_US: Time = 60_000_000;
 
 pub(crate) const ENDED: &str = "records: ended by a purge";
 pub(crate) const WAITED: &str = "records: sent in a pause, and delivered after it";

@@ -14,7 +14,7 @@ use crate::{access, check, deaths, disk, producer, sqs};
 use narad_core::meta::Setting;
 use narad_launch::network::Network;
 use narad_wire::client::{Attach, Settings, TopicSettingsView, TopicView};
-use narad_wire::error::WireError;
+use narad_wire::error::{ErrorCode, WireError};
 use nix::sys::signal::Signal;
 use rand::prelude::*;
 use std::ops::Range;
@@ -208,6 +208,16 @@ impl World {
     /// Repeats an order until every node has done its part.
     pub(crate) fn order(&mut self, action: Action) -> Result<(), String> {
         self.until(|world| world.ask(async |client| Ok(world.load.order(client, action).await))?)
+    }
+
+    /// Repeats the deletion until the topic is gone.
+    pub(crate) fn delete_topic(&mut self, name: &str) -> Result<(), String> {
+        self.until(|world| {
+            world.ask(async |client| match client.delete_topic(name).await {
+                Err(error) if error.code() != Some(ErrorCode::UnknownTopic) => Err(error),
+                _ => Ok(()),
+            })
+        })
     }
 
     /// Sends one new plain record through this host.
