@@ -68,6 +68,7 @@ impl ConnectionState {
     pub fn try_take(&self, share: MemoryShare, bytes: u64) -> Option<MemoryReservation> {
         self.try_reserve_memory(share, bytes)
     }
+    #[allow(clippy::disallowed_methods, reason = "it is that method's old name")]
     pub async fn take(&self, share: MemoryShare, bytes: u64) -> MemoryReservation {
         self.reserve_memory(share, bytes).await
     }

@@ -1,7 +1,7 @@
 //! Every call that a client can make, with its rules. RPC and HTTP only translate to these calls.
 //!
-//! An [`Api`] is a capability: every call begins with [`Api::enter`], which authorises its caller
-//! and waits for room in the memory budget.
+//! A [`Session`] is a capability, and an [`Api`] is one call on it. Every call begins with
+//! [`Api::enter`], which authorises its caller and waits for room in the memory budget.
 //! A change goes through Raft, is audited, and is answered once it is applied on this node.
 
 mod alter;
@@ -29,15 +29,17 @@ mod queues;
 pub(crate) mod records;
 pub(crate) mod redrive;
 pub(crate) mod relocation;
+pub(crate) mod response_memory;
 mod roster;
 pub(crate) mod schedules;
 pub(crate) mod topics;
 mod upgrades;
-mod upkeep;
+pub(crate) mod upkeep;
 pub(crate) mod users;
 pub(crate) mod whole_batch;
 
-use crate::limits::CONNECTION_UNSENT_MAX_BYTES;
+use crate::limits::{CONNECTION_UNSENT_MAX_BYTES, LIST_RESPONSE_ITEM_BYTES};
+use futures::future::select;
 use gate::{CallAdmissionPermit, CallLimiter, LargeResponseKind};
 use narad_base::caller::Caller;
 use narad_base::context::NodeContext;
@@ -54,8 +56,11 @@ use narad_shard::Shard;
 use narad_shard::consumers::ConsumeRouter;
 use narad_shard::consumers::receipts::Receipts;
 use narad_wire::error::WireFault;
-use narad_wire::rpc::{ConnectionState, MemoryShare};
+use narad_wire::rpc::ConnectionState;
+use response_memory::ResponseMemory;
 use std::cell::{Cell, RefCell};
+use std::ops::Deref;
+use std::pin::pin;
 use std::rc::{Rc, Weak};
 
 /// What all connections of one shard share.
@@ -67,7 +72,7 @@ pub(crate) struct Frontend {
 
 /// One caller's handle on the node. The sessions of a connection share its call and memory limits.
 #[derive(Clone)]
-pub(crate) struct Api {
+pub(crate) struct Session {
     frontend: Frontend,
     placement: Rc<relocation::Placement>,
     gate: CallLimiter,
@@ -83,13 +88,28 @@ pub(crate) struct Api {
     pub(crate) memory_slot: Rc<ConnectionMemorySlot>,
 }
 
+/// One call of a session. A clone is the same call.
+#[derive(Clone)]
+pub(crate) struct Api {
+    session: Rc<Session>,
+    pub(crate) response_memory: ResponseMemory,
+}
+
+impl Deref for Api {
+    type Target = Session;
+
+    fn deref(&self) -> &Session {
+        &self.session
+    }
+}
+
 /// The permits that a call holds while it runs.
 struct CallPermits {
     _call: CallAdmissionPermit,
     _list: Option<CallAdmissionPermit>,
 }
 
-impl Api {
+impl Session {
     pub(crate) fn new(
         frontend: Frontend,
         caller: Caller,
@@ -117,10 +137,28 @@ impl Api {
         &self.shard().ctx
     }
 
+    /// Begins a call. Its memory is reserved until the result is dropped.
+    pub(crate) fn begin_call(self: Rc<Self>) -> Api {
+        self.continue_call(ResponseMemory::default())
+    }
+
+    /// Goes on with a request that has begun before its session was known.
+    pub(crate) const fn continue_call(self: Rc<Self>, response_memory: ResponseMemory) -> Api {
+        Api {
+            session: self,
+            response_memory,
+        }
+    }
+}
+
+impl Api {
     /// Waits for the call's permits and authorises the caller. `name` is the call's topic or user.
     async fn enter(&self, operation: Operation, name: &str) -> Result<CallPermits, WireFault> {
         self.memory_slot.credit.charge_for_call();
-        let call_permit = self.gate.acquire_call_permit().await?;
+        let memory = &self.response_memory;
+        let call_permit = memory
+            .release_if_waiting(self.gate.acquire_call_permit())
+            .await?;
         if self.connection.is_closing() {
             return Err(faults::shutting_down());
         }
@@ -133,26 +171,22 @@ impl Api {
 
         // Even a small response waits if this connection has many unread ones. The user's other
         // connections are unaffected.
-        if self.connection.held_bytes(MemoryShare::Answers) > MEMORY_PER_CONNECTION_BYTES {
-            drop(
-                self.connection
-                    .reserve_memory(MemoryShare::Answers, 0)
-                    .await,
-            );
+        if self.connection.unsent_bytes() > MEMORY_PER_CONNECTION_BYTES {
+            Box::pin(self.wait_for_unread_responses()).await;
         }
 
         let list_permit = match operation {
             Operation::Look => Some(
-                self.gate
-                    .reserve_response_memory(LargeResponseKind::List, &self.connection)
+                self.reserve_response_memory(LargeResponseKind::List)
                     .await?,
             ),
             // Producers wait for this call, so it does not queue behind listing requests. It is
             // answered from memory.
             Operation::Locate => {
-                self.connection
-                    .wait_for_write_capacity(CONNECTION_UNSENT_MAX_BYTES)
-                    .await;
+                let capacity = self
+                    .connection
+                    .wait_for_write_capacity(CONNECTION_UNSENT_MAX_BYTES);
+                memory.release_if_waiting(capacity).await;
                 None
             }
             _ => None,
@@ -162,6 +196,40 @@ impl Api {
             _call: call_permit,
             _list: list_permit,
         })
+    }
+
+    /// Waits until there is room for responses, or the client has read its own. Room alone may
+    /// never come: it can take a `Finish` that is not read while waiting produces fill the memory
+    /// for requests.
+    async fn wait_for_unread_responses(&self) {
+        let room = self.response_memory.wait_for_room(&self.connection);
+        let read = self
+            .connection
+            .wait_for_write_capacity(MEMORY_PER_CONNECTION_BYTES);
+        select(pin!(room), pin!(read)).await;
+    }
+
+    /// Waits for the connection's turn to build a large response, and then for its memory.
+    async fn reserve_response_memory(
+        &self,
+        kind: LargeResponseKind,
+    ) -> Result<CallAdmissionPermit, WireFault> {
+        let permit = self.gate.acquire_response_permit(kind, &self.connection);
+        let permit = self.response_memory.release_if_waiting(permit).await?;
+        self.reserve_bytes(kind.reserved_bytes()).await;
+        Ok(permit)
+    }
+
+    /// Makes the call hold at least `bytes` for its response.
+    async fn reserve_bytes(&self, bytes: u64) {
+        self.response_memory.reserve(&self.connection, bytes).await;
+    }
+
+    /// Makes the call hold the memory for a response that lists so many topics, partitions or the
+    /// like.
+    async fn reserve_list_items(&self, item_count: usize) {
+        self.reserve_bytes(item_count as u64 * LIST_RESPONSE_ITEM_BYTES)
+            .await;
     }
 
     /// Ensures that the connection is charged to a memory account. Its user may have been created

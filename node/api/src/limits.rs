@@ -1,5 +1,6 @@
 //! Bounds of the calls and of the connections that carry them, each with its reason.
 
+use narad_core::defaults::SCHEDULED_JOB_MAX_BYTES;
 use narad_wire::limits::READ_MAX_BYTES;
 
 /// Calls of one connection that may wait for a permit; further ones are answered `busy`.
@@ -21,6 +22,16 @@ pub(crate) const SETTLE_RESULT_MEMORY_BYTES: u64 = 512;
 pub(crate) const LIST_RESPONSE_BASE_BYTES: u64 = 128 << 10;
 /// The memory reserved per topic or partition in a list response, as a view and as JSON.
 pub(crate) const LIST_RESPONSE_ITEM_BYTES: u64 = 1 << 10;
+/// The memory reserved per schedule in a list response: the largest job, as a view and as JSON.
+pub(crate) const LISTED_SCHEDULE_BYTES: u64 =
+    LIST_RESPONSE_ITEM_BYTES + 2 * SCHEDULED_JOB_MAX_BYTES as u64;
+/// The memory reserved per topic that has metrics of its own: about twenty lines, in two formats.
+pub(crate) const METRICS_TOPIC_BYTES: u64 = 4 << 10;
+/// A scrape that takes no more than this reserves nothing, because monitoring must go on while
+/// memory is short. It covers the default of `metrics_topics`.
+pub(crate) const METRICS_UNRESERVED_MAX_BYTES: u64 = 128 * METRICS_TOPIC_BYTES;
+/// The memory reserved for a bug report, apart from its topics' metrics. Most of it is the log.
+pub(crate) const REPORT_BASE_BYTES: u64 = 2 << 20;
 /// Once a connection has this many unsent response bytes, its calls with large responses wait.
 pub(crate) const CONNECTION_UNSENT_MAX_BYTES: u64 = 32 << 20;
 /// Most bytes of large responses of one kind that are being built for one connection: eight of the

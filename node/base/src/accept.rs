@@ -141,7 +141,8 @@ pub async fn accept_loop<F: Future<Output = ()> + 'static>(
         };
 
         let is_in_reserve = files::is_in_descriptor_reserve(&connection.stream);
-        let memory_slot = ShardMemory::for_current_shard(ctx).register_connection();
+        let socket = connection.stream.as_raw_fd();
+        let memory_slot = ShardMemory::for_current_shard(ctx).register_connection(Some(socket));
         memory_slot.is_in_reserve.set(is_in_reserve);
 
         let from = connection.from;

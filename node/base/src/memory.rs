@@ -4,7 +4,8 @@
 //!
 //! Invariants: a connection has the limits for unauthenticated clients until it is admitted; the
 //! retry task runs only while something waits for memory; a connection is closed only if it stalls
-//! while holding memory that others wait for, or if its user is deleted.
+//! while holding memory that others wait for, if it waits for memory and its client has left, or if
+//! its user is deleted.
 
 use crate::config::AccessControlMode;
 use crate::context::NodeContext;
@@ -16,9 +17,11 @@ use narad_core::budget::{MEMORY_PER_CONNECTION_BYTES, MemoryShares};
 use narad_storage::memory::return_freed;
 use narad_wire::error::WireFault;
 use narad_wire::rpc::{ConnectionState, MemoryAccount, MemoryReservation, MemoryShare, Pool};
+use nix::libc;
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::HashMap;
 use std::net::SocketAddr;
+use std::os::fd::RawFd;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -53,6 +56,10 @@ pub struct ConnectionMemorySlot {
     admitted: RefCell<Option<(Principal, SocketAddr, MemoryReservation)>>,
     /// Bytes that the connection had transferred at the last stall check, if it held memory then.
     progress_bytes: Cell<Option<u64>>,
+    /// The descriptor of the client's socket.
+    socket: Option<RawFd>,
+    /// Whether the connection waited for memory at the last stall check, and its client had left.
+    was_abandoned: Cell<bool>,
     /// The connection's descriptor is one of those that are kept for members and probes.
     pub is_in_reserve: Cell<bool>,
     /// Notified when the connection is to be closed.
@@ -130,9 +137,12 @@ impl ShardMemory {
         memory
     }
 
-    /// Registers a new connection.
-    pub fn register_connection(&self) -> Rc<ConnectionMemorySlot> {
-        let memory_slot = Rc::<ConnectionMemorySlot>::default();
+    /// Registers a new connection. The node's own callers have no socket.
+    pub fn register_connection(&self, socket: Option<RawFd>) -> Rc<ConnectionMemorySlot> {
+        let memory_slot = Rc::new(ConnectionMemorySlot {
+            socket,
+            ..ConnectionMemorySlot::default()
+        });
         let mut memory_slots = self.memory_slots.borrow_mut();
         if memory_slots.len() == memory_slots.capacity() {
             memory_slots.retain(|memory_slot| memory_slot.strong_count() > 0);
@@ -276,8 +286,8 @@ impl ShardMemory {
         }
     }
 
-    /// During a memory shortage: wakes waiting tasks, logs the shortage, and closes stalled
-    /// connections.
+    /// During a memory shortage: wakes waiting tasks, logs the shortage, and closes stalled and
+    /// abandoned connections.
     async fn keep(self: Rc<Self>, ctx: Arc<NodeContext>) {
         let mut stall_check_at = None::<Instant>;
         let mut logged_at = [None::<Instant>; MemoryShare::ALL.len()];
@@ -310,6 +320,7 @@ impl ShardMemory {
                 // After a gap in the checks, because the shortage or this shard paused, the
                 // progress samples are stale.
                 let was_watched = since_check.is_some_and(|elapsed| elapsed < 2 * STALL);
+                self.close_abandoned();
                 self.close_stalled(&ctx, was_watched);
                 stall_check_at = Some(Instant::now());
             }
@@ -337,6 +348,18 @@ impl ShardMemory {
             "a share of the memory is short: the connections that hold most of it wait, or their \
              calls fail with busy"
         );
+    }
+
+    /// Closes the connections that wait for memory although their clients have left. That takes two
+    /// checks, because some HTTP clients close their side after the request, and still read.
+    fn close_abandoned(&self) {
+        for memory_slot in self.memory_slots() {
+            let is_abandoned =
+                memory_slot.connection.is_waiting_for_memory() && memory_slot.has_hung_up();
+            if memory_slot.was_abandoned.replace(is_abandoned) && is_abandoned {
+                memory_slot.closing.notify_one();
+            }
+        }
     }
 
     /// Closes stalled connections, those with the most memory first, until their share of the
@@ -428,6 +451,22 @@ fn is_near_budget(ctx: &NodeContext) -> bool {
 impl ConnectionMemorySlot {
     pub fn is_admitted(&self) -> bool {
         self.admitted.borrow().is_some()
+    }
+
+    /// Whether the client has closed its side, also if the bytes before that are unread.
+    pub fn has_hung_up(&self) -> bool {
+        let Some(fd) = self.socket else {
+            return false;
+        };
+
+        let mut watched = libc::pollfd {
+            fd,
+            events: libc::POLLRDHUP,
+            revents: 0,
+        };
+        // SAFETY: the kernel reads and writes the one entry. A descriptor that was closed
+        // meanwhile only gives a wrong answer about a connection that has ended.
+        unsafe { libc::poll(&raw mut watched, 1, 0) == 1 }
     }
 
     /// The caller whose account pays for the connection, once it is admitted.

@@ -8,19 +8,26 @@ pub use pastey::paste;
 pub type RpcResult = Result<(), narad_wire::error::WireFault>;
 
 /// Each `method => handler` calls `handler(&server, params, &mut results)`. `[Label]` counts the
-/// call in the metrics. Such a handler must write its results whenever it succeeds.
+/// call in the metrics. Such a handler must write its results whenever it succeeds. After
+/// `through function`, handlers get `&function(server)` instead, which is made anew for each call.
 #[macro_export]
 macro_rules! methods {
-    ($interface:ident: $($method:ident $([$call:ident])? => $handler:path,)*) => {
+    ($interface:ident: $($methods:tt)*) => {
+        $crate::methods! { $interface through std::convert::identity: $($methods)* }
+    };
+    ($interface:ident through $begin:path:
+        $($method:ident $([$call:ident])? => $handler:path,)*
+    ) => {
         $crate::methods::paste! { $(
             async fn $method(
                 self: std::rc::Rc<Self>,
                 params: $interface::[<$method:camel Params>],
                 mut results: $interface::[<$method:camel Results>],
             ) -> Result<(), capnp::Error> {
-                let handled = $handler(&self, params, &mut results).await;
+                let server = $begin(self);
+                let handled = $handler(&server, params, &mut results).await;
                 $(
-                    self.ctx().metrics.count_call($crate::metrics::Call::$call, &handled);
+                    server.ctx().metrics.count_call($crate::metrics::Call::$call, &handled);
                     if handled.is_ok() {
                         return Ok(());
                     }

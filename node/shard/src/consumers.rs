@@ -61,14 +61,21 @@ impl ConsumeRouter {
 
     /// Waits for the first records from this node's shards and, unless `local_only`, from the other
     /// owners. With `until_unreached`, it ends empty once one of those is out of reach.
-    pub async fn long_poll(
+    /// `reserve_memory` is called before this node's partitions are read.
+    pub async fn long_poll<Memory: 'static>(
         &self,
         request: &LeaseRequest,
         user: Option<&str>,
         until: Instant,
         until_unreached: bool,
+        reserve_memory: impl AsyncFn() -> Memory,
     ) -> Result<LeasedRecords, WireFault> {
-        let here = pin!(local::long_poll(&self.shard, *request, until));
+        let here = pin!(local::long_poll(
+            &self.shard,
+            *request,
+            until,
+            reserve_memory
+        ));
         if request.local_only {
             return here.await;
         }

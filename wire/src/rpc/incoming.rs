@@ -293,6 +293,7 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
         }
     }
 
+    #[allow(clippy::disallowed_methods, reason = "the message has no memory yet")]
     fn poll_charge(&mut self, cx: &mut Context<'_>, bytes: u64) -> Poll<MemoryReservation> {
         if self.charging.is_none()
             && let Some(charge) = self.line.try_reserve_memory(MemoryShare::Requests, bytes)

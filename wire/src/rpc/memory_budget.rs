@@ -166,6 +166,11 @@ impl MemoryReservation {
         bytes: 0,
     };
 
+    /// The size of the reservation.
+    pub const fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
     /// Changes the size of the reservation without checking the limit.
     pub fn resize(&mut self, bytes: u64) {
         let before = std::mem::replace(&mut self.bytes, bytes);

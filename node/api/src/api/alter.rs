@@ -10,7 +10,6 @@ use narad_core::access::Operation;
 use narad_core::features::Feature;
 use narad_core::ids::TopicId;
 use narad_core::meta::{Command, MetaState, Refusal, Reply, Setting, Topic, TopicSettings};
-use narad_shard::upkeep::describe::topic_view_from_metadata;
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::TopicView;
 
@@ -111,11 +110,7 @@ impl Api {
             fault
         })?;
 
-        let state = self.ctx().applied_metadata();
-        let view = state
-            .topics
-            .get(&topic.id)
-            .map(|topic| self.redact_topic(topic_view_from_metadata(&state, topic)));
+        let view = self.view_from_metadata(topic.id).await;
         view.ok_or_else(|| faults::unknown_topic(name))
     }
 

@@ -5,13 +5,14 @@
 //! concurrent change.
 
 use super::Api;
-use crate::limits::{LIST_RESPONSE_ITEM_BYTES, WAL_DISPATCH_WAIT_MS};
+use crate::limits::WAL_DISPATCH_WAIT_MS;
 use narad_base::clock::{mono_ms, wall_ms};
 use narad_base::faults;
 use narad_base::lookup::resolve_topic;
 use narad_base::messages::ReplayRange;
 use narad_base::messages::commands::RecordPosition;
 use narad_core::access::Operation;
+use narad_core::defaults::RECORD_MAX_BYTES;
 use narad_core::features::Feature;
 use narad_core::ids::{NodeId, TopicId, TopicName};
 use narad_core::meta::{Command, Refusal, Reply, SqsQueueMetadata, Topic, TopicSettings};
@@ -24,7 +25,6 @@ use narad_sqs::attributes::Draft;
 use narad_sqs::names::is_queue;
 use narad_sqs::received::message_id;
 use narad_wire::error::{ErrorCode, WireFault};
-use narad_wire::rpc::MemoryShare;
 use narad_wire::view::{PartitionView, PurgeView};
 use std::sync::Arc;
 
@@ -109,13 +109,7 @@ impl Api {
     ) -> Result<Vec<String>, WireFault> {
         let _permit = self.enter(Operation::Look, "").await?;
         self.catch_up().await?;
-        let _response_memory = self
-            .connection
-            .reserve_memory(
-                MemoryShare::Answers,
-                max_names as u64 * LIST_RESPONSE_ITEM_BYTES,
-            )
-            .await;
+        self.reserve_list_items(max_names).await;
         let state = self.ctx().applied_metadata();
 
         let take_page = |names: &mut dyn Iterator<Item = &str>| {
@@ -327,6 +321,7 @@ impl Api {
         place: RecordPosition,
     ) -> Result<Option<String>, WireFault> {
         let _permit = self.enter(Operation::Produce, name).await?;
+        self.reserve_bytes(RECORD_MAX_BYTES.into()).await;
         let batch =
             owners::replay_from_owner(self.shard(), name, ReplayRange::single_record(place), false)
                 .await?;

@@ -220,7 +220,11 @@ impl Api {
                 Reply::Refused {
                     refusal: Refusal::ChangedSince { .. },
                 } => {}
-                reply => return self.done(reply).and_then(|_| self.attached(name)),
+                reply => {
+                    self.done(reply)?;
+                    drop(parent_view);
+                    return self.attached(name).await;
+                }
             }
         }
 
@@ -231,7 +235,10 @@ impl Api {
         .hint("try again in a moment"))
     }
 
-    fn attached(&self, name: &str) -> Result<AttachedView, WireFault> {
+    async fn attached(&self, name: &str) -> Result<AttachedView, WireFault> {
+        let id = topic_in_local_metadata(&self.ctx().applied_metadata(), name)?.id;
+        self.reserve_views(&[id]).await;
+
         let state = self.ctx().applied_metadata();
         let topic = topic_in_local_metadata(&state, name)?;
         let (_, child) = state

@@ -181,6 +181,9 @@ impl Api {
     }
 
     async fn ask_loss(&self, node: NodeId) -> Result<LossView, WireFault> {
+        let partition_count = self.ctx().applied_metadata().partition_counts(&node).owned;
+        self.reserve_list_items(partition_count).await;
+
         let request = |answer| ControlPlaneRequest::Loss { node, answer };
         self.ctx().control.send_and_await_reply(request).await?
     }

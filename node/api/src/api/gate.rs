@@ -44,6 +44,27 @@ pub(crate) enum LargeResponseKind {
     List,
 }
 
+impl LargeResponseKind {
+    /// The size of the largest such response.
+    fn max_bytes(self) -> usize {
+        match self {
+            // The first record is sent whatever its size.
+            Self::Leases { max_bytes } | Self::Replay { max_bytes } => {
+                max_bytes.clamp(RECORD_MAX_BYTES as usize, READ_MAX_BYTES)
+            }
+            Self::List => READ_MAX_BYTES,
+        }
+    }
+
+    /// What is reserved before anything is read. A long list reserves anew once its size is known.
+    pub(crate) fn reserved_bytes(self) -> u64 {
+        match self {
+            Self::Leases { .. } | Self::Replay { .. } => self.max_bytes() as u64,
+            Self::List => LIST_RESPONSE_BASE_BYTES,
+        }
+    }
+}
+
 /// A permit held by a running call, a waiting long poll or a response under construction.
 pub(crate) struct CallAdmissionPermit {
     _permit: OwnedSemaphorePermit,
@@ -119,18 +140,17 @@ impl CallLimiter {
     }
 
     /// Waits until the answer fits its budget and the peer has read most of the earlier answers.
-    pub(crate) async fn reserve_response_memory(
+    pub(crate) async fn acquire_response_permit(
         &self,
         response_kind: LargeResponseKind,
         connection: &ConnectionState,
     ) -> Result<CallAdmissionPermit, WireFault> {
-        let (budget_index, bytes) = match response_kind {
-            LargeResponseKind::Leases { max_bytes } => (0, max_bytes),
-            LargeResponseKind::Replay { max_bytes } => (1, max_bytes),
-            LargeResponseKind::List => (2, READ_MAX_BYTES),
+        let budget_index = match response_kind {
+            LargeResponseKind::Leases { .. } => 0,
+            LargeResponseKind::Replay { .. } => 1,
+            LargeResponseKind::List => 2,
         };
-        // The first record is sent whatever its size.
-        let bytes = bytes.clamp(RECORD_MAX_BYTES as usize, READ_MAX_BYTES);
+        let bytes = response_kind.max_bytes();
 
         let budget = self.answer_budgets[budget_index].clone();
         let permit = budget
@@ -142,15 +162,9 @@ impl CallLimiter {
             .wait_for_write_capacity(CONNECTION_UNSENT_MAX_BYTES)
             .await;
 
-        // Topic listings reserve more response memory once their size is known.
-        let bytes = if matches!(response_kind, LargeResponseKind::List) {
-            LIST_RESPONSE_BASE_BYTES
-        } else {
-            bytes as u64
-        };
         Ok(CallAdmissionPermit {
             _permit: permit,
-            _charge: connection.reserve_memory(MemoryShare::Answers, bytes).await,
+            _charge: MemoryReservation::NONE,
         })
     }
 
@@ -186,7 +200,7 @@ mod tests {
         let gate = CallLimiter::new();
         let connection = ConnectionState::default();
         let reserve = |answer| {
-            gate.reserve_response_memory(answer, &connection)
+            gate.acquire_response_permit(answer, &connection)
                 .now_or_never()
         };
         let all = |answer| {

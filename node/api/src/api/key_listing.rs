@@ -68,10 +68,7 @@ impl Api {
         let response_kind = LargeResponseKind::Replay {
             max_bytes: READ_MAX_BYTES,
         };
-        let _response_memory = self
-            .gate
-            .reserve_response_memory(response_kind, &self.connection)
-            .await?;
+        let _response_permit = self.reserve_response_memory(response_kind).await?;
 
         let mut attempt = 1;
         loop {

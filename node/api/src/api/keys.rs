@@ -1,6 +1,6 @@
 //! Access keys, with which calls to SQS are signed.
 
-use super::Api;
+use super::{Api, Session};
 use narad_base::security::secrets;
 use narad_core::access::{AccessChange, Grant, Operation, Principal, Secret};
 use narad_core::features::Feature;
@@ -8,11 +8,12 @@ use narad_wire::client::AccessKey;
 use narad_wire::error::WireFault;
 use narad_wire::view::UserView;
 use std::collections::BTreeSet;
+use std::rc::Rc;
 
 /// The user of an access key.
 pub(crate) struct AccessKeyUser {
     /// The user's session. Use it only for calls whose signatures were verified with `secret`.
-    pub(crate) session: Api,
+    pub(crate) session: Rc<Session>,
     pub(crate) secret: Secret,
 }
 
@@ -68,7 +69,7 @@ impl Api {
         let Some((principal, secret)) = find_user() else {
             return Ok(None);
         };
-        let session = self.new_session_for(principal)?;
+        let session = Rc::new(self.new_session_for(principal)?);
         Ok(Some(AccessKeyUser { session, secret }))
     }
 }

@@ -103,9 +103,8 @@ impl Api {
     /// The consumers that hold records or have called lately, the oldest lease first.
     pub(crate) async fn list_consumers(&self, name: &str) -> Result<ConsumersView, WireFault> {
         let (_permits, topic) = self.look_at("list_consumers", name, None).await?;
-        let _response_memory = self
-            .gate
-            .reserve_response_memory(LargeResponseKind::List, &self.connection)
+        let _response_permit = self
+            .reserve_response_memory(LargeResponseKind::List)
             .await?;
 
         let (mut outcome, unreached) = self.sightings(&topic, |_| true).await;

@@ -1,6 +1,6 @@
 //! Login: verifies a password or token and creates a session.
 
-use super::Api;
+use super::{Api, Session};
 use futures::future::Either;
 use narad_base::caller::denial_error;
 use narad_base::security::{audit, secrets};
@@ -37,13 +37,7 @@ fn wrong_secret_error(is_token: bool, is_confirmed: bool) -> WireFault {
     }
 }
 
-impl Api {
-    /// A session of this user on the same connection. A token names its user by itself.
-    pub(crate) async fn login(&self, name: &str, secret: &str) -> Result<Self, WireFault> {
-        let name = secrets::token_user(secret).unwrap_or(name);
-        self.new_session_for(self.prove(name, secret).await?)
-    }
-
+impl Session {
     /// The connection's one session for this login, so that a client which never releases a session
     /// may log in again and again.
     pub(crate) fn into_shared_session(self) -> Rc<Self> {
@@ -70,6 +64,14 @@ impl Api {
             &session.caller,
         )?;
         Ok(session)
+    }
+}
+
+impl Api {
+    /// A session of this user on the same connection. A token names its user by itself.
+    pub(crate) async fn login(&self, name: &str, secret: &str) -> Result<Session, WireFault> {
+        let name = secrets::token_user(secret).unwrap_or(name);
+        self.new_session_for(self.prove(name, secret).await?)
     }
 
     /// Refuses anything but this user's password.

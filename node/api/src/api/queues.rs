@@ -225,6 +225,7 @@ impl Api {
 
     /// Why a partition did not execute a command although its owner responded.
     async fn why_silent(&self, topic: &Topic, index: PartitionIndex) -> String {
+        self.reserve_views(&[topic.id]).await;
         let described = self
             .shard()
             .describe_topics(&[topic.id], Retention::default(), StatsFrom::Owners)
@@ -360,6 +361,8 @@ impl Api {
         let accept_loss = false;
         self.alter_topic(name, settings, vec![Setting::Paused], None, accept_loss)
             .await?;
+        // The topic's description is not needed, and an owner may take long to answer.
+        self.response_memory.release();
 
         let command = if paused {
             "pause_topic"

@@ -260,7 +260,7 @@ impl Api {
             return Err(fault.hint("ask again").retry_after_ms(POST_STALL_WINDOW_MS));
         }
 
-        // A long poll has reserved no memory for its response.
+        // No memory was reserved for the records of other nodes.
         if self.connection.unsent_bytes() >= STOP_LEASING_AT_UNSENT_BYTES
             || self
                 .connection
@@ -296,9 +296,8 @@ impl Api {
         let max_bytes = request.max_bytes;
         let reserve_memory = async || {
             let kind = LargeResponseKind::Leases { max_bytes };
-            self.gate
-                .reserve_response_memory(kind, &self.connection)
-                .await
+            let permit = self.reserve_response_memory(kind).await?;
+            Ok((permit, self.response_memory.release_on_drop()))
         };
 
         let router = &self.frontend.router;
@@ -325,14 +324,7 @@ impl Api {
         if params.wait_ms > 0 {
             // A waiting long poll has a permit of its own kind, so that it blocks no other call.
             drop(permit);
-            let _poll_permit = self.gate.acquire_poll_permit(&self.connection)?;
-            let deadline =
-                started_at + Duration::from_millis(params.wait_ms.min(WAIT_MAX_MS).into());
-
-            // What arrives now is shared among all waiting workers.
-            let poll_request = request.without_ahead();
-            let long_poll = router.long_poll(&poll_request, user, deadline, params.until_unreached);
-            leased = Box::pin(self.poll_while_authorized(&params.topic, long_poll)).await;
+            leased = Box::pin(self.long_poll(&params, request, started_at)).await;
         }
 
         let leased = leased?;
@@ -343,6 +335,37 @@ impl Api {
             return Err(fault);
         }
         Ok(leased)
+    }
+
+    /// Waits for records, and holds memory only while it reads some.
+    async fn long_poll(
+        &self,
+        params: &ConsumeCallParams,
+        request: LeaseRequest,
+        started_at: Instant,
+    ) -> Result<LeasedRecords, WireFault> {
+        let _poll_permit = self.gate.acquire_poll_permit(&self.connection)?;
+        let deadline = started_at + Duration::from_millis(params.wait_ms.min(WAIT_MAX_MS).into());
+
+        let max_bytes = request.max_bytes;
+        let reserve_memory = async || {
+            let kind = LargeResponseKind::Leases { max_bytes };
+            self.reserve_bytes(kind.reserved_bytes()).await;
+            self.response_memory.release_on_drop()
+        };
+
+        // What arrives now is shared among all waiting workers.
+        let request = request.without_ahead();
+        let user = self.caller.who.user();
+        let router = &self.frontend.router;
+        let polling = router.long_poll(
+            &request,
+            user,
+            deadline,
+            params.until_unreached,
+            reserve_memory,
+        );
+        self.poll_while_authorized(&params.topic, polling).await
     }
 
     /// Checks a consume against its topic, and completes its lease request. Also returns whether
@@ -439,12 +462,7 @@ impl Api {
             Box::pin(self.require(Feature::JobControl)).await?;
         }
 
-        let _response_memory = self
-            .connection
-            .reserve_memory(
-                MemoryShare::Answers,
-                leases.len() as u64 * SETTLE_RESULT_MEMORY_BYTES,
-            )
+        self.reserve_bytes(leases.len() as u64 * SETTLE_RESULT_MEMORY_BYTES)
             .await;
 
         let results =
@@ -471,16 +489,23 @@ impl Api {
         let _permit = self.enter(Operation::Consume, topic).await?;
         let max_bytes = range.max_bytes;
         let answer_permit = self
-            .gate
-            .reserve_response_memory(LargeResponseKind::Replay { max_bytes }, &self.connection)
+            .reserve_response_memory(LargeResponseKind::Replay { max_bytes })
             .await?;
+
         let shard = self.shard().clone();
         let topic = topic.to_owned();
-        task::finish_even_if_cancelled("a replay", async move {
-            let _permit = answer_permit;
+        let memory = self.response_memory.clone();
+        let reading = task::finish_even_if_cancelled("a replay", async move {
+            let _held = (answer_permit, memory);
             super::move_retry::read_records_at_owner(&shard, &topic, range, local_only).await
-        })
-        .await
+        });
+        let batch = reading.await?;
+
+        // The caller may go on to wait for a record.
+        if batch.records.is_empty() {
+            self.response_memory.release();
+        }
+        Ok(batch)
     }
 }
 

@@ -8,7 +8,7 @@
 //! first; a stopping node waits for a connection in transit, and a login that ends meanwhile is
 //! found on arrival.
 
-use super::{Api, Frontend};
+use super::{Frontend, Session};
 use crate::limits::SHARD_LOAD_TICK_MS;
 use futures::future::{join, select};
 use narad_base::accept::{self, AcceptedStream};
@@ -24,7 +24,7 @@ use narad_shard::sleep_ms;
 use narad_wire::tls::rustls;
 use nix::time::ClockId;
 use std::cell::{Cell, RefCell};
-use std::os::fd::{BorrowedFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -128,7 +128,7 @@ pub(crate) struct Departure {
     goodbye: watch::Receiver<bool>,
 }
 
-impl Api {
+impl Session {
     /// Notes a produce or a consume, and a partition that had its records.
     pub(super) fn note_call(&self, topic: TopicId, partition: Option<PartitionIndex>) {
         if self.ctx().config.move_connections {
@@ -256,7 +256,7 @@ impl Departure {
     pub(crate) fn send<F: Future<Output = ()> + 'static>(
         self,
         stream: AcceptedStream,
-        serve: impl FnOnce(Api, AcceptedStream, RawFd) -> F + Send + 'static,
+        serve: impl FnOnce(Session, AcceptedStream, RawFd) -> F + Send + 'static,
     ) {
         let (_, tls) = stream.into_socket_and_session();
         let hosts = self.hosts.clone();
@@ -273,11 +273,13 @@ impl Departure {
         self,
         frontend: Frontend,
         tls: Option<rustls::Connection>,
-        serve: impl FnOnce(Api, AcceptedStream, RawFd) -> F,
+        serve: impl FnOnce(Session, AcceptedStream, RawFd) -> F,
     ) {
         let _connection_guard = CountedConnection::begin();
         let shard = frontend.router.shard.clone();
-        let memory_slot = shard.memory.register_connection();
+        let memory_slot = shard
+            .memory
+            .register_connection(Some(self.socket.as_raw_fd()));
         shard
             .memory
             .admit_regardless(&shard.ctx, &memory_slot, self.charged_to, self.caller.from);
@@ -294,11 +296,11 @@ impl Departure {
             shard.note_producer_arrived(key);
         }
 
-        let mut api = Api::new(frontend, self.caller, memory_slot.clone());
-        api.attempts.set(self.failed_logins);
-        api.placement = Rc::new(self.placement);
+        let mut session = Session::new(frontend, self.caller, memory_slot.clone());
+        session.attempts.set(self.failed_logins);
+        session.placement = Rc::new(self.placement);
 
-        let mut serving = pin!(serve(api, stream, socket));
+        let mut serving = pin!(serve(session, stream, socket));
         // From its first poll on, the connection itself delays a shutdown.
         if futures::poll!(&mut serving).is_pending() {
             drop(self.goodbye);

@@ -7,6 +7,7 @@ mod runner;
 pub(crate) use runner::run_schedules;
 
 use super::Api;
+use crate::limits::LISTED_SCHEDULE_BYTES;
 use narad_base::faults::{self, refusal::refusal_to_wire_fault};
 use narad_base::lookup::{require_cluster_feature, resolve_topic};
 use narad_core::access::Operation;
@@ -171,14 +172,21 @@ impl Api {
         };
 
         let state = self.ctx().applied_metadata();
-        let mut views = Vec::new();
+        let mut listed = Vec::new();
         for (_, schedule) in state.schedules.iter() {
             let topic = &state.topics[&schedule.topic];
             let is_visible = || self.may_see_topic(topic.name.as_str());
             if only.map_or_else(is_visible, |only| only == topic.id) {
-                views.push(self.view_of_schedule(topic, schedule));
-                give_way().await;
+                listed.push((topic, schedule));
             }
+        }
+        self.reserve_bytes(listed.len() as u64 * LISTED_SCHEDULE_BYTES)
+            .await;
+
+        let mut views = Vec::new();
+        for (topic, schedule) in listed {
+            views.push(self.view_of_schedule(topic, schedule));
+            give_way().await;
         }
 
         views.sort_by(|a, b| (&a.topic, &a.name).cmp(&(&b.topic, &b.name)));

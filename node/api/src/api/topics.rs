@@ -8,11 +8,12 @@ use narad_base::faults;
 use narad_base::lookup::resolve_topic;
 use narad_base::messages::ReplayRange;
 use narad_core::access::{AccessChange, Operation};
+use narad_core::defaults::RECORD_MAX_BYTES;
 use narad_core::ids::{
     ClusterId, NodeId, Offset, PartitionIndex, PartitionKey, RecoveryId, TopicId, TopicName, WallMs,
 };
 use narad_core::meta::{Command, NodePartitionCounts, Refusal, Reply};
-use narad_core::meta::{Member, MetaState, Setting, TopicSettings};
+use narad_core::meta::{Member, MetaState, Setting, Topic, TopicSettings};
 use narad_core::retention::Retention;
 use narad_core::salvage::SalvageFacts;
 use narad_shard::upkeep::describe::{
@@ -21,7 +22,6 @@ use narad_shard::upkeep::describe::{
 };
 use narad_wire::client::MemberView;
 use narad_wire::error::{ErrorCode, WireFault};
-use narad_wire::rpc::{MemoryReservation, MemoryShare};
 use narad_wire::view::{FarewellView, FullTopicView, LocationView, TopicView};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -82,7 +82,8 @@ impl Api {
                 .await
         } else {
             let with_partitions = detail == ListDetail::Placement;
-            let _response_memory = self.reserve_memory_for_views(&ids, with_partitions).await;
+            self.reserve_list_items(self.count_view_items(&ids, with_partitions))
+                .await;
             let topics = ids.iter().filter_map(|id| state.topics.get(id));
             topics
                 .map(|topic| view_with_optional_partitions(&state, topic, with_partitions).into())
@@ -103,25 +104,31 @@ impl Api {
         view
     }
 
-    /// Waits until the memory budget has room for the descriptions of these topics.
-    async fn reserve_memory_for_views(
-        &self,
-        ids: &[TopicId],
-        with_partitions: bool,
-    ) -> MemoryReservation {
+    /// How many items the descriptions of these topics list.
+    fn count_view_items(&self, ids: &[TopicId], with_partitions: bool) -> usize {
         let state = self.ctx().applied_metadata();
         let topics = ids.iter().filter_map(|id| state.topics.get(id));
-        let items: usize = topics
+        topics
             .map(|topic| {
-                1 + topic.children.len() + usize::from(with_partitions) * topic.partitions.len()
+                let source_count = state.dead_letter_sources(&topic.name).len();
+                let partition_count = usize::from(with_partitions) * topic.partitions.len();
+                1 + topic.children.len() + source_count + partition_count
             })
-            .sum();
-        self.connection
-            .reserve_memory(
-                MemoryShare::Answers,
-                items as u64 * LIST_RESPONSE_ITEM_BYTES,
-            )
-            .await
+            .sum()
+    }
+
+    /// Makes the call hold the memory for the descriptions of these topics, with their partitions.
+    pub(super) async fn reserve_views(&self, ids: &[TopicId]) {
+        self.reserve_list_items(self.count_view_items(ids, true))
+            .await;
+    }
+
+    /// Describes a topic from the metadata alone. `None` if it is deleted.
+    pub(super) async fn view_from_metadata(&self, id: TopicId) -> Option<TopicView> {
+        self.reserve_views(&[id]).await;
+        let state = self.ctx().applied_metadata();
+        let topic = state.topics.get(&id)?;
+        Some(self.redact_topic(topic_view_from_metadata(&state, topic)))
     }
 
     /// Describes these topics with their partition statistics.
@@ -142,7 +149,7 @@ impl Api {
         retention: Retention,
         from: StatsFrom,
     ) -> Vec<FullTopicView> {
-        let _charge = self.reserve_memory_for_views(ids, true).await;
+        self.reserve_views(ids).await;
         let unknown = |views: &Vec<FullTopicView>| {
             let all = views
                 .iter()
@@ -174,6 +181,14 @@ impl Api {
         };
         let _permit = self.enter(operation, "").await?;
         self.ctx().raft_read_barrier().await?;
+        let ids = Vec::from_iter(
+            self.ctx()
+                .applied_metadata()
+                .topics
+                .iter()
+                .map(|(id, _)| *id),
+        );
+        self.reserve_views(&ids).await;
         let state = self.ctx().applied_metadata();
 
         let view = FarewellView {
@@ -221,11 +236,8 @@ impl Api {
         if self.caller.who.user().is_some() {
             self.record_topic_creation(id).await?;
         }
-        let state = ctx.applied_metadata();
-        let topic = state.topics.get(&id);
-        topic
-            .map(|topic| self.redact_topic(topic_view_from_metadata(&state, topic)))
-            .ok_or_else(|| faults::internal("create", "the topic was deleted at once"))
+        let view = self.view_from_metadata(id).await;
+        view.ok_or_else(|| faults::internal("create", "the topic was deleted at once"))
     }
 
     /// Notes when a new topic was made, and by which user.
@@ -273,13 +285,29 @@ impl Api {
         self.authorize(Operation::Produce, target.as_str()).await
     }
 
-    /// The time of the first record of each partition that has one and answers.
-    pub(crate) async fn oldest_record_times(
+    /// As [`Self::describe_topic`], with the time of each partition's first record.
+    pub(crate) async fn describe_topic_with_oldest_times(
         &self,
-        topic: &TopicView,
-    ) -> Result<BTreeMap<u32, WallMs>, WireFault> {
-        let _permit = self.enter(Operation::Look, &topic.name).await?;
+        name: &str,
+    ) -> Result<(FullTopicView, BTreeMap<u32, WallMs>), WireFault> {
+        let _permit = self.enter(Operation::Look, name).await?;
+        let topic = resolve_topic(self.ctx(), name).await?;
 
+        // The description is kept during the reads, so one reservation covers both.
+        let view_bytes = self.count_view_items(&[topic.id], true) as u64 * LIST_RESPONSE_ITEM_BYTES;
+        let read_count = topic.partitions.len().min(READS_AT_ONCE) as u64;
+        self.reserve_bytes(view_bytes + read_count * u64::from(RECORD_MAX_BYTES))
+            .await;
+
+        let view = self
+            .view_with_statistics(&topic, Retention::default())
+            .await?;
+        let oldest_times = self.oldest_record_times(&view).await;
+        Ok((view, oldest_times))
+    }
+
+    /// The time of the first record of each partition that has one and answers.
+    async fn oldest_record_times(&self, topic: &TopicView) -> BTreeMap<u32, WallMs> {
         let nonempty_partitions = topic
             .partitions
             .iter()
@@ -307,11 +335,11 @@ impl Api {
             Some((partition.index, record.get().time))
         });
 
-        Ok(futures::stream::iter(reads)
+        futures::stream::iter(reads)
             .buffer_unordered(READS_AT_ONCE)
             .filter_map(std::future::ready)
             .collect()
-            .await)
+            .await
     }
 
     pub(crate) async fn delete_topic(&self, name: &str) -> Result<(), WireFault> {
@@ -328,13 +356,21 @@ impl Api {
     ) -> Result<FullTopicView, WireFault> {
         let _permit = self.enter(Operation::Look, name).await?;
         let topic = resolve_topic(self.ctx(), name).await?;
+        self.view_with_statistics(&topic, retention).await
+    }
+
+    async fn view_with_statistics(
+        &self,
+        topic: &Topic,
+        retention: Retention,
+    ) -> Result<FullTopicView, WireFault> {
         let described = self
             .full_describe_topics(&[topic.id], retention, StatsFrom::AllMembers)
             .await
             .pop();
         described
             .map(|view| self.view_for_caller(view))
-            .ok_or_else(|| faults::unknown_topic(name))
+            .ok_or_else(|| faults::unknown_topic(topic.name.as_str()))
     }
 
     /// Where a topic's partitions are.
@@ -344,7 +380,8 @@ impl Api {
     ) -> Result<LocationView, WireFault> {
         let _permit = self.enter(Operation::Locate, name).await?;
         let topic = resolve_topic(self.ctx(), name).await?;
-        let _charge = self.reserve_memory_for_views(&[topic.id], true).await;
+        self.reserve_list_items(1 + topic.children.len() + topic.partitions.len())
+            .await;
         let state = self.ctx().applied_metadata();
         let ids: BTreeSet<&NodeId> = topic
             .partitions

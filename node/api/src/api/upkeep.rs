@@ -2,6 +2,8 @@
 //! report.
 
 use super::Api;
+use crate::limits::{METRICS_TOPIC_BYTES, REPORT_BASE_BYTES};
+use narad_base::context::NodeContext;
 use narad_base::faults;
 use narad_base::lookup::{read_barrier_before_delete, resolve_topic};
 use narad_base::messages::ShardAdminRequest;
@@ -24,6 +26,12 @@ struct PinningRecord {
     topic: String,
     partition: u32,
     offset: u64,
+}
+
+/// The memory that rendering the topics' metrics takes.
+pub(crate) fn metrics_memory_bytes(ctx: &NodeContext) -> u64 {
+    let topic_count = ctx.applied_metadata().topics.len();
+    topic_count.min(ctx.config.metrics_topics) as u64 * METRICS_TOPIC_BYTES
 }
 
 impl Api {
@@ -134,6 +142,9 @@ impl Api {
     pub(crate) async fn collect_node_diagnostics(&self) -> Result<Value, WireFault> {
         let _permit = self.enter(Operation::Order, "").await?;
         let ctx = self.ctx();
+        self.reserve_bytes(REPORT_BASE_BYTES + metrics_memory_bytes(ctx))
+            .await;
+
         let to_lines = |text: String| text.lines().map(Value::from).collect::<Value>();
 
         let machine: BTreeMap<_, _> = [

@@ -42,10 +42,11 @@ impl Api {
     pub(crate) async fn list_users(&self) -> Result<Vec<UserView>, WireFault> {
         let _permit = self.enter(Operation::ManageUsers, "").await?;
         self.catch_up().await?;
-        Ok(self
-            .ctx()
-            .applied_metadata()
-            .access
+
+        let access = self.ctx().applied_metadata().access.clone();
+        let item_counts = access.users.values().map(|user| 1 + user.grants.len());
+        self.reserve_list_items(item_counts.sum()).await;
+        Ok(access
             .users
             .iter()
             .map(|(name, user)| view(name, user))

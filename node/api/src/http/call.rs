@@ -7,6 +7,7 @@ use super::query::RouteInputs;
 use super::reply::{HandlerResult, Problem, Reply};
 use crate::api::Api;
 use crate::api::disk_wait::Patience;
+use crate::api::response_memory::ResponseMemory;
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::HeaderMap;
 use hyper::body::{Body, Bytes, Incoming};
@@ -17,10 +18,9 @@ use narad_base::faults::{Quantity, check_size_limit};
 use narad_core::access::{Operation, hosts};
 use narad_core::overload::CallTimeout;
 use narad_wire::error::WireFault;
-use narad_wire::rpc::{MemoryReservation, MemoryShare};
+use narad_wire::rpc::MemoryReservation;
 use serde::de::DeserializeOwned;
 use std::num::NonZeroU32;
-use std::rc::Rc;
 
 const TIMEOUT_HEADER: &str = "narad-timeout-ms";
 
@@ -36,6 +36,7 @@ pub(super) struct HttpCall<'a> {
     pub(super) has_go_ways: bool,
     /// The operation for which the caller must be authorised.
     pub(super) operation: Operation,
+    pub(super) response_memory: ResponseMemory,
     pub(super) body_unread: std::cell::Cell<bool>,
     /// The owners that a consume has not reached, for the header `Narad-Unreached`.
     pub(super) unreached: std::cell::Cell<Vec<narad_core::ids::NodeId>>,
@@ -50,10 +51,10 @@ pub(super) struct Input {
 }
 
 impl HttpCall<'_> {
-    pub(super) async fn caller_api_session(&self) -> Result<Rc<Api>, WireFault> {
-        self.connection
-            .api_session_for(self.head.headers.get(hyper::header::AUTHORIZATION))
-            .await
+    pub(super) async fn caller_api_session(&self) -> Result<Api, WireFault> {
+        let authorization = self.head.headers.get(hyper::header::AUTHORIZATION);
+        let session = self.connection.api_session_for(authorization).await?;
+        Ok(session.continue_call(self.response_memory.clone()))
     }
 
     /// How long the client waits for a produce.
@@ -155,7 +156,7 @@ impl HttpCall<'_> {
                     .await?
             }
         }
-        read_body(&api, body, max_bytes).await
+        read_body(self.connection, &api, body, max_bytes).await
     }
 
     /// Counts a data-plane request, such as a produce or ack, in the metrics by its outcome.
@@ -171,6 +172,7 @@ impl HttpCall<'_> {
 
 /// Reads a body, once there is room for it in the memory budget.
 pub(super) async fn read_body(
+    connection: &HttpConnection,
     api: &Api,
     mut body: Incoming,
     max_bytes: usize,
@@ -181,10 +183,14 @@ pub(super) async fn read_body(
 
     // Reserve memory for the whole body at once. Uploads with partial reservations could deadlock.
     let reserved_bytes = body.size_hint().upper().unwrap_or(max_bytes as u64);
-    let mut reservation = api
-        .connection
-        .reserve_memory(MemoryShare::Requests, reserved_bytes)
-        .await;
+    let reserving = api
+        .response_memory
+        .reserve_for_request(&api.connection, reserved_bytes);
+
+    // The client's time for the body must not run out while the node does not read it.
+    connection.set_client_timeout(None);
+    let mut reservation = reserving.await;
+    connection.set_client_timeout(Some(limits::REQUEST_BODY_TIMEOUT));
     api.connection.set_incoming_request_bytes(reserved_bytes);
 
     let reading = async {

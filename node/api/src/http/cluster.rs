@@ -5,6 +5,8 @@ use super::call::{HttpCall, joined_header_values};
 use super::exposition;
 use super::reply::{HandlerResult, Problem, Reply, response_with_body};
 use super::viewer::Viewer;
+use crate::api::upkeep::metrics_memory_bytes;
+use crate::limits::METRICS_UNRESERVED_MAX_BYTES;
 use futures::future::Either;
 use hyper::Method;
 use narad_base::context::NodeContext;
@@ -94,6 +96,13 @@ pub(super) async fn metrics(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerR
     } else {
         Audience::NoTopics
     };
+
+    let memory_bytes = metrics_memory_bytes(&call.connection.ctx);
+    if viewer.may_list_topics() && memory_bytes > METRICS_UNRESERVED_MAX_BYTES {
+        call.response_memory
+            .reserve(&call.connection.state, memory_bytes)
+            .await;
+    }
 
     let (content_type, body) = exposition::negotiate_metrics_format(
         &joined_header_values(&call.head.headers, "accept"),

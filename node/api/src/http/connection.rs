@@ -5,7 +5,7 @@ use crate::api::disk_wait::ClientSocket;
 use crate::api::keys::AccessKeyUser;
 use crate::api::records::ConsumeCallParams;
 use crate::api::relocation::Departure;
-use crate::api::{Api, Frontend};
+use crate::api::{Api, Frontend, Session};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use futures::channel::oneshot;
 use futures::future::{Either, OptionFuture, Shared, select};
@@ -23,9 +23,8 @@ use narad_core::ids::TopicId;
 use narad_sqs::signature::DayKey;
 use narad_wire::error::WireFault;
 use narad_wire::rpc::ConnectionState;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::cell::{Cell, OnceCell, RefCell};
-use std::os::fd::{BorrowedFd, RawFd};
+use std::os::fd::RawFd;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -47,9 +46,9 @@ pub(super) struct HttpConnection {
     /// `None` for a connection that has moved here, and so has its session.
     opening: Option<ShardReadyFuture>,
     /// The anonymous API session, for requests without an `Authorization` header.
-    anonymous: OnceCell<Rc<Api>>,
+    anonymous: OnceCell<Rc<Session>>,
     /// The latest login, so that a password is hashed once a connection.
-    session: RefCell<Option<(HeaderValue, Rc<Api>)>>,
+    session: RefCell<Option<(HeaderValue, Rc<Session>)>>,
     /// The access key of the latest call to SQS.
     pub(super) signer: Cell<Option<CachedSqsAccessKey>>,
     /// The deadline for the client's next step. `None` while the client waits for the server.
@@ -103,18 +102,18 @@ impl HttpConnection {
     }
 
     /// A connection that has moved here, with its latest login.
-    pub(super) fn resume(api: Api, socket: RawFd, login: Option<Login>) -> Self {
-        let ctx = api.shard().ctx.clone();
+    pub(super) fn resume(session: Session, socket: RawFd, login: Option<Login>) -> Self {
+        let ctx = session.shard().ctx.clone();
         let resumed = Self::new(
             ctx,
-            api.caller.clone(),
-            api.memory_slot.clone(),
+            session.caller.clone(),
+            session.memory_slot.clone(),
             socket,
             None,
         );
-        let session = login.map(|(header, who)| (header, Rc::new(api.resume_session(who))));
-        resumed.session.replace(session);
-        resumed.anonymous.get_or_init(|| Rc::new(api));
+        let login = login.map(|(header, who)| (header, Rc::new(session.resume_session(who))));
+        resumed.session.replace(login);
+        resumed.anonymous.get_or_init(|| Rc::new(session));
         resumed.set_client_timeout(Some(limits::HTTP_IDLE_TIMEOUT));
         resumed
     }
@@ -122,12 +121,12 @@ impl HttpConnection {
     /// Takes room on another shard, if the connection is better off there. Call it between two
     /// requests.
     pub(super) fn plan_move(&self) -> Option<(Departure, Option<Login>)> {
-        let api = self.anonymous.get()?;
-        let departure = api.depart(api.review_placement()?, self.socket)?;
+        let session = self.anonymous.get()?;
+        let departure = session.depart(session.review_placement()?, self.socket)?;
         let login = self.session.take();
         Some((
             departure,
-            login.map(|(header, api)| (header, api.caller.who.clone())),
+            login.map(|(header, session)| (header, session.caller.who.clone())),
         ))
     }
 
@@ -135,16 +134,16 @@ impl HttpConnection {
     pub(super) async fn api_session_for(
         &self,
         authorization: Option<&HeaderValue>,
-    ) -> Result<Rc<Api>, WireFault> {
+    ) -> Result<Rc<Session>, WireFault> {
         let anonymous = match self.anonymous.get() {
-            Some(api) => api,
+            Some(session) => session,
             None => {
                 let opened = OptionFuture::from(self.opening.clone()).await;
                 let frontend = opened
                     .and_then(Result::ok)
                     .ok_or_else(faults::shutting_down)?;
                 self.anonymous.get_or_init(|| {
-                    Rc::new(Api::new(
+                    Rc::new(Session::new(
                         frontend,
                         self.caller.clone(),
                         self.memory_slot.clone(),
@@ -163,14 +162,14 @@ impl HttpConnection {
         };
 
         // A request that repeats the last header needs no new login.
-        if let Some((cached_header, api)) = &*self.session.borrow()
+        if let Some((cached_header, session)) = &*self.session.borrow()
             && cached_header.as_bytes().ct_eq(header.as_bytes()).into()
         {
-            return Ok(api.clone());
+            return Ok(session.clone());
         }
 
         let (user, secret) = credentials(header).unwrap_or_default();
-        let api = match Box::pin(anonymous.login(&user, &secret)).await {
+        let session = match Box::pin(anonymous.clone().begin_call().login(&user, &secret)).await {
             Ok(session) => Rc::new(session),
             Err(fault) if is_login_required => return Err(fault),
             Err(_) => anonymous.clone(),
@@ -179,8 +178,8 @@ impl HttpConnection {
         // Copy the header value, because a clone would keep hyper's read buffer alive.
         let cached_header =
             HeaderValue::from_bytes(header.as_bytes()).expect("it is a header's value");
-        self.session.replace(Some((cached_header, api.clone())));
-        Ok(api)
+        self.session.replace(Some((cached_header, session.clone())));
+        Ok(session)
     }
 
     /// Waits while the client is connected and its kernel has not taken all that was sent. A busy
@@ -188,7 +187,7 @@ impl HttpConnection {
     pub(super) async fn wait_until_sent(&self) {
         let unsent_bytes = || {
             let mut bytes: nix::libc::c_int = 0;
-            // SAFETY: the socket is open, as in `has_hung_up`, and the kernel writes one integer.
+            // SAFETY: the server's `answer_all` owns the socket, and the kernel writes one integer.
             unsafe { nix::libc::ioctl(self.socket, nix::libc::TIOCOUTQ, &raw mut bytes) };
             bytes
         };
@@ -282,9 +281,6 @@ impl HttpConnection {
 
 impl ClientSocket for HttpConnection {
     fn has_hung_up(&self) -> bool {
-        // SAFETY: requests are answered inside the server's `answer_all`, which owns the socket.
-        let socket = unsafe { BorrowedFd::borrow_raw(self.socket) };
-        let closed = PollFlags::from_bits_retain(nix::libc::POLLRDHUP);
-        poll(&mut [PollFd::new(socket, closed)], PollTimeout::ZERO) == Ok(1)
+        self.memory_slot.has_hung_up()
     }
 }

@@ -286,6 +286,7 @@ pub(super) async fn route_http_request(
         go: is_go_client,
         has_go_ways: is_go_client && is_route_of_go_narad(template),
         operation: route.map_or(Operation::Greet, |route| route.operation),
+        response_memory: Default::default(),
         body_unread: (!hyper::body::Body::is_end_stream(&body)).into(),
         unreached: Default::default(),
         reports_condition: false.into(),

@@ -133,18 +133,25 @@ impl Exchange<'_> {
             .headers
             .get(AUTHORIZATION)
             .filter(|_| signature.is_none());
-        let unsigned_api = connection.api_session_for(authorization).await?;
+        let unsigned_api = connection
+            .api_session_for(authorization)
+            .await?
+            .begin_call();
 
         let signer = match &signature {
             Some(signature) => self.signer(&unsigned_api, signature).await?,
             None => None,
         };
         let holder = signer.as_ref().and_then(|signer| signer.holder.as_ref());
-        let mut api = holder.map_or(&*unsigned_api, |(holder, _)| &holder.session);
+        let signed_api = holder.map(|(holder, _)| {
+            let memory = unsigned_api.response_memory.clone();
+            holder.session.clone().continue_call(memory)
+        });
+        let mut api = signed_api.as_ref().unwrap_or(&unsigned_api);
 
         api.authorize_before_reading_body(Operation::Locate, "")
             .await?;
-        let (body, _body_memory) = read_body(api, body, REQUEST_MAX_BYTES)
+        let (body, _body_memory) = read_body(connection, api, body, REQUEST_MAX_BYTES)
             .await
             .map_err(Problem::into_sqs_error)?;
         connection.set_client_timeout(None);

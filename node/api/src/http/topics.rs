@@ -145,21 +145,23 @@ pub(super) async fn list(
 /// The topic that the path names, with its statistics.
 pub(super) async fn describe_topic_in_url(call: &HttpCall<'_>) -> HandlerResult<FullTopicView> {
     let name = call.args[0];
+    let api = call.caller_api_session().await?;
+    let described = api.describe_topic(name, Retention::default()).await;
+    described.map_err(|fault| describe_problem(name, fault))
+}
+
+fn describe_problem(name: &str, fault: WireFault) -> Problem {
     let hint = "see /v1/topics";
-    call.caller_api_session()
-        .await?
-        .describe_topic(name, Retention::default())
-        .await
-        .map_err(|fault| match fault.code {
-            ErrorCode::Invalid => Problem::bad_request("this is not a topic name", hint),
-            ErrorCode::UnknownTopic => Problem::new(
-                404,
-                "unknownTopic",
-                format!("there is no topic {name}"),
-                hint,
-            ),
-            _ => fault.into(),
-        })
+    match fault.code {
+        ErrorCode::Invalid => Problem::bad_request("this is not a topic name", hint),
+        ErrorCode::UnknownTopic => Problem::new(
+            404,
+            "unknownTopic",
+            format!("there is no topic {name}"),
+            hint,
+        ),
+        _ => fault.into(),
+    }
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -173,7 +175,14 @@ pub(super) async fn describe(
     query: Which,
     (): (),
 ) -> HandlerResult<Json<Topic>> {
-    let view = describe_topic_in_url(call).await?;
+    let (view, oldest_times) = if call.go {
+        let name = call.args[0];
+        let api = call.caller_api_session().await?;
+        let described = api.describe_topic_with_oldest_times(name).await;
+        described.map_err(|fault| describe_problem(name, fault))?
+    } else {
+        (describe_topic_in_url(call).await?, Default::default())
+    };
 
     if let Some(index) = query
         .partition
@@ -199,15 +208,6 @@ pub(super) async fn describe(
         let message = narad_text::names::explain_missing_partition_stats(&view.name, unknown);
         return Err(WireFault::new(ErrorCode::Unavailable, message).into());
     }
-
-    let oldest_times = if call.go {
-        call.caller_api_session()
-            .await?
-            .oldest_record_times(&view)
-            .await?
-    } else {
-        Default::default()
-    };
 
     let stats = view
         .partitions

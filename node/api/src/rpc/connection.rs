@@ -1,7 +1,7 @@
 //! A shard's Cap'n Proto connections. The shards share a port, and the kernel spreads connections
 //! over them.
 
-use crate::api::{Api, Frontend};
+use crate::api::{Frontend, Session};
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
 use glommio::net::{TcpListener, TcpStream};
@@ -55,8 +55,8 @@ async fn serve_new(
                     accept::negotiate_tls(ctx, "rpc", new, memory_slot.credit.clone());
                 if let Some((stream, caller)) = negotiation.await {
                     accept::admit_if_authenticated(ctx, &memory_slot, &caller);
-                    let api = Api::new(frontend, caller, memory_slot.clone());
-                    accept::run_rpc_task(ctx, "rpc", serve(api, stream, socket, None)).await;
+                    let session = Session::new(frontend, caller, memory_slot.clone());
+                    accept::run_rpc_task(ctx, "rpc", serve(session, stream, socket, None)).await;
                 }
             };
             accept::run_rpc_until_shutdown(ctx, &memory_slot.connection, serving).await;
@@ -72,15 +72,15 @@ type Moved = (SuspendedRpc, Vec<(usize, Option<Principal>)>);
 
 /// Boxed, because the connection may move again.
 fn serve_moved(
-    api: Api,
+    session: Session,
     stream: AcceptedStream,
     socket: RawFd,
     moved: Moved,
 ) -> LocalBoxFuture<'static, ()> {
     async move {
-        let ctx = api.shard().ctx.clone();
-        let connection = api.connection.clone();
-        let served = accept::run_rpc_task(&ctx, "rpc", serve(api, stream, socket, Some(moved)));
+        let ctx = session.shard().ctx.clone();
+        let connection = session.connection.clone();
+        let served = accept::run_rpc_task(&ctx, "rpc", serve(session, stream, socket, Some(moved)));
         accept::run_rpc_until_shutdown(&ctx, &connection, served).await;
     }
     .boxed_local()
@@ -88,46 +88,46 @@ fn serve_moved(
 
 /// Answers calls until the connection ends or moves to another shard.
 async fn serve(
-    api: Api,
+    session: Session,
     stream: AcceptedStream,
     socket: RawFd,
     moved: Option<Moved>,
 ) -> Result<(), narad_wire::error::WireError> {
-    let api = Rc::new(api);
+    let session = Rc::new(session);
     let mut server = RpcServer::new(
         stream,
-        new_shared_client(api.clone()),
-        api.connection.clone(),
+        new_shared_client(session.clone()),
+        session.connection.clone(),
     );
 
     // A moved connection's capabilities are made anew, each with the login that it had.
     if let Some((rpc, logins)) = moved {
         let successors = logins.into_iter().map(|(address, principal)| {
-            let session =
-                principal.map(|principal| api.resume_session(principal).into_shared_session());
-            (address, new_shared_client(session.unwrap_or(api.clone())))
+            let login =
+                principal.map(|principal| session.resume_session(principal).into_shared_session());
+            (address, new_shared_client(login.unwrap_or(session.clone())))
         });
         server.resume(rpc, &successors.collect());
     }
 
     // Any other capability, such as that of a peer, keeps the connection here.
-    let login_at = |address| match address == Rc::as_ptr(&api).addr() {
+    let login_at = |address| match address == Rc::as_ptr(&session).addr() {
         true => Some((address, None)),
-        false => Some((address, Some(api.login_at(address)?))),
+        false => Some((address, Some(session.login_at(address)?))),
     };
     let plan_move = |stream: &AcceptedStream, capabilities: &dyn Fn() -> BTreeSet<usize>| {
         if stream.has_buffered_input() {
             return None;
         }
-        let destination = api.review_placement()?;
+        let destination = session.review_placement()?;
         let logins: Option<Vec<_>> = capabilities().into_iter().map(login_at).collect();
-        Some((logins?, api.depart(destination, socket)?))
+        Some((logins?, session.depart(destination, socket)?))
     };
 
     if let Some(Suspended { stream, rpc, plan }) = server.serve(plan_move).await? {
         let (logins, departure) = plan;
-        departure.send(stream, move |api, stream, socket| {
-            serve_moved(api, stream, socket, (rpc, logins))
+        departure.send(stream, move |session, stream, socket| {
+            serve_moved(session, stream, socket, (rpc, logins))
         });
     }
     Ok(())

@@ -2,14 +2,14 @@
 
 use super::peer::PeerServer;
 use super::{children, cluster, jobs, queues, records, schedules, topics, upkeep, users};
-use crate::api::Api;
+use crate::api::{Api, Session};
 use narad_base::methods;
 use narad_base::methods::RpcResult;
 use narad_control::calls;
 use narad_schema::client_capnp::node;
 use std::rc::Rc;
 
-impl node::Server for Api {
+impl node::Server for Session {
     async fn info(
         self: Rc<Self>,
         _: node::InfoParams,
@@ -19,7 +19,7 @@ impl node::Server for Api {
         Ok(())
     }
 
-    methods! { node:
+    methods! { node through Session::begin_call:
         produce [Produce] => records::produce,
         produce_full [Produce] => records::produce_full,
         consume [Consume] => records::consume,

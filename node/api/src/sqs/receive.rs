@@ -141,7 +141,11 @@ impl SqsCall<'_> {
                 other => other?,
             }
 
-            let range = ReplayRange::single_record((lease.partition, lease.offset));
+            // The first read reserves the memory for the whole response.
+            let range = ReplayRange {
+                max_bytes: READ_MAX_BYTES,
+                ..ReplayRange::single_record((lease.partition, lease.offset))
+            };
             let batch = self.api.replay(name, range, local_only).await?;
             leased.extend(
                 batch

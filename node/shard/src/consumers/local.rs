@@ -18,6 +18,7 @@ use narad_wire::error::WireFault;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
+use std::task::Poll;
 use std::time::Instant;
 
 /// Leases the records that are ready now. `memory` is held until the reads end, even if the
@@ -156,11 +157,12 @@ async fn lease_from_shard(
 }
 
 /// Waits for records `until` then. It ends with one more try, so that a read error is returned
-/// instead of nothing.
-pub(super) async fn long_poll(
+/// instead of nothing. `reserve_memory` is called before each try.
+pub(super) async fn long_poll<Memory: 'static>(
     shard: &Rc<Shard>,
     request: LeaseRequest,
     until: Instant,
+    reserve_memory: impl AsyncFn() -> Memory,
 ) -> Result<LeasedRecords, WireFault> {
     let signals = shard.topic_signals(request.topic);
     let waiter = Waiter {
@@ -177,13 +179,23 @@ pub(super) async fn long_poll(
         // other consumers.
         let redrive_timer =
             OptionFuture::from(request.redrive.then(|| sleep_ms(REDRIVE_POLL_MS).fuse()));
-        let poll_right = futures::select_biased! {
-            () = timeout => return lease(shard, request, None, ()).await,
+        let mut poll_right = futures::select_biased! {
+            () = timeout => return lease(shard, request, None, reserve_memory().await).await,
             poll_right = signals.board.wait_for_poll_right(waiter).fuse() => poll_right,
             _ = pin!(redrive_timer) => None,
         };
 
-        let leased = lease(shard, request, poll_right, ()).await;
+        let mut reserving = pin!(reserve_memory());
+        let memory = match futures::poll!(&mut reserving) {
+            Poll::Ready(memory) => memory,
+            // The next consumer may be another user's, who has room.
+            Poll::Pending => {
+                poll_right = None;
+                reserving.await
+            }
+        };
+
+        let leased = lease(shard, request, poll_right, memory).await;
         if !found_nothing(&leased) {
             return leased;
         }

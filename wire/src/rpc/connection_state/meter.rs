@@ -22,6 +22,8 @@ pub(in crate::rpc) struct ConnectionMemoryMeter {
     arriving_bytes: Cell<u64>,
     progress_bytes: Cell<u64>,
     wait_order: Mutex<()>,
+    /// Each wait at the memory pool holds a clone.
+    waits: Rc<()>,
 }
 
 impl ConnectionState {
@@ -80,12 +82,19 @@ impl ConnectionState {
                 MemoryShare::Answers => Some(self.memory_meter().wait_order.lock().await),
                 _ => None,
             };
+            let _wait = self.memory_meter().waits.clone();
             while let Some(account) = self.account().filter(|_| !self.admits(share, bytes)) {
                 account.wait_for_retry_signal().await;
             }
             self.charge(share, bytes)
         })
         .await
+    }
+
+    /// Whether a call or the reader waits for room in the memory budget. The connection may then
+    /// not be read, and so would miss that its peer has left.
+    pub fn is_waiting_for_memory(&self) -> bool {
+        Rc::strong_count(&self.memory_meter().waits) > 1
     }
 
     /// Whether the peer has so many unread or unreleased responses that reading its requests must
@@ -112,6 +121,7 @@ impl ConnectionState {
             return;
         };
         account.note_shortage(MemoryShare::Answers);
+        let _wait = self.memory_meter().waits.clone();
         while self.exceeds_response_memory() && !self.has_ended() {
             account.wait_for_retry_signal().await;
         }

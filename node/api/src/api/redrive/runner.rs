@@ -15,9 +15,8 @@ use super::limits::{
     RUNNING_REDRIVES_MAX,
 };
 use super::skipped_records::RedriveSkippedRecords;
-use crate::api::Api;
-use crate::api::Frontend;
 use crate::api::records::ConsumeCallParams;
+use crate::api::{Api, Frontend, Session};
 use futures::StreamExt;
 use futures::future::{Either, select};
 use futures::stream::FuturesUnordered;
@@ -36,6 +35,7 @@ use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::PartitionView;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
+use std::rc::Rc;
 use std::sync::Arc;
 
 const NO_STORY: &str = "Their topic is unknown, deleted, or no longer sends its dead letters here. Use narad topic redrive --to.";
@@ -176,11 +176,12 @@ impl Runner {
 
         // The redrive acts with the permissions of the user who started it.
         let caller = Caller::acting_for(ctx, redrive.user.as_deref());
-        let api = Api::new(
+        let session = Session::new(
             frontend.clone(),
             caller,
-            ShardMemory::for_current_shard(ctx).register_connection(),
+            ShardMemory::for_current_shard(ctx).register_connection(None),
         );
+        let api = Rc::new(session).begin_call();
 
         let is_resumed = redrive
             .report
