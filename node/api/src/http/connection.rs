@@ -23,6 +23,7 @@ use narad_core::ids::TopicId;
 use narad_sqs::signature::DayKey;
 use narad_wire::error::WireFault;
 use narad_wire::rpc::ConnectionState;
+use nix::libc;
 use std::cell::{Cell, OnceCell, RefCell};
 use std::os::fd::RawFd;
 use std::pin::pin;
@@ -185,13 +186,19 @@ impl HttpConnection {
     /// Waits while the client is connected and its kernel has not taken all that was sent. A busy
     /// client reads late, and a closed socket would not keep the rest for long.
     pub(super) async fn wait_until_sent(&self) {
-        let unsent_bytes = || {
-            let mut bytes: nix::libc::c_int = 0;
+        self.wait_until_empty(libc::TIOCOUTQ).await;
+    }
+
+    /// Waits while the client is connected and a queue of its socket has bytes. `queue` is the
+    /// `ioctl` that counts them.
+    async fn wait_until_empty(&self, queue: libc::Ioctl) {
+        let queued_bytes = || {
+            let mut bytes: libc::c_int = 0;
             // SAFETY: the server's `answer_all` owns the socket, and the kernel writes one integer.
-            unsafe { nix::libc::ioctl(self.socket, nix::libc::TIOCOUTQ, &raw mut bytes) };
+            unsafe { libc::ioctl(self.socket, queue, &raw mut bytes) };
             bytes
         };
-        while unsent_bytes() > 0 && !self.has_hung_up() {
+        while queued_bytes() > 0 && !self.has_hung_up() {
             sleep(limits::DISCONNECT_CHECK_INTERVAL).await;
         }
     }
@@ -267,6 +274,8 @@ impl HttpConnection {
             if left.is_zero() {
                 let passed = self.deadline.get();
                 self.wait_until_sent().await;
+                // A busy shard may not have read what the client has sent in time.
+                self.wait_until_empty(libc::FIONREAD).await;
                 // The client may have sent its next request meanwhile.
                 if self.deadline.get() == passed {
                     return;
