@@ -17,6 +17,7 @@ use narad_wire::runtime::slices::give_way;
 use std::collections::HashSet;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
+use tokio::sync::Mutex;
 
 impl Partition {
     fn first_fresh(&self) -> Option<Offset> {
@@ -32,13 +33,24 @@ impl Partition {
         age_ms.map_or(0, |age_ms| age_ms.max(1))
     }
 
-    async fn read_first_stored(&self) {
+    /// The first never-delivered record, unless its age is known.
+    fn first_of_unknown_age(&self) -> Option<Offset> {
         let first = self.first_fresh();
         if first.is_some_and(|first| self.delivery.ready_since(first).is_some()) {
-            return;
+            return None;
         }
         self.delivery.forget_ready_since();
-        if let Some(offset) = first
+        first
+    }
+
+    async fn read_first_stored(&self, turn: &Mutex<()>) {
+        if self.first_of_unknown_age().is_none() {
+            return;
+        }
+
+        // Another request may read the same record while this one waits.
+        let _turn = turn.lock().await;
+        if let Some(offset) = self.first_of_unknown_age()
             && let Ok(batch) = self.log.read(offset, 1, 1).await
             && let Some((_, record)) = batch.records.first()
         {
@@ -55,10 +67,11 @@ impl Shard {
     pub(super) async fn load_oldest_record_ages(self: &Rc<Self>, partitions: &[Rc<Partition>]) {
         // The reading may take long, and must not keep closed partitions in memory.
         let partitions: Vec<_> = partitions.iter().map(Rc::downgrade).collect();
+        let shard = self.clone();
         let reading = cold::spawn(async move {
             for partition in partitions.iter().filter_map(Weak::upgrade) {
                 partition.finish_recomputing_due_times().await;
-                partition.read_first_stored().await;
+                partition.read_first_stored(&shard.upkeep.age_read).await;
                 give_way().await;
             }
         });

@@ -44,6 +44,8 @@ pub(super) struct ShardMaintenanceState {
     pub(super) started: Cell<bool>,
     /// A reading of the oldest jobs' ages has outlived its request.
     is_reading_ages: Cell<bool>,
+    /// Held while a job is read for its age. No call counts that read, which may bring some MiB.
+    age_read: tokio::sync::Mutex<()>,
     /// The partitions that were seen to have failed. Some may have recovered since.
     suspects: RefCell<BTreeSet<PartitionKey>>,
     /// Partitions to reconcile because of a local event rather than a metadata change.
