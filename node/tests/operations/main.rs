@@ -9,6 +9,7 @@ mod support;
 mod small_disk;
 
 mod backups;
+mod bursts;
 mod clients;
 mod cluster;
 mod load;
@@ -180,6 +181,18 @@ fn wait_consumed(server: &str, topic: &str, lines: &[String]) {
         }
         missing.is_empty().then_some(())
     });
+}
+
+/// The most memory that a process has had resident.
+fn peak_bytes(pid: i32) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+    let rest = status.split_once("VmHWM:").unwrap().1;
+    rest.split_whitespace()
+        .next()
+        .unwrap()
+        .parse::<u64>()
+        .unwrap()
+        << 10
 }
 
 /// Whether a process has stopped, as `NARAD_STOP_BEFORE` makes it.

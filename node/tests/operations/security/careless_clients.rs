@@ -149,17 +149,6 @@ fn work(secure: &Secure, token: &str) {
     done(&mut secure.user(token, "consume good --count 1 --follow"));
 }
 
-fn peak_bytes(pid: i32) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-    let rest = status.split_once("VmHWM:").unwrap().1;
-    rest.split_whitespace()
-        .next()
-        .unwrap()
-        .parse::<u64>()
-        .unwrap()
-        << 10
-}
-
 fn bad_neighbours(scale: usize) {
     narad::process::files::raise_open_file_limit();
     let name = format!("access-neighbours-{scale}");
@@ -210,7 +199,7 @@ fn bad_neighbours(scale: usize) {
         ended.and(worker.join()).unwrap()
     });
     let node = &secure.cluster.nodes[0];
-    let peak = peak_bytes(node.pid());
+    let peak = crate::peak_bytes(node.pid());
     println!("peak: {} MiB, beside {jobs} rounds of jobs", peak >> 20);
     assert!(jobs > 0 && peak <= BUDGET_BYTES / 5 * 6);
     let metrics = || node.http("GET", "/metrics").unwrap().1;
