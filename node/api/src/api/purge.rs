@@ -190,6 +190,10 @@ impl Api {
             }
         }
 
+        // The owners may take seconds, and other calls need the memory meanwhile.
+        drop(views);
+        self.response_memory.release();
+
         let command = match key {
             None => QueueCommand::Purge { ends: ends.clone() },
             Some(key) => QueueCommand::PurgeKey {
