@@ -169,7 +169,9 @@ async fn purge(client: &Client, recorder: &Recorder) -> Result<(), WireError> {
     say(format_args!("  order: purge of key {key}: {answer:?}"));
 
     let may_arrive_late = answer.as_ref().is_err_and(WireError::outcome_unknown);
-    let has_succeeded = answer.as_ref().is_ok_and(|view| view.unreached.is_empty());
+    let has_succeeded = answer
+        .as_ref()
+        .is_ok_and(|view| view.purged.unreached.is_empty());
     state(recorder, |state| {
         let purged = &mut state.keys[key];
         let reach = call.1 + if may_arrive_late { LATE_US } else { 0 };
