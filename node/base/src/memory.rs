@@ -362,8 +362,8 @@ impl ShardMemory {
         }
     }
 
-    /// Closes stalled connections, those with the most memory first, until their share of the
-    /// budget is half free.
+    /// Closes stalled connections, those with the most memory first, until only a fifth of their
+    /// share is used. With more, the largest reservations would wait for ever.
     fn close_stalled(&self, ctx: &NodeContext, was_watched: bool) {
         const HELD: [MemoryShare; 2] = [MemoryShare::Requests, MemoryShare::Answers];
         // A connection has stalled if it held memory at two checks in a row, and moved few bytes in
@@ -388,7 +388,7 @@ impl ShardMemory {
             let mut excess = self
                 .pool
                 .used(share)
-                .saturating_sub(self.pool.limit(share) / 2);
+                .saturating_sub(self.pool.limit(share) / 5);
             stalled.sort_by_key(|memory_slot| {
                 std::cmp::Reverse(memory_slot.connection.held_bytes(share))
             });

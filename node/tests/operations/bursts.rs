@@ -292,6 +292,54 @@ fn long_polls_that_are_woken_together_stay_within_the_budget() {
     assert!(faults.is_empty(), "{faults:?}");
 }
 
+/// Clients that have asked for a large replay, and read none of it. Returns once each has the start
+/// of its response.
+fn stalled_readers(stage: &Stage) -> Vec<TcpStream> {
+    let call = "GET /v1/topics/t/records?partition=0&offset=0&max=100";
+    let request = http::framed(call, "", "");
+
+    let sockets = Vec::from_iter((0..CALL_COUNT / 2).map(|_| {
+        let mut socket = connect(&stage.node().http_addr());
+        socket.write_all(&request).unwrap();
+        socket
+    }));
+    for socket in &sockets {
+        wait_for("the response begins", || socket.peek(&mut [0]).ok());
+    }
+    sockets
+}
+
+#[test]
+fn clients_that_stop_reading_keep_the_node_within_its_budget() {
+    let stage = Stage::start(Shape {
+        name: "bursts-stalled-memory",
+        job_bytes: LARGE_JOB_BYTES,
+        ..Shape::SMALL
+    });
+
+    let _readers = stalled_readers(&stage);
+
+    let peak_bytes = stage.peak_bytes();
+    assert!(peak_bytes < BUDGET_BYTES, "{} MiB", peak_bytes >> 20);
+}
+
+#[test]
+fn clients_that_stop_reading_do_not_block_the_largest_description() {
+    let stage = Stage::start(Shape {
+        name: "bursts-stalled-wait",
+        partition_count: PARTITIONS_MAX,
+        job_bytes: LARGE_JOB_BYTES,
+        ..Shape::SMALL
+    });
+    let _readers = stalled_readers(&stage);
+
+    let describe = Call::Rpc("describeTopic");
+    let mut socket = connect(&describe.address(stage.node()));
+    socket.write_all(&describe.request(&stage, 0)).unwrap();
+
+    assert_eq!(describe.read_outcome(&socket).unwrap(), Outcome::Answered);
+}
+
 #[test]
 fn every_method_over_one_connection() {
     let methods = Call::all().filter(|call| matches!(call, Call::Rpc(_)));

@@ -26,7 +26,21 @@ use std::task::{Context, Poll};
 /// connection keeps.
 struct Pieces {
     bytes: Bytes,
+    /// The size of the allocation that `bytes` keep alive.
+    allocated_bytes: usize,
     _running: Rc<()>,
+}
+
+impl Pieces {
+    /// Only the unsent bytes count against the memory budget, but they keep the whole body alive.
+    /// The kernel may take megabytes for a client that has stopped reading. So the rest is copied
+    /// whenever half has gone, which adds up to one copy of the body.
+    fn free_sent_bytes(&mut self) {
+        if self.bytes.len() <= self.allocated_bytes / 2 {
+            self.bytes = Bytes::copy_from_slice(&self.bytes);
+            self.allocated_bytes = self.bytes.len();
+        }
+    }
 }
 
 impl Body for Pieces {
@@ -38,7 +52,9 @@ impl Body for Pieces {
         _: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         let len = self.bytes.len().min(limits::BUFFER_MAX_BYTES);
-        Poll::Ready((len > 0).then(|| Ok(Frame::data(self.bytes.split_to(len)))))
+        let piece = self.bytes.split_to(len);
+        self.free_sent_bytes();
+        Poll::Ready((len > 0).then(|| Ok(Frame::data(piece))))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -123,6 +139,7 @@ async fn answer_all(connection: Rc<HttpConnection>, mut stream: AcceptedStream, 
             stays_open
                 .set(reply.status().is_success() && !reply.headers().contains_key(CONNECTION));
             Ok::<_, std::convert::Infallible>(reply.map(|bytes| Pieces {
+                allocated_bytes: bytes.len(),
                 bytes,
                 _running: request_guard,
             }))
