@@ -122,7 +122,12 @@ async fn purge_key_to_end(
 ) -> CliResult<PurgeView> {
     let progress = ProgressDisplay::new(session.json);
     let is_dry_run = false;
-    let mut answer = session.purge_key(&args.name, key, is_dry_run).await?;
+    let first_call = session.purge_key(&args.name, key, is_dry_run);
+    let Some(answer) = interrupt.unless_interrupted(first_call).await else {
+        let hint = "if it has, it goes on, and the same command waits for it";
+        return Err(CliError::interrupted("the purge may have begun", hint));
+    };
+    let mut answer = answer?;
 
     while answer.remaining > 0 {
         let ended_count = answer.purged.records;
@@ -205,9 +210,15 @@ pub(super) async fn run_purge_command(
     if view.unreached.is_empty() {
         return Ok(());
     }
-    let message = match args.dry_run {
-        true => Vec::from_iter(unreached_node_messages(&view.unreached)).join("; "),
-        false => view.failure(),
-    };
-    Err(CliError::new("unavailable", message, PurgeView::HINT))
+    if !args.dry_run {
+        return Err(CliError::new(
+            "unavailable",
+            view.failure(),
+            PurgeView::HINT,
+        ));
+    }
+
+    let message = Vec::from_iter(unreached_node_messages(&view.unreached)).join("; ");
+    let hint = "nothing was purged; a purge may end more records than were counted";
+    Err(CliError::new("unavailable", message, hint))
 }
