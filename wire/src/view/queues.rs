@@ -45,6 +45,7 @@ impl PurgeView {
 
 /// How far the purge of a key has come when a call returns.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct KeyPurgeView {
     /// The records that no earlier call was told of, and the nodes that have not finished.
     pub purged: PurgeView,
