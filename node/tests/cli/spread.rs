@@ -3,6 +3,7 @@
 use crate::setup::founding;
 use crate::support::commands::ok;
 use crate::support::{PATIENCE, wait_settled};
+use nix::sys::signal::Signal;
 use serde_json::Value;
 use std::time::Instant;
 
@@ -59,18 +60,24 @@ fn short_runs_reach_every_node_and_partition_and_no_other_cluster() {
     let spread = counts(&server, "t");
     assert!(spread.iter().all(|count| *count > 0), "{spread:?}");
 
-    // A node of another cluster takes over the address, the node's name and the topic's.
+    // A node of another cluster takes over the address, the node's name and the topic's. Until
+    // its first restart, a call from n1 would stop it.
+    cluster.node("n1").pause();
     let other = cluster.node("n2");
     other.kill();
     std::fs::remove_dir_all(&other.dir).unwrap();
     other.set("--peers", &format!("n2={}", other.addr()));
     other.start_ready();
+    other.restart();
+    let other_server = other.addr();
     ok(
-        &other.addr(),
+        &other_server,
         &["topic", "create", "t", "--partitions", "1"],
     );
+    cluster.node("n1").signal(Signal::SIGCONT);
+
     for _ in 0..10 {
         produce_one();
     }
-    assert_eq!(counts(&other.addr(), "t"), [0]);
+    assert_eq!(counts(&other_server, "t"), [0]);
 }
