@@ -98,7 +98,7 @@ fn is_copy(path: &Path) -> std::io::Result<bool> {
 }
 
 /// Whether the directory is a copy that was neither made by a restore nor started since, and so may
-/// be somebody's backup. A directory whose marker file is missing or damaged counts as no copy.
+/// be an operator's backup. A directory whose marker file is missing or damaged counts as no copy.
 pub fn is_unused_copy(dir: &Path) -> bool {
     let Ok(file) = File::open(dir.join(WITNESS)) else {
         return false;
