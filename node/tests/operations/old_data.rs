@@ -1,7 +1,8 @@
 //! Data directories and backups that earlier releases wrote, opened by this one.
 //!
-//! With `NARAD_WRITE_FIXTURES=1`, a test whose archive is missing builds its release and has that
-//! write it.
+//! Only the last release's archive has a writer, since today's commands work with no earlier node.
+//! With `NARAD_WRITE_FIXTURES=1`, its test builds that release and has it write a missing archive.
+//! The archives from 0.9.0 on hold those parts of [`fill`] that their release knew.
 //!
 //! A restored node waits out an election and its original's lease, so these clusters are quick.
 
@@ -10,6 +11,7 @@ pub(crate) mod compacted_wal;
 pub(crate) mod details;
 pub(crate) mod failures;
 mod finalized;
+mod first_release;
 mod ingress_wal;
 pub(crate) mod jobs;
 mod keys;
@@ -17,9 +19,10 @@ pub(crate) mod keys_and_schedules;
 pub(crate) mod purged_key;
 mod rerouted;
 mod schedules;
+mod stopped_cluster;
 pub(crate) mod users;
 
-use crate::releases::{V0_3, V0_9, V0_12, V0_16, V0_17, V0_18, V0_19, V0_20, V0_21, printed};
+use crate::releases::printed;
 use crate::support::{Cluster, Node, founders, quick, wait_for};
 use crate::{json, numbered, ok, produce, wait_consumed};
 use compacted::OldJobs;
@@ -28,6 +31,17 @@ use serde::{Deserialize, Serialize};
 use std::path::Path;
 use std::process::Command;
 use users::Users;
+
+// An archive is named after the commit of its release.
+const V0_3: &str = "e1ba752";
+const V0_9: &str = "2d3ea5f";
+const V0_12: &str = "e4bef835";
+const V0_16: &str = "50a25699";
+const V0_17: &str = "07d75550";
+const V0_18: &str = "91ed643f";
+const V0_19: &str = "53ea34f9";
+const V0_20: &str = "1eb94024";
+const V0_21: &str = "b389d6ef";
 
 const NOTES: &str = "notes.json";
 const HOUR_MS: i64 = 3_600_000;
@@ -66,14 +80,11 @@ fn own_command(node: &Node, line: &str) -> Command {
     command
 }
 
-fn is_to_be_written(commit: &str) -> bool {
-    std::env::var_os("NARAD_WRITE_FIXTURES").is_some() && !Path::new(&archive(commit)).exists()
-}
-
-fn write_if_asked(commit: &str, fill: fn(&mut Node)) {
-    if !is_to_be_written(commit) {
+fn write_if_asked(commit: &str) {
+    if std::env::var_os("NARAD_WRITE_FIXTURES").is_none() || Path::new(&archive(commit)).exists() {
         return;
     }
+
     let mut cluster = founders(&format!("saving-{commit}"), 1, &[]);
     let node = &mut cluster.nodes[0];
     node.program = crate::releases::program(commit);
@@ -128,41 +139,20 @@ fn run_at(node: &mut Node, time_ms: i64, check: impl FnOnce(&Node)) {
     assert!(node.stop().success());
 }
 
-fn fill_0_9(node: &mut Node) {
-    fill_with_jobs(node, None);
-}
+fn fill(node: &mut Node) {
+    purged_key::leave(node, "n1");
+    printed(&mut own_command(node, "cluster finalize-upgrade"));
+    keys_and_schedules::leave(node);
+    details::leave(node);
 
-fn fill_0_12(node: &mut Node) {
-    compacted::create_topics(node);
-    jobs::gather(node, &[compacted::TOPIC], "n1");
-    let old_jobs = OldJobs::leave(node);
-    fill_with_jobs(node, Some(old_jobs));
-}
-
-fn fill_0_16(node: &mut Node) {
     failures::create_topics(node);
     jobs::gather(node, &failures::TOPICS, "n1");
     failures::leave(node);
-    fill_0_12(node);
-}
 
-fn fill_0_17(node: &mut Node) {
-    details::leave(node);
-    fill_0_16(node);
-}
+    compacted::create_topics(node);
+    jobs::gather(node, &[compacted::TOPIC], "n1");
+    let old_jobs = Some(OldJobs::leave(node));
 
-fn fill_0_20(node: &mut Node) {
-    keys_and_schedules::leave(node);
-    fill_0_17(node);
-}
-
-fn fill_0_21(node: &mut Node) {
-    purged_key::leave(node, "n1");
-    printed(&mut own_command(node, "cluster finalize-upgrade"));
-    fill_0_20(node);
-}
-
-fn fill_with_jobs(node: &mut Node, old_jobs: Option<OldJobs>) {
     let users = Users::add(node);
     jobs::create_topics(node);
     jobs::gather(node, &jobs::TOPICS, "n1");
@@ -178,13 +168,11 @@ fn fill_with_jobs(node: &mut Node, old_jobs: Option<OldJobs>) {
 
 #[test]
 fn jobs_and_users_go_on_from_the_directory_and_the_backup_of_release_0_9() {
-    write_if_asked(V0_9, fill_0_9);
     go_on_from(V0_9, |_| {});
 }
 
 #[test]
 fn compacted_jobs_go_on_from_the_directory_and_the_backup_of_release_0_12() {
-    write_if_asked(V0_12, fill_0_12);
     let files = printed(Command::new("tar").args(["-tzf", &archive(V0_12)]));
     assert_eq!(files.matches("-c1.seg").count(), 2, "{files}");
     go_on_from(V0_12, |_| {});
@@ -192,7 +180,6 @@ fn compacted_jobs_go_on_from_the_directory_and_the_backup_of_release_0_12() {
 
 #[test]
 fn reasons_and_a_rate_go_on_from_the_directory_and_the_backup_of_release_0_16() {
-    write_if_asked(V0_16, fill_0_16);
     go_on_from(V0_16, |node| {
         jobs::gather(node, &failures::TOPICS, "n1");
         failures::go_on(node);
@@ -201,28 +188,27 @@ fn reasons_and_a_rate_go_on_from_the_directory_and_the_backup_of_release_0_16() 
 
 #[test]
 fn a_stack_trace_is_found_in_the_directory_and_the_backup_of_release_0_17() {
-    go_on_with_details(V0_17);
+    go_on_from(V0_17, check_failures_and_details);
 }
 
 #[test]
 fn all_jobs_go_on_from_the_directory_and_the_backup_of_release_0_18() {
-    go_on_with_details(V0_18);
+    go_on_from(V0_18, check_failures_and_details);
 }
 
 #[test]
 fn all_jobs_go_on_from_the_directory_and_the_backup_of_release_0_19() {
-    go_on_with_details(V0_19);
+    go_on_from(V0_19, check_failures_and_details);
 }
 
 #[test]
 fn all_jobs_go_on_from_the_finalised_directory_and_the_backup_of_release_0_20() {
-    write_if_asked(V0_20, fill_0_20);
     go_on_from(V0_20, |node| check_finalized(node, "0.20.0"));
 }
 
 #[test]
 fn a_purged_key_and_the_first_release_stay_in_the_directory_and_the_backup_of_release_0_21() {
-    write_if_asked(V0_21, fill_0_21);
+    write_if_asked(V0_21);
     go_on_from(V0_21, |node| {
         check_finalized(node, "0.21.0");
         jobs::gather(node, &[purged_key::TOPIC], "n1");
@@ -233,7 +219,7 @@ fn a_purged_key_and_the_first_release_stay_in_the_directory_and_the_backup_of_re
     });
 }
 
-/// Checks what [`fill_0_20`] has left, and that opening it has finalised no further.
+/// Checks what releases 0.16.0 to 0.20.0 added, and that opening it has finalised no further.
 fn check_finalized(node: &Node, oldest_release: &str) {
     check_failures_and_details(node);
     jobs::gather(node, &keys_and_schedules::TOPICS, "n1");
@@ -241,11 +227,6 @@ fn check_finalized(node: &Node, oldest_release: &str) {
 
     let members = json(&node.addr(), &["cluster", "members"]);
     assert_eq!(members["oldest_release"], oldest_release);
-}
-
-fn go_on_with_details(commit: &str) {
-    write_if_asked(commit, fill_0_17);
-    go_on_from(commit, check_failures_and_details);
 }
 
 fn check_failures_and_details(node: &Node) {
@@ -283,23 +264,10 @@ fn go_on_from(commit: &str, check_more: fn(&Node)) {
     }
 }
 
-fn fill_0_3(node: &mut Node) {
-    let server = node.addr();
-    for command in [
-        "topic create dead --partitions 1",
-        "topic create t --partitions 1 --max-deliveries 5 --dead-letter dead --visibility-ms 7s",
-        "topic create child --parent t",
-        "topic create later --parent t --delay 1s",
-    ] {
-        ok(&server, &command.split(' ').collect::<Vec<_>>());
-    }
-    produce(&server, "t", &numbered("saved", 50));
-    ok(&server, &["consume", "t", "--count=20"]);
-}
-
+/// The topic `t` has 50 jobs, of which the first 20 are acked. It feeds `child`, and with a delay
+/// `later`.
 #[test]
 fn the_directory_and_the_backup_of_release_0_3_open_whole() {
-    write_if_asked(V0_3, fill_0_3);
     for from_backup in [false, true] {
         let mut cluster = unpack(V0_3, from_backup);
         let node = &mut cluster.nodes[0];

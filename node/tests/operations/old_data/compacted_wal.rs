@@ -1,14 +1,13 @@
 //! An ingress WAL that release 0.19.0 has compacted during an outage. The few records that wait for
 //! their owner lay between many of a topic that was then deleted.
 
-use super::ingress_wal::{back_up_and_stop, entry_and_owner, pack, unpack};
-use super::is_to_be_written;
-use super::jobs::{gather, post, stored};
-use crate::releases::{V0_19, program};
+use super::ingress_wal::{entry_and_owner, unpack};
+use super::jobs::{post, stored};
 use crate::support::{Node, wait_for, wait_settled};
-use crate::{move_to, numbered, run, wait_appended, wait_metric, with_topic};
+use crate::{numbered, run, wait_appended, wait_metric};
 use serde_json::json;
 
+/// n2 owns `t`, which has the job `early`. n1 has what [`leave_compacted_wal`] leaves.
 const ARCHIVE: &str = "53ea34f9-wal";
 const WAITING_COUNT: usize = 20;
 /// Behind each waiting record, so that all together fill several segments.
@@ -46,41 +45,17 @@ pub(crate) fn leave_compacted_wal(entry: &Node) -> Vec<String> {
     numbered("waits", WAITING_COUNT)
 }
 
-fn write_archive() {
-    let mut cluster = entry_and_owner("saved-compacted-wal");
-    for node in &mut cluster.nodes {
-        node.program = program(V0_19);
-        node.set_all(&["--wal-cap-bytes=64MiB"]);
-    }
-    let server = with_topic(&mut cluster);
-    run(&server, "topic create filler --partitions 1");
-    gather(&cluster.nodes[0], &["filler"], "n2");
-    move_to(&server, "n2");
-
-    let early = json!({"payload": "early"});
-    post(&cluster.nodes[0], "/t/records", &early);
-    wait_appended(&server, 1);
-    back_up_and_stop(&mut cluster, "n2");
-
-    leave_compacted_wal(&cluster.nodes[0]);
-    back_up_and_stop(&mut cluster, "n1");
-    pack(&cluster, ARCHIVE);
-}
-
 #[test]
 fn its_waiting_records_reach_their_owner_once_from_the_directory_and_the_backup() {
-    if is_to_be_written(ARCHIVE) {
-        write_archive();
-    }
-
     for from_backup in [false, true] {
         let mut cluster = entry_and_owner("saved-compacted-wal");
         unpack(&mut cluster, ARCHIVE, from_backup);
         assert!(has_compacted_wal(&cluster.nodes[0]));
 
-        cluster.nodes[0].start_ready();
+        cluster.nodes[0].start();
         wait_undispatched(&cluster.nodes[0], WAITING_COUNT);
-        cluster.nodes[1].start_ready();
+        cluster.nodes[1].start();
+        cluster.wait_ready();
         let entry = &cluster.nodes[0];
         wait_settled(&entry.addr());
 

@@ -1,42 +1,20 @@
 //! A data directory and a backup of release 0.20.0 with schedules.
 
-use super::ingress_wal::{back_up_and_stop, pack, unpack};
-use super::is_to_be_written;
-use crate::support::{founders, quick, wait_for};
-use crate::{json, ok, run, with_topic, words};
+use super::ingress_wal::unpack;
+use crate::support::{quick, wait_for};
+use crate::{json, run, words};
 use serde_json::{Value, json};
 
+/// The topic `t` has the paused schedule `nightly`, and `often`, which runs every second. More than
+/// 20 runs are stored, and a Raft snapshot has some of them.
 const ARCHIVE: &str = "schedules-0.20.0";
 
 fn listed(server: &str) -> Value {
     json(server, &words("schedule list t"))["schedules"].take()
 }
 
-fn write_archive() {
-    let mut cluster = founders("saving-schedules", 1, &["--snapshot-entries=32"]);
-    let server = with_topic(&mut cluster);
-    let nightly =
-        words("schedule set t nightly --zone Europe/Berlin --max-late 10m --value sales --key k");
-    ok(&server, &[&nightly[..], &["--cron", "30 2 * * *"]].concat());
-    run(&server, "schedule pause t nightly");
-    run(
-        &server,
-        "schedule set t often --every 1s --header team=billing",
-    );
-    wait_for("a snapshot has some runs", || {
-        (listed(&server)[1]["runs"].as_u64()? > 20).then_some(())
-    });
-
-    back_up_and_stop(&mut cluster, "n1");
-    pack(&cluster, ARCHIVE);
-}
-
 #[test]
 fn both_open_with_their_schedules_and_go_on_without_a_repeat() {
-    if is_to_be_written(ARCHIVE) {
-        write_archive();
-    }
-
     for from_backup in [false, true] {
         let mut cluster = quick::founders("saved-schedules", 1, &[]);
         unpack(&mut cluster, ARCHIVE, from_backup);
