@@ -11,6 +11,7 @@ import tempfile
 import unittest
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import capnp
@@ -191,6 +192,13 @@ class Relay:
             sink.close()
 
 
+class MockNode(narad.schema.Node.Server):
+    """The base of a mock. It passes the handshake."""
+
+    async def info_context(self, context: Any) -> None:
+        context.results.info.version = narad.__version__
+
+
 @functools.cache
 def schema_before(method: str):
     """Also returns the parser, which the schema needs for as long as it is used."""
@@ -203,7 +211,7 @@ def schema_before(method: str):
 
 
 def server_before(method: str):
-    """The base of a mock that knows neither this method nor the later ones, as an older release."""
+    """The base of a mock that knows neither this method nor the later ones."""
     schema, _ = schema_before(method)
     return schema.Node.Server
 

@@ -9,19 +9,6 @@ import narad
 HOUR_MS = 3_600_000
 
 
-class OldNode(narad.schema.Node.Server):
-    """Answers with a topic that has no settings."""
-
-    async def info(self, **_):
-        pass
-
-    async def createTopic_context(self, _):
-        pass
-
-    async def alterTopic_context(self, _):
-        pass
-
-
 class Backoff(Case):
     async def backlog(self, topic=""):
         return (await self.client.describe_topic(topic or self.topic)).partitions[0].backlog
@@ -46,14 +33,6 @@ class Backoff(Case):
             await asyncio.sleep(0.05)
         self.assertTrue(shown, topic)
         self.assertEqual((type(backlog), type(child)), (narad.Backlog, narad.Child))
-
-    async def test_an_old_node_does_not_drop_it_silently(self):
-        async with await self.connect_to_mock(OldNode()) as client:
-            with self.assertRaisesRegex(narad.NaradError, "retry_backoff needs release 0.5.0.*unsupported"):
-                await client.create_topic("old", 1, retry_backoff="1s..10m")
-            with self.assertRaisesRegex(narad.NaradError, "retry_backoff needs release 0.5.0.*unsupported"):
-                await client.alter_topic("old", retryBackoff="1s..10m")
-            await client.create_topic("old", 1, retry_backoff="")
 
     async def test_a_worker_follows_the_setting_while_it_runs(self):
         stop, seen = asyncio.Event(), []

@@ -1,4 +1,4 @@
-"""Dedup ids, and the settings that an older node would drop."""
+"""Dedup ids."""
 
 import asyncio
 import copy
@@ -7,7 +7,6 @@ import unittest
 from datetime import timedelta
 
 from support import Case, numbered
-from test_backoff import OldNode
 
 import narad
 from narad import Placed, ProduceError, Record
@@ -114,14 +113,3 @@ class Dedup(Case):
             await self.client.alter_topic(topic, ordered=False)
         with self.assertRaisesRegex(TypeError, "dedup_window_ms takes a number"):
             await self.client.alter_topic(topic, dedup_window=600)
-
-    async def test_an_old_node_drops_no_setting_silently(self):
-        client = await self.connect_to_mock(OldNode())
-        for words, call in (
-            ("ordered needs release 0.6.0", lambda: client.create_topic("old", 1, ordered=True)),
-            ("dedup_window_ms needs release", lambda: client.create_topic("old", 1, dedup_window_ms=1_000)),
-            ("dedup_window_ms needs release", lambda: client.alter_topic("old", dedup_window=timedelta(1))),
-        ):
-            with self.assertRaisesRegex(narad.NaradError, f"{words}.*unsupported"):
-                await call()
-        await client.create_topic("old", 1, ordered=False, dedup_window_ms=0)

@@ -4,7 +4,7 @@ import asyncio
 from types import SimpleNamespace
 from typing import Any
 
-from support import Case
+from support import Case, MockNode
 
 import narad
 from narad import Record
@@ -15,15 +15,12 @@ CALL_S = 100
 QUEUED = Record(bytes(250_000))
 
 
-class SlowNode(narad.schema.Node.Server):
+class SlowNode(MockNode):
     def __init__(self) -> None:
         self.now_s = 1.0
         self.received: list[bytes] = []
         #: The codes with which the next calls fail.
         self.failures: list[str] = []
-
-    async def info(self, **_: object) -> None:
-        pass
 
     async def locate_context(self, context: Any) -> None:
         context.results.topic = {"settings": {"ordered": True}}

@@ -8,7 +8,7 @@ import unittest
 from datetime import datetime, timedelta, timezone
 from types import SimpleNamespace
 
-from support import Case, numbered, server_before
+from support import Case, numbered
 
 import narad
 from narad import ProduceError, Record
@@ -164,23 +164,3 @@ class Extras(Case):
         await self.client.consume(self.topic, wait_ms=60_000)
         expiring = (await self.client.describe_topic(self.topic, retention_bytes=1)).partitions[0].expiring
         self.assertEqual((type(expiring), expiring.records, expiring.notDue), (narad.Expiring, 3, 1))
-
-    async def test_an_old_node_fails_only_the_calls_with_extras(self):
-        stored = []
-
-        class OldNode(server_before("produceFull")):
-            async def info(self, **_):
-                pass
-
-            async def produce_context(self, context):
-                stored.extend(one.value for one in context.params.records)
-                context.results.results = [{"accepted": None}] * len(context.params.records)
-
-        records = [Record(b"h", headers={"a": ""}), Record(b"1"), Record(b"d", delay_ms=1), Record(b"2", headers={})]
-        async with await self.connect_to_mock(OldNode()) as client:
-            results = await asyncio.gather(*(client.produce("old", [one]) for one in records), return_exceptions=True)
-            with self.assertRaisesRegex(ProduceError, r"knows no dedup ids \(unsupported\); upgrade"):
-                await client.produce("old", [Record(b"i", dedup_id="a")])
-        self.assertEqual((results[1::2], stored), ([[narad.Placed()]] * 2, [b"1", b"2"]))
-        for error in results[::2]:
-            self.assertRegex(str(error), r"knows no headers or delays \(unsupported\); upgrade")

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from support import Case, server_before
+from support import Case, MockNode, server_before
 
 import narad
 
@@ -13,13 +13,10 @@ def keyed(*keys):
     return [narad.Record(b"job", key) for key in keys]
 
 
-class Mock(narad.schema.Node.Server):
+class Mock(MockNode):
     """Never reaches n2."""
 
     purges = 0
-
-    async def info(self, **_):
-        pass
 
     async def listKeys_context(self, context):
         context.results.keys = [{"ready": 2}, {"key": b"", "ready": 1}]
@@ -33,9 +30,8 @@ class Mock(narad.schema.Node.Server):
         context.results.unreached = [{"node": "n2", "reason": "it is dead"}]
 
 
-class Older(server_before("listKeys")):
-    async def info(self, **_):
-        pass
+class WithoutKeys(server_before("listKeys")):
+    info_context = MockNode.info_context
 
 
 class Keys(Case):
@@ -124,8 +120,8 @@ class Keys(Case):
         async with await self.connect_to_mock(Mock()) as client:
             self.assertEqual([row.key for row in (await client.keys("any")).keys], [None, b""])
 
-    async def test_an_older_node_supports_neither(self):
-        async with await self.connect_to_mock(Older()) as client:
+    async def test_a_method_that_the_node_lacks_is_unsupported(self):
+        async with await self.connect_to_mock(WithoutKeys()) as client:
             for call in client.keys, lambda topic: client.purge_key(topic, b"ann"):
                 with self.assertRaisesRegex(narad.NaradError, "unsupported"):
                     await call("any")

@@ -5,9 +5,8 @@ import math
 from collections import defaultdict
 from unittest import mock
 
-from support import CLUSTER, Case, run, until
+from support import CLUSTER, Case, MockNode, run, until
 
-import narad
 from narad import ProduceError, Record
 
 
@@ -83,14 +82,11 @@ class Ordered(Case):
         self.assertEqual(codes(raised.exception), ["stored", "invalid", "stored", "stored"])
 
 
-class Fussy(narad.schema.Node.Server):
+class Fussy(MockNode):
     """Puts off the records that `refuses` picks, with the later ones of their keys in the call, as a node does."""
 
     def __init__(self, refuses):
         self.refuses, self.ordered, self.lookups, self.calls, self.stored = refuses, True, 0, [], []
-
-    async def info(self, **_):
-        pass
 
     async def locate_context(self, context):
         self.lookups += 1

@@ -6,7 +6,7 @@ import socket
 from datetime import timedelta
 from unittest import mock
 
-from support import Case, numbered
+from support import Case, MockNode, numbered
 
 import narad
 
@@ -25,17 +25,8 @@ else:
 """
 
 
-class Mock(narad.schema.Node.Server):
-    """Knows no setting, and never reaches n2."""
-
-    async def info(self, **_):
-        pass
-
-    async def createTopic_context(self, _):
-        pass
-
-    async def alterTopic_context(self, _):
-        pass
+class Mock(MockNode):
+    """Never reaches n2."""
 
     async def extend_context(self, context):
         self.extender = context.params.consumer
@@ -57,14 +48,9 @@ class Queues(Case):
 
     async def test_what_a_node_leaves_undone_is_told(self):
         async with await self.connect_to_mock(Mock()) as client:
-            for name in "delete_acked", "feed_only", "paused":
-                for call in client.create_topic, client.alter_topic:
-                    with self.assertRaisesRegex(narad.NaradError, f"{name} needs release 0.7.0.*unsupported"):
-                        await call("old", **{name: True})
-                await client.create_topic("old", **{name: False})
             with self.assertRaisesRegex(narad.NaradError, "7 records are purged, but n2 is left out: it is dead"):
-                await client.purge_topic("old")
-            self.assertEqual([one.node for one in await client.pause_topic("old")], ["n2"])
+                await client.purge_topic("any")
+            self.assertEqual([one.node for one in await client.pause_topic("any")], ["n2"])
 
     async def test_pause_purge_and_resume(self):
         await self.client.produce(self.topic, numbered(3))

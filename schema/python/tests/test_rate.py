@@ -4,7 +4,6 @@ import asyncio
 from unittest import mock
 
 from support import Case, numbered, until
-from test_backoff import OldNode
 
 import narad
 
@@ -22,13 +21,6 @@ class Rate(Case):
             self.assertEqual(shown(client.alter_topic("unlimited", max_rate="2/h")), ("2/h", 3))
             self.assertRaisesRegex(TypeError, "100/s", client.alter_topic, "limited", max_rate=100)
             self.assertRaisesRegex(narad.NaradError, "invalid", client.alter_topic, "limited", max_rate="fast")
-
-    async def test_an_old_node_does_not_drop_the_rate_silently(self):
-        async with await self.connect_to_mock(OldNode()) as client:
-            for call in client.create_topic, client.alter_topic:
-                with self.assertRaisesRegex(narad.NaradError, "max_rate needs release 0.16.0.*unsupported"):
-                    await call("old", max_rate="5/s")
-            await client.create_topic("old", max_rate="off")
 
     @mock.patch.multiple(narad._worker.polls, _POLL_MS=60_000, _RETURN_S=60)
     async def test_a_surplus_record_costs_neither_a_delivery_nor_its_turn(self):

@@ -23,7 +23,7 @@ class RefusingNode(narad.schema.Node.Server):
         self.holds = False
 
     async def info_context(self, context: Any) -> None:
-        context.results.info = {"id": f"n{id(self)}"}
+        context.results.info = {"id": f"n{id(self)}", "version": narad.__version__}
         self.probes += bool(self.received)
 
     async def locate_context(self, context: Any) -> None:

@@ -383,7 +383,7 @@ class Channel:
         # The errors of discovered addresses are left out, since the user has not chosen those.
         errors = [result[address] for address in self._servers if address in result]
 
-        # One node's bad certificate is no reason to give up while another may come back.
+        # A bad certificate or an old release is no reason to give up while another node may return.
         if any(error.code in TRANSIENT for error in errors):
             return self._report_outage(errors)
         return errors[0]

@@ -29,6 +29,7 @@ from .._protocol.session import MALFORMED, Failure, Goodbye, Question, Silence, 
 from .._views import enumerant
 from .bridge import RpcBridge
 from .known_nodes import Address, KnownNodes, format_address, read_members
+from .releases import too_old_error
 from .stream import CLOSED
 from .suspects import CONDITIONS, Cause
 from .transport import Transport
@@ -291,15 +292,19 @@ class Connection:
     async def handshake(self, known_nodes: KnownNodes) -> NaradError | None:
         """Asks the node who it is, and measures the round trip.
 
-        Returns an error if `known_nodes` refuses the node as no member of this client's cluster. A
-        failed call raises `Failure`. So does a refused client certificate, which in TLS 1.3 shows
-        only at the first read.
+        Returns an error if the node's release is too old, or if `known_nodes` refuses the node as
+        no member of this client's cluster. A failed call raises `Failure`. So does a refused client
+        certificate, which in TLS 1.3 shows only at the first read.
         """
         began_at = time.monotonic()
         await self._await_answer(self._session.bootstrap())
         halfway_at = time.monotonic()
         answer = await self._await_answer(self._node.info())
         ended_at = time.monotonic()
+
+        too_old = too_old_error(answer.info.id or format_address(self.address), answer.info.version)
+        if too_old:
+            return too_old
 
         self.round_trip_s = min(halfway_at - began_at, ended_at - halfway_at, _ROUND_TRIP_MAX_S)
         self.node_id = answer.info.id

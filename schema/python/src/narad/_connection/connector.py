@@ -174,8 +174,10 @@ class Connector:
 
             self.suspects.note_answer(address, connection.node_id, connection.initial_condition)
             return connection
-        except NaradError as refusal:  # unusable credentials, or a node of another cluster
+        except NaradError as refusal:  # unusable credentials, an old node, or one of another cluster
             error = refusal
+            if refusal.code == "unsupported":
+                cause = "too_old"
         except _FAILURES as failure:
             bad_certificate = certificate_error(format_address(address), _failure_text(failure), tls)
             error = bad_certificate or _dial_error(address, failure)
@@ -199,15 +201,15 @@ class Connector:
     ) -> Connection:
         """Connects to one `getaddrinfo` entry of `address`, and does the handshake.
 
-        Raises if either fails, and a `NaradError` if the node is refused as not of our cluster.
+        Raises if either fails, and a `NaradError` if the node is too old or not of our cluster.
         """
         sock, tls_state = await with_timeout(connect_s, open_stream(entry, tls))
         connection = Connection(Transport(sock, tls_state), address, login)
 
         try:
-            wrong_cluster = await with_timeout(answer_s, connection.handshake(self.known_nodes))
-            if wrong_cluster:
-                raise wrong_cluster
+            refusal = await with_timeout(answer_s, connection.handshake(self.known_nodes))
+            if refusal:
+                raise refusal
             return connection
         except BaseException:
             # This includes the cancellation of a dial that has lost its race.

@@ -17,7 +17,7 @@ from typing import Literal
 from .._errors import NaradError
 from .known_nodes import Address
 
-Cause = Literal["silent", "unreachable", "not_serving", "disk_full", "disk_stalled"]
+Cause = Literal["silent", "unreachable", "not_serving", "disk_full", "disk_stalled", "too_old"]
 
 #: The cause of suspicion for each unhealthy `NodeCondition` of the schema.
 CONDITIONS: dict[str, Cause] = {"notServing": "not_serving", "diskFull": "disk_full", "diskStalled": "disk_stalled"}
@@ -29,6 +29,7 @@ EXPLANATIONS: dict[Cause, str] = {
     "not_serving": "it is starting or stopping",
     "disk_full": "its disk is full",
     "disk_stalled": "its disk has stalled",
+    "too_old": "its release is too old for this client",
 }
 
 #: The least time between two probes of a suspect, and how long an answer counts as fresh.
