@@ -136,8 +136,7 @@ class Listing(WithDeadLetters):
         self.assertEqual((job.reason, job.state), ("no rate for cy", "ready"))
 
         held = await self.client.consume(self.dead, wait_ms=60_000)
-        for state in "in_flight", "inFlight":
-            self.assertEqual([job.state for job in (await self.client.jobs(self.dead, state)).jobs], ["in_flight"])
+        self.assertEqual([job.state for job in (await self.client.jobs(self.dead, "in_flight")).jobs], ["in_flight"])
 
         await self.client.nack(self.dead, held, 3_600_000, reason="still none")
         self.assertEqual([job.reason for job in await self.listed(self.dead, "delayed", 1)], ["still none"])

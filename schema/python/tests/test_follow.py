@@ -111,7 +111,7 @@ class HungOwner(WithBacklog):
                 await self.refill(delivery.lease.partition)
 
         def is_followed():
-            line = client._current_state().poll_router.channels.by_address.get(addresses[away.owner])
+            line = client._current_state().channel_pool.by_address.get(addresses[away.owner])
             return line and line.current_connection()
 
         members = await self.client.members()

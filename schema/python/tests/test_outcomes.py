@@ -5,7 +5,6 @@ import builtins
 import contextlib
 import subprocess
 import threading
-import time
 from datetime import timedelta
 from unittest import mock, skipUnless
 
@@ -87,25 +86,31 @@ class TimeLimits(WithOneJob):
 
 
 class Outcomes(WithOneJob):
-    async def test_a_refused_reject_counts_and_a_refused_postpone_does_not(self):
+    async def test_a_refused_reject_counts_as_a_failure(self) -> None:
         stop, seen = asyncio.Event(), []
-        outcomes = [narad.Reject("never"), narad.Postpone(SHORT * 15), narad.Postpone(timedelta(hours=1))]
 
-        async def handle(delivery):
-            seen.append((delivery.deliveries, time.monotonic()))
-            raise outcomes.pop(0)
-
-        too_old = narad.NaradError("unsupported", "a member is too old")
-        with self.assertLogs("narad") as logs, mock.patch.object(narad.Client, "postpone", side_effect=too_old):
-            worker = asyncio.create_task(self.client.work(self.topic, handle, retry_delay_ms=1, stop=stop))
-            await until(lambda: not outcomes)
+        async def handle(delivery: narad.Delivery) -> None:
+            seen.append(delivery.deliveries)
+            if len(seen) == 1:
+                raise narad.Reject("never")
             stop.set()
-            await worker
-        self.assertEqual([deliveries for deliveries, _ in seen], [1, 2, 2])
-        self.assertGreater(seen[2][1] - seen[1][1], 1.49)
-        self.assertEqual((await self.client.consume(self.topic, wait_ms=20_000))[0].deliveries, 2)
+
+        with self.assertLogs("narad") as logs:
+            await self.client.work(self.topic, handle, retry_delay_ms=1, stop=stop)
+        self.assertEqual(seen, [1, 2])
         self.assertRegex(logs.output[0], "cannot be rejected.*dead-letter")
-        self.assertEqual(sum("too old" in line for line in logs.output), 1)
+
+    async def test_a_refused_postpone_leaves_the_job_unsettled(self) -> None:
+        stop = asyncio.Event()
+
+        async def handle(_: narad.Delivery) -> None:
+            stop.set()
+            raise narad.Postpone()
+
+        refusal = narad.NaradError("refused", "the grant is gone")
+        with self.assertLogs("narad") as logs, mock.patch.object(narad.Client, "postpone", side_effect=refusal):
+            await self.client.work(self.topic, handle, stop=stop)
+        self.assertRegex("".join(logs.output), "not settled.*the grant is gone")
 
     @skipUnless(hasattr(builtins, "ExceptionGroup"), "needs Python 3.11")
     async def test_a_group_of_one_outcome_is_that_outcome(self):

@@ -72,8 +72,8 @@ class Queues(Case):
             self.assertEqual(len(client.consume(self.topic, visibility_ms=HOUR_MS)), 3)
             (holder,) = client.consumers(self.topic).consumers
             self.assertEqual((type(holder), holder.name, holder.held), (narad.Consumer, "mailer", 3))
-            first = client.jobs(self.topic, "inFlight", max_records=2)
-            rest = client.jobs(self.topic, "inFlight", first.nextPartition, first.nextOffset)
+            first = client.jobs(self.topic, "in_flight", max_records=2)
+            rest = client.jobs(self.topic, "in_flight", first.nextPartition, first.nextOffset)
             self.assertEqual((first.more, rest.more), (True, False))
             self.assertEqual(
                 [(job.offset, job.consumer, job.record.value, job.record.headers) for job in first.jobs + rest.jobs],

@@ -95,3 +95,32 @@ class TooOld(Case):
         with self.assertRaises(NaradError) as raised:
             await self.connect(servers, credentials=narad.Credentials()).describe_topic("t")
         self.assert_refusal(raised.exception)
+
+
+class WithoutLossCheck(Case):
+    """A node of 0.21.0 makes any change, whatever `accept_loss` says."""
+
+    async def asyncSetUp(self) -> None:
+        await super().asyncSetUp()
+        self.node = EarlierNode("0.21.0")
+        self.client = await self.connect_to_mock(self.node)
+
+    async def test_a_change_that_could_lose_jobs_is_not_sent(self) -> None:
+        for settings in {"retention_ms": 999}, {"retention_bytes": 1 << 40}, {"feed_only": True}:
+            for partitions in None, 9:
+                with self.assertRaisesRegex(NaradError, r"runs 0.21.0.*\(unsupported\).*accept_loss"):
+                    await self.client.alter_topic("t", partitions=partitions, **settings)
+
+        self.assertNotIn("alter", self.node.calls)
+
+    async def test_an_accepted_loss_is_sent(self) -> None:
+        await self.client.alter_topic("t", retention_ms=1, accept_loss=True)
+
+        self.assertEqual(self.node.calls, ["info", "alter"])
+
+    async def test_a_harmless_change_is_sent(self) -> None:
+        harmless = [{"retention_ms": 1_000}, {"retention_ms": 1_001}, {"retention_ms": 0}, {"feed_only": False}]
+        for settings in harmless:
+            await self.client.alter_topic("t", **settings)
+
+        self.assertEqual(self.node.calls.count("alter"), len(harmless))

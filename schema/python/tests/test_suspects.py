@@ -11,7 +11,7 @@ from support import CLUSTER, HOSTED, PROGRAMS, Case, counting, numbered, run, un
 import narad
 from narad._client.owners import partition_for_key
 from narad._connection.connection import Connection
-from narad._connection.known_nodes import KnownNode, KnownNodes, parse_address
+from narad._connection.known_nodes import parse_address
 from narad._connection.suspects import _ADDRESSES_MAX, Suspects, Suspicion
 from narad._protocol.session import Failure
 
@@ -225,21 +225,6 @@ class WithIdleWorker(Case):
 
 
 class IdleWorker(WithIdleWorker):
-    async def test_an_older_node_gets_long_polls_only_if_it_is_alone(self):
-        members = [KnownNode(member.id, member.addr, 0) for member in await self.client.members()]
-        learn = KnownNodes.update
-        self.hide_members()
-
-        for known, wait_ms in (members, 1_000), (members[:1], 10_000):
-            client = self.connect(self.servers)
-            learn(client._known_nodes, known, is_complete=True)
-
-            no_stamp = mock.PropertyMock(return_value=0)
-            with mock.patch.object(Connection, "members_stamp", no_stamp, create=True):
-                async with self.working(client) as waits:
-                    await until(waits)
-                    self.assertEqual(waits()[0], wait_ms)
-
     async def test_it_lists_the_members_only_when_a_probe_shows_a_change(self):
         client = self.connect(self.servers)
         with counting(Connection, "watch_members") as turns, counting(Connection, "_learn_members") as listings:

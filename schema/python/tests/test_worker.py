@@ -60,9 +60,7 @@ class Work(Case):
         seen = []
 
         def reaches_owner() -> bool:
-            return any(
-                line.current_connection() for line in client._current_state().poll_router.channels.by_address.values()
-            )
+            return any(line.current_connection() for line in client._current_state().channel_pool.by_address.values())
 
         async def handle(delivery: Delivery) -> None:
             seen.append(delivery.deliveries)
@@ -72,9 +70,8 @@ class Work(Case):
             if len(seen) == jobs:
                 stop.set()
 
-        # A busy machine must look neither like a slow job nor like an owner that hangs.
+        # A busy machine must not look like a slow job.
         self.patch("narad._worker.worker.ACK_WAIT_S", 60)
-        self.patch("narad._client.poll_router._CALL_MAX_S", 60)
 
         client = self.connect([server])
         await self.client.produce(self.topic, numbered(jobs))

@@ -285,7 +285,7 @@ class Trial:
     async def unfinished(self, wanted):
         async def is_so():
             topic = self._named("%t")
-            pages = [await self._client.jobs(topic, state) for state in ("waiting", "inFlight", "delayed")]
+            pages = [await self._client.jobs(topic, state) for state in ("ready", "in_flight", "delayed")]
             return sum(len(page.jobs) for page in pages) == wanted
 
         await self._until(f"{wanted} unfinished jobs", is_so)

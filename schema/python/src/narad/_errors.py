@@ -106,7 +106,6 @@ class LocalCause(Enum):
     """Why this package has made an error of its own, where the code does not tell it."""
 
     EXPIRED = auto()
-    SILENT = auto()
     TOO_OLD = auto()
 
 

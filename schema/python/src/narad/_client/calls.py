@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any, Literal, Optional, cast, get_args
 
 from .._connection.connection import Send
+from .._connection.releases import release_of
 from .._details import read_detail
 from .._errors import (
     TRANSIENT,
@@ -26,6 +27,7 @@ from .._errors import (
     counted,
     read_reason,
     warn,
+    with_local_cause,
 )
 from .._extras import Text, give_id, give_random_ids, id_bytes
 from .._numbers import UINT32_MAX, UINT64_MAX, Millis, count, duration, millis, remaining_ms
@@ -52,21 +54,12 @@ from .existing import check_existing
 from .listing import JobState, read_found_jobs, read_jobs, read_keys, schema_state
 from .poll_router import PLAIN_WAIT_MAX_MS
 from .schedules import ScheduleCalls
-from .settings import (
-    Setting,
-    WorkerSettings,
-    check_node_knows,
-    has_max_rate,
-    log_warnings,
-    must_grow_first,
-    setting_fields,
-)
+from .settings import Setting, WorkerSettings, could_lose_jobs, has_max_rate, log_warnings, setting_fields
 
 JobAction = Literal["giveBack", "deadLetter", "discard"]
 Cancelled = Literal["waiting", "running"]
 ReadDeliveries = Callable[[Any], list[Delivery]]
-#: The results of a poll's acks, and its records. A node before 0.9.0 gives no results. The records
-#: are None if the poll has failed.
+#: The results of a poll's acks, and its records. The records are None if the poll has failed.
 Polled = tuple[list[Optional[NaradError]], Optional[list[Delivery]]]
 
 LAST_OFFSET = UINT64_MAX
@@ -74,6 +67,8 @@ LAST_OFFSET = UINT64_MAX
 _PURGE_S = 15.0
 #: The most bytes that a worker's poll asks for. It is the schema's default.
 _POLL_BYTES = 1 << 20
+#: The first release whose nodes refuse a change of settings that would lose jobs.
+_CHECKS_LOSS_SINCE = (0, 22, 0)
 
 
 class Calls(ScheduleCalls):
@@ -96,8 +91,8 @@ class Calls(ScheduleCalls):
             give_id(items, dedup_id)
         random_id_items = give_random_ids(items) if self._dedup_ids else []
 
-        # An older node's `produce` would silently drop headers, due times and ids. A record with
-        # any of those has the field `headers`.
+        # The results of plain records are quicker to read, since none is a duplicate. A record with
+        # headers, a due time or an id has the field `headers`.
         method = "produce"
         for item in items:
             if "headers" in item:
@@ -111,8 +106,6 @@ class Calls(ScheduleCalls):
 
         results = await self._store(topic, partition, method, send, read, items, random_id_items)
         if any_failed(results):
-            if method == "produceFull":
-                results = list(map(_explain_too_old, results, items))
             raise ProduceError(results)
         return results
 
@@ -367,14 +360,14 @@ class Calls(ScheduleCalls):
     async def _create(
         self, topic: str, wanted: Fields, exist_ok: bool, send: Send, read: Callable[[Any], Topic]
     ) -> Topic:
-        """Creates a topic with `send`, unless the node is too old for the settings in `wanted`.
+        """Creates a topic with `send`.
 
         With `exist_ok`, returns the existing topic instead of failing, once it is compared with `wanted`.
         """
         # Only `exist_ok` retries an unknown outcome, since the first attempt may have succeeded.
         retry_codes = TRANSIENT if exist_ok else TRY_AGAIN
         try:
-            created = await self._call(_with_version_check(wanted, send), read, retry_codes)
+            created = await self._call(send, read, retry_codes)
         except NaradError as error:
             if not exist_ok:
                 raise
@@ -391,7 +384,7 @@ class Calls(ScheduleCalls):
         if error.code == "topicExists":
             return await self.describe_topic(topic)
 
-        # The user's permission and the node's release are checked before the name, so the topic
+        # The user's permission and the cluster's features are checked before the name, so the topic
         # may exist despite these errors. A lookup that fails for good leaves the first error.
         if error.detail == "missing_grant" or error.code == "unsupported":
             try:
@@ -406,52 +399,45 @@ class Calls(ScheduleCalls):
     ) -> Topic:
         """Changes these settings and leaves the others. With `partitions` it grows, and keys hash over all of them.
 
-        A call that is refused changes nothing, except at a node before 0.21.0, which may have done a part.
+        A call that is refused changes nothing.
         Without `accept_loss`, a lower retention or `feed_only` that could lose unfinished jobs is `refused`, with the
-        detail `would_delete`. A node before 0.22.0 makes no such check.
+        detail `would_delete`. A node of 0.21.0 cannot tell, so there every such change is `unsupported`.
         """
         fields = setting_fields(settings, ("partitions", "accept_loss"))
         if not isinstance(accept_loss, bool):
             raise TypeError(f"accept_loss must be True or False, not {accept_loss!r}")
 
-        if partitions is None:
-            altered = await self._alter(topic, fields, accept_loss)
+        if partitions is not None:
+            partitions = count("partitions", partitions, least=1)
+
+        def send(node: Any) -> Any:
+            if partitions is None:
+                return node.alterTopic(topic, fields, list(fields), accept_loss)
+            if not fields:
+                return node.growTopic(topic, partitions)
+            return node.alterAndGrowTopic(topic, fields, list(fields), partitions, accept_loss)
+
+        if could_lose_jobs(fields) and not accept_loss:
+            altered = await self._alter_without_loss(topic, fields, send)
         else:
-            altered = await self._alter_and_grow(topic, fields, count("partitions", partitions, least=1), accept_loss)
+            altered = await self._call(send, _read_topic)
 
         if fields:
             log_warnings(altered)
         return altered
 
-    async def _alter(self, topic: str, fields: Fields, accept_loss: bool) -> Topic:
-        """Changes these settings of a topic."""
-        send = _with_version_check(fields, lambda node: node.alterTopic(topic, fields, list(fields), accept_loss))
-        return await self._call(send, _read_topic)
-
-    async def _alter_and_grow(self, topic: str, fields: Fields, partitions: int, accept_loss: bool) -> Topic:
-        """Changes settings and grows the topic to `partitions`, in one call if the node can."""
-        if not fields:
-            return await self._grow(topic, partitions)
-
-        send = _with_version_check(
-            fields, lambda node: node.alterAndGrowTopic(topic, fields, list(fields), partitions, accept_loss)
-        )
+    async def _alter_without_loss(self, topic: str, fields: Fields, send: Send) -> Topic:
+        """Changes settings with `send`, unless that could lose jobs at a node which does not check."""
         try:
-            return await self._call(send, _read_topic)
+            return await self._call(partial(_send_if_node_checks_loss, send), _read_topic)
         except NaradError as error:
             if error._local_cause is not LocalCause.TOO_OLD:
                 raise
+            current = await self.describe_topic(topic)
+            if could_lose_jobs(fields, current.settings):
+                raise
 
-        # An older node takes two calls.
-        if must_grow_first(await self.describe_topic(topic), fields, partitions):
-            await self._grow(topic, partitions)
-            return await self._alter(topic, fields, accept_loss)
-        await self._alter(topic, fields, accept_loss)
-        return await self._grow(topic, partitions)
-
-    async def _grow(self, topic: str, partitions: int) -> Topic:
-        """Raises the number of a topic's partitions to `partitions`."""
-        return await self._call(lambda node: node.growTopic(topic, partitions), _read_topic)
+        return await self._call(send, _read_topic)
 
     async def describe_topic(self, topic: str, *, retention_ms: Millis = 0, retention_bytes: int = 0) -> Topic:
         """Its settings, and its partitions with owners and offsets.
@@ -537,7 +523,7 @@ class Calls(ScheduleCalls):
 
         return await self._call(
             lambda node: node.listJobs(topic, wanted, partition, offset, maxRecords=max_records),
-            partial(read_jobs, wanted),
+            read_jobs,
         )
 
     async def find_jobs(
@@ -553,7 +539,7 @@ class Calls(ScheduleCalls):
     ) -> FoundJobs:
         """As `jobs`, for those with `search` in their value, key, headers or reason, in any letter case.
 
-        By default it looks at all states and partitions. `newest` lists the newest first. All nodes need 0.17.0.
+        By default it looks at all states and partitions. `newest` lists the newest first.
         A page can be empty: repeat the call with its `nextPageToken` as `page_token`, until that is empty.
         """
         if not isinstance(search, str):
@@ -617,7 +603,7 @@ class Calls(ScheduleCalls):
         The call uses the main channel until a node has answered the last ack of such a call with
         `notOwner`. From then on it goes to the owner of the last of `finished`, if connected.
 
-        Returns None or an error for each ack (nothing from a node before 0.9.0), and the records.
+        Returns None or an error for each ack, and the records.
         Returns `[], None` if the call has failed, or was not sent because the next poll has to go
         to the other side of a network split.
         """
@@ -708,26 +694,17 @@ def _check_choice(name: str, value: str, choices: object) -> None:
         raise ValueError(f"{name} must be one of {get_args(choices)}, not {value!r}")
 
 
-def _with_version_check(settings: Fields, send: Send) -> Send:
-    """Wraps `send` so that it raises if the node is too old for a setting that is turned on.
+def _send_if_node_checks_loss(send: Send, node: Any) -> Any:
+    """Calls `send`, or raises if the node would make a change of settings whatever it loses.
 
     The check is made for the very node that gets the call, since a retry may go to another.
     """
-
-    def checked(node: Any) -> Any:
-        check_node_knows(node.version, settings)
+    if release_of(node.version) >= _CHECKS_LOSS_SINCE:
         return send(node)
 
-    return checked
-
-
-def _explain_too_old(result: Placed | NaradError, item: Fields) -> Placed | NaradError:
-    """Rewords the error of a node without `produceFull`, to name the missing feature."""
-    if isinstance(result, NaradError) and result._local_cause is LocalCause.TOO_OLD:
-        what = "dedup ids" if "dedupId" in item else "headers or delays"
-        result = NaradError("unsupported", f"the node's release knows no {what}", "upgrade all nodes")
-        result.whole_call = True
-    return result
+    message = f"the node runs {node.version}, and cannot tell whether this change would lose unfinished jobs"
+    error = NaradError("unsupported", message, "nothing was changed; upgrade the node, or pass accept_loss=True")
+    raise with_local_cause(error, LocalCause.TOO_OLD)
 
 
 def _read_unreached(answer: Any) -> list[Unreached]:

@@ -9,7 +9,7 @@ from .._errors import NaradError
 from .._process.green import log
 from .._records import Fields
 from .._views import Topic
-from .settings import is_in_use, keyword_of
+from .settings import has_max_rate, keyword_of
 
 _FIXED_AT_CREATION = ("ordered", "replaceWaiting")
 #: For these, 0 selects a default that only the node knows.
@@ -26,9 +26,18 @@ def _span_ms(text: str) -> float:
     return total_ms
 
 
+def _is_in_use(name: str, value: object) -> bool:
+    """Returns whether this value turns its setting on."""
+    if name == "maxRate":
+        return has_max_rate({name: value})
+    if name == "retryBackoff":
+        return str(value).strip() not in ("", "0", "none")
+    return bool(value)
+
+
 def _meaning(name: str, value: object) -> object:
     """Returns a value that is equal for all spellings of a setting, since a node shows its own."""
-    if not is_in_use(name, value):
+    if not _is_in_use(name, value):
         return None
 
     if name == "retryBackoff":

@@ -96,9 +96,8 @@ class ChannelPool:
     It never dials or waits for a suspect.
     """
 
-    def __init__(self, main: Channel, call_max_s: float) -> None:
+    def __init__(self, main: Channel) -> None:
         self._main = main
-        self._call_max_s = call_max_s
         self.by_address: dict[Address, Channel] = {}
 
     def probe_and_list_suspects(self, node_ids: Iterable[str]) -> list[str]:
@@ -141,7 +140,7 @@ class ChannelPool:
             return None
 
         if address not in self.by_address:
-            self.by_address[address] = main.add_node_channel(address, self._call_max_s)
+            self.by_address[address] = main.add_node_channel(address)
         channel = self.by_address[address]
         if self._is_ready(channel, address, verify):
             return channel

@@ -38,10 +38,6 @@ BRIEF_WAIT_MS = 1
 PLAIN_WAIT_MAX_MS = 1_000
 #: How long a poll waits at one side of a split, and so how long a job can wait at the other.
 _VISIT_WAIT_MS = 250
-#: The timeout for polls at owners. A worker's only poll must not hang at an owner that is too old
-#: to report its stalled disk. These polls have channels of their own, since such a timeout ends the
-#: connection.
-_CALL_MAX_S = 2.0
 #: The least time between two lookups of a topic's owners.
 _LOOKUP_PAUSE_S = 0.1
 #: How long the known owners are trusted during a split. No poll carries acks then, so no refusal
@@ -72,12 +68,9 @@ class _TopicState:
 class PollRouter:
     """Sends each poll of a client's workers to the node that is best placed to answer it."""
 
-    def __init__(self, main: Channel, shared_pool: ChannelPool) -> None:
+    def __init__(self, main: Channel, pool: ChannelPool) -> None:
         self._main = main
-        #: The client's usual channels to other nodes, which serve during a split.
-        self._shared_pool = shared_pool
-        #: The channels for polls and acks at owners, which have a shorter timeout.
-        self.channels = ChannelPool(main, call_max_s=_CALL_MAX_S)
+        self._pool = pool
         #: The topics of the client's workers.
         self._topics: defaultdict[str, _TopicState] = defaultdict(_TopicState)
 
@@ -113,10 +106,9 @@ class PollRouter:
             # A wait at an idle side must not slow down the jobs of a busy one.
             wait_max_ms = BRIEF_WAIT_MS if state.had_records else _VISIT_WAIT_MS
             wait_ms = min(wait_ms, wait_max_ms)
-        elif wait_ms > PLAIN_WAIT_MAX_MS:
-            # Only an answer tells of a split or of its end, so here the answer must come soon.
-            if state.unreached or not self._will_hear_of_split():
-                wait_ms = PLAIN_WAIT_MAX_MS
+        elif state.unreached:
+            # Only an answer tells of the end of a split, so the answer must come soon.
+            wait_ms = min(wait_ms, PLAIN_WAIT_MAX_MS)
         state.was_visit = visit_channel is not None
         state.unreached = []
 
@@ -152,26 +144,19 @@ class PollRouter:
         if owner == self._main.node_id:
             return self._main
 
-        channel = await self.channels.channel_to(owner, waits=False)
+        channel = await self._pool.channel_to(owner, waits=False)
         return channel or self._main
 
     async def channel_across_split(self, topic: str, partition: int) -> Channel | None:
         """Returns a channel to the partition's owner, or None if that does not answer."""
         owner = await self._find_owner(topic, partition, max_age_s=_SPLIT_MAX_AGE_S)
-        return await self._shared_pool.channel_to(owner, verify=True)
-
-    def _will_hear_of_split(self) -> bool:
-        """Returns whether the node would end a long poll at a split, or is the only node."""
-        connection = self._main.current_connection()
-        if connection and connection.members_stamp:  # both the stamp and that ability are of 0.19.0
-            return True
-        return self._main.known_nodes.is_single_node()
+        return await self._pool.channel_to(owner, verify=True)
 
     async def _channel_to_visit(self, state: _TopicState) -> Channel | None:
         """Returns a channel to any unreached owner that answers this client, or None."""
         shuffled = random.sample(state.unreached, len(state.unreached))
         for node_id in shuffled:
-            channel = await self._shared_pool.channel_to(node_id, verify=True)
+            channel = await self._pool.channel_to(node_id, verify=True)
             if channel:
                 return channel
         return None

@@ -78,7 +78,7 @@ class ProduceCall:
         self._topic = topic
         #: The partition that the caller has named, or -1.
         self._partition = partition
-        #: Each method has its own queues, so a node without `produceFull` fails no plain records.
+        #: Each method has its own queues, since the calls of one queue share `send`.
         self._method = method
         self._send = send
         #: The records whose dedup ids the client has generated.

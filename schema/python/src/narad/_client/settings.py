@@ -1,4 +1,4 @@
-"""Converts a topic's settings for a node, and checks that the node's release knows them."""
+"""Converts a topic's settings for a node, and tells which changes of them could lose jobs."""
 
 from __future__ import annotations
 
@@ -8,30 +8,13 @@ import re
 from datetime import timedelta
 from typing import Any, NamedTuple, Union
 
-from .._errors import NaradError
 from .._extras import span_ms
 from .._numbers import UINT64_MAX, WrongArgument, count, millis
 from .._process.green import log
 from .._records import Fields, schema
-from .._views import Topic
+from .._views import Topic, TopicSettings
 
 Setting = Union[float, str, timedelta]
-
-#: The first release that knows each setting. Every release knows the others.
-_KNOWN_SINCE: dict[str, tuple[int, ...]] = {
-    "retryBackoff": (0, 5, 0),
-    "quotaBytes": (0, 5, 0),
-    "ordered": (0, 6, 0),
-    "dedupWindowMs": (0, 6, 0),
-    "deleteAcked": (0, 7, 0),
-    "feedOnly": (0, 7, 0),
-    "paused": (0, 7, 0),
-    "dedupUntilDone": (0, 12, 0),
-    "maxRate": (0, 16, 0),
-    "replaceWaiting": (0, 20, 0),
-    "fair": (0, 20, 0),
-    "keyMaxLeases": (0, 20, 0),
-}
 
 
 class WorkerSettings(NamedTuple):
@@ -120,42 +103,19 @@ def has_max_rate(settings: Fields) -> bool:
     return str(settings.get("maxRate", "")).strip().lower() not in ("", "off")
 
 
-def is_in_use(name: str, value: object) -> bool:
-    """Returns whether this value differs from what a node without the setting does."""
-    if name == "maxRate":
-        return has_max_rate({name: value})
-    if name == "retryBackoff":
-        return str(value).strip() not in ("", "0", "none")
-    return bool(value)
+def could_lose_jobs(settings: Fields, current: TopicSettings | None = None) -> bool:
+    """Returns whether the settings lower a retention, or turn `feed_only` on.
 
-
-def check_node_knows(version: str, settings: Fields) -> None:
-    """Raises `unsupported` if a node of this version would silently drop one of the settings.
-
-    The check comes first because a topic that was created without a setting could not simply be
-    deleted again: it may hold jobs by then.
+    Without the topic's `current` settings, it returns whether they could do so in any topic.
     """
-    release = tuple(int(number) for number in re.findall(r"\d+", version)[:3])
-    for name, value in settings.items():
-        since = _KNOWN_SINCE.get(name, ())
-        if release < since and is_in_use(name, value):
-            needed = ".".join(map(str, since))
-            message = f"{keyword_of(name)} needs release {needed}, and the node that was asked is older"
-            raise NaradError("unsupported", message, "nothing was changed; upgrade all nodes first")
+    for name in "retentionMs", "retentionBytes":
+        limit = settings.get(name, 0)  # 0 is no limit
+        current_limit = getattr(current, name) if current else 0
+        if limit and (not current_limit or limit < current_limit):
+            return True
 
-
-def must_grow_first(topic: Topic, settings: Fields, partitions: int) -> bool:
-    """Returns whether to add partitions before changing settings, if that takes two calls.
-
-    Adding partitions cannot be undone, so it normally comes last. It comes first if the new
-    settings would forbid it, or if the node may refuse it even with the current ones.
-    """
-    current = topic.settings
-    if current.ordered or current.dedupUntilDone or current.keyMaxLeases:
-        return True
-    if settings.get("dedupUntilDone") or settings.get("keyMaxLeases"):
-        return True
-    return partitions < len(topic.partitions)
+    is_feed_only = current is not None and current.feedOnly
+    return bool(settings.get("feedOnly")) and not is_feed_only
 
 
 def log_warnings(topic: Topic) -> None:

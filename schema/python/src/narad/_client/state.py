@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import os
 
 from .._connection.channel import Channel
@@ -26,7 +25,7 @@ class ClientState:
 
     def __init__(self, channel: Channel, isolation: IsolationLock | None = None) -> None:
         self.channel = channel
-        self.channel_pool = ChannelPool(channel, call_max_s=math.inf)
+        self.channel_pool = ChannelPool(channel)
         self.produce_router = ProduceRouter(channel, self.channel_pool)
         self.poll_router = PollRouter(channel, self.channel_pool)
         self.batcher = Batcher(channel)

@@ -30,22 +30,14 @@ from operator import methodcaller
 from typing import Any, TypeVar
 
 from .._credentials import Credentials, explain_no_login
-from .._errors import TRANSIENT, LocalCause, NaradError
+from .._errors import TRANSIENT, NaradError
 from .._process.green import log
 from .connection import ABANDONED, Connection, MemberWatch, Send
 from .connector import CONNECT_S, Connector
 from .failover import Failover
 from .known_nodes import Address, KnownNodes, format_address, parse_address
 from .probes import ROUND_TRIPS, Probes
-from .suspects import (
-    EXPLANATIONS,
-    PROBE_INTERVAL_S,
-    REFUSALS,
-    SLOW_PROBE_INTERVAL_S,
-    Cause,
-    Suspects,
-    should_try_other_node,
-)
+from .suspects import EXPLANATIONS, PROBE_INTERVAL_S, Cause, Suspects, should_try_other_node
 from .waiting import NO_ANSWER, is_running, spawn, switch_to_event_loop
 
 T = TypeVar("T")
@@ -120,17 +112,15 @@ class Channel:
         channel._reset()
         return channel
 
-    def add_node_channel(self, address: Address, call_max_s: float) -> Channel:
-        """Creates a channel to the node at `address`, whose attempts take at most `call_max_s`.
+    def add_node_channel(self, address: Address) -> Channel:
+        """Creates a channel to the node at `address`.
 
-        A long poll's wait is added to that. While the new channel has no connection, or its node is
-        a suspect, this one takes its calls.
+        While the new channel has no connection, or its node is a suspect, this one takes its calls.
         """
         channel = self.clone()
         channel._servers = [address]
         channel._main = self
         channel.probes = self.probes
-        channel.call_s = min(self.call_s, call_max_s)
         self.node_channels.append(channel)
         return channel
 
@@ -258,8 +248,7 @@ class Channel:
         connection has ended. Other errors, and abandoned calls, are ignored.
 
         The node may only have passed on an owner's refusal, so a probe decides whether it is a
-        suspect. A node before 0.18.0 tells a probe no condition ("unreported"), so `diskFull`,
-        `shuttingDown` and silence make it a suspect directly.
+        suspect.
         """
         connection = connection or self._connection
         if connection is None or error.detail == ABANDONED:
@@ -270,14 +259,7 @@ class Channel:
         elif not connection.transport.session.ended:
             return
 
-        cause = REFUSALS.get(error.code)
-        if error._local_cause is LocalCause.SILENT:
-            cause = "silent"
-
-        if cause and connection.initial_condition == "unreported":
-            self.suspects.add(connection.address, connection.node_id, cause, SLOW_PROBE_INTERVAL_S)
-        else:
-            self.probes.probe_if_due(connection.address)
+        self.probes.probe_if_due(connection.address)
 
     async def ensure_connected(self) -> Connection | NaradError:
         """Returns a usable connection, or the error of the dial.

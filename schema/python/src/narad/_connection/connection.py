@@ -24,8 +24,8 @@ from typing import Any, NamedTuple, TypeVar
 
 import capnp
 
-from .._errors import LocalCause, NaradError, raise_if_foreign, with_local_cause
-from .._protocol.session import MALFORMED, Failure, Goodbye, Question, Silence, Unimplemented, error_text
+from .._errors import NaradError, raise_if_foreign
+from .._protocol.session import MALFORMED, Failure, Goodbye, Question, Unimplemented, error_text
 from .._views import enumerant
 from .bridge import RpcBridge
 from .known_nodes import Address, KnownNodes, format_address, read_members
@@ -46,7 +46,7 @@ _OpenCall = tuple[float, float, float, bool]
 #: How often the members are listed. It is less than the time in which one node can join and another
 #: be drained.
 _MEMBERS_S = 2.0
-#: The interval after a failed listing, and at a node before 0.10.0, which has to ask the leader.
+#: The interval after a failed listing.
 _MEMBERS_SLOW_S = 10.0
 #: A node that sends nothing for this long after it was asked for the members is left, even if no
 #: other node is known. A proxy may lead the next connection elsewhere.
@@ -110,12 +110,11 @@ class Connection:
         self.node_id = ""
         self.initial_condition = ""
         self.round_trip_s = 0.0
-        #: A number from the latest `info` that changes with the members. It is 0 at an older node,
-        #: which also cannot end a long poll when the network splits.
+        #: A number from the latest `info` that changes with the members.
         self.members_stamp = 0
         #: When a probe last brought that stamp.
         self._stamp_probed_at = -math.inf
-        #: The stamp at the latest listing of the members. None if the next must not be skipped.
+        #: The stamp at the latest listing of the members. None before the first.
         self._listed_stamp: int | None = None
         #: The channel sets both callbacks. `on_late` is called when a call takes long, and
         #: `on_unhealthy` when an empty poll reports that the node is unhealthy.
@@ -241,35 +240,28 @@ class Connection:
             self._member_watch = spawn(self._run_member_watch(watch))
 
     def note_probed_stamp(self, members_stamp: int) -> None:
-        """Stores the members' stamp from a probe's answer, if the node has sent one."""
-        if members_stamp:
-            self.members_stamp = members_stamp
-            self._stamp_probed_at = time.monotonic()
+        """Stores the members' stamp from a probe's answer."""
+        self.members_stamp = members_stamp
+        self._stamp_probed_at = time.monotonic()
 
     async def _run_member_watch(self, watch: MemberWatch) -> None:
-        """Lists the members once, and schedules the next listing if the connection is still usable.
-
-        The short pause follows only an answer from the node's own metadata, since a node before
-        0.10.0 asks the leader each time. A failed or omitted listing brings no such answer, so the
-        long pause follows it too.
-        """
-        answered_by_itself = False
+        """Lists the members once, and schedules the next listing if the connection is still usable."""
+        has_listed = False
         async with watch.loop_access():
             # A failure here must not end the connection under the program's calls.
             with contextlib.suppress(Failure, *MALFORMED):
                 # Despite `loop_access`, an inline call that is stuck may still have the transport.
                 if not self.transport.is_detached:
-                    answered_by_itself = await self._learn_members(watch)
+                    has_listed = await self._learn_members(watch)
 
         if self.is_usable():
-            pause_s = _MEMBERS_S if answered_by_itself else _MEMBERS_SLOW_S
+            pause_s = _MEMBERS_S if has_listed else _MEMBERS_SLOW_S
             self._member_watch = self.transport.loop.call_later(pause_s, self.watch_members, watch)
 
     async def _learn_members(self, watch: MemberWatch) -> bool:
         """Asks the node for the members, and updates the known nodes.
 
-        Returns True if the node has answered from its own metadata, and False if it has asked the
-        leader or has not answered in time. If it has sent no bytes at all in that time,
+        Returns whether the node has listed them. If it has sent no bytes at all in time,
         `watch.on_silence` is called. A failed call raises `Failure`.
         """
         read_count_before = self.transport.read_count
@@ -285,9 +277,12 @@ class Connection:
         finally:
             late_timer.cancel()
 
+        if _has_error(answer):
+            return False
+
         watch.known_nodes.update(read_members(answer.members), is_complete=True)
-        self._listed_stamp = stamp_before if answer.local else None
-        return bool(answer.local)
+        self._listed_stamp = stamp_before
+        return True
 
     async def handshake(self, known_nodes: KnownNodes) -> NaradError | None:
         """Asks the node who it is, and measures the round trip.
@@ -520,7 +515,7 @@ class Connection:
         check the deadlines again, since no timer is set.
         """
         if not self.transport.is_detached and deadline in self._deadlines():
-            self.transport.close(NO_ANSWER, Silence)
+            self.transport.close(NO_ANSWER)
         else:
             self._check_deadlines()
 
@@ -534,8 +529,7 @@ class Connection:
             return NaradError("unknownOutcome", f"node {self.node_id}: {NO_ANSWER}", "try again", detail=ABANDONED)
 
         if isinstance(cause, Unimplemented):
-            error = NaradError("unsupported", "the node is too old for this call", "upgrade it")
-            return with_local_cause(error, LocalCause.TOO_OLD)
+            return NaradError("unsupported", "the node is too old for this call", "upgrade it")
 
         if isinstance(cause, Goodbye):
             self.retire()
@@ -545,10 +539,7 @@ class Connection:
         self.close()
 
         message = f"the answer of a node was lost: {error_text(cause) or CLOSED}"
-        error = NaradError("unknownOutcome", message, "look at the state before you try again")
-        if isinstance(cause, Silence):
-            return with_local_cause(error, LocalCause.SILENT)
-        return error
+        return NaradError("unknownOutcome", message, "look at the state before you try again")
 
 
 def _has_error(answer: Any) -> bool:

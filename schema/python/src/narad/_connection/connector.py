@@ -22,7 +22,7 @@ from typing import Any
 
 from .._credentials import Credentials, certificate_error, load
 from .._errors import NaradError
-from .._protocol.session import MALFORMED, Failure, Unimplemented, error_text
+from .._protocol.session import MALFORMED, Failure, error_text
 from .connection import Connection
 from .known_nodes import Address, KnownNodes, format_address
 from .stream import CLOSED, open_stream, resolve_host
@@ -286,7 +286,4 @@ def _failure_text(failure: BaseException) -> str:
 
 def _dial_error(address: Address, failure: BaseException) -> NaradError:
     """Returns the error that the caller gets for a failed dial or login."""
-    server = format_address(address)
-    if isinstance(failure, Unimplemented):
-        return NaradError("unsupported", f"{server} is too old for logins", "upgrade it")
-    return NaradError("unavailable", f"{server}: {_failure_text(failure)}")
+    return NaradError("unavailable", f"{format_address(address)}: {_failure_text(failure)}")

@@ -4,8 +4,8 @@ An address is a *seed* if the user has named it, and *discovered* if only the cl
 
 Behind a tunnel, or after a node has left, a member's address can lead to another cluster with the
 same names of nodes and topics. So the node there must show the cluster's id. Where an id is
-missing, as in releases before 0.10.0, its *incarnation* is compared instead: a number that a node
-gets anew at each start.
+missing, as while a node is founding or joining, its *incarnation* is compared instead: a number that
+a node gets anew at each start.
 """
 
 from __future__ import annotations
@@ -126,13 +126,6 @@ class KnownNodes:
         # A seed that has never answered counts as a node of its own.
         seed_nodes = {node_id or address for address, node_id in self._seeds.items()}
         return len(seed_nodes) > 1
-
-    def is_single_node(self) -> bool:
-        """Returns whether the cluster has exactly one member.
-
-        It is False until the members are known.
-        """
-        return self._is_complete and len(self._members) == 1
 
     def ids(self) -> list[str]:
         """Returns the ids of the known members."""

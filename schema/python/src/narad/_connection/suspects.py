@@ -21,8 +21,8 @@ Cause = Literal["silent", "unreachable", "not_serving", "disk_full", "disk_stall
 
 #: The cause of suspicion for each unhealthy `NodeCondition` of the schema.
 CONDITIONS: dict[str, Cause] = {"notServing": "not_serving", "diskFull": "disk_full", "diskStalled": "disk_stalled"}
-#: The error codes and details with which a node says that it cannot store, and their causes.
-REFUSALS: dict[str, Cause] = {"diskFull": "disk_full", "shuttingDown": "not_serving", "disk_hangs": "disk_stalled"}
+#: The error codes and details with which a node says that it cannot store.
+_REFUSALS = frozenset({"diskFull", "shuttingDown", "disk_hangs"})
 EXPLANATIONS: dict[Cause, str] = {
     "silent": "it does not answer",
     "unreachable": "connections to it fail",
@@ -43,7 +43,7 @@ _ADDRESSES_MAX = 1_024
 
 def should_try_other_node(error: NaradError) -> bool:
     """Returns whether the error is a reason to leave the node: it cannot store, or has a fault."""
-    return error.code in REFUSALS or error.detail in REFUSALS or error.code == "internal"
+    return error.code in _REFUSALS or error.detail in _REFUSALS or error.code == "internal"
 
 
 @dataclass
@@ -139,8 +139,8 @@ class Suspects:
     def note_answer(self, address: Address, node_id: str, condition: str) -> None:
         """Records a node's answer to a handshake or a probe, and the condition that it reports.
 
-        An unhealthy condition makes the node a suspect. Any other, even "unreported", ends the
-        suspicions against the address and the node. A suspicion never ends just with time.
+        An unhealthy condition makes the node a suspect. Any other ends the suspicions against the
+        address and the node. A suspicion never ends just with time.
         """
         self._contacts[address] = Contact(node_id, answered_at=time.monotonic())
 

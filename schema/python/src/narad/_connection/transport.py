@@ -78,8 +78,8 @@ class Transport:
             while not self._is_closed:
                 self._handle_data(await self.loop.sock_recv(self._socket, READ_BYTES))
 
-    def close(self, reason: str | None = None, failure_type: type[Failure] = Failure) -> None:
-        """Closes the socket, and fails the unanswered calls with `failure_type(reason)`.
+    def close(self, reason: str | None = None) -> None:
+        """Closes the socket, and fails the unanswered calls with `reason`.
 
         Without a reason this is an orderly close. If polls may have leased records that no caller
         has taken, a *farewell* message then tells the node so, and those deliveries do not count.
@@ -96,7 +96,7 @@ class Transport:
             self._stop_tasks()
 
         self._socket.close()
-        self.session.end(failure_type(reason or CLOSED))
+        self.session.end(Failure(reason or CLOSED))
 
     def _send_farewell(self) -> None:
         """Sends the session's last message, if it has one and the socket takes it."""

@@ -88,10 +88,6 @@ class Unimplemented(Failure):
     """The node lacks the method."""
 
 
-class Silence(Failure):
-    """The node has not answered in time, so its connection was closed."""
-
-
 class Goodbye(Failure):
     """The node stops, and has not started the call."""
 

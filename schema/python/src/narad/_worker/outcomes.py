@@ -8,22 +8,19 @@ its delivery does not count. The methods here say so by raising `Unread`, which 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
-import time
 from collections.abc import Callable, Mapping
 from datetime import timedelta
 
 from .._client.calls import Calls
 from .._errors import LEASE_GONE, NaradError, Postpone, Reject, Retry, reason_of
 from .._numbers import LEASE_MAX_MS
-from .._process.green import log
 from .._records import Delivery
 from .delays import AT_ONCE_MS, STOP_WAIT_LAST_MS, STOP_WAIT_SIGNAL_MS, backoff_delay_ms, stop_wait_ms
 from .handlers import NeverRan, Unread, WrongHandler, asks_to_exit, is_from_killed_child
 from .leases import LeaseKeeper, LeaseState
 from .settings_cache import SettingsCache
-from .settling import NO_ANSWER, TICK_S, SettleTasks, running_task, settle
+from .settling import NO_ANSWER, SettleTasks, running_task, settle
 from .stop import StopState
 
 #: How long a failure waits to hear whether the topic has a backoff. It is enough to find another
@@ -69,7 +66,6 @@ class OutcomeSettler:
         self._stop = stop
         self._end_worker = end_worker
         self._retry_delay_ms = retry_delay_ms
-        self._has_warned_of_postpone = False
         self._has_warned_of_delay = False
 
     async def settle(self, delivery: Delivery, error: BaseException | None) -> None:
@@ -132,8 +128,8 @@ class OutcomeSettler:
         """Postpones or rejects the record, as its handler has asked.
 
         Returns False if the node refuses a reject, so that a nack has to follow, and else True.
-        After a refused postpone, the job waits in this worker. A request that a killed child
-        process has caused first waits for a stop, and raises `Unread` if one comes.
+        A request that a killed child process has caused first waits for a stop, and raises `Unread`
+        if one comes.
         """
         if is_from_killed_child(request.__context__):
             await self._wait_for_stop(STOP_WAIT_SIGNAL_MS, keeps_slot=True)
@@ -154,16 +150,12 @@ class OutcomeSettler:
             lease_state.mark_unsettled(NO_ANSWER)
             raise
         except (NaradError, RuntimeError) as error:  # RuntimeError: the client is closed
-            if not isinstance(error, NaradError) or error.code in LEASE_GONE:
-                lease_state.mark_unsettled(error)
-                return True
-
-            if not isinstance(request, Postpone):
+            is_still_leased = isinstance(error, NaradError) and error.code not in LEASE_GONE
+            if isinstance(request, Reject) and is_still_leased:
                 lease_state.log(logging.ERROR, f"cannot be rejected ({reason}), so it is retried: {error}")
                 return False
 
-            if not lease_state.is_gone:
-                await self._postpone_locally(delivery, delay_ms, error)
+            lease_state.mark_unsettled(error)
             return True
 
         lease_state.mark_settled()
@@ -181,35 +173,6 @@ class OutcomeSettler:
             self._has_warned_of_delay = True
             lease_state.log(logging.WARNING, "asks for a delay of more than 12h; such delays are shortened to 12h")
         return min(max(delay_ms, AT_ONCE_MS), LEASE_MAX_MS)
-
-    async def _postpone_locally(self, delivery: Delivery, delay_ms: int, refusal: NaradError) -> None:
-        """Holds a job for its delay, or until a stop, and then gives it back uncounted.
-
-        This is for a cluster that refuses to postpone. The job keeps its lease and its slot
-        meanwhile, since a nack with a delay would use up a delivery. A lost lease ends the wait.
-        """
-        task = running_task()
-        keeper = self._keepers[delivery.topic]
-        if not self._has_warned_of_postpone:
-            self._has_warned_of_postpone = True
-            message = "the cluster refuses to postpone, so postponed jobs wait in this worker and keep their slots: %s"
-            log(logging.WARNING, message, refusal)
-
-        # The delay may exceed the time limit of settling, and the lease needs extending again.
-        self._settling.stop_clock(task)
-        lease_state = keeper.track(delivery)
-        due_at = time.monotonic() + delay_ms / 1000
-        with contextlib.suppress(asyncio.CancelledError):  # `asyncio.run` cancels all tasks
-            while self._stop.should_continue() and not lease_state.is_gone:
-                left_s = due_at - time.monotonic()
-                if left_s <= 0:
-                    break
-                await asyncio.sleep(min(left_s, TICK_S))
-        keeper.release(delivery)
-
-        self._settling.start_clock(task)
-        if not lease_state.is_gone:
-            await self._nack(delivery, delay_ms=0, raised=Unread())
 
     async def _handle_failure(self, delivery: Delivery, lease_state: LeaseState, error: BaseException) -> int:
         """Logs a failure, and returns the delay for its nack, or 0 for the topic's backoff.
