@@ -22,6 +22,5 @@ export function readFile(path: string): File {
 
 /** Takes the byte order marks that editors add. */
 export function textOf({ bytes }: File): string {
-  const isWide = bytes[0] === 0xff && bytes[1] === 0xfe;
-  return bytes.toString(isWide ? "utf16le" : "utf8").replaceAll("\ufeff", "");
+  return bytes.toString().replaceAll("\ufeff", "");
 }

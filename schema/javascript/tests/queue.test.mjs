@@ -224,12 +224,20 @@ test("logins", async (t) => {
     await new Queue("t", { connection: { servers, certsDir, user: "ann" } }).create();
 
     mkdirSync("saved");
-    for (const encoding of ["utf8", "utf16le"]) {
-      const saved = (path) => `\ufeff${readFileSync(path, "utf8").replaceAll("\n", "\r\n")}`;
-      writeFileSync("saved/ca.crt", saved(`${certsDir}/ca.crt`), encoding);
-      writeFileSync("saved/token", saved(tokenFile), encoding);
-      await add({ certsDir: "saved", tokenFile: "saved/token" });
-    }
+    const saved = (path) => `\ufeff${readFileSync(path, "utf8").replaceAll("\n", "\r\n")}`;
+    writeFileSync("saved/ca.crt", saved(`${certsDir}/ca.crt`));
+    writeFileSync("saved/token", saved(tokenFile));
+    await add({ certsDir: "saved", tokenFile: "saved/token" });
+  });
+
+  await t.test("a file in UTF-16 is refused by name", async () => {
+    mkdirSync("wide");
+    const wide = (path) => Buffer.from(`\ufeff${readFileSync(path, "utf8")}`, "utf16le");
+    writeFileSync("wide/ca.crt", wide(`${certsDir}/ca.crt`));
+    writeFileSync("wide/token", wide(tokenFile));
+
+    await assert.rejects(add({ certsDir: "wide", tokenFile }), /wide.ca.crt: it has no certificate/);
+    await assert.rejects(add({ tokenFile: "wide/token" }), /wide.token: .* UTF-8 text/);
   });
 
   await t.test("a rotated secret is read again", async () => {

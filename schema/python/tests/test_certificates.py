@@ -45,7 +45,7 @@ class Certificates(Case):
         pem, other = (CERTS / "ca.crt").read_text(), (self.dir / "other.crt").read_text()
         for form in [
             ssl.PEM_cert_to_DER_cert(pem),
-            pem.replace("\n", "\r\n").encode("utf-16"),
+            pem.replace("\n", "\r\n").encode("utf-8-sig"),
             other.encode("utf-8-sig") + pem.encode("utf-8-sig"),
             (other.strip() + pem).encode(),
             f"friendlyName: Müller\r\n{pem}the end".encode("latin-1"),
@@ -58,6 +58,15 @@ class Certificates(Case):
         self.assertEqual((await self.refusal()).detail, "unknown_authority")
         (self.dir / "ca.crt").write_text("")
         self.assertIn("no certificate in PEM or DER", str(await self.refusal()))
+
+    async def test_a_file_in_utf16_is_refused_by_name(self) -> None:
+        self.openssl("ca", AUTHORITY)
+        self.openssl("user.web", "")
+
+        for name in "user.web.crt", "ca.crt":
+            path = self.dir / name
+            path.write_text(path.read_text(), "utf-16")
+            self.assertIn(f"cannot read {path}", (await self.refusal("web")).message)
 
     async def test_a_context_lasts_until_a_file_changes(self) -> None:
         self.openssl("ca", AUTHORITY)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import codecs
 import functools
 import os
 import re
@@ -144,8 +143,7 @@ def _read(path: Path) -> tuple[bytes, str]:
     """Returns the bytes of a file of certificates, and its text."""
     with path.open("rb") as file:
         data = file.read(_AUTHORITIES_MAX_BYTES)
-    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    return data, data.decode("utf-16" if is_utf16 else "utf-8", "replace").replace("\ufeff", "")
+    return data, data.decode(errors="replace").replace("\ufeff", "")
 
 
 def _identify(context: ssl.SSLContext, path: Path, user: str) -> None:
@@ -170,7 +168,7 @@ def _identify(context: ssl.SSLContext, path: Path, user: str) -> None:
 def _trust(context: ssl.SSLContext, path: Path) -> None:
     """Loads ca.crt in every form that the command line reads.
 
-    That is PEM in any encoding and with text around it, or DER.
+    That is PEM, also with byte order marks and with text around it, or DER.
     """
     data, text = _read(path)
     if re.search("-----BEGIN (TRUSTED|X509) ", text):
