@@ -68,8 +68,8 @@ began "running the package"
 lock_machine
 run_tests "$RUN/app" "${TESTS[@]}"
 
-# Releases before 0.17.0 have no package. The old tests start their nodes with today's support.mjs.
-if [[ -n "$OLD_TREE" && -d "$OLD_TREE/schema/javascript" ]]; then
+# The old tests start their nodes with today's support.mjs.
+if [[ -n "$OLD_TREE" ]]; then
   began "running the older package against today's nodes"
   javascript_package "$MADE-before" "$RUN/before" "$OLD_TREE"
   cp "$OLD_TREE/schema/javascript/tests/queue.test.mjs" "$RUN/before"

@@ -52,9 +52,7 @@ javascript_package() {
   local tree="${3:-$ROOT}"
   node_environment "$1" "$tree/schema/javascript"
   rm -rf -- "$1"/{src,tests,dist,narad-*.tgz}
-  cp -r "$tree"/schema/javascript/{src,tests,package.json,tsconfig.json,biome.json,README.md} "$tree/LICENSE" "$1"
-  # Releases before 0.18.0 have none.
-  [[ ! -e "$tree/schema/javascript/build.mjs" ]] || cp "$tree/schema/javascript/build.mjs" "$1"
+  cp -r "$tree"/schema/javascript/{src,tests,package.json,tsconfig.json,biome.json,build.mjs,README.md} "$tree/LICENSE" "$1"
   (cd "$1" && npm pack --no-update-notifier --loglevel error >&2)
 
   rm -rf -- "$2"

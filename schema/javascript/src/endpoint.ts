@@ -7,7 +7,7 @@ import tls from "node:tls";
 import { errorOf, NaradError, UnknownOutcomeError, UnsentError } from "./errors.js";
 import { Exchange, type Reply } from "./exchange.js";
 import { lookupFrom } from "./names.js";
-import { type Expected, isSuccess, parseLines, problemIn } from "./responses.js";
+import { type Expected, isFromOldNode, isSuccess, parseLines, problemIn } from "./responses.js";
 import { type Address, type Credentials, loadCredentials, type Settings } from "./settings.js";
 
 /** The name in every node's certificate, whatever its address. */
@@ -57,7 +57,7 @@ export class Endpoint {
   heardMs = -Infinity;
   /** It was given, or has answered. Other addresses may just be out of this client's reach. */
   isExpected: boolean;
-  /** Its probes tell only that it runs, as those of older nodes do. */
+  /** Its probes tell only that it runs, as when a proxy answers them. */
   hidesCondition = false;
   readonly #settings: Settings;
   readonly #host: string;
@@ -252,7 +252,10 @@ export class Endpoint {
     const lines = parseLines(text);
     if (lines && isSuccess(request.expects, reply, lines)) {
       this.#hasReachedNode = true;
-      return { endpoint: this, headers, lines };
+      if (!isFromOldNode(request.expects, lines)) return { endpoint: this, headers, lines };
+
+      const message = `${this.name} is too old, since this package needs 0.21.0 or later`;
+      throw new NaradError("tooOld", message, "upgrade all nodes");
     }
 
     const { origin } = this.address.url;

@@ -36,11 +36,10 @@ export function checkExisting(topic: TopicLine, wanted: TopicSettings): void {
     if (value === undefined || value === null) continue;
     if (value === 0 && NEVER_ZERO.includes(name)) continue;
 
-    // An older node lacks the later settings, which are then off.
     const actual = found[snakeCase(name)];
     if (meaningOf(name, value) === meaningOf(name, actual)) continue;
 
-    const shown = JSON.stringify(actual ?? false);
+    const shown = JSON.stringify(actual);
     const difference = `${name} is ${shown}, not ${JSON.stringify(value)}`;
     (ONLY_AT_CREATION.includes(name) ? lasting : changeable).push(difference);
   }

@@ -49,7 +49,7 @@ export function partitionForKey(key: string | Buffer, partitions: number): numbe
 
 /** What all queues of one topic know of its owners. */
 export class Owners {
-  /** Undefined until a node has answered, which older ones never do. */
+  /** Undefined until a node has answered. */
   layout: Layout | undefined;
   /** Whether one owner's jobs can hold up a request for long, or fail again and again. */
   mayHoldUp = false;
@@ -65,7 +65,6 @@ export class Owners {
   #lookup: Promise<void> | undefined;
   #lookedUpMs = -Infinity;
   #ageMs = AGE_MS;
-  #isUnsupported = false;
 
   constructor(cluster: Cluster, topicPath: string) {
     this.#cluster = cluster;
@@ -79,7 +78,7 @@ export class Owners {
 
     this.#lookup ??= this.#lookUp();
     const isNeeded = !this.layout || ageMs > EXPIRY_MS;
-    return isNeeded && !this.#isUnsupported ? this.#lookup : undefined;
+    return isNeeded ? this.#lookup : undefined;
   }
 
   ownerOf(key: string | Buffer): string | undefined {
@@ -137,7 +136,6 @@ export class Owners {
 
     this.#lookup = undefined;
     this.#lookedUpMs = performance.now();
-    this.#isUnsupported = hasFailed && answer.code === "tooOld";
     if (layout) this.#adopt(layout);
 
     // Only an answer can end a doubt, and only one that was asked for after the doubt's time.
@@ -145,8 +143,8 @@ export class Owners {
       if (!hasFailed && untilMs < beganMs) this.#doubtedUntilMs.delete(owner);
     }
 
-    const isCalm = layout?.avoided?.length === 0 && this.#doubtedUntilMs.size === 0;
-    this.#ageMs = isCalm || this.#isUnsupported ? AGE_MS : TROUBLED_AGE_MS;
+    const isCalm = layout?.avoided.length === 0 && this.#doubtedUntilMs.size === 0;
+    this.#ageMs = isCalm ? AGE_MS : TROUBLED_AGE_MS;
   }
 
   #adopt(layout: Layout): void {

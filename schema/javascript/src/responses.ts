@@ -12,6 +12,8 @@ interface Shape {
   fits: (line: Line) => boolean;
 }
 
+const NEWEST_SETTING = "key_max_leases";
+
 const isTopic = (line: Line): boolean => typeof line.name === "string" && "partitions" in line;
 const isOutcome = (line: Line): boolean =>
   typeof line.offset === "number" || line.ok === true || problemIn(line) !== undefined;
@@ -51,6 +53,17 @@ export function isSuccess(expected: Expected, reply: Reply, lines: unknown[]): b
   if (!reply.headers["content-type"]?.startsWith(type)) return false;
 
   return lines.every((line) => typeof line === "object" && line !== null && fits(line as Line));
+}
+
+/**
+ * Whether a topic's description comes from a node that lacks some of this package's settings. Such
+ * a node would ignore them, and no response tells its release.
+ */
+export function isFromOldNode(expected: Expected, lines: unknown[]): boolean {
+  if (expected !== "topic" && expected !== "created") return false;
+
+  const { settings } = lines[0] as { settings?: Line };
+  return settings?.[NEWEST_SETTING] === undefined;
 }
 
 /** Many gateways' errors have a code and a message too, but no hint. */

@@ -60,8 +60,7 @@ test(GUIDE, async (t) => {
   const [imports] = /^import .* from "narad";\n/m.exec(page);
   const blocks = Array.from(page.matchAll(/^```js\n(.*?)^```$/gms), ([, source]) => source);
   const steps = blocks.map((source) => source.replace(imports, "")).filter(Boolean);
-  // An older release's guide may have only the first steps.
-  if (MANUAL === ROOT) assert.equal(steps.length, GUIDE_STEPS.length);
+  assert.equal(steps.length, GUIDE_STEPS.length);
 
   // `start` adds an exit listener for each program.
   process.setMaxListeners(process.getMaxListeners() + steps.length);

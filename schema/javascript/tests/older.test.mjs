@@ -1,10 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { Queue, Reject, Worker } from "narad";
-import { Balancer, Nodes, numbered, run, until } from "./support.mjs";
-
-const [version] = /\d+\.\d+\.\d+/.exec(await run(process.env.NARAD_BEFORE, ["--version"]));
-const slowsWorkers = version.localeCompare("0.17.0", "en", { numeric: true }) < 0;
+import { Balancer, Nodes, numbered, until } from "./support.mjs";
 
 test("an older node behind the same balancer loses no ack and costs no delivery", async (t) => {
   const nodes = await Nodes.start(t, "1");
@@ -30,12 +27,10 @@ test("an older node behind the same balancer loses no ack and costs no delivery"
   await until(async () => (await nodes.sum("t", "frontier")) === 3_000);
   assert.equal(new Set(runs.map((job) => job.data)).size, runs.length);
   assert.ok(runs.every((job) => job.deliveries === 1));
-
-  if (slowsWorkers) assert.match([...logged].join("\n"), /^a node is older than 0.17.0[^\n]*$/);
-  else assert.deepEqual([...logged], []);
+  assert.deepEqual([...logged], []);
 });
 
-test("an older node takes a nack and a reject, even if it knows no detail", async (t) => {
+test("an older node takes a nack and a reject", async (t) => {
   const nodes = await Nodes.start(t, "1");
   await nodes.script(["add"], { NARAD: process.env.NARAD_BEFORE });
   const connection = { servers: [nodes.url("n2")] };

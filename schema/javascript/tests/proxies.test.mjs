@@ -43,6 +43,21 @@ test("behind a proxy", async (t) => {
     assert.deepEqual(balancer.paths, []);
   });
 
+  await t.test("a node that lacks a setting fails a creation and a worker", async (t) => {
+    const balancer = await startBalancer(t);
+    const { connection } = balancer;
+    const topic = JSON.stringify({ name: "old", partitions: [], settings: { ordered: false } });
+    const refusal = { code: "tooOld", message: /needs 0.21.0 or later/ };
+
+    // The lookup reaches the real node, which has no such topic.
+    balancer.intercept = (path, out) => path === "/v1/topics" && show([201, JSON_TYPE, topic], out);
+    await assert.rejects(new Queue("old", { connection }).create({ fair: true }), refusal);
+
+    balancer.intercept = (_, outgoing) => show([200, JSON_TYPE, topic], outgoing);
+    await assert.rejects(new Queue("old", { connection }).create({ fair: true }), refusal);
+    await assert.rejects(new Worker("old", () => {}, { connection }).done, refusal);
+  });
+
   await t.test("a job waits for an address that answers, even if all are late", async (t) => {
     const [silent, late] = [await startBalancer(t), await startBalancer(t)];
     const servers = [...silent.connection.servers, ...late.connection.servers];

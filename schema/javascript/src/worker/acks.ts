@@ -9,7 +9,7 @@ import type { Source } from "./topics.js";
 const WAIT_MS = 6;
 /** The most that a node takes with a poll. */
 const CARRIED_MAX = 1_000;
-/** How long polls carry nothing after a failure. The node may be old, or an owner may hang. */
+/** How long polls carry nothing after a failure, since an owner may hang. */
 const DETOUR_MS = 10_000;
 
 export class Acks {

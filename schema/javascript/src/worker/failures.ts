@@ -42,14 +42,7 @@ export class Failures {
 
   async #postpone(lease: Lease, { delayMs }: Postpone): Promise<void> {
     const route = `postpones?delay=${this.#bounded(lease, delayMs)}ms`;
-    const refusal = await this.#send(lease, route);
-    if (!refusal || !isRefusal(refusal)) return this.#release(lease, refusal);
-
-    // A nack would use up a delivery.
-    this.#setup.log(`${lease} cannot be postponed, so it waits here: ${refusal.message}`);
-    lease.hasEnded = false;
-    await this.#state.pause(this.#bounded(lease, delayMs));
-    await this.#leases.giveBack([lease]);
+    this.#release(lease, await this.#send(lease, route));
   }
 
   async #reject(lease: Lease, error: Reject): Promise<void> {
@@ -137,12 +130,7 @@ export class Failures {
 
     // An owner that is away must not stall the other partitions.
     const timer = setTimeout(() => this.#state.freeSlot(lease), SLOW_MS);
-    let failed = await this.#leases.settle(route, [lease], { detail });
-
-    // Nodes before 0.17.0 refuse a reject that has a detail.
-    if (detail && failed.get(lease)?.code === "invalid") {
-      failed = await this.#leases.settle(route, [lease]);
-    }
+    const failed = await this.#leases.settle(route, [lease], { detail });
 
     clearTimeout(timer);
     return failed.get(lease);

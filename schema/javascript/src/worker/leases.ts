@@ -155,10 +155,7 @@ export class Leases {
     }
 
     const returning = Array.from(byPartition(leases), async (group) => {
-      let failed = await this.settle("unread", group);
-      if ([...failed.values()].some((error) => error.code === "tooOld")) {
-        failed = await this.settle("postpones?delay=0", [...failed.keys()]);
-      }
+      const failed = await this.settle("unread", group);
       this.release(group, failed);
     });
     await Promise.all(returning);

@@ -45,7 +45,6 @@ export class Polls {
   /** The topic of the latest job. */
   #latest: Source | undefined;
   #failures = 0;
-  #hasWarnedOfAge = false;
 
   constructor(setup: Setup, state: State, acks: Acks, leases: Leases, run: (lease: Lease) => void) {
     this.#setup = setup;
@@ -208,10 +207,6 @@ export class Polls {
 
     const hasFailed = answer instanceof NaradError;
     this.#acks.answer(carried, hasFailed ? "" : String(answer.headers["narad-acks"] ?? ""));
-    if (hasFailed && acks && /^(invalid|tooLarge)$/.test(answer.code)) {
-      this.#warnOfAge();
-      return [];
-    }
 
     // Another node takes the next poll, so this is no outage.
     if (hasFailed && (isAbandoned || host)) return [];
@@ -222,13 +217,6 @@ export class Polls {
     source.visits.note(answer, host !== undefined);
     if (answer.lines.length > 0) this.#latest = source;
     return leasesIn(answer, source, visibilityMs);
-  }
-
-  #warnOfAge(): void {
-    if (!this.#hasWarnedOfAge) {
-      this.#setup.log("a node is older than 0.17.0, so this worker is slower until it is upgraded");
-    }
-    this.#hasWarnedOfAge = true;
   }
 
   /** Reports once when an outage begins, and once when it is over. Throws any other error. */

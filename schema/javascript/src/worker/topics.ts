@@ -2,7 +2,6 @@
 
 import { checkTopic, checkWhole } from "../checks.js";
 import type { Trail } from "../cluster.js";
-import { NaradError } from "../errors.js";
 import type { Topics } from "../types.js";
 import type { Setup } from "./state.js";
 import { Visits } from "./visits.js";
@@ -18,12 +17,11 @@ interface Settings {
   retry_backoff: string;
   ordered: boolean;
   paused: boolean;
-  max_rate?: string;
-  dedup_until_done?: boolean;
+  max_rate: string;
 }
 
 interface Description {
-  settings?: Settings;
+  settings: Settings;
   partitions: { owner: string }[];
 }
 
@@ -81,10 +79,6 @@ export class Source {
     const { lines } = await cluster.send(request, plan);
 
     const { settings, partitions } = lines[0] as Description;
-    if (settings?.dedup_until_done === undefined) {
-      throw new NaradError("tooOld", "the node is too old", "upgrade it to 0.12.0 or newer");
-    }
-
     if (settings.paused && !this.settings?.paused) {
       log(`${this.name} is paused; nothing comes until narad topic resume`);
     }
