@@ -23,11 +23,8 @@ groups:
           description: See systemctl status narad there, and the error on the targets page.
 
       - alert: NaradNodeRestarting
-        # Nodes before 0.20.0 give no start time, but a counter that always rises falls at a start.
         # A node that dies before any scrape reaches it counts as down instead.
-        expr: |
-          changes(narad_start_time_seconds[15m]) > 3
-          or resets(narad_shard_clock_reads_total[15m]) > 3
+        expr: changes(narad_start_time_seconds[15m]) > 3
         labels: {severity: warning}
         annotations:
           summary: Node {{ $labels.instance }} has restarted at least {{ $value }} times in 15 minutes
@@ -184,10 +181,10 @@ groups:
           description: Bring back the owner that narad cluster members shows as away or full, or raise --wal-cap-bytes.
 
       - alert: NaradBacklogOld
-        # Dead-letter topics are left out, except at nodes before 0.17.0, which have only the second metric.
+        # The metric leaves dead-letter topics out.
         # One paused topic must not hide the rest of "(other)".
         expr: |
-          max by (job, topic) (narad_topic_oldest_job_seconds or narad_topic_oldest_waiting_seconds) > 15 * 60
+          max by (job, topic) (narad_topic_oldest_job_seconds) > 15 * 60
           unless on (job, topic) narad_topic_paused{topic!="(other)"} == 1
         for: 5m
         labels: {severity: warning}

@@ -254,34 +254,6 @@ def test_sending_back_ends_when_nothing_succeeds(browser: Browser, node: Node, n
             expect(page.get_by_role("status")).to_contain_text(text)
 
 
-def test_the_plain_list_works_beside_older_members(browser: Browser, node: Node, topic: str, name: str) -> None:
-    """The test refuses as a node does whose cluster has an older member."""
-    node.fill(topic, [{"payload": "still listed"}])
-    refusal = {"error": {"code": "unsupported", "message": "n2 is older", "hint": "upgrade it"}}
-    with tab(browser, node) as page:
-        new_options = re.compile(r"/jobs\?.*(search=|newest=|state=any)")
-        page.route(new_options, lambda route: route.fulfill(status=409, json=refusal))
-        page.goto(f"/#/{name}")
-        for ask in (
-            lambda: search(page, "still"),
-            page.get_by_label("Newest first").check,
-            lambda: press(page, "All unfinished"),
-        ):
-            expect(values(page)).to_have_text(["still listed"])
-            ask()
-            expect(page.locator("#records")).to_contain_text("The cluster cannot do this yet: n2 is older")
-            expect(values(page)).to_have_count(0)
-            press(page, "Show the plain list")
-        expect(page.locator("article button")).to_have_text(["Discard"])
-
-        # An older node behind the same address passes over the text, and lists every job.
-        unfiltered = node.get(f"{topic}/jobs")
-        unfiltered.pop("scanned", None)
-        page.route(SEARCHES, lambda route: route.fulfill(json=unfiltered))
-        search(page, "nowhere")
-        expect(page.locator("#records")).to_contain_text("The node that answered cannot do this yet")
-
-
 def test_a_list_and_a_search_warn_of_damaged_records(browser: Browser, node: Node, name: str, topic: str) -> None:
     """The test adds to the node's answers what it says after passing over damage."""
     node.fill(topic, [{"payload": "whole"}])

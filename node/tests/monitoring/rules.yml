@@ -19,7 +19,7 @@ tests:
       - {series: 'narad_leader{job="narad-2"}', values: 1x30}
       - {series: narad_undispatched_records, values: 5x30}
       - {series: narad_dispatched_records_total, values: 0+100x30}
-      - {series: narad_topic_oldest_waiting_seconds, values: 800x30}
+      - {series: narad_topic_oldest_job_seconds, values: 800x30}
       - {series: narad_certificate_expiry_seconds, values: 3000000x30}
     promql_expr_test:
       - {expr: 'count_over_time(ALERTS{alertstate="firing"}[30m])', eval_time: 30m, exp_samples: []}
@@ -59,16 +59,16 @@ tests:
   - name: a pause is not blamed on consumers, hides no other topic, and is told when it lasts
     interval: 1m
     input_series:
-      - {series: 'narad_topic_oldest_waiting_seconds{job="narad",topic="t"}', values: 1000x90}
+      - {series: 'narad_topic_oldest_job_seconds{job="narad",topic="t"}', values: 1000x90}
       - {series: 'narad_topic_paused{job="narad",topic="t"}', values: 1x70 0x19}
-      - {series: 'narad_topic_oldest_waiting_seconds{job="narad",topic="(other)"}', values: 1000x90}
+      - {series: 'narad_topic_oldest_job_seconds{job="narad",topic="(other)"}', values: 1000x90}
       - {series: 'narad_topic_paused{job="narad",topic="(other)"}', values: 1x90}
     promql_expr_test:
       - {expr: 'count(ALERTS{alertstate="firing",topic="t"})', eval_time: 30m, exp_samples: []}
       - {expr: 'count(ALERTS{alertstate="firing",topic="(other)",alertname="NaradBacklogOld"})', eval_time: 30m, exp_samples: [{value: 1}]}
       - {expr: 'count(ALERTS{alertstate="firing",topic="t",alertname="NaradTopicPaused"})', eval_time: 65m, exp_samples: [{value: 1}]}
       - {expr: 'count(ALERTS{alertstate="firing",topic="t",alertname="NaradBacklogOld"})', eval_time: 85m, exp_samples: [{value: 1}]}
-  - name: dead letters are no backlog, hide none, and an older node's backlog still counts
+  - name: dead letters are no backlog, and hide none
     interval: 1m
     input_series:
       - {series: 'narad_topic_oldest_waiting_seconds{job="narad",instance="a",topic="dead"}', values: 9000x30}
@@ -76,11 +76,10 @@ tests:
       - {series: 'narad_topic_oldest_waiting_seconds{job="narad",instance="a",topic="(other)"}', values: 9000x30}
       - {series: 'narad_topic_oldest_job_seconds{job="narad",instance="a",topic="(other)"}', values: 1000x30}
       - {series: 'narad_topic_oldest_job_seconds{job="narad",instance="a",topic="t"}', values: 0x30}
-      - {series: 'narad_topic_oldest_waiting_seconds{job="narad",instance="old",topic="t"}', values: 1000x30}
     promql_expr_test:
       - expr: count by (topic) (ALERTS{alertstate="firing"})
         eval_time: 30m
-        exp_samples: [{labels: '{topic="(other)"}', value: 1}, {labels: '{topic="t"}', value: 1}]
+        exp_samples: [{labels: '{topic="(other)"}', value: 1}]
   - name: failures are told when they last and are many, counted over all nodes
     interval: 1m
     input_series:
@@ -144,22 +143,18 @@ tests:
       - expr: *paging
         eval_time: 10m
         exp_samples: [{labels: '{alertname="NaradMemberDead",job="narad"}', value: 1}]
-  - name: a crash loop warns and then pages, also if scrapes fail or the node gives no start time
+  - name: a crash loop warns and then pages, also if scrapes fail
     interval: 1m
     input_series:
-      # No scrape fails, and each finds a process that has counted as far as the one before it.
       - {series: 'narad_start_time_seconds{job="narad",instance="quick"}', values: 0+60x30 1800x30}
-      - {series: 'narad_shard_clock_reads_total{job="narad",instance="quick"}', values: 7x60}
       - series: narad_start_time_seconds{job="narad",instance="gaps"}
         values: 1 stale _ 2 stale _ 3 stale _ 4 stale _ 5 stale _ 6 stale _ 7 stale _ 8 stale _ 9 stale _ 10x30
-      - series: narad_shard_clock_reads_total{job="narad",instance="old"}
-        values: 9 1 9 1 9 1 9 1 9 1 9 1 9 1 9 1 9 1 9 1 9 1 9 1 9 1 9 1 9+9x30
     promql_expr_test:
       - {expr: count(ALERTS), eval_time: 3m, exp_samples: []}
-      - {expr: 'count(ALERTS{alertname="NaradNodeRestarting",alertstate="firing"})', eval_time: 12m, exp_samples: [{value: 3}]}
+      - {expr: 'count(ALERTS{alertname="NaradNodeRestarting",alertstate="firing"})', eval_time: 12m, exp_samples: [{value: 2}]}
       - expr: *paging
         eval_time: 28m
-        exp_samples: [{labels: '{alertname="NaradCrashLoop",job="narad"}', value: 3}]
+        exp_samples: [{labels: '{alertname="NaradCrashLoop",job="narad"}', value: 2}]
       - {expr: count(ALERTS), eval_time: 45m, exp_samples: []}
     alert_rule_test:
       - alertname: NaradNodeRestarting
@@ -180,7 +175,6 @@ tests:
     interval: 1m
     input_series:
       - {series: 'narad_start_time_seconds{job="narad"}', values: 1 2 3 4 5 6 7x40}
-      - {series: 'narad_shard_clock_reads_total{job="narad"}', values: 7 6 5 4 3 2 1+1x40}
     promql_expr_test:
       - {expr: 'count(ALERTS{alertstate="firing"})', eval_time: 6m, exp_samples: [{value: 1}]}
       - {expr: 'count_over_time(ALERTS{alertstate="firing",severity="critical"}[40m])', eval_time: 40m, exp_samples: []}
@@ -195,9 +189,8 @@ tests:
       - {series: 'narad_leader{job="narad",instance="c"}', values: 0 0 1 stale 0 0 1 stale 0 0 1 stale 0x18}
       - {series: 'narad_members_dead{job="narad",instance="a"}', values: 0 stale 1 1 0 stale 1 1 0 stale 1 1 0x18}
       - {series: 'narad_members_dead{job="narad",instance="b"}', values: 0 1 stale 1 0 1 stale 1 0 1 stale 1 0x18}
-      - {series: 'narad_start_time_seconds{job="narad",instance="a"}', values: _ _ 90 90 90 stale _ _ _ _ 570x20}
+      - {series: 'narad_start_time_seconds{job="narad",instance="a"}', values: 1 stale 90 90 90 stale 330 330 330 stale 570x20}
       - {series: 'narad_start_time_seconds{job="narad",instance="b"}', values: 1 1 stale 150 150 150 stale 390 390 390 stale 630x19}
-      - {series: 'narad_shard_clock_reads_total{job="narad",instance="a"}', values: 9 stale 1 2 3 stale 1 2 3 stale 1+1x20}
     promql_expr_test:
       - {expr: 'count_over_time(ALERTS{alertstate="firing"}[30m])', eval_time: 30m, exp_samples: []}
   - name: lost records page without a break over a reboot, until the operator clears them

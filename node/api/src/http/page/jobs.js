@@ -1,6 +1,6 @@
 // Reads a topic's records from the node, without taking a lease. It shows nothing.
 
-import { Failure, getJson, lines, topicPath } from "./parts.js";
+import { getJson, lines, topicPath } from "./parts.js";
 
 export const RECORDS_MAX = 20;
 // The node's lists of jobs, with the states that each holds. It lists ready, blocked and spent records together.
@@ -15,16 +15,12 @@ export async function jobs(name, list, query) {
   const given = Object.entries({ state: list, ...query }).filter(([, value]) => value !== "");
   const page = await getJson(`${topicPath(name)}/jobs?${new URLSearchParams(given)}`);
 
-  // Behind a load balancer, an older node may answer, and pass over what it does not know.
-  if ((query.search || query.newest) && page.scanned == null) {
-    throw new Failure(200, "The node that answered cannot do this yet. Upgrade it.", "unsupported");
-  }
-  const listOf = ({ state = list }) => (state === "ready" ? "waiting" : state);
+  const listOf = ({ state }) => (state === "ready" ? "waiting" : state);
   const records = page.jobs.map((job) => ({ ...job, state: listOf(job) }));
-  return { records, unreached: page.unreached, next: page.next_page_token, scanned: page.scanned, skipped: page.skipped ?? 0 };
+  return { records, unreached: page.unreached, next: page.next_page_token, scanned: page.scanned, skipped: page.skipped };
 }
 
-// The unfinished ones of at most RECORDS_MAX offsets. The plain lists serve in every cluster.
+// The unfinished ones of at most RECORDS_MAX offsets.
 async function jobsBetween(name, partition, first, last) {
   const pages = [];
   for (const list of Object.keys(LISTS)) {

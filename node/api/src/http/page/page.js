@@ -43,11 +43,7 @@ function withTroubles({ members, leader, local }) {
     for (const { node, reason } of suspects) reportsAbout.get(node)?.push({ by: id, reason });
   }
 
-  const describe = (node) => {
-    // Behind a load balancer, the list may come from a node before 0.20.0, which has only `status`.
-    const health = node.health ?? node.status;
-    return { ...node, reports: reportsAbout.get(node.id), trouble: ["well", "alive"].includes(health) ? null : health };
-  };
+  const describe = (node) => ({ ...node, reports: reportsAbout.get(node.id), trouble: node.health === "well" ? null : node.health });
 
   // A follower remembers its last leader, even if that one does not answer.
   return { members: members.map(describe), leader: local ? "" : leader, isCurrent: true };
@@ -77,8 +73,6 @@ function outageNotes({ members, leader }) {
 
 // --- Nodes and moves
 
-const isSince = (release, node) => node.version.localeCompare(release, "en", { numeric: true }) >= 0;
-
 function stateBadges({ trouble, draining }) {
   if (!state.cluster.isCurrent) return badge("unknown", "muted");
   if (!trouble && !draining) return badge("alive", "good");
@@ -105,8 +99,8 @@ function nodeRow(node) {
     ],
     count(node.owned),
     node.load ? [size(node.load.bytes), node.load.discounted_bytes > 0 && small(`${size(node.load.bytes - node.load.discounted_bytes)} counted`)] : UNKNOWN,
-    node.load && isSince("0.19", node) ? count(node.load.records_per_hour / 3_600) : UNKNOWN,
-    node.load && isSince("0.20", node) ? `${size(node.load.written_bytes_per_s)}/s` : UNKNOWN,
+    node.load ? count(node.load.records_per_hour / 3_600) : UNKNOWN,
+    node.load ? `${size(node.load.written_bytes_per_s)}/s` : UNKNOWN,
   ];
 }
 

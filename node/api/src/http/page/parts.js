@@ -102,7 +102,7 @@ export function show(id, ...children) {
 
 // --- Requests
 
-export class Failure extends Error {
+class Failure extends Error {
   // `code` is absent unless a node has answered.
   constructor(status, message, code) {
     super(message);

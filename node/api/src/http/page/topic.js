@@ -155,11 +155,7 @@ function showPager(hasPrevious, hasNext) {
 
 const action = (order, text, id = order) => element("button", { id, "data-order": order }, text);
 
-// Older members refuse a search, the newest first and all states at once, but not the plain lists.
-const failureNotes = (failure) => [
-  note(failure.message, "warn"),
-  failure.code === "unsupported" && (view.text || view.list === "any" || $("newest").checked) && action("plain", "Show the plain list"),
-];
+const failureNote = (failure) => note(failure.message, "warn");
 
 const damageNote = (skipped, consequence) =>
   skipped > 0 && note(`${counted(skipped, "record is", "records are")} damaged, ${consequence}.`, "warn");
@@ -209,7 +205,7 @@ async function readRecords() {
       damageNote(page.skipped, "and not listed"),
     ];
   } catch (failure) {
-    notes = !isOutdated() && failureNotes(failure);
+    notes = !isOutdated() && failureNote(failure);
   }
   if (isOutdated()) return;
 
@@ -286,12 +282,12 @@ function showSearch() {
   const { matches, failure } = search;
   if (failure && !search.scanned) {
     show("searched");
-    return showRecords(failureNotes(failure));
+    return showRecords(failureNote(failure));
   }
 
   const lastPage = Math.max(0, Math.ceil(matches.length / RECORDS_MAX) - 1);
   search.page = Math.min(search.page, lastPage);
-  show("searched", searchProgress(search), failure && failureNotes(failure),
+  show("searched", searchProgress(search), failure && failureNote(failure),
     unreachedNotes([...search.unreached.values()], "so matches may be missing"), damageNote(search.skipped, "so matches may be missing"));
   showRecords(!search.found && nothingFound(search), matches.slice(search.page * RECORDS_MAX, (search.page + 1) * RECORDS_MAX));
   showPager(search.page > 0, search.page < lastPage);
@@ -425,7 +421,6 @@ $("topic").onclick = ({ target: { dataset } }) => {
   if (dataset.order === "stop-search") stopSearch();
   if (dataset.order === "continue-search") continueSearch();
   if (dataset.order === "redrive-matches") redriveMatches();
-  if (dataset.order === "plain") chooseWithoutSearch(null);
   if (dataset.order === "stop-redrive") stopRedrive(view.name);
   if (!["find", "why-delayed"].includes(dataset.order)) return;
   $("partition").value = "";
