@@ -13,7 +13,9 @@ from .._errors import NaradError
 
 Release = tuple[int, ...]
 
+#: Both rise with each release, since a release works only beside the one before it.
 _OLDEST_NODE = "0.21.0"
+_OWN_RELEASE = "0.22.0"
 _VERSION = re.compile(r"(\d{1,9})\.(\d{1,9})\.(\d{1,9})")
 
 
@@ -28,8 +30,6 @@ def too_old_error(node: str, version: str) -> NaradError | None:
     if release_of(version) >= release_of(_OLDEST_NODE):
         return None
 
-    from .. import __version__  # the package sets it only after it has imported this module
-
     message = f"{node} runs {version or 'an unknown release'}, and this client needs {_OLDEST_NODE} or later"
-    hint = f"upgrade all nodes to {_OLDEST_NODE} first, or stop all nodes and start {__version__}"
+    hint = f"upgrade all nodes to {_OLDEST_NODE} first, or stop all nodes and start {_OWN_RELEASE}"
     return NaradError("unsupported", message, hint)
