@@ -236,7 +236,10 @@ test("logins", async (t) => {
     writeFileSync("wide/ca.crt", wide(`${certsDir}/ca.crt`));
     writeFileSync("wide/token", wide(tokenFile));
 
-    await assert.rejects(add({ certsDir: "wide", tokenFile }), /wide.ca.crt: it has no certificate/);
+    await assert.rejects(
+      add({ certsDir: "wide", tokenFile }),
+      /wide.ca.crt: it has no certificate/,
+    );
     await assert.rejects(add({ tokenFile: "wide/token" }), /wide.token: .* UTF-8 text/);
   });
 
