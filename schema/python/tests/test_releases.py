@@ -14,11 +14,12 @@ HINT = f"upgrade all nodes to 0.21.0 first, or stop all nodes and start {narad._
 
 
 class EarlierNode(MockNode):
-    """Has a topic that keeps records for a second, and notes the calls that it gets."""
+    """Has a topic with one job and a retention of a second, and notes the calls that it gets."""
 
     def __init__(self, version: str) -> None:
         self.version = version
         self.calls: list[str] = []
+        self.partition = {"known": True, "hwm": 1, "frontier": 0}
 
     async def info_context(self, context: Any) -> None:
         self.calls.append("info")
@@ -26,7 +27,7 @@ class EarlierNode(MockNode):
 
     async def describeTopic_context(self, context: Any) -> None:
         self.calls.append("describe")
-        context.results.topic = {"settings": {"retentionMs": 1_000}}
+        context.results.topic = {"settings": {"retentionMs": 1_000}, "partitions": [self.partition]}
 
     async def produce_context(self, context: Any) -> None:
         self.calls.append("produce")
@@ -112,6 +113,15 @@ class WithoutLossCheck(Case):
                     await self.client.alter_topic("t", partitions=partitions, **settings)
 
         self.assertNotIn("alter", self.node.calls)
+
+    async def test_it_is_sent_once_the_owner_reports_all_jobs_as_finished(self) -> None:
+        self.node.partition = {"known": False}
+        with self.assertRaisesRegex(NaradError, "unsupported"):
+            await self.client.alter_topic("t", retention_ms=1)
+
+        self.node.partition = {"known": True, "hwm": 1, "frontier": 1}
+        await self.client.alter_topic("t", retention_ms=1)
+        self.assertEqual(self.node.calls.count("alter"), 1)
 
     async def test_an_accepted_loss_is_sent(self) -> None:
         await self.client.alter_topic("t", retention_ms=1, accept_loss=True)

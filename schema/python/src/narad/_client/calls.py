@@ -54,7 +54,15 @@ from .existing import check_existing
 from .listing import JobState, read_found_jobs, read_jobs, read_keys, schema_state
 from .poll_router import PLAIN_WAIT_MAX_MS
 from .schedules import ScheduleCalls
-from .settings import Setting, WorkerSettings, could_lose_jobs, has_max_rate, log_warnings, setting_fields
+from .settings import (
+    Setting,
+    WorkerSettings,
+    could_lose_jobs,
+    has_max_rate,
+    log_warnings,
+    may_have_unfinished_jobs,
+    setting_fields,
+)
 
 JobAction = Literal["giveBack", "deadLetter", "discard"]
 Cancelled = Literal["waiting", "running"]
@@ -401,7 +409,7 @@ class Calls(ScheduleCalls):
 
         A call that is refused changes nothing.
         Without `accept_loss`, a lower retention or `feed_only` that could lose unfinished jobs is `refused`, with the
-        detail `would_delete`. A node of 0.21.0 cannot tell, so there every such change is `unsupported`.
+        detail `would_delete`. A node of 0.21.0 cannot tell, so there it is `unsupported` while any job is unfinished.
         """
         fields = setting_fields(settings, ("partitions", "accept_loss"))
         if not isinstance(accept_loss, bool):
@@ -434,7 +442,7 @@ class Calls(ScheduleCalls):
             if error._local_cause is not LocalCause.TOO_OLD:
                 raise
             current = await self.describe_topic(topic)
-            if could_lose_jobs(fields, current.settings):
+            if could_lose_jobs(fields, current.settings) and may_have_unfinished_jobs(current):
                 raise
 
         return await self._call(send, _read_topic)

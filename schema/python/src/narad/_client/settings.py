@@ -118,6 +118,13 @@ def could_lose_jobs(settings: Fields, current: TopicSettings | None = None) -> b
     return bool(settings.get("feedOnly")) and not is_feed_only
 
 
+def may_have_unfinished_jobs(topic: Topic) -> bool:
+    """Returns whether a job may be unacked, in an ingress WAL, or still missing in a child."""
+    if topic.undispatched or any(child.lagRecords or child.notDueRecords for child in topic.children):
+        return True
+    return any(not partition.known or partition.frontier < partition.hwm for partition in topic.partitions)
+
+
 def log_warnings(topic: Topic) -> None:
     """Logs what the node has said against the topic's settings."""
     for warning in topic.warnings:
