@@ -81,7 +81,7 @@ struct Backlog {
 }
 
 enum Block {
-  unknown @0;                # nothing is blocked, or the owner is of a release before 0.10.0
+  unknown @0;                # nothing is blocked
   key @1;                    # all of them wait for earlier records of their keys
   paused @2;                 # the topic is paused
   handover @3;               # the leases are on their way to a new owner

@@ -36,7 +36,7 @@ interface Peer {
 
   openCopy @6 (partition :Common.Partition, epoch :UInt64, moveId :UInt64, target :Text)
       -> (manifest :Manifest, error :Common.Error, sendsPieces :Bool);
-  # sendsPieces: the owner's bulk channel also answers in pieces, so its log can be followed.
+  # sendsPieces: always true, since a target of 0.21.0 reads it.
   refreshCopy @7 (partition :Common.Partition, moveId :UInt64, steer :Bool, steerKeyed :Bool)
       -> (manifest :Manifest, error :Common.Error, steering :Bool);
   # `steer` asks the owner to send fresh records without a key to siblings, `steerKeyed` those with one too.
@@ -45,7 +45,7 @@ interface Peer {
   checkPrefix @8 (partition :Common.Partition, moveId :UInt64, segment :Segment)
       -> (match :Bool, error :Common.Error);
   # Whether the bytes 0..durableLen of this segment have this digest at the owner.
-  # From release 0.18.0 on, this and refreshCopy need no session if moveId is 0.
+  # This and refreshCopy need no session if moveId is 0.
   freeze @9 (partition :Common.Partition, moveId :UInt64, handoffId :UInt64, staged :Segment)
       -> (capture :Manifest, settleUs :UInt64, error :Common.Error, tail :Data);
   # Stops accepting and appending, waits for appends in flight, answers with the final capture.
@@ -94,17 +94,17 @@ interface Peer {
     -> (slots :List(Slot), error :Common.Error, fullOfDelays :Bool);
   # At the owner: records with dedup ids that the caller has admitted, and whose producer waits. They keep their acceptedMs.
   # Durable when answered, with one slot a record. Nothing is stored after any error but unknownOutcome and internal.
-  # Without records it only asks for fullOfDelays; nodes before 0.13.0 refuse that.
+  # Without records it only asks for fullOfDelays.
 
   watch @21 (watch :UInt64, sequence :UInt64, add :List(WatchSubject), waitMs :UInt32)
     -> (woken :List(WatchSubject), error :Common.Error);
   # Waits until watched subjects may have records at this node, and names them. They are watched no longer then.
   # The caller draws `watch`, and numbers its calls from 0. Call 0 replaces this capability's watch, and each call
-  # ends the one before. After a lost answer the caller begins a new watch. Since 0.17.0.
+  # ends the one before. After a lost answer the caller begins a new watch.
 
   probeCopyRate @22 () -> (joins :Bool, error :Common.Error);
   # The caller has lifted its adaptive throttle for about a second, to measure how fast its moves can be.
-  # joins: this node has done the same, and invites the peers of its own moves. Since 0.18.0.
+  # joins: this node has done the same, and invites the peers of its own moves.
 }
 
 struct WatchSubject {
@@ -150,7 +150,7 @@ struct StuckMove {
   moveId @0 :UInt64;
   reason @1 :Text;             # a label of narad_stuck_moves; a move with an unknown one is ignored
   stagedBytes @2 :UInt64;
-  hasMetDamage @3 :Bool;       # on the source's disk, known or suspected
+  hasMetDamage @3 :Bool;       # retired: false
   error @4 :Text;              # for people
 }
 

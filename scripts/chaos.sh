@@ -11,7 +11,7 @@ Runs rounds of a few minutes, each on a new cluster and with the next seed, then
 A round that fails keeps its logs and disks and prints the command that repeats it; the run goes on, and ends
 with 1. Needs root, FUSE, TUN and loop devices.
 
-The seed also decides whether a round has a child topic, a retention, TLS with users, and a node of an earlier
+The seed also decides whether a round has a child topic, a retention, TLS with users, and a node of the last
 release. That release is built from history, unless NARAD_CHAOS_OLD_PROGRAM names its program. Half of the
 episodes have delay and loss between all nodes.
 
@@ -19,11 +19,10 @@ episodes have delay and loss between all nodes.
   --seed S      seed of the first round (default: drawn at random)
   --nodes N     3 to 15 (default: 5)
   --shards N    of every node, 1 to 16 (default: 1, 2, 1 and 8 in turn)
-  --old PROGRAM every round begins with a node of this earlier release: 0.3, or from 0.12 on
+  --old PROGRAM every round begins with a node that runs this program, of the last release or a later one
 USAGE
 }
 
-PREVIOUS=e1ba752
 minutes=10 seed=$((RANDOM * 32768 + RANDOM)) nodes=5 shards= old=
 while (($#)); do
   case "$1" in
@@ -57,8 +56,8 @@ may_run_chaos || die "this machine does not allow it" "run it as root, outside a
 
 if [[ -n "${NARAD_CHAOS_OLD_PROGRAM:-}" ]]; then
   say "old nodes run $NARAD_CHAOS_OLD_PROGRAM"
-elif has_commit "$PREVIOUS"; then
-  NARAD_CHAOS_OLD_PROGRAM="$(scripts/build-old-release.sh "$PREVIOUS")"
+elif has_commit "$LAST_RELEASE"; then
+  NARAD_CHAOS_OLD_PROGRAM="$(scripts/build-old-release.sh "$LAST_RELEASE")"
   export NARAD_CHAOS_OLD_PROGRAM
 else
   say "no round has an old node: this clone has no history; git fetch --unshallow brings it"

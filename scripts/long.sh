@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # usage: scripts/long.sh
 # What takes too long for CI: the tests in modules named long, the other tests on a starved machine, the clients at full
-# size, all earlier releases, the wide models, five minutes each of a soak, the simulator and power cuts, the packages,
+# size, the wide models, five minutes each of a soak, the simulator and power cuts, the packages,
 # Debian unstable, Arm, the client for Windows and macOS, and the fuzzers.
 # A stage that cannot fetch its packages is skipped, and says why. All stages run, and their results are listed last.
 set -Eeuo pipefail
@@ -14,7 +14,6 @@ export NARAD_LONG=1
 stage "long tests" scripts/lib/nextest.sh long
 stage "starved tests" scripts/lib/nextest.sh starved
 stage "clients at full size" side_by_side sqs python javascript examples
-stage "all earlier releases" env NARAD="$TARGET_DIR/debug/narad" scripts/releases.sh --all
 stage "soak" scripts/soak.sh 5
 stage "models" scripts/model.sh
 stage "simulator" scripts/sim.sh 5

@@ -2,7 +2,7 @@
 # usage: [NARAD=PROGRAM] [NARAD_BEFORE=PROGRAM] scripts/package-test.sh [deb] [tarball] [image]
 # Builds the packages and uses them: the .deb and the tarball on a minimal Debian that systemd-nspawn boots, the image
 # with Podman. All of it runs in namespaces that have no way out and end with the script. Needs root; takes minutes.
-# The .deb is upgraded from NARAD_BEFORE, 0.19.0 or later, and taken back to it. The default is the
+# The .deb is upgraded from NARAD_BEFORE, 0.21.0 or later, and taken back to it. The default is the
 # last release, built from the history. Exits with 77 where this machine does not allow the test.
 set -Eeuo pipefail
 SELF="$(readlink -f "${BASH_SOURCE[0]}")"
@@ -27,14 +27,10 @@ debian_tree() {
 
 # Prints the program that the .deb is upgraded from.
 earlier_program() {
-  local commit
-  commit="$(sed -n 's/^RELEASES=(\([0-9a-f]*\))$/\1/p' "$ROOT/scripts/releases.sh")"
-  [[ -n "$commit" ]] || die "scripts/releases.sh names no last release"
-
   if [[ -n "${NARAD_BEFORE:-}" ]]; then
     echo "$NARAD_BEFORE"
-  elif has_commit "$commit"; then
-    "$ROOT/scripts/build-old-release.sh" "$commit"
+  elif has_commit "$LAST_RELEASE"; then
+    "$ROOT/scripts/build-old-release.sh" "$LAST_RELEASE"
   else
     say "this clone has no history, so the .deb is upgraded from the same program"
     echo "${NARAD:-}"

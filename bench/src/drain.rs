@@ -22,7 +22,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use narad_core::defaults::{ALL_PARTITIONS_MAX, PARTITIONS_MAX, TOPICS_MAX};
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
 use narad_wire::client::calls::ReplayRequest;
-use narad_wire::client::{Client, MoveView, Record, TopicSettingsView};
+use narad_wire::client::{Client, MoveView, Record, Settings};
 use serde_json::{Value, json};
 use std::cell::Cell;
 use std::rc::Rc;
@@ -89,8 +89,8 @@ pub struct DrainArgs {
     /// Topics that are created one after the other, for each run
     #[arg(long, default_value = "100,1000,10000", value_delimiter = ',', num_args = 0.., value_name = "N,…", value_parser = clap::value_parser!(u32).range(1..=TOPICS_MAX as i64))]
     pub topics: Vec<u32>,
-    /// An earlier program, from release 0.9.0 on, which drains the first number of partitions, or
-    /// the bytes of --live, in turns with ours
+    /// An earlier program, from the last release on, which drains the first number of partitions,
+    /// or the bytes of --live, in turns with ours
     #[arg(long, value_name = "PATH")]
     pub baseline: Option<std::path::PathBuf>,
     /// Exit with 1 when a bar falls short
@@ -322,7 +322,7 @@ async fn create(
                     &nth(first, per_topic).0,
                     per_topic.min(partitions - first),
                     None,
-                    &TopicSettingsView::default(),
+                    &Settings::default(),
                 )
                 .await,
         )?;

@@ -14,7 +14,7 @@ use crate::rig::drive::{self, Slot, Until};
 use crate::rig::rounds::{Rounds, compare, each};
 use crate::stop::Stop;
 use narad_core::access::Principal;
-use narad_wire::client::{Client, ClientOptions, Credentials, Record, TopicSettingsView};
+use narad_wire::client::{Client, ClientOptions, Credentials, Record, Settings};
 use narad_wire::error::{ErrorCode, WireError};
 use narad_wire::runtime::Glommio;
 use narad_wire::tls::{Tls, TlsMode};
@@ -193,7 +193,7 @@ async fn loud_alone(
 ) -> Result<f64, RigError> {
     let (connections, calls, records) = LOUD;
     let loud = User::new("loud", &cluster.servers()[0], certs, connections, records)?;
-    let settings = TopicSettingsView::default();
+    let settings = Settings::default();
     call(
         "creating a topic",
         loud.clients[0]
@@ -219,7 +219,7 @@ async fn side_by_side(
     let quiet = User::new("quiet", &server, &certs, 1, 1)?;
 
     let create = async |name| {
-        let settings = TopicSettingsView::default();
+        let settings = Settings::default();
         call(
             "creating a topic",
             quiet.clients[0]

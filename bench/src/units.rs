@@ -2,7 +2,7 @@
 //!
 //! Invariants: a unit is never guessed; what is not understood is refused.
 
-// Sizes are parsed as rates, because earlier releases allowed `/s` after either.
+// Sizes are parsed as rates, so `/s` may follow either.
 pub use narad_text::units::parse_byte_rate as parse_bytes;
 
 /// Parses `1Gbit/s`, `100Mbit/s`, or a rate as [`parse_bytes`] does; bytes/s.

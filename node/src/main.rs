@@ -12,5 +12,5 @@ narad_wire::runtime::small_pages_hook!();
 
 fn main() -> std::process::ExitCode {
     narad_storage::memory::keep_freed();
-    narad::cli::run()
+    narad_program::cli::run()
 }

@@ -14,8 +14,8 @@ RUST_NEEDED=1.95
 export CARGO_TERM_COLOR="${CARGO_TERM_COLOR:-never}"
 # It slows a whole build down, and scripts that differed in it would compile everything twice.
 export CARGO_INCREMENTAL="${CARGO_INCREMENTAL:-0}"
-# The nodes of our scripts hold nothing of value, and must also start in a container. Earlier releases ignore this
-# variable, and would refuse the flag.
+# The nodes of our scripts hold nothing of value, and must also start in a container. The last release ignores
+# this variable, and would refuse the flag.
 export NARAD_ALLOW_VOLATILE_DISK=true
 
 say() { printf '%s: %s\n' "$SCRIPT_NAME" "$*" >&2; }
@@ -124,6 +124,9 @@ ensure_build_tools() {
 
 # compile ARGS OF cargo...: for whatever compiles. It runs at idle priority, so that it starves no test.
 compile() { "$ROOT/scripts/lib/idle.sh" cargo "$@"; }
+
+# The commit of the last release. node/tests/operations/releases.rs names it too.
+LAST_RELEASE=b389d6ef
 
 # A directory, because every user can open one that another has made in /tmp.
 MACHINE_LOCK=/tmp/narad-machine.lock

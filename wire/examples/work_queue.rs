@@ -7,9 +7,7 @@
 //! Invariants: it ends well only when every job was done and nothing was lost.
 
 use narad_core::ids::{Offset, PartitionIndex};
-use narad_wire::client::{
-    Client, ConsumerOptions, Produced, ProducerOptions, Record, TopicSettingsView,
-};
+use narad_wire::client::{Client, ConsumerOptions, Produced, ProducerOptions, Record, Settings};
 use narad_wire::error::{ErrorCode, WireError};
 use std::collections::BTreeSet;
 
@@ -58,10 +56,8 @@ fn main() {
 /// # Errors
 /// [`WireError`] of the first call that no repetition helps.
 pub async fn run(client: &Client, topic: &str) -> Result<usize, WireError> {
-    let settings = TopicSettingsView {
-        visibility_ms: 30_000,
-        ..TopicSettingsView::default()
-    };
+    let mut settings = Settings::default();
+    settings.visibility_ms = 30_000;
     match client.create_topic(topic, 4, None, &settings).await {
         Err(error) if error.code() == Some(ErrorCode::TopicExists) => {}
         created => {
@@ -88,7 +84,7 @@ async fn produce(client: &Client, topic: &str) -> Result<BTreeSet<Vec<u8>>, Wire
     }
     producer.flush().await;
     for receipt in receipts {
-        match receipt.await? {
+        match receipt.await?.place {
             Produced::Committed { .. } => {}
             // Durable at a node that passes it on to its partition's owner.
             Produced::Accepted => {}

@@ -6,15 +6,14 @@
 //! range reports how many bytes arrived.
 //!
 //! Wire format: the receiver pipelines fixed-size request headers ([`header`]). The server answers
-//! them in order, each with a fixed-size response header and, if accepted, exactly the bytes of the
-//! range. These bytes have no extra checksum, because they are frames and are verified as frames on
-//! arrival. Since release 0.15.0 a range can also be answered in [pieces](Piece), as it becomes
-//! durable.
+//! them in order, each with a refusal or in [pieces](Piece), as its range becomes durable. A
+//! piece's bytes have no extra checksum, because they are frames and are verified as frames on
+//! arrival.
 //!
 //! One stream alternates between disk and socket at the source; two or more overlap them.
 //!
-//! Since release 0.21.0 a source lends its memory to the socket (`slots.rs`), and the receiver
-//! frees that memory with receipts (`inbox.rs`).
+//! A source lends its memory to the socket (`slots.rs`), and the receiver frees that memory with
+//! receipts (`inbox.rs`).
 
 mod chunks;
 pub mod header;
@@ -43,7 +42,3 @@ pub use secure::{BulkTls, OnUnauthenticated, TLS_BUFFER_BYTES};
 pub use sender::CopyPath;
 pub use session::{PublishedSegment, SessionTable, TableFull};
 pub use stream::{BulkError, BulkStream};
-
-// Programs written against earlier releases use these names.
-#[doc(hidden)]
-pub use self::PublishedSegment as Published;

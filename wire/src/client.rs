@@ -56,16 +56,14 @@ mod upgrades;
 mod users;
 
 pub use crate::credentials::Credentials;
-pub use crate::record::{FullRecord, Record};
 pub use crate::view::{
     Attach, AttachedView, Bottleneck, CanStopView, CancelOutcome, ChildView, ConsumerView,
     ConsumersView, CopyTimesView, EvenOutView, Fact, FactKind, FoundJobs, FreezeSplitView,
-    FullJobView, FullJobsView, FullMemberView, FullMembersView, FullMoveView, FullMovesView,
-    FullPlanView, FullTopicView, JobAction, JobSearch, JobState, JobView, JobsQuery, JobsView,
-    KeyJobs, KeyPurgeView, KeysView, LoadView, LocationView, LossView, LostCopyView,
-    LostPartitionView, MemberView, MembersView, MoveView, MovesView, NodeOutlookView, NodeView,
-    PartitionView, PauseView, PlanStepView, PlanView, PurgeView, Schedule, ScheduleView, Settings,
-    StopReasonView, TopicSettingsView, TopicView, TouchView, Unreached,
+    JobAction, JobSearch, JobState, JobView, JobsQuery, JobsView, KeyJobs, KeyPurgeView, KeysView,
+    LoadView, LocationView, LossView, LostCopyView, LostPartitionView, MemberView, MembersView,
+    MoveView, MovesView, NodeOutlookView, NodeView, PartitionView, PauseView, PlanStepView,
+    PlanView, PurgeView, Schedule, ScheduleView, Settings, StopReasonView, TopicView, TouchView,
+    Unreached,
 };
 pub use consumer::worker::{Failure, SlotGuard, Task, Topics, Worker, WorkerOptions, WorkerStats};
 pub use consumer::{Consumer, ConsumerOptions, Settled};
@@ -75,7 +73,7 @@ pub use maintenance::{Backup, BackupView};
 pub use model::{Delivery, Lease, Produced, ReplayBatch, Replayed, Stored};
 pub use name::{default_consumer_name, set_consumer_name};
 pub use narad_core::ids::{Nonce, Offset, PartitionIndex, TopicId, WallMs};
-pub use narad_core::record::{Extras, ExtrasRef};
+pub use narad_core::record::{Extras, ExtrasRef, Record};
 pub use producer::{Producer, ProducerOptions, Receipt};
 pub use replayer::Replay;
 pub use spreader::RoundRobinProducer;
@@ -85,7 +83,3 @@ pub use {
     settings_check::{differing_settings, release_needed_for},
     upgrades::{check_certificates, probe_before_stop},
 };
-
-// Programs written against earlier releases use these names.
-#[doc(hidden)]
-pub use self::{RoundRobinProducer as Spreader, WorkerStats as Worked};

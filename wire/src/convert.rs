@@ -20,10 +20,7 @@ pub use fields::{FromWire, ToWire, write_each};
 pub use partition::*;
 #[doc(hidden)]
 pub use pastey::paste;
-pub use record::{
-    FullRecord, FullRecordRef, Record, RecordRef, full_record_refs, read_full_record, read_record,
-    read_records, record_ref, records_bytes, write_record, write_records,
-};
+pub use record::*;
 pub use schedules::{read_schedule, write_schedule};
 pub use settings::*;
 pub use view::*;

@@ -3,15 +3,13 @@
 //! Invariants: an error says whether the call may still have taken effect
 //! ([`WireError::outcome_unknown`]); an unknown outcome is never reported as a failure.
 
-mod old_names;
 mod subcode;
 
+use narad_core::release::Release;
 use std::fmt;
 use std::time::Duration;
 
 pub use narad_schema::common_capnp::ErrorCode;
-#[doc(hidden)]
-pub use old_names::{DISK_HANGS_DETAIL, DISK_OVERLOADED_DETAIL, denied, refused};
 pub use subcode::Subcode;
 
 /// The reason in the `Abort` message with which a stopping node ends a connection. It promises that
@@ -165,6 +163,20 @@ impl WireFault {
     pub fn detail(mut self, detail: impl Into<String>) -> Self {
         self.detail = detail.into();
         self
+    }
+
+    /// The refusal of a node whose release is older than [`Release::OLDEST_PEER`]. `refuser` is
+    /// what cannot work with it, such as "client".
+    #[doc(hidden)]
+    pub fn too_old(node: &str, version: &str, refuser: &str) -> Self {
+        let oldest = Release::OLDEST_PEER;
+        let current = Release::current();
+        let version = version.escape_debug();
+
+        let message = format!("{node} runs {version}, and this {refuser} needs {oldest} or later");
+        Self::new(ErrorCode::Unsupported, message).hint(format!(
+            "upgrade all nodes to {oldest} first, or stop all nodes and start {current}"
+        ))
     }
 
     /// Adds a redirect to the error: the `host:port` of the node to call instead.
@@ -343,19 +355,6 @@ impl From<std::str::Utf8Error> for WireFault {
     fn from(error: std::str::Utf8Error) -> Self {
         Self::malformed(error)
     }
-}
-
-/// Rewrites the "unimplemented" error of a node too old for `produceFull` (records with headers) so
-/// that users understand it.
-pub(crate) fn explain_unsupported_headers(fault: WireFault) -> WireFault {
-    if fault.code != ErrorCode::Unsupported {
-        return fault;
-    }
-    WireFault::new(
-        ErrorCode::Unsupported,
-        "records with headers, a delay or a dedup id need release 0.6.0, and the node that was asked is older",
-    )
-    .hint("upgrade every member; narad cluster members shows the versions")
 }
 
 #[cfg(test)]

@@ -23,10 +23,8 @@ pub mod credentials;
 pub mod duration;
 pub mod error;
 pub mod limits;
-mod old_names;
 #[doc(hidden)]
 pub mod pool;
-mod record;
 #[doc(hidden)]
 pub mod rpc;
 pub mod runtime;
@@ -34,9 +32,9 @@ pub mod text;
 pub mod tls;
 pub mod view;
 
-/// The types that the methods of [`client::FullRecord`] and its extras take and return.
+/// The types that the methods of [`client::Record`] and its extras take and return.
 #[doc(no_inline)]
-pub use narad_core::record as full_record;
+pub use narad_core::record;
 #[cfg(feature = "glommio")]
 pub use narad_hooks::runtime_hooks;
 

@@ -112,7 +112,7 @@ impl<R: Runtime> PeerPool<R> {
         Ok(self.greet(node, addr).await?.0)
     }
 
-    /// As [`Self::peer`], with the process that answers; 0 if it does not say.
+    /// As [`Self::peer`], with the process that answers.
     ///
     /// # Errors
     /// As [`Self::peer`].
@@ -122,7 +122,7 @@ impl<R: Runtime> PeerPool<R> {
         addr: &str,
     ) -> Result<(peer::Client, NodeIncarnation), WireError> {
         let (peer, conn) = self.greet(node, addr).await?;
-        let incarnation = conn.remote_node_info().map_or(0, |info| info.incarnation);
+        let incarnation = conn.remote_node_info().incarnation;
         Ok((peer, NodeIncarnation(incarnation)))
     }
 
@@ -134,9 +134,8 @@ impl<R: Runtime> PeerPool<R> {
         addr: &str,
     ) -> Result<(peer::Client, Rc<PooledConnection>), WireError> {
         let conn = self.nodes.get_or_connect(addr).await?;
-        if let Some(info) = conn.remote_node_info()
-            && info.id != node.0
-        {
+        let info = conn.remote_node_info();
+        if info.id != node.0 {
             // The connection stays: it may be that of a living member at a dead one's address.
             self.nodes.look_for_another_process(addr, &conn);
             return Err(WireError::Connect {
@@ -225,7 +224,7 @@ impl<R: Runtime> PeerPool<R> {
     /// [`WireError::Connect`] when there is no connection.
     pub async fn is_self(&self, addr: &str) -> Result<bool, WireError> {
         let info = self.nodes.info(addr).await?;
-        Ok(info.is_some_and(|info| info.incarnation == self.me.1.0))
+        Ok(info.incarnation == self.me.1.0)
     }
 
     /// The client interface of the node at `addr`, without checking the node's identity.

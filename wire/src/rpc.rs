@@ -38,16 +38,6 @@ pub use network::serve_over_library;
 pub use panic_isolation::{PanicBoundaryDispatch, new_client, new_shared_client, panic_is_caught};
 pub use server::{RpcServer, Suspended, SuspendedRpc, serve_over};
 
-// Programs written against earlier releases use these names.
-#[doc(hidden)]
-pub use self::{
-    ConnectionState as Line, Endpoint as Door, MemoryAccount as Account,
-    MemoryReservation as Charge, MemoryShare as Share, MonitoredStream as Watched,
-    PanicBoundaryDispatch as OwnDispatch, connect_endpoint as connect_door,
-    deliveries_message_bytes as deliveries_room, records_message_bytes as records_room,
-    results_message_bytes as outcomes_room, with_message_capacity as with_room,
-};
-
 use crate::error::WireError;
 use crate::runtime::{AnyRuntime, Runtime, within};
 use crate::tls::Stream;

@@ -134,11 +134,3 @@ pub(crate) async fn others_first() {
     })
     .await;
 }
-
-// Programs written against earlier releases use these names.
-#[cfg(feature = "glommio")]
-#[doc(hidden)]
-pub use self::{
-    PriorityReduction as Behind, request_short_time_slices as short_slices,
-    set_priority_reduction as stand,
-};

@@ -124,7 +124,3 @@ impl TlsError {
         }
     }
 }
-
-// Programs written against earlier releases use these names.
-#[doc(hidden)]
-pub use self::CertificateRejection as Unfit;

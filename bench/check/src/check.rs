@@ -143,7 +143,7 @@ pub async fn run(args: &CheckArgs, servers: Rc<Servers>, stop: &Stop) -> Result<
     let mut lines = Lines::load(&args.input)?;
     let topic = servers.next().describe_topic(&args.topic).await;
     let topic = call("looking at the topic", topic)?;
-    if args.carried.ordered && !topic.all_settings.ordered {
+    if args.carried.ordered && !topic.settings.ordered {
         return Err(RigError::Failed(format!(
             "{} is not ordered; create a topic with narad topic create NAME --ordered",
             topic.name

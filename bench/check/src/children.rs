@@ -5,7 +5,7 @@ use crate::limits::RETRY_PAUSE;
 use crate::load::Load;
 use crate::replay;
 use crate::servers::Servers;
-use narad_wire::client::{Attach, Client, TopicSettingsView, TopicView};
+use narad_wire::client::{Attach, Client, Settings, TopicView};
 use std::time::Instant;
 
 /// Of every second child: long enough for records to be pending when their partition moves.
@@ -41,7 +41,7 @@ pub(crate) async fn create(
         } else {
             servers
                 .next()
-                .create_child(&name, 0, &TopicSettingsView::default(), &attach)
+                .create_child(&name, 0, &Settings::default(), &attach)
                 .await
                 .map(|attached| attached.topic)
         };

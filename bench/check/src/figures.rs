@@ -132,7 +132,7 @@ impl MoveFigures {
 pub fn table(heads: &[&str]) -> Table {
     let mut table = Table::new();
     table
-        .load_preset(presets::NOTHING)
+        .load_style(presets::NOTHING)
         .set_content_arrangement(ContentArrangement::Disabled)
         .set_header(heads.iter().map(|head| head.trim_start_matches('>')));
     for (at, head) in heads.iter().enumerate() {
@@ -183,9 +183,10 @@ pub fn mib(bytes: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use narad_wire::build_view;
 
     fn flipped(freeze_us: u64, bytes_done: u64) -> MoveView {
-        MoveView {
+        build_view!(MoveView {
             outcome: "flipped".into(),
             freeze_us,
             bytes_done,
@@ -197,17 +198,15 @@ mod tests {
                 drain_us: freeze_us / 2,
                 ..FreezeSplitView::default()
             },
-            ..MoveView::default()
-        }
+        })
     }
 
     #[test]
     fn figures_add_up() {
         let mut moves: Vec<MoveView> = (1..=4).map(|n| flipped(n * 100, 1_000)).collect();
-        moves.push(MoveView {
+        moves.push(build_view!(MoveView {
             outcome: "cancelled".into(),
-            ..MoveView::default()
-        });
+        }));
         let figures = MoveFigures::of(&moves);
         assert_eq!(
             (figures.moves, figures.not_flipped, figures.bytes),

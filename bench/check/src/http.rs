@@ -7,7 +7,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::Bytes;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use narad_core::ids::{Nonce, Offset, PartitionIndex, TopicId, WallMs};
-use narad_wire::client::{Client, Credentials, Delivery, FullRecord, Lease, Produced};
+use narad_wire::client::{Client, Credentials, Delivery, Lease, Produced, Record};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use narad_wire::runtime::{Glommio, Runtime, tasks};
 use narad_wire::tls::Stream;
@@ -47,7 +47,7 @@ fn check_count(outcomes: &[Value], sent: usize) -> Result<(), WireError> {
     )))
 }
 
-fn line(record: &FullRecord) -> Value {
+fn line(record: &Record) -> Value {
     let mut line = json!({
         "key": record.key.as_ref().map(|key| BASE64_STANDARD.encode(key)),
         "key_encoding": "base64",
@@ -69,15 +69,15 @@ fn line(record: &FullRecord) -> Value {
     line
 }
 
-fn delivery(line: &Value) -> Option<Delivery<FullRecord>> {
+fn delivery(line: &Value) -> Option<Delivery> {
     let bytes = |name: &str| match (line[name].as_str()?, line.get(format!("{name}_encoding"))) {
         (text, None) => Some(text.into()),
         (text, Some(_)) => BASE64_STANDARD.decode(text).ok(),
     };
-    let mut record = FullRecord {
+    let mut record = Record {
         time: WallMs(line["timestamp_ms"].as_u64()?),
         key: bytes("key"),
-        ..FullRecord::new(bytes("payload")?)
+        ..Record::new(bytes("payload")?)
     };
     for (name, value) in line["headers"].as_object().into_iter().flatten() {
         record = match value.as_str() {
@@ -225,7 +225,7 @@ impl Http {
     pub(crate) async fn produce(
         &self,
         topic: &str,
-        records: &[FullRecord],
+        records: &[Record],
     ) -> Result<Vec<Result<Produced, WireFault>>, WireError> {
         let lines = records.iter().map(line);
         let outcomes = self
@@ -243,7 +243,7 @@ impl Http {
         topic: &str,
         max: u32,
         wait_ms: u32,
-    ) -> Result<Vec<Delivery<FullRecord>>, WireError> {
+    ) -> Result<Vec<Delivery>, WireError> {
         let lines = self
             .lines(
                 format!("/v1/topics/{topic}/leases?max={max}&wait={wait_ms}ms"),

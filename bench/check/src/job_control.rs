@@ -15,8 +15,7 @@ use glommio::timer::sleep;
 use ledger::{Kind, Ledger, POSTPONE_FOR, REASON, Step};
 use narad_core::routing::partition_for_key;
 use narad_wire::client::{
-    CancelOutcome, Failure, FullRecord, PartitionView, Produced, Settings, Stored, Task,
-    WorkerOptions,
+    CancelOutcome, Failure, PartitionView, Produced, Record, Settings, Stored, Task, WorkerOptions,
 };
 use narad_wire::error::WireError;
 use std::cell::{Cell, RefCell};
@@ -42,7 +41,7 @@ struct Run<'a> {
     dead: String,
     ledger: RefCell<Ledger>,
     /// Delayed records to cancel at the end, and whether each must still be there.
-    delayed: RefCell<Vec<(FullRecord, bool)>>,
+    delayed: RefCell<Vec<(Record, bool)>>,
     /// The jobs that were leased for the whole run may end.
     is_ending: Cell<bool>,
 }
@@ -51,7 +50,7 @@ struct Run<'a> {
 /// `patience`.
 ///
 /// # Errors
-/// [`WireError`] of a call that has failed for good, as while a member is too old.
+/// [`WireError`] of a call that has failed for good.
 pub async fn run(
     servers: &Servers,
     prefix: &str,
@@ -197,7 +196,7 @@ impl Run<'_> {
     }
 
     /// Whether the cancel was answered.
-    async fn cancel(&self, record: &FullRecord, is_there: bool) -> Result<bool, WireError> {
+    async fn cancel(&self, record: &Record, is_there: bool) -> Result<bool, WireError> {
         let id = record.extras.dedup_id().unwrap_or_default();
         match self
             .servers
@@ -216,13 +215,13 @@ impl Run<'_> {
         Ok(true)
     }
 
-    async fn store(&self, topic: &str, record: &FullRecord) -> Result<Stored, WireError> {
+    async fn store(&self, topic: &str, record: &Record) -> Result<Stored, WireError> {
         let mut tries = 0..RETRIES;
         loop {
             let answer = self
                 .servers
                 .next()
-                .produce_once_full(topic, std::slice::from_ref(record), None)
+                .produce_once(topic, std::slice::from_ref(record), None)
                 .await;
             match answer.and_then(|mut results| Ok(results.remove(0)?)) {
                 Err(error) if error.is_transient() && tries.next().is_some() => {

@@ -15,7 +15,7 @@ use crate::limits::{
 use crate::lines::Lines;
 use crate::servers::Servers;
 use hdrhistogram::Histogram;
-use narad_wire::client::{FullRecord, Lease};
+use narad_wire::client::{Lease, Record};
 use narad_wire::error::{ErrorCode, WireError};
 use narad_wire::runtime::tasks;
 use std::cell::{Cell, RefCell};
@@ -178,7 +178,7 @@ impl Load {
     }
 
     /// The cluster has acknowledged a record, or its repeat.
-    fn acked(&self, number: usize, record: FullRecord) {
+    fn acked(&self, number: usize, record: Record) {
         let mut ledger = self.ledger.borrow_mut();
         if ledger.acked(number) {
             self.acked_bytes.update(|sum| sum + record.bytes() as u64);
@@ -220,7 +220,7 @@ fn batch(
     lane: usize,
     lines: &mut Lines,
     max_bytes: usize,
-) -> (Vec<usize>, Vec<FullRecord>, usize) {
+) -> (Vec<usize>, Vec<Record>, usize) {
     let mut ledger = load.ledger.borrow_mut();
     let mut sent_us = load.sent_us.borrow_mut();
     let mut numbers = Vec::new();
@@ -240,9 +240,9 @@ fn batch(
         sent_us.push(us_since(load.began));
         bytes += value.len();
         numbers.push(number);
-        let record = FullRecord {
+        let record = Record {
             key,
-            ..FullRecord::new(value)
+            ..Record::new(value)
         };
         records.push(ledger.equip(number, record, now));
     }
@@ -305,12 +305,7 @@ pub async fn produce(
 }
 
 /// Sends one batch until every record of it is acknowledged.
-async fn send(
-    load: &Load,
-    servers: &Servers,
-    mut numbers: Vec<usize>,
-    mut records: Vec<FullRecord>,
-) {
+async fn send(load: &Load, servers: &Servers, mut numbers: Vec<usize>, mut records: Vec<Record>) {
     let mut failures = 0;
     let began = Instant::now();
     while !records.is_empty() {

@@ -49,7 +49,7 @@ pub(crate) async fn topic(
                 max_records: RECORDS,
                 max_bytes: u32::try_from(READ_MAX_BYTES).expect("the limit fits"),
             };
-            let batch = servers.next().replay_once_full(name, ask).await;
+            let batch = servers.next().replay_once(name, ask).await;
             let batch = call("reading a partition back", batch)?;
 
             let mut ledger = load.ledger.borrow_mut();

@@ -6,7 +6,7 @@
 use crate::limits::CALL_DEADLINE;
 use narad_core::ids::PartitionIndex;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
-use narad_wire::client::{Client, ClientOptions, Delivery, FullRecord, Lease, Produced};
+use narad_wire::client::{Client, ClientOptions, Delivery, Lease, Produced, Record};
 use narad_wire::credentials::Credentials;
 use narad_wire::error::{WireError, WireFault};
 use narad_wire::runtime::Glommio;
@@ -95,20 +95,17 @@ impl Servers {
     pub async fn produce(
         &self,
         topic: &str,
-        records: &[FullRecord],
+        records: &[Record],
         partition: Option<u32>,
     ) -> Result<Vec<Result<Produced, WireFault>>, WireError> {
         if let (Some(http), None) = (&self.http, partition) {
             return http.produce(topic, records).await;
         }
         let partition = partition.map(PartitionIndex);
-        let results = self
-            .next()
-            .produce_once_full(topic, records, partition)
-            .await?;
+        let results = self.next().produce_once(topic, records, partition).await?;
         Ok(results
             .into_iter()
-            .map(|result| result.map(Produced::from))
+            .map(|result| result.map(|stored| stored.place))
             .collect())
     }
 
@@ -119,7 +116,7 @@ impl Servers {
         max_records: u32,
         max_bytes: u32,
         wait_ms: u32,
-    ) -> Result<Vec<Delivery<FullRecord>>, WireError> {
+    ) -> Result<Vec<Delivery>, WireError> {
         if let Some(http) = &self.http {
             return http.consume(topic, max_records, wait_ms).await;
         }
@@ -130,7 +127,7 @@ impl Servers {
             visibility_ms: 0,
             local_only: false,
         };
-        self.next().consume_once_full(topic, ask).await
+        self.next().consume_once(topic, ask).await
     }
 
     /// Acknowledges through the next node.

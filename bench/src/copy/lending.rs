@@ -73,7 +73,10 @@ impl Lender {
         let mut sent = 0;
         while sent < len {
             let piped = match lent {
-                Some(bytes) => vmsplice(&self.pipe_in, &[IoSlice::new(&bytes[sent..])], flags)?,
+                // SAFETY: no page is given away, and a slot is reused only after its receipt.
+                Some(bytes) => unsafe {
+                    vmsplice(&self.pipe_in, &[IoSlice::new(&bytes[sent..])], flags)?
+                },
                 None => splice(
                     file,
                     Some(&mut from),

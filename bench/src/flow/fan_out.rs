@@ -13,7 +13,7 @@ use crate::rig::bench_cluster::Measured;
 use crate::rig::rounds::{Rounds, ratios};
 use crate::stop::Stop;
 use crate::storage::{place::Place, reading};
-use narad_wire::client::{Attach, TopicSettingsView};
+use narad_wire::client::{Attach, Settings};
 use serde_json::{Value, json};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -128,7 +128,7 @@ impl Run<'_> {
             "creating a child",
             self.cluster
                 .client()
-                .create_child(CHILD, 0, &TopicSettingsView::default(), &attach)
+                .create_child(CHILD, 0, &Settings::default(), &attach)
                 .await,
         )
         .map(drop)

@@ -254,17 +254,17 @@ fn count(name: &str, points: &[Point], of: impl Fn(&Point) -> u64) -> Bar {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use narad_wire::build_view;
 
     fn point(size: u64, ratio: f64, bandwidth: u64, freeze_us: u64, tail: u64) -> Point {
         let mut point = Point::new(size, ratio, bandwidth);
         for _ in 0..9 {
-            point.moves.push(MoveView {
+            point.moves.push(build_view!(MoveView {
                 outcome: "flipped".into(),
                 freeze_us,
                 tails: vec![size, tail],
                 bytes_per_s: bandwidth,
-                ..MoveView::default()
-            });
+            }));
             point.bare_us.push(1_000.0);
         }
         point

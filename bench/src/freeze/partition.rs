@@ -11,7 +11,7 @@ use crate::load::{self, Load, Shape};
 use crate::replay;
 use crate::report::mib;
 use crate::rig::moves::{Mover, Route};
-use narad_wire::client::{MoveView, TopicSettingsView};
+use narad_wire::client::{MoveView, Settings};
 use narad_wire::runtime::tasks;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -231,7 +231,7 @@ impl<'a> Partition<'a> {
     }
 
     async fn fill(&mut self) -> Result<Rc<Load>, RigError> {
-        let settings = TopicSettingsView::default();
+        let settings = Settings::default();
         let servers = &self.mover.servers;
         if self.point.segments == 0 {
             let created =

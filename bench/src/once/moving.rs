@@ -13,7 +13,7 @@ use crate::rig::rounds::{Rounds, compare, each};
 use crate::rig::stock::{BATCH, SMALL_BYTES, Stock};
 use crate::stop::Stop;
 use narad_core::defaults::DEDUP_WINDOW_MAX_MS;
-use narad_wire::client::{Client, ClientOptions, FullRecord, Settings};
+use narad_wire::client::{Client, ClientOptions, Record, Settings};
 use narad_wire::runtime::Glommio;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
@@ -24,8 +24,8 @@ const ID_BYTES: usize = 44;
 /// Before a move, so that the work of the one before is over.
 const REST: Duration = Duration::from_millis(300);
 
-fn record(number: u64) -> FullRecord {
-    FullRecord::new(value(SMALL_BYTES)).dedup_id(dedup_id(number))
+fn record(number: u64) -> Record {
+    Record::new(value(SMALL_BYTES)).dedup_id(dedup_id(number))
 }
 
 pub(super) async fn measure(
@@ -88,7 +88,7 @@ async fn fill(cluster: &Measured, ids: u64, stop: &Stop) -> Result<[Stock; 2], R
     }
     for first in (0..ids).step_by(BATCH as usize) {
         let batch: Vec<_> = (first..ids.min(first + BATCH)).map(record).collect();
-        stocks[0].produce_full(&batch).await?;
+        stocks[0].produce(&batch).await?;
     }
     stocks[1].fill(ids, SMALL_BYTES + ID_BYTES).await?;
     for stock in &stocks {

@@ -262,9 +262,7 @@ impl Measured {
         settings: &Settings,
     ) -> Result<(), RigError> {
         self.delete(topic).await?;
-        let made = self
-            .client
-            .create_topic_with(topic, partitions, None, settings);
+        let made = self.client.create_topic(topic, partitions, None, settings);
         call("creating a topic", made.await)?;
         Ok(())
     }

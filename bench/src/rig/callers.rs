@@ -6,8 +6,8 @@
 use crate::limits::CALL_DEADLINE;
 use narad_core::record::{Extras, ExtrasRef, Fields};
 use narad_schema::peer_capnp::peer;
+use narad_wire::client::Record;
 use narad_wire::client::calls::{self, ConsumeRequest};
-use narad_wire::client::{FullRecord, Record};
 use narad_wire::error::WireError;
 use narad_wire::rpc::{Link, call_on, connect_link};
 use narad_wire::runtime::Glommio;
@@ -118,7 +118,7 @@ pub(crate) fn dedup_id(number: u64) -> [u8; 32] {
 pub struct ProduceCaller {
     links: Vec<Link>,
     topic: String,
-    batch: Vec<FullRecord>,
+    batch: Vec<Record>,
     marks: Marks,
     /// Records so far.
     sent: Cell<u64>,
@@ -135,7 +135,7 @@ impl ProduceCaller {
         Ok(Self {
             links: links(addrs, count).await?,
             topic: topic.to_owned(),
-            batch: vec![FullRecord::new(value(bytes)); records],
+            batch: vec![Record::new(value(bytes)); records],
             marks: Marks::None,
             sent: Cell::new(0),
         })

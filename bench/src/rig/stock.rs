@@ -9,10 +9,9 @@ use crate::error::{RigError, call};
 use crate::stop::Stop;
 use narad_core::defaults::{CONFIGURABLE_LEASES_MAX, VISIBILITY_MAX_MS, WAITING_RECORDS_MAX};
 use narad_core::ids::PartitionIndex;
+use narad_wire::build_view;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
-use narad_wire::client::{
-    Client, Delivery, FullRecord, Lease, PartitionView, Produced, Record, TopicSettingsView,
-};
+use narad_wire::client::{Client, Delivery, Lease, PartitionView, Produced, Record, Settings};
 use narad_wire::error::{WireError, WireFault};
 use std::time::{Duration, Instant};
 
@@ -37,12 +36,11 @@ pub(crate) fn waiting_parser() -> clap::builder::RangedU64ValueParser {
 }
 
 /// Settings under which no lease runs out, and none is refused.
-pub(crate) fn settings() -> TopicSettingsView {
-    TopicSettingsView {
+pub(crate) fn settings() -> Settings {
+    build_view!(Settings {
         visibility_ms: VISIBILITY_MAX_MS,
         max_leases: CONFIGURABLE_LEASES_MAX,
-        ..TopicSettingsView::default()
-    }
+    })
 }
 
 pub(crate) fn leases(deliveries: &[Delivery]) -> Vec<Lease> {
@@ -73,7 +71,7 @@ impl Stock {
     pub(crate) async fn create(
         client: &Client,
         topic: &'static str,
-        settings: &TopicSettingsView,
+        settings: &Settings,
         stop: &Stop,
     ) -> Result<Self, RigError> {
         call(
@@ -115,27 +113,20 @@ impl Stock {
     }
 
     pub(crate) async fn produce(&self, records: &[Record]) -> Result<(), RigError> {
+        self.go_on(Instant::now(), "room")?;
         let produced = self
             .client
             .produce_once(self.topic, records, Some(PartitionIndex(0)));
         all_stored(produced.await)
     }
 
-    pub(crate) async fn produce_full(&self, records: &[FullRecord]) -> Result<(), RigError> {
-        self.go_on(Instant::now(), "room")?;
-        let produced = self
-            .client
-            .produce_once_full(self.topic, records, Some(PartitionIndex(0)));
-        all_stored(produced.await)
-    }
-
     /// Repeats stored records until the owner drops them itself, without an ingress WAL. It is an
     /// error if it stores one.
-    pub(crate) async fn until_dropped(&self, repeats: &[FullRecord]) -> Result<(), RigError> {
+    pub(crate) async fn until_dropped(&self, repeats: &[Record]) -> Result<(), RigError> {
         let began = Instant::now();
         loop {
             let mut is_direct = true;
-            let answers = self.client.produce_once_full(self.topic, repeats, None);
+            let answers = self.client.produce_once(self.topic, repeats, None);
             for answer in call("repeating records", answers.await)? {
                 let stored = call("repeating a record", answer.map_err(Into::into))?;
                 if stored.place != Produced::Accepted && !stored.is_duplicate {
@@ -157,7 +148,6 @@ impl Stock {
     pub(crate) async fn fill(&self, records: u64, record_bytes: usize) -> Result<(), RigError> {
         let batch = vec![Record::new(value(record_bytes)); BATCH as usize];
         for count in batches(records) {
-            self.go_on(Instant::now(), "room")?;
             self.produce(&batch[..count as usize]).await?;
         }
         Ok(())

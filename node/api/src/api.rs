@@ -49,7 +49,6 @@ use narad_base::messages::ProposeError;
 use narad_base::security::audit;
 use narad_core::access::Operation;
 use narad_core::budget::MEMORY_PER_CONNECTION_BYTES;
-use narad_core::features::Feature;
 use narad_core::ids::RaftIndex;
 use narad_core::meta::{Command, Reply};
 use narad_shard::Shard;
@@ -302,11 +301,6 @@ impl Api {
             details,
             "ordered",
         );
-    }
-
-    /// Refuses a feature that some member's release does not know.
-    async fn require(&self, feature: Feature) -> Result<(), WireFault> {
-        narad_base::lookup::require_cluster_feature(self.ctx(), feature, "this").await
     }
 
     /// Proposes a caller's command, after finalising the upgrade if the command needs that.

@@ -122,11 +122,6 @@ impl DataDir {
         self.node.cluster
     }
 
-    /// Whether the data directory's cluster was created by `restore --new-cluster`.
-    pub fn is_restored_as_new_cluster(&self) -> bool {
-        self.node.cluster_name.is_some()
-    }
-
     /// Whether the directory is a restored copy.
     pub fn is_restored_copy(&self) -> bool {
         self.restored
@@ -218,7 +213,9 @@ pub fn check_can_open(config: &Config) -> Result<Release, DataDirError> {
     narad_storage::access::check(nearest).map_err(io("write to", path))?;
 
     let finalized = node.and_then(|node| node.oldest_release);
-    Ok(finalized.unwrap_or(Release::BEFORE_FINALIZATION))
+    Ok(finalized
+        .unwrap_or(Release::UNKNOWN)
+        .max(Release::OLDEST_PEER))
 }
 
 /// Locks the existing directory of a stopped node, whatever its id, for a command that writes to

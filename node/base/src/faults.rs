@@ -10,7 +10,6 @@ mod size;
 use crate::disk_watch::DiskSpace;
 use crate::names::PartitionLabel;
 use narad_core::defaults::{APPEND_MIN_FREE_DISK_BYTES, DISK_FULL_BYTES};
-use narad_core::features::Feature;
 use narad_core::ids::{NodeId, PartitionIndex, PartitionKey, TopicId};
 use narad_core::meta::{Member, MetaState, Topic};
 use narad_storage::{AppendError, StorageError};
@@ -22,7 +21,6 @@ pub use size::{Quantity, check_size_limit, too_large};
 use std::path::Path;
 
 /// Trimming frees nothing behind an unfinished job, and retention deletes unfinished jobs too.
-/// Nodes of 0.19.0 compare this text, so it must not change.
 pub const FULL_DISK_HINT: &str = "free disk space or add a node; narad topic alter TOPIC --delete-acked \
                                   frees all finished jobs, also those behind an unfinished one";
 
@@ -460,28 +458,6 @@ pub fn partition_not_in_metadata(state: &MetaState, key: PartitionKey) -> WireFa
     } else {
         log_still_opening(&PartitionLabel::new(state, key))
     }
-}
-
-/// Refuses `what` while some member's release does not know its feature, and names those members.
-pub(crate) fn require_cluster_feature(
-    state: &MetaState,
-    feature: Feature,
-    what: &str,
-) -> Result<(), WireFault> {
-    /// Most members listed in the error message.
-    const NAMED_MAX: usize = 20;
-    let old = state.members_lacking_feature(feature);
-    let mut old = old.map(|member| format!("{} ({})", member.id, member.version));
-    let mut named = old.by_ref().take(NAMED_MAX).collect::<Vec<_>>().join(", ");
-    if named.is_empty() {
-        return Ok(());
-    }
-    if let more @ 1.. = old.count() {
-        named += &format!(" and {more} more");
-    }
-    let message = format!("not every member's release knows {what}: it is held back by {named}");
-    Err(WireFault::new(ErrorCode::Unsupported, message)
-        .hint("upgrade them first; narad cluster members shows the versions"))
 }
 
 #[cfg(test)]

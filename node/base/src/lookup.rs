@@ -10,7 +10,6 @@ use crate::faults;
 use crate::limits::TOPIC_LOOKUP_TIMEOUT_MS;
 use futures::future::{Either, select};
 use glommio::timer::sleep;
-use narad_core::features::Feature;
 use narad_core::ids::PartitionIndex;
 use narad_core::meta::{MetaState, Topic};
 use narad_core::plural::count_with_noun;
@@ -62,25 +61,6 @@ pub async fn read_barrier_before_delete(ctx: &NodeContext) -> Result<RaftReadBar
         WireFault::new(ErrorCode::Unavailable, message)
             .hint("try again; narad cluster members shows who is away")
     })
-}
-
-/// Refuses a feature that some member's release does not know. A node that has just started may not
-/// have heard of an upgrade yet, so only confirmed metadata refuses for good.
-pub async fn require_cluster_feature(
-    ctx: &NodeContext,
-    feature: Feature,
-    what: &str,
-) -> Result<(), WireFault> {
-    let Err(refusal) = faults::require_cluster_feature(&ctx.applied_metadata(), feature, what)
-    else {
-        return Ok(());
-    };
-    read_barrier_with_timeout(ctx).await.map_err(|why| {
-        let message = format!("{}, unless this node is behind: {why}", refusal.message);
-        WireFault::new(ErrorCode::Unavailable, message)
-            .hint("try again; narad cluster members shows who is away")
-    })?;
-    faults::require_cluster_feature(&ctx.applied_metadata(), feature, what)
 }
 
 /// Finds a topic by name, like [`resolve_topic`]. A locally unknown partition also causes a read

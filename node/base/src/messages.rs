@@ -121,7 +121,7 @@ pub struct HeartbeatResponse {
     /// Whether the leader has registered this run of the node's process; if not, the node registers
     /// again.
     pub registered: bool,
-    /// The leader's wall clock; 0 from releases that do not tell it.
+    /// The leader's wall clock.
     pub time: narad_core::ids::WallMs,
     /// Whether the leader asks where the logs of the node's idle partitions end.
     pub wants_ends: bool,
@@ -219,14 +219,14 @@ pub enum ControlPlaneRequest {
     /// List the members with their roles, partition counts and removal blockers.
     Members {
         /// The response channel.
-        answer: ReplySender<Result<narad_wire::client::FullMembersView, WireFault>>,
+        answer: ReplySender<Result<narad_wire::client::MembersView, WireFault>>,
     },
     /// Show the moves that the planner would start now, and what blocks others.
     Plan {
         /// Plan the moves as if these nodes were being decommissioned.
         draining: Vec<NodeId>,
         /// The response channel.
-        answer: ReplySender<Result<narad_wire::client::FullPlanView, WireFault>>,
+        answer: ReplySender<Result<narad_wire::client::PlanView, WireFault>>,
     },
     /// Show the moves that would even out the nodes' load.
     PlanEvenOut {
@@ -277,8 +277,8 @@ pub enum MoverStatusRequest {
     Moves {
         /// Receives the running and the finished partition moves.
         answer: ReplySender<(
-            Vec<narad_wire::client::FullMoveView>,
-            Vec<narad_wire::client::FullMoveView>,
+            Vec<narad_wire::client::MoveView>,
+            Vec<narad_wire::client::MoveView>,
         )>,
     },
 }

@@ -14,9 +14,6 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-const OLD_NODE_WARNING: &str = "this node is older than 0.19.0, so the backup may lack jobs that were on \
-    their way between nodes; upgrade it, and take a new backup";
-
 /// `narad backup`.
 #[derive(Debug, clap::Args)]
 pub struct BackupArgs {
@@ -113,21 +110,16 @@ async fn has_new_member(session: &CliSession, known: &[MemberView]) -> Result<bo
         .any(|member| known.iter().all(|other| other.id != member.id)))
 }
 
-/// The second step on all nodes. Returns a warning for each node that is too old for it.
+/// The second step on all nodes.
 async fn cut_logs<'a>(
     session: &CliSession,
     members: &'a [MemberView],
     backups: &[Backup],
     is_whole_cluster: bool,
-) -> Result<Vec<Option<&'static str>>, (&'a MemberView, WireError)> {
+) -> Result<(), (&'a MemberView, WireError)> {
     let cuts = members.iter().zip(backups).map(async |(member, backup)| {
-        match session.cut_backup_logs(backup, is_whole_cluster).await {
-            Ok(()) => Ok(None),
-            Err(error) if error.code() == Some(ErrorCode::Unsupported) => {
-                Ok(Some(OLD_NODE_WARNING))
-            }
-            Err(error) => Err((member, error)),
-        }
+        let cut = session.cut_backup_logs(backup, is_whole_cluster).await;
+        cut.map_err(|error| (member, error))
     });
     join_all(cuts).await.into_iter().collect()
 }
@@ -137,16 +129,10 @@ async fn finish(
     session: &CliSession,
     members: &[MemberView],
     backups: Vec<Backup>,
-    warnings: Vec<Option<&str>>,
 ) -> Result<Vec<BackupView>, CliError> {
-    let nodes = members.iter().zip(&backups).zip(warnings);
-    let copies = nodes.map(async |((member, backup), warning)| {
+    let copies = members.iter().zip(&backups).map(async |(member, backup)| {
         let finished = session.finish_backup(backup).await;
-        let mut view = finished.map_err(|error| failed_at(member, error))?;
-
-        let own_warning = Some(view.warning.as_str()).filter(|text| !text.is_empty());
-        view.warning = Vec::from_iter(warning.into_iter().chain(own_warning)).join("; ");
-        Ok(view)
+        finished.map_err(|error| failed_at(member, error))
     });
     join_all(copies).await.into_iter().collect()
 }
@@ -157,10 +143,10 @@ pub(super) async fn run_backup_command(session: &CliSession, args: BackupArgs) -
 
     // No record is copied before the third step, so a second attempt costs little.
     let mut may_begin_again = true;
-    let (members, backups, warnings) = loop {
+    let (members, backups) = loop {
         let (members, backups) = begin_when_ready(session, &args, &dir, &progress).await?;
         match cut_logs(session, &members, &backups, args.node.is_none()).await {
-            Ok(warnings) => break (members, backups, warnings),
+            Ok(()) => break (members, backups),
             Err((member, error)) if error.connection_lost() && may_begin_again => {
                 let id = &member.id;
                 progress.print_notice(&format!("the connection to {id} was lost; beginning again"));
@@ -175,7 +161,7 @@ pub(super) async fn run_backup_command(session: &CliSession, args: BackupArgs) -
     };
 
     progress.set_message("copying and verifying");
-    let views = finish(session, &members, backups, warnings).await?;
+    let views = finish(session, &members, backups).await?;
     drop(progress);
 
     let mut rows = table_with_headers(&["node", "directory", ">records", ">size"]);

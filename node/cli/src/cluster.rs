@@ -59,7 +59,7 @@ pub(crate) async fn run_cluster_command(
             moves::run_moves_command(session, args, interrupt, &mut out).await?
         }
         ClusterCommand::Plan => {
-            let view = session.full_plan().await?;
+            let view = session.plan().await?;
             print(session, &mut out, &view, format_move_plan)?;
         }
         ClusterCommand::EvenOut { dry_run } => {

@@ -6,7 +6,6 @@
 use crate::contexts::GlobalArgs;
 use crate::error::{CliError, CliResult};
 use crate::terminal::output::ProgressDisplay;
-use narad_core::release::Release;
 use narad_text::user_input;
 use narad_wire::client::{Client, ClientOptions, MemberView};
 use narad_wire::error::WireError;
@@ -90,19 +89,16 @@ impl CliSession {
         &self,
         member: &'a MemberView,
     ) -> Result<&'a str, WireError> {
-        match self.pool().info(&member.addr).await? {
-            Some(node) if node.id != member.id => Err(WireError::Connect {
-                addr: member.addr.clone(),
-                message: format!("node {} answers there, expected {}", node.id, member.id),
-                retry_after_ms: 0,
-            }),
-            Some(_) | None => Ok(&member.addr),
+        let node = self.pool().info(&member.addr).await?;
+        if node.id == member.id {
+            return Ok(&member.addr);
         }
-    }
 
-    /// Whether the node that serves this session is of this release, or of a later one.
-    pub(super) async fn is_node_at_least(&self, release: Release) -> Result<bool, WireError> {
-        Ok(Release::of_version(&self.info().await?.version) >= release)
+        Err(WireError::Connect {
+            addr: member.addr.clone(),
+            message: format!("node {} answers there, expected {}", node.id, member.id),
+            retry_after_ms: 0,
+        })
     }
 
     /// Warns that a removed node's key remains valid.

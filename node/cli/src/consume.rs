@@ -22,12 +22,12 @@ use clap::Args;
 use narad_core::plural::count_with_noun;
 use narad_text::units;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
-use narad_wire::client::{self, FullRecord, Lease};
+use narad_wire::client::{self, Lease};
 use narad_wire::error::ErrorCode;
 use serde_json::Value;
 use std::time::{Duration, Instant};
 
-type Delivery = client::Delivery<FullRecord>;
+type Delivery = client::Delivery;
 
 /// Records asked for at a time.
 const BATCH_RECORDS: u32 = 1_000;
@@ -296,10 +296,7 @@ impl Run<'_> {
                 visibility_ms: self.args.visibility_ms.unwrap_or(0),
                 local_only: false,
             };
-            self.unread = self
-                .session
-                .consume_once_full(&self.args.topic, request)
-                .await?;
+            self.unread = self.session.consume_once(&self.args.topic, request).await?;
             if self.unread.is_empty() {
                 if self.args.follow {
                     continue;

@@ -20,10 +20,11 @@ use narad_core::fanout::DELAY_MIN_MS;
 use narad_core::ids::TopicName;
 use narad_core::plural::count_with_noun;
 use narad_text::user_input::tilde_path_parser;
+use narad_wire::build_view;
 use narad_wire::error::ErrorCode;
 use narad_wire::tls::rustls::pki_types::CertificateDer;
 use narad_wire::tls::{CA_FILE, File};
-use narad_wire::view::{PartitionView, TopicSettingsView, TopicView};
+use narad_wire::view::{PartitionView, Settings, TopicView};
 use owners::ImportSourceOwners;
 use report::ImportReport;
 use source::{ImportSourceClient, ImportSourcePartition, ImportSourceTopic};
@@ -409,13 +410,12 @@ impl Import<'_> {
         let destination = match self.session.describe_topic(name).await {
             Err(error) if error.code() == Some(ErrorCode::UnknownTopic) => {
                 let saturate = |value: u64| value.try_into().unwrap_or(u32::MAX);
-                let settings = TopicSettingsView {
+                let settings = build_view!(Settings {
                     visibility_ms: topic.visibility_timeout_ms,
                     retention_ms: topic.retention_ms,
                     max_leases: saturate(topic.max_in_flight_per_partition),
                     max_acked_ahead: saturate(topic.max_acked_ahead_per_partition),
-                    ..TopicSettingsView::default()
-                };
+                });
                 let partition_count = topic.partitions;
                 let created = self
                     .session

@@ -110,7 +110,7 @@ pub(super) async fn run_peek_command(session: &CliSession, args: PeekArgs) -> Cl
                 max_records: (records_max - records).min(BATCH.0) as u32,
                 max_bytes: BATCH.1,
             };
-            let batch = session.peek_once_full(&args.topic, request).await?;
+            let batch = session.peek_once(&args.topic, request).await?;
 
             for replayed in &batch.records {
                 if session.json {

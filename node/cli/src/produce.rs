@@ -104,11 +104,7 @@ pub(crate) async fn run_produce_command(
         extras_bytes,
     };
     // In an ordered topic, a later batch must not overtake a retried one.
-    let in_flight = if topic.all_settings.ordered {
-        1
-    } else {
-        IN_FLIGHT
-    };
+    let in_flight = if topic.settings.ordered { 1 } else { IN_FLIGHT };
 
     let must_save = matches!(&input, ProduceInput::Read(source) if source.is_fleeting());
     if must_save {

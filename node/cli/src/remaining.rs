@@ -28,7 +28,6 @@ pub(super) struct RemainingRecordCounts {
     delayed: u64,
     delayed_for_ms: u64,
     scheduled: u64,
-    blocked: u64,
     blocked_by: std::collections::BTreeMap<Block, u64>,
     behind_key: u64,
     spent: u64,
@@ -70,8 +69,8 @@ pub(super) async fn fetch_topic_with_stats(
 impl RemainingRecordCounts {
     pub(super) fn of_topic(topic: &TopicView) -> Self {
         let mut sum = Self {
-            paused: topic.all_settings.paused,
-            has_key_bound: topic.all_settings.key_max_leases > 0,
+            paused: topic.settings.paused,
+            has_key_bound: topic.settings.key_max_leases > 0,
             blocked_by: topic.blocked_by(),
             ..Self::default()
         };
@@ -95,7 +94,6 @@ impl RemainingRecordCounts {
             sum.in_flight = sum.in_flight.saturating_add(backlog.in_flight);
             sum.delayed = sum.delayed.saturating_add(backlog.delayed);
             sum.scheduled = sum.scheduled.saturating_add(backlog.scheduled);
-            sum.blocked = sum.blocked.saturating_add(backlog.blocked);
             sum.behind_key = sum.behind_key.saturating_add(backlog.behind_key);
             sum.spent = sum.spent.saturating_add(backlog.spent);
             sum.in_flight_for_ms = sum.in_flight_for_ms.max(backlog.in_flight_for_ms);
@@ -115,10 +113,6 @@ impl RemainingRecordCounts {
             ),
         };
 
-        let blocked_without_cause = self
-            .blocked_by
-            .values()
-            .fold(self.blocked, |rest, count| rest.saturating_sub(*count));
         let reasons = [
             (
                 self.in_flight,
@@ -127,10 +121,6 @@ impl RemainingRecordCounts {
             (
                 self.delayed,
                 format!("delayed ({delay_kind}), the last {}", until(self.delayed_for_ms)),
-            ),
-            (
-                blocked_without_cause,
-                "blocked at a node before release 0.10.0, which does not say why".into(),
             ),
             (
                 self.spent,

@@ -164,7 +164,7 @@ async fn pump(
             max_records: BATCH_RECORDS,
             max_bytes,
         };
-        let call = session.replay_once_full(&args.topic, request);
+        let call = session.replay_once(&args.topic, request);
         let Some(batch) = interrupt.unless_interrupted(call).await else {
             out.flush()?;
             return Err(CliError::interrupted(

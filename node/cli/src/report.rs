@@ -29,8 +29,8 @@ pub(super) async fn run_bug_report_command(session: &CliSession, file: &Path) ->
     let (nodes, topics, moves, plan) = futures::join!(
         nodes,
         session.describe_topics(),
-        session.full_moves(),
-        session.full_plan()
+        session.moves(),
+        session.plan()
     );
 
     for (id, node) in &nodes {

@@ -10,7 +10,6 @@ use narad_core::features::Feature;
 use narad_core::ids::WallMs;
 use narad_core::meta::ScheduledJob;
 use narad_core::record::{Extras, Fields};
-use narad_core::release::Release;
 use narad_text::cron::{format_in_zone, weekday_in_zone};
 use narad_text::json::schedule::{ScheduleJson, SchedulesJson};
 use narad_text::units::parse_duration_requiring_unit;
@@ -20,8 +19,6 @@ use narad_wire::view::{Schedule, ScheduleView};
 use serde_json::json;
 use std::time::Duration;
 
-/// An older node lists the schedules of only one topic at a time.
-const LISTS_ALL_SINCE: Release = Release([0, 21, 0]);
 /// How much of a value a row shows.
 const VALUE_MAX_CHARS: usize = 30;
 
@@ -237,28 +234,12 @@ fn listing(topic: Option<&str>, views: &[ScheduleView]) -> String {
     render_rows(&heads, &rows) + &problems
 }
 
-/// The schedules of all topics that the user may see.
-async fn list_all(session: &CliSession) -> Result<Vec<ScheduleView>, WireError> {
-    if session.is_node_at_least(LISTS_ALL_SINCE).await? {
-        return session.list_schedules("").await;
-    }
-
-    let mut views = Vec::new();
-    for topic in session.list_topics().await? {
-        views.extend(session.list_schedules(&topic.name).await?);
-    }
-    Ok(views)
-}
-
 /// For a command that only mentions schedules, and so does not fail without them.
 fn or_none(
     session: &CliSession,
     listed: Result<Vec<ScheduleView>, WireError>,
 ) -> impl Iterator<Item = ScheduleView> + use<> {
-    // A release that does not know the call has no schedules.
-    if let Err(error) = &listed
-        && error.code() != Some(ErrorCode::Unsupported)
-    {
+    if let Err(error) = &listed {
         let warning = format!("which schedules this concerns is not known: {error}");
         print_warning(&warning, session.json);
     }
@@ -272,7 +253,7 @@ pub(crate) async fn names_in_topic(session: &CliSession, topic: &str) -> Vec<Str
 
 /// The schedules whose runs need this user's grants, each with its topic.
 pub(crate) async fn names_set_by(session: &CliSession, user: &str) -> Vec<String> {
-    let views = or_none(session, list_all(session).await);
+    let views = or_none(session, session.list_schedules("").await);
     let own = views.filter(|view| view.user == user);
     own.map(|view| full_name(&view)).collect()
 }
@@ -293,7 +274,7 @@ async fn run_now(session: &CliSession, named: &Named) -> CliResult {
 
     let now = wall_ms();
     let record = ScheduledJob::of(job).record_for_run(name, now);
-    let mut results = session.produce_once_full(topic, &[record], None).await?;
+    let mut results = session.produce_once(topic, &[record], None).await?;
     let is_duplicate = results.remove(0).map_err(WireError::from)?.is_duplicate;
 
     let text = match is_duplicate {
@@ -314,7 +295,7 @@ pub(super) async fn run_schedule_command(
         ScheduleCommand::List { topic } => {
             let views = match &topic {
                 Some(topic) => session.list_schedules(topic).await?,
-                None => list_all(session).await?,
+                None => session.list_schedules("").await?,
             };
             let value = SchedulesJson::from(views.as_slice());
             return print_result(session.json, &value, listing(topic.as_deref(), &views));

@@ -30,7 +30,7 @@ use narad_core::defaults::DEDUP_WINDOW_MS;
 use narad_core::plural::count_with_noun;
 use narad_core::retention::UNDELETABLE_ACKED_WARN_BYTES;
 use narad_text::units;
-use narad_wire::client::{FullTopicView, JobAction, PartitionView, TopicView, release_needed_for};
+use narad_wire::client::{JobAction, PartitionView, TopicView, release_needed_for};
 use narad_wire::error::{ErrorCode, code_name};
 use narad_wire::view::Count;
 use serde_json::json;
@@ -104,7 +104,7 @@ async fn describe_with_children(
     name: &str,
     out: &mut BufferedStdout,
 ) -> CliResult {
-    let topic = session.full_describe_topic(name).await?;
+    let topic = session.describe_topic(name).await?;
     if session.json {
         return out.write_json_line(&topic);
     }
@@ -117,7 +117,6 @@ async fn describe_with_children(
         )))?;
     }
 
-    let topic = topic.topic;
     let mut fed = topic.children;
     if topic.attached && topic.parent != narad_wire::view::HIDDEN_TOPIC {
         fed = session.describe_topic(&topic.parent).await?.children;
@@ -168,7 +167,7 @@ async fn create(
     if let Some(parent) = args.parent {
         let partitions = args.partitions.unwrap_or(0);
         let attach = args.feed.to_attach_request(parent);
-        let creating = session.create_child_with(&args.name, partitions, &settings, &attach);
+        let creating = session.create_child(&args.name, partitions, &settings, &attach);
         let attached = noting_finalization(session, needed, creating).await?;
         warn(&attached.topic);
         if !session.json {
@@ -178,12 +177,12 @@ async fn create(
     }
 
     let partitions = args.partitions.unwrap_or(settings.default_partitions());
-    let creating = session.create_topic_with(&args.name, partitions, None, &settings);
+    let creating = session.create_topic(&args.name, partitions, None, &settings);
     let topic = noting_finalization(session, needed, creating).await?;
 
     warn(&topic);
     if session.json {
-        out.write_json_line(&FullTopicView::from(topic))
+        out.write_json_line(&topic)
     } else {
         created(&topic, &given, out)
     }
@@ -195,13 +194,13 @@ fn created(topic: &TopicView, given: &[String], out: &mut BufferedStdout) -> Cli
         stderr_line!("narad: its settings: {}", given.join(", "));
     }
 
-    let settings = &topic.all_settings;
+    let settings = &topic.settings;
     if settings.retention_ms == 0 && settings.retention_bytes == 0 && !settings.delete_acked {
         stderr_line!(
             "narad: its records are kept for ever, also when acknowledged; see --delete-acked and --retention-ms"
         );
     }
-    if topic.all_settings.ordered {
+    if topic.settings.ordered {
         stderr_line!("narad: it is ordered {ORDER_COST}; it cannot grow");
     }
     if settings.key_max_leases > 0 {
@@ -246,20 +245,20 @@ pub(super) fn check_partition_exists(topic: &TopicView, partition: Option<u32>) 
 }
 
 async fn list(session: &CliSession, out: &mut BufferedStdout) -> CliResult {
-    let topics = session.full_describe_topics().await?;
+    let topics = session.describe_topics().await?;
     if session.json {
         return out.write_json_line(&json!({ "topics": topics }));
     }
     if topics.is_empty() {
         return out.write_line("no topics; narad topic create NAME makes one");
     }
-    for topic in topics.iter().filter(|topic| topic.all_settings.paused) {
+    for topic in topics.iter().filter(|topic| topic.settings.paused) {
         stderr_line!("narad: {} is paused", topic.name);
     }
     out.write_line(topics_table(&topics))
 }
 
-fn describe(topic: &FullTopicView, out: &mut BufferedStdout) -> CliResult {
+fn describe(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
     out.write_line(format_args!(
         "topic       {} (incarnation {})",
         topic.name, topic.id
@@ -349,7 +348,7 @@ fn pinned(topic: &TopicView) -> Vec<String> {
 
 /// The topic's rate, and the share of each partition if it has several.
 fn describe_rate(topic: &TopicView) -> Option<String> {
-    let rate = &topic.all_settings.max_rate;
+    let rate = &topic.settings.max_rate;
     let share = topic.max_rate_share()?;
     Some(match topic.partitions.len() {
         1 => rate.clone(),
@@ -359,7 +358,7 @@ fn describe_rate(topic: &TopicView) -> Option<String> {
 
 /// Prints a topic's boolean settings.
 fn switches(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
-    let settings = &topic.all_settings;
+    let settings = &topic.settings;
     let feeds = match topic.children.is_empty() {
         true => "feed only   it has no consumers; its records wait until it has a child",
         false => {
@@ -403,7 +402,7 @@ fn warn(topic: &TopicView) {
 
 /// Prints a topic's settings, one a line. Optional ones appear only where they are in use.
 fn settings(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
-    let settings = &topic.all_settings;
+    let settings = &topic.settings;
     let unless_zero = |value: u64, text: String, text_for_zero: &str| {
         if value == 0 {
             text_for_zero.to_owned()

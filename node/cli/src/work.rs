@@ -271,7 +271,7 @@ impl Run<'_> {
             let Ok(located) = session.locate(name).await else {
                 return;
             };
-            let settings = located.topic.all_settings;
+            let settings = located.topic.settings;
             if settings.dead_letter.is_empty() {
                 let text = format!(
                     "{name} has no dead-letter topic, so --reject-on can only retry; see narad topic alter --dead-letter"

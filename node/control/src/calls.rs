@@ -161,6 +161,15 @@ fn identify_peer(
     };
     sender.check_claimed_id(id.as_str())?;
 
+    // This call names no version, but the metadata has that of a process which was admitted before.
+    let state = ctx.applied_metadata();
+    if let Some(old) = state.process_too_old(&id, sender.incarnation) {
+        return Err(WireFault {
+            code: ErrorCode::Unavailable,
+            ..WireFault::too_old(id.as_str(), &old.version, "cluster")
+        });
+    }
+
     Ok((sender, cluster(params.get_cluster())))
 }
 
@@ -516,13 +525,7 @@ fn read_stuck_moves(
 fn read_damaged_moves(
     beat: narad_schema::peer_capnp::heartbeat::Reader<'_>,
 ) -> Result<Vec<MoveId>, WireFault> {
-    // An older node names damage only with its stuck moves.
-    let stuck = beat.get_stuck_moves()?.iter();
-    let stuck_ids = stuck
-        .filter(|stuck| stuck.get_has_met_damage())
-        .map(|stuck| stuck.get_move_id());
-
-    let ids = beat.get_damaged_moves()?.iter().chain(stuck_ids);
+    let ids = beat.get_damaged_moves()?.iter();
     Ok(ids.take(stuck_moves::REPORTED_MAX).map(MoveId).collect())
 }
 

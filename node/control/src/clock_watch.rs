@@ -9,7 +9,6 @@ use crate::ControlCore;
 use crate::peers::fetch_id_and_clock;
 use narad_base::clock::{boot_time, mono_ms, wall_ms};
 use narad_core::fanout::{CLOCK_SKEW_WARN_MS, clock_skew_ms};
-use narad_core::features::Feature;
 use narad_core::ids::WallMs;
 use narad_core::retention::{
     BootTime, ClockVerdict, SavedClockState, check_clock_against_members,
@@ -65,8 +64,8 @@ async fn first_verdict(core: &ControlCore, boot_id: &str) {
     while clock.trusted_boot_time() == BootTime::UNKNOWN {
         let state = core.state();
         let current_boot_time = boot_time();
-        // Without members that can tell their time, only the previous run's state can be checked.
-        if state.members.len() == 1 || !state.all_members_support(Feature::StoredTimes) {
+        // Without other members, only the previous run's state can be checked.
+        if state.members.len() == 1 {
             let trusted = saved.map(|(saved, is_same_boot)| {
                 trusted_boot_time_at_start(saved, is_same_boot, current_boot_time)
             });
@@ -183,7 +182,7 @@ async fn ask_others(core: &ControlCore, own: BootTime) -> ClockVerdict {
         let (id, time) = fetch_id_and_clock(&core.control_pool, &member.addr)
             .await
             .ok()?;
-        (id == member.id).then_some(BootTime::from_clocks(time?, mono_ms()))
+        (id == member.id).then_some(BootTime::from_clocks(time, mono_ms()))
     });
     let told: Vec<BootTime> = cold::join_all(asked).await.into_iter().flatten().collect();
     let awaited = state

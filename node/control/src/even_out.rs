@@ -42,7 +42,6 @@ impl ControlCore {
     pub(super) async fn skew_facts(&self, state: Arc<MetaState>) -> Vec<Fact> {
         let plan = self.plan_even_out(state, false).await.unwrap_or_default();
 
-        // Command lines before 0.20.0 know from the first word that no move is held back.
         let facts = plan.skews.iter().map(|skew| {
             let mut fact = Fact::new(FactKind::Skewed, format!("balanced by count, but {skew}"));
             fact.node.clone_from(&skew.node.0);

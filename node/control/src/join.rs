@@ -1,8 +1,8 @@
 //! The leader's handling of requests from nodes that join, or register after a restart.
 //!
-//! Invariants: a node that was removed, has a different disk or was replaced by a newer process is
-//! refused before it is added to Raft; a registered node is in Raft's membership, as a learner at
-//! least, at its current address; a killed process does not replace its successor
+//! Invariants: a node that is too old, was removed, has a different disk or was replaced by a newer
+//! process is refused before it is added to Raft; a registered node is in Raft's membership, as a
+//! learner at least, at its current address; a killed process does not replace its successor
 //! ([`narad_core::registration`]).
 
 use crate::ControlCore;
@@ -12,6 +12,7 @@ use narad_core::ids::{NodeId, RaftIndex};
 use narad_core::meta::{Command, MetaState, ProvenanceMismatch, Refusal, Reply};
 use narad_core::plural::count_with_noun;
 use narad_core::registration::Succession;
+use narad_core::release::Release;
 use narad_raft::{MembershipError, RaftPeer};
 use narad_wire::error::Subcode;
 use narad_wire::error::{ErrorCode, WireFault};
@@ -51,6 +52,21 @@ fn refusal(state: &MetaState, request: &JoinRequest, refusal: &Refusal) -> WireF
         Refusal::BadName { .. } | Refusal::BadSettings { .. } => fault(ErrorCode::Invalid),
         _ => fault(ErrorCode::Refused),
     }
+}
+
+/// Refuses a node that is too old, before anything about it enters the log.
+fn refuse_old_release(request: &JoinRequest) -> Result<(), WireFault> {
+    if !Release::of_version(&request.version).is_too_old() {
+        return Ok(());
+    }
+
+    let refusal = WireFault::too_old(request.node.as_str(), &request.version, "cluster");
+    tracing::warn!(addr = request.addr, "a node is refused: {refusal}");
+    // This code ends a node of any release. With `notMember`, it would take itself for removed.
+    Err(WireFault {
+        code: ErrorCode::Invalid,
+        ..refusal
+    })
 }
 
 fn register(request: &JoinRequest) -> Command {
@@ -97,6 +113,7 @@ impl ControlCore {
         self: &Rc<Self>,
         request: JoinRequest,
     ) -> Result<RaftIndex, WireFault> {
+        refuse_old_release(&request)?;
         self.record_advertised_address(&request);
         let turn = RegistrationTurn::take(self, &request.node)?;
 

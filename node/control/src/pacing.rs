@@ -6,7 +6,6 @@
 
 use crate::ControlCore;
 use futures::future::select;
-use narad_core::features::Feature;
 use narad_core::ids::NodeId;
 use narad_core::meta::MetaState;
 use narad_core::overload::CopyDemand;
@@ -16,7 +15,6 @@ use narad_core::throttle::{
 };
 use narad_storage::RemovalPace;
 use narad_wire::bulk::BulkServer;
-use narad_wire::error::ErrorCode;
 use narad_wire::runtime::cold;
 use std::cell::RefCell;
 use std::pin::pin;
@@ -179,7 +177,6 @@ async fn invite(core: Rc<ControlCore>, peer: NodeId) {
     let is_in_time = began.elapsed() < Duration::from_millis(THROTTLE_WINDOW_MS);
     let answer = match &joins {
         Ok(true) if is_in_time => ProbeAnswer::Joined,
-        Err(error) if error.code() == Some(ErrorCode::Unsupported) => ProbeAnswer::OlderRelease,
         Ok(_) | Err(_) => ProbeAnswer::Declined,
     };
 
@@ -252,8 +249,7 @@ impl Windows {
         let copied_bytes = self.copied_bytes(copied(core, bulk));
         let elapsed_ms = self.began.elapsed().as_millis() as u64;
         if machine.should_end_probe_window(elapsed_ms, copied_bytes) {
-            // An older peer measures for a whole second, and would find too low a peak.
-            return core.state().all_members_support(Feature::ShortProbes);
+            return true;
         }
 
         copied_bytes > 0 && {

@@ -10,7 +10,7 @@ use narad_base::messages::{HeartbeatResponse, JoinRequest, NodeHeartbeat};
 use narad_core::ids::{ClusterId, NodeId, NodeIncarnation, RaftIndex, RaftTerm, WallMs};
 use narad_core::meta::{Command, Reply};
 use narad_schema::peer_capnp::{heartbeat, join_request, peer};
-use narad_wire::client::{EvenOutView, FullMembersView, FullPlanView, LossView};
+use narad_wire::client::{EvenOutView, LossView, MembersView, PlanView};
 use narad_wire::convert;
 use narad_wire::error::{Subcode, WireError};
 use narad_wire::pool::PeerPool;
@@ -42,21 +42,18 @@ fn noted<T>(pool: &PeerPool, addr: &str, result: Result<T, WireError>) -> Result
     })
 }
 
-/// Fetches the id and wall clock time of the node at `addr`. Older releases report no time.
+/// Fetches the id and wall clock time of the node at `addr`.
 pub(super) async fn fetch_id_and_clock(
     peers: &PeerPool,
     addr: &str,
-) -> Result<(NodeId, Option<WallMs>), WireError> {
+) -> Result<(NodeId, WallMs), WireError> {
     let call = peers.node(addr).await?.info_request();
     let answer = rpc::call(deadline(), call.send(), |results| {
         let info = convert::read_node(results.get_info()?)?;
         let id = NodeId::parse(&info.id).map_err(|error| WireError::Protocol {
             message: format!("node id {:?} {error}", info.id),
         })?;
-        Ok((
-            id,
-            Some(WallMs(results.get_time_ms())).filter(|time| time.0 != 0),
-        ))
+        Ok((id, WallMs(results.get_time_ms())))
     });
     noted(peers, addr, answer.await)
 }
@@ -206,7 +203,7 @@ impl ControlCore {
     pub(super) async fn fetch_members_from_peer(
         &self,
         (leader, addr): &(NodeId, String),
-    ) -> Result<FullMembersView, WireError> {
+    ) -> Result<MembersView, WireError> {
         let call = self
             .shard_pool
             .member(leader, addr)
@@ -216,7 +213,7 @@ impl ControlCore {
         let answer = rpc::call(limit, call.send(), |results| {
             convert::check(results.has_error(), results.get_error())?;
             Ok(
-                read_fields!(results, FullMembersView; members[full_member], leader, term, applied, local, oldest_release),
+                read_fields!(results, MembersView; members[member], leader, term, applied, local, oldest_release),
             )
         });
         noted(&self.shard_pool, addr, answer.await)
@@ -247,7 +244,7 @@ impl ControlCore {
         &self,
         (leader, addr): &(NodeId, String),
         draining: &[NodeId],
-    ) -> Result<FullPlanView, WireError> {
+    ) -> Result<PlanView, WireError> {
         let node = self.shard_pool.member(leader, addr).await?;
         let timeout = self.status_timeout();
         let answer = match draining {
@@ -310,7 +307,6 @@ fn write_troubled_moves(mut builder: heartbeat::Builder<'_>, beat: &NodeHeartbea
         entry.set_move_id(stuck.move_id.0);
         entry.set_reason(stuck.reason.label());
         entry.set_staged_bytes(stuck.staged_bytes);
-        entry.set_has_met_damage(beat.damaged_moves.contains(&stuck.move_id));
         entry.set_error(&stuck.error);
     }
 

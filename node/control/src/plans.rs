@@ -14,7 +14,7 @@ use narad_core::planner::{
     blockers_needing_operator, list_node_removal_obstacles, with_draining, write_dead_target_note,
 };
 use narad_core::plural::count_with_noun;
-use narad_wire::client::{Fact, FactKind, FullPlanView, PlanStepView};
+use narad_wire::client::{Fact, FactKind, PlanStepView, PlanView};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,7 +40,7 @@ pub(super) fn plan_request_fault(error: WireError) -> WireFault {
 
 impl ControlCore {
     /// The plan for draining `nodes`, with everything that delays or blocks their removal.
-    pub(super) fn drain_plan_view(&self, nodes: &[NodeId]) -> FullPlanView {
+    pub(super) fn drain_plan_view(&self, nodes: &[NodeId]) -> PlanView {
         // In a dry run the nodes are not draining yet, so the obstacles are found as if they were.
         let state = with_draining(&self.state(), nodes);
         let plan = self.preview_drain(&state);
@@ -48,8 +48,8 @@ impl ControlCore {
         let mut view = move_plan_to_view(&state, &plan, reports.partition_sizes());
 
         let totals = DrainTotals::new(&state, &plan, reports.partition_sizes());
-        view.plan.total_steps = totals.partitions as u64;
-        view.plan.total_bytes = totals.bytes;
+        view.total_steps = totals.partitions as u64;
+        view.total_bytes = totals.bytes;
         // The planner does not look at the sizes of partitions that have nowhere to go, or whose
         // owner is dead.
         if totals.unknown_sizes > 0 && view.are_all_sizes_known() {
@@ -84,7 +84,7 @@ impl ControlCore {
         state: &MetaState,
         node: &NodeId,
         plan: &RebalancePlan,
-        view: &mut FullPlanView,
+        view: &mut PlanView,
     ) {
         let reports = self.heartbeat_reports.borrow();
         let report = reports
@@ -126,7 +126,7 @@ pub(super) fn move_plan_to_view(
     state: &MetaState,
     plan: &RebalancePlan,
     sizes: &BTreeMap<PartitionKey, u64>,
-) -> FullPlanView {
+) -> PlanView {
     let bytes_of = |step: &PlannedMove| sizes.get(&step.key).copied().unwrap_or(0);
     let to_view = |step: &PlannedMove| PlanStepView {
         topic: topic_name_of_partition(state, step.key),
@@ -147,14 +147,14 @@ pub(super) fn move_plan_to_view(
     });
     let unplanned_count = plan.more + unreported_counts.sum::<usize>();
 
-    let mut view = FullPlanView::default();
+    let mut view = PlanView::default();
     let first_steps = plan.steps.iter().take(limits::PLAN_LISTED_MOVES_MAX);
-    view.plan.steps = first_steps.map(to_view).collect();
+    view.steps = first_steps.map(to_view).collect();
     let later = later.take(limits::PLAN_LISTED_MOVES_MAX - view.steps.len());
-    view.plan.later = later.map(to_view).collect();
+    view.later = later.map(to_view).collect();
 
-    view.plan.total_steps = (planned_count + unplanned_count) as u64;
-    view.plan.total_bytes = all_steps
+    view.total_steps = (planned_count + unplanned_count) as u64;
+    view.total_bytes = all_steps
         .map(bytes_of)
         .fold(plan.more_bytes, u64::saturating_add);
 
@@ -166,7 +166,7 @@ pub(super) fn move_plan_to_view(
 }
 
 /// Adds the planner's notes and cancellations, with topic names in place of ids.
-fn add_notes(state: &MetaState, plan: &RebalancePlan, view: &mut FullPlanView) {
+fn add_notes(state: &MetaState, plan: &RebalancePlan, view: &mut PlanView) {
     let label = |key| format!("{}/{}", topic_name_of_partition(state, key), key.partition);
 
     for note in &plan.notes {

@@ -63,6 +63,12 @@ impl RetryBackoff {
 impl ControlCore {
     /// Proposes a command through the current leader, and waits until this node has applied it.
     pub(super) async fn propose_via_leader(self: &Rc<Self>, command: Command) -> ProposeResult {
+        let state = self.state();
+        if let Err(refusal) = state.check_not_held_back(&command) {
+            return Ok((state.applied, Reply::Refused { refusal }));
+        }
+        drop(state);
+
         let mut retry = RetryBackoff::with_timeout_ms(limits::PROPOSAL_GIVE_UP_MS);
         let mut hint = None;
         let mut may_be_proposed = false;
@@ -242,19 +248,7 @@ impl ControlCore {
 
         let state = self.state();
         let disks = self.disk_usage();
-        let verdict = planner::judge_placement(&state, disks.as_reported_usage(), command);
-
-        // A founding member that has not registered has not reported which features it supports.
-        let are_all_registered = || {
-            let voters = self.raft_group_members().voters;
-            voters.iter().all(|id| state.members.contains_key(id))
-        };
-        match verdict {
-            PlacementVerdict::ProposeInstead(_) if !are_all_registered() => {
-                PlacementVerdict::Propose
-            }
-            verdict => verdict,
-        }
+        planner::judge_placement(&state, disks.as_reported_usage(), command)
     }
 
     /// Waits for the heartbeats that are due after an election or a member's start. Until then, a

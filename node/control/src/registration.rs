@@ -17,7 +17,11 @@ use narad_wire::error::{ErrorCode, WireError, WireFault};
 use narad_wire::runtime::cold;
 use std::collections::BTreeSet;
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+/// Members that are started together register within this time, and need no warning.
+const OLD_MEMBER_NOTICE_AFTER: Duration = Duration::from_secs(2);
+const OLD_MEMBER_NOTICE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Keeps this process registered for as long as it runs.
 pub(super) fn spawn_registration_loop(core: Rc<ControlCore>) {
@@ -295,6 +299,25 @@ fn fatal_refusal(core: &ControlCore, fault: &WireFault) -> Option<FatalControlEr
     }
 }
 
+/// Keeps a starting node from serving beside a member that is too old, which a leader of the last
+/// release admits. After a stop of the whole cluster, this lasts until every member has registered
+/// its new release or is marked dead.
+async fn wait_for_old_members(core: &ControlCore) {
+    let mut notice_at = Instant::now() + OLD_MEMBER_NOTICE_AFTER;
+
+    while !*core.confirmed.borrow() {
+        let Some(old) = core.state().living_member_too_old().cloned() else {
+            return;
+        };
+        if Instant::now() >= notice_at {
+            let refusal = WireFault::too_old(old.id.as_str(), &old.version, "node");
+            tracing::warn!("waiting until a member is upgraded or marked dead: {refusal}");
+            notice_at = Instant::now() + OLD_MEMBER_NOTICE_INTERVAL;
+        }
+        glommio::timer::sleep(Duration::from_millis(limits::RETRY_BACKOFF_MIN_MS)).await;
+    }
+}
+
 /// Confirms with a read barrier that this node's metadata is current. Returns `false` if that must
 /// be retried.
 async fn confirm(core: &Rc<ControlCore>, registered: RaftIndex) -> bool {
@@ -307,6 +330,7 @@ async fn confirm(core: &Rc<ControlCore>, registered: RaftIndex) -> bool {
     match caught_up.map_err(|error| core.map_barrier_error(error)) {
         Ok(_) => match core.raft_read_barrier().await {
             Ok(index) => {
+                wait_for_old_members(core).await;
                 if !core.confirmed.send_replace(true) {
                     tracing::info!(%index, "the metadata is confirmed; partitions may open");
                 }

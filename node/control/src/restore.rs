@@ -280,9 +280,6 @@ async fn request_removal_from_raft(
                     }
                 }
                 Err(fault) if fault.code == ErrorCode::Refused => refusal = Some(fault.to_string()),
-                Err(fault) if fault.code == ErrorCode::Unsupported => {
-                    refusal.get_or_insert("members of an older release cannot take a restored node back; upgrade them first".into());
-                }
                 // The fault names another node to ask in the next round.
                 Err(fault)
                     if !fault.node.is_empty()

@@ -12,9 +12,9 @@ use narad_core::ids::NodeId;
 use narad_core::meta::{EpochEndCause, Member, MemberStatus, MetaState};
 use narad_core::planner::NodeRemovalObstacle;
 use narad_core::plural::count_with_noun;
+use narad_wire::build_view;
 use narad_wire::client::{
-    FullMemberView, FullMembersView, FullPlanView, LossView, LostCopyView, LostPartitionView,
-    MemberView,
+    LossView, LostCopyView, LostPartitionView, MemberView, MembersView, PlanView,
 };
 use narad_wire::error::Subcode;
 use narad_wire::error::{ErrorCode, WireFault};
@@ -23,7 +23,7 @@ use std::rc::Rc;
 
 /// Builds a member's view from its metadata entry alone.
 pub fn member_from_metadata(member: &Member) -> MemberView {
-    MemberView {
+    build_view!(MemberView {
         id: member.id.0.clone(),
         addr: member.addr.clone(),
         bulk_addr: member.bulk_addr.clone(),
@@ -36,14 +36,13 @@ pub fn member_from_metadata(member: &Member) -> MemberView {
         shards: member.shards,
         version: member.version.clone(),
         incarnation: member.incarnation.0,
-        ..MemberView::default()
-    }
+    })
 }
 
 impl ControlCore {
     /// Lists the members, through the leader if there is one, since only the leader has the
     /// heartbeat reports.
-    pub(super) async fn list_cluster_members(&self) -> Result<FullMembersView, WireFault> {
+    pub(super) async fn list_cluster_members(&self) -> Result<MembersView, WireFault> {
         if self.leads() {
             return Ok(self.members_view(!self.confirmed().await));
         }
@@ -53,7 +52,7 @@ impl ControlCore {
 
         match self.fetch_members_from_peer(&leader).await {
             Ok(mut view) => {
-                // A leader of an older release may not pass these on.
+                // This node knows these better than its last heartbeat does.
                 let mut members = view.members.iter_mut();
                 if let Some(own) = members.find(|member| member.id == self.id().0) {
                     own.disk_warning = self.ctx.disk_warning.clone();
@@ -94,7 +93,7 @@ impl ControlCore {
 
     /// Lists the members from this node's metadata. `is_local` marks the list as unconfirmed by a
     /// leader, and possibly stale.
-    fn members_view(&self, is_local: bool) -> FullMembersView {
+    fn members_view(&self, is_local: bool) -> MembersView {
         let state = self.state();
         let status = self.raft.status();
         let leader = status.leader.map(|(id, _)| id).unwrap_or_default();
@@ -133,7 +132,6 @@ impl ControlCore {
                 }
                 .to_owned();
 
-                let mut view = FullMemberView::from(view);
                 let describe = |obstacle| Fact::of_obstacle(&member.id, obstacle);
                 view.facts = obstacles.iter().map(describe).collect();
                 view.disk_warning = self.disk_warning(&state, &member.id);
@@ -149,7 +147,7 @@ impl ControlCore {
             })
             .collect();
 
-        let mut view = FullMembersView::default();
+        let mut view = MembersView::default();
         view.members = members;
         view.leader = leader;
         view.local = is_local;
@@ -169,7 +167,7 @@ impl ControlCore {
     }
 
     /// Only the leader knows what others report.
-    fn add_upgrade_report(&self, state: &MetaState, node: &NodeId, view: &mut FullMemberView) {
+    fn add_upgrade_report(&self, state: &MetaState, node: &NodeId, view: &mut MemberView) {
         let reports = self.heartbeat_reports.borrow();
         let report = match node == self.id() {
             true => Some(self.ctx.upgrade_report()),
@@ -219,15 +217,14 @@ impl ControlCore {
             .cloned();
         let report = report.as_ref();
 
-        MemberView {
+        build_view!(MemberView {
             disk_free_bytes: report.map(|report| report.disk_free_bytes),
             disk_used_bytes: report.map(|report| report.disk_used_bytes),
             undispatched: report.map(|report| report.drain.undispatched),
             failed_partitions: report.map_or(0, |report| report.failed_partitions),
             held: describe_drain_blockers(obstacles).join("; "),
-            holds: obstacles.iter().map(Into::into).collect(),
             ..member_from_metadata(member)
-        }
+        })
     }
 
     /// The partition moves that the planner would start now, or if the nodes `draining` were
@@ -235,7 +232,7 @@ impl ControlCore {
     pub(super) async fn rebalance_plan_view(
         self: &Rc<Self>,
         draining: Vec<NodeId>,
-    ) -> Result<FullPlanView, WireFault> {
+    ) -> Result<PlanView, WireFault> {
         for node in &draining {
             require_member(&self.ctx, node, self.raft_read_barrier()).await?;
         }
@@ -404,7 +401,7 @@ fn loss_notes(state: &MetaState, node: &NodeId, lost: &[LostPartitionView]) -> V
     if moving_count > 0 {
         notes.push(format!(
             "{} moving: where the copy is complete its target takes over by \
-             itself after a while (narad cluster moves shows it); otherwise a target from release 0.18.0 on salvages the unfinished \
+             itself after a while (narad cluster moves shows it); otherwise its target salvages the unfinished \
              jobs that it has copied, which run twice if the disk of {node} is salvaged too", count_with_noun(moving_count, "of its partitions was", "of its partitions were")));
     }
 

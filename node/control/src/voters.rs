@@ -6,7 +6,6 @@
 use crate::ControlCore;
 use narad_base::clock::mono_ms;
 use narad_base::limits;
-use narad_core::features::Feature;
 use narad_core::ids::NodeId;
 use narad_core::meta::{Command, MetaState};
 use narad_core::voters::{LentVotes, VoterGroup, VoterHealth};
@@ -40,9 +39,7 @@ impl ControlCore {
             ready_learners,
             max_voters: self.ctx.config.max_voters,
             steady_learners,
-            lent: state
-                .all_members_support(Feature::LentVotes)
-                .then(|| state.lent_votes.clone()),
+            lent: state.lent_votes.clone(),
             departed: lenders
                 .filter(|id| state.removed.contains_key(id))
                 .cloned()

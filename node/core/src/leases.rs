@@ -469,7 +469,3 @@ impl LeaseTable {
 
 #[cfg(test)]
 mod tests;
-
-// Programs written against earlier releases use these names.
-#[doc(hidden)]
-pub use self::OffsetRange as Run;

@@ -109,8 +109,7 @@ pub struct Manifest {
     pub hwm: Offset,
     /// The consumers' committed offset.
     pub frontier: Offset,
-    /// The ranges acked above the frontier. Older releases ignore this field and deliver those
-    /// records again.
+    /// The ranges acked above the frontier.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub acked: Vec<OffsetRange>,
     /// When the last record of each segment was stored. A segment without an entry counts as stored

@@ -73,8 +73,8 @@ impl CallTimeout {
         }
     }
 
-    /// A call that was not admitted in time is refused no sooner than this. An older program may
-    /// count its attempts, and must not use them up much faster than timeouts would.
+    /// A call that was not admitted in time is refused no sooner than this. A program that states
+    /// no timeout may count its attempts, and must not use them up much faster than timeouts would.
     pub const fn earliest_refusal_ms(self) -> u64 {
         match self {
             Self::Assumed => ASSUMED_TIMEOUT_MS - ASSUMED_ALLOWANCE_MIN_MS,

@@ -151,23 +151,3 @@ impl<'a> RecordRef<'a> {
 
 #[cfg(test)]
 mod tests;
-
-// Programs written against earlier releases use these names.
-#[doc(hidden)]
-pub use self::{DeadLetterHeaders as Story, InvalidExtras as Breach};
-
-#[doc(hidden)]
-impl Record {
-    #[must_use]
-    pub fn renewed(self) -> Self {
-        self.without_delivery_metadata()
-    }
-    #[must_use]
-    pub fn with_story(self, headers: DeadLetterHeaders<'_>) -> Self {
-        self.with_dead_letter_headers(headers)
-    }
-    #[must_use]
-    pub fn returned(self) -> Self {
-        self.for_redrive()
-    }
-}

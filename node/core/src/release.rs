@@ -12,13 +12,21 @@ pub struct Release(pub [u32; 3]);
 impl Release {
     /// Stands for an earlier release whose number is not known.
     pub const UNKNOWN: Self = Self([0; 3]);
-    /// The oldest release that a cluster can go back to if it was never finalised. Earlier ones
-    /// cannot read formats that this one writes unasked.
+    /// What a cluster that was never finalised counts as. `apply` reads this, so it must never be
+    /// raised: a replay would accept commands that were refused.
     pub const BEFORE_FINALIZATION: Self = Self([0, 19, 0]);
+    /// The oldest release whose nodes work with this one's nodes and clients, and to which a node
+    /// can go back. It rises with every release, so `apply` must not read it.
+    pub const OLDEST_PEER: Self = Self([0, 21, 0]);
 
     /// The release of this program.
     pub fn current() -> Self {
         Self::of_version(env!("CARGO_PKG_VERSION"))
+    }
+
+    /// Whether this release is older than [`Self::OLDEST_PEER`].
+    pub fn is_too_old(self) -> bool {
+        self < Self::OLDEST_PEER
     }
 
     /// The release of a version. What cannot be parsed is older than any release.

@@ -45,15 +45,6 @@ pub fn derive_cluster_id(original: Option<ClusterId>, name: &str) -> ClusterId {
     ClusterId(hash.max(1))
 }
 
-/// Whether a disk of the cluster `own` may be salvaged into the cluster that reports the id `told`.
-/// Older releases report 0, and may be the original of a `renamed` cluster.
-pub fn may_salvage_into_cluster(own: Option<ClusterId>, renamed: bool, told: u64) -> bool {
-    match told {
-        0 => !renamed,
-        told => own.is_none_or(|own| own.0 == told),
-    }
-}
-
 impl Member {
     /// False from a restore of the whole cluster until the member has registered again.
     pub fn has_address(&self) -> bool {

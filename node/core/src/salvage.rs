@@ -12,7 +12,6 @@
 //! Invariants: a record is left out only if it is finished, another owner has it, or someone has
 //! deleted its topic; in doubt, it is handed over twice.
 
-use crate::features::Feature;
 use crate::ids::{CopyId, Epoch, MoveId, NodeId, Offset, PartitionKey, RaftIndex, TopicId};
 use crate::manifest::SegmentId;
 use crate::meta::{EpochEndCause, MetaState, QuorumRecovery, SalvagePoint};
@@ -133,10 +132,8 @@ impl MetaState {
             .as_ref()
             .is_none_or(|target| target.move_id != move_id);
         let is_in_doubt = has_ended && move_id.0 < self.latest_start_of_others(me).0;
-        let can_answer = self.is_alive(&owner.id)
-            && Feature::SalvagePoints.is_supported_by_version(&owner.version);
 
-        if !is_in_doubt || !can_answer || owner.id == *me {
+        if !is_in_doubt || !self.is_alive(&owner.id) || owner.id == *me {
             return None;
         }
         Some(&owner.id)

@@ -32,8 +32,6 @@ pub const SUSPECT_AFTER_MIN_MS: u64 = 500;
 pub const ROUND_TRIP_MAX_MS: u64 = 400;
 /// A refusal for lack of space counts this long, since a peer measures its space once a second.
 const FULL_REFUSAL_MS: u64 = 2_000;
-/// The same for an older release. It does not report its disk, so only another refusal can tell.
-const UNREPORTED_FULL_REFUSAL_MS: u64 = 10_000;
 
 /// What is wrong with a peer, from the mildest to the worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -77,8 +75,8 @@ impl Suspicion {
         }
     }
 
-    /// Whether a peer's report says that the suspect does not respond at all. Every release since
-    /// 0.18.0 sends only the [reason](Self::reason), so those clauses must never change.
+    /// Whether a peer's report says that the suspect does not respond at all. A report has only the
+    /// [reason](Self::reason), and the last release compares it too, so those clauses must stay.
     pub fn means_no_response(reason: &str) -> bool {
         [Self::Unreachable.reason(), Self::Silent.reason()].contains(&reason)
     }
@@ -209,8 +207,6 @@ impl Suspects {
 pub enum ProbeOutcome {
     /// The peer can store records.
     Ready,
-    /// The peer has answered, but is too old to say whether it can store.
-    Unreported,
     /// The peer says why it cannot store.
     Reported(Suspicion),
     /// There was no answer.
@@ -305,12 +301,8 @@ impl PeerHealth {
             self.round_trip.note(elapsed_ms);
         }
 
-        let refusal_ms = match outcome {
-            ProbeOutcome::Unreported => UNREPORTED_FULL_REFUSAL_MS,
-            _ => FULL_REFUSAL_MS,
-        };
         self.since_full_ms
-            .take_if(|since_ms| *since_ms >= refusal_ms);
+            .take_if(|since_ms| *since_ms >= FULL_REFUSAL_MS);
 
         // Each finding comes with the time for which it is known to have lasted.
         let finding = match outcome {
@@ -322,9 +314,7 @@ impl PeerHealth {
                 Some((cause, DISK_STALLED_AFTER_MS))
             }
             ProbeOutcome::Reported(cause) => Some((cause, 0)),
-            ProbeOutcome::Ready | ProbeOutcome::Unreported => {
-                self.since_full_ms.map(|_| (Suspicion::DiskFull, 0))
-            }
+            ProbeOutcome::Ready => self.since_full_ms.map(|_| (Suspicion::DiskFull, 0)),
         };
 
         let trouble_ms = self.trouble.map_or(0, |(_, trouble_ms)| trouble_ms);

@@ -14,7 +14,6 @@
 //! (`probe.rs`), and it counts only for moves like those of that moment (`peak.rs`).
 
 use crate::ids::NodeId;
-use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use latency::{ClientLatency, LatencyVerdict};
 use peak::PeakCopyRate;
@@ -85,8 +84,6 @@ pub struct AdaptiveCopyThrottle {
     probe_budget: ProbeBudget,
     /// The share of the peak that copies may take. At 100 they have no rate limit.
     share_percent: u64,
-    /// The peers whose release knows no joint probes, as of their last answer.
-    older_peers: BTreeSet<NodeId>,
     /// The longest range that the last window with copies had.
     range_bytes: u64,
     calibration_windows_left: u32,
@@ -109,7 +106,6 @@ impl Default for AdaptiveCopyThrottle {
             probe: None,
             probe_budget: ProbeBudget::default(),
             share_percent: 100,
-            older_peers: BTreeSet::new(),
             range_bytes: 0,
             calibration_windows_left: 0,
             windows_without_clients: IDLE_WINDOWS,
@@ -169,7 +165,7 @@ impl AdaptiveCopyThrottle {
             ThrottleSetting::Adaptive if !self.has_clients() => unthrottled(self.rate_limit()),
             ThrottleSetting::Adaptive => CopyThrottleLimits {
                 bytes_per_s: self.rate_limit(),
-                in_flight_max_bytes: self.yielding_in_flight_bytes(),
+                in_flight_max_bytes: self.queue.bytes(),
                 yields_to_clients: true,
                 low_priority: !self.starvation.is_boosted(),
             },
@@ -240,12 +236,6 @@ impl AdaptiveCopyThrottle {
 
     /// Takes a peer's answer to an invitation.
     pub fn record_answer(&mut self, peer: NodeId, answer: ProbeAnswer) {
-        if answer == ProbeAnswer::OlderRelease {
-            self.older_peers.insert(peer);
-            return;
-        }
-
-        self.older_peers.remove(&peer);
         if let (Some(probe), ProbeAnswer::Joined) = (&mut self.probe, answer) {
             probe.add_participant(peer);
         }
@@ -259,19 +249,10 @@ impl AdaptiveCopyThrottle {
         !matches!(self.setting, ThrottleSetting::Fixed { .. })
     }
 
-    /// An older peer measures its peak whenever it likes, and would allow only half of what this
-    /// node lets through. So the rate is left to that peer, and the disk queue is kept out of its
-    /// way.
-    fn has_older_peer(&self) -> bool {
-        let mut peers = self.moves.peers();
-        peers.any(|peer| self.older_peers.contains(peer))
-    }
-
     /// The peak for the moves that run now. Without one, any limit could break the promise.
     fn expected_peak(&self) -> Option<u64> {
         let load = self.moves.load(self.range_bytes);
-        let peak = self.peak.expected_bytes_per_s(&load);
-        peak.filter(|_| !self.has_older_peer())
+        self.peak.expected_bytes_per_s(&load)
     }
 
     fn rate_limit(&self) -> Option<u64> {
@@ -281,14 +262,6 @@ impl AdaptiveCopyThrottle {
 
         let peak = self.expected_peak().filter(|_| self.share_percent < 100)?;
         Some((peak / 100 * self.share_percent).max(RATE_MIN_BYTES_PER_S))
-    }
-
-    fn yielding_in_flight_bytes(&self) -> u64 {
-        if self.has_older_peer() {
-            self.width.useful_bytes()
-        } else {
-            self.queue.bytes()
-        }
     }
 
     /// New clients get the floor at once, because a whole window passes before any correction.
@@ -321,7 +294,6 @@ impl AdaptiveCopyThrottle {
         if self.windows_without_copies == FORGET_WINDOWS {
             self.width = DiskWidth::default();
             self.busy_windows = 0;
-            self.older_peers.clear();
             self.slow_down(0);
         }
     }
@@ -346,16 +318,14 @@ impl AdaptiveCopyThrottle {
         let floor_bytes_per_s = self.peak.measured_bytes_per_s() / 100 * FLOOR_PERCENT;
         self.starvation.observe(window, floor_bytes_per_s);
 
-        if !self.has_older_peer() {
-            let peak = self.expected_peak().unwrap_or(u64::MAX);
-            let goal = QueueGoal {
-                wanted_bytes_per_s: peak / 100 * self.share_percent.min(QUEUE_SHARE_MAX_PERCENT),
-                floor_bytes_per_s,
-                useful_bytes: self.width.useful_bytes(),
-                max_bytes: self.width.in_flight_bytes(None),
-            };
-            self.queue.tune(window, goal);
-        }
+        let peak = self.expected_peak().unwrap_or(u64::MAX);
+        let goal = QueueGoal {
+            wanted_bytes_per_s: peak / 100 * self.share_percent.min(QUEUE_SHARE_MAX_PERCENT),
+            floor_bytes_per_s,
+            useful_bytes: self.width.useful_bytes(),
+            max_bytes: self.width.in_flight_bytes(None),
+        };
+        self.queue.tune(window, goal);
 
         match self.latency.judge(window.p99_us) {
             LatencyVerdict::High { keep_percent } if self.share_percent > FLOOR_PERCENT => {
@@ -381,7 +351,7 @@ impl AdaptiveCopyThrottle {
         }
 
         // Without clients, a node only keeps a peak ready for those that may come.
-        let need = if self.is_protecting() && !self.has_older_peer() {
+        let need = if self.is_protecting() {
             let load = self.moves.load(self.range_bytes);
             self.peak.probe_need(&load, self.queue.is_exhausted())
         } else {

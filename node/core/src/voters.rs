@@ -66,8 +66,8 @@ pub struct VoterGroup {
     pub max_voters: usize,
     /// The ready learners that have been so for long; see [`LearnerSteadiness`].
     pub steady_learners: Vec<NodeId>,
-    /// The lent votes of the metadata; `None` while a member's release cannot keep them.
-    pub lent: Option<LentVotes>,
+    /// The lent votes of the metadata.
+    pub lent: LentVotes,
     /// The lenders that have left the cluster.
     pub departed: Vec<NodeId>,
 }
@@ -83,16 +83,28 @@ impl VoterGroup {
             .or_else(|| self.promotion(&mut lent))
             .or_else(|| self.vote_to_return(&lent));
 
-        match &self.lent {
-            Some(recorded) if *recorded != lent => Some(VoterChange::Record(lent)),
-            _ => change,
+        match self.lent == lent {
+            true => change,
+            false => Some(VoterChange::Record(lent)),
+        }
+    }
+
+    /// The change of Raft's membership that is due once its loan is recorded. This is for models
+    /// that keep no loans.
+    pub fn next_change_after_record(&self) -> Option<VoterChange> {
+        match self.next_change()? {
+            VoterChange::Record(lent) => Self {
+                lent,
+                ..self.clone()
+            }
+            .next_change(),
+            change => Some(change),
         }
     }
 
     /// What to record before `voter` leaves the group for a while, as after a restore. `None` if
     /// there is nothing to record.
     pub fn loans_without(&self, voter: &NodeId) -> Option<LentVotes> {
-        self.lent.as_ref()?;
         self.voters.get(voter)?;
 
         let mut lent = self.current_loans();
@@ -102,7 +114,7 @@ impl VoterGroup {
 
     /// The recorded loans, without those that have ended or were never made.
     fn current_loans(&self) -> LentVotes {
-        let mut lent = self.lent.clone().unwrap_or_default();
+        let mut lent = self.lent.clone();
         lent.retain(|lender, _| !self.departed.contains(lender));
         for holders in lent.values_mut() {
             holders.retain(|holder| self.voters.contains_key(holder));
@@ -218,7 +230,7 @@ mod tests {
             ready_learners: [node(9)].into(),
             max_voters: 5,
             steady_learners: Vec::new(),
-            lent: None,
+            lent: LentVotes::new(),
             departed: Vec::new(),
         }
     }
@@ -244,7 +256,7 @@ mod tests {
             dead: node(1),
             learner: node(9),
         };
-        assert_eq!(three.next_change(), Some(replaced));
+        assert_eq!(three.next_change_after_record(), Some(replaced));
 
         three.ready_learners.clear();
         assert_eq!(three.next_change(), None);
@@ -254,7 +266,7 @@ mod tests {
     #[test]
     fn a_loan_ends_when_its_lender_leaves_the_cluster() {
         let mut five = group(&[Answering; 5]);
-        five.lent = Some([(node(8), [node(4)].into())].into());
+        five.lent = [(node(8), [node(4)].into())].into();
         assert_eq!(five.next_change(), None);
 
         five.departed.push(node(8));

@@ -10,8 +10,6 @@ use narad_wire::convert::CopyManifest;
 #[derive(Clone, Copy, Default)]
 pub(super) struct CopySession {
     pub(super) token: u64,
-    /// The source's release answers in pieces.
-    pub(super) sends_pieces: bool,
     pub(super) partition_bytes: u64,
     pub(super) write_bytes_per_s: u64,
     /// The shortest call to the source.

@@ -26,8 +26,6 @@ pub(super) struct DownloadSource {
     pub(super) tls: Option<BulkTls>,
     /// What all requests have in common.
     pub(super) template: RangeRequest,
-    /// The source's release answers in pieces.
-    pub(super) sends_pieces: bool,
     /// Shows how much of the next chunk has arrived.
     pub(super) arriving_bytes: Rc<Cell<usize>>,
 }
@@ -147,10 +145,7 @@ impl Lanes {
                 len: range.to - range.from,
                 ..source.template
             };
-            match source.sends_pieces {
-                true => self.streams[lane].request_pieces(request).await?,
-                false => self.streams[lane].request(request).await?,
-            }
+            self.streams[lane].request(request).await?;
             self.asked.push_back(lane);
         }
         Ok(())
@@ -208,28 +203,25 @@ pub(super) struct Download {
     /// The end of the last chunk.
     position: Option<LogPosition>,
     pub(super) follows: bool,
-    pub(super) sends_pieces: bool,
     pub(super) is_throttled: bool,
     /// The token of the copy session.
     pub(super) bulk_token: u64,
 }
 
 impl Download {
-    /// Prepares a download over `streams`, and makes further ones as needed. Only a source that
-    /// sends pieces is followed.
+    /// Prepares a download over `streams`, and makes further ones as needed.
     pub(super) fn new(
         source: DownloadSource,
         mut streams: Vec<BulkStream>,
         ranges: &[SegmentByteRange],
         follows: bool,
     ) -> Self {
-        let follows = follows && source.sends_pieces && !ranges.is_empty();
+        let follows = follows && !ranges.is_empty();
         streams.truncate(STREAMS_PER_MOVE);
         Self {
             reading: None,
             position: ranges.first().map(|first| (first.segment, first.from)),
             follows,
-            sends_pieces: source.sends_pieces,
             is_throttled: !source.template.drain,
             bulk_token: source.template.token,
             lanes: Some(Box::new(Lanes {

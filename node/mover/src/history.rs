@@ -9,7 +9,8 @@ use narad_base::metrics::{FreezeLabel, Metrics, MoveFreezePhase, MoveLabel, Move
 use narad_core::ids::MoveId;
 use narad_core::moves::MoveOutcome;
 use narad_core::moves::target::{MovePhase, MoveProgress};
-use narad_wire::view::{FreezeSplitView, FullMoveView, MoveView};
+use narad_wire::build_view;
+use narad_wire::view::{FreezeSplitView, MoveView};
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
@@ -129,7 +130,7 @@ pub(super) fn build_move_view(progress: &MoveProgress, stats: &MoveIoStats<'_>) 
     let elapsed_ms = micros_since(stats.began) / 1_000;
     let measured_bytes_per_s = stats.copied.bytes_per_s();
 
-    MoveView {
+    build_view!(MoveView {
         topic: topic.map_or_else(String::new, |topic| topic.name.0.clone()),
         partition: progress.key.partition.0,
         source: progress.from.0.clone(),
@@ -153,19 +154,18 @@ pub(super) fn build_move_view(progress: &MoveProgress, stats: &MoveIoStats<'_>) 
         tails: progress.tails.clone(),
         manual: target.is_some_and(|target| target.manual),
         frozen_for_us: frozen_for_us(progress.phase, &stats.freeze),
-        ..MoveView::default()
-    }
+    })
 }
 
 /// The most recently finished moves, at most [`FINISHED_MOVES_KEPT`].
 #[derive(Default)]
 pub(super) struct FinishedMoveHistory {
-    finished: VecDeque<FullMoveView>,
+    finished: VecDeque<MoveView>,
 }
 
 impl FinishedMoveHistory {
     /// The recently finished moves, oldest first.
-    pub(super) fn all(&self) -> Vec<FullMoveView> {
+    pub(super) fn all(&self) -> Vec<MoveView> {
         self.finished.iter().cloned().collect()
     }
 
@@ -187,7 +187,7 @@ impl FinishedMoveHistory {
     /// Records a finished move in the history and in the metrics.
     pub(super) fn add(
         &mut self,
-        mut view: FullMoveView,
+        mut view: MoveView,
         outcome: MoveOutcome,
         freeze: &MoveFreezeTimings,
         is_promotion: bool,
@@ -205,8 +205,8 @@ impl FinishedMoveHistory {
             MoveOutcome::Stopped => return,
         };
 
-        view.progress.outcome = name.into();
-        view.progress.phase = "done".into();
+        view.outcome = name.into();
+        view.phase = "done".into();
 
         metrics
             .moves_ended
@@ -271,12 +271,9 @@ mod tests {
         for (passes, counted) in [(0, 0), (3, 1)] {
             let metrics = Metrics::new();
             let freeze = MoveFreezeTimings::default();
-            let view = MoveView {
-                passes,
-                ..MoveView::default()
-            };
+            let view = build_view!(MoveView { passes });
             FinishedMoveHistory::default().add(
-                view.into(),
+                view,
                 MoveOutcome::Flipped,
                 &freeze,
                 false,

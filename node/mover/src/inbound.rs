@@ -13,7 +13,7 @@ use narad_core::ids::{MoveId, PartitionKey, RaftIndex};
 use narad_core::moves::precedence::{PrecedenceQueue, Standing};
 use narad_core::moves::target::InboundMoveMachine;
 use narad_core::planner::move_weight_for_size;
-use narad_wire::view::FullMoveView;
+use narad_wire::view::MoveView;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -26,7 +26,7 @@ pub(super) struct RunningMove {
     /// slot.
     parts: usize,
     /// The move's progress as operators see it; `None` until its task has begun.
-    pub(super) view: Option<FullMoveView>,
+    pub(super) view: Option<MoveView>,
 }
 
 #[derive(Default)]
@@ -188,14 +188,14 @@ impl InboundMoves {
         self.bucket.set_busy_mover_count(busy.len());
     }
 
-    pub(super) fn update_progress(&self, key: PartitionKey, view: FullMoveView) {
+    pub(super) fn update_progress(&self, key: PartitionKey, view: MoveView) {
         if let Some(running) = self.lock().running.get_mut(&key) {
             running.view = Some(view);
         }
     }
 
     /// The running moves, and the latest that have finished.
-    pub(super) fn running_and_finished_views(&self) -> (Vec<FullMoveView>, Vec<FullMoveView>) {
+    pub(super) fn running_and_finished_views(&self) -> (Vec<MoveView>, Vec<MoveView>) {
         let moves = self.lock();
         let running = moves
             .running

@@ -90,7 +90,7 @@ impl Stopwatch {
         micros_since(std::mem::replace(&mut self.lap_began, Instant::now()))
     }
 
-    fn add_to(&mut self, measurements: &MoveMeasurements, source: Option<SourceTimes>) {
+    fn add_to(&mut self, measurements: &MoveMeasurements, source: SourceTimes) {
         let ended = std::mem::replace(self, Self::start());
         let busy = self.busy_before.saturating_sub(ended.busy_before);
         let spent = TargetTimes {
@@ -159,9 +159,11 @@ impl Receiver<'_> {
                     .add_times(|times| times.processor_us += shard_us);
             }
 
-            // A source that sends pieces reports its times with only some of them, so the laps add
-            // up until then.
-            if self.is_timed && (source_times.is_some() || !download.sends_pieces) {
+            // The source reports its times with the last chunk of a piece, so the laps add up until
+            // then.
+            if self.is_timed
+                && let Some(source_times) = source_times
+            {
                 stopwatch.add_to(self.measurements, source_times);
             }
 

@@ -174,7 +174,6 @@ struct Target {
     metrics: Metrics,
     priority: MoverThreadPriority,
     streams: Vec<BulkStream>,
-    sends_pieces: bool,
 }
 
 impl Target {
@@ -186,7 +185,6 @@ impl Target {
             metrics: Metrics::new(),
             priority: MoverThreadPriority::new(Arc::default()),
             streams: Vec::new(),
-            sends_pieces: true,
         }
     }
 
@@ -213,7 +211,6 @@ impl Target {
                 len: 0,
                 drain,
             },
-            sends_pieces: self.sends_pieces,
         };
         Download::new(source, std::mem::take(&mut self.streams), ranges, follows)
     }
@@ -432,8 +429,6 @@ fn a_copy_with_passes_and_a_drain_is_the_source_bit_for_bit() {
 
         let mut total = 0;
         for more in [3_000, 500, 0] {
-            // The streams are kept, and serve both kinds of request.
-            target.sends_pieces = !target.sends_pieces;
             let manifest = source.manifest();
             let ranges = ranges_of(&manifest, &staging.progress());
             total += target

@@ -105,12 +105,11 @@ impl MoveSourceClient {
         })
     }
 
-    /// Opens a session at the move's source for copying the partition. Also returns whether the
-    /// source sends pieces.
+    /// Opens a session at the move's source for copying the partition.
     pub(super) async fn open_copy_session(
         &self,
         epoch: Epoch,
-    ) -> Result<(CopyManifest, bool), MoveSourceCallError> {
+    ) -> Result<CopyManifest, MoveSourceCallError> {
         let (peer, addr) = self.peer().await?;
         let mut request = peer.open_copy_request();
         write_partition_key(request.get().init_partition(), self.key);
@@ -120,7 +119,7 @@ impl MoveSourceClient {
         let deadline = Duration::from_millis(COPY_SESSION_CALL_TIMEOUT_MS);
         let result = call(deadline, request.send(), |answer| {
             check(answer.has_error(), answer.get_error())?;
-            read_copy_manifest(answer.get_manifest()?).map(|copy| (copy, answer.get_sends_pieces()))
+            read_copy_manifest(answer.get_manifest()?)
         })
         .await;
         self.classify(&addr, result)
@@ -156,18 +155,6 @@ impl MoveSourceClient {
             },
         )
         .await;
-
-        if result
-            .as_ref()
-            .is_err_and(|error| error.code() == Some(ErrorCode::Unsupported))
-        {
-            tracing::warn!(
-                key = %self.key, source = %self.owner,
-                "a copied segment failed its integrity check, and its source is too old to report \
-                 damage; retrying. If this repeats, upgrade the source"
-            );
-            return Ok(SegmentDamageReport::default());
-        }
         self.classify(&addr, result)
     }
 
@@ -377,7 +364,7 @@ mod tests {
             })
         );
 
-        // Older releases omit `current`.
+        // A refusal may omit `current`.
         assert_eq!(
             refusal(&fault(ErrorCode::Unavailable, r#"{"reason":"not_yet"}"#)),
             Some(SourceRefusal::NotYet {

@@ -152,7 +152,6 @@ mod tests {
                 len: 0,
                 drain: false,
             },
-            sends_pieces: true,
         };
         Download::new(source, Vec::new(), &[], true)
     }

@@ -12,7 +12,7 @@ use narad_core::ids::MoveId;
 use narad_core::moves::target::{
     InboundMoveMachine, MoveProgress, StuckMoveReport, StuckReason, StuckTimer, throttled_pause_ms,
 };
-use narad_wire::view::FullMoveView;
+use narad_wire::view::MoveView;
 
 pub(super) struct StuckWatch<'a> {
     ctx: &'a NodeContext,
@@ -38,7 +38,7 @@ impl<'a> StuckWatch<'a> {
         machine: &InboundMoveMachine,
         shell: &InboundMoveDriver,
         progress: &MoveProgress,
-        view: &mut FullMoveView,
+        view: &mut MoveView,
     ) {
         let has_met_damage = shell.has_met_damage();
         self.ctx
@@ -85,9 +85,9 @@ impl<'a> StuckWatch<'a> {
             }
 
             // The figures of the past would promise an end, and name the wrong cause.
-            view.progress.bytes_per_s = 0;
+            view.bytes_per_s = 0;
             view.bottleneck = None;
-            view.progress.last_error = match view.last_error.as_str() {
+            view.last_error = match view.last_error.as_str() {
                 "" => format!("stuck: {}", reason.explain()),
                 error => format!("{error} (stuck: {})", reason.explain()),
             };

@@ -24,7 +24,8 @@ use narad_core::moves::target::{
     InboundMoveEffect, InboundMoveInput, InboundMoveMachine, MoveLoggingEvent, MovePhase,
 };
 use narad_core::moves::{DeadOwnerTimer, MoveOutcome};
-use narad_wire::view::{FullMoveView, MoveView};
+use narad_wire::build_view;
+use narad_wire::view::MoveView;
 use std::collections::VecDeque;
 use std::pin::pin;
 use std::rc::Rc;
@@ -222,7 +223,7 @@ fn current_view(
     shell: &InboundMoveDriver,
     began: Instant,
     earlier: &mut EarlierViews<'_>,
-) -> FullMoveView {
+) -> MoveView {
     let measurements = shell.measurements();
     let times = measurements.times();
     let stats = MoveIoStats {
@@ -235,11 +236,11 @@ fn current_view(
 
     let (damaged_records, damage) = shell.lost_records_summary();
     let progress = machine.progress();
-    let mut base_view = MoveView {
+    let mut base_view = build_view!(MoveView {
         damaged_records,
         damage,
         ..build_move_view(&progress, &stats)
-    };
+    });
 
     // The metadata forgets a deleted topic's name and an ended move's origin, so earlier views
     // supply them.
@@ -266,7 +267,7 @@ fn current_view(
         }
     }
 
-    let mut view = FullMoveView::from(base_view);
+    let mut view = base_view;
     // In the other phases the move waits for something else, such as a source that does not answer.
     let is_copying = matches!(progress.phase, MovePhase::CatchUp | MovePhase::Finalizing);
     let bottleneck = earlier.recent.observe(times).filter(|_| is_copying);
@@ -275,7 +276,7 @@ fn current_view(
 
     if let Some(holder) = machine.waits_for() {
         view.waits_for = mover.inbound.label_of(holder).unwrap_or_default();
-        view.progress.bytes_per_s = 0;
+        view.bytes_per_s = 0;
         view.bottleneck = None;
     }
 
@@ -285,7 +286,7 @@ fn current_view(
 
 /// An empty copy has no bottleneck. Its time is that of a few calls, which a busy machine would
 /// blame on the link.
-fn name_bottleneck(view: &mut FullMoveView, slowest: Option<Bottleneck>) {
+fn name_bottleneck(view: &mut MoveView, slowest: Option<Bottleneck>) {
     let has_bytes = view.bytes_done > 0 || view.bytes_left > 0;
     view.bottleneck = slowest.filter(|_| has_bytes);
 }
@@ -295,7 +296,7 @@ async fn finish(
     mover: &PartitionMover,
     machine: &InboundMoveMachine,
     shell: &InboundMoveDriver,
-    mut view: FullMoveView,
+    mut view: MoveView,
     outcome: MoveOutcome,
 ) {
     let times = CopyTimes::from(view.copy_times.unwrap_or_default());
@@ -316,10 +317,10 @@ async fn finish(
         bytes_per_s = view.bytes_per_s, write_bytes_per_s = view.write_bytes_per_s,
         elapsed_ms = view.elapsed_ms, freeze_us = freeze.whole_us, drained_bytes = freeze.bytes,
         settle_us = split.settle_us, drain_us = split.drain_us, persist_us = split.persist_us,
-        install_us = split.install_us, flip_us = split.flip_us, takeover_us = split.takeover_us,
+        flip_us = split.flip_us, takeover_us = split.takeover_us,
         bottleneck = view.bottleneck.map(Bottleneck::name), throttle_us = times.throttle_us,
         source_disk_us = times.source_disk_us, link_us = times.link_us, target_disk_us = times.target_disk_us,
-        processor_us = times.processor_us, source_or_link_us = times.source_or_link_us,
+        processor_us = times.processor_us,
         "move ended"
     );
 
@@ -439,10 +440,9 @@ mod tests {
             ..CopyTimes::default()
         };
         let named = |bytes_done, bytes_left| {
-            let mut view = FullMoveView::from(MoveView {
+            let mut view = build_view!(MoveView {
                 bytes_done,
                 bytes_left,
-                ..MoveView::default()
             });
             name_bottleneck(&mut view, times.bottleneck());
             view.bottleneck

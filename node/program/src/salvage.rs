@@ -286,7 +286,7 @@ impl Salvage<'_> {
         if let Destination::Topic(topic) = farewell.destination(copy.key.topic)
             && topic.id == copy.key.topic.0
         {
-            is_ordered = topic.all_settings.ordered;
+            is_ordered = topic.settings.ordered;
             let children = topic.children.iter().map(|child| {
                 (
                     TopicId(child.id),
@@ -318,7 +318,7 @@ impl Salvage<'_> {
         if let Destination::Topic(view) = self.farewell().await?.destination(topic) {
             let marked = records
                 .into_iter()
-                .map(|record| record.salvaged(view.all_settings.ordered));
+                .map(|record| record.salvaged(view.settings.ordered));
             records = marked.collect();
         }
 

@@ -23,9 +23,9 @@ use narad_schema::client_capnp::{node, receipt};
 use narad_schema::peer_capnp::{peer, watch_subject};
 use narad_storage::Batch;
 use narad_storage::format::update::decode_update;
-use narad_wire::client::FullMovesView;
+use narad_wire::client::MovesView;
 use narad_wire::convert::{
-    check, list_len, read_fault, read_full_record, write_partition_key, write_record,
+    check, list_len, read_fault, read_record, write_partition_key, write_record,
 };
 use narad_wire::error::{WireError, WireFault};
 use narad_wire::rpc::{call, records_message_bytes, with_message_capacity};
@@ -300,7 +300,7 @@ pub async fn fetch_inbound_moves(
     pool: &WatchedPool,
     member: &Member,
     deadline: Duration,
-) -> Result<FullMovesView, WireError> {
+) -> Result<MovesView, WireError> {
     let request = peer_of(pool, member).await?.local_moves_request();
     ask!(pool, member, deadline, request, |answer| {
         serde_json::from_slice(answer.get_moves()?).map_err(|error| WireError::Protocol {
@@ -364,8 +364,7 @@ pub(crate) async fn forward_consume(
     ask!(pool, member, deadline, call, wait_ms, |answer| {
         let records = answer.get_records()?.iter().map(read_delivery);
         let records = records.collect::<Result<_, WireError>>()?;
-        // Nodes of earlier releases send no receipt, the capability whose release confirms that the
-        // leased records arrived.
+        // Releasing this capability confirms that the leased records have arrived.
         let receipt = answer.has_receipt().then(|| answer.get_receipt());
         let offer = Offer {
             level: answer.get_turn_level(),
@@ -427,7 +426,7 @@ fn read_delivery(
             offset: Offset(lease.get_offset()),
             nonce: Nonce(lease.get_nonce()),
         },
-        record: read_full_record(delivery.get_record()?)?.into(),
+        record: read_record(delivery.get_record()?)?.into(),
         deliveries: delivery.get_deliveries(),
         alone: delivery.get_alone(),
         first: Some(WallMs(delivery.get_first_ms())).filter(|at| at.0 > 0),
@@ -545,7 +544,7 @@ pub(crate) async fn forward_replay(
             .get_records()?
             .iter()
             .map(|entry| {
-                let record = read_full_record(entry.get_record()?)?;
+                let record = read_record(entry.get_record()?)?;
                 Ok((Offset(entry.get_offset()), record.into()))
             })
             .collect::<Result<_, WireError>>()?;

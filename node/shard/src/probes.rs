@@ -14,7 +14,7 @@ use narad_base::task;
 use narad_core::ids::{NodeId, ShardIndex};
 use narad_core::meta::Member;
 use narad_core::suspicion::{PEER_LOOK_MS, PeerHealth, ProbeOutcome, Suspects};
-use narad_schema::client_capnp::{NodeCondition, node};
+use narad_schema::client_capnp::node;
 use narad_wire::convert::trouble_of;
 use narad_wire::error::{ErrorCode, WireError};
 use narad_wire::pool::PeerPool;
@@ -253,12 +253,8 @@ impl Prober {
         let request = node.info_request().send();
         let condition = call(deadline, request, |answer| Ok(answer.get_condition())).await?;
 
-        Ok(match condition {
-            Ok(NodeCondition::Unreported) | Err(_) => ProbeOutcome::Unreported,
-            Ok(condition) => {
-                trouble_of(condition).map_or(ProbeOutcome::Ready, ProbeOutcome::Reported)
-            }
-        })
+        let trouble = condition.ok().and_then(trouble_of);
+        Ok(trouble.map_or(ProbeOutcome::Ready, ProbeOutcome::Reported))
     }
 
     async fn look(&self) {

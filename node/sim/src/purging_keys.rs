@@ -18,7 +18,7 @@ use narad_core::leases::{
 /// One rule that does not hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Mutation {
-    /// An owner of an earlier release takes the command for a purge of everything.
+    /// An owner takes the command for a purge of everything.
     KeyIsIgnored,
     /// The key's offsets are ended as one range.
     GapsAreJoined,

@@ -13,8 +13,7 @@ pub struct Allow {
     pub wal: bool,
     /// Being in the file and being durable are two steps.
     pub written: bool,
-    /// Sources report writes, and send records beside the target's operations. Without it they are
-    /// of an older release.
+    /// Sources report writes, and send records beside the target's operations.
     pub follow: bool,
     /// Consumers ack.
     pub consume: bool,

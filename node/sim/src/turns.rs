@@ -16,7 +16,7 @@ use cluster::{Cluster, PARTITIONS};
 pub enum Mutation {
     /// A source serves its next keys, however many leases they have.
     CeilingIsIgnored,
-    /// An owner tells no level, and that is read as 0, as it would be for an earlier release.
+    /// An owner tells no level, and that is read as 0.
     OwnerTellsNoLevel,
     /// A level that was told is trusted for a second.
     LevelIsTrustedLong,

@@ -109,7 +109,7 @@ impl State {
         }
 
         let seen = self.as_the_leader_sees_it(off);
-        match seen.next_change() {
+        match seen.next_change_after_record() {
             Some(change) => next.begin(&change, off),
             None => next.let_the_drained_node_leave(&seen, off)?,
         }
@@ -132,7 +132,7 @@ impl State {
             ready_learners: self.ready_learners().map(id).collect(),
             max_voters: MAX_VOTERS,
             steady_learners: Vec::new(),
-            lent: None,
+            lent: Default::default(),
             departed: Vec::new(),
         }
     }

@@ -1,5 +1,6 @@
 //! The characters that SQS takes.
 
+use data_encoding::HEXLOWER_PERMISSIVE;
 use std::ops::RangeInclusive;
 
 /// Longest piece of a request that an error repeats.
@@ -50,19 +51,10 @@ pub(crate) fn shown(text: &str) -> &str {
 }
 
 pub(crate) fn hex(bytes: &[u8]) -> String {
-    let digit = |half: u8| b"0123456789abcdef"[usize::from(half)];
-    let pairs: Vec<_> = bytes
-        .iter()
-        .map(|byte| [digit(byte >> 4), digit(byte & 15)])
-        .collect();
-    String::from_utf8(pairs.into_flattened()).expect("digits are ASCII")
+    HEXLOWER_PERMISSIVE.encode(bytes)
 }
 
 pub(crate) fn unhex<const N: usize>(text: &str) -> Option<[u8; N]> {
-    let mut digits = text.chars().map(|c| c.to_digit(16));
-    let mut bytes = [0; N];
-    for byte in &mut bytes {
-        *byte = (digits.next()?? << 4 | digits.next()??) as u8;
-    }
-    digits.next().is_none().then_some(bytes)
+    let bytes = HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok()?;
+    bytes.try_into().ok()
 }

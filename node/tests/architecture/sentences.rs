@@ -1,8 +1,7 @@
 //! No code decides on our own sentences, or rewording a message would change what a program does.
 //!
 //! The check knows sentences by the names under which we keep them, so it finds the usual slips,
-//! and is no proof. Older nodes send some facts only as sentences. Those are read in files whose
-//! names say so, such as `older_sentences.rs`.
+//! and is no proof.
 
 use crate::root;
 use std::path::{Path, PathBuf};
@@ -41,7 +40,7 @@ const SEARCHES: [&str; 8] = [
 ];
 
 /// The words that exempt a file, if its name or a directory's has one of them.
-const EXEMPTING_WORDS: [&str; 5] = ["compat", "legacy", "older", "test", "tests"];
+const EXEMPTING_WORDS: [&str; 2] = ["test", "tests"];
 
 #[test]
 fn no_code_decides_on_a_sentence() {
@@ -97,9 +96,8 @@ fn other_lines_are_allowed() {
 
 #[test]
 fn only_a_whole_word_exempts_a_file() {
-    assert!(is_exempt(Path::new("wire/src/view/older_sentences.rs")));
     assert!(is_exempt(Path::new("node/core/src/leases/tests/model.rs")));
-    assert!(!is_exempt(Path::new("node/api/src/api/lease_holders.rs")));
+    assert!(!is_exempt(Path::new("node/core/src/latest.rs")));
 }
 
 fn collect_sources(dir: &Path, files: &mut Vec<PathBuf>) {

@@ -11,7 +11,7 @@ use narad_core::access::Principal;
 use narad_core::ids::NodeId;
 use narad_wire::client::{Credentials, NewSecret};
 use narad_wire::credentials::Secret;
-use narad_wire::error::{WireError, denied};
+use narad_wire::error::{Subcode, WireError};
 use narad_wire::tls::{Tls, TlsMode};
 use std::process::Command;
 use std::sync::{Arc, OnceLock};
@@ -64,12 +64,12 @@ pub(crate) fn credentials(token: Option<&Secret>) -> Credentials {
 
 pub(crate) fn is_turned_away(error: &WireError) -> bool {
     let reasons = [
-        denied::TLS_REQUIRED,
-        denied::NO_LOGIN,
-        denied::WRONG_SECRET,
-        denied::UNCONFIRMED,
-        denied::LOGIN_ENDED,
-        denied::MISSING_GRANT,
+        Subcode::TlsRequired.as_str(),
+        Subcode::NoLogin.as_str(),
+        Subcode::WrongSecret.as_str(),
+        Subcode::Unconfirmed.as_str(),
+        Subcode::LoginEnded.as_str(),
+        Subcode::MissingGrant.as_str(),
     ];
     error
         .fault()

@@ -8,6 +8,7 @@ use crate::upkeep::Action;
 use crate::world::World;
 use crate::{access, setup};
 use narad_core::ids::{Offset, PartitionIndex};
+use narad_wire::build_view;
 use narad_wire::client::{PartitionView, TopicView};
 use std::fs::File;
 use std::path::Path;
@@ -201,7 +202,7 @@ impl World {
                     .partitions
                     .iter()
                     .all(|partition| partition.start == partition.hwm);
-                ensure(is_empty || !topic.all_settings.delete_acked, || {
+                ensure(is_empty || !topic.settings.delete_acked, || {
                     format!("acked and not deleted: {:?}", topic.partitions)
                 })?;
                 let has_expired = topic.partitions.iter().all(|partition| partition.start > 0);
@@ -256,7 +257,7 @@ impl World {
                         Offset(0),
                         Some(Offset(partition.hwm)),
                     );
-                    while let Some(batch) = replay.next_full().await? {
+                    while let Some(batch) = replay.next().await? {
                         let mut history = self.load.recorder.get();
                         for got in batch.records {
                             let place = ((topic.id, partition.index), got.offset.0);
@@ -347,10 +348,9 @@ fn what_is_not_at_rest_is_named() {
     }
 
     let views = [changed(|partition| partition.owner = "n2".into()), good].map(|partition| {
-        vec![TopicView {
+        vec![build_view!(TopicView {
             partitions: vec![partition],
-            ..TopicView::default()
-        }]
+        })]
     });
     assert!(same_owners(&views).is_err());
 }

@@ -11,7 +11,7 @@ use crate::order::{IN_ORDER, IN_TURN};
 use crate::plan::Fault::{self, *};
 use crate::plan::Role::{self, *};
 use crate::plan::{self, ANY_TIME, Episode};
-use crate::releases::{OLD_PROGRAM, refuses_extras};
+use crate::releases::OLD_PROGRAM;
 use crate::report;
 use crate::sandbox::sandboxed;
 use crate::setup::{ORDERED, Options, PURGED, SQS_QUEUE};
@@ -158,15 +158,11 @@ pub(crate) fn survives(options: &Options, lines: &[Line]) {
             (true, "records: deliveries after a delay"),
             (true, "records: deliveries with a dedup id"),
             (true, DUPLICATE),
-            (options.old_program.is_none(), IN_ORDER),
-            (options.old_program.is_none(), IN_TURN),
+            (true, IN_ORDER),
+            (true, IN_TURN),
             (options.child, "records: consumed at the child"),
             (options.retention, "records: expired"),
             (options.users, "users: deleted"),
-            (
-                options.old_program.as_deref().is_some_and(refuses_extras),
-                "records: refused",
-            ),
         ] {
             let mut counts = verdict.counts.iter();
             let is_counted = counts.any(|(name, count)| name.starts_with(counter) && *count > 0);

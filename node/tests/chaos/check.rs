@@ -23,7 +23,7 @@
 
 use crate::copies::copies;
 use crate::dedup::duplicates;
-use crate::extras::{due_times, refusals};
+use crate::extras::due_times;
 use crate::history::{Ack, History, Id, Key, Place, Span, Time};
 use crate::order::{marks, one_at_a_time, order};
 use crate::redeliveries::{held_across, redeliveries};
@@ -47,7 +47,6 @@ const CHECKS: &[fn(&History) -> Vec<Finding>] = &[
     purges,
     pauses,
     due_times,
-    refusals,
     ages,
     duplicates,
     order,

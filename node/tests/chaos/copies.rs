@@ -5,7 +5,7 @@
 
 use crate::check::{Finding, grouped, journeys, topic_of};
 use crate::dedup::stored_again;
-use crate::history::{History, Id, Key, OLD_MEMBER, PROMOTION, Place, Span, UNANSWERED};
+use crate::history::{History, Id, Key, PROMOTION, Place, Span, UNANSWERED};
 
 /// A record's places in one topic, each with its journey.
 type Places = [(Place, Span)];
@@ -57,7 +57,7 @@ fn faults_on(journey: Span, history: &History, id: Id, places: &Places) -> Vec<&
     let sent_to = history.sent[id].topic;
 
     let handovers = history.excuses.iter().filter(|excuse| {
-        [PROMOTION, UNANSWERED, OLD_MEMBER].contains(&excuse.reason)
+        [PROMOTION, UNANSWERED].contains(&excuse.reason)
             && Span(excuse.event, excuse.acks.1).overlaps(journey)
             && is_on_the_way(excuse.key, sent_to, places)
     });

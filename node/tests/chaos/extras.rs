@@ -1,11 +1,10 @@
 //! Headers, due times and dedup ids: what a record of the load carries, and the checks that it is
 //! whole and never early.
 
-use crate::check::{Finding, journeys};
+use crate::check::Finding;
 use crate::history::{History, Id, Sent, Span, Time};
-use narad_wire::client::{FullRecord, WallMs};
+use narad_wire::client::{Record, WallMs};
 use rand::prelude::*;
-use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
 
 /// Longer than a move or a restart, and less than the shortest retention.
@@ -50,7 +49,7 @@ impl Extras {
     }
 
     /// The values are no text. The second is empty, and 64 of them are near the limit.
-    pub(crate) fn put_on(self, mut record: FullRecord, id: Id) -> FullRecord {
+    pub(crate) fn put_on(self, mut record: Record, id: Id) -> Record {
         for nth in 0..self.headers {
             let repeats = if nth == 1 { 0 } else { 1 + 3 * nth };
             let value = (id + nth).to_le_bytes().repeat(repeats);
@@ -114,30 +113,4 @@ pub(crate) fn due_times(history: &History) -> Vec<Finding> {
         }
     }
     found
-}
-
-/// Extras are `unsupported` as long as a node of an earlier release is a member, and only then.
-pub(crate) fn refusals(history: &History) -> Vec<Finding> {
-    let seen: BTreeSet<_> = journeys(history).into_keys().map(|(_, id)| id).collect();
-    let Span(began, ended) = history.upgrade.unwrap_or(Span(0, 0));
-    let with_extras = history.sent.iter().enumerate();
-    with_extras
-        .filter(|(_, sent)| !sent.extras.is_plain())
-        .filter_map(|(id, sent)| {
-            Some(match (sent.acknowledged, sent.unsupported) {
-                (Some(at), _) if at < began => {
-                    Err(format!("taken before the upgrade: {id} {sent:?}"))
-                }
-                (_, None) => return None,
-                (_, Some(at)) if at > ended => {
-                    Err(format!("refused without an old member: {id} {sent:?}"))
-                }
-                // An earlier attempt may have waited on a link until the upgrade.
-                _ if sent.attempts == 1 && seen.contains(&id) => {
-                    Err(format!("stored though refused: {id} {sent:?}"))
-                }
-                _ => Ok("records: refused while a member was old".into()),
-            })
-        })
-        .collect()
 }

@@ -5,7 +5,7 @@ use crate::breaches::Breach;
 use crate::extras::Extras;
 use crate::upkeep::Order;
 use narad_core::record::header::SALVAGED;
-use narad_wire::client::{FullRecord, Lease};
+use narad_wire::client::{Lease, Record};
 use narad_wire::credentials::Secret;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard};
@@ -63,8 +63,6 @@ pub(crate) struct Sent {
     /// Its first call was acknowledged.
     pub(crate) is_taken_at_once: bool,
     pub(crate) committed: Option<Place>,
-    /// When the call began that was refused for its extras. It is not sent again.
-    pub(crate) unsupported: Option<Time>,
 }
 
 /// An acknowledgement of a record, or of a repeat of it.
@@ -130,7 +128,6 @@ impl Excuse {
 
 /// Also any other end of a process whose disk refuses writes.
 pub(crate) const CRASH: &str = "not yet durable at a crash";
-pub(crate) const OLD_MEMBER: &str = "an old member";
 pub(crate) const PROMOTION: &str = "forced promotion";
 pub(crate) const UNANSWERED: &str = "move with an unanswered handover";
 pub(crate) const ANSWERED: &str = "move with an answered handover";
@@ -175,8 +172,6 @@ pub(crate) struct History {
     pub(crate) leaps: Vec<Span>,
     /// Each setting of a wall clock: how long it lasted, and by how many ms it was ahead.
     pub(crate) clocks: Vec<(Span, i64)>,
-    /// From the stop of the node of an earlier release until every node took extras.
-    pub(crate) upgrade: Option<Span>,
     /// Tokens that were replaced, or whose user was deleted.
     pub(crate) ended_logins: Vec<Secret>,
     /// Records of the frames in which the test flipped a bit, and their places.
@@ -214,14 +209,14 @@ impl History {
     }
 
     /// Every byte follows from the id.
-    pub(crate) fn record(&self, id: Id) -> FullRecord {
+    pub(crate) fn record(&self, id: Id) -> Record {
         let sent = &self.sent[id];
         let digits = format!("{id:0ID_DIGITS$}").repeat(1 + sent.bytes / ID_DIGITS);
         let key = sent.order_key.or(id.is_multiple_of(3).then_some(id as u64));
         let key = key.filter(|_| self.sqs_topic != Some(sent.topic));
-        let plain = FullRecord {
+        let plain = Record {
             key: key.map(|key| key.to_le_bytes().to_vec()),
-            ..FullRecord::new([TAG, digits.as_bytes()].concat())
+            ..Record::new([TAG, digits.as_bytes()].concat())
         };
         let record = sent.extras.put_on(plain, id);
         match (sent.extras.has_id, key, sent.order_key) {
@@ -249,7 +244,7 @@ impl History {
     }
 
     /// Which record a node has shown; a violation if nobody sent it like that.
-    pub(crate) fn identify(&mut self, place: Place, got: &FullRecord) -> Option<Id> {
+    pub(crate) fn identify(&mut self, place: Place, got: &Record) -> Option<Id> {
         let ((topic, _), _) = place;
         let belongs = |sent| self.topics_of(sent).any(|name| name == topic);
         let Some(id) = id_at(&got.value).filter(|id| self.sent.get(*id).is_some_and(belongs))
@@ -258,7 +253,7 @@ impl History {
             return None;
         };
 
-        let mut wanted = FullRecord {
+        let mut wanted = Record {
             time: got.time,
             ..self.record(id)
         };

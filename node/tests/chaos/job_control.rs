@@ -12,7 +12,7 @@ use crate::setup::{Client, WAITING};
 use crate::world::World;
 use futures::future::pending;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
-use narad_wire::client::{CancelOutcome, FullRecord, Produced, Settings, Task, WorkerOptions};
+use narad_wire::client::{CancelOutcome, Produced, Record, Settings, Task, WorkerOptions};
 use narad_wire::error::WireError;
 use rand::prelude::*;
 use std::cell::RefCell;
@@ -35,8 +35,8 @@ pub(crate) const TOLD: &str = "waiting jobs: repeats told";
 pub(crate) const CANCELLED: &str = "waiting jobs: cancelled";
 pub(crate) const REJECTED: &str = "waiting jobs: rejected";
 
-fn record(number: usize) -> FullRecord {
-    let record = FullRecord::new(format!("{TAG}{number:0DIGITS$}")).dedup_id(number.to_string());
+fn record(number: usize) -> Record {
+    let record = Record::new(format!("{TAG}{number:0DIGITS$}")).dedup_id(number.to_string());
     match number % 2 {
         0 => record.delay(Duration::from_millis(HOUR_MS.into())),
         _ => record,
@@ -59,17 +59,15 @@ async fn fill(client: &Client) -> Result<Vec<WaitingJob>, WireError> {
     settings.delete_acked = true;
     settings.dedup_until_done = true;
     settings.visibility_ms = HOUR_MS.into();
-    client
-        .create_topic_with(WAITING, 1, None, &settings)
-        .await?;
+    client.create_topic(WAITING, 1, None, &settings).await?;
 
     let mut jobs = vec![WaitingJob::default(); JOBS];
     for first in (0..JOBS).step_by(10) {
-        let fillers = std::iter::repeat_n(FullRecord::new(vec![b'x'; FILLER_BYTES]), FILLERS);
+        let fillers = std::iter::repeat_n(Record::new(vec![b'x'; FILLER_BYTES]), FILLERS);
         let records = (first..first + 10)
             .flat_map(|number| [record(number)].into_iter().chain(fillers.clone()));
         for stored in client
-            .produce_once_full(WAITING, &Vec::from_iter(records), None)
+            .produce_once(WAITING, &Vec::from_iter(records), None)
             .await?
         {
             stored?;
@@ -85,7 +83,7 @@ async fn fill(client: &Client) -> Result<Vec<WaitingJob>, WireError> {
     };
     let mut left = JOBS * FILLERS + JOBS / 2;
     while left > 0 {
-        let got = client.consume_once_full(WAITING, ask).await?;
+        let got = client.consume_once(WAITING, ask).await?;
         if got.is_empty() {
             return Err(WireError::timeout(Duration::from_secs(10)));
         }
@@ -116,7 +114,7 @@ pub(crate) async fn touch(
     let lease = recorder.get().waiting[number].lease;
     if number.is_multiple_of(3) {
         let stored = client
-            .produce_once_full(WAITING, &[record(number)], None)
+            .produce_once(WAITING, &[record(number)], None)
             .await?
             .remove(0)?;
         let mut history = recorder.get();

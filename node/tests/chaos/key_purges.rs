@@ -17,7 +17,7 @@ use crate::upkeep::LATE_US;
 use crate::world::World;
 use narad_core::ids::{Offset, PartitionIndex};
 use narad_wire::client::calls::{ConsumeRequest, Settle};
-use narad_wire::client::{FullRecord, Produced, Settings};
+use narad_wire::client::{Produced, Record, Settings};
 use narad_wire::error::WireError;
 use rand::prelude::*;
 
@@ -73,7 +73,7 @@ fn state<T>(recorder: &Recorder, work: impl FnOnce(&mut KeyPurges) -> T) -> T {
     )
 }
 
-fn number_of(record: &FullRecord) -> usize {
+fn number_of(record: &Record) -> usize {
     let text = str::from_utf8(&record.value).expect("a job is its number");
     text.parse().expect("a job is its number")
 }
@@ -99,14 +99,14 @@ async fn produce(client: &Client, recorder: &Recorder, rng: &mut StdRng) -> Resu
                 sent_at: now(),
                 ..KeyedJob::default()
             });
-            FullRecord::new((state.jobs.len() - 1).to_string()).key(key.to_string())
+            Record::new((state.jobs.len() - 1).to_string()).key(key.to_string())
         })
     };
     let records = Vec::from_iter((0..PRODUCED_AT_ONCE).map(new_record));
 
     let partition = rng.random_range(0..PARTITIONS);
     let outcomes = client
-        .produce_once_full(PURGED_KEYS, &records, Some(PartitionIndex(partition)))
+        .produce_once(PURGED_KEYS, &records, Some(PartitionIndex(partition)))
         .await?;
 
     state(recorder, |state| {
@@ -137,7 +137,7 @@ async fn consume(
         local_only: false,
     };
     let began = now();
-    let got = client.consume_once_full(PURGED_KEYS, ask).await?;
+    let got = client.consume_once(PURGED_KEYS, ask).await?;
 
     state(recorder, |state| {
         for delivery in &got {
@@ -219,7 +219,7 @@ async fn stored_jobs(client: &Client) -> Result<Vec<usize>, WireError> {
     let mut numbers = Vec::new();
     for partition in (0..PARTITIONS).map(PartitionIndex) {
         let mut replay = client.replay(PURGED_KEYS, partition, Offset(0), None);
-        while let Some(batch) = replay.next_full().await? {
+        while let Some(batch) = replay.next().await? {
             numbers.extend(batch.records.iter().map(|job| number_of(&job.record)));
         }
     }

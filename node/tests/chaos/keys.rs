@@ -12,7 +12,7 @@ use crate::setup::{Client, FAIR, REPLACING};
 use crate::world::World;
 use narad_core::ids::{Offset, PartitionIndex};
 use narad_wire::client::calls::{ConsumeRequest, Settle};
-use narad_wire::client::{Delivery, FullRecord, Lease, Produced, Settings};
+use narad_wire::client::{Delivery, Lease, Produced, Record, Settings};
 use narad_wire::error::WireError;
 use rand::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
@@ -91,10 +91,10 @@ async fn produce(
         jobs.sent_count += 1;
         jobs.sent_count
     });
-    let record = FullRecord::new(format!("keyed-{number}")).key(key);
+    let record = Record::new(format!("keyed-{number}")).key(key);
     let began = now();
     let stored = client
-        .produce_once_full(topic, &[record], None)
+        .produce_once(topic, &[record], None)
         .await?
         .remove(0)?;
 
@@ -111,7 +111,7 @@ async fn consume(
     client: &Client,
     recorder: &Recorder,
     topic: &str,
-) -> Result<Vec<Delivery<FullRecord>>, WireError> {
+) -> Result<Vec<Delivery>, WireError> {
     let ask = ConsumeRequest {
         max_records: 10,
         max_bytes: 1 << 20,
@@ -119,7 +119,7 @@ async fn consume(
         visibility_ms: VISIBILITY_MS,
         local_only: false,
     };
-    let got = client.consume_once_full(topic, ask).await?;
+    let got = client.consume_once(topic, ask).await?;
 
     recorder.get().count(DELIVERED, got.len() as u64);
     let values = got.iter().map(|job| job.record.value.clone());
@@ -259,7 +259,7 @@ async fn owed_values(client: &Client, topic: &str) -> Result<Vec<Vec<u8>>, WireE
     let mut owed = BTreeMap::new();
     let mut replay = client.replay(topic, PartitionIndex(0), Offset(0), None);
 
-    while let Some(batch) = replay.next_full().await? {
+    while let Some(batch) = replay.next().await? {
         for record in batch.records.into_iter().map(|job| job.record) {
             let name = record.key.filter(|_| topic == REPLACING);
             owed.insert(name.unwrap_or(record.value.clone()), record.value);

@@ -251,7 +251,7 @@ impl Load {
         let got = if topic.name == SQS_QUEUE {
             sqs::receive(client, topic.id, visibility_ms).await?
         } else {
-            let got = client.consume_once_full(&topic.name, ask).await;
+            let got = client.consume_once(&topic.name, ask).await;
             let got = noted(&self.recorder, got).ok()?.into_iter();
             got.map(|delivery| (delivery.record, delivery.lease, String::new()))
                 .collect()
@@ -403,8 +403,7 @@ impl Load {
     async fn settle(&self, client: &Client, topic: &TopicView, held: &[Held], how: Settle) {
         let is_sqs = topic.name == SQS_QUEUE;
         let began = now();
-        // Half of the nacks are postpones. One that an old member makes `unsupported` is just not
-        // confirmed.
+        // Half of the nacks are postpones.
         let postpone_ms = match how {
             Settle::Nack { delay_ms } if !is_sqs && delay_ms % 2 == 0 => Some(delay_ms),
             _ => None,
@@ -470,7 +469,7 @@ pub(crate) fn note_frontiers(recorder: &Recorder, topic: &TopicView) {
     for partition in &topic.partitions {
         let key = (topic.id, partition.index);
         history.frontiers.push((now(), (key, partition.frontier)));
-        if topic.all_settings.delete_acked {
+        if topic.settings.delete_acked {
             history.trims.push((now(), (key, partition.start)));
         }
         if topic.settings.retention_ms > 0 {

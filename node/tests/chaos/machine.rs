@@ -148,7 +148,6 @@ impl Machine {
         }
 
         node.next_env = vec![
-            // Earlier releases refuse the flag.
             ("NARAD_MOVERS".into(), "2".into()),
             ("NARAD_STEP_SOCKET".into(), steps::socket(&self.id())),
             ("NARAD_CLOCK_FILE".into(), self.clock()),
@@ -350,16 +349,10 @@ impl Machine {
     /// Tells the recorder which handovers the node has given up. The metric names no partition and
     /// ends with its process.
     pub(crate) fn note_unanswered(&self) {
-        // The second text is that of earlier releases.
-        const TEXTS: [&str; 2] = [
-            "failed to get the old owner's leases",
-            "the handover is not answered",
-        ];
-
         let log = self.log();
         for line in log
             .lines()
-            .filter(|line| TEXTS.iter().any(|text| line.contains(text)))
+            .filter(|line| line.contains("failed to get the old owner's leases"))
         {
             let read = || {
                 let (topic, rest) = line.split_once(" copy=t")?.1.split_once('/')?;

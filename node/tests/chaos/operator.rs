@@ -5,7 +5,8 @@ use crate::load::{Load, VISIBILITY_MIN_MS, pause};
 use crate::setup::{self, Client, SCRATCH};
 use narad_core::ids::PartitionIndex;
 use narad_core::meta::Setting;
-use narad_wire::client::{Record, TopicSettingsView, TopicView};
+use narad_wire::build_view;
+use narad_wire::client::{Record, Settings, TopicView};
 use narad_wire::error::WireError;
 use rand::prelude::*;
 
@@ -79,11 +80,10 @@ async fn alter(
     topic: &TopicView,
     rng: &mut StdRng,
 ) -> Result<TopicView, WireError> {
-    let settings = TopicSettingsView {
+    let settings = build_view!(Settings {
         visibility_ms: rng.random_range(VISIBILITY_MIN_MS.into()..3_000),
         max_leases: rng.random_range(50..1_000),
-        ..TopicSettingsView::default()
-    };
+    });
     client
         .alter_topic(
             &topic.name,

@@ -10,7 +10,7 @@ use futures::future::{join, join_all, join3, select};
 use narad_launch::http;
 use narad_wire::client::Record;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
-use narad_wire::error::DISK_OVERLOADED_DETAIL;
+use narad_wire::error::Subcode;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::pin::pin;
@@ -143,7 +143,10 @@ fn refused_and_abandoned_calls_store_nothing_and_plain_ones_wait() {
         let plain = fill_window(node, disk);
 
         let hasty = produce(node, "jobs", "Narad-Timeout-Ms: 1000\r\n", JOB_BYTES);
-        answers(hasty, &["busy", DISK_OVERLOADED_DETAIL, "Retry-After"]);
+        answers(
+            hasty,
+            &["busy", Subcode::DiskOverloaded.as_str(), "Retry-After"],
+        );
         assert_eq!(node.metric("narad_disk_overloaded"), Some(1));
         for typo in ["1s", "0", "-1", "", "4294967296"] {
             let call = produce(node, "jobs", &format!("Narad-Timeout-Ms: {typo}\r\n"), 10);
@@ -275,11 +278,11 @@ fn an_owner_refuses_forwarded_records_in_time_and_takes_all_from_a_wal() {
         let began = Instant::now();
         let plain = produce(&nodes[1], "steps", "", JOB_BYTES);
         answers(produce(&nodes[1], "jobs", "", JOB_BYTES), &[" 202 "]);
-        answers(plain, &[DISK_OVERLOADED_DETAIL]);
+        answers(plain, &[Subcode::DiskOverloaded.as_str()]);
         assert!(began.elapsed() > Duration::from_millis(7_990));
 
         let hasty = produce(&nodes[1], "steps", "Narad-Timeout-Ms: 1000\r\n", JOB_BYTES);
-        answers(hasty, &[DISK_OVERLOADED_DETAIL]);
+        answers(hasty, &[Subcode::DiskOverloaded.as_str()]);
 
         disk.set(Health::Good);
         wait_for("the WAL delivers", || {

@@ -229,7 +229,7 @@ pub(crate) struct Episode {
 }
 
 /// Half of the rounds have a child, a retention or users, and a quarter an old node if its program
-/// is there, or all with `is_always_old`. Upkeep and SQS are in every round that allows them.
+/// is there, or all with `is_always_old`. SQS is in every round that allows it.
 pub(crate) fn options(seed: u64, old_program: Option<String>, is_always_old: bool) -> Options {
     // Not the numbers that the episodes get.
     let rng = &mut StdRng::seed_from_u64(!seed);
@@ -243,8 +243,8 @@ pub(crate) fn options(seed: u64, old_program: Option<String>, is_always_old: boo
         child,
         retention,
         users,
-        upkeep: old_program.is_none(),
-        sqs: old_program.is_none() && !users,
+        upkeep: true,
+        sqs: !users,
         old_program,
     }
 }

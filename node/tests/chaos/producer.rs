@@ -8,7 +8,6 @@ use crate::sqs;
 use narad_core::ids::PartitionIndex;
 use narad_core::routing::partition_for_key;
 use narad_wire::client::{Produced, TopicView};
-use narad_wire::error::ErrorCode;
 use rand::prelude::*;
 
 /// Records are repeated for so long: across an episode, and well within the window.
@@ -50,7 +49,7 @@ impl Producer {
             .partitions
             .choose(rng)
             .map(|partition| partition.index)
-            .filter(|_| !topic.all_settings.ordered && rng.random_ratio(1, 2));
+            .filter(|_| !topic.settings.ordered && rng.random_ratio(1, 2));
         produce(client, recorder, topic, partition, &mut self.unanswered).await;
         self.unanswered.is_empty()
     }
@@ -58,7 +57,7 @@ impl Producer {
     fn make_batch(&mut self, history: &mut History, topic: &TopicView, rng: &mut StdRng) {
         let has_retention = topic.settings.retention_ms > 0;
         // Segments with ids stay for the window, so nothing would be deleted.
-        let has_ids = !has_retention && !topic.all_settings.delete_acked && rng.random_ratio(1, 3);
+        let has_ids = !has_retention && !topic.settings.delete_acked && rng.random_ratio(1, 3);
         for _ in 0..rng.random_range(1..8) {
             // Batches of 64 KiB take another way to the disk, and retention needs segments to fill.
             let is_large = rng.random_ratio(1, if has_retention { 15 } else { 100 });
@@ -71,7 +70,7 @@ impl Producer {
                 sent.extras.at = None;
             }
             let key = self.made / KEY_RECORDS + rng.random_range(0..KEYS);
-            sent.order_key = topic.all_settings.ordered.then_some(key);
+            sent.order_key = topic.settings.ordered.then_some(key);
             self.made += 1;
             self.unanswered.push(id);
         }
@@ -94,7 +93,7 @@ fn repeatable(history: &History, topic: &TopicView) -> impl Iterator<Item = Id> 
     let is_free = |sent: &Sent| sent.order_key.is_none() || sent.acknowledged.is_some();
     all.take_while(move |(_, sent)| sent.at >= since)
         .filter(|(_, sent)| sent.topic == topic.id && sent.extras.has_id)
-        .filter(move |(_, sent)| sent.unsupported.is_none() && is_free(sent))
+        .filter(move |(_, sent)| is_free(sent))
         .map(|(id, _)| id)
 }
 
@@ -102,7 +101,7 @@ fn repeatable(history: &History, topic: &TopicView) -> impl Iterator<Item = Id> 
 pub(crate) fn order_key_in(topic: &TopicView, partition: u32) -> Option<u64> {
     let home = |key: &u64| partition_for_key(&key.to_le_bytes(), topic.partitions.len() as u32);
     let key = (0..).find(|key| home(key).0 == partition);
-    key.filter(|_| topic.all_settings.ordered)
+    key.filter(|_| topic.settings.ordered)
 }
 
 /// One attempt; leaves in `ids` what is to be sent again. A batch with a dedup id names no
@@ -122,7 +121,6 @@ pub(crate) async fn produce(
         .any(|record| record.extras.dedup_id().is_some());
     let partition = partition.filter(|_| !has_ids);
 
-    let began = now();
     // SQS names no partition, and tells no place.
     let results: Vec<_> = if topic.name == SQS_QUEUE && partition.is_none() {
         let taken = sqs::send(client, &records).await;
@@ -130,18 +128,17 @@ pub(crate) async fn produce(
             sqs::SENT,
             taken.iter().filter(|is_taken| **is_taken).count() as u64,
         );
-        let outcome = |is_taken: bool| is_taken.then_some((Produced::Accepted, false)).ok_or(None);
+        let outcome = |is_taken: bool| is_taken.then_some((Produced::Accepted, false));
         taken.into_iter().map(outcome).collect()
     } else {
-        let sending =
-            client.produce_once_full(&topic.name, &records, partition.map(PartitionIndex));
+        let sending = client.produce_once(&topic.name, &records, partition.map(PartitionIndex));
         let results: Vec<_> = match sending.await {
             Ok(results) => results.into_iter().map(|result| Ok(result?)).collect(),
             Err(error) => vec![Err(error); ids.len()],
         };
         results
             .into_iter()
-            .map(|result| noted(recorder, result).map_err(|error| error.code()))
+            .map(|result| noted(recorder, result).ok())
             .map(|result| result.map(|stored| (stored.place, stored.is_duplicate)))
             .collect()
     };
@@ -152,14 +149,8 @@ pub(crate) async fn produce(
         let at = now();
         let sent = &mut history.sent[id];
         sent.last_call = at;
-        let (place, is_duplicate) = match results.next().unwrap() {
-            Ok(stored) => stored,
-            Err(code) => {
-                if code == Some(ErrorCode::Unsupported) && !sent.extras.is_plain() {
-                    sent.unsupported = Some(began);
-                }
-                return sent.unsupported.is_none();
-            }
+        let Some((place, is_duplicate)) = results.next().unwrap() else {
+            return true;
         };
 
         let place = match place {

@@ -2,13 +2,12 @@
 //!
 //! A crash, a forced promotion or an unanswered handover makes a partition go back once. So each
 //! excuses one forgotten ack or lease of a job, and only a delivery after the event. Broken
-//! connections, wrong clocks, old members and two owners at once excuse any number, but only of
-//! their own time. An answered handover or an orderly restart is never a reason.
+//! connections, wrong clocks and two owners at once excuse any number, but only of their own
+//! time. An answered handover or an orderly restart is never a reason.
 
 use crate::check::{Finding, grouped};
 use crate::history::{
-    Ack, CRASH, Delivered, Excuse, History, NO_EXCUSE, OLD_MEMBER, PROMOTION, Span, Time,
-    UNANSWERED,
+    Ack, CRASH, Delivered, Excuse, History, NO_EXCUSE, PROMOTION, Span, Time, UNANSWERED,
 };
 use std::collections::BTreeSet;
 
@@ -129,9 +128,9 @@ impl Repeats<'_> {
         let (excuses, harmless): (Vec<_>, Vec<_>) =
             events.partition(|(_, excuse)| !NO_EXCUSE.contains(&excuse.reason));
 
-        let lasting = excuses.iter().find(|(_, excuse)| {
-            excuse.reason == OLD_MEMBER || has_two_owners(history, excuse, again.call)
-        });
+        let lasting = excuses
+            .iter()
+            .find(|(_, excuse)| has_two_owners(history, excuse, again.call));
         if let Some((_, excuse)) = lasting {
             return Ok(excuse.reason);
         }

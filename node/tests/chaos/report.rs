@@ -45,7 +45,7 @@ fn coverage(counts: &Counts) -> String {
     let mut possible = 0;
     for faults in FAULTS.chunks(7) {
         let mut table = comfy_table::Table::new();
-        table.load_preset(comfy_table::presets::NOTHING).set_header(
+        table.load_style(comfy_table::presets::NOTHING).set_header(
             ["step".into()]
                 .into_iter()
                 .chain(faults.iter().map(|fault| format!("{fault:?}"))),

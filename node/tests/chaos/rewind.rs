@@ -39,8 +39,7 @@ impl World {
     /// `None` if the node could not be brought so far.
     pub(crate) fn rewind(&mut self, host: usize) -> Option<()> {
         let machine = &self.machines[host];
-        // Earlier releases do lose records this way.
-        if machine.program != crate::support::program() || machine.trouble.disk {
+        if machine.trouble.disk {
             return None;
         }
 

@@ -4,7 +4,8 @@ use crate::access;
 use crate::extras::DELAY_MAX_MS;
 use crate::support::{COMMON_ARGS, quick};
 use narad_launch::network::ip;
-use narad_wire::client::{ClientOptions, Credentials, TopicSettingsView};
+use narad_wire::build_view;
+use narad_wire::client::{ClientOptions, Credentials, Settings};
 use narad_wire::runtime::Tokio;
 use std::time::Duration;
 
@@ -68,7 +69,7 @@ impl Options {
         [
             (has_usual, "orders", if is_full { 5 } else { 3 }, None, 0),
             (is_full || self.child, "mail", 2, None, 0),
-            (has_usual && self.old_program.is_none(), ORDERED, 2, None, 0),
+            (has_usual, ORDERED, 2, None, 0),
             (self.child, "mail-copy", 2, Some("mail"), 0),
             (self.retention, "brief", 2, None, RETENTION_MS),
             (self.upkeep, PURGED, 2, None, 0),
@@ -91,11 +92,10 @@ pub(crate) const SCRATCH: &str = "scratch";
 pub(crate) const SEGMENT_BYTES: usize = 1 << 20;
 pub(crate) const SCRUB_EVERY_MS: u64 = 10_000;
 
-pub(crate) fn topic_settings() -> TopicSettingsView {
-    TopicSettingsView {
+pub(crate) fn topic_settings() -> Settings {
+    build_view!(Settings {
         visibility_ms: 2_000,
-        ..TopicSettingsView::default()
-    }
+    })
 }
 
 /// Of RPC; those of copies and of HTTP follow.

@@ -5,7 +5,7 @@ use crate::setup::{Client, PORT, SQS_QUEUE};
 use narad_core::ids::TopicId;
 use narad_sqs::handles::Receipt;
 use narad_wire::client::calls::Settle;
-use narad_wire::client::{FullRecord, Lease};
+use narad_wire::client::{Lease, Record};
 use rand::prelude::*;
 use serde_json::{Value, json};
 
@@ -54,8 +54,8 @@ pub(crate) async fn create(client: &Client) {
     call(client, "CreateQueue", json!({ "QueueName": SQS_QUEUE })).await;
 }
 
-pub(crate) async fn send(client: &Client, records: &[FullRecord]) -> Vec<bool> {
-    let entry = |record: &FullRecord| {
+pub(crate) async fn send(client: &Client, records: &[Record]) -> Vec<bool> {
+    let entry = |record: &Record| {
         json!({
             "MessageBody": str::from_utf8(&record.value).unwrap(),
             "DelaySeconds": seconds(record.extras.as_ref().fields().delay_ms),
@@ -74,7 +74,7 @@ pub(crate) async fn receive(
     client: &Client,
     topic: u64,
     visibility_ms: u32,
-) -> Option<Vec<(FullRecord, Lease, String)>> {
+) -> Option<Vec<(Record, Lease, String)>> {
     let mut request = json!({ "MaxNumberOfMessages": 10, "WaitTimeSeconds": 1 });
     if visibility_ms > 0 {
         request["VisibilityTimeout"] = seconds(visibility_ms).into();
@@ -88,7 +88,7 @@ pub(crate) async fn receive(
             offset: receipt.offset,
             nonce: receipt.nonce,
         };
-        (FullRecord::new(body), lease, handle.to_owned())
+        (Record::new(body), lease, handle.to_owned())
     };
     let messages = answer["Messages"].as_array().into_iter().flatten();
     Some(messages.map(read).collect())

@@ -13,7 +13,8 @@ use crate::upkeep::Action;
 use crate::{access, check, deaths, disk, producer, sqs};
 use narad_core::meta::Setting;
 use narad_launch::network::Network;
-use narad_wire::client::{Attach, Settings, TopicSettingsView, TopicView};
+use narad_wire::build_view;
+use narad_wire::client::{Attach, Settings, TopicView};
 use narad_wire::error::{ErrorCode, WireError};
 use nix::sys::signal::Signal;
 use rand::prelude::*;
@@ -145,10 +146,10 @@ impl World {
     fn create(&self, topic: &Topic) -> Result<TopicView, String> {
         let name = topic.name;
         let partitions = topic.partitions;
-        let settings = TopicSettingsView {
+        let settings = build_view!(Settings {
             retention_ms: topic.retention_ms,
             ..setup::topic_settings()
-        };
+        });
 
         self.ask(async |client| {
             // An earlier attempt may have made it.
@@ -166,12 +167,10 @@ impl World {
                 let changed = [Setting::RetentionMs, Setting::VisibilityMs];
                 client.alter_topic(name, &settings, &changed).await?;
             } else {
-                let mut settings = Settings::from(&settings);
+                let mut settings = settings.clone();
                 settings.ordered = name == ORDERED;
                 settings.delete_acked = name == PURGED;
-                let _ = client
-                    .create_topic_with(name, partitions, None, &settings)
-                    .await;
+                let _ = client.create_topic(name, partitions, None, &settings).await;
             }
             client.describe_topic(name).await
         })

@@ -4,7 +4,7 @@
 use crate::setup::fails;
 use crate::support::commands::{narad, ok};
 use clap::{Command, CommandFactory};
-use narad::cli::args::Cli;
+use narad_program::cli::args::Cli;
 use std::collections::BTreeSet;
 
 const COLUMNS: usize = 100;

@@ -4,8 +4,9 @@ use crate::client::{ask, leases, text, three_nodes, topic, with_client};
 use crate::support::PATIENCE;
 use narad_core::ids::PartitionIndex;
 use narad_schema::client_capnp::lease_result::Which;
+use narad_wire::build_view;
 use narad_wire::client::calls::Settle;
-use narad_wire::client::{Client, Lease, TopicSettingsView};
+use narad_wire::client::{Client, Lease, Settings};
 use narad_wire::convert::{check, read_fault};
 use narad_wire::error::{ErrorCode, WireError};
 use narad_wire::rpc;
@@ -49,11 +50,10 @@ fn a_consume_acks_the_leases_of_its_node_first_and_says_what_became_of_each() {
     let (cluster, addrs) = three_nodes("data-acks");
     let ids = cluster.ids();
     with_client(addrs.clone(), async move |client| {
-        let settings = TopicSettingsView {
+        let settings = build_view!(Settings {
             max_leases: 1,
             visibility_ms: 3_600_000,
-            ..TopicSettingsView::default()
-        };
+        });
         topic(&client, "t", 1, settings).await;
 
         let owner = client

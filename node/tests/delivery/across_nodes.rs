@@ -8,7 +8,7 @@ use crate::patient_topic;
 use crate::support::commands::ok;
 use crate::support::{Node, PATIENCE, founders, wait_for, wait_settled};
 use narad_core::ids::PartitionIndex;
-use narad_wire::client::{Client, Produced, TopicSettingsView};
+use narad_wire::client::{Client, Produced, Settings};
 use narad_wire::convert::{Record, check};
 use narad_wire::error::ErrorCode;
 use narad_wire::rpc;
@@ -21,7 +21,7 @@ fn any_node_takes_any_record_and_any_node_delivers_it() {
     let (mut cluster, addrs) = three_nodes("data-any-node");
     let to = addrs.clone();
     let wanted = with_client(addrs.clone(), async move |client| {
-        topic(&client, "orders", 6, TopicSettingsView::default()).await;
+        topic(&client, "orders", 6, Settings::default()).await;
         let owners: BTreeSet<String> = client
             .describe_topic("orders")
             .await
@@ -44,7 +44,7 @@ fn any_node_takes_any_record_and_any_node_delivers_it() {
                     .produce_once("orders", &[text(&name)], named)
                     .await
                     .unwrap();
-                match results[0].as_ref().unwrap() {
+                match results[0].as_ref().unwrap().place {
                     Produced::Committed { partition: at, .. } => {
                         assert_eq!(at.0, partition, "a named partition is never changed");
                         committed += 1;
@@ -154,7 +154,7 @@ fn records_for_a_stopped_owner_wait_in_the_wal_and_arrive_when_it_is_back() {
     let (mut cluster, addrs) = three_nodes("data-wal");
     let to = addrs.clone();
     let owner = with_client(addrs.clone(), async move |client| {
-        topic(&client, "orders", 3, TopicSettingsView::default()).await;
+        topic(&client, "orders", 3, Settings::default()).await;
         let described = client.describe_topic("orders").await.unwrap();
         let first = Client::new(vec![to[0].clone()]);
         let me = first.info().await.unwrap().id;
@@ -182,7 +182,7 @@ fn records_for_a_stopped_owner_wait_in_the_wal_and_arrive_when_it_is_back() {
                 .produce_once("orders", &[text(&name)], named)
                 .await
                 .unwrap();
-            assert_eq!(*results[0].as_ref().unwrap(), Produced::Accepted);
+            assert_eq!(results[0].as_ref().unwrap().place, Produced::Accepted);
             wanted.insert(name);
         }
         wanted
@@ -230,7 +230,7 @@ fn the_largest_batches_are_taken_directly_and_through_the_wal() {
     let (_cluster, addrs) = three_nodes("data-large-batches");
     let to = addrs.clone();
     with_client(addrs, async move |client| {
-        topic(&client, "large", 1, TopicSettingsView::default()).await;
+        topic(&client, "large", 1, Settings::default()).await;
         let named = Some(PartitionIndex(0));
         let batches = [
             vec![Record::new(vec![7; 1 << 20]); 4],
@@ -247,7 +247,7 @@ fn the_largest_batches_are_taken_directly_and_through_the_wal() {
                 sent += batch.len() as u64;
                 let mut next = None;
                 for result in results {
-                    match result.unwrap() {
+                    match result.unwrap().place {
                         Produced::Committed { offset, .. } => {
                             // In the order in which they were sent.
                             assert!(next.is_none_or(|next| next <= offset));
@@ -273,7 +273,7 @@ fn the_largest_batches_are_taken_directly_and_through_the_wal() {
 fn what_a_leaving_node_acknowledges_is_kept_by_the_others() {
     let (mut cluster, addrs) = three_nodes("data-leaving");
     with_client(addrs.clone(), async |client| {
-        topic(&client, "leave", 6, TopicSettingsView::default()).await;
+        topic(&client, "leave", 6, Settings::default()).await;
     });
 
     let join = format!("--join={}", addrs[0]);

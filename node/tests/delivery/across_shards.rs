@@ -83,7 +83,7 @@ fn whatever_makes_a_record_ready_wakes_a_consumer_of_another_shard() {
 
             settle(&got, Settle::Ack).await;
             let later = [text("d").key("k").delay(Duration::from_millis(50))];
-            got = woken_by(&addrs, name, client.produce_once_full(name, &later, None)).await;
+            got = woken_by(&addrs, name, client.produce_once(name, &later, None)).await;
             assert_eq!(value(&got[0]), "d");
         }
     });

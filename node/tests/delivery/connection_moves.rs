@@ -7,7 +7,8 @@ use crate::client::{ask, eventually, one_node, only_if, text, topic, with_client
 use crate::support::{Node, PATIENCE};
 use narad_core::ids::PartitionIndex;
 use narad_schema::client_capnp::node;
-use narad_wire::client::TopicSettingsView;
+use narad_wire::build_view;
+use narad_wire::client::Settings;
 use narad_wire::client::calls::{self, Settle};
 use narad_wire::error::WireError;
 use narad_wire::rpc::Link;
@@ -69,10 +70,9 @@ fn an_rpc_connection_keeps_its_leases_when_it_moves_and_then_needs_no_messages()
     with_client(addrs.clone(), async move |client| {
         let node = &cluster.nodes[0];
         let addr = addrs[0].as_str().into();
-        let settings = TopicSettingsView {
+        let settings = build_view!(Settings {
             visibility_ms: 600_000,
-            ..TopicSettingsView::default()
-        };
+        });
         topic(&client, "t", PARTITIONS, settings).await;
         for is_library in [false, true] {
             let link = link(&addrs[0], is_library).await;

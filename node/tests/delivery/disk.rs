@@ -9,8 +9,9 @@ use crate::support::{
 };
 use narad_core::ids::PartitionIndex;
 use narad_core::meta::Setting;
+use narad_wire::build_view;
 use narad_wire::client::calls::Settle;
-use narad_wire::client::{Client, TopicSettingsView};
+use narad_wire::client::{Client, Settings};
 use narad_wire::convert::Record;
 use narad_wire::error::ErrorCode;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -66,10 +67,9 @@ fn an_idle_partition_gives_back_files_and_space_and_retention_deletes() {
     let pid = cluster.nodes[0].pid();
     let data = cluster.nodes[0].dir.clone();
     with_client(addrs.clone(), async |client| {
-        let settings = TopicSettingsView {
+        let settings = build_view!(Settings {
             retention_bytes: 24 * MIB,
-            ..TopicSettingsView::default()
-        };
+        });
         topic(&client, "jobs", 1, settings).await;
         for n in 0..40 {
             produce_mib(&client, n * 16).await.unwrap();
@@ -133,7 +133,7 @@ fn decay_of_a_sealed_segment_is_told_before_a_consumer_meets_it() {
     let addrs = vec![cluster.nodes[0].addr()];
     let count = 64;
     with_client(addrs.clone(), async move |client| {
-        topic(&client, "jobs", 1, TopicSettingsView::default()).await;
+        topic(&client, "jobs", 1, Settings::default()).await;
         for n in 0..count {
             // One record a frame.
             let mut value = format!("{n:010}").into_bytes();
@@ -203,7 +203,7 @@ fn a_disk_that_fills_up_refuses_produce_early_and_loses_nothing_as_root() {
     let addrs = vec![cluster.nodes[0].addr()];
     let at = data.clone();
     with_client(addrs, async move |client| {
-        topic(&client, "jobs", 1, TopicSettingsView::default()).await;
+        topic(&client, "jobs", 1, Settings::default()).await;
         let mut acked = 0;
         let refused = loop {
             match produce_mib(&client, acked).await {
@@ -234,10 +234,9 @@ fn a_disk_that_fills_up_refuses_produce_early_and_loses_nothing_as_root() {
         }
 
         // Room comes back without a restart.
-        let short = TopicSettingsView {
+        let short = build_view!(Settings {
             retention_bytes: 32 * MIB,
-            ..TopicSettingsView::default()
-        };
+        });
         let change = [Setting::RetentionBytes];
         client.alter_topic("jobs", &short, &change).await.unwrap();
         let until = Instant::now() + PATIENCE;
@@ -258,7 +257,7 @@ fn records_go_elsewhere_while_a_partition_that_an_error_has_stopped_is_recovered
     let pid = cluster.nodes[0].pid();
 
     with_client(addrs, async move |client| {
-        topic(&client, "jobs", 4, TopicSettingsView::default()).await;
+        topic(&client, "jobs", 4, Settings::default()).await;
         // Beyond the limit lies what partition 0 will be given, and nothing else that is written.
         for n in 0..8 {
             produce_mib(&client, n * 16).await.unwrap();

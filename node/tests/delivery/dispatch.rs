@@ -7,7 +7,7 @@ use crate::client::{eventually, text, three_nodes, topic, with_client};
 use crate::support::{PATIENCE, wait_settled};
 use narad_core::ids::{PartitionIndex, PartitionKey, TopicId};
 use narad_schema::peer_capnp::peer;
-use narad_wire::client::{Client, PartitionView, TopicSettingsView};
+use narad_wire::client::{Client, PartitionView, Settings};
 use narad_wire::convert::{Record, list_len, write_partition_key, write_records};
 use narad_wire::rpc::connect_link;
 use narad_wire::runtime::Glommio;
@@ -94,7 +94,7 @@ fn a_dispatch_that_comes_again_is_recognised_also_after_a_move() {
     let (mut cluster, addrs) = three_nodes("dispatch-again");
     cluster.leader();
     with_client(addrs.clone(), async move |client| {
-        topic(&client, "again", 1, TopicSettingsView::default()).await;
+        topic(&client, "again", 1, Settings::default()).await;
         let (id, first) = partition(&client).await;
         let (_link, at) = owner(&client, &first.owner).await;
         assert_eq!(dispatched(&at, id, first.epoch, 1..=50).await, (50, 0));

@@ -9,7 +9,7 @@ use crate::disk::metric;
 use crate::support::{Node, wait_for, wait_settled};
 use futures::StreamExt as _;
 use narad_core::ids::PartitionIndex;
-use narad_wire::client::TopicSettingsView;
+use narad_wire::client::Settings;
 use narad_wire::convert::Record;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -108,7 +108,7 @@ fn partitions_that_do_nothing_cost_no_open_file_and_one_short_read_at_a_start() 
     let (mut cluster, addrs) = one_node("idle-partitions", &[]);
     let made = Instant::now();
     with_client(addrs.clone(), async move |client| {
-        topic(&client, "idle", count, TopicSettingsView::default()).await;
+        topic(&client, "idle", count, Settings::default()).await;
     });
     let node = &cluster.nodes[0];
     let kib = |node: &Node| proc_number(node, "status", "VmRSS");
@@ -203,7 +203,7 @@ fn more_busy_partitions_than_open_files() {
     node.starter = vec!["prlimit".into(), format!("--nofile={most}:{most}")];
     node.start_ready();
     with_client(addrs.clone(), async move |client| {
-        topic(&client, "idle", count, TopicSettingsView::default()).await;
+        topic(&client, "idle", count, Settings::default()).await;
     });
     for _ in 0..3 {
         one_record_each(addrs.clone(), count);

@@ -5,8 +5,10 @@ use crate::disk::metric;
 use crate::support::{PATIENCE, wait_settled};
 use futures::future::join_all;
 use narad_core::routing::partition_for_key;
+use narad_wire::build_view;
+use narad_wire::client::Stored;
 use narad_wire::client::calls::{self};
-use narad_wire::client::{Client, FullRecord, Produced, TopicSettingsView};
+use narad_wire::client::{Client, Produced, Record, Settings};
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::rpc;
 use narad_wire::runtime::Glommio;
@@ -14,13 +16,13 @@ use narad_wire::runtime::Glommio;
 const PARTITIONS: u32 = 8;
 const LIMIT_BYTES: usize = 20_000;
 
-type Outcomes = Vec<Result<Produced, WireFault>>;
+type Outcomes = Vec<Result<Stored, WireFault>>;
 
 /// `count` records whose values tell their call, with this many keys in rotation.
-fn call(number: usize, count: usize, keys: usize, bytes: usize) -> Vec<FullRecord> {
+fn call(number: usize, count: usize, keys: usize, bytes: usize) -> Vec<Record> {
     let record = |nth| {
         let mut record =
-            FullRecord::new(format!("{:-<bytes$}", format!("{number}.{nth}")).into_bytes());
+            Record::new(format!("{:-<bytes$}", format!("{number}.{nth}")).into_bytes());
         record.key = Some(format!("key {}", (number + nth) % keys).into_bytes());
         record
     };
@@ -29,10 +31,9 @@ fn call(number: usize, count: usize, keys: usize, bytes: usize) -> Vec<FullRecor
 
 /// Makes the topic and opens its logs.
 async fn prepare(client: &Client, addr: &str) {
-    let settings = TopicSettingsView {
+    let settings = build_view!(Settings {
         max_record_bytes: LIMIT_BYTES as u32,
-        ..TopicSettingsView::default()
-    };
+    });
     topic(client, "t", PARTITIONS, settings).await;
     let mut records = call(0, 200, 200, 10);
     // The first header of a cluster waits for a change of its metadata.
@@ -44,10 +45,10 @@ async fn prepare(client: &Client, addr: &str) {
 
 /// Sends the calls over one connection, a hundred at a time: beyond 128, a node queues them and
 /// keeps no order.
-async fn at_once(addr: &str, all: &[Vec<FullRecord>]) -> Vec<Outcomes> {
+async fn at_once(addr: &str, all: &[Vec<Record>]) -> Vec<Outcomes> {
     let node = rpc::connect(addr, PATIENCE).await.unwrap();
-    let send = async |records: &Vec<FullRecord>| {
-        let records = records.iter().map(FullRecord::as_ref);
+    let send = async |records: &Vec<Record>| {
+        let records = records.iter().map(Record::as_ref);
         let outcomes = calls::produce(&Glommio, &node, PATIENCE, "t", records, None);
         outcomes.await.unwrap()
     };
@@ -58,11 +59,11 @@ async fn at_once(addr: &str, all: &[Vec<FullRecord>]) -> Vec<Outcomes> {
     outcomes
 }
 
-async fn stored(client: &Client, partition: u32) -> Vec<FullRecord> {
+async fn stored(client: &Client, partition: u32) -> Vec<Record> {
     let mut records = Vec::new();
     loop {
         let ask = replay_from(partition, records.len() as u64, 1_000);
-        let read = client.replay_once_full("t", ask).await.unwrap().records;
+        let read = client.replay_once("t", ask).await.unwrap().records;
         if read.is_empty() {
             return records;
         }
@@ -72,7 +73,7 @@ async fn stored(client: &Client, partition: u32) -> Vec<FullRecord> {
 
 /// Each record is where its call was told, right behind the one that was sent to its partition
 /// before it.
-async fn check(client: &Client, all: &[Vec<FullRecord>], outcomes: Vec<Outcomes>) {
+async fn check(client: &Client, all: &[Vec<Record>], outcomes: Vec<Outcomes>) {
     let logs = join_all((0..PARTITIONS).map(|partition| stored(client, partition))).await;
     let mut last = [None; PARTITIONS as usize];
     for (records, outcomes) in all.iter().zip(outcomes) {
@@ -83,6 +84,7 @@ async fn check(client: &Client, all: &[Vec<FullRecord>], outcomes: Vec<Outcomes>
                 continue;
             }
 
+            let outcome = outcome.map(|stored| stored.place);
             let Ok(Produced::Committed { partition, offset }) = outcome else {
                 panic!("{outcome:?}");
             };

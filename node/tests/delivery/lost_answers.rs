@@ -12,8 +12,9 @@ use crate::support::{Node, PATIENCE, wait_settled};
 use futures::task::ArcWake;
 use narad_core::ids::{Nonce, Offset, PartitionIndex};
 use narad_schema::client_capnp::{node, receipt};
+use narad_wire::build_view;
 use narad_wire::client::calls::{self, Settle};
-use narad_wire::client::{Client, Lease, TopicSettingsView};
+use narad_wire::client::{Client, Lease, Settings};
 use narad_wire::rpc::{Link, connect_link};
 use narad_wire::runtime::{Glommio, Runtime, tasks};
 use std::collections::BTreeSet;
@@ -257,10 +258,10 @@ fn a_receipt_that_is_never_released_holds_only_leases_that_run() {
     let (mut cluster, addrs) = one_node("receipts-unreleased", &[]);
     let node = cluster.nodes.remove(0);
     with_client(addrs.clone(), async move |client| {
-        let settings = TopicSettingsView {
+        let settings = build_view!(Settings {
             max_leases: JOBS,
             ..patient_topic()
-        };
+        });
         topic(&client, "jobs", 1, settings).await;
         fill(&client, "jobs", "job", JOBS).await;
         let worker = wire(&addrs[0]).await;

@@ -28,12 +28,12 @@ mod settings;
 mod slow_readers;
 mod watches;
 
-use narad_wire::client::TopicSettingsView;
+use narad_wire::build_view;
+use narad_wire::client::Settings;
 
 /// Settings with which no lease runs out, however long a test takes.
-fn patient_topic() -> TopicSettingsView {
-    TopicSettingsView {
+fn patient_topic() -> Settings {
+    build_view!(Settings {
         visibility_ms: 600_000,
-        ..TopicSettingsView::default()
-    }
+    })
 }

@@ -2,14 +2,14 @@
 
 use crate::client::{ask, one_node, topic, with_client};
 use crate::support::{Cluster, Node, wait_for};
-use narad_wire::client::TopicSettingsView;
+use narad_wire::client::Settings;
 use nix::sys::signal::Signal;
 
 fn stage(name: &str) -> Cluster {
     let (cluster, addrs) = one_node(name, &[]);
     with_client(addrs, async |client| {
         for name in ["jobs", "other"] {
-            topic(&client, name, 1, TopicSettingsView::default()).await;
+            topic(&client, name, 1, Settings::default()).await;
         }
     });
     cluster

@@ -7,8 +7,9 @@ use crate::client::{
 use crate::patient_topic;
 use crate::support::{PATIENCE, wait_for, wait_settled};
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
+use narad_wire::build_view;
 use narad_wire::client::calls::Settle;
-use narad_wire::client::{Client, ClientOptions, Produced, TopicSettingsView};
+use narad_wire::client::{Client, ClientOptions, Produced, Settings};
 use narad_wire::convert::Record;
 use narad_wire::error::ErrorCode;
 use narad_wire::runtime::Glommio;
@@ -35,9 +36,9 @@ fn what_is_produced_is_consumed_once_acked_and_replayed() {
             assert_eq!(results.len(), records.len());
             for (n, result) in results.iter().enumerate() {
                 let name = format!("v{batch}-{n}");
-                match result.as_ref().expect("taken") {
+                match result.as_ref().expect("taken").place {
                     Produced::Committed { partition, offset } => {
-                        at.insert((*partition, *offset), name.clone());
+                        at.insert((partition, offset), name.clone());
                     }
                     Produced::Accepted => panic!("the only node owns every partition"),
                 }
@@ -79,7 +80,7 @@ fn what_is_produced_is_consumed_once_acked_and_replayed() {
 fn nothing_acked_is_lost_when_the_process_is_killed_while_it_is_written_to() {
     let (mut cluster, addrs) = one_node("data-kill", &["--shards=2"]);
     with_client(addrs.clone(), async |client| {
-        topic(&client, "orders", 3, TopicSettingsView::default()).await;
+        topic(&client, "orders", 3, Settings::default()).await;
     });
 
     for round in 0..3 {
@@ -276,7 +277,7 @@ fn a_deleted_topic_leaves_nothing_and_the_same_name_begins_anew() {
     with_client(addrs, async move |client| {
         let count = || std::fs::read_dir(&partitions).map_or(0, Iterator::count);
         for round in 0..2 {
-            topic(&client, "orders", 4, TopicSettingsView::default()).await;
+            topic(&client, "orders", 4, Settings::default()).await;
             let none = client.consume_once("orders", ask(10, 0)).await.unwrap();
             assert!(none.is_empty(), "{none:?}");
             let records: Vec<Record> = (0..40)
@@ -297,12 +298,11 @@ fn a_deleted_topic_leaves_nothing_and_the_same_name_begins_anew() {
 fn a_record_that_is_delivered_too_often_goes_to_the_dead_letter_topic() {
     let (_cluster, addrs) = one_node("data-dead-letter", &[]);
     with_client(addrs, async |client| {
-        topic(&client, "dead", 1, TopicSettingsView::default()).await;
-        let settings = TopicSettingsView {
+        topic(&client, "dead", 1, Settings::default()).await;
+        let settings = build_view!(Settings {
             max_deliveries: 2,
             dead_letter: "dead".into(),
-            ..TopicSettingsView::default()
-        };
+        });
         topic(&client, "jobs", 1, settings).await;
         let record = text("poison").key(b"k".to_vec());
         client.produce_once("jobs", &[record], None).await.unwrap();
@@ -327,14 +327,13 @@ fn a_record_that_is_delivered_too_often_goes_to_the_dead_letter_topic() {
 fn what_cannot_be_served_is_refused_with_a_code_and_a_hint() {
     let (_cluster, addrs) = one_node("data-refusals", &[]);
     with_client(addrs, async |client| {
-        let settings = TopicSettingsView {
+        let settings = build_view!(Settings {
             max_record_bytes: 1_000,
             retention_ms: 7 * 86_400_000,
-            ..TopicSettingsView::default()
-        };
+        });
         topic(&client, "orders", 2, settings).await;
         let again = client
-            .create_topic("orders", 2, None, &TopicSettingsView::default())
+            .create_topic("orders", 2, None, &Settings::default())
             .await
             .unwrap_err();
         assert_eq!(again.code(), Some(ErrorCode::TopicExists));

@@ -8,10 +8,9 @@ use crate::patient_topic;
 use crate::support::{founders, wait_for, wait_settled};
 use narad_core::ids::PartitionIndex;
 use narad_core::meta::Setting;
+use narad_wire::build_view;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
-use narad_wire::client::{
-    Client, ConsumerOptions, Delivery, Settings, TopicSettingsView, TopicView,
-};
+use narad_wire::client::{Client, ConsumerOptions, Delivery, Settings, TopicView};
 use narad_wire::error::ErrorCode;
 
 async fn wait_until(client: &Client, name: &str, holds: impl Fn(&TopicView) -> bool) -> TopicView {
@@ -34,12 +33,12 @@ async fn glance(client: &Client, max_records: u32) -> Vec<Delivery> {
     client.consume_once("t", brief).await.unwrap()
 }
 
-fn limited(max_deliveries: u32) -> TopicSettingsView {
-    TopicSettingsView {
+fn limited(max_deliveries: u32) -> Settings {
+    build_view!(Settings {
         max_deliveries,
         dead_letter: "dead".into(),
         ..patient_topic()
-    }
+    })
 }
 
 #[test]
@@ -51,7 +50,7 @@ fn a_backoff_delays_nacks_and_expiries_and_a_late_ack_counts() {
             let mut settings = Settings::default();
             settings.retry_backoff = text.into();
             client
-                .alter_topic_with("t", &settings, &[Setting::RetryBackoff])
+                .alter_topic("t", &settings, &[Setting::RetryBackoff])
                 .await
         };
 
@@ -63,7 +62,7 @@ fn a_backoff_delays_nacks_and_expiries_and_a_late_ack_counts() {
             );
         }
         assert_eq!(
-            alter("60m..4h").await.unwrap().all_settings.retry_backoff,
+            alter("60m..4h").await.unwrap().settings.retry_backoff,
             "1h..4h"
         );
 
@@ -101,7 +100,7 @@ fn a_backoff_delays_nacks_and_expiries_and_a_late_ack_counts() {
 fn nacks_rejects_and_expired_leases_are_failures_and_other_returns_are_not() {
     let (cluster, addrs) = one_node("retries-failures", &[]);
     with_client(addrs, async |client| {
-        topic(&client, "dead", 1, TopicSettingsView::default()).await;
+        topic(&client, "dead", 1, Settings::default()).await;
         topic(&client, "t", 1, limited(9)).await;
         fill(&client, 0, &["job"; 5]).await;
         let got = leases(&client.consume_once("t", ask(4, 0)).await.unwrap());
@@ -125,7 +124,7 @@ fn nacks_rejects_and_expired_leases_are_failures_and_other_returns_are_not() {
             topic.partitions[0].backlog.in_flight == 0
         })
         .await;
-        assert_eq!(client.full_describe_topic("t").await.unwrap().failures, 3);
+        assert_eq!(client.describe_topic("t").await.unwrap().failures, 3);
     });
 
     let counted = || cluster.nodes[0].metric("narad_topic_failures_total{topic=\"t\"");
@@ -136,7 +135,7 @@ fn nacks_rejects_and_expired_leases_are_failures_and_other_returns_are_not() {
 fn spent_records_go_without_a_consumer_and_once() {
     let (_cluster, addrs) = one_node("retries-dead", &[]);
     with_client(addrs, async |client| {
-        topic(&client, "dead", 1, TopicSettingsView::default()).await;
+        topic(&client, "dead", 1, Settings::default()).await;
         topic(&client, "t", 1, limited(1)).await;
         // More than one write of the WAL takes.
         let large = "x".repeat(3_000);
@@ -156,7 +155,7 @@ fn spent_records_go_without_a_consumer_and_once() {
 fn a_consumer_holds_no_other_lease_while_a_job_runs_alone() {
     let (_cluster, addrs) = three_nodes("retries-alone");
     with_client(addrs, async |client| {
-        topic(&client, "dead", 1, TopicSettingsView::default()).await;
+        topic(&client, "dead", 1, Settings::default()).await;
         topic(&client, "t", 6, limited(2)).await;
         fill(&client, 0, &["suspect"; 2]).await;
         assert_eq!(glance(&client, 2).await.len(), 2);

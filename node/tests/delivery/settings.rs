@@ -7,8 +7,9 @@ use crate::patient_topic;
 use crate::support::{PATIENCE, wait_settled};
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
 use narad_core::meta::Setting;
+use narad_wire::build_view;
 use narad_wire::client::calls::{ReplayRequest, Settle};
-use narad_wire::client::{Client, TopicSettingsView};
+use narad_wire::client::{Client, Settings};
 use narad_wire::convert::{Record, list_len, write_records};
 use narad_wire::error::ErrorCode;
 use narad_wire::rpc::connect_link;
@@ -27,10 +28,7 @@ fn settings_take_effect_while_the_topic_is_used() {
         wait_settled(&client.servers()[0]);
 
         // Fewer at a time: what is out stays out, and no more comes until there is room.
-        let few = TopicSettingsView {
-            max_leases: 3,
-            ..TopicSettingsView::default()
-        };
+        let few = build_view!(Settings { max_leases: 3 });
         let altered = client
             .alter_topic("jobs", &few, &[Setting::MaxLeases])
             .await;
@@ -44,10 +42,7 @@ fn settings_take_effect_while_the_topic_is_used() {
         acked.unwrap();
 
         // Shorter visibility: what is delivered from now on comes again by itself.
-        let short = TopicSettingsView {
-            visibility_ms: 100,
-            ..TopicSettingsView::default()
-        };
+        let short = build_view!(Settings { visibility_ms: 100 });
         let change = [Setting::VisibilityMs];
         client.alter_topic("jobs", &short, &change).await.unwrap();
         let first = client.consume_once("jobs", ask(3, 30_000)).await.unwrap();
@@ -56,10 +51,9 @@ fn settings_take_effect_while_the_topic_is_used() {
         assert_eq!(again[0].deliveries, 2);
 
         // Smaller records: larger ones are refused from now on.
-        let small = TopicSettingsView {
+        let small = build_view!(Settings {
             max_record_bytes: 10,
-            ..TopicSettingsView::default()
-        };
+        });
         let change = [Setting::MaxRecordBytes];
         client.alter_topic("jobs", &small, &change).await.unwrap();
         let mixed = [text("short"), text("longer than ten bytes")];
@@ -72,10 +66,7 @@ fn settings_take_effect_while_the_topic_is_used() {
         );
 
         // What makes no sense changes nothing.
-        let bad = TopicSettingsView {
-            max_deliveries: 3,
-            ..TopicSettingsView::default()
-        };
+        let bad = build_view!(Settings { max_deliveries: 3 });
         let change = [Setting::MaxDeliveries];
         let refused = client.alter_topic("jobs", &bad, &change).await;
         assert_eq!(refused.unwrap_err().code(), Some(ErrorCode::Invalid));
@@ -90,7 +81,7 @@ fn settings_take_effect_while_the_topic_is_used() {
 fn a_replay_begins_at_a_time() {
     let (_cluster, addrs) = one_node("replay-time", &[]);
     with_client(addrs, async |client| {
-        topic(&client, "times", 1, TopicSettingsView::default()).await;
+        topic(&client, "times", 1, Settings::default()).await;
         for batch in 0..20u64 {
             let records: Vec<Record> = (0..10)
                 .map(|n| Record {
@@ -140,7 +131,7 @@ fn a_client_that_goes_away_in_the_middle_of_a_call_leaves_no_half_batch() {
     const CUT_CALLS: u64 = 40;
     let (cluster, addrs) = one_node("half-batch", &["--shards=2"]);
     with_client(addrs.clone(), async move |client| {
-        topic(&client, "whole", 3, TopicSettingsView::default()).await;
+        topic(&client, "whole", 3, Settings::default()).await;
         // Made, so that nothing waits for it below.
         client
             .produce_once("whole", &[text("first")], None)

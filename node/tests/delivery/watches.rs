@@ -5,7 +5,7 @@ use crate::support::{Cluster, wait_for, wait_settled};
 use futures::future::join_all;
 use narad_core::ids::PartitionIndex;
 use narad_wire::client::calls::ConsumeRequest;
-use narad_wire::client::{Client, TopicSettingsView};
+use narad_wire::client::{Client, Settings};
 use std::thread::JoinHandle;
 
 const TOPICS: usize = 20;
@@ -31,7 +31,7 @@ fn stage(test: &str) -> Cluster {
 
     with_client(addrs, async |client| {
         for number in 0..TOPICS {
-            topic(&client, &name(number), 3, TopicSettingsView::default()).await;
+            topic(&client, &name(number), 3, Settings::default()).await;
         }
     });
     cluster

@@ -8,7 +8,7 @@ use crate::stage::{
     produce_at, throttle, wait_copied, wait_moved,
 };
 use crate::support::{Cluster, copy_dir, quick, wait_for};
-use narad_wire::client::{Produced, TopicSettingsView};
+use narad_wire::client::{Produced, Settings};
 use std::collections::BTreeSet;
 
 /// The target dies right before `step`, is started again, and the move ends all the same.
@@ -74,7 +74,7 @@ fn a_source_that_dies_while_it_is_copied_is_copied_on_when_it_is_back() {
 fn never_opened_and_empty_partitions_move_there_and_back() {
     let (mut cluster, addrs) = three_nodes("empty-moves");
     let parts = with_client(addrs.clone(), async move |client| {
-        topic(&client, TOPIC, PARTITIONS, TopicSettingsView::default()).await;
+        topic(&client, TOPIC, PARTITIONS, Settings::default()).await;
         partitions(&client).await
     });
     let plan = choose(&mut cluster, &parts);

@@ -6,7 +6,7 @@ use crate::client::{content, eventually, only_if, text, topic, with_client};
 use crate::stage::{TOPIC, order, partition_when};
 use crate::support::{Cluster, started, wait_settled};
 use narad_core::ids::PartitionIndex;
-use narad_wire::client::{Client, MoveView, Produced, TopicSettingsView};
+use narad_wire::client::{Client, MoveView, Produced, Settings};
 use narad_wire::convert::Record;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ fn with_topic(mut cluster: Cluster) -> (Cluster, Vec<String>) {
     cluster.leader();
     let addrs = cluster.addrs();
     with_client(addrs.clone(), async move |client| {
-        topic(&client, TOPIC, 1, TopicSettingsView::default()).await;
+        topic(&client, TOPIC, 1, Settings::default()).await;
     });
     (cluster, addrs)
 }
@@ -72,7 +72,7 @@ fn a_partition_that_is_written_to_goes_round_all_nodes_and_loses_nothing() {
                 let results = results.expect("no produce fails because of a move");
                 for (value, result) in values.into_iter().zip(results) {
                     assert!(matches!(
-                        result.expect("taken"),
+                        result.expect("taken").place,
                         Produced::Committed { .. } | Produced::Accepted
                     ));
                     acked.insert(value);

@@ -8,7 +8,7 @@ use crate::stage::{
 };
 use crate::support::{Cluster, PATIENCE, founders, wait_for};
 use narad_core::ids::PartitionIndex;
-use narad_wire::client::{Produced, TopicSettingsView};
+use narad_wire::client::{Produced, Settings};
 use nix::sys::signal::Signal;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -144,7 +144,7 @@ fn a_topic_that_is_deleted_and_made_again_during_its_move_shares_nothing_with_th
         .collect();
     with_client(alive, async move |client| {
         eventually(async || client.delete_topic(TOPIC).await).await;
-        topic(&client, TOPIC, PARTITIONS, TopicSettingsView::default()).await;
+        topic(&client, TOPIC, PARTITIONS, Settings::default()).await;
     });
 
     cluster.node(&plan.to).signal(Signal::SIGCONT);

@@ -5,8 +5,9 @@ use crate::stage::{Steps, TOPIC, order, partitions, restart_with};
 use crate::support::commands::ok;
 use crate::support::{Cluster, Node, PATIENCE, started, wait_for};
 use futures::future::{join, select};
+use narad_wire::build_view;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
-use narad_wire::client::{Client, JobState, JobsQuery, Lease, TopicSettingsView};
+use narad_wire::client::{Client, JobState, JobsQuery, Lease, Settings};
 use narad_wire::error::ErrorCode;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -26,10 +27,9 @@ fn stage(name: &str, nodes: usize) -> (Cluster, Vec<String>) {
     let cluster = started(name, nodes, &[]);
     let addrs = cluster.addrs();
     with_client(addrs.clone(), async |client| {
-        let settings = TopicSettingsView {
+        let settings = build_view!(Settings {
             visibility_ms: HOUR_MS.into(),
-            ..TopicSettingsView::default()
-        };
+        });
         topic(&client, TOPIC, 1, settings).await;
     });
     (cluster, addrs)
@@ -122,7 +122,7 @@ fn finish(addrs: &[String], running: Vec<Lease>) {
             one_partition: true,
             max_records: 9,
         };
-        let listed = client.full_jobs(TOPIC, last).await.unwrap().jobs;
+        let listed = client.jobs(TOPIC, last).await.unwrap().jobs;
         let reasons: Vec<_> = listed.iter().map(|job| job.reason.as_deref()).collect();
         assert_eq!(reasons, [Some(REASON); 2]);
 

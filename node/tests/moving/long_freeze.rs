@@ -19,7 +19,7 @@ async fn produce_one(client: &Client, partition: u32, name: &str) -> Produced {
     let named = Some(PartitionIndex(partition));
     let results = client.produce_once(TOPIC, &[text(name)], named).await;
     let mut results = results.expect("a produce never fails because of a move");
-    results.remove(0).expect("nor is a record refused")
+    results.remove(0).expect("nor is a record refused").place
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use crate::client::{drain, topic, with_client};
 use crate::stage::{TOPIC, names, order, partitions, produce, wait_appended};
 use crate::support::{started, wait_for};
-use narad_wire::client::TopicSettingsView;
+use narad_wire::client::Settings;
 use std::collections::BTreeSet;
 
 #[test]
@@ -21,7 +21,7 @@ fn moves_at_the_same_time_get_a_mover_each_and_resume_after_a_crash() {
 
     let target = to.clone();
     let acked = with_client(addrs.clone(), async move |client| {
-        topic(&client, TOPIC, 6, TopicSettingsView::default()).await;
+        topic(&client, TOPIC, 6, Settings::default()).await;
         // No move ends before the limit is lifted.
         client.throttle(Some(4 << 10)).await.unwrap();
 

@@ -7,7 +7,7 @@ use crate::stage::{
 };
 use crate::support::{founders, rebalancing, wait_settled};
 use narad_core::defaults::MAX_IN_FLIGHT_MOVES;
-use narad_wire::client::TopicSettingsView;
+use narad_wire::client::Settings;
 use std::collections::BTreeSet;
 
 #[test]
@@ -47,13 +47,7 @@ fn small_partitions_pass_more_stalled_moves_than_there_are_slots() {
     let (acked, first) = with_client(addrs.clone(), async |client| {
         // No move may begin before the test holds the steps.
         client.pause_rebalance(Some(true)).await.unwrap();
-        topic(
-            &client,
-            TOPIC,
-            2 * SHARE as u32,
-            TopicSettingsView::default(),
-        )
-        .await;
+        topic(&client, TOPIC, 2 * SHARE as u32, Settings::default()).await;
 
         let mut acked = BTreeSet::new();
         for index in 0..2 * SHARE as u32 {

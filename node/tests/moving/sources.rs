@@ -13,7 +13,8 @@ use crate::support::{
     wait_settled,
 };
 use narad_core::ids::Offset;
-use narad_wire::client::{Produced, TopicSettingsView};
+use narad_wire::build_view;
+use narad_wire::client::{Produced, Settings};
 use nix::sys::signal::Signal;
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -196,10 +197,9 @@ fn a_partition_that_retention_has_emptied_moves_and_its_offsets_go_on() {
     cluster.leader();
     let addrs = cluster.addrs();
     let parts = with_client(addrs.clone(), async move |client| {
-        let settings = TopicSettingsView {
+        let settings = build_view!(Settings {
             retention_ms: 1_000,
-            ..TopicSettingsView::default()
-        };
+        });
         topic(&client, TOPIC, PARTITIONS, settings).await;
         let mut acked = BTreeSet::new();
         for partition in 0..PARTITIONS {

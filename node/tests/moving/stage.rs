@@ -6,7 +6,7 @@
 use crate::client::{content, drain, eventually, only_if, text, three_nodes, topic, with_client};
 use crate::support::{Cluster, Node, PATIENCE, quick, wait_for, wait_settled};
 use narad_core::ids::PartitionIndex;
-use narad_wire::client::{Client, PartitionView, Produced, TopicSettingsView};
+use narad_wire::client::{Client, PartitionView, Produced, Settings};
 use narad_wire::convert::Record;
 use rand::prelude::{SeedableRng, StdRng};
 use std::collections::BTreeSet;
@@ -184,7 +184,7 @@ pub(crate) fn filled(
 ) -> (Cluster, Vec<String>, Plan, BTreeSet<String>) {
     let count_of_parts = u32::try_from(cluster.nodes.len()).expect("few") + 1;
     let parts = with_client(addrs.clone(), async move |client| {
-        topic(&client, TOPIC, count_of_parts, TopicSettingsView::default()).await;
+        topic(&client, TOPIC, count_of_parts, Settings::default()).await;
         partitions(&client).await
     });
     let plan = choose(&mut cluster, &parts);
@@ -286,7 +286,7 @@ pub(crate) fn produce_at(node: &Node, plan: &Plan, name: &str) -> Option<Produce
             .produce_once(TOPIC, &[text(&name)], named)
             .await
             .ok()?;
-        results.into_iter().next()?.ok()
+        Some(results.into_iter().next()?.ok()?.place)
     })
 }
 

@@ -104,7 +104,7 @@ fn a_catch_up_that_stalls_sends_records_to_siblings_and_converges() {
             let records: Vec<Record> = names.iter().map(|name| text(name)).collect();
             for placed in client.produce_once(TOPIC, &records, None).await.unwrap() {
                 assert!(
-                    matches!(placed, Ok(Produced::Committed { partition, .. }) if partition.0 != moving),
+                    matches!(placed.as_ref().unwrap().place, Produced::Committed { partition, .. } if partition.0 != moving),
                     "{placed:?}"
                 );
             }

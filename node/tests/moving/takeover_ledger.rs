@@ -270,7 +270,7 @@ async fn create(client: &Client, kind: Kind) {
     settings.ordered = kind == Kind::Ordered;
 
     eventually(async || {
-        let created = client.create_topic_with(kind.topic(), 1, None, &settings);
+        let created = client.create_topic(kind.topic(), 1, None, &settings);
         match created.await {
             Err(error) if error.code() != Some(ErrorCode::TopicExists) => Err(error),
             _ => Ok(()),
@@ -297,7 +297,7 @@ async fn read_log(client: &Client, topic: &str, from: u64, end: u64) -> Vec<Entr
     let mut next = from;
     while next < end {
         let ask = replay_from(0, next, (end - next).min(2_000) as u32);
-        let batch = eventually(async || client.replay_once_full(topic, ask).await).await;
+        let batch = eventually(async || client.replay_once(topic, ask).await).await;
         assert!(!batch.records.is_empty(), "{topic} ends at {next}");
 
         for stored in batch.records {

@@ -24,6 +24,7 @@ mod removed_node;
 mod second_cluster;
 pub(crate) mod sick_peers;
 mod systemd;
+mod too_old;
 mod upgrades;
 mod volatile_disks;
 mod voters;

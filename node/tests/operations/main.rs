@@ -110,7 +110,7 @@ fn described(servers: &str, topic: &str) -> serde_json::Value {
         (status == 200 && view["partitions"][0]["known"].is_boolean()).then_some(view)
     };
 
-    // The command waits for a node that is starting, and gets the state that 0.1.0 has only in RPC.
+    // The command waits for a node that is starting.
     let view = servers.split(',').find_map(ask);
     view.unwrap_or_else(|| json(servers, &["topic", "describe", topic]))
 }

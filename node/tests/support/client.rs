@@ -12,7 +12,7 @@ use futures::future::{LocalBoxFuture, select};
 use glommio::{LocalExecutorBuilder, Placement};
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
 use narad_wire::client::calls::{ConsumeRequest, ReplayRequest, Settle};
-use narad_wire::client::{Client, Delivery, Lease, TopicSettingsView};
+use narad_wire::client::{Client, Delivery, Lease, Settings};
 use narad_wire::convert::Record;
 use narad_wire::error::ErrorCode;
 use std::collections::{BTreeMap, BTreeSet};
@@ -91,7 +91,7 @@ pub fn with_three_nodes(mut cluster: Cluster) -> (Cluster, Vec<String>) {
     (cluster, addrs)
 }
 
-pub async fn topic(client: &Client, name: &str, partitions: u32, settings: TopicSettingsView) {
+pub async fn topic(client: &Client, name: &str, partitions: u32, settings: Settings) {
     // Founders register one after the other.
     let create = async || match client.create_topic(name, partitions, None, &settings).await {
         Err(error) if error.code() == Some(ErrorCode::TopicExists) => Ok(()),

@@ -113,7 +113,7 @@ fn end_of_gap_with_run(
 }
 
 /// Checks an expression and a zone, and gives them one spelling, so that setting a schedule again
-/// is seen to change nothing. A nickname becomes its fields, since release 0.20.0 reads no other.
+/// is seen to change nothing. A nickname becomes its fields.
 /// An empty zone is UTC.
 ///
 /// # Errors

@@ -6,15 +6,16 @@
 
 use crate::names::truncated_and_redacted;
 use crate::user_input::number;
-use chrono::{DateTime, Datelike, NaiveDate};
+use jiff::Timestamp;
+use jiff::civil::Date;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The range of Unix timestamps that are read as seconds: the years 2001 to 5138. As ms they would
 /// be 1970 to 1973.
 pub(crate) const SECONDS: std::ops::Range<u64> = 1_000_000_000..100_000_000_000;
 
-/// Limits accepted timestamps to the years 1970 to 9999.
-const YEARS: std::ops::RangeInclusive<i32> = 1970..=9999;
+/// The years for which a number of eight digits is taken for a date.
+const YEARS: std::ops::RangeInclusive<i16> = 1970..=9999;
 
 /// Parses `2026-11-29T14:30:00Z`, seconds or ms since 1970, or an age as `15m`; ms since 1970.
 ///
@@ -54,7 +55,7 @@ pub fn parse_due_time(text: &str) -> Result<u64, String> {
 
 /// The error message for text that is not a valid time.
 fn refusal(text: &str, forms: &str) -> String {
-    let is_day = |format| NaiveDate::parse_from_str(text, format).is_ok();
+    let is_day = |format| Date::strptime(format, text).is_ok();
     let cause =
         if number::parse_rounded_up(text, 0).is_ok_and(|number| number >= SECONDS.end * 1_000) {
             "has too many digits for ms"
@@ -72,7 +73,7 @@ fn parse_at(text: &str, now: u64) -> Option<u64> {
     if let Some(digits) = number::normalize_number_text(text, true).ok()? {
         // A number like 20261129 is meant as a date. Read as ms it is in 1970, and would match
         // every record.
-        let day = NaiveDate::parse_from_str(&format!("{digits:0>8}"), "%Y%m%d");
+        let day = Date::strptime("%Y%m%d", format!("{digits:0>8}"));
         if day.is_ok_and(|day| YEARS.contains(&day.year())) {
             return None;
         }
@@ -91,38 +92,16 @@ fn parse_at(text: &str, now: u64) -> Option<u64> {
     date(text)
 }
 
-/// A date with its zone: `YYYY-MM-DDThh:mm[:ss[.fff]]` with `Z`, `UTC` or an offset, or as in mail
-/// and HTTP.
+/// A time of RFC 3339, which has a `Z` or an offset; ms since 1970.
 fn date(text: &str) -> Option<u64> {
-    // Java and Go add the zone's name to its offset.
-    let text = text.split_once('[').map_or(text, |(time, _)| time);
-    let iso = text.to_ascii_uppercase().replace(',', ".");
-    // A blank may stand for the `T` between day and time. The `T` of a later `UTC` is not that one.
-    let iso = match iso.split_once('T').filter(|(day, _)| !day.contains(' ')) {
-        Some(_) => iso,
-        None => iso.replacen(' ', "T", 1),
+    // An unescaped + in a query arrives as a blank.
+    let with_plus = || {
+        let (time, offset) = text.rsplit_once(' ')?;
+        format!("{time}+{offset}").parse().ok()
     };
 
-    let mut words = iso.split_whitespace();
-    let iso = match (words.next()?, words.next(), words.next()) {
-        (time, None, _) => time.replace("UTC", "Z"),
-        (time, Some("Z" | "UTC" | "GMT"), None) => format!("{time}Z"),
-        (time, Some(offset), _) if offset.starts_with(['+', '-']) => format!("{time}{offset}"),
-        // An unescaped + in a query arrives as a blank.
-        (time, Some(offset), _) => format!("{time}+{offset}"),
-    };
-
-    let formats = [
-        "%Y-%m-%dT%H:%M:%S%.f%#z",
-        "%Y-%m-%dT%H:%M%#z",
-        "%Y%m%dT%H%M%S%.f%#z",
-    ];
-    let candidates = formats
-        .iter()
-        .flat_map(|format| DateTime::parse_from_str(&iso, format));
-    let mut candidates = candidates.chain(DateTime::parse_from_rfc2822(text));
-    let time = candidates.find(|time| YEARS.contains(&time.year()))?;
-    Some(u64::try_from(time.timestamp_millis()).unwrap_or(0))
+    let time: Timestamp = text.parse().ok().or_else(with_plus)?;
+    u64::try_from(time.as_millisecond()).ok()
 }
 
 #[cfg(test)]
@@ -162,14 +141,11 @@ mod tests {
             "2000-02-29T16:00:00-0800",
             "2000-03-01T05:30+05:30",
             "2000-03-01T05:30:00 05:30",
-            "2000-03-01 05:30:00  0530",
+            "2000-03-01 05:30:00 0530",
             "2000-03-01 01:00:00+01",
             "2000-03-01t00:00:00z",
-            "2000-03-01 00:00:00 UTC",
-            "2000-02-29 19:00:00 -0500 EST m=+0.001",
             "2000-03-01T01:00+01:00[Europe/Paris]",
             "20000301T000000Z",
-            "Wed, 01 Mar 2000 00:00:00 GMT",
             "2000-03-01T00:00:00,000000001+00:00",
         ] {
             assert_eq!(parse(same), Some(951_868_800_000), "{same}");

@@ -57,7 +57,7 @@ async fn main() -> anyhow::Result<()> {
     );
 
     let wait = Duration::from_secs(60);
-    let dead = client.consume_full(DEAD_LETTERS, 10, wait).await?;
+    let dead = client.consume(DEAD_LETTERS, 10, wait).await?;
     let letter = &dead.first().context("no job was rejected")?.record;
     let reason = letter.extras.header("narad.reason").unwrap_or_default();
     ensure!(reason == b"an order needs a cup", "the reason is wrong");

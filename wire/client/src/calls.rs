@@ -1,32 +1,11 @@
 //! The calls about leases and topics, below the typed layer.
 
 use crate::view::{KeysView, PurgeView};
-use crate::{CancelOutcome, Client, FullRecord, Job, Lease, Settled, WireError, millis, view};
+use crate::{CancelOutcome, Client, Lease, Settled, WireError, millis, view};
 use narad_wire::client::calls::Settle;
 use std::time::Duration;
 
 impl Client {
-    /// Leases up to `max_records`, waiting up to `wait` (at most a minute) for the first. If this
-    /// future is dropped, what it has leased goes back, and that delivery does not count.
-    pub async fn consume(
-        &self,
-        topic: &str,
-        max_records: u32,
-        wait: Duration,
-    ) -> Result<Vec<Job>, WireError> {
-        self.lease(topic, max_records, wait).await
-    }
-
-    /// As [`Self::consume`], with the records' headers and due times.
-    pub async fn consume_full(
-        &self,
-        topic: &str,
-        max_records: u32,
-        wait: Duration,
-    ) -> Result<Vec<Job<FullRecord>>, WireError> {
-        self.lease(topic, max_records, wait).await
-    }
-
     async fn settle(&self, topic: &str, leases: &[Lease], how: Settle) -> Settled {
         let topic = topic.to_owned();
         let leases = leases.to_vec();

@@ -4,7 +4,7 @@
 //! future.
 
 use crate::thread::{Call, unless_dropped};
-use crate::{Client, FullRecord, Job, Lease, WireError, millis};
+use crate::{Client, Job, Lease, WireError, millis};
 use narad_wire::client::Delivery;
 use narad_wire::client::calls::ConsumeRequest;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 /// Records on their way between the threads. They are given back if this is dropped with them.
 struct InTransit {
     topic: String,
-    jobs: Vec<Job<FullRecord>>,
+    jobs: Vec<Job>,
     calls: mpsc::UnboundedSender<Call>,
 }
 
@@ -40,7 +40,7 @@ impl Drop for InTransit {
     }
 }
 
-fn job_of(delivery: Delivery<FullRecord>) -> Job<FullRecord> {
+fn job_of(delivery: Delivery) -> Job {
     Job {
         record: delivery.record,
         lease: delivery.lease,
@@ -49,12 +49,14 @@ fn job_of(delivery: Delivery<FullRecord>) -> Job<FullRecord> {
 }
 
 impl Client {
-    pub(crate) async fn lease<T: From<FullRecord>>(
+    /// Leases up to `max_records`, waiting up to `wait` (at most a minute) for the first. If this
+    /// future is dropped, what it has leased goes back, and that delivery does not count.
+    pub async fn consume(
         &self,
         topic: &str,
         max_records: u32,
         wait: Duration,
-    ) -> Result<Vec<Job<T>>, WireError> {
+    ) -> Result<Vec<Job>, WireError> {
         let ask = ConsumeRequest {
             max_records,
             max_bytes: u32::MAX,
@@ -63,13 +65,7 @@ impl Client {
             local_only: false,
         };
         let mut arrived = self.lease_on_thread(topic.to_owned(), ask).await?;
-
-        let jobs = arrived.jobs.drain(..).map(|job| Job {
-            record: job.record.into(),
-            lease: job.lease,
-            deliveries: job.deliveries,
-        });
-        Ok(jobs.collect())
+        Ok(std::mem::take(&mut arrived.jobs))
     }
 
     async fn lease_on_thread(
@@ -83,7 +79,7 @@ impl Client {
             // The call is dropped with its caller, which cancels it and gives back what it has
             // leased.
             let client = state.local(give_up);
-            let leasing = client.consume_once_full(&topic, ask);
+            let leasing = client.consume_once(&topic, ask);
             let Some(leased) = unless_dropped(&mut answer, leasing).await else {
                 return;
             };

@@ -25,9 +25,9 @@ pub use typed::{
 #[doc(no_inline)]
 pub use narad_wire as wire;
 pub use narad_wire::client::{
-    CancelOutcome, Credentials, Extras, ExtrasRef, Failure, FullRecord, Lease, Nonce, Offset,
-    PartitionIndex, Produced, ProducerOptions, Record, Schedule, ScheduleView, SlotGuard, Stored,
-    Task, TopicId, WallMs, WorkerOptions, WorkerStats, random_dedup_id, set_consumer_name,
+    CancelOutcome, Credentials, Extras, ExtrasRef, Failure, Lease, Nonce, Offset, PartitionIndex,
+    Produced, ProducerOptions, Record, Schedule, ScheduleView, SlotGuard, Stored, Task, TopicId,
+    WallMs, WorkerOptions, WorkerStats, random_dedup_id, set_consumer_name,
 };
 pub use narad_wire::error::{ErrorCode, Subcode, WireError, WireFault};
 pub use narad_wire::{credentials, view};
@@ -41,9 +41,9 @@ pub type Settled = Result<Vec<Result<(), WireFault>>, WireError>;
 
 /// A leased record.
 #[derive(Clone, Debug)]
-pub struct Job<T = Record> {
+pub struct Job {
     /// The record.
-    pub record: T,
+    pub record: Record,
     /// The handle with which to ack, nack or extend the record.
     pub lease: Lease,
     /// Deliveries of the record, this one included.
@@ -78,7 +78,3 @@ fn millis(time: Duration) -> u32 {
         .try_into()
         .unwrap_or(u32::MAX)
 }
-
-// Programs written against earlier releases use this name.
-#[doc(hidden)]
-pub use narad_wire::client::Worked;

@@ -4,7 +4,7 @@
 //! and a wait for permits would let later calls pass earlier ones.
 
 use crate::thread::unless_dropped;
-use crate::{Client, FullRecord, Produced, ProducerOptions, Record, Stored, WireError};
+use crate::{Client, ProducerOptions, Record, Stored, WireError};
 use narad_wire::client::Producer;
 use std::time::Instant;
 
@@ -17,27 +17,16 @@ impl Client {
     ///
     /// # Errors
     /// [`WireError`]; see [`WireError::outcome_unknown`].
-    pub async fn produce(&self, topic: &str, record: Record) -> Result<Produced, WireError> {
-        self.produce_full(topic, record.into())
-            .await
-            .map(Produced::from)
-    }
-
-    /// As [`Self::produce`], for a record with headers, a due time or a dedup id:
-    /// `Record::new("…").header("trace", "7")`.
-    ///
-    /// # Errors
-    /// As [`Self::produce`].
-    pub async fn produce_full(&self, topic: &str, record: FullRecord) -> Result<Stored, WireError> {
+    pub async fn produce(&self, topic: &str, record: Record) -> Result<Stored, WireError> {
         self.produce_all(topic, vec![record]).await.remove(0)
     }
 
-    /// As [`Self::produce_full`], for many records. It returns a result for each, in order. Some
+    /// As [`Self::produce`], for many records. It returns a result for each, in order. Some
     /// may be stored although others fail.
     pub async fn produce_all(
         &self,
         topic: &str,
-        records: Vec<FullRecord>,
+        records: Vec<Record>,
     ) -> Vec<Result<Stored, WireError>> {
         let began = Instant::now();
         let give_up = self.give_up.unwrap_or(ProducerOptions::default().give_up);

@@ -8,7 +8,7 @@
 //! | --- | --- | --- | --- | --- |
 //! | magic `NRDQ` | 4 | | magic `NRDA` | 4 |
 //! | version (1) | 2 | | version (1) | 2 |
-//! | kind (1: range, 2: [pieces](super::Piece)) | 2 | | status | 2 |
+//! | kind (2: [pieces](super::Piece); 1 is retired) | 2 | | status | 2 |
 //! | topic incarnation | 8 | | CRC of the request that it answers | 4 |
 //! | partition | 4 | | flags | 4 |
 //! | flags | 4 | | from | 8 |
@@ -19,8 +19,9 @@
 //! | zero | 4 | | | |
 //! | CRC32C of bytes 0..76 | 4 | | | |
 //!
-//! A request's flags are 1 for a drain, 2 to have the high-watermark named, and 4 if the target can
-//! send receipts. A response's are 1 for bytes below the high-watermark, and 2 if the source wants
+//! A request's flags are 1 for a drain, 2 to have the high-watermark named, which is always set,
+//! and 4 if the target can send receipts.
+//! A response's are 1 for bytes below the high-watermark, and 2 if the source wants
 //! receipts (`receipts.rs`). Unknown flags are ignored.
 
 use crate::RESPONSE_MAGIC;
@@ -35,30 +36,18 @@ pub const RESPONSE_BYTES: usize = 48;
 pub const VERSION: u16 = 1;
 
 pub(super) const REQUEST_MAGIC: [u8; 4] = *b"NRDQ";
+const KIND_PIECES: u16 = 2;
 const FLAG_DRAIN: u32 = 1;
 const FLAG_NAME_HWM: u32 = 2;
 const FLAG_OFFERS_RECEIPTS: u32 = 4;
 const FLAG_BELOW_HWM: u32 = 1;
 const FLAG_WANTS_RECEIPTS: u32 = 2;
 
-/// How a request is answered.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum RequestKind {
-    /// At once and whole, or not at all.
-    Range,
-    /// In pieces, as its bytes become durable.
-    Pieces {
-        /// Each piece says whether it lies below the high-watermark. Targets ask since 0.17.0.
-        names_hwm: bool,
-    },
-}
-
 /// A request as a source has read it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ReceivedRequest {
     pub(super) range: RangeRequest,
-    pub(super) kind: RequestKind,
-    /// The target sends receipts if it is asked to. Targets offer that since 0.21.0.
+    /// The target sends receipts if it is asked to.
     pub(super) offers_receipts: bool,
     pub(super) crc: u32,
 }
@@ -162,7 +151,7 @@ impl BulkStatus {
             }
             Self::Io => "the source could not read the segment; see its log",
             Self::Busy => "all bulk streams of the source are taken; try again shortly",
-            Self::Unsupported => "the source runs an older version; upgrade it first",
+            Self::Unsupported => "the source does not know this kind of request; upgrade it first",
             Self::Stopping => "the source is shutting down",
         }
     }
@@ -273,20 +262,11 @@ pub(super) fn seal(bytes: &mut [u8]) -> u32 {
 impl RangeRequest {
     /// Returns the header, and the CRC that its response will carry.
     pub fn encode(&self) -> ([u8; REQUEST_BYTES], u32) {
-        self.encode_as(RequestKind::Range, false)
+        let offers_receipts = false;
+        self.encode_with(offers_receipts)
     }
 
-    pub(super) fn encode_as(
-        &self,
-        kind: RequestKind,
-        offers_receipts: bool,
-    ) -> ([u8; REQUEST_BYTES], u32) {
-        let (number, kind_flags): (u16, u32) = match kind {
-            RequestKind::Range => (1, 0),
-            RequestKind::Pieces { names_hwm: false } => (2, 0),
-            RequestKind::Pieces { names_hwm: true } => (2, FLAG_NAME_HWM),
-        };
-
+    pub(super) fn encode_with(&self, offers_receipts: bool) -> ([u8; REQUEST_BYTES], u32) {
         let mut bytes = [0; REQUEST_BYTES];
         let mut writer = Writer {
             out: &mut bytes,
@@ -294,10 +274,10 @@ impl RangeRequest {
         };
         writer.put(&REQUEST_MAGIC);
         writer.put(&VERSION.to_le_bytes());
-        writer.put(&number.to_le_bytes());
+        writer.put(&KIND_PIECES.to_le_bytes());
         writer.put(&self.key.topic.0.to_le_bytes());
         writer.put(&self.key.partition.0.to_le_bytes());
-        let flags = kind_flags
+        let flags = FLAG_NAME_HWM
             | flag_if(self.drain, FLAG_DRAIN)
             | flag_if(offers_receipts, FLAG_OFFERS_RECEIPTS);
         writer.put(&flags.to_le_bytes());
@@ -325,24 +305,16 @@ impl ReceivedRequest {
     pub(super) fn decode(bytes: &[u8; REQUEST_BYTES]) -> Result<Self, HeaderError> {
         let mut reader = checked(bytes, REQUEST_MAGIC)?;
         let number = reader.u16();
+        if number != KIND_PIECES {
+            let what = "kind";
+            return Err(HeaderError::Unknown { what, number });
+        }
         let topic = TopicId(reader.u64());
         let partition = PartitionIndex(reader.u32());
 
         // Unknown flags from a newer peer are ignored.
         let flags = reader.u32();
         let drain = flags & FLAG_DRAIN != 0;
-        let kind = match number {
-            1 => RequestKind::Range,
-            2 => RequestKind::Pieces {
-                names_hwm: flags & FLAG_NAME_HWM != 0,
-            },
-            _ => {
-                return Err(HeaderError::Unknown {
-                    what: "kind",
-                    number,
-                });
-            }
-        };
 
         let range = RangeRequest {
             key: PartitionKey { topic, partition },
@@ -359,7 +331,6 @@ impl ReceivedRequest {
         let _zero = reader.u32();
         Ok(Self {
             range,
-            kind,
             offers_receipts: flags & FLAG_OFFERS_RECEIPTS != 0,
             crc: reader.u32(),
         })
@@ -462,29 +433,6 @@ mod tests {
             durable_len: 4096,
         };
         assert_eq!(Response::decode(&response.encode()), Ok(response));
-    }
-
-    #[test]
-    fn the_hwm_and_receipts_take_only_flags_that_earlier_releases_leave_zero_and_ignore() {
-        let options = [(false, false), (true, false), (false, true)];
-        let [plain, others @ ..] = options.map(|(names_hwm, offers_receipts)| {
-            let kind = RequestKind::Pieces { names_hwm };
-            let (bytes, crc) = request().encode_as(kind, offers_receipts);
-            let sent = ReceivedRequest {
-                range: request(),
-                kind,
-                offers_receipts,
-                crc,
-            };
-            assert_eq!(ReceivedRequest::decode(&bytes), Ok(sent));
-            bytes
-        });
-
-        for other in others {
-            let differs = |at: &usize| plain[*at] != other[*at];
-            let changed: Vec<_> = (0..REQUEST_BYTES - 4).filter(differs).collect();
-            assert_eq!(changed, [20]);
-        }
     }
 
     #[test]

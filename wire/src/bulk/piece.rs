@@ -1,13 +1,13 @@
-//! The answer to a request for pieces (kind 2), by which a target follows a growing log.
+//! The pieces that answer a request, by which a target follows a growing log.
 //!
-//! Such a request names a range of the *log*: positions begin at the named segment and go on
+//! A request names a range of the *log*: positions begin at the named segment and go on
 //! through the later ones, each of which begins at the next multiple of 4096. The range may lie
 //! beyond the durable end. The source answers it with pieces as the bytes become durable, and with
 //! an empty piece while it waits.
 //!
-//! A target may ask the source to name its high-watermark. A piece then says whether all its
-//! records lie below it, and so names the end of each frame that arrives whole. It gives no number
-//! beyond that, because a copy that has heard of a record cannot be promoted without it.
+//! A piece says whether all its records lie below the source's high-watermark, and so names the end
+//! of each frame that arrives whole. It gives no number beyond that, because a copy that has heard
+//! of a record cannot be promoted without it.
 //!
 //! Invariants: a piece lies in one segment; its header and trailer end in a CRC32C.
 //!
@@ -38,8 +38,7 @@ pub struct Piece {
     pub len: u64,
     /// Positions of the request that later pieces answer.
     pub rest: u64,
-    /// The source shows every record up to the piece's end. False if it was not asked, or is older
-    /// than 0.17.0.
+    /// The source shows every record up to the piece's end.
     pub is_below_hwm: bool,
 }
 

@@ -95,7 +95,11 @@ impl SplicePipe {
     /// Puts references to the first of these bytes into the empty pipe, and returns to how many.
     fn refer_to(&self, bytes: &[u8]) -> io::Result<usize> {
         let flags = SpliceFFlags::SPLICE_F_NONBLOCK;
-        match retry(|| Ok(vmsplice(&self.write, &[IoSlice::new(bytes)], flags)?))? {
+        let slices = [IoSlice::new(bytes)];
+        // SAFETY: the kernel only reads these bytes, and no page is given away. It reads them after
+        // this call too, so callers keep them unchanged until the target has them (`slots.rs`).
+        let refer = || Ok(unsafe { vmsplice(&self.write, &slices, flags) }?);
+        match retry(refer)? {
             0 => Err(io::ErrorKind::WriteZero.into()),
             piped => Ok(piped),
         }

@@ -4,8 +4,8 @@
 //! kind is followed by 8 bytes that count what the target has read, by zeros, and by the CRC.
 //!
 //! Invariants: a receipt goes out only after a response on this connection has asked for receipts,
-//! because an older source would end the connection; reading never waits for a receipt, and goes on
-//! if one cannot be sent.
+//! because a source that lends nothing would end the connection; reading never waits for a receipt,
+//! and goes on if one cannot be sent.
 
 use super::header::{REQUEST_BYTES, REQUEST_MAGIC, VERSION, checked, seal};
 use crate::limits::BULK_RECEIPT_BYTES;

@@ -1,13 +1,11 @@
 //! Serves one bulk connection's requests for byte ranges of segments, at a move's source.
 //!
-//! Invariants: a request gets one response header, or one for each piece; an `Ok` header is
-//! followed by exactly the bytes that it announces, or the connection ends; a refusal ends its
-//! request.
+//! Invariants: each piece has a response header; an `Ok` header is followed by exactly the bytes
+//! that it announces, or the connection ends; a refusal ends its request.
 
 use super::chunks::{Backlog, BulkStreamEndReason, ChunkSender};
 use super::header::{
-    BulkStatus, HeaderError, REQUEST_BYTES, RESPONSE_BYTES, RangeRequest, ReceivedRequest,
-    RequestKind, Response, ResponseFlags,
+    BulkStatus, HeaderError, REQUEST_BYTES, RangeRequest, ReceivedRequest, Response, ResponseFlags,
 };
 use super::inbox::{Inbox, InboxError};
 use super::piece::{Piece, encode_trailer};
@@ -156,11 +154,7 @@ impl ServedStream<'_> {
             }
         };
 
-        let outcome = match received.kind {
-            RequestKind::Range => self.send_whole(&received),
-            RequestKind::Pieces { names_hwm } => self.send_pieces(&received, names_hwm),
-        };
-        match outcome? {
+        match self.send_pieces(&received)? {
             Ok(()) => {
                 self.shared.ranges.fetch_add(1, Ordering::Relaxed);
                 Ok(true)
@@ -178,59 +172,25 @@ impl ServedStream<'_> {
         respond(self.stream, &refusal(status, crc, from, durable_len))
     }
 
-    /// Encodes the header of a granted request, which asks for receipts if slots can be lent.
-    fn encode_grant(
-        &mut self,
-        received: &ReceivedRequest,
-        response: &Response,
-        is_below_hwm: bool,
-    ) -> [u8; RESPONSE_BYTES] {
-        let wants_receipts =
-            received.offers_receipts && self.shared.lends && !self.stream.is_encrypted();
-        if wants_receipts {
-            self.inbox.ask_for_receipts();
-        }
-        response.encode_with(ResponseFlags {
-            is_below_hwm,
-            wants_receipts,
-        })
-    }
-
+    /// Encodes what precedes a piece's bytes. It asks for receipts if slots can be lent.
     fn piece_header(
         &mut self,
         received: &ReceivedRequest,
         piece: &Piece,
         durable_len: u64,
     ) -> Vec<u8> {
-        let response = granted(received.crc, piece.from, piece.len, durable_len);
-        let header = self.encode_grant(received, &response, piece.is_below_hwm);
-        [&header[..], &piece.encode_place()].concat()
-    }
+        let wants_receipts =
+            received.offers_receipts && self.shared.lends && !self.stream.is_encrypted();
+        if wants_receipts {
+            self.inbox.ask_for_receipts();
+        }
 
-    fn send_whole(
-        &mut self,
-        received: &ReceivedRequest,
-    ) -> Result<Result<(), Refusal>, BulkStreamEndReason> {
-        let request = &received.range;
-        let grant = match self.prepare(request) {
-            Ok(grant) => grant,
-            Err(refused) => return Ok(Err(refused)),
-        };
-        let response = granted(received.crc, request.from, request.len, grant.durable_len);
-        let header = self.encode_grant(received, &response, false);
-        self.stream.write_all(&header)?;
-        self.shared
-            .longest_range_bytes
-            .fetch_max(request.len, Ordering::Relaxed);
-        self.chunks
-            .send(
-                request,
-                &grant,
-                Backlog::default(),
-                &mut self.inbox,
-                &SendTimes::default(),
-            )
-            .map(Ok)
+        let response = granted(received.crc, piece.from, piece.len, durable_len);
+        let header = response.encode_with(ResponseFlags {
+            is_below_hwm: piece.is_below_hwm,
+            wants_receipts,
+        });
+        [&header[..], &piece.encode_place()].concat()
     }
 
     /// Answers a request in pieces as its bytes become durable. The inner error refuses the
@@ -238,7 +198,6 @@ impl ServedStream<'_> {
     fn send_pieces(
         &mut self,
         received: &ReceivedRequest,
-        names_hwm: bool,
     ) -> Result<Result<(), Refusal>, BulkStreamEndReason> {
         let request = &received.range;
         let shared = self.shared;
@@ -293,7 +252,7 @@ impl ServedStream<'_> {
                         from,
                         len,
                         rest: remaining_len - len,
-                        is_below_hwm: names_hwm && is_below_hwm,
+                        is_below_hwm,
                     };
                 }
             }

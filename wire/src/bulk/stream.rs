@@ -6,7 +6,7 @@
 //! nothing is read after an interrupted read.
 
 use super::BulkTls;
-use super::header::{BulkStatus, HeaderError, RESPONSE_BYTES, RangeRequest, RequestKind, Response};
+use super::header::{BulkStatus, HeaderError, RESPONSE_BYTES, RangeRequest, Response};
 use super::low_water::LowWaterReader;
 use super::piece::{PLACE_BYTES, Piece, TRAILER_BYTES, decode_trailer};
 use crate::error::WireError;
@@ -93,11 +93,10 @@ impl From<BulkError> for WireError {
 
 struct PendingRange {
     request: RangeRequest,
-    kind: RequestKind,
     crc: u32,
     /// Positions of the request that no announced piece covers.
     rest: u64,
-    /// The announced piece, without the bytes that were read. A whole range is one piece.
+    /// The announced piece, without the bytes that were read.
     piece: Option<Piece>,
     received: u64,
 }
@@ -182,32 +181,14 @@ impl BulkStream {
         }
     }
 
-    /// Requests a range, which is answered after all earlier requests. Dropping the future may
-    /// leave half a request on the wire, and breaks the stream.
+    /// Requests a range, which is answered after all earlier requests, in pieces as it becomes
+    /// durable. Its positions go on through later segments. Dropping the future may leave half a
+    /// request on the wire, and breaks the stream.
     ///
     /// # Errors
     /// [`BulkError::PipelineFull`]; [`BulkError::Broken`]; [`BulkError::Interrupted`] when the
     /// connection has ended. What has arrived for earlier requests can still be read.
     pub async fn request(&mut self, request: RangeRequest) -> Result<(), BulkError> {
-        self.send_request(request, RequestKind::Range).await
-    }
-
-    /// Like [`Self::request`], for a range that is answered in pieces as it becomes durable. Its
-    /// positions go on through later segments. A source older than 0.15.0 ends the connection. One
-    /// older than 0.17.0 never sets [`Piece::is_below_hwm`].
-    ///
-    /// # Errors
-    /// As [`Self::request`].
-    pub async fn request_pieces(&mut self, request: RangeRequest) -> Result<(), BulkError> {
-        let kind = RequestKind::Pieces { names_hwm: true };
-        self.send_request(request, kind).await
-    }
-
-    async fn send_request(
-        &mut self,
-        request: RangeRequest,
-        kind: RequestKind,
-    ) -> Result<(), BulkError> {
         if self.broken || self.is_send_broken {
             return Err(BulkError::Broken);
         }
@@ -216,7 +197,7 @@ impl BulkStream {
         }
 
         let offers_receipts = matches!(self.reader.stream, Stream::Clear(_));
-        let (header, crc) = request.encode_as(kind, offers_receipts);
+        let (header, crc) = request.encode_with(offers_receipts);
         let mut bytes = self.reader.receipts.take_unsent();
         bytes.extend(header);
 
@@ -238,7 +219,6 @@ impl BulkStream {
 
         self.pending.push_back(PendingRange {
             request,
-            kind,
             crc,
             rest: request.len,
             piece: None,
@@ -317,8 +297,7 @@ impl BulkStream {
     }
 
     /// Fills `buf` from the piece that [`Self::next_piece`] has returned. With the piece's last
-    /// byte come the source's times, unless the range was requested whole. An empty piece is read
-    /// with an empty `buf`.
+    /// byte come the source's times. An empty piece is read with an empty `buf`.
     ///
     /// # Errors
     /// As [`Self::read_into`].
@@ -362,10 +341,8 @@ impl BulkStream {
         if piece.len > 0 {
             head.piece = Some(piece);
         } else {
-            if head.kind != RequestKind::Range {
-                let trailer: [u8; TRAILER_BYTES] = head.read_fixed(&mut self.reader).await?;
-                times = Some(decode_trailer(&trailer)?);
-            }
+            let trailer: [u8; TRAILER_BYTES] = head.read_fixed(&mut self.reader).await?;
+            times = Some(decode_trailer(&trailer)?);
             if head.rest == 0 {
                 self.pending.pop_front();
             }
@@ -430,13 +407,9 @@ impl PendingRange {
             reader.receipts.begin();
         }
 
-        let place = (response.from, response.len);
-        let fits = match (response.status, self.kind) {
-            (BulkStatus::Ok, RequestKind::Range) => place == (self.request.from, self.request.len),
-            (BulkStatus::Ok, RequestKind::Pieces { .. }) => {
-                response.from.checked_add(response.len).is_some()
-            }
-            _ => place == (self.request.from, 0),
+        let fits = match response.status {
+            BulkStatus::Ok => response.from.checked_add(response.len).is_some(),
+            _ => (response.from, response.len) == (self.request.from, 0),
         };
         // A source that could not read the request cannot echo its CRC.
         let anonymous = response.request_crc == 0 && response.status.ends_connection();
@@ -446,29 +419,15 @@ impl PendingRange {
         }
     }
 
-    /// The piece that a response announces. Only a request for pieces is told its segment, in bytes
-    /// that follow the header.
+    /// The piece that a response announces. Its segment is named in bytes that follow the header.
     async fn read_place(
         &self,
         reader: &mut LowWaterReader,
         response: &Response,
         is_below_hwm: bool,
     ) -> Result<Piece, BulkError> {
-        let from = response.from;
-        let len = response.len;
-        if self.kind == RequestKind::Range {
-            let segment = self.request.segment;
-            return Ok(Piece {
-                segment,
-                from,
-                len,
-                rest: 0,
-                is_below_hwm: false,
-            });
-        }
-
         let place: [u8; PLACE_BYTES] = self.read_fixed(reader).await?;
-        let piece = Piece::decode(from, len, is_below_hwm, &place)?;
+        let piece = Piece::decode(response.from, response.len, is_below_hwm, &place)?;
         match piece.len.saturating_add(piece.rest) <= self.rest {
             true => Ok(piece),
             false => Err(protocol_error("a piece beyond its request")),

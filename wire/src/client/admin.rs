@@ -5,21 +5,17 @@
 
 use super::handle::Client;
 use super::handle::answer;
-use super::settings_check::{check_node_knows, differing_settings, node_info};
-use crate::convert::{
-    check, read_even_out, read_full_topic, read_loss, read_topic, write_settings_view,
-};
+use super::settings_check::{differing_settings, node_info};
+use crate::convert::{check, read_even_out, read_loss, read_topic, write_settings_view};
 use crate::error::{ErrorCode, Subcode, WireError};
 use crate::rpc::call_on;
 use crate::runtime::Runtime;
 use crate::view::{
-    EvenOutView, FarewellView, FullMembersView, FullMovesView, FullPlanView, FullTopicView,
-    LocationView, LossView, MembersView, MovesView, NodeView, PlanView, Retention, Settings,
-    TopicSettingsView, TopicView,
+    EvenOutView, FarewellView, LocationView, LossView, MembersView, MovesView, NodeView, PlanView,
+    Retention, Settings, TopicView,
 };
 use crate::{read_fields, read_plan};
 use narad_core::ids::{ClusterId, PartitionIndex, RecoveryId};
-use narad_schema::client_capnp::topic;
 
 impl<R: Runtime> Client<R> {
     /// The id, version and limits of the node that serves this call.
@@ -38,26 +34,9 @@ impl<R: Runtime> Client<R> {
         name: &str,
         partitions: u32,
         parent: Option<&str>,
-        settings: &TopicSettingsView,
-    ) -> Result<TopicView, WireError> {
-        self.create_topic_with(name, partitions, parent, &settings.into())
-            .await
-    }
-
-    /// Creates a topic like [`Self::create_topic`], but accepts every topic setting.
-    ///
-    /// # Errors
-    /// As [`Self::create_topic`]; also when the node's release does not know a setting.
-    pub async fn create_topic_with(
-        &self,
-        name: &str,
-        partitions: u32,
-        parent: Option<&str>,
         settings: &Settings,
     ) -> Result<TopicView, WireError> {
         self.call_non_idempotent(async |node, _, time| {
-            check_node_knows(self.runtime(), &node, time, settings).await?;
-
             let mut request = node.create_topic_request();
             let mut params = request.get();
             params.set_name(name);
@@ -85,11 +64,11 @@ impl<R: Runtime> Client<R> {
             0 => settings.default_partitions(),
             count => count,
         };
-        let topic = match self.create_topic_with(name, count, None, settings).await {
+        let topic = match self.create_topic(name, count, None, settings).await {
             Err(error) if error.code() == Some(ErrorCode::TopicExists) => {
                 self.describe_topic(name).await?
             }
-            // The grant and the release are checked before anybody looks for the topic.
+            // The grant and the finalisation are checked before anybody looks for the topic.
             Err(WireError::Fault(fault))
                 if fault.subcode() == Some(Subcode::MissingGrant)
                     || fault.code == ErrorCode::Unsupported =>
@@ -119,31 +98,22 @@ impl<R: Runtime> Client<R> {
 
     /// Lists all topics, without partition statistics.
     pub async fn list_topics(&self) -> Result<Vec<TopicView>, WireError> {
-        self.topics(false, read_topic).await
+        self.topics(false).await
     }
 
     /// Lists all topics, with partition statistics from every owner that responds.
     pub async fn describe_topics(&self) -> Result<Vec<TopicView>, WireError> {
-        self.topics(true, read_topic).await
+        self.topics(true).await
     }
 
-    /// As [`Self::describe_topics`], with each topic's failures.
-    pub async fn full_describe_topics(&self) -> Result<Vec<FullTopicView>, WireError> {
-        self.topics(true, read_full_topic).await
-    }
-
-    async fn topics<T>(
-        &self,
-        figures: bool,
-        read: fn(topic::Reader<'_>) -> Result<T, WireError>,
-    ) -> Result<Vec<T>, WireError> {
+    async fn topics(&self, figures: bool) -> Result<Vec<TopicView>, WireError> {
         self.call_idempotent(async |node, _, time| {
             let mut request = node.list_topics_request();
             request.get().set_figures(figures);
             answer!(self, time, request, |r| r
                 .get_topics()?
                 .iter()
-                .map(read)
+                .map(read_topic)
                 .collect())
         })
         .await
@@ -164,8 +134,7 @@ impl<R: Runtime> Client<R> {
         Ok(self.farewell_with_facts(node, line).await?.0)
     }
 
-    /// As [`Self::node_removal_status`], with the JSON of what else `narad salvage` needs. That is
-    /// empty from a release before 0.18.0.
+    /// As [`Self::node_removal_status`], with the JSON of what else `narad salvage` needs.
     #[doc(hidden)]
     pub async fn farewell_with_facts(
         &self,
@@ -192,11 +161,6 @@ impl<R: Runtime> Client<R> {
         self.preview_retention(name, Retention::default()).await
     }
 
-    /// As [`Self::describe_topic`], with the topic's failures.
-    pub async fn full_describe_topic(&self, name: &str) -> Result<FullTopicView, WireError> {
-        self.describe(name, Retention::default()).await
-    }
-
     /// Confirms that the clock of the node at `addr` is correct after a jump. Returns the node's
     /// time in ms since 1970.
     pub async fn confirm_clock(&self, addr: &str) -> Result<u64, WireError> {
@@ -220,20 +184,12 @@ impl<R: Runtime> Client<R> {
         name: &str,
         retention: Retention,
     ) -> Result<TopicView, WireError> {
-        Ok(self.describe(name, retention).await?.topic)
-    }
-
-    pub(super) async fn describe(
-        &self,
-        name: &str,
-        retention: Retention,
-    ) -> Result<FullTopicView, WireError> {
         self.call_idempotent(async |node, _, time| {
             let mut request = node.describe_topic_request();
             request.get().set_retention_ms(retention.ms);
             request.get().set_retention_bytes(retention.bytes);
             request.get().set_name(name);
-            answer!(self, time, request, |r| read_full_topic(r.get_topic()?))
+            answer!(self, time, request, |r| read_topic(r.get_topic()?))
         })
         .await
     }
@@ -253,40 +209,28 @@ impl<R: Runtime> Client<R> {
 
     /// The cluster's members and its Raft status.
     pub async fn members(&self) -> Result<MembersView, WireError> {
-        self.full_members().await.map(MembersView::from)
-    }
-
-    /// As [`Self::members`], with their health and the warnings about their disks.
-    pub async fn full_members(&self) -> Result<FullMembersView, WireError> {
-        let mut view = self
+        let view = self
             .call_idempotent(async |node, _, time| {
                 let request = node.members_request();
                 answer!(self, time, request, |r| {
-                    Ok(read_fields!(r, FullMembersView; members[full_member], leader, term, applied, local,
-                        oldest_release, awaits_finalization[], cluster, answered_by, user))
+                    Ok(
+                        read_fields!(r, MembersView; members[member], leader, term, applied, local,
+                        oldest_release, awaits_finalization[], cluster, answered_by, user),
+                    )
                 })
             })
             .await?;
 
-        // A node before release 0.20.0 leaves that to its clients.
-        if view.members.iter().any(|member| member.health.is_empty()) {
-            view.judge_health();
-        }
         self.known_nodes().update_members(&view.members, true);
         Ok(view)
     }
 
     /// Lists the running and the recently finished partition moves.
     pub async fn moves(&self) -> Result<MovesView, WireError> {
-        self.full_moves().await.map(MovesView::from)
-    }
-
-    /// As [`Self::moves`], with what holds each move back.
-    pub async fn full_moves(&self) -> Result<FullMovesView, WireError> {
         self.call_idempotent(async |node, _, time| {
             let request = node.moves_request();
             answer!(self, time, request, |r| {
-                Ok(read_fields!(r, FullMovesView; moves[full_move], finished[full_move]))
+                Ok(read_fields!(r, MovesView; moves[move], finished[move]))
             })
         })
         .await
@@ -294,11 +238,6 @@ impl<R: Runtime> Client<R> {
 
     /// The moves that the rebalance planner would start now, and what holds back the others.
     pub async fn plan(&self) -> Result<PlanView, WireError> {
-        Ok(self.full_plan().await?.plan)
-    }
-
-    /// As [`Self::plan`], with its notes in a form for programs.
-    pub async fn full_plan(&self) -> Result<FullPlanView, WireError> {
         self.call_idempotent(async |node, _, time| {
             let request = node.plan_request();
             answer!(self, time, request, |r| Ok(read_plan!(r)))
@@ -365,53 +304,17 @@ impl<R: Runtime> Client<R> {
         cancel: bool,
         dry_run: bool,
     ) -> Result<PlanView, WireError> {
-        Ok(self.decommission_one(member, cancel, dry_run).await?.plan)
+        self.decommission_nodes(&[member.to_owned()], cancel, dry_run)
+            .await
     }
 
-    async fn decommission_one(
-        &self,
-        member: &str,
-        cancel: bool,
-        dry_run: bool,
-    ) -> Result<FullPlanView, WireError> {
-        let op = async |node: narad_schema::client_capnp::node::Client, _, time| {
-            let mut request = node.decommission_request();
-            let mut params = request.get();
-            params.set_node(member);
-            params.set_cancel(cancel);
-            params.set_dry_run(dry_run);
-            answer!(self, time, request, |r| Ok(read_plan!(r; blocked[])))
-        };
-
-        if dry_run {
-            self.call_idempotent(op).await
-        } else {
-            self.call_non_idempotent(op).await
-        }
-    }
-
-    /// As [`Client::decommission`], for all of these members or none. Several need release 0.19.0
-    /// on every member.
+    /// As [`Client::decommission`], for all of these members or none.
     pub async fn decommission_nodes(
         &self,
         members: &[String],
         cancel: bool,
         dry_run: bool,
     ) -> Result<PlanView, WireError> {
-        Ok(self.full_decommission(members, cancel, dry_run).await?.plan)
-    }
-
-    /// As [`Client::decommission_nodes`], with the plan's notes in a form for programs.
-    pub async fn full_decommission(
-        &self,
-        members: &[String],
-        cancel: bool,
-        dry_run: bool,
-    ) -> Result<FullPlanView, WireError> {
-        if let [member] = members {
-            return self.decommission_one(member, cancel, dry_run).await;
-        }
-
         let op = async |node: narad_schema::client_capnp::node::Client, _, time| {
             let mut request = node.decommission_nodes_request();
             let mut params = request.get();
@@ -443,7 +346,7 @@ impl<R: Runtime> Client<R> {
     }
 
     /// The fixed copy rate limit in bytes/s (0: none), and the move id above which moves have begun
-    /// under the present throttle. A node before release 0.13.0 gives the id 0.
+    /// under the present throttle.
     pub async fn copy_limit_since(&self) -> Result<(u64, u64), WireError> {
         let (bytes_per_s, _, since_move_id) = self.call_throttle(None).await?;
         Ok((bytes_per_s, since_move_id))

@@ -7,14 +7,14 @@ use crate::convert::{
 };
 use crate::error::WireError;
 use crate::runtime::Runtime;
-use crate::view::{Settings, TopicSettingsView, TopicView};
+use crate::view::{Settings, TopicView};
 use narad_core::job_loss::{RiskyChange, may_lose_jobs};
 use narad_core::meta::Setting;
 use narad_core::release::Release;
 use narad_schema::client_capnp::node;
 use std::time::Duration;
 
-/// An older node makes any change, whatever jobs it loses.
+/// A node of 0.21.0 makes any change, whatever jobs it loses.
 const GUARDS_JOBS_SINCE: Release = Release([0, 22, 0]);
 
 fn write_change(
@@ -36,19 +36,6 @@ impl<R: Runtime> Client<R> {
     pub async fn alter_topic(
         &self,
         name: &str,
-        settings: &TopicSettingsView,
-        change: &[Setting],
-    ) -> Result<TopicView, WireError> {
-        self.alter_topic_with(name, &settings.into(), change).await
-    }
-
-    /// Changes a topic like [`Self::alter_topic`], but accepts every topic setting.
-    ///
-    /// # Errors
-    /// As [`Self::alter_topic`].
-    pub async fn alter_topic_with(
-        &self,
-        name: &str,
         settings: &Settings,
         change: &[Setting],
     ) -> Result<TopicView, WireError> {
@@ -57,11 +44,11 @@ impl<R: Runtime> Client<R> {
             .await
     }
 
-    /// [`Self::alter_topic_with`] and [`Self::grow_topic`] in one call, which does neither if one
+    /// [`Self::alter_topic`] and [`Self::grow_topic`] in one call, which does neither if one
     /// is refused.
     ///
     /// # Errors
-    /// As [`Self::alter_topic`]; `unsupported` from a node before release 0.21.0.
+    /// As [`Self::alter_topic`].
     pub async fn alter_and_grow_topic(
         &self,
         name: &str,
@@ -74,7 +61,7 @@ impl<R: Runtime> Client<R> {
             .await
     }
 
-    /// As [`Self::alter_topic_with`], or with `partitions` as [`Self::alter_and_grow_topic`], even
+    /// As [`Self::alter_topic`], or with `partitions` as [`Self::alter_and_grow_topic`], even
     /// if a lower retention or `feed_only` loses unfinished jobs.
     ///
     /// # Errors
@@ -146,11 +133,11 @@ impl<R: Runtime> Client<R> {
             return Ok(());
         }
 
-        let old = settings_from_view(&self.locate(name).await?.topic.all_settings)?;
+        let old = settings_from_view(&self.locate(name).await?.topic.settings)?;
         let Some(risk) = RiskyChange::of(&old, &settings, change) else {
             return Ok(());
         };
-        let topic = self.describe(name, risk.retention()).await?;
+        let topic = self.preview_retention(name, risk.retention()).await?;
         let unreached_nodes = 0;
         Ok(topic.check_keeps_jobs(risk, unreached_nodes)?)
     }

@@ -5,10 +5,10 @@
 //! [`WireError::Fault`]. Dropping a call's future cancels its handler on the node at an unknown
 //! point. What a dropped consume has leased goes back uncounted.
 
-use super::model::{self, Delivery, Explanation, Lease, Produced, ReplayBatch, Replayed, Stored};
+use super::model::{Delivery, Explanation, Lease, Produced, ReplayBatch, Replayed, Stored};
 use crate::convert::{
-    FullRecord, FullRecordRef, Record, RecordRef, check, list_len, read_fault, read_full_record,
-    read_topic, trouble_of, write_records,
+    Record, RecordRef, check, list_len, read_fault, read_record, read_topic, trouble_of,
+    write_records,
 };
 use crate::error::{WireError, WireFault};
 use crate::rpc::{call_on, records_message_bytes, with_message_capacity};
@@ -84,13 +84,10 @@ pub async fn produce<'a, R: Runtime>(
     node: &node::Client,
     deadline: Duration,
     topic: &str,
-    records: impl ExactSizeIterator<Item = impl Into<FullRecordRef<'a>>> + Clone,
+    records: impl ExactSizeIterator<Item = RecordRef<'a>> + Clone,
     partition: Option<PartitionIndex>,
-) -> Result<Vec<Result<Produced, WireFault>>, WireError> {
-    let records = records.map(Into::into);
-    produce_with_hops(runtime, node, deadline, topic, records, partition, 0)
-        .await
-        .map(model::without_duplicate_flags)
+) -> Result<Vec<Result<Stored, WireFault>>, WireError> {
+    produce_with_hops(runtime, node, deadline, topic, records, partition, 0).await
 }
 
 /// As [`produce`], for records that have already been forwarded by `hops` nodes.
@@ -99,20 +96,15 @@ pub(super) async fn produce_with_hops<'a, R: Runtime>(
     node: &node::Client,
     deadline: Duration,
     topic: &str,
-    records: impl ExactSizeIterator<Item = FullRecordRef<'a>> + Clone,
+    records: impl ExactSizeIterator<Item = RecordRef<'a>> + Clone,
     partition: Option<PartitionIndex>,
     hops: u8,
 ) -> Result<Vec<Result<Stored, WireFault>>, WireError> {
     let count = records.len();
     let bytes = records.clone().map(|record| record.bytes()).sum();
-    let has_extras = records.clone().any(|record| !record.extras.is_empty());
 
-    let mut request =
-        with_message_capacity(records_message_bytes(count, bytes), || match has_extras {
-            // Both RPC methods for producing have the same parameters and results.
-            true => capnp::capability::Request::new(node.produce_full_request().hook),
-            false => node.produce_request(),
-        });
+    let capacity = records_message_bytes(count, bytes);
+    let mut request = with_message_capacity(capacity, || node.produce_request());
     let mut params = request.get();
     params.set_topic(topic);
     params.set_hops(hops);
@@ -146,12 +138,6 @@ pub(super) async fn produce_with_hops<'a, R: Runtime>(
         Ok(produced)
     })
     .await
-    .map_err(|error| match error {
-        WireError::Fault(fault) if has_extras => {
-            WireError::Fault(crate::error::explain_unsupported_headers(fault))
-        }
-        other => other,
-    })
 }
 
 /// Leases records at one node. Each delivery records `addr` as its node. The request's long-poll
@@ -169,12 +155,11 @@ pub async fn consume<R: Runtime>(
     ask: ConsumeRequest,
 ) -> Result<Vec<Delivery>, WireError> {
     let leased = consume_with_acks(runtime, node, addr, deadline, topic, ask, &[]).await?;
-    Ok(model::strip_record_metadata(leased.records))
+    Ok(leased.records)
 }
 
 /// As [`consume`], and acks finished jobs in the same call, as workers do. Returns one result per
-/// ack, and the records. An ack must be [sent again](settle) if its result is `notOwner`, or if
-/// there are no results, as from a node before 0.9.0.
+/// ack, and the records. An ack must be [sent again](settle) if its result is `notOwner`.
 ///
 /// # Errors
 /// As [`consume`].
@@ -186,18 +171,18 @@ pub async fn ack_and_consume<R: Runtime>(
     topic: &str,
     acks: &[Lease],
     ask: ConsumeRequest,
-) -> Result<(Vec<Result<(), WireFault>>, Vec<Delivery<FullRecord>>), WireError> {
+) -> Result<(Vec<Result<(), WireFault>>, Vec<Delivery>), WireError> {
     let leased = consume_with_acks(runtime, node, addr, deadline, topic, ask, acks).await?;
     Ok((leased.acked, leased.records))
 }
 
 /// The answer to a consume call.
 pub(super) struct ConsumeResponse {
-    pub(super) records: Vec<Delivery<FullRecord>>,
+    pub(super) records: Vec<Delivery>,
     /// Whether the single record may be crashing its workers, and so must run while the consumer
     /// holds no other lease.
     pub(super) alone: bool,
-    /// One result for each ack of the call; none from a node before 0.9.0.
+    /// One result for each ack of the call.
     pub(super) acked: Vec<Result<(), WireFault>>,
     /// The ids of the owners that the node could not ask.
     pub(super) unreached: Vec<String>,
@@ -278,7 +263,7 @@ pub(super) async fn consume_for<R: Runtime>(
                         offset: Offset(lease.get_offset()),
                         nonce: Nonce(lease.get_nonce()),
                     },
-                    record: read_full_record(delivery.get_record()?)?,
+                    record: read_record(delivery.get_record()?)?,
                     deliveries: delivery.get_deliveries(),
                     topic: TopicId(delivery.get_topic_id()),
                     node: addr.clone(),
@@ -465,9 +450,7 @@ pub async fn replay<R: Runtime>(
     topic: &str,
     ask: ReplayRequest,
 ) -> Result<ReplayBatch, WireError> {
-    Ok(replay_or_peek(runtime, node, deadline, topic, ask, false)
-        .await?
-        .into_plain_records())
+    replay_or_peek(runtime, node, deadline, topic, ask, false).await
 }
 
 /// As [`replay`]; `waiting_only` leaves out records that are acked or leased.
@@ -478,7 +461,7 @@ pub(super) async fn replay_or_peek<R: Runtime>(
     topic: &str,
     query: ReplayRequest,
     waiting_only: bool,
-) -> Result<ReplayBatch<FullRecord>, WireError> {
+) -> Result<ReplayBatch, WireError> {
     let mut request = node.replay_request();
     let mut params = request.get();
     params.set_waiting_only(waiting_only);
@@ -495,7 +478,7 @@ pub(super) async fn replay_or_peek<R: Runtime>(
         let records = response.get_records()?.iter().map(|replayed| {
             Ok::<_, WireError>(Replayed {
                 offset: Offset(replayed.get_offset()),
-                record: read_full_record(replayed.get_record()?)?,
+                record: read_record(replayed.get_record()?)?,
             })
         });
         Ok(ReplayBatch {

@@ -2,11 +2,10 @@
 //! records, and that add partitions. [`Client::describe_topic`] lists a parent's children.
 
 use super::handle::{Client, answer};
-use super::settings_check::check_node_knows;
 use crate::convert::{read_attached, read_topic, write_attach, write_settings_view};
 use crate::error::WireError;
 use crate::runtime::Runtime;
-use crate::view::{Attach, AttachedView, Settings, TopicSettingsView, TopicView};
+use crate::view::{Attach, AttachedView, Settings, TopicView};
 
 impl<R: Runtime> Client<R> {
     /// Atomically creates a topic and attaches it to a parent. With 0 `partitions` it gets as many
@@ -18,28 +17,10 @@ impl<R: Runtime> Client<R> {
         &self,
         name: &str,
         partitions: u32,
-        settings: &TopicSettingsView,
-        attach: &Attach,
-    ) -> Result<AttachedView, WireError> {
-        self.create_child_with(name, partitions, &settings.into(), attach)
-            .await
-    }
-
-    /// Creates and attaches a child topic like [`Self::create_child`], but accepts every topic
-    /// setting.
-    ///
-    /// # Errors
-    /// As [`Self::create_topic_with`].
-    pub async fn create_child_with(
-        &self,
-        name: &str,
-        partitions: u32,
         settings: &Settings,
         attach: &Attach,
     ) -> Result<AttachedView, WireError> {
         self.call_non_idempotent(async |node, _, time| {
-            check_node_knows(self.runtime(), &node, time, settings).await?;
-
             let mut request = node.create_child_request();
             request.get().set_name(name);
             request.get().set_partitions(partitions);

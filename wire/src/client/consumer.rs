@@ -15,9 +15,8 @@ use super::calls::Settle;
 use super::failover::CallKind;
 use super::handle::Client;
 use super::locator::PartitionOwnerCache;
-use super::model::{self, Delivery, Lease};
+use super::model::{Delivery, Lease};
 use super::settling::{SettleAction, is_retryable};
-use crate::convert::FullRecord;
 use crate::error::{ErrorCode, WireError};
 use crate::limits;
 use crate::runtime::Runtime;
@@ -69,7 +68,7 @@ pub enum Settled {
 
 /// A prefetched batch that the application has not taken yet.
 struct Waiting {
-    records: Vec<Delivery<FullRecord>>,
+    records: Vec<Delivery>,
     /// The address of the node that was polled for this batch.
     from: Rc<str>,
     /// When the batch arrived. Its leases began slightly earlier.
@@ -247,14 +246,6 @@ impl<R: Runtime> Consumer<R> {
     /// # Errors
     /// A permanent [`WireError`], such as an unknown topic. Outages are retried.
     pub async fn next(&mut self) -> Result<Vec<Delivery>, WireError> {
-        self.next_full().await.map(model::strip_record_metadata)
-    }
-
-    /// As [`Self::next`], with the records' headers and due times.
-    ///
-    /// # Errors
-    /// As [`Self::next`].
-    pub async fn next_full(&mut self) -> Result<Vec<Delivery<FullRecord>>, WireError> {
         self.shared.runs_alone.set(false);
         if let Some((handed_at, record_count)) = self.handed.take() {
             let mut pace = self.shared.pace.get();
@@ -343,20 +334,20 @@ impl<R: Runtime> Consumer<R> {
     }
 
     /// Marks these records as processed.
-    pub async fn ack<T>(&self, deliveries: &[Delivery<T>]) -> Vec<Settled> {
+    pub async fn ack(&self, deliveries: &[Delivery]) -> Vec<Settled> {
         self.settle(deliveries, Settle::Ack).await
     }
 
     /// Gives records back for delivery after `delay_ms`; 0 leaves that to the topic's retry
     /// backoff.
-    pub async fn nack<T>(&self, deliveries: &[Delivery<T>], delay_ms: u32) -> Vec<Settled> {
+    pub async fn nack(&self, deliveries: &[Delivery], delay_ms: u32) -> Vec<Settled> {
         self.settle(deliveries, Settle::Nack { delay_ms }).await
     }
 
     /// As [`Self::nack`], and says why. A record's dead letter has the reason of its last delivery.
-    pub async fn nack_with_reason<T>(
+    pub async fn nack_with_reason(
         &self,
-        deliveries: &[Delivery<T>],
+        deliveries: &[Delivery],
         delay_ms: u32,
         reason: &str,
     ) -> Vec<Settled> {
@@ -367,10 +358,10 @@ impl<R: Runtime> Consumer<R> {
     /// Gives records back for delivery after `delay_ms`. Their delivery does not count.
     ///
     /// # Errors
-    /// [`WireError`] if it is refused, as while a member is too old. The leases then go on.
-    pub async fn postpone<T>(
+    /// [`WireError`] if it is refused. The leases then go on.
+    pub async fn postpone(
         &self,
-        deliveries: &[Delivery<T>],
+        deliveries: &[Delivery],
         delay_ms: u32,
     ) -> Result<Vec<Settled>, WireError> {
         self.try_settle(deliveries, SettleAction::Postponed(delay_ms))
@@ -381,9 +372,9 @@ impl<R: Runtime> Consumer<R> {
     ///
     /// # Errors
     /// As [`Self::postpone`]; also if the topic has no dead-letter topic.
-    pub async fn reject<T>(
+    pub async fn reject(
         &self,
-        deliveries: &[Delivery<T>],
+        deliveries: &[Delivery],
         reason: &str,
     ) -> Result<Vec<Settled>, WireError> {
         self.try_settle(deliveries, SettleAction::Rejected(reason.into()))
@@ -392,9 +383,9 @@ impl<R: Runtime> Consumer<R> {
 
     /// Settles leases through any node. A refusal is returned as an error, because [`Settled`] has
     /// no variant for it.
-    async fn try_settle<T>(
+    async fn try_settle(
         &self,
-        deliveries: &[Delivery<T>],
+        deliveries: &[Delivery],
         action: SettleAction,
     ) -> Result<Vec<Settled>, WireError> {
         let locator = &self.shared.locator;
@@ -428,7 +419,7 @@ impl<R: Runtime> Consumer<R> {
     }
 
     /// Keeps records invisible to others for `visibility_ms` from now.
-    pub async fn extend<T>(&self, deliveries: &[Delivery<T>], visibility_ms: u32) -> Vec<Settled> {
+    pub async fn extend(&self, deliveries: &[Delivery], visibility_ms: u32) -> Vec<Settled> {
         self.settle(deliveries, Settle::Extend { visibility_ms })
             .await
     }
@@ -436,7 +427,7 @@ impl<R: Runtime> Consumer<R> {
     /// Acks, nacks or extends leases at the nodes that granted them, with concurrent calls. While
     /// an owner is unavailable, it retries as [`Client::settle_once`] does. Returns one result per
     /// delivery, in order; none is fatal to the consumer.
-    pub async fn settle<T>(&self, deliveries: &[Delivery<T>], how: Settle) -> Vec<Settled> {
+    pub async fn settle(&self, deliveries: &[Delivery], how: Settle) -> Vec<Settled> {
         settle_all(&self.shared, &held(deliveries), SettleAction::Settle(how)).await
     }
 
@@ -454,7 +445,7 @@ impl<R: Runtime> Consumer<R> {
 /// A lease and the node that granted it.
 type NodeLease = (Rc<str>, Lease);
 
-fn held<T>(deliveries: &[Delivery<T>]) -> Vec<NodeLease> {
+fn held(deliveries: &[Delivery]) -> Vec<NodeLease> {
     let held = deliveries
         .iter()
         .map(|delivery| (delivery.node.clone(), delivery.lease));

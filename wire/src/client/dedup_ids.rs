@@ -6,7 +6,7 @@
 
 use super::locator::TopicRoutingTable;
 use super::probes::WatchedNodes;
-use crate::convert::FullRecord;
+use crate::convert::Record;
 use crate::limits::ID_DRAWS_MAX;
 use narad_core::ids::PartitionIndex;
 use std::time::Duration;
@@ -27,7 +27,7 @@ impl TopicRoutingTable {
     pub(super) fn redraw_ids(
         &self,
         nodes: &WatchedNodes,
-        records: &mut dyn Iterator<Item = &mut FullRecord>,
+        records: &mut dyn Iterator<Item = &mut Record>,
     ) {
         let mut records = records.peekable();
         if records.peek().is_none() {

@@ -201,16 +201,16 @@ impl<R: Runtime> PartitionOwnerCache<R> {
         let mut placement = TopicRoutingTable {
             topic: view.topic.id,
             avoided,
-            dedup_window: match view.topic.all_settings.dedup_until_done {
+            dedup_window: match view.topic.settings.dedup_until_done {
                 true => Duration::ZERO,
-                false => Duration::from_millis(view.topic.all_settings.dedup_window_ms),
+                false => Duration::from_millis(view.topic.settings.dedup_window_ms),
             },
             visibility_ms: view.topic.settings.visibility_ms,
-            is_ordered: view.topic.all_settings.ordered,
-            is_paused: view.topic.all_settings.paused,
+            is_ordered: view.topic.settings.ordered,
+            is_paused: view.topic.settings.paused,
             max_deliveries: view.topic.settings.max_deliveries,
             has_backoff: matches!(
-                parse_backoff(&view.topic.all_settings.retry_backoff),
+                parse_backoff(&view.topic.settings.retry_backoff),
                 Ok(Some(_))
             ),
             ..TopicRoutingTable::default()

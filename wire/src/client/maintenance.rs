@@ -63,9 +63,6 @@ impl<R: Runtime> Client<R> {
 
     /// Fixes which records of its partitions a node backs up. For a whole cluster, begin the backup
     /// on every node first.
-    ///
-    /// # Errors
-    /// [`WireError`]; `unsupported` from a release before 0.19.0, whose backup can still finish.
     pub async fn cut_backup_logs(
         &self,
         backup: &Backup,

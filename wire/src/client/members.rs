@@ -28,8 +28,8 @@ impl<R: Runtime> Client<R> {
                 };
                 let asked = client.learn_members().await;
                 let pause_ms = match asked {
-                    Ok(true) => limits::CLIENT_MEMBERS_MS,
-                    _ => limits::CLIENT_MEMBERS_SLOW_MS,
+                    Ok(()) => limits::CLIENT_MEMBERS_MS,
+                    Err(_) => limits::CLIENT_MEMBERS_SLOW_MS,
                 };
                 let is_refused = asked.is_err_and(|error| !error.is_transient());
                 drop(client);
@@ -42,21 +42,20 @@ impl<R: Runtime> Client<R> {
         self.runtime().spawn(watching.boxed_local());
     }
 
-    /// Refreshes the member list. Returns whether the node responded from its own metadata; nodes
-    /// before 0.10.0 ask the leader.
-    async fn learn_members(&self) -> Result<bool, WireError> {
+    /// Refreshes the member list.
+    async fn learn_members(&self) -> Result<(), WireError> {
         let ask = async |node: narad_schema::client_capnp::node::Client, _, time| {
             let mut request = node.members_request();
             request.get().set_local(true);
             answer!(self, time, request, |r| {
                 let members = r.get_members()?.iter().map(read_member);
-                Ok((members.collect::<Result<Vec<_>, _>>()?, r.get_local()))
+                members.collect::<Result<Vec<_>, _>>()
             })
         };
-        let (members, is_local) = self.call_idempotent(ask).await?;
+        let members = self.call_idempotent(ask).await?;
 
         self.known_nodes().update_members(&members, true);
         self.nodes().review();
-        Ok(is_local)
+        Ok(())
     }
 }

@@ -1,7 +1,6 @@
 //! The result types of produce, consume and replay calls.
 
-use crate::convert::{FullRecord, Record};
-use crate::error::WireFault;
+use crate::convert::Record;
 use narad_core::defaults::NACK_REASON_MAX_BYTES;
 use narad_core::ids::{Nonce, Offset, PartitionIndex, TopicId};
 use std::rc::Rc;
@@ -33,22 +32,6 @@ pub struct Stored {
     pub is_duplicate: bool,
 }
 
-impl From<Stored> for Produced {
-    fn from(stored: Stored) -> Self {
-        stored.place
-    }
-}
-
-/// Strips the duplicate flags from the results of a produce call.
-pub(super) fn without_duplicate_flags(
-    results: Vec<Result<Stored, WireFault>>,
-) -> Vec<Result<Produced, WireFault>> {
-    results
-        .into_iter()
-        .map(|outcome| outcome.map(Produced::from))
-        .collect()
-}
-
 /// The handle with which a consumer acks, nacks or extends one delivered record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Lease {
@@ -62,11 +45,11 @@ pub struct Lease {
 
 /// One record with its lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Delivery<T = Record> {
+pub struct Delivery {
     /// The handle with which to ack the record.
     pub lease: Lease,
     /// The delivered record.
-    pub record: T,
+    pub record: Record,
     /// How many times the record has been delivered, including this delivery.
     pub deliveries: u32,
     /// The topic's id, which changes when the topic is deleted and created again.
@@ -77,18 +60,18 @@ pub struct Delivery<T = Record> {
 
 /// A record with its offset, as read by a replay, which leases nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Replayed<T = Record> {
+pub struct Replayed {
     /// The record's offset.
     pub offset: Offset,
     /// The replayed record.
-    pub record: T,
+    pub record: Record,
 }
 
 /// The records that one replay call read from a partition, and the offset at which to continue.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReplayBatch<T = Record> {
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ReplayBatch {
     /// Records in offset order.
-    pub records: Vec<Replayed<T>>,
+    pub records: Vec<Replayed>,
     /// The offset at which the next replay call continues.
     pub next: Offset,
     /// The partition's earliest retained offset.
@@ -99,53 +82,11 @@ pub struct ReplayBatch<T = Record> {
     pub skipped: u64,
 }
 
-// Implemented only for plain records, so that `ReplayBatch::default()` needs no type annotation.
-impl Default for ReplayBatch {
-    fn default() -> Self {
-        Self {
-            records: Vec::new(),
-            next: Offset(0),
-            start: Offset(0),
-            hwm: Offset(0),
-            skipped: 0,
-        }
-    }
-}
-
-impl<T> ReplayBatch<T> {
+impl ReplayBatch {
     /// Whether the replay has reached `to` or the high-watermark.
     pub fn is_done(&self, to: Offset) -> bool {
         self.next >= to.min(self.hwm)
     }
-}
-
-impl ReplayBatch<FullRecord> {
-    /// Strips headers, due times and dedup ids from the batch's records.
-    pub(super) fn into_plain_records(self) -> ReplayBatch {
-        let plain = |replayed: Replayed<FullRecord>| Replayed {
-            offset: replayed.offset,
-            record: replayed.record.into(),
-        };
-        ReplayBatch {
-            records: self.records.into_iter().map(plain).collect(),
-            next: self.next,
-            start: self.start,
-            hwm: self.hwm,
-            skipped: self.skipped,
-        }
-    }
-}
-
-/// Strips headers, due times and dedup ids from delivered records.
-pub(super) fn strip_record_metadata(deliveries: Vec<Delivery<FullRecord>>) -> Vec<Delivery> {
-    let plain = |delivery: Delivery<FullRecord>| Delivery {
-        lease: delivery.lease,
-        record: delivery.record.into(),
-        deliveries: delivery.deliveries,
-        topic: delivery.topic,
-        node: delivery.node,
-    };
-    deliveries.into_iter().map(plain).collect()
 }
 
 /// Why records have failed, no longer than a node keeps it.

@@ -2,22 +2,18 @@
 
 use super::handle::{Client, answer};
 use crate::convert::read_touch;
-use crate::error::{ErrorCode, WireError, WireFault};
+use crate::error::WireError;
 use crate::runtime::Runtime;
-use crate::view::{TopicView, TouchView};
+use crate::view::TouchView;
 
 impl<R: Runtime> Client<R> {
     /// Lists the topics and records that [`Client::delete_topic`] would affect. Nothing is changed.
     ///
     /// # Errors
-    /// The [`WireError`] that the delete would return. A node too old for this call does not check
-    /// the permission to delete.
+    /// The [`WireError`] that the delete would return.
     pub async fn preview_delete(&self, name: &str) -> Result<Vec<TouchView>, WireError> {
-        if let Some(touches) = self.preview(name, false).await? {
-            return Ok(touches);
-        }
-        let (topic, topics) = self.with_all(name).await?;
-        Ok(TouchView::of_delete(&topic, &topics))
+        let detach = false;
+        self.preview(name, detach).await
     }
 
     /// Lists the topics and records that [`Client::detach_child`] would affect. Nothing is changed.
@@ -25,21 +21,12 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// As [`Self::preview_delete`].
     pub async fn preview_detach(&self, name: &str) -> Result<Vec<TouchView>, WireError> {
-        if let Some(touches) = self.preview(name, true).await? {
-            return Ok(touches);
-        }
-        let (topic, topics) = self.with_all(name).await?;
-        if !topic.attached {
-            let message = format!("{name} is not attached to a parent");
-            let fault = WireFault::new(ErrorCode::Refused, message);
-            return Err(WireError::Fault(fault.hint("see narad topic describe")));
-        }
-        Ok(TouchView::of_detach(&topic, &topics))
+        let detach = true;
+        self.preview(name, detach).await
     }
 
-    /// Requests the dry run from a node; `None` if the node's release lacks the call.
-    async fn preview(&self, name: &str, detach: bool) -> Result<Option<Vec<TouchView>>, WireError> {
-        let asked = self.call_idempotent(async |node, _, time| {
+    async fn preview(&self, name: &str, detach: bool) -> Result<Vec<TouchView>, WireError> {
+        self.call_idempotent(async |node, _, time| {
             let mut request = node.preview_removal_request();
             request.get().set_name(name);
             request.get().set_detach(detach);
@@ -48,17 +35,7 @@ impl<R: Runtime> Client<R> {
                 .iter()
                 .map(read_touch)
                 .collect())
-        });
-        match asked.await {
-            Err(error) if error.code() == Some(ErrorCode::Unsupported) => Ok(None),
-            answered => answered.map(Some),
-        }
-    }
-
-    async fn with_all(&self, name: &str) -> Result<(TopicView, Vec<TopicView>), WireError> {
-        Ok((
-            self.describe_topic(name).await?,
-            self.describe_topics().await?,
-        ))
+        })
+        .await
     }
 }

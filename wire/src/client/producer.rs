@@ -14,8 +14,8 @@ use super::dedup_ids::random_dedup_id;
 use super::failover::CallKind;
 use super::handle::Client;
 use super::locator::PartitionOwnerCache;
-use super::model::{Produced, Stored};
-use crate::convert::{FullRecord, Record};
+use super::model::Stored;
+use crate::convert::Record;
 use crate::error::{ErrorCode, WireError, WireFault};
 use crate::limits;
 use crate::runtime::Runtime;
@@ -27,7 +27,6 @@ use narad_core::ids::PartitionIndex;
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, VecDeque};
 use std::future::Future;
-use std::marker::PhantomData;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -83,23 +82,18 @@ impl ProducerOptions {
 
 /// A future for the result of producing one record. Dropping it does not cancel the send.
 #[derive(Debug)]
-pub struct Receipt<T = Produced>(
-    oneshot::Receiver<Result<Stored, WireError>>,
-    PhantomData<fn() -> T>,
-);
+pub struct Receipt(oneshot::Receiver<Result<Stored, WireError>>);
 
-impl<T: From<Stored>> Future for Receipt<T> {
-    type Output = Result<T, WireError>;
+impl Future for Receipt {
+    type Output = Result<Stored, WireError>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         self.0.poll_unpin(cx).map(|answer| {
-            answer
-                .unwrap_or_else(|oneshot::Canceled| {
-                    Err(WireError::Disconnected {
-                        message: "the producer's executor has stopped".into(),
-                    })
+            answer.unwrap_or_else(|oneshot::Canceled| {
+                Err(WireError::Disconnected {
+                    message: "the producer's executor has stopped".into(),
                 })
-                .map(T::from)
+            })
         })
     }
 }
@@ -269,28 +263,15 @@ impl<R: Runtime> Producer<R> {
         record: Record,
         partition: Option<PartitionIndex>,
     ) -> Result<Receipt, WireError> {
-        let receipt = self.send_full(record.into(), partition).await?;
-        Ok(Receipt(receipt.0, PhantomData))
-    }
-
-    /// As [`Self::send`], for a record that may have headers, a due time or a dedup id.
-    ///
-    /// # Errors
-    /// As [`Self::send`].
-    pub async fn send_full(
-        &self,
-        record: FullRecord,
-        partition: Option<PartitionIndex>,
-    ) -> Result<Receipt<Stored>, WireError> {
         self.admit(record, partition, None).await
     }
 
     async fn admit(
         &self,
-        mut record: FullRecord,
+        mut record: Record,
         partition: Option<PartitionIndex>,
         ticket: Option<Rc<Ticket>>,
-    ) -> Result<Receipt<Stored>, WireError> {
+    ) -> Result<Receipt, WireError> {
         let may_redraw_id =
             self.gives_ids && partition.is_none() && record.as_ref().routing_key().is_none();
         if self.gives_ids && record.extras.dedup_id().is_none() {
@@ -363,7 +344,7 @@ impl<R: Runtime> Producer<R> {
             _room: memory_permit,
         };
         self.enqueue(route, pending, bytes);
-        Ok(Receipt(receipt, PhantomData))
+        Ok(Receipt(receipt))
     }
 
     async fn until_blind_ones_are_sent(&self) {

@@ -2,56 +2,24 @@
 //! settle single jobs.
 
 use super::handle::{Client, answer};
-use crate::convert::{
-    FullRecord, job_action_to_wire, job_state_from_wire, job_state_to_wire, read_full_record, text,
-};
-use crate::error::{ErrorCode, WireError, WireFault};
+use crate::convert::{Record, job_action_to_wire, job_state_from_wire, job_state_to_wire, text};
+use crate::error::WireError;
 use crate::read_fields;
 use crate::runtime::Runtime;
 use crate::view::{
-    CancelOutcome, ConsumersView, FoundJobs, FullJobView, FullJobsView, JobAction, JobSearch,
-    JobState, JobView, JobsQuery, JobsView, KeyPurgeView, KeysView, PauseView, PurgeView,
+    CancelOutcome, ConsumersView, FoundJobs, JobAction, JobSearch, JobState, JobView, JobsQuery,
+    JobsView, KeyPurgeView, KeysView, PauseView, PurgeView,
 };
-use narad_core::record::header;
 use narad_schema::client_capnp::{CancelOutcome as WireOutcome, job};
 
-/// Reads a job of a listing that has asked for one `state`, or for any.
-fn read_job(
-    job: job::Reader<'_>,
-    state: Option<JobState>,
-) -> Result<FullJobView<FullRecord>, WireError> {
-    let view = JobView {
-        record: read_full_record(job.get_record()?)?,
-        ..read_fields!(job, JobView<FullRecord>; partition, offset, deliveries, held_ms, due_in_ms, consumer, user, address)
-    };
-
-    // A node before release 0.17.0 leaves a dead letter's reason in its header, and sends no state.
-    let reason = match view.record.extras.header(header::REASON) {
-        _ if job.has_reason() => Some(text(job.get_reason()?)?),
-        Some(reason) if !job.get_reason_lost() => Some(String::from_utf8_lossy(reason).into()),
-        _ => None,
-    };
-
-    let mut full = FullJobView::new(view, reason, job.get_reason_lost());
-    full.detail = job.has_detail().then_some(text(job.get_detail()?)?);
-    full.state = state.or(Some(job_state_from_wire(job.get_state()?)));
-    Ok(full)
-}
-
-/// An old node that is asked says only "unimplemented", which tells users nothing.
-fn explain_unsupported(error: WireError, what: &str, release: &str) -> WireError {
-    match error {
-        WireError::Fault(fault) if fault.code == ErrorCode::Unsupported => {
-            let hint = "upgrade every member; narad cluster members shows the versions";
-            WireFault {
-                message: format!("{what} needs release {release} on every member"),
-                ..fault
-            }
-            .hint(hint)
-            .into()
-        }
-        other => other,
-    }
+fn read_job(job: job::Reader<'_>) -> Result<JobView<Record>, WireError> {
+    Ok(JobView {
+        reason: job.has_reason().then_some(text(job.get_reason()?)?),
+        detail: job.has_detail().then_some(text(job.get_detail()?)?),
+        state: Some(job_state_from_wire(job.get_state()?)),
+        ..read_fields!(job, JobView<Record>; partition, offset, record(record), deliveries, held_ms,
+            due_in_ms, consumer, user, address, reason_lost)
+    })
 }
 
 impl<R: Runtime> Client<R> {
@@ -75,7 +43,7 @@ impl<R: Runtime> Client<R> {
     /// As [`Self::purge_topic`], and also forgets the dedup ids of all earlier records.
     ///
     /// # Errors
-    /// As [`Self::purge_topic`]; `unsupported` while a member is of a release before 0.12.0.
+    /// As [`Self::purge_topic`].
     pub async fn purge_topic_and_ids(
         &self,
         name: &str,
@@ -116,7 +84,6 @@ impl<R: Runtime> Client<R> {
             }))
         })
         .await
-        .map_err(|error| explain_unsupported(error, "purging a key", "0.21.0"))
     }
 
     /// The keys of a fair, ordered or replacing topic that have the most jobs: 1 to 100.
@@ -133,7 +100,6 @@ impl<R: Runtime> Client<R> {
             ))
         })
         .await
-        .map_err(|error| explain_unsupported(error, "listing keys", "0.21.0"))
     }
 
     /// Cancels the unfinished job with this dedup id and key, and frees the id. The topic needs
@@ -211,22 +177,9 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// Lists unfinished records with their delivery counts, consumers and due times, without
-    /// leasing them.
-    pub async fn jobs(
-        &self,
-        topic: &str,
-        query: JobsQuery,
-    ) -> Result<JobsView<FullRecord>, WireError> {
-        self.full_jobs(topic, query).await.map(JobsView::from)
-    }
-
-    /// As [`Self::jobs`], with the reason of each job's last failure.
-    pub async fn full_jobs(
-        &self,
-        topic: &str,
-        query: JobsQuery,
-    ) -> Result<FullJobsView<FullRecord>, WireError> {
+    /// Lists unfinished records with their delivery counts, consumers, due times and the reasons of
+    /// their last failures, without leasing them.
+    pub async fn jobs(&self, topic: &str, query: JobsQuery) -> Result<JobsView<Record>, WireError> {
         self.call_idempotent(async |node, _, time| {
             let mut request = node.list_jobs_request();
             let mut params = request.get();
@@ -236,16 +189,16 @@ impl<R: Runtime> Client<R> {
             crate::write_fields!(params, query; partition, one_partition, max_records);
 
             answer!(self, time, request, |r| {
-                Ok(FullJobsView {
+                Ok(JobsView {
                     jobs: r
                         .get_jobs()?
                         .iter()
-                        .map(|job| read_job(job, Some(query.state)))
+                        .map(read_job)
                         .collect::<Result<_, _>>()?,
                     next: r
                         .get_more()
                         .then(|| (r.get_next_partition(), r.get_next_offset())),
-                    ..read_fields!(r, FullJobsView<FullRecord>; skipped, unreached[unreached])
+                    ..read_fields!(r, JobsView<Record>; skipped, unreached[unreached])
                 })
             })
         })
@@ -254,14 +207,11 @@ impl<R: Runtime> Client<R> {
 
     /// Returns one page of the unfinished jobs that have a text, or with the newest first. A call
     /// looks at a bounded number of jobs, so go on until there is no next page.
-    ///
-    /// # Errors
-    /// [`WireError`]; `unsupported` while a member is of a release before 0.17.0.
     pub async fn find_jobs(
         &self,
         topic: &str,
         search: &JobSearch,
-    ) -> Result<FoundJobs<FullRecord>, WireError> {
+    ) -> Result<FoundJobs<Record>, WireError> {
         self.call_idempotent(async |node, _, time| {
             let mut request = node.find_jobs_request();
             let mut params = request.get();
@@ -276,20 +226,16 @@ impl<R: Runtime> Client<R> {
             crate::write_fields!(params, search; newest, max_records);
 
             answer!(self, time, request, |r| {
-                let jobs = r.get_jobs()?.iter().map(|job| read_job(job, search.state));
+                let jobs = r.get_jobs()?.iter().map(read_job);
                 let token = text(r.get_next_page_token()?)?;
                 Ok(FoundJobs {
                     jobs: jobs.collect::<Result<_, _>>()?,
                     next_page_token: Some(token).filter(|token| !token.is_empty()),
-                    ..read_fields!(r, FoundJobs<FullRecord>; scanned, skipped, unreached[unreached])
+                    ..read_fields!(r, FoundJobs<Record>; scanned, skipped, unreached[unreached])
                 })
             })
         })
         .await
-        .map_err(|error| {
-            let what = "searching jobs, and listing any state or the newest,";
-            explain_unsupported(error, what, "0.17.0")
-        })
     }
 
     /// Requeues, dead-letters or discards one record for an operator, even if a consumer has leased

@@ -1,21 +1,20 @@
-//! One-shot produce, consume, peek and replay calls through any node. Each has a `_full` variant
-//! for records with headers and due times.
+//! One-shot produce, consume, peek and replay calls through any node.
 
 use super::calls::{self, ConsumeRequest, ReplayRequest};
 use super::failover::{CallKind, Route};
 use super::handle::Client;
-use super::model::{self, Delivery, Produced, ReplayBatch, Stored};
-use crate::convert::{FullRecord, FullRecordRef, Record};
+use super::model::{Delivery, ReplayBatch, Stored};
+use crate::convert::{Record, RecordRef};
 use crate::error::{WireError, WireFault, code_is_transient};
 use crate::runtime::Runtime;
 use narad_core::ids::PartitionIndex;
 use std::time::Duration;
 
 /// One result per record, in order.
-pub(super) type ProduceResults<T = Produced> = Result<Vec<Result<T, WireFault>>, WireError>;
+pub(super) type ProduceResults = Result<Vec<Result<Stored, WireFault>>, WireError>;
 
 /// Whether a produce has failed, wholly or in part, for a reason that lies with its node.
-pub(super) fn has_transient_failure(response: &ProduceResults<Stored>) -> bool {
+pub(super) fn has_transient_failure(response: &ProduceResults) -> bool {
     match response {
         Ok(results) => results
             .iter()
@@ -38,27 +37,13 @@ impl<R: Runtime> Client<R> {
         records: &[Record],
         partition: Option<PartitionIndex>,
     ) -> ProduceResults {
-        self.pass_on(topic, calls::refs(records).map(Into::into), partition, 0)
-            .await
-            .map(model::without_duplicate_flags)
-    }
-
-    /// As [`Self::produce_once`], with headers and due times.
-    ///
-    /// # Errors
-    /// As [`Self::produce_once`].
-    pub async fn produce_once_full(
-        &self,
-        topic: &str,
-        records: &[FullRecord],
-        partition: Option<PartitionIndex>,
-    ) -> ProduceResults<Stored> {
-        self.pass_on(topic, records.iter().map(FullRecord::as_ref), partition, 0)
+        self.pass_on(topic, records.iter().map(Record::as_ref), partition, 0)
             .await
     }
 
     /// As [`Self::produce_once`], for records recovered from a former member's disk. Even a child
-    /// topic with a delay accepts them, if the user may alter that topic.
+    /// topic with a delay accepts them, if the user may alter that topic. Reserved `narad.`
+    /// headers are accepted if the user may also consume the topic.
     ///
     /// # Errors
     /// As [`Self::produce_once`].
@@ -68,33 +53,17 @@ impl<R: Runtime> Client<R> {
         records: &[Record],
         partition: Option<PartitionIndex>,
     ) -> ProduceResults {
-        self.pass_on(topic, calls::refs(records).map(Into::into), partition, 1)
-            .await
-            .map(model::without_duplicate_flags)
-    }
-
-    /// As [`Self::produce_salvaged`], with headers and due times. Reserved `narad.` headers are
-    /// accepted if the user may also consume the topic.
-    ///
-    /// # Errors
-    /// As [`Self::produce_once`].
-    pub async fn produce_salvaged_full(
-        &self,
-        topic: &str,
-        records: &[FullRecord],
-        partition: Option<PartitionIndex>,
-    ) -> ProduceResults<Stored> {
-        self.pass_on(topic, records.iter().map(FullRecord::as_ref), partition, 1)
+        self.pass_on(topic, records.iter().map(Record::as_ref), partition, 1)
             .await
     }
 
     async fn pass_on<'a>(
         &self,
         topic: &str,
-        records: impl ExactSizeIterator<Item = FullRecordRef<'a>> + Clone,
+        records: impl ExactSizeIterator<Item = RecordRef<'a>> + Clone,
         partition: Option<PartitionIndex>,
         hops: u8,
-    ) -> ProduceResults<Stored> {
+    ) -> ProduceResults {
         let mut route = Route::new(
             CallKind::Produce {
                 is_repeatable: false,
@@ -111,10 +80,10 @@ impl<R: Runtime> Client<R> {
         route: &mut Route,
         timeout: Duration,
         topic: &str,
-        records: impl ExactSizeIterator<Item = FullRecordRef<'a>> + Clone,
+        records: impl ExactSizeIterator<Item = RecordRef<'a>> + Clone,
         partition: Option<PartitionIndex>,
         hops: u8,
-    ) -> ProduceResults<Stored> {
+    ) -> ProduceResults {
         let attempt = async |node, addr, time| {
             let records = records.clone();
             let results = calls::produce_with_hops(
@@ -141,27 +110,16 @@ impl<R: Runtime> Client<R> {
         topic: &str,
         ask: ConsumeRequest,
     ) -> Result<Vec<Delivery>, WireError> {
-        self.consume_once_full(topic, ask)
-            .await
-            .map(model::strip_record_metadata)
-    }
-
-    /// As [`Self::consume_once`], with headers and due times.
-    pub async fn consume_once_full(
-        &self,
-        topic: &str,
-        ask: ConsumeRequest,
-    ) -> Result<Vec<Delivery<FullRecord>>, WireError> {
         Ok(self.consume_via_any_node(topic, ask).await?.records)
     }
 
-    /// As [`Self::consume_once_full`], for a redrive, which only moves records to another topic. A
-    /// `max_leases` below the default does not apply, except on nodes before 0.10.0.
+    /// As [`Self::consume_once`], for a redrive, which only moves records to another topic. A
+    /// `max_leases` below the default does not apply.
     pub async fn consume_to_redrive(
         &self,
         topic: &str,
         ask: ConsumeRequest,
-    ) -> Result<Vec<Delivery<FullRecord>>, WireError> {
+    ) -> Result<Vec<Delivery>, WireError> {
         let deadline = self.options().deadline + Duration::from_millis(ask.wait_ms.into());
         let mut route = Route::new(
             CallKind::Poll {
@@ -209,17 +167,6 @@ impl<R: Runtime> Client<R> {
         topic: &str,
         ask: ReplayRequest,
     ) -> Result<ReplayBatch, WireError> {
-        self.peek_once_full(topic, ask)
-            .await
-            .map(ReplayBatch::into_plain_records)
-    }
-
-    /// As [`Self::peek_once`], with headers and due times.
-    pub async fn peek_once_full(
-        &self,
-        topic: &str,
-        ask: ReplayRequest,
-    ) -> Result<ReplayBatch<FullRecord>, WireError> {
         self.call_idempotent(async |node, _, time| {
             calls::replay_or_peek(self.runtime(), &node, time, topic, ask, true).await
         })
@@ -232,17 +179,6 @@ impl<R: Runtime> Client<R> {
         topic: &str,
         ask: ReplayRequest,
     ) -> Result<ReplayBatch, WireError> {
-        self.replay_once_full(topic, ask)
-            .await
-            .map(ReplayBatch::into_plain_records)
-    }
-
-    /// As [`Self::replay_once`], with headers and due times.
-    pub async fn replay_once_full(
-        &self,
-        topic: &str,
-        ask: ReplayRequest,
-    ) -> Result<ReplayBatch<FullRecord>, WireError> {
         self.call_idempotent(async |node, _, time| {
             calls::replay_or_peek(self.runtime(), &node, time, topic, ask, false).await
         })

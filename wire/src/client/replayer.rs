@@ -8,7 +8,6 @@ use super::failover::CallKind;
 use super::handle::Client;
 use super::locator::PartitionOwnerCache;
 use super::model::ReplayBatch;
-use crate::convert::FullRecord;
 use crate::error::WireError;
 use crate::limits;
 use crate::runtime::Runtime;
@@ -62,14 +61,6 @@ impl<R: Runtime> Replay<R> {
     /// # Errors
     /// [`WireError`] when neither the owner nor any other node could answer.
     pub async fn next(&mut self) -> Result<Option<ReplayBatch>, WireError> {
-        Ok(self.next_full().await?.map(ReplayBatch::into_plain_records))
-    }
-
-    /// As [`Self::next`], with the records' headers and due times.
-    ///
-    /// # Errors
-    /// As [`Self::next`].
-    pub async fn next_full(&mut self) -> Result<Option<ReplayBatch<FullRecord>>, WireError> {
         if self.done {
             return Ok(None);
         }
@@ -78,9 +69,7 @@ impl<R: Runtime> Replay<R> {
             Some(batch) => batch,
             None => {
                 let client = self.locator.client();
-                client
-                    .replay_once_full(self.locator.topic(), self.ask)
-                    .await?
+                client.replay_once(self.locator.topic(), self.ask).await?
             }
         };
 
@@ -115,7 +104,7 @@ impl<R: Runtime> Replay<R> {
 
     /// Tries once to read from the partition's owner. On `None` the caller falls back to any node,
     /// which forwards the read.
-    async fn at_owner(&self) -> Option<ReplayBatch<FullRecord>> {
+    async fn at_owner(&self) -> Option<ReplayBatch> {
         let placement = self.locator.get_or_refresh().await.ok()?;
         let addr = placement.owner_of_partition(self.ask.partition)?;
         let client = self.locator.client();

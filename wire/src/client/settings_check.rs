@@ -1,8 +1,4 @@
-//! Keeps a creation from succeeding without the settings that it names.
-//!
-//! An older node ignores the settings that it does not know. The topic could not be deleted
-//! afterwards, since it may hold jobs by then. So the node's release is checked first. A topic
-//! that exists already is compared with the call.
+//! Compares the settings of a call with a node's release, and with a topic that exists already.
 
 use crate::convert::{read_node, settings_from_view};
 use crate::error::{ErrorCode, WireError, WireFault};
@@ -15,7 +11,7 @@ use narad_core::release::Release;
 use narad_schema::client_capnp::node;
 use std::time::Duration;
 
-/// The release that a node needs for these settings, unless every release knows them.
+/// The release that must be finalised before a topic may have these settings, if any.
 pub fn release_needed_for(settings: &Settings) -> Option<Release> {
     // The node refuses a setting that makes no sense, and says why.
     let settings = settings_from_view(settings).ok()?;
@@ -36,32 +32,6 @@ pub(super) async fn node_info<R: Runtime>(
     .await
 }
 
-/// Asks on the connection that is to carry the creation, since a retry may go to another node.
-pub(super) async fn check_node_knows<R: Runtime>(
-    runtime: &R,
-    node: &node::Client,
-    timeout: Duration,
-    settings: &Settings,
-) -> Result<(), WireError> {
-    let Some(needed) = release_needed_for(settings) else {
-        return Ok(());
-    };
-
-    let info = node_info(runtime, node, timeout).await?;
-    if Release::of_version(&info.version) >= needed {
-        return Ok(());
-    }
-
-    let message = format!(
-        "these settings need release {needed}, and node {} runs {}",
-        info.id, info.version
-    );
-    let fault = WireFault::new(ErrorCode::Unsupported, message);
-    Err(fault
-        .hint("nothing was created; upgrade every member first")
-        .into())
-}
-
 /// The names of the `named` settings in which a topic that exists differs from `wanted`.
 ///
 /// # Errors
@@ -72,7 +42,7 @@ pub fn differing_settings(
     named: &[Setting],
 ) -> Result<Vec<&'static str>, WireError> {
     let wanted = settings_from_view(wanted)?;
-    let found = settings_from_view(&topic.all_settings)?;
+    let found = settings_from_view(&topic.settings)?;
     let mut differing = Vec::from_iter(wanted.differences(&found));
     differing.retain(|setting| named.contains(setting));
 
@@ -99,14 +69,14 @@ mod tests {
 
     #[test]
     fn only_a_setting_that_is_in_use_needs_its_release() {
-        let needed = |rate: &str| {
+        let needed = |fair| {
             release_needed_for(&Settings {
-                max_rate: rate.into(),
+                fair,
                 ..Settings::default()
             })
         };
 
-        assert_eq!(needed("5/s"), Some(Release([0, 16, 0])));
-        assert_eq!(needed("off"), None);
+        assert_eq!(needed(true), Some(Release([0, 20, 0])));
+        assert_eq!(needed(false), None);
     }
 }

@@ -133,7 +133,7 @@ impl<R: Runtime> Client<R> {
     /// delivery.
     ///
     /// # Errors
-    /// As [`Self::settle_once`]; `unsupported` while a member is of a release before 0.12.0.
+    /// As [`Self::settle_once`].
     pub async fn postpone(
         &self,
         topic: &str,

@@ -12,7 +12,7 @@ use super::model::{Produced, Stored};
 use super::owner_rotation::Stint;
 use super::probes::WatchedNodes;
 use super::records::{ProduceResults, has_transient_failure};
-use crate::convert::FullRecord;
+use crate::convert::Record;
 use crate::error::{ErrorCode, WireFault};
 use crate::limits::PRODUCER_BATCH_BYTES;
 use crate::runtime::Runtime;
@@ -52,25 +52,25 @@ impl<R: Runtime> RoundRobinProducer<R> {
         }
     }
 
-    /// As [`Client::produce_once_full`] with a partition.
+    /// As [`Client::produce_once`] with a partition.
     ///
     /// # Errors
     /// As [`Client::produce_once`].
     pub async fn produce_to_partition(
         &self,
-        records: &[FullRecord],
+        records: &[Record],
         partition: PartitionIndex,
-    ) -> ProduceResults<Stored> {
+    ) -> ProduceResults {
         let mut route = Route::new(SENT_ONCE, None);
         self.send(&mut route, records, Some(partition)).await
     }
 
-    /// As [`Client::produce_once_full`]. Batches without keys and dedup ids rotate over the
+    /// As [`Client::produce_once`]. Batches without keys and dedup ids rotate over the
     /// partitions' owners, one MiB each, from a random start. A slow or busy owner is skipped.
     ///
     /// # Errors
     /// As [`Client::produce_once`].
-    pub async fn produce_once(&self, records: &[FullRecord]) -> ProduceResults<Stored> {
+    pub async fn produce_once(&self, records: &[Record]) -> ProduceResults {
         let stint = self.stint_for(records).await;
         let mut route = Route::new(SENT_ONCE, stint.as_ref().map(|stint| stint.owner.clone()));
         let began = self.locator.now();
@@ -90,10 +90,7 @@ impl<R: Runtime> RoundRobinProducer<R> {
     /// # Errors
     /// As [`Client::produce_once`], but if the node falls sick, the timeout can come after about a
     /// second. Send the same records again with [`Self::produce_once`].
-    pub async fn produce_with_dedup_ids(
-        &self,
-        records: &mut [FullRecord],
-    ) -> ProduceResults<Stored> {
+    pub async fn produce_with_dedup_ids(&self, records: &mut [Record]) -> ProduceResults {
         let mut keyless = Vec::new();
         for record in records.iter_mut() {
             let is_keyless = record.as_ref().routing_key().is_none();
@@ -130,9 +127,9 @@ impl<R: Runtime> RoundRobinProducer<R> {
     async fn send(
         &self,
         route: &mut Route,
-        records: &[FullRecord],
+        records: &[Record],
         partition: Option<PartitionIndex>,
-    ) -> ProduceResults<Stored> {
+    ) -> ProduceResults {
         let client = self.locator.client();
         let mut timeout = client.options().deadline;
         if let Some(deadline) = self.deadline {
@@ -144,7 +141,7 @@ impl<R: Runtime> RoundRobinProducer<R> {
         }
 
         let asked = client.nodes().preferred().filter(|_| route.first.is_none());
-        let records = records.iter().map(FullRecord::as_ref);
+        let records = records.iter().map(Record::as_ref);
         let results = client
             .produce_by(route, timeout, self.locator.topic(), records, partition, 0)
             .await?;
@@ -185,7 +182,7 @@ impl<R: Runtime> RoundRobinProducer<R> {
     /// The owner of a whole batch, if this client reaches it and the preferred node does not.
     fn avoided_owner_of(
         &self,
-        records: &[FullRecord],
+        records: &[Record],
         named: Option<PartitionIndex>,
     ) -> Option<Rc<str>> {
         let table = self.locator.cached_routing_table();
@@ -193,7 +190,7 @@ impl<R: Runtime> RoundRobinProducer<R> {
             return None;
         }
 
-        let owner_of = |record: &FullRecord| {
+        let owner_of = |record: &Record| {
             let partition =
                 named.or_else(|| table.partition_of_key(record.as_ref().routing_key()?))?;
             let is_avoided = table
@@ -208,7 +205,7 @@ impl<R: Runtime> RoundRobinProducer<R> {
         (is_sole && nodes.is_ready(owner, SENT_ONCE)).then(|| owner.clone())
     }
 
-    async fn stint_for(&self, records: &[FullRecord]) -> Option<Rc<Stint>> {
+    async fn stint_for(&self, records: &[Record]) -> Option<Rc<Stint>> {
         if records
             .iter()
             .any(|record| record.as_ref().routing_key().is_some())
@@ -221,7 +218,7 @@ impl<R: Runtime> RoundRobinProducer<R> {
             .get_or_refresh()
             .await
             .unwrap_or_else(|_| self.locator.cached_routing_table());
-        let bytes = records.iter().map(FullRecord::bytes).sum();
+        let bytes = records.iter().map(Record::bytes).sum();
         let stint = self
             .locator
             .stint_for_unkeyed(bytes, PRODUCER_BATCH_BYTES)?;

@@ -2,12 +2,12 @@
 
 use super::handle::{Client, answer};
 use crate::convert::{text, trouble_of};
-use crate::error::{ErrorCode, WireError, WireFault};
+use crate::error::WireError;
 use crate::limits::STOP_PROBE_TIMEOUT_MS;
 use crate::rpc::call_on;
 use crate::runtime::{Runtime, within};
 use crate::tls::{Stream, Tls, is_certificate_refused};
-use crate::view::{CanStopView, FullMembersView, MemberView};
+use crate::view::{CanStopView, MemberView, MembersView};
 use futures::future::join_all;
 use futures::{AsyncReadExt, AsyncWriteExt};
 use narad_core::stopping::StopProbe;
@@ -18,7 +18,6 @@ use std::time::Duration;
 
 impl<R: Runtime> Client<R> {
     /// Whether the member `id` may be stopped now. This client must reach every member's address.
-    /// It works with older nodes, but those before release 0.20.0 do not report their backups.
     ///
     /// # Errors
     /// [`WireError`]; `notMember` if there is no such member.
@@ -35,10 +34,10 @@ impl<R: Runtime> Client<R> {
         Ok(CanStopView::judge(id, &view, join_all(probes).await)?)
     }
 
-    /// As [`Self::full_members`], with the problems of the certificates that this client can reach.
+    /// As [`Self::members`], with the problems of the certificates that this client can reach.
     #[doc(hidden)]
-    pub async fn members_with_certificates(&self) -> Result<FullMembersView, WireError> {
-        let mut view = self.full_members().await?;
+    pub async fn members_with_certificates(&self) -> Result<MembersView, WireError> {
+        let mut view = self.members().await?;
         check_certificates(self.runtime(), self.pool().tls(), &mut view).await;
         Ok(view)
     }
@@ -49,19 +48,11 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// [`WireError`]; doing it again is harmless.
     pub async fn finalize_upgrade(&self) -> Result<String, WireError> {
-        let call = self.call_non_idempotent(async |node, _, time| {
+        self.call_non_idempotent(async |node, _, time| {
             let request = node.finalize_upgrade_request();
             answer!(self, time, request, |r| text(r.get_oldest_release()?))
-        });
-
-        call.await.map_err(|error| match error.code() {
-            Some(ErrorCode::Unsupported) => {
-                let message = "the upgrade is not finalised: a node is older than release 0.20.0";
-                let fault = WireFault::new(ErrorCode::Unsupported, message);
-                WireError::Fault(fault.hint("narad cluster members shows the versions"))
-            }
-            _ => error,
         })
+        .await
     }
 }
 
@@ -70,7 +61,7 @@ impl<R: Runtime> Client<R> {
 pub async fn check_certificates<R: Runtime>(
     runtime: &R,
     tls: Option<&Tls>,
-    view: &mut FullMembersView,
+    view: &mut MembersView,
 ) {
     let Some(tls) = tls else {
         return;

@@ -3,7 +3,6 @@
 use crate::error::WireError;
 use crate::view::{Fact, FactKind};
 use crate::{read_fields, write_fields};
-use capnp::struct_list;
 use narad_schema::client_capnp::fact;
 
 macro_rules! kinds {
@@ -56,19 +55,15 @@ kinds!(
     Quorum
 );
 
-/// Decodes a list of facts. A kind of a later release becomes [`FactKind::Other`].
+/// Decodes a fact. A kind of a later release becomes [`FactKind::Other`].
 ///
 /// # Errors
 /// [`WireError::Protocol`] when the bytes are not valid.
-pub fn read_facts(list: struct_list::Reader<'_, fact::Owned>) -> Result<Vec<Fact>, WireError> {
-    let read_one = |reader: fact::Reader<'_>| {
-        Ok(Fact {
-            kind: reader.get_kind().map_or(FactKind::Other, kind_from_wire),
-            ..read_fields!(reader, Fact; node, peer, count, needed, room_bytes, blocks, text)
-        })
-    };
-
-    list.iter().map(read_one).collect()
+pub fn read_fact(reader: fact::Reader<'_>) -> Result<Fact, WireError> {
+    Ok(Fact {
+        kind: reader.get_kind().map_or(FactKind::Other, kind_from_wire),
+        ..read_fields!(reader, Fact; node, peer, count, needed, room_bytes, blocks, text)
+    })
 }
 
 /// Encodes a fact.
@@ -83,10 +78,7 @@ pub fn write_fact(mut builder: fact::Builder<'_>, fact: &Fact) {
 #[macro_export]
 macro_rules! read_plan {
     ($results:ident $(; $more:ident[])?) => {
-        $crate::view::FullPlanView::received(
-            $crate::read_fields!($results, $crate::view::PlanView;
-                steps[plan_step], later[plan_step], notes[], total_steps, total_bytes $(, $more[])?),
-            $crate::convert::read_facts($results.get_facts()?)?,
-        )
+        $crate::read_fields!($results, $crate::view::PlanView; steps[plan_step], later[plan_step],
+            notes[], total_steps, total_bytes, facts[fact] $(, $more[])?)
     };
 }

@@ -2,16 +2,13 @@
 
 use super::list_len;
 use crate::error::WireError;
-pub use crate::record::{FullRecord, FullRecordRef, Record, RecordRef};
 use narad_core::ids::WallMs;
 use narad_core::record::{Extras, ExtrasRef, Fields};
+pub use narad_core::record::{Record, RecordRef};
 use narad_schema::common_capnp::record;
 
-/// Borrows a record from a message without copying it.
-///
-/// # Errors
-/// [`WireError::Protocol`] when the bytes are no valid record.
-pub fn record_ref(reader: record::Reader<'_>) -> Result<RecordRef<'_>, WireError> {
+/// Borrows a record's time, key and value from a message, without its extras.
+fn content_ref(reader: record::Reader<'_>) -> Result<RecordRef<'_>, WireError> {
     let key = if reader.has_key() {
         Some(reader.get_key()?)
     } else {
@@ -21,15 +18,8 @@ pub fn record_ref(reader: record::Reader<'_>) -> Result<RecordRef<'_>, WireError
         time: WallMs(reader.get_time_ms()),
         key,
         value: reader.get_value()?,
+        extras: ExtrasRef::default(),
     })
-}
-
-/// Copies a record out of a message.
-///
-/// # Errors
-/// [`WireError::Protocol`] when the bytes are no valid record.
-pub fn read_record(reader: record::Reader<'_>) -> Result<Record, WireError> {
-    Ok(record_ref(reader)?.to_record())
 }
 
 /// Appends a record's encoded extras (headers, due time and dedup id) to a buffer.
@@ -63,12 +53,12 @@ fn read_extras(reader: record::Reader<'_>, out: &mut Vec<u8>) -> Result<(), Wire
 ///
 /// # Errors
 /// [`WireError::Protocol`] when the bytes are no valid record.
-pub fn read_full_record(reader: record::Reader<'_>) -> Result<FullRecord, WireError> {
+pub fn read_record(reader: record::Reader<'_>) -> Result<Record, WireError> {
     let mut extras = Vec::new();
     read_extras(reader, &mut extras)?;
-    Ok(FullRecord {
+    Ok(Record {
         extras: extras.into(),
-        ..FullRecordRef::from(record_ref(reader)?).to_record()
+        ..content_ref(reader)?.to_record()
     })
 }
 
@@ -77,17 +67,17 @@ pub fn read_full_record(reader: record::Reader<'_>) -> Result<FullRecord, WireEr
 ///
 /// # Errors
 /// [`WireError::Protocol`] when the bytes are no valid list.
-pub fn full_record_refs<'a>(
+pub fn record_refs<'a>(
     list: capnp::struct_list::Reader<'a, record::Owned>,
     buffer: &'a mut Vec<u8>,
-) -> Result<Vec<FullRecordRef<'a>>, WireError> {
+) -> Result<Vec<RecordRef<'a>>, WireError> {
     let mut records = Vec::with_capacity(list.len() as usize);
     let mut places = Vec::new();
     for reader in list {
         let start = buffer.len();
         read_extras(reader, buffer)?;
         places.extend((start < buffer.len()).then_some((records.len(), start..buffer.len())));
-        records.push(FullRecordRef::from(record_ref(reader)?));
+        records.push(content_ref(reader)?);
     }
     for (index, place) in places {
         records[index].extras = ExtrasRef(&buffer[place]);
@@ -96,8 +86,7 @@ pub fn full_record_refs<'a>(
 }
 
 /// Encodes a record into a Cap'n Proto message.
-pub fn write_record<'a>(mut builder: record::Builder<'_>, record: impl Into<FullRecordRef<'a>>) {
-    let record = record.into();
+pub fn write_record(mut builder: record::Builder<'_>, record: RecordRef<'_>) {
     if let Some(key) = record.key {
         builder.set_key(key);
     }
@@ -146,7 +135,7 @@ pub fn records_bytes(
 ) -> Result<usize, WireError> {
     let mut bytes = 0usize;
     for record in list.iter() {
-        bytes = bytes.saturating_add(record_ref(record)?.bytes());
+        bytes = bytes.saturating_add(content_ref(record)?.content_bytes());
     }
     Ok(bytes)
 }
@@ -157,7 +146,7 @@ pub fn records_bytes(
 /// When the list has another length.
 pub fn write_records<'a>(
     mut list: capnp::struct_list::Builder<'_, record::Owned>,
-    records: impl ExactSizeIterator<Item = impl Into<FullRecordRef<'a>>>,
+    records: impl ExactSizeIterator<Item = RecordRef<'a>>,
 ) {
     assert_eq!(
         list.len() as usize,

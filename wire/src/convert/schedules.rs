@@ -1,6 +1,6 @@
 //! Schedules on the wire.
 
-use super::record::{read_full_record, write_record};
+use super::record::{read_record, write_record};
 use crate::error::WireError;
 use crate::view::ScheduleView;
 use narad_schema::client_capnp::schedule;
@@ -14,7 +14,7 @@ pub fn read_schedule(reader: schedule::Reader<'_>) -> Result<ScheduleView, WireE
         pending_run_ms, last_run_ms, runs, skipped, problem, topic);
 
     if reader.has_job() {
-        view.job = Some(read_full_record(reader.get_job()?)?);
+        view.job = Some(read_record(reader.get_job()?)?);
     }
     Ok(view)
 }

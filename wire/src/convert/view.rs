@@ -1,18 +1,17 @@
 //! Cap'n Proto conversions for the admin API's response types: topics, members, moves and so on.
 
 use super::fields::mirror;
-use super::{read_facts, text};
+use super::{list_len, text, write_each};
 use crate::error::WireError;
 use crate::view::{
-    Backlog, Bottleneck, ConsumerView, CopyTimesView, DrainBlockerView, EvenOutView,
-    FreezeSplitView, FullMemberView, FullMoveView, FullTopicView, HoldKind, JobAction, JobState,
-    KeyJobs, LoadView, LossView, LostCopyView, LostPartitionView, MemberView, MoveView,
-    NodeOutlookView, NodeView, PartitionView, PlanStepView, TopicView, TouchView, Unreached,
-    UserView, older_sentences,
+    Backlog, Bottleneck, ConsumerView, CopyTimesView, EvenOutView, Fact, FactKind, FreezeSplitView,
+    JobAction, JobState, KeyJobs, LoadView, LossView, LostCopyView, LostPartitionView, MemberView,
+    MoveView, NodeOutlookView, NodeView, PartitionView, PlanStepView, TopicView, TouchView,
+    Unreached, UserView,
 };
 use crate::{read_fields, write_fields};
 use narad_schema::client_capnp::{
-    self, consumer, copy_times, even_out, freeze_split, key_jobs, load, loss, lost_copy,
+    self, consumer, copy_times, even_out, freeze_split, hold, key_jobs, load, loss, lost_copy,
     lost_partition, member, move_, node_info, node_outlook, partition_info, plan_step, topic,
     touch, unreached, user,
 };
@@ -25,10 +24,6 @@ mirror!(consumer, consumer, ConsumerView;
 mirror!(touch, touch, TouchView; topic, relation, records, exact, note);
 mirror!(split, freeze_split, FreezeSplitView;
     settle_us, drain_us, persist_us, install_us, flip_us, takeover_us);
-mirror!(move, move_, MoveView;
-    topic, partition, source, target, move_id, phase, bytes_done, bytes_left, bytes_per_s,
-    write_bytes_per_s, passes, converged, elapsed_ms, freeze_us, split(split), last_error,
-    handoff_id, outcome, tails[], manual, frozen_for_us, damaged_records, damage);
 mirror!(copy_times, copy_times, CopyTimesView;
     throttle_us, source_disk_us, link_us, target_disk_us, processor_us, source_or_link_us);
 mirror!(plan_step, plan_step, PlanStepView; topic, partition, from, to, reason, bytes);
@@ -85,43 +80,13 @@ pub fn write_key_jobs(mut builder: key_jobs::Builder<'_>, view: &KeyJobs) {
 /// # Errors
 /// [`WireError::Protocol`] when the bytes are not valid.
 pub fn read_topic(reader: topic::Reader<'_>) -> Result<TopicView, WireError> {
-    let all_settings = super::read_settings_view(reader.get_settings()?)?;
-    Ok(TopicView {
-        settings: (&all_settings).into(),
-        all_settings,
-        ..crate::read_fields!(reader, TopicView; id, name, parent, attached, delay_ms, children[child],
-            partitions[partition], dead_letter_missing, at_quota, dead_letter_sources[])
-    })
-}
-
-/// Encodes a topic's description into an RPC response.
-pub fn write_topic(builder: topic::Builder<'_>, view: &TopicView) {
-    write_topic_with_warnings(builder, view, &view.warnings());
-}
-
-fn write_topic_with_warnings(
-    mut builder: topic::Builder<'_>,
-    view: &TopicView,
-    warnings: &[String],
-) {
-    super::write_settings_view(builder.reborrow().init_settings(), &view.all_settings);
-    if !warnings.is_empty() {
-        builder.set_warnings(warnings).expect("a list of texts");
-    }
-    crate::write_fields!(builder, view; id, name, parent, attached, delay_ms, children[child],
-        partitions[partition], dead_letter_missing, at_quota, dead_letter_sources[]);
-}
-
-/// Decodes a topic's description, with its failures, from an RPC response.
-///
-/// # Errors
-/// [`WireError::Protocol`] when the bytes are not valid.
-pub fn read_full_topic(reader: topic::Reader<'_>) -> Result<FullTopicView, WireError> {
-    let mut view = FullTopicView::new(read_topic(reader)?, reader.get_failures());
-    view.undispatched = reader.get_undispatched();
+    let mut view = read_fields!(reader, TopicView; id, name, parent, attached, delay_ms,
+        children[child], partitions[partition], dead_letter_missing, at_quota,
+        dead_letter_sources[], settings(settings_view), failures, undispatched);
+    view.max_rate_share = view.max_rate_share();
 
     // The node sends all warnings in one list, including those that the view derives itself.
-    let derived = view.topic.warnings();
+    let derived = view.warnings();
     for warning in reader.get_warnings()?.iter() {
         let warning = text(warning?)?;
         if !derived.contains(&warning) {
@@ -131,11 +96,17 @@ pub fn read_full_topic(reader: topic::Reader<'_>) -> Result<FullTopicView, WireE
     Ok(view)
 }
 
-/// Encodes a topic's description, with its failures, into an RPC response.
-pub fn write_full_topic(mut builder: topic::Builder<'_>, view: &FullTopicView) {
-    builder.set_failures(view.failures);
-    builder.set_undispatched(view.undispatched);
-    write_topic_with_warnings(builder, view, &view.warnings());
+/// Encodes a topic's description into an RPC response.
+pub fn write_topic(mut builder: topic::Builder<'_>, view: &TopicView) {
+    let warnings = view.warnings();
+    if !warnings.is_empty() {
+        builder
+            .set_warnings(&warnings[..])
+            .expect("a list of texts");
+    }
+    write_fields!(builder, view; id, name, parent, attached, delay_ms, children[child],
+        partitions[partition], dead_letter_missing, at_quota, dead_letter_sources[],
+        settings(settings_view), failures, undispatched);
 }
 
 /// Decodes a partition's status from an RPC response.
@@ -198,134 +169,83 @@ pub fn write_partition(mut builder: partition_info::Builder<'_>, view: &Partitio
 /// [`WireError::Protocol`] when the bytes are not valid.
 pub fn read_member(reader: member::Reader<'_>) -> Result<MemberView, WireError> {
     let if_reported = |value| (!reader.get_untold()).then_some(value);
+    let load = read_load(reader.get_load()?)?;
+    let disk_warning = text(reader.get_disk_warning()?)?;
+
     Ok(MemberView {
-        id: text(reader.get_id()?)?,
-        addr: text(reader.get_addr()?)?,
-        bulk_addr: text(reader.get_bulk_addr()?)?,
-        http_addr: text(reader.get_http_addr()?)?,
-        status: text(reader.get_status()?)?,
-        draining: reader.get_draining(),
-        role: text(reader.get_role()?)?,
-        owned: reader.get_owned(),
-        inbound: reader.get_inbound(),
-        outbound: reader.get_outbound(),
-        shards: reader.get_shards(),
-        version: text(reader.get_version()?)?,
         disk_free_bytes: if_reported(reader.get_disk_free_bytes()),
         disk_used_bytes: if_reported(reader.get_disk_used_bytes()),
         undispatched: if_reported(reader.get_undispatched()),
-        held: text(reader.get_held()?)?,
-        holds: Vec::from_iter(reader.get_holds()?.iter().map(|hold| DrainBlockerView {
-            kind: hold.get_kind().unwrap_or(HoldKind::Other),
-            count: hold.get_count(),
-        })),
-        failed_partitions: reader.get_failed_partitions(),
-        incarnation: reader.get_incarnation(),
+        disk_warning: Some(disk_warning).filter(|text| !text.is_empty()),
+        load: reader.has_load().then_some(load),
+        ..read_fields!(reader, MemberView; id, addr, bulk_addr, http_addr, status, draining, role,
+            owned, inbound, outbound, shards, version, held, failed_partitions, incarnation,
+            disk_hung, suspects[unreached], health, facts[fact], finalizes_manually, first_release)
     })
 }
 
 /// Encodes a cluster member's status into an RPC response.
 pub fn write_member(mut builder: member::Builder<'_>, view: &MemberView) {
-    builder.set_id(&view.id);
-    builder.set_addr(&view.addr);
-    builder.set_bulk_addr(&view.bulk_addr);
-    builder.set_http_addr(&view.http_addr);
-    builder.set_status(&view.status);
-    builder.set_draining(view.draining);
-    builder.set_role(&view.role);
-    builder.set_owned(view.owned);
-    builder.set_inbound(view.inbound);
-    builder.set_outbound(view.outbound);
-    builder.set_shards(view.shards);
-    builder.set_version(&view.version);
     builder.set_disk_free_bytes(view.disk_free_bytes.unwrap_or(0));
     builder.set_disk_used_bytes(view.disk_used_bytes.unwrap_or(0));
     builder.set_undispatched(view.undispatched.unwrap_or(0));
     builder.set_untold(view.disk_free_bytes.is_none());
-    builder.set_held(&view.held);
-    builder.set_failed_partitions(view.failed_partitions);
-    builder.set_incarnation(view.incarnation);
-
-    let holds = builder.init_holds(super::list_len(view.holds.len()));
-    super::write_each(holds, &view.holds, |mut builder, hold| {
-        builder.set_kind(hold.kind);
-        builder.set_count(hold.count);
-    });
-}
-
-/// Decodes a cluster member's status, with the warning about its disk, from an RPC response.
-///
-/// # Errors
-/// [`WireError::Protocol`] when the bytes are not valid.
-pub fn read_full_member(reader: member::Reader<'_>) -> Result<FullMemberView, WireError> {
-    let member = read_member(reader)?;
-    let mut facts = read_facts(reader.get_facts()?)?;
-    if facts.is_empty() {
-        facts = older_sentences::obstacles_of(&member);
-    }
-
-    Ok(FullMemberView {
-        member,
-        facts,
-        certificate_problem: None,
-        load: reader
-            .has_load()
-            .then(|| read_load(reader.get_load()?))
-            .transpose()?,
-        disk_hung: reader.get_disk_hung(),
-        health: text(reader.get_health()?)?,
-        finalizes_manually: reader.get_finalizes_manually(),
-        first_release: text(reader.get_first_release()?)?,
-        suspects: reader
-            .get_suspects()?
-            .iter()
-            .map(read_unreached)
-            .collect::<Result<_, _>>()?,
-        disk_warning: Some(text(reader.get_disk_warning()?)?).filter(|text| !text.is_empty()),
-    })
-}
-
-/// Encodes a cluster member's status, with the warning about its disk, into an RPC response.
-pub fn write_full_member(mut builder: member::Builder<'_>, view: &FullMemberView) {
     if let Some(warning) = &view.disk_warning {
         builder.set_disk_warning(warning);
     }
     if let Some(load) = &view.load {
         write_load(builder.reborrow().init_load(), load);
     }
-    write_fields!(builder.reborrow(), view; disk_hung, suspects[unreached], health, facts[fact],
-        finalizes_manually, first_release);
-    write_member(builder, view);
+    let holds = builder.reborrow().init_holds(list_len(view.facts.len()));
+    write_each(holds, &view.facts, write_hold);
+
+    write_fields!(builder, view; id, addr, bulk_addr, http_addr, status, draining, role, owned,
+        inbound, outbound, shards, version, held, failed_partitions, incarnation, disk_hung,
+        suspects[unreached], health, facts[fact], finalizes_manually, first_release);
 }
 
-/// Decodes a move, and what holds it back, from an RPC response.
+/// A hold is the part of a fact that programs of 0.21.0 may read instead.
+fn write_hold(mut builder: hold::Builder<'_>, fact: &Fact) {
+    let (kind, count) = match fact.kind {
+        FactKind::NoReceiver => (hold::Kind::NoReceiver, 0),
+        // The fact counts the voters that would be left.
+        FactKind::MinVoters => (hold::Kind::MinVoters, fact.count.saturating_add(1)),
+        _ => (hold::Kind::Other, fact.count),
+    };
+    builder.set_kind(kind);
+    builder.set_count(count);
+}
+
+/// Decodes a move from an RPC response.
 ///
 /// # Errors
 /// [`WireError::Protocol`] when the bytes are not valid.
-pub fn read_full_move(reader: move_::Reader<'_>) -> Result<FullMoveView, WireError> {
+pub fn read_move(reader: move_::Reader<'_>) -> Result<MoveView, WireError> {
     let times = read_copy_times(reader.get_copy_times()?)?;
-    Ok(FullMoveView {
-        progress: read_move(reader)?,
+
+    Ok(MoveView {
         bottleneck: Bottleneck::from_name(&text(reader.get_bottleneck()?)?),
         copy_times: reader.has_copy_times().then_some(times),
-        ready_us: reader.get_ready_us(),
-        reread_bytes: reader.get_reread_bytes(),
-        waits_for: text(reader.get_waits_for()?)?,
+        ..read_fields!(reader, MoveView; topic, partition, source, target, move_id, phase,
+            bytes_done, bytes_left, bytes_per_s, write_bytes_per_s, passes, converged, elapsed_ms,
+            freeze_us, split(split), last_error, handoff_id, outcome, tails[], manual,
+            frozen_for_us, damaged_records, damage, ready_us, reread_bytes, waits_for)
     })
 }
 
-/// Encodes a move, and what holds it back, into an RPC response.
-pub fn write_full_move(mut builder: move_::Builder<'_>, view: &FullMoveView) {
+/// Encodes a move into an RPC response.
+pub fn write_move(mut builder: move_::Builder<'_>, view: &MoveView) {
     if let Some(part) = view.bottleneck {
         builder.set_bottleneck(part.name());
     }
     if let Some(times) = &view.copy_times {
         write_copy_times(builder.reborrow().init_copy_times(), times);
     }
-    builder.set_ready_us(view.ready_us);
-    builder.set_reread_bytes(view.reread_bytes);
-    builder.set_waits_for(view.waits_for.as_str());
-    write_move(builder, &view.progress);
+
+    write_fields!(builder, view; topic, partition, source, target, move_id, phase, bytes_done,
+        bytes_left, bytes_per_s, write_bytes_per_s, passes, converged, elapsed_ms, freeze_us,
+        split(split), last_error, handoff_id, outcome, tails[], manual, frozen_for_us,
+        damaged_records, damage, ready_us, reread_bytes, waits_for);
 }
 
 /// Encodes the partition moves of a rebalance plan.
@@ -333,15 +253,14 @@ pub fn write_plan_steps(
     list: capnp::struct_list::Builder<'_, plan_step::Owned>,
     steps: &[PlanStepView],
 ) {
-    super::write_each(list, steps, write_plan_step);
+    write_each(list, steps, write_plan_step);
 }
 
 pub(crate) fn read_lost_partition(
     reader: lost_partition::Reader<'_>,
 ) -> Result<LostPartitionView, WireError> {
     Ok(LostPartitionView {
-        // Older nodes do not set the `bytesTold` flag; from them, a size of 0 means unknown.
-        bytes: (reader.get_bytes_told() || reader.get_bytes() > 0).then(|| reader.get_bytes()),
+        bytes: reader.get_bytes_told().then(|| reader.get_bytes()),
         ..read_fields!(reader, LostPartitionView; topic, partition, epoch, target)
     })
 }

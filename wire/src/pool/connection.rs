@@ -3,7 +3,7 @@
 use super::KnownNodes;
 use crate::convert::{read_node, trouble_of};
 use crate::credentials::Credentials;
-use crate::error::{ErrorCode, Subcode, WireError};
+use crate::error::{Subcode, WireError, WireFault};
 use crate::limits;
 use crate::rpc::{Endpoint, Link, MessageLoopKind, call_on, connect_and_identify_node};
 use crate::runtime::{AnyRuntime, Runtime, first_to_connect, within};
@@ -12,6 +12,7 @@ use crate::view::NodeView;
 use futures::future::{FutureExt, LocalBoxFuture, Shared, TryFutureExt};
 use narad_core::access::Principal;
 use narad_core::ids::ClusterId;
+use narad_core::release::Release;
 use narad_core::suspicion::Suspicion;
 use narad_schema::client_capnp::node;
 use narad_schema::peer_capnp::peer;
@@ -28,8 +29,7 @@ pub struct PoolOptions {
     pub backoff_min: Duration,
     /// The maximum reconnect backoff.
     pub backoff_max: Duration,
-    /// The part of the node to connect to: a shard or the control core. Older nodes are always
-    /// reached through a shard.
+    /// The part of the node to connect to: a shard or the control core.
     pub door: Endpoint,
 }
 
@@ -72,7 +72,7 @@ pub(crate) struct PooledConnection {
     pub(super) session: Shared<Login>,
     /// The node's first answer, until a client has taken note of it.
     pub(crate) greeting: Cell<Option<ProbeAnswer>>,
-    info: Option<NodeView>,
+    info: NodeView,
     /// The node-to-node interface, with the cluster that was named to get it.
     peer: RefCell<Option<(Option<ClusterId>, peer::Client)>>,
     pub(super) since: Instant,
@@ -108,8 +108,8 @@ impl PooledConnection {
     }
 
     /// The id, version and limits that the node reported when the connection was made.
-    pub(crate) fn remote_node_info(&self) -> Option<&NodeView> {
-        self.info.as_ref()
+    pub(crate) fn remote_node_info(&self) -> &NodeView {
+        &self.info
     }
 
     pub(crate) fn cached_peer_rpc_client(
@@ -163,16 +163,7 @@ pub(super) async fn establish(dialler: &Dialler, addr: &str) -> Outcome {
         }
     }
 
-    match establish_at(dialler, addr, endpoint, None).await {
-        // A node of an older release treats the endpoint preamble as a malformed message, and
-        // disconnects.
-        Err(WireError::Disconnected { .. } | WireError::Protocol { .. } | WireError::Fault(_))
-            if endpoint != Endpoint::Shard =>
-        {
-            establish_at(dialler, addr, Endpoint::Shard, None).await
-        }
-        outcome => outcome,
-    }
+    establish_at(dialler, addr, endpoint, None).await
 }
 
 fn login(dialler: &Dialler, node: &node::Client, encrypted: bool) -> Login {
@@ -207,8 +198,8 @@ fn login(dialler: &Dialler, node: &node::Client, encrypted: bool) -> Login {
 struct Greeted {
     link: Link,
     certified_as: Option<Principal>,
-    greeting: Option<ProbeAnswer>,
-    info: Option<NodeView>,
+    greeting: ProbeAnswer,
+    info: NodeView,
     cluster: u64,
 }
 
@@ -232,24 +223,16 @@ async fn greet_address(
     .await?;
 
     let asked = Instant::now();
-    let mut greeting = None;
     let info_call = within(runtime, deadline, link.node().info_request().send().promise);
-    let (info, cluster) = match info_call.await {
-        Ok(response) => {
-            let results = response.get()?;
-            greeting = Some(ProbeAnswer::read(results, asked));
-            (Some(read_node(results.get_info()?)?), results.get_cluster())
-        }
-        Err(error) if error.code() == Some(ErrorCode::Unsupported) => (None, 0),
-        Err(error) => return Err(error),
-    };
+    let response = info_call.await?;
+    let results = response.get()?;
 
     Ok(Greeted {
+        greeting: ProbeAnswer::read(results, asked),
+        info: read_node(results.get_info()?)?,
+        cluster: results.get_cluster(),
         link,
         certified_as,
-        greeting,
-        info,
-        cluster,
     })
 }
 
@@ -288,7 +271,22 @@ async fn greet_name(
     })
 }
 
-/// Connects to one endpoint, and checks the node against its certificate and the known members.
+/// Refuses a node that would drop settings and headers in silence. A client's call ends with this.
+/// A node treats its peer as unreachable, since that one may be about to be upgraded.
+fn too_old(dialler: &Dialler, addr: &str, node: &NodeView) -> WireError {
+    let id = node.id.escape_debug().to_string();
+    if dialler.roster.is_some() {
+        return WireFault::too_old(&id, &node.version, "client").into();
+    }
+
+    WireError::Connect {
+        addr: addr.to_owned(),
+        message: WireFault::too_old(&id, &node.version, "node").to_string(),
+        retry_after_ms: 0,
+    }
+}
+
+/// Connects to one endpoint, and checks the node's certificate, membership and release.
 async fn establish_at(
     dialler: &Dialler,
     addr: &str,
@@ -304,7 +302,7 @@ async fn establish_at(
     } = greet_name(dialler, addr, endpoint, tls).await?;
 
     if let Some(holder) = certified_as
-        && !matches!((&holder, &info), (Principal::Node(id), Some(info)) if id.0 == info.id)
+        && !matches!(&holder, Principal::Node(id) if id.0 == info.id)
     {
         return Err(WireError::Connect {
             addr: addr.to_owned(),
@@ -312,8 +310,8 @@ async fn establish_at(
             retry_after_ms: 0,
         });
     }
-    if let (Some(roster), Some(info)) = (&dialler.roster, &info)
-        && !roster.borrow_mut().verify_membership(addr, info, cluster)
+    if let Some(roster) = &dialler.roster
+        && !roster.borrow_mut().verify_membership(addr, &info, cluster)
     {
         return Err(WireError::Connect {
             addr: addr.to_owned(),
@@ -324,10 +322,13 @@ async fn establish_at(
             retry_after_ms: 0,
         });
     }
+    if Release::of_version(&info.version).is_too_old() {
+        return Err(too_old(dialler, addr, &info));
+    }
 
     Ok(Rc::new(PooledConnection {
         session: login(dialler, link.node(), tls.is_some()).shared(),
-        greeting: Cell::new(greeting),
+        greeting: Cell::new(Some(greeting)),
         link,
         info,
         peer: RefCell::new(None),

@@ -1,13 +1,12 @@
 //! A client's list of node addresses, and the check that each node belongs to the client's cluster.
 //!
 //! Invariants: a bootstrap address is never forgotten. A discovered address is used only if its
-//! node reports the cluster's id or, before release 0.10.0, a member's incarnation. Behind a
+//! node reports the cluster's id or, while that is unknown, a member's incarnation. Behind a
 //! tunnel, or after a node has left, such an address can lead to another cluster with the same node
 //! and topic names.
 
 use crate::limits::CLIENT_MAX_SERVERS;
 use crate::view::{MemberView, NodeView};
-use std::borrow::Borrow;
 use std::rc::Rc;
 
 struct Member {
@@ -106,13 +105,13 @@ impl KnownNodes {
     }
 
     /// Merges `members` into the known members, or with `is_whole` replaces the list.
-    pub(crate) fn update_members(&mut self, members: &[impl Borrow<MemberView>], is_whole: bool) {
+    pub(crate) fn update_members(&mut self, members: &[MemberView], is_whole: bool) {
         // Ignore an empty member list, which comes from a node that is still joining.
         if is_whole && !members.is_empty() {
             self.is_whole = true;
             self.members.clear();
         }
-        for told in members.iter().map(Borrow::borrow) {
+        for told in members {
             let member = Member {
                 id: told.id.clone(),
                 addr: Rc::from(told.addr.as_str()),

@@ -158,8 +158,8 @@ impl<R: Runtime> NodePool<R> {
     ///
     /// # Errors
     /// [`WireError::Connect`] when there is no connection.
-    pub async fn info(&self, addr: &str) -> Result<Option<NodeView>, WireError> {
-        Ok(self.get_or_connect(addr).await?.remote_node_info().cloned())
+    pub async fn info(&self, addr: &str) -> Result<NodeView, WireError> {
+        Ok(self.get_or_connect(addr).await?.remote_node_info().clone())
     }
 
     /// A connection to `addr` that has logged in.
@@ -419,9 +419,12 @@ impl Inner {
 
     /// Begins the backoff after a failed dial or login, and returns the error for the callers.
     fn note_failure(&self, addr: &str, slot: Option<&mut Slot>, error: WireError) -> WireError {
-        // Every node would refuse this login, so it must not be reported as a transient connect
-        // error.
-        if error.code() == Some(ErrorCode::Refused) {
+        // No retry helps a refused login or a node that is too old, so these must not be reported
+        // as a transient connect error.
+        if matches!(
+            error.code(),
+            Some(ErrorCode::Refused | ErrorCode::Unsupported)
+        ) {
             if let Some(slot) = slot {
                 slot.state = State::Idle;
             }

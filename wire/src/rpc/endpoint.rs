@@ -71,11 +71,4 @@ impl Endpoint {
             Err(ended(io::Error::other("it began with an unknown word")))
         }
     }
-
-    /// The name of [`Self::read_preamble`] that programs written against earlier releases use.
-    #[doc(hidden)]
-    #[cfg(feature = "glommio")]
-    pub async fn hear(stream: &mut TcpStream) -> Result<Self, WireError> {
-        Self::read_preamble(stream).await
-    }
 }

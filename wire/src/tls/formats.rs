@@ -1,5 +1,4 @@
-//! Certificates and keys as tools and editors save them: PEM in any encoding, with text around it,
-//! or DER.
+//! Certificates and keys as tools and editors save them: PEM with text around it, or DER.
 
 use super::TlsError;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
@@ -34,17 +33,8 @@ impl File {
 
     /// The file's text with every PEM boundary at the start of a line; `None` if it is not PEM.
     pub fn pem(&self) -> Option<String> {
-        let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-            let units: Vec<u16> = bytes.as_chunks().0.iter().copied().map(unit).collect();
-            String::from_utf16_lossy(&units)
-        };
-        let text = match &self.bytes[..] {
-            [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-            [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-            bytes => String::from_utf8_lossy(bytes).into_owned(),
-        };
         // Concatenated files keep their byte order marks, and may lack their last line end.
-        let text = text
+        let text = String::from_utf8_lossy(&self.bytes)
             .replace('\u{feff}', "")
             .replace("----------BEGIN ", "-----\n-----BEGIN ");
         text.contains("-----BEGIN ").then_some(text)
@@ -63,7 +53,8 @@ impl File {
                     "no certificate in PEM or DER format; openssl pkcs12 unpacks a .pfx, \
                      and openssl pkcs7 -print_certs a .p7b",
                 )),
-                Err(_) => Err(self.error("no certificate in PEM or DER format")),
+                Err(_) => Err(self
+                    .error("no certificate in PEM or DER format; PEM must not be saved as UTF-16")),
             };
         };
 
@@ -102,7 +93,8 @@ impl File {
             Some(text) if text.contains("ENCRYPTED") => {
                 self.error("the key is encrypted; openssl pkey writes it without the passphrase")
             }
-            _ => self.error("no unencrypted key in PEM or DER format"),
+            _ => self
+                .error("no unencrypted key in PEM or DER format; PEM must not be saved as UTF-16"),
         })
     }
 }

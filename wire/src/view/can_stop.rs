@@ -1,6 +1,6 @@
 //! Whether a node may be stopped now.
 
-use super::FullMembersView;
+use super::MembersView;
 use crate::error::{ErrorCode, WireFault};
 use narad_core::health::Health;
 use narad_core::stopping::{self, MemberFacts, StopObstacle, StopProbe};
@@ -63,7 +63,7 @@ impl CanStopView {
     #[doc(hidden)]
     pub fn judge(
         id: &str,
-        view: &FullMembersView,
+        view: &MembersView,
         probes: Vec<Option<StopProbe>>,
     ) -> Result<Self, WireFault> {
         let members = view.members.iter().zip(probes);

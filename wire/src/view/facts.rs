@@ -82,7 +82,7 @@ pub enum FactKind {
     OtherDrains,
     /// Without `node`, `count` living voters would be left, and a quorum is `needed`.
     Quorum,
-    /// A kind that this release does not know, or a sentence of a node before 0.20.0.
+    /// A kind that this release does not know.
     #[default]
     #[serde(other)]
     Other,

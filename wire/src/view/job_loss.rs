@@ -1,6 +1,6 @@
 //! Turns a topic's description into the refusal of a change that would lose unfinished jobs.
 
-use super::{FullTopicView, PartitionView, Retention};
+use super::{PartitionView, Retention, TopicView};
 use crate::error::{ErrorCode, Subcode, WireFault};
 use narad_core::job_loss::{PartitionJobs, RiskyChange, TopicJobs};
 
@@ -17,7 +17,7 @@ fn reported_jobs(partition: &PartitionView, is_previewed: bool) -> Option<Partit
     })
 }
 
-impl FullTopicView {
+impl TopicView {
     /// Refuses a change that would lose unfinished jobs. The topic must have been described with
     /// the retention of `risk`.
     #[doc(hidden)]

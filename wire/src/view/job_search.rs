@@ -1,6 +1,6 @@
 //! A search among a topic's unfinished jobs.
 
-use super::{FullJobView, Unreached};
+use super::{JobView, Unreached};
 use narad_core::leases::JobState;
 
 /// Which jobs to find. The default finds all, partition by partition, 100 a page.
@@ -39,13 +39,12 @@ impl Default for JobSearch {
 #[non_exhaustive]
 pub struct FoundJobs<R> {
     /// The jobs that match.
-    pub jobs: Vec<FullJobView<R>>,
+    pub jobs: Vec<JobView<R>>,
     /// Where the search goes on. `None` at its end.
     pub next_page_token: Option<String>,
     /// How many jobs this call has looked at.
     pub scanned: u64,
-    /// How many jobs this call could not search, because their records are damaged. A node before
-    /// release 0.20.0 reports none.
+    /// How many jobs this call could not search, because their records are damaged.
     pub skipped: u64,
     /// Nodes that were not reached, so that their jobs were not searched.
     pub unreached: Vec<Unreached>,

@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 pub struct LoadView {
     /// The size of the partitions' logs.
     pub bytes: u64,
-    /// Appended records, on average over about five minutes. It is 0 for a node before 0.19.0.
+    /// Appended records, on average over about five minutes.
     pub records_per_hour: u64,
-    /// Appended bytes, averaged likewise. It is 0 for a node before 0.20.0.
+    /// Appended bytes, averaged likewise.
     #[serde(default)]
     pub written_bytes_per_s: u64,
     /// The part of `bytes` that is no load: the first 64 MiB of each partition whose topic deletes

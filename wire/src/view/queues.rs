@@ -117,6 +117,7 @@ pub struct JobsQuery {
 
 /// A job in a listing: a record that is not acked yet, with its delivery state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct JobView<R> {
     /// The record's partition.
     pub partition: u32,
@@ -136,10 +137,41 @@ pub struct JobView<R> {
     pub user: String,
     /// The address of the consumer that holds the lease.
     pub address: String,
+    /// Why the last delivery failed, in its consumer's words.
+    pub reason: Option<String>,
+    /// Whether there was a reason that the record's owner had no room to keep.
+    pub reason_lost: bool,
+    /// The stack trace of that failure, or the like.
+    pub detail: Option<String>,
+    /// The job's state. `None` only in a value that was made without one.
+    pub state: Option<JobState>,
+}
+
+impl<R> JobView<R> {
+    /// A job of which nothing but its record is known yet.
+    #[doc(hidden)]
+    pub fn of_record(record: R) -> Self {
+        Self {
+            partition: 0,
+            offset: 0,
+            record,
+            deliveries: 0,
+            held_ms: 0,
+            due_in_ms: 0,
+            consumer: String::new(),
+            user: String::new(),
+            address: String::new(),
+            reason: None,
+            reason_lost: false,
+            detail: None,
+            state: None,
+        }
+    }
 }
 
 /// Unfinished records, by partition and offset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct JobsView<R> {
     /// The unfinished records on this page of the listing.
     pub jobs: Vec<JobView<R>>,
@@ -147,6 +179,8 @@ pub struct JobsView<R> {
     pub next: Option<(u32, u64)>,
     /// Nodes that were not reached, so that their records are not listed.
     pub unreached: Vec<Unreached>,
+    /// How many jobs this page leaves out, because their records are damaged.
+    pub skipped: u64,
 }
 
 /// What an operator does with one record.

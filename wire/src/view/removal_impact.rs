@@ -1,9 +1,9 @@
 //! Computes which topics and records are affected by deleting or detaching a topic.
 //!
-//! The result depends only on the topic list that every user may read. So a client can compute it
-//! when a node is too old to, and it reveals nothing that grants would hide.
+//! The result depends only on the topic list that every user may read, so it reveals nothing that
+//! grants would hide.
 
-use super::{ChildView, FullTopicView, PartitionView, TopicView};
+use super::{ChildView, PartitionView, TopicView};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -162,7 +162,7 @@ impl TouchView {
 
     /// The further effect of deleting a topic whose records wait in ingress WALs. A node that did
     /// not respond may have more of them.
-    pub fn of_undispatched(topic: &FullTopicView) -> Option<Self> {
+    pub fn of_undispatched(topic: &TopicView) -> Option<Self> {
         let name = &topic.name;
         let count = Count::AtLeast(topic.undispatched);
 

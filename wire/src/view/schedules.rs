@@ -1,6 +1,6 @@
 //! Schedules, as clients give and see them.
 
-use crate::record::FullRecord;
+use crate::record::Record;
 use std::time::Duration;
 
 /// When a schedule runs, and the job that it stores. Begin with [`Self::cron`] or [`Self::every`].
@@ -17,7 +17,7 @@ pub struct Schedule {
     /// A run that is later than this is skipped; 0: none is too late.
     pub max_late_ms: u64,
     /// The job's value, key, headers and dedup id.
-    pub job: FullRecord,
+    pub job: Record,
 }
 
 /// Never 0, which a node would take for none instead of refusing it.
@@ -83,7 +83,7 @@ impl Schedule {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ScheduleView {
-    /// Its topic. A node before release 0.21.0 leaves it empty, except in a listing.
+    /// Its topic.
     pub topic: String,
     /// Its name within its topic.
     pub name: String,
@@ -100,7 +100,7 @@ pub struct ScheduleView {
     /// Who has set it. Each run needs this user's grant to produce.
     pub user: String,
     /// The job; `None` for a caller who may not consume the topic.
-    pub job: Option<FullRecord>,
+    pub job: Option<Record>,
     /// The next three times; none while it is paused.
     pub next_runs_ms: Vec<u64>,
     /// The time of a run that is due, and not stored yet.

@@ -4,13 +4,11 @@
 use super::{MemberView, MoveView};
 use schemars::JsonSchema;
 use serde::{Serialize, Serializer};
-use std::borrow::Borrow;
 
 #[derive(Serialize, JsonSchema)]
-#[schemars(rename = "Member")]
-pub(super) struct Member<'a, M> {
+pub(super) struct Member<'a> {
     #[serde(flatten)]
-    view: &'a M,
+    view: &'a MemberView,
     /// Features that wait for this member's upgrade.
     holds_back: Vec<&'static str>,
     /// Whether the node refuses records because its disk is full.
@@ -19,46 +17,39 @@ pub(super) struct Member<'a, M> {
     outbound_moves: u32,
 }
 
-pub(super) fn serialize_members<S: Serializer, M: Borrow<MemberView> + Serialize>(
-    members: &[M],
+pub(super) fn serialize_members<S: Serializer>(
+    members: &[MemberView],
     to: S,
 ) -> Result<S::Ok, S::Error> {
-    to.collect_seq(members.iter().map(|view| {
-        let member: &MemberView = view.borrow();
-        Member {
-            view,
-            holds_back: member.features_awaiting_upgrade(),
-            disk_full: member.is_disk_full(),
-            owned_partitions: member.owned,
-            outbound_moves: member.outbound,
-        }
+    to.collect_seq(members.iter().map(|view| Member {
+        view,
+        holds_back: view.features_awaiting_upgrade(),
+        disk_full: view.is_disk_full(),
+        owned_partitions: view.owned,
+        outbound_moves: view.outbound,
     }))
 }
 
 #[derive(Serialize, JsonSchema)]
-#[schemars(rename = "RunningMove")]
-pub(super) struct RunningMove<'a, M> {
+pub(super) struct RunningMove<'a> {
     #[serde(flatten)]
-    view: &'a M,
+    view: &'a MoveView,
     percent: Option<u8>,
     eta_ms: Option<u64>,
     from: &'a str,
     to: &'a str,
 }
 
-pub(super) fn serialize_running_moves<S: Serializer, M: Borrow<MoveView> + Serialize>(
-    moves: &[M],
+pub(super) fn serialize_running_moves<S: Serializer>(
+    moves: &[MoveView],
     to: S,
 ) -> Result<S::Ok, S::Error> {
-    to.collect_seq(moves.iter().map(|view| {
-        let progress: &MoveView = view.borrow();
-        RunningMove {
-            view,
-            percent: progress.percent(),
-            eta_ms: progress.eta_ms(),
-            from: &progress.source,
-            to: &progress.target,
-        }
+    to.collect_seq(moves.iter().map(|view| RunningMove {
+        view,
+        percent: view.percent(),
+        eta_ms: view.eta_ms(),
+        from: &view.source,
+        to: &view.target,
     }))
 }
 

@@ -39,34 +39,3 @@ impl Settings {
         }
     }
 }
-
-macro_rules! first_settings {
-    ($($field:ident: $sent:ty),*) => {
-        /// The subset of [`Settings`] that every release has. Programs build it with a struct
-        /// literal, so no field may be added.
-        #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-        #[serde(default)]
-        pub struct TopicSettingsView { $(
-            #[doc = concat!("See [`Settings::", stringify!($field), "`].")]
-            pub $field: $sent,
-        )* }
-
-        impl From<&TopicSettingsView> for Settings {
-            fn from(first: &TopicSettingsView) -> Self {
-                let TopicSettingsView { $($field),* } = first.clone();
-                Self { $($field,)* ..Self::default() }
-            }
-        }
-
-        impl From<&Settings> for TopicSettingsView {
-            fn from(all: &Settings) -> Self {
-                let Settings { $($field,)* .. } = all.clone();
-                Self { $($field),* }
-            }
-        }
-    };
-}
-first_settings!(
-    visibility_ms: u64, retention_ms: u64, retention_bytes: u64, max_record_bytes: u32,
-    max_deliveries: u32, dead_letter: String, max_leases: u32, max_acked_ahead: u32
-);

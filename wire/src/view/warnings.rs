@@ -1,6 +1,6 @@
 //! Warnings about settings of a topic that cannot keep their promises together.
 //!
-//! They are not refusals, because earlier releases accept these settings.
+//! They are not refusals, because such a topic works, if not as its creator may expect.
 
 use super::{HIDDEN_TOPIC, TopicView};
 use narad_core::defaults::{ACKED_AHEAD_MAX, DEDUP_WINDOW_MS, LEASES_MAX, VISIBILITY_MS};
@@ -11,18 +11,20 @@ fn is_chosen(value: impl Into<u64>, default: u64) -> bool {
 }
 
 impl TopicView {
-    /// One sentence for each setting that has no effect here, or less than it promises.
+    /// One sentence for each setting that has no effect here, or less than it promises, and then
+    /// [`Self::cluster_warnings`].
     pub fn warnings(&self) -> Vec<String> {
         let rules = self.dedup_rules().into_iter().chain(self.other_rules());
         let broken = rules.filter(|(applies, _)| *applies);
         let mut all: Vec<String> = broken.map(|(_, text)| text.into()).collect();
         all.extend(self.unused_consumer_settings());
         all.extend(self.dead_letter_loop());
+        all.extend_from_slice(&self.cluster_warnings);
         all
     }
 
     fn dedup_rules(&self) -> [(bool, &'static str); 6] {
-        let settings = &self.all_settings;
+        let settings = &self.settings;
         let until_done = settings.dedup_until_done;
         let has_window = is_chosen(settings.dedup_window_ms, DEDUP_WINDOW_MS);
         [
@@ -56,7 +58,7 @@ impl TopicView {
     }
 
     fn other_rules(&self) -> [(bool, &'static str); 6] {
-        let settings = &self.all_settings;
+        let settings = &self.settings;
         let backoff = crate::duration::parse_backoff(&settings.retry_backoff).unwrap_or(None);
         let partitions = self.partitions.len().max(1) as u64;
         let retained_bytes = settings.retention_bytes.saturating_mul(partitions);
@@ -91,7 +93,7 @@ impl TopicView {
     }
 
     fn unused_consumer_settings(&self) -> Option<String> {
-        let settings = &self.all_settings;
+        let settings = &self.settings;
         let chosen = [
             (
                 is_chosen(settings.visibility_ms, VISIBILITY_MS),
@@ -122,7 +124,7 @@ impl TopicView {
 
     fn dead_letter_loop(&self) -> Option<String> {
         let name = &self.name;
-        let target = &self.all_settings.dead_letter;
+        let target = &self.settings.dead_letter;
         let way_back = if target == HIDDEN_TOPIC {
             return None;
         } else if self.attached && self.parent == *target {

@@ -184,19 +184,10 @@ fn concurrent_streams_do_not_mix() {
 fn refusals_are_typed_and_leave_the_stream_usable() {
     let source = Source::start("refusals", |_| {});
     let content = bytes(8192, 3);
-    let file = source.offer(0, &content);
-    // The file is longer than what is durable: the rest must not leave the node.
-    let mut longer = content.clone();
-    longer.extend_from_slice(&bytes(8192, 4));
-    segment_file(&file, &longer);
+    source.offer(0, &content);
 
     run(async {
         let mut s = BulkStream::connect(&source.addr).await.unwrap();
-        let beyond = refused(&mut s, range(0, 8192, 512)).await;
-        assert_eq!(beyond, (BulkStatus::BeyondDurable, 8192));
-        let across = refused(&mut s, range(0, 4096, 8192)).await;
-        assert_eq!(across, (BulkStatus::BeyondDurable, 8192));
-
         let mut wrong = range(0, 0, 512);
         wrong.token ^= 1;
         assert_eq!(refused(&mut s, wrong).await.0, BulkStatus::WrongToken);
@@ -240,7 +231,26 @@ fn refusals_are_typed_and_leave_the_stream_usable() {
         assert!(matches!(after, Err(BulkError::Broken)));
     });
 
-    assert_eq!(source.server.stats().refused, 9);
+    assert_eq!(source.server.stats().refused, 7);
+    source.end();
+}
+
+#[test]
+fn bytes_beyond_the_durable_length_do_not_leave_the_node() {
+    let source = Source::start("undurable", |_| {});
+    let content = bytes(16_384, 3);
+    let file = source.offer(0, &content);
+    source.publish(0, &file, 8192);
+
+    run(async {
+        let mut stream = BulkStream::connect(&source.addr).await.unwrap();
+        stream.request(range(0, 4096, 8192)).await.unwrap();
+        assert_eq!(stream.read_into(&mut [0; 8192]).await.unwrap(), 4096);
+
+        // An empty piece only keeps the stream alive.
+        let next = stream.next_piece().await.unwrap().unwrap();
+        assert_eq!((next.len, next.rest), (0, 4096));
+    });
     source.end();
 }
 
@@ -260,8 +270,6 @@ fn a_file_that_grows_between_requests_is_followed() {
                 let at = usize::try_from(step << 20).unwrap();
                 out.write_all(&all[at..at + (1 << 20)]).unwrap();
                 out.sync_all().unwrap();
-                let early = refused(&mut s, range(0, step << 20, 1 << 20)).await;
-                assert_eq!(early, (BulkStatus::BeyondDurable, step << 20));
                 source.publish(0, &file, (step + 1) << 20);
             }
 

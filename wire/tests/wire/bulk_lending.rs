@@ -1,4 +1,4 @@
-//! Memory that a source lends to its sockets, against targets that read late, lie or are old.
+//! Memory that a source lends to its sockets, against targets that read late or lie.
 //!
 //! Invariants: whatever a target leaves unread still has the right bytes when it reads on; a source
 //! never waits for a receipt; its pool is empty once the streams have ended.
@@ -13,6 +13,9 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
 
 const MIB: usize = 1 << 20;
+/// What follows the header of a piece, and what follows its bytes.
+const PLACE_BYTES: usize = 28;
+const TRAILER_BYTES: usize = 20;
 /// Takes a slot, and is so short that several fit into any socket.
 const SHORT: usize = BULK_LEND_MIN_BYTES;
 
@@ -21,6 +24,9 @@ struct Target {
     socket: TcpStream,
     offers_receipts: bool,
     taken_bytes: usize,
+    /// The unread bytes of the current piece.
+    piece_bytes: usize,
+    was_asked_for_receipts: bool,
 }
 
 impl Target {
@@ -32,6 +38,8 @@ impl Target {
             socket,
             offers_receipts,
             taken_bytes: 0,
+            piece_bytes: 0,
+            was_asked_for_receipts: false,
         }
     }
 
@@ -65,18 +73,32 @@ impl Target {
         bytes
     }
 
-    /// The status of the next response, and whether it asks for receipts.
-    fn read_response(&mut self) -> (BulkStatus, bool) {
+    fn read_response(&mut self) -> Response {
         let header = self.read(RESPONSE_BYTES).try_into().unwrap();
-        (
-            Response::decode(&header).unwrap().status,
-            header[12] & 2 != 0,
-        )
+        let response = Response::decode(&header).unwrap();
+        self.was_asked_for_receipts |= header[12] & 2 != 0;
+        response
     }
 
+    /// Reads so many bytes of the segment, from as many pieces as that takes.
     fn read_answer(&mut self, len: usize) -> Vec<u8> {
-        assert_eq!(self.read_response().0, BulkStatus::Ok);
-        self.read(len)
+        let mut bytes = Vec::new();
+        while bytes.len() < len {
+            if self.piece_bytes == 0 {
+                let response = self.read_response();
+                assert_eq!(response.status, BulkStatus::Ok);
+                self.read(PLACE_BYTES);
+                self.piece_bytes = response.len as usize;
+            }
+
+            let wanted = self.piece_bytes.min(len - bytes.len());
+            bytes.extend(self.read(wanted));
+            self.piece_bytes -= wanted;
+            if self.piece_bytes == 0 {
+                self.read(TRAILER_BYTES);
+            }
+        }
+        bytes
     }
 }
 
@@ -106,7 +128,7 @@ fn receipts_let_a_stream_lend_more_than_the_pool_holds() {
         let mut got = vec![0; 4 * MIB];
         for (nth, wanted) in content.chunks(got.len()).enumerate() {
             let request = range(0, (nth * got.len()) as u64, got.len() as u64);
-            stream.request_pieces(request).await.unwrap();
+            stream.request(request).await.unwrap();
             stream.read_into(&mut got).await.unwrap();
             assert!(got == wanted, "range {nth} differs");
         }
@@ -135,7 +157,7 @@ fn one_unread_byte_keeps_its_slot_while_the_source_goes_on() {
     target.ask(3 * SHORT, SHORT);
     wait_lent(&source, 4 * SHORT);
 
-    got.extend(target.read(1));
+    got.extend(target.read_answer(1));
     got.extend(target.read_answer(SHORT));
     got.extend(target.read_answer(SHORT));
     assert!(got == content, "the copy differs");
@@ -223,7 +245,7 @@ fn a_receipt_that_nobody_asked_for_is_refused() {
     let mut target = Target::connect(&source, true);
 
     target.send_receipt(0);
-    assert_eq!(target.read_response(), (BulkStatus::Unsupported, false));
+    assert_eq!(target.read_response().status, BulkStatus::Unsupported);
     source.end();
 }
 
@@ -239,10 +261,10 @@ fn receipts_do_not_reset_a_stream_that_the_source_has_ended() {
     });
     wait("its pages are gone", || source.server.pool_bytes() == 0);
 
-    let mut got = target.read_answer(0);
+    let mut got = target.read_answer(SHORT / 8);
     while got.len() < 2 * SHORT {
         target.send_receipt(target.taken_bytes);
-        got.extend(target.read(SHORT / 8));
+        got.extend(target.read_answer(SHORT / 8));
     }
     assert!(got == content[..2 * SHORT], "the copy differs");
     drop(target);
@@ -258,16 +280,19 @@ fn assert_copies_without_lending(source: Source, offers_receipts: bool) {
         source.server.set_read_ahead(reads_ahead);
         let mut target = Target::connect(&source, offers_receipts);
         target.ask(0, content.len());
-        assert_eq!(target.read_response(), (BulkStatus::Ok, false));
-        assert!(target.read(content.len()) == content, "the copy differs");
+        assert!(
+            target.read_answer(content.len()) == content,
+            "the copy differs"
+        );
+        assert!(!target.was_asked_for_receipts);
     }
     assert_eq!(source.server.lent_bytes(), 0);
     source.end();
 }
 
 #[test]
-fn nothing_is_lent_to_an_older_target() {
-    assert_copies_without_lending(Source::start("older", |_| {}), false);
+fn nothing_is_lent_to_a_target_that_offers_no_receipts() {
+    assert_copies_without_lending(Source::start("unoffered", |_| {}), false);
 }
 
 #[test]

@@ -73,7 +73,11 @@ fn idle_streams_end_at_both_sides() {
     source.end();
 }
 
-/// A source that answers one request with these bytes, in pieces with pauses; where it listens.
+fn with_crc(bytes: &[u8]) -> Vec<u8> {
+    [bytes, &crc32c::crc32c(bytes).to_le_bytes()].concat()
+}
+
+/// A source that answers one request with one piece, which it writes with pauses; where it listens.
 fn slow_source(
     bytes: Vec<u8>,
     piece: usize,
@@ -96,10 +100,15 @@ fn slow_source(
             durable_len: request.len,
         };
         stream.write_all(&response.encode()).unwrap();
-        for piece in bytes.chunks(piece) {
-            stream.write_all(piece).unwrap();
+        let place = [request.segment.base.0, request.segment.epoch.0, 0];
+        stream
+            .write_all(&with_crc(&place.map(u64::to_le_bytes).concat()))
+            .unwrap();
+        for part in bytes.chunks(piece) {
+            stream.write_all(part).unwrap();
             std::thread::sleep(pause);
         }
+        stream.write_all(&with_crc(&[0; 16])).unwrap();
 
         // The stream stays open, so its end cannot be what wakes the reader.
         let _ = stream.read(&mut [0]);

@@ -9,9 +9,9 @@ use crate::common::{
 };
 use futures::future::{LocalBoxFuture, join_all};
 use narad_core::ids::PartitionIndex;
-use narad_wire::client::{
-    Client, ClientOptions, Produced, ProducerOptions, Record, TopicSettingsView,
-};
+use narad_wire::build_view;
+use narad_wire::client::Stored;
+use narad_wire::client::{Client, ClientOptions, Produced, ProducerOptions, Record, Settings};
 use narad_wire::error::{ErrorCode, WireError};
 use narad_wire::runtime::{Glommio, Runtime, Socket, tasks};
 use std::cell::Cell;
@@ -47,11 +47,10 @@ fn admin_calls_find_their_way_and_give_plain_data() {
         let cluster = Cluster::start(2, 4);
         // Only the second server is known; it does not lead and says who does.
         let client = client(&cluster, &[1]);
-        let settings = TopicSettingsView {
+        let settings = build_view!(Settings {
             visibility_ms: 1_000,
             dead_letter: "dead".into(),
-            ..TopicSettingsView::default()
-        };
+        });
 
         let topic = client
             .create_topic("fresh", 3, Some("parent"), &settings)
@@ -106,7 +105,7 @@ fn questions_go_round_dead_and_stalled_nodes_and_orders_are_given_once() {
             until("the order", || cluster.calls(0, "create_topic") == 1).await;
             cluster.kill(0).await;
         };
-        let settings = TopicSettingsView::default();
+        let settings = Settings::default();
         let order = client.create_topic("once", 1, None, &settings);
         let (result, ()) = futures::join!(order, cut);
 
@@ -144,7 +143,7 @@ fn an_idle_client_leaves_its_dead_node_and_sends_nothing_to_that_owner() {
                 stored.unwrap().await.unwrap();
 
                 let whole_stint = Record::new(vec![0; 1 << 20]);
-                spreader.produce_once(&[whole_stint.into()]).await.unwrap();
+                spreader.produce_once(&[whole_stint]).await.unwrap();
             }
         };
         produce().await;
@@ -234,7 +233,7 @@ fn keyed_records_go_to_their_owners_in_batches() {
         producer.flush().await;
         assert_eq!(producer.pending(), 0);
         for receipt in join_all(receipts).await {
-            assert!(matches!(receipt.unwrap(), Produced::Committed { .. }));
+            assert!(matches!(receipt.unwrap().place, Produced::Committed { .. }));
         }
         assert_eq!(check_stored(&cluster, 600), 0, "nothing is stored twice");
         let calls: u64 = (0..3).map(|n| cluster.calls(n, "produce")).sum();
@@ -334,7 +333,13 @@ fn a_move_costs_a_detour_and_the_new_owner_is_found() {
         cluster.move_to(0, 1);
         let around = send(100).await;
         assert!(
-            around.iter().any(|r| matches!(r, Ok(Produced::Accepted))),
+            around.iter().any(|r| matches!(
+                r,
+                Ok(Stored {
+                    place: Produced::Accepted,
+                    ..
+                })
+            )),
             "the old owner took some for the new one"
         );
 
@@ -342,7 +347,15 @@ fn a_move_costs_a_detour_and_the_new_owner_is_found() {
         send(20).await;
         let before = cluster.calls(0, "produce");
         let after = send(100).await;
-        let committed = |r: &Result<Produced, _>| matches!(r, Ok(Produced::Committed { .. }));
+        let committed = |r: &Result<Stored, _>| {
+            matches!(
+                r,
+                Ok(Stored {
+                    place: Produced::Committed { .. },
+                    ..
+                })
+            )
+        };
         assert!(after.iter().all(committed), "{after:?}");
         assert_eq!(
             cluster.calls(0, "produce"),

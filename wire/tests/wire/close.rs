@@ -46,7 +46,7 @@ fn the_last_answer_is_confirmed_only_by_closing() {
     assert!(!run(is_confirmed(false)));
 }
 
-/// Nodes, and the clients of earlier releases, close through capnp-rpc's disconnector.
+/// Nodes close through capnp-rpc's disconnector.
 #[test]
 fn the_orderly_close_of_either_message_loop_confirms_an_answer_that_is_still_held() {
     run(async {

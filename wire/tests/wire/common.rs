@@ -83,6 +83,8 @@ pub struct Cluster {
     /// What the latest produce said about its timeout.
     pub timeout_ms: Cell<u32>,
     pub is_ordered: Cell<bool>,
+    /// The node that says it runs release 0.20.0.
+    pub too_old: Cell<Option<usize>>,
     pub throttle: Cell<u64>,
     pub connections: Cell<u64>,
     /// For each receipt that has ended, whether its client released it. A real node gives the

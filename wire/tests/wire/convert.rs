@@ -10,12 +10,14 @@ use narad_core::moves::bottleneck::CopyTimes;
 use narad_schema::client_capnp::{member, move_, topic, topic_settings};
 use narad_schema::common_capnp::{error, partition, record};
 use narad_schema::peer_capnp::manifest;
+use narad_wire::build_view;
 use narad_wire::client::{
-    Bottleneck, FreezeSplitView, FullMoveView, FullMovesView, MemberView, MoveView, MovesView,
-    PartitionView, TopicSettingsView, TopicView,
+    Bottleneck, FreezeSplitView, MemberView, MoveView, MovesView, PartitionView, Settings,
+    TopicView,
 };
 use narad_wire::convert::{self, CopyManifest, Record};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
+use narad_wire::view::{Fact, FactKind};
 
 /// Writes into a message, sends it through bytes, reads it again.
 macro_rules! through {
@@ -193,7 +195,7 @@ fn keys_views_and_settings_survive() {
     });
     assert_eq!(back, key);
 
-    let view = MoveView {
+    let view = build_view!(MoveView {
         damaged_records: 3,
         damage: "a segment".into(),
         topic: "orders".into(),
@@ -224,16 +226,17 @@ fn keys_views_and_settings_survive() {
         tails: vec![5, 4, 3],
         manual: true,
         frozen_for_us: 21,
-    };
+    });
     let back = through!(move_, |b| convert::write_move(b, &view), |r| {
         convert::read_move(r).unwrap()
     });
     assert_eq!(back, view);
 
     assert_eq!((view.percent(), view.eta_ms()), (Some(75), Some(1_000)));
-    let in_phase = |phase: &str| MoveView {
-        phase: phase.into(),
-        ..MoveView::default()
+    let in_phase = |phase: &str| {
+        build_view!(MoveView {
+            phase: phase.into(),
+        })
     };
     let empty = in_phase("catch_up");
     assert_eq!((empty.percent(), empty.eta_ms()), (Some(100), Some(0)));
@@ -246,19 +249,18 @@ fn keys_views_and_settings_survive() {
         ("catch_up", "no answer"),
         ("freeze", "no leader"),
     ] {
-        let held_up = MoveView {
+        let held_up = build_view!(MoveView {
             phase: phase.into(),
             last_error: last_error.into(),
             bytes_done: 4_096,
-            ..MoveView::default()
-        };
+        });
         assert_eq!((held_up.percent(), held_up.eta_ms()), (None, None));
     }
 
-    let all = MovesView {
+    let all = build_view!(MovesView {
         moves: vec![view.clone(), waits],
         finished: Vec::new(),
-    };
+    });
     let json = serde_json::to_value(&all).expect("JSON");
     assert_eq!(
         (&json["moves"][0]["percent"], &json["moves"][0]["eta_ms"]),
@@ -288,13 +290,12 @@ fn keys_views_and_settings_survive() {
 
     let zeros = convert::settings_from_view(&Default::default()).unwrap();
     assert_eq!(zeros, TopicSettings::default());
-    let bad = TopicSettingsView {
+    let bad = build_view!(Settings {
         dead_letter: "../x".into(),
-        ..TopicSettingsView::default()
-    };
-    assert!(convert::settings_from_view(&(&bad).into()).is_err());
+    });
+    assert!(convert::settings_from_view(&bad).is_err());
 
-    let topic = TopicView {
+    let mut topic = build_view!(TopicView {
         attached: true,
         dead_letter_missing: true,
         at_quota: true,
@@ -307,8 +308,9 @@ fn keys_views_and_settings_survive() {
         id: 1,
         name: "t".into(),
         parent: "p".into(),
-        settings: (&convert::settings_to_view(&settings)).into(),
-        all_settings: convert::settings_to_view(&settings),
+        failures: 7,
+        undispatched: 8,
+        settings: convert::settings_to_view(&settings),
         partitions: vec![PartitionView {
             segments: 3,
             backlog: narad_wire::view::Backlog {
@@ -346,14 +348,15 @@ fn keys_views_and_settings_survive() {
             bytes: 9,
             known: true,
         }],
-    };
+    });
+    topic.max_rate_share = topic.max_rate_share();
     let back = through!(topic, |b| convert::write_topic(b, &topic), |r| {
         convert::read_topic(r).unwrap()
     });
     assert_eq!(back, topic);
 
-    let member = MemberView {
-        holds: vec![(&narad_core::planner::NodeRemovalObstacle::NoReceiver).into()],
+    let member = build_view!(MemberView {
+        facts: vec![Fact::new(FactKind::NoReceiver, "nobody".into())],
         failed_partitions: 2,
         id: "a".into(),
         addr: "b:1".into(),
@@ -372,13 +375,13 @@ fn keys_views_and_settings_survive() {
         undispatched: Some(8),
         held: "quorum".into(),
         incarnation: 9,
-    };
-    let untold = MemberView {
+    });
+    let untold = build_view!(MemberView {
         disk_free_bytes: None,
         disk_used_bytes: None,
         undispatched: None,
         ..member.clone()
-    };
+    });
     for member in [member, untold] {
         let back = through!(member, |b| convert::write_member(b, &member), |r| {
             convert::read_member(r).unwrap()
@@ -388,52 +391,43 @@ fn keys_views_and_settings_survive() {
 }
 
 #[test]
-fn a_bottleneck_comes_back_and_older_and_newer_nodes_show_none() {
-    let plain = MoveView {
+fn a_bottleneck_comes_back_and_one_of_a_newer_node_shows_as_none() {
+    let plain = build_view!(MoveView {
         topic: "orders".into(),
         bytes_done: u64::MAX / 2,
-        ..MoveView::default()
-    };
+    });
     let times = CopyTimes {
         throttle_us: 1,
         source_disk_us: 2,
         link_us: 3,
         target_disk_us: 4,
         processor_us: 5,
-        source_or_link_us: 6,
     };
-    let unmeasured = FullMoveView::from(plain.clone());
-    let mut full = unmeasured.clone();
+    let mut full = plain.clone();
     full.bottleneck = Some(Bottleneck::SourceDisk);
     full.copy_times = Some(times.into());
-    let back = through!(move_, |b| convert::write_full_move(b, &full), |r| {
-        convert::read_full_move(r).unwrap()
+    let back = through!(move_, |b| convert::write_move(b, &full), |r| {
+        convert::read_move(r).unwrap()
     });
     assert_eq!(back, full);
-    let of_older = through!(move_, |b| convert::write_move(b, &plain), |r| {
-        convert::read_full_move(r).unwrap()
+    let unmeasured = through!(move_, |b| convert::write_move(b, &plain), |r| {
+        convert::read_move(r).unwrap()
     });
-    assert_eq!(of_older, unmeasured);
+    assert_eq!(unmeasured, plain);
     let write_newer = |mut builder: move_::Builder<'_>| builder.set_bottleneck("memory");
     let of_newer = through!(move_, |b| write_newer(b), |r| {
-        convert::read_full_move(r).unwrap()
+        convert::read_move(r).unwrap()
     });
     assert_eq!(of_newer.bottleneck, None);
 
     // Nodes send each other their moves as JSON.
-    let both = |view: &FullMoveView| FullMovesView::new(vec![view.clone()], vec![view.clone()]);
-    let read = |json| serde_json::from_value::<FullMovesView>(json).unwrap();
+    let both = |view: &MoveView| MovesView::new(vec![view.clone()], vec![view.clone()]);
+    let read = |json| serde_json::from_value::<MovesView>(json).unwrap();
     let mut json = serde_json::to_value(both(&full)).unwrap();
     assert_eq!(json["moves"][0]["percent"], 100);
     assert_eq!(json["moves"][0]["bottleneck"], "source_disk");
     assert_eq!(json["finished"][0]["copy_times"]["link_us"], 3);
     assert_eq!(read(json.clone()), both(&full));
-    let at_older: MovesView = serde_json::from_value(json.clone()).unwrap();
-    assert_eq!(at_older, both(&full).into());
-    assert_eq!(
-        read(serde_json::to_value(at_older).unwrap()),
-        both(&unmeasured)
-    );
     json["moves"][0]["bottleneck"] = "memory".into();
     json["moves"][0]["copy_times"]["memory_us"] = 7.into();
     full.bottleneck = None;

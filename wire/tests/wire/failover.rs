@@ -4,7 +4,7 @@ use crate::common::{Cluster, Mood, PATIENCE, TOPIC, run, until, value};
 use futures::future::{FutureExt, LocalBoxFuture};
 use narad_wire::client::{Client, ClientOptions, Credentials, Record};
 use narad_wire::credentials::Secret;
-use narad_wire::error::denied;
+use narad_wire::error::Subcode;
 use narad_wire::runtime::{Glommio, Runtime, Socket};
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -145,6 +145,6 @@ fn an_unconfirmed_refusal_of_a_login_stands_only_if_no_other_node_accepts_it() {
 
         cluster.kill(1).await;
         let error = ask().await.unwrap_err();
-        assert_eq!(error.fault().unwrap().detail, denied::UNCONFIRMED);
+        assert_eq!(error.subcode(), Some(Subcode::Unconfirmed));
     });
 }

@@ -12,11 +12,11 @@ mod common;
 mod consumer;
 mod convert;
 mod failover;
-mod old_names;
 mod other_executor;
 mod overload;
 mod protocol;
 mod rpc;
+mod too_old;
 
 // As `build.rs` asks the linker to.
 narad_wire::runtime_hooks!();

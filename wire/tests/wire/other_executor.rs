@@ -209,7 +209,10 @@ fn a_client_without_glommio_produces_and_consumes() {
         }
         producer.flush().await;
         for receipt in receipts {
-            assert!(matches!(receipt.await, Ok(Produced::Committed { .. })));
+            assert!(matches!(
+                receipt.await.unwrap().place,
+                Produced::Committed { .. }
+            ));
         }
 
         let mut consumer = client.consumer(TOPIC, ConsumerOptions::default());

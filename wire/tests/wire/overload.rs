@@ -64,7 +64,7 @@ fn whole_batches_leave_a_busy_owner_and_tell_their_deadline() {
         for _ in 0..6 {
             let whole_stint = Record::new(vec![0; 1 << 20]);
             let hurried = spreader.with_deadline(Instant::now() + timeout);
-            hurried.produce_once(&[whole_stint.into()]).await.unwrap();
+            hurried.produce_once(&[whole_stint]).await.unwrap();
         }
         assert!(cluster.calls(1, "produce") <= 1);
         assert!((1..=timeout.as_millis()).contains(&cluster.timeout_ms.get().into()));

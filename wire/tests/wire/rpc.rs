@@ -261,7 +261,7 @@ fn a_call_for_a_former_node_leaves_the_connection_to_the_present_one() {
 }
 
 #[test]
-fn the_preamble_selects_the_endpoint_and_older_nodes_are_reached_without_it() {
+fn the_preamble_selects_the_endpoint() {
     use futures::io::{AsyncReadExt, AsyncWriteExt};
     run(async {
         let listener = glommio::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -285,14 +285,6 @@ fn the_preamble_selects_the_endpoint_and_older_nodes_are_reached_without_it() {
                 inward.read_to_end(&mut rest).await.unwrap();
                 assert!(rest.ends_with(b"rest") && rest.len() <= 8, "{rest:?}");
             }
-        }
-
-        // The nodes of this test take the preamble for a broken message.
-        let cluster = Cluster::start(1, 1);
-        let pool = PeerPool::for_control_plane(NodeId("me".into()), NodeIncarnation(1));
-        let peer = pool.peer(&NodeId("n0".into()), &cluster.addr(0)).await;
-        if let Err(error) = peer {
-            panic!("{error:?}");
         }
     });
 }

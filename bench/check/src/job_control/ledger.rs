@@ -1,6 +1,6 @@
 //! The deliveries that each job must have, and those that it has had.
 
-use narad_wire::client::{FullRecord, Produced};
+use narad_wire::client::{Produced, Record};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -90,7 +90,7 @@ fn value(number: usize, bytes: usize) -> Vec<u8> {
 }
 
 impl Ledger {
-    pub(super) fn add(&mut self, kind: Kind, bytes: usize) -> FullRecord {
+    pub(super) fn add(&mut self, kind: Kind, bytes: usize) -> Record {
         let number = self.jobs.len();
         self.jobs.push(Job {
             kind,
@@ -98,7 +98,7 @@ impl Ledger {
             runs: 0,
             not_before: None,
         });
-        FullRecord::new(value(number, bytes)).dedup_id(number.to_string())
+        Record::new(value(number, bytes)).dedup_id(number.to_string())
     }
 
     pub(super) fn require(&mut self, holds: bool, breach: &'static str) {
@@ -134,7 +134,7 @@ impl Ledger {
 
     pub(super) fn delivered(
         &mut self,
-        record: &FullRecord,
+        record: &Record,
         deliveries: u32,
         is_dead: bool,
         now: Instant,

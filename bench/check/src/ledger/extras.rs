@@ -5,7 +5,7 @@
 
 use super::Ledger;
 use crate::limits::DELAY_MAX;
-use narad_wire::client::{FullRecord, WallMs};
+use narad_wire::client::{Record, WallMs};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// What records carry beside key and value.
@@ -47,7 +47,7 @@ impl Ledger {
     }
 
     /// Gives a record of [`Ledger::next`] what it is to carry. It is sent after `now`.
-    pub fn equip(&mut self, number: usize, mut record: FullRecord, now: WallMs) -> FullRecord {
+    pub fn equip(&mut self, number: usize, mut record: Record, now: WallMs) -> Record {
         for (name, value) in self.headers_of(number) {
             record = record.header(name, value);
         }
@@ -68,7 +68,7 @@ impl Ledger {
 
     /// Counts a record of this run as wrong if its headers are not those that were sent, and says
     /// whether they are.
-    pub fn check_headers(&mut self, record: &FullRecord) -> bool {
+    pub fn check_headers(&mut self, record: &Record) -> bool {
         let Some(number) = self.number_of(&record.value) else {
             return true;
         };
@@ -80,7 +80,7 @@ impl Ledger {
     }
 
     /// Counts a delivery as early if it was received before its record's time.
-    pub fn check_time(&mut self, record: &FullRecord, received: WallMs) {
+    pub fn check_time(&mut self, record: &Record, received: WallMs) {
         let number = self.number_of(&record.value);
         self.early += u64::from(number.is_some_and(|number| received < self.entries[number].due));
     }
@@ -92,7 +92,7 @@ mod tests {
 
     const NOW: WallMs = WallMs(1_800_000_000_000);
 
-    fn sent(count: usize) -> (Ledger, Vec<FullRecord>) {
+    fn sent(count: usize) -> (Ledger, Vec<Record>) {
         let mut ledger = Ledger::new("r1".into());
         ledger.carried = Carried {
             headers: true,
@@ -102,7 +102,7 @@ mod tests {
         };
         let records = (0..count).map(|_| {
             let (number, value) = ledger.next(None, b"x");
-            ledger.equip(number, FullRecord::new(value), NOW)
+            ledger.equip(number, Record::new(value), NOW)
         });
         let records = records.collect();
         (ledger, records)
@@ -115,12 +115,12 @@ mod tests {
         assert!(ledger.check_headers(record));
         let bytes = record.extras.header("bytes").unwrap();
         let as_text = String::from_utf8_lossy(bytes).into_owned();
-        let swapped = FullRecord {
+        let swapped = Record {
             extras: records[1].extras.clone(),
             ..record.clone()
         };
         for wrong in [
-            FullRecord::new(record.value.clone()),
+            Record::new(record.value.clone()),
             record.clone().header("bytes", as_text),
             record.clone().header("more", ""),
             swapped,

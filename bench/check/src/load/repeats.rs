@@ -5,17 +5,17 @@
 //! previous one of its key.
 
 use crate::limits::{BATCH_BYTES, BATCH_RECORDS, REPEAT_AFTER, REPEAT_EVERY};
-use narad_wire::client::FullRecord;
+use narad_wire::client::Record;
 use std::collections::VecDeque;
 use std::time::Instant;
 
 /// Records that wait for their repeat, with its time and their number.
 #[derive(Default)]
-pub(super) struct Repeats(VecDeque<(Instant, usize, FullRecord)>);
+pub(super) struct Repeats(VecDeque<(Instant, usize, Record)>);
 
 impl Repeats {
     /// Notes a record that is acknowledged for the first time.
-    pub(super) fn acked(&mut self, number: usize, record: FullRecord, now: Instant) {
+    pub(super) fn acked(&mut self, number: usize, record: Record, now: Instant) {
         if number % REPEAT_EVERY == 1 {
             self.0.push_back((now + REPEAT_AFTER, number, record));
         }
@@ -26,7 +26,7 @@ impl Repeats {
     pub(super) fn add_to(
         &mut self,
         numbers: &mut Vec<usize>,
-        records: &mut Vec<FullRecord>,
+        records: &mut Vec<Record>,
         now: Instant,
     ) {
         let own = numbers
@@ -59,7 +59,7 @@ mod tests {
     fn one_record_is_repeated_in_its_call_and_another_once_later() {
         let mut repeats = Repeats::default();
         let now = Instant::now();
-        let record = |number: &usize| FullRecord::new(number.to_string());
+        let record = |number: &usize| Record::new(number.to_string());
         (0..3).for_each(|number| repeats.acked(number, record(&number), now));
         let mut sent = |mut numbers: Vec<usize>, now| {
             let mut records = numbers.iter().map(record).collect();

@@ -15,7 +15,7 @@ use crate::stop::Stop;
 use narad_core::defaults::VISIBILITY_MAX_MS;
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
 use narad_wire::client::calls::{ReplayRequest, Settle};
-use narad_wire::client::{FullRecord, JobState, JobsQuery, Record};
+use narad_wire::client::{JobState, JobsQuery, Record};
 use narad_wire::error::WireError;
 
 /// Every side has so many other topics of one partition. The waiting consumers are theirs.
@@ -203,8 +203,8 @@ async fn schedule_jobs(stock: &Stock) -> Result<(), RigError> {
     let mut dues = (wall_ms().0 + DUE_IN_MS..).map(WallMs);
     for count in stock::batches(SCHEDULED_JOBS) {
         let batch = dues.by_ref().take(count as usize);
-        let batch: Vec<_> = batch.map(|due| FullRecord::new("later").at(due)).collect();
-        stock.produce_full(&batch).await?;
+        let batch: Vec<_> = batch.map(|due| Record::new("later").at(due)).collect();
+        stock.produce(&batch).await?;
     }
     Ok(())
 }

@@ -8,7 +8,7 @@ use crate::stop::Stop;
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 use narad_core::ids::PartitionIndex;
-use narad_wire::client::{Client, TopicSettingsView, TopicView};
+use narad_wire::client::{Client, Settings, TopicView};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
@@ -68,7 +68,7 @@ impl Side {
         partitions: u32,
     ) -> Result<Vec<TopicView>, RigError> {
         let client = self.cluster.client();
-        let settings = TopicSettingsView::default();
+        let settings = Settings::default();
         let create = async |nth| {
             let name = format!("{prefix}-{nth}");
             client

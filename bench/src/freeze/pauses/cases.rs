@@ -8,7 +8,7 @@ use crate::rig::callers::{dedup_id, value};
 use crate::rig::moves::{Mover, Route};
 use crate::rig::stock::{self, BATCH, Stock};
 use narad_core::defaults::DEDUP_WINDOW_MAX_MS;
-use narad_wire::client::{FullRecord, Settings};
+use narad_wire::client::Record;
 use std::time::Duration;
 
 /// Beyond the end of any run.
@@ -95,8 +95,8 @@ impl Case {
     }
 
     /// One of the jobs with which the partition is filled.
-    pub(super) fn record(self, number: u64, value: &[u8]) -> FullRecord {
-        let record = FullRecord::new(value.to_vec());
+    pub(super) fn record(self, number: u64, value: &[u8]) -> Record {
+        let record = Record::new(value.to_vec());
         let record = match self {
             Self::Plain | Self::Ids => record,
             Self::UntilDone => record.delay(DELAY),
@@ -113,7 +113,7 @@ impl Case {
     pub(super) async fn fill(self, mover: &Mover, size: Size) -> Result<(), RigError> {
         let topic = self.name();
         eprintln!("freeze: filling {topic} with {size} bytes");
-        let mut settings = Settings::from(&stock::settings());
+        let mut settings = stock::settings();
         settings.dedup_window_ms = DEDUP_WINDOW_MAX_MS;
         settings.dedup_until_done = self == Self::UntilDone;
         settings.ordered = matches!(self, Self::Ordered | Self::OrderedIds | Self::ScheduledKeys);
@@ -121,7 +121,7 @@ impl Case {
         settings.key_max_leases = (self == Self::Fair).into();
 
         let client = mover.servers.next();
-        let created = client.create_topic_with(topic, 1, None, &settings);
+        let created = client.create_topic(topic, 1, None, &settings);
         call("creating a topic", created.await)?;
         let (_, moved) = mover.once(topic, Route::Follower, 0, 0).await?;
         mover.servers.prefer(mover.addr(&moved.target));
@@ -132,7 +132,7 @@ impl Case {
         for first in (0..size.records).step_by(batch_records as usize) {
             let numbers = first..size.records.min(first + batch_records);
             let batch = Vec::from_iter(numbers.map(|number| self.record(number, &value)));
-            stock.produce_full(&batch).await?;
+            stock.produce(&batch).await?;
         }
         let all_stored = stock.until("all records", |partition| partition.hwm == size.records);
         all_stored.await?;

@@ -16,7 +16,7 @@ use crate::rig::stock::Stock;
 use futures::channel::mpsc;
 use glommio::timer::sleep;
 use narad_wire::client::calls::ConsumeRequest;
-use narad_wire::client::{Client, FullRecord, Lease, random_dedup_id};
+use narad_wire::client::{Client, Lease, Record, random_dedup_id};
 use narad_wire::error::WireError;
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -132,7 +132,7 @@ impl Probe {
             // The worker must know this before the last job comes, or it would poll once more.
             self.is_last_sent.set(self.should_end.get());
             let name = random_dedup_id();
-            let mut record = FullRecord::new(Vec::new()).key(name.as_str());
+            let mut record = Record::new(Vec::new()).key(name.as_str());
             if self.has_ids {
                 record = record.dedup_id(&name);
             }
@@ -147,14 +147,10 @@ impl Probe {
     }
 
     /// An ordered topic refuses a job that has waited too long, and producers then try again.
-    async fn produce_until_taken(
-        &self,
-        job: &[FullRecord],
-        began: Instant,
-    ) -> Result<(), RigError> {
+    async fn produce_until_taken(&self, job: &[Record], began: Instant) -> Result<(), RigError> {
         let is_refusal = |error: &WireError| error.is_transient() && !error.outcome_unknown();
         loop {
-            match self.stock.produce_full(job).await {
+            match self.stock.produce(job).await {
                 Err(RigError::Call { error, .. }) if is_refusal(&error) => {}
                 result => return result,
             }

@@ -7,10 +7,9 @@ use super::Api;
 use narad_base::faults;
 use narad_base::lookup::resolve_topic;
 use narad_core::access::Operation;
-use narad_core::features::Feature;
 use narad_core::ids::TopicId;
 use narad_core::meta::{Command, MetaState, Refusal, Reply, Setting, Topic, TopicSettings};
-use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::error::WireFault;
 use narad_wire::view::TopicView;
 
 const fn growth(topic: TopicId, partitions: u32) -> Command {
@@ -42,9 +41,8 @@ fn alteration(
     });
 
     // `SetTopicSettings` is refused while the dead-letter topic is missing.
-    // `AlterWithoutDeadLetter` is not, but every member must know it.
-    let is_without_dead_letter = keeps_missing_dead_letter(state, topic, &change)
-        && state.all_members_support(Feature::AlterWithoutDeadLetter);
+    // `AlterWithoutDeadLetter` is not.
+    let is_without_dead_letter = keeps_missing_dead_letter(state, topic, &change);
     let topic = topic.id;
 
     match is_without_dead_letter {
@@ -80,14 +78,12 @@ impl Api {
             self.refuse_to_lose_jobs(name, &settings, &change).await?;
         }
         if partitions.is_some() {
-            self.confirm_fan_out().await?;
+            self.ctx().raft_read_barrier().await?;
             self.may_still_change(name)?;
         }
 
         let topic = resolve_topic(self.ctx(), name).await?;
         let state = self.ctx().applied_metadata();
-        let is_dead_letter_in_way = keeps_missing_dead_letter(&state, &topic, &change)
-            && !state.all_members_support(Feature::AlterWithoutDeadLetter);
 
         // Growing cannot be undone, so it comes last, unless the new settings would forbid it.
         let grows_first = settings.obstacle_to_growth().is_some();
@@ -100,15 +96,7 @@ impl Api {
             commands.reverse();
         }
 
-        self.change_all(commands).await.map_err(|fault| {
-            if is_dead_letter_in_way && fault.code == ErrorCode::Invalid {
-                return fault.hint(
-                    "create the dead-letter topic again, or in the same change name another or none: \
-                     --dead-letter TOPIC, or --dead-letter '' --max-deliveries 0",
-                );
-            }
-            fault
-        })?;
+        self.change_all(commands).await?;
 
         let view = self.view_from_metadata(topic.id).await;
         view.ok_or_else(|| faults::unknown_topic(name))

@@ -13,13 +13,13 @@ use narad_base::messages::ReplayRange;
 use narad_base::messages::commands::RecordPosition;
 use narad_core::access::Operation;
 use narad_core::defaults::RECORD_MAX_BYTES;
-use narad_core::features::Feature;
 use narad_core::ids::{NodeId, TopicId, TopicName};
 use narad_core::meta::{Command, Refusal, Reply, SqsQueueMetadata, Topic, TopicSettings};
 use narad_core::retention::Retention;
 use narad_shard::consumers::owners;
 use narad_shard::limits::RECONCILE_RETRY_MS;
 use narad_shard::sleep_ms;
+use narad_shard::upkeep::describe::StatsFrom;
 use narad_shard::upkeep::describe::topics_by_name_from;
 use narad_sqs::attributes::Draft;
 use narad_sqs::names::is_queue;
@@ -154,7 +154,6 @@ impl Api {
             return Ok(Some(topic.clone()));
         }
 
-        self.require(Feature::Sqs).await?;
         self.check_topic_settings(name.as_str(), &settings).await?;
 
         let create = Command::CreateTopic {
@@ -185,7 +184,6 @@ impl Api {
     ) -> Result<(), E> {
         let _permit = self.enter(Operation::ChangeTopic, name).await?;
         self.catch_up().await?;
-        self.require(Feature::Sqs).await?;
 
         // The edit starts again from the latest topic whenever another change gets in first.
         for _ in 0..UPDATE_CONFLICT_ATTEMPTS_MAX {
@@ -270,7 +268,7 @@ impl Api {
     /// owner can be reached.
     async fn count_once(&self, topic: TopicId) -> Result<(QueueCounts, usize), WireFault> {
         let view = self
-            .describe_topics(&[topic], Retention::default())
+            .describe_topics(&[topic], Retention::default(), StatsFrom::Owners)
             .await
             .pop();
         let partitions = view.ok_or_else(|| faults::topic_id_gone(topic))?.partitions;

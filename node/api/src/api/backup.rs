@@ -31,8 +31,8 @@ use writer::BackupWriter;
 const LEADER_WAIT: Duration = Duration::from_secs(60);
 const LEADER_RETRY: Duration = Duration::from_millis(200);
 
-const TWO_STEPS_WARNING: &str = "the command is older than 0.19.0, so a backup of the whole cluster may lack \
-    jobs that were on their way between nodes; upgrade it, and take a new backup";
+const TWO_STEPS_WARNING: &str = "the caller has not called cutLogs, so a backup of the whole cluster may lack \
+    jobs that were on their way between nodes; take a new one with this release's narad backup";
 
 /// A node's backup after its first step.
 pub(crate) struct NodeBackupInProgress {

@@ -13,7 +13,6 @@ use narad_base::lookup::{resolve_topic, resolve_topic_with_partition};
 use narad_base::messages::commands::QueueCommand;
 use narad_core::access::Operation;
 use narad_core::defaults::RECORD_MAX_BYTES;
-use narad_core::features::Feature;
 use narad_core::ids::{PartitionIndex, PartitionKey};
 use narad_core::meta::Topic;
 use narad_core::record::{Extras, Fields, Sender};
@@ -60,7 +59,6 @@ impl Api {
             self.charge_call_memory(name.len() + key.as_ref().map_or(0, Vec::len) + dedup_id.len());
         let _permit = self.enter(Operation::Cancel, name).await?;
         check_bounds(key.as_deref(), &dedup_id)?;
-        self.require(Feature::JobControl).await?;
 
         let has_setting = resolve_topic(self.ctx(), name)
             .await?

@@ -7,12 +7,12 @@ use narad_base::clock::wall_ms;
 use narad_base::faults::{self, refusal};
 use narad_base::lookup::{resolve_topic, topic_in_local_metadata};
 use narad_core::access::Operation;
-use narad_core::features::Feature;
 use narad_core::ids::{Epoch, Offset, TopicId, TopicName};
 use narad_core::meta::{
     AttachedChildTopic, ChildAttachmentSpec, Command, Refusal, Reply, Topic, TopicSettings,
 };
 use narad_core::retention::Retention;
+use narad_shard::upkeep::describe::StatsFrom;
 use narad_shard::upkeep::describe::topic_view_from_metadata;
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::{Attach, AttachedView, PartitionView, TopicView};
@@ -126,23 +126,6 @@ impl Api {
             .ok_or_else(unattached)
     }
 
-    /// Catches up with the leader, and refuses while a member could not apply these commands.
-    pub(super) async fn confirm_fan_out(&self) -> Result<(), WireFault> {
-        self.ctx().raft_read_barrier().await?;
-        if self
-            .ctx()
-            .applied_metadata()
-            .all_members_support(Feature::FanOut)
-        {
-            return Ok(());
-        }
-        let fault = WireFault::new(
-            ErrorCode::Unsupported,
-            "children and more partitions need release 0.3.0 on every member",
-        );
-        Err(fault.hint("upgrade the members that hold back fan_out in narad cluster members"))
-    }
-
     /// Fetches the end offsets of the parent's partitions and proposes the attach. Retries if an
     /// owner changes meanwhile.
     async fn attach(
@@ -159,14 +142,14 @@ impl Api {
 
         let ctx = self.ctx();
         for tries_left in (0..ATTACH_CHILD_ATTEMPTS_MAX).rev() {
-            self.confirm_fan_out().await?;
+            self.ctx().raft_read_barrier().await?;
             let parent = topic_in_local_metadata(&ctx.applied_metadata(), &attach.parent)?;
             self.may_still_change(&attach.parent)?;
 
             let parent_view = match attach.from_start {
                 true => None,
                 false => self
-                    .describe_topics(&[parent.id], Retention::default())
+                    .describe_topics(&[parent.id], Retention::default(), StatsFrom::Owners)
                     .await
                     .pop(),
             };

@@ -6,10 +6,9 @@ use narad_base::messages::ControlPlaneRequest;
 use narad_control::pacing::UNLIMITED_COPY_RATE;
 use narad_control::views;
 use narad_core::access::Operation;
-use narad_core::features::Feature;
 use narad_core::ids::{DeathGeneration, MoveId, NodeId, WallMs};
 use narad_core::meta::{Command, Refusal, Reply};
-use narad_wire::client::{EvenOutView, FullMembersView, FullPlanView, LossView};
+use narad_wire::client::{EvenOutView, LossView, MembersView, PlanView};
 use narad_wire::error::WireFault;
 use std::sync::atomic::Ordering;
 
@@ -17,7 +16,7 @@ use std::sync::atomic::Ordering;
 pub(crate) type CopyRateLimit = (u64, bool);
 
 impl Api {
-    pub(crate) async fn list_cluster_members(&self) -> Result<FullMembersView, WireFault> {
+    pub(crate) async fn list_cluster_members(&self) -> Result<MembersView, WireFault> {
         let _permit = self.enter(Operation::Look, "").await?;
         let request = |answer| ControlPlaneRequest::Members { answer };
         let mut view = self.ctx().control.send_and_await_reply(request).await??;
@@ -52,11 +51,8 @@ impl Api {
     pub(crate) async fn preview_rebalance_plan(
         &self,
         draining: Vec<NodeId>,
-    ) -> Result<FullPlanView, WireFault> {
+    ) -> Result<PlanView, WireFault> {
         let _permit = self.enter(Operation::Look, "").await?;
-        if draining.len() > 1 {
-            self.require_joint_drains().await?;
-        }
 
         let request = |answer| ControlPlaneRequest::Plan { draining, answer };
         Ok(self.redact_plan(self.ctx().control.send_and_await_reply(request).await??))
@@ -65,7 +61,6 @@ impl Api {
     /// The moves that would even out the nodes' load.
     pub(crate) async fn plan_even_out(&self, has_begun: bool) -> Result<EvenOutView, WireFault> {
         let _permit = self.enter(Operation::Look, "").await?;
-        self.require(Feature::LoadSpreading).await?;
 
         let request = |answer| ControlPlaneRequest::PlanEvenOut { has_begun, answer };
         Ok(self.redact_even_out(self.ctx().control.send_and_await_reply(request).await??))
@@ -76,7 +71,7 @@ impl Api {
         &self,
         ids: &[NodeId],
         draining: bool,
-    ) -> Result<FullPlanView, WireFault> {
+    ) -> Result<PlanView, WireFault> {
         if draining {
             return self.preview_rebalance_plan(ids.to_vec()).await;
         }
@@ -84,11 +79,6 @@ impl Api {
         let plan = self.preview_rebalance_plan(Vec::new()).await?;
         self.all_known(ids).await?;
         Ok(plan)
-    }
-
-    async fn require_joint_drains(&self) -> Result<(), WireFault> {
-        let what = "a decommission of several nodes";
-        narad_base::lookup::require_cluster_feature(self.ctx(), Feature::JointDrains, what).await
     }
 
     async fn all_known(&self, ids: &[NodeId]) -> Result<(), WireFault> {
@@ -117,7 +107,6 @@ impl Api {
                 draining,
             }
         } else {
-            self.require_joint_drains().await?;
             Command::SetDrainingTogether {
                 ids: ids.to_vec(),
                 draining,

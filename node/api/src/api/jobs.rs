@@ -18,7 +18,6 @@ use narad_base::messages::commands::{
     LISTED_JOBS_MAX, QueueCommand, QueueCommandOutcome, RecordPosition,
 };
 use narad_core::consumers::{ConsumerActivity, LeaseHolderHash};
-use narad_core::features::Feature;
 use narad_core::ids::PartitionIndex;
 use narad_core::leases::JobState;
 use narad_core::meta::Topic;
@@ -61,9 +60,6 @@ impl Api {
         let text =
             text.map_err(|why| faults::invalid(why.to_string(), "search for a part of it"))?;
         let mut cursor = Cursor::new(&topic, &search)?;
-        if text.is_some() || search.newest || search.state.is_none() {
-            self.require(Feature::JobSearch).await?;
-        }
 
         let response_kind = LargeResponseKind::Replay {
             max_bytes: narad_wire::limits::READ_MAX_BYTES,
@@ -159,11 +155,6 @@ impl Listing<'_> {
     /// Fetches the details of the page's retries. Jobs for whose details there is no room go back
     /// to the cursor.
     async fn add_details(&mut self, cursor: &mut Cursor) {
-        let state = self.api.ctx().applied_metadata();
-        if !state.all_members_support(Feature::JobSearch) {
-            return;
-        }
-
         let jobs = self.page.jobs.iter().enumerate();
         let retries = jobs.filter(|(_, job)| job.may_have_detail());
         let retries: Vec<_> = retries.map(|(index, job)| (index, job.place())).collect();

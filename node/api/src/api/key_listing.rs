@@ -11,10 +11,9 @@ use super::{Api, LargeResponseKind};
 use futures::stream::{self, StreamExt};
 use narad_base::clock::wall_ms;
 use narad_base::faults;
-use narad_base::lookup::{require_cluster_feature, resolve_topic};
+use narad_base::lookup::resolve_topic;
 use narad_base::messages::ReplayRange;
 use narad_base::messages::commands::QueueCommand;
-use narad_core::features::Feature;
 use narad_core::ids::{PartitionIndex, PartitionKey, WallMs};
 use narad_core::leases::{KeyJobCounts, LISTED_KEYS_MAX};
 use narad_core::meta::Topic;
@@ -29,7 +28,7 @@ const CONCURRENT_READS_MAX: usize = 4;
 const ATTEMPTS_MAX: usize = 3;
 
 impl Api {
-    /// Refuses a topic whose owners do not index its keys, and a cluster with an older member.
+    /// Refuses a topic whose owners do not index its keys.
     pub(super) async fn require_key_commands(
         &self,
         topic: &Topic,
@@ -44,7 +43,7 @@ impl Api {
             );
             return Err(WireFault::new(ErrorCode::Refused, message).hint(hint));
         }
-        require_cluster_feature(self.ctx(), Feature::KeyCommands, what).await
+        Ok(())
     }
 
     /// The keys with the most jobs, each once for every partition in which it is among them.

@@ -3,7 +3,6 @@
 use super::{Api, Session};
 use narad_base::security::secrets;
 use narad_core::access::{AccessChange, Grant, Operation, Principal, Secret};
-use narad_core::features::Feature;
 use narad_wire::client::AccessKey;
 use narad_wire::error::WireFault;
 use narad_wire::view::UserView;
@@ -30,7 +29,6 @@ impl Api {
             (None, hash) => (Operation::Account, AccessChange::Secret { hash }),
         };
         let _permit = self.enter(operation, name).await?;
-        self.require(Feature::Sqs).await?;
         self.propose_user_change(name, change).await?;
         Ok((self.local_user_view(name)?, key))
     }

@@ -9,7 +9,6 @@ use narad_base::messages::commands::{QueueCommand, QueueCommandOutcome};
 use narad_base::security::audit;
 use narad_core::access::Operation;
 use narad_core::consumers::{IDLE_CONSUMER_LISTED_MS, Identity, LeaseHolderHash, NAME_MAX_BYTES};
-use narad_core::features::Feature;
 use narad_core::ids::{PartitionIndex, TopicId};
 use narad_core::meta::Topic;
 use narad_wire::error::WireFault;
@@ -79,7 +78,6 @@ impl Api {
     ) -> Result<(CallPermits, Arc<Topic>), WireFault> {
         let permits = self.enter(Operation::Consume, name).await?;
         let topic = resolve_topic_with_partition(self.ctx(), name, partition).await?;
-        self.require(Feature::QueueCommands).await?;
         if self.caller.who.user().is_some() {
             let details = serde_json::json!({ "command": command, "name": name });
             audit::log_lease_holder_query(&self.caller.who, self.caller.from, details);

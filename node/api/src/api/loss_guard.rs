@@ -41,7 +41,7 @@ impl Api {
         }
 
         let mut view = self
-            .full_describe_topics(&[topic.id], risk.retention(), StatsFrom::AllMembers)
+            .describe_topics(&[topic.id], risk.retention(), StatsFrom::AllMembers)
             .await
             .pop()
             .ok_or_else(|| faults::unknown_topic(name))?;

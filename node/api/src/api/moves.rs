@@ -13,7 +13,8 @@ use narad_core::ids::{MoveId, NodeId, PartitionIndex, PartitionKey};
 use narad_core::meta::{Assignment, Command, MemberStatus, MetaState, Refusal, Reply};
 use narad_shard::Shard;
 use narad_shard::peers;
-use narad_wire::client::{FullMovesView, MoveView};
+use narad_wire::build_view;
+use narad_wire::client::{MoveView, MovesView};
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::runtime::cold;
 use std::collections::{BTreeMap, HashSet};
@@ -22,17 +23,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Running and latest finished moves whose target is this node.
-pub(crate) async fn inbound_moves(ctx: &NodeContext) -> FullMovesView {
+pub(crate) async fn inbound_moves(ctx: &NodeContext) -> MovesView {
     let (moves, finished) = ctx
         .mover
         .send_and_await_reply(|answer| MoverStatusRequest::Moves { answer })
         .await
         .unwrap_or_default();
-    FullMovesView::new(moves, finished)
+    MovesView::new(moves, finished)
 }
 
 /// The moves of the whole cluster: every living node is asked for those into it.
-async fn all(shard: &Rc<Shard>) -> FullMovesView {
+async fn all(shard: &Rc<Shard>) -> MovesView {
     let state = shard.ctx.applied_metadata();
     let requests = state.members.values().map(|member| async move {
         if member.id == shard.ctx.id {
@@ -47,7 +48,7 @@ async fn all(shard: &Rc<Shard>) -> FullMovesView {
             .map_err(|error| (&member.id, format!("the target cannot be called: {error}")))
     });
 
-    let mut all = FullMovesView::default();
+    let mut all = MovesView::default();
     let mut unasked = BTreeMap::new();
     for answer in cold::join_all(requests).await {
         match answer {
@@ -71,7 +72,7 @@ async fn all(shard: &Rc<Shard>) -> FullMovesView {
 fn add_unreported_moves(
     state: &MetaState,
     unasked: &BTreeMap<&NodeId, String>,
-    all: &mut FullMovesView,
+    all: &mut MovesView,
 ) {
     let reported_ids: HashSet<u64> = all.moves.iter().map(|view| view.move_id).collect();
     for (key, assignment) in state.moving_partitions() {
@@ -82,7 +83,7 @@ fn add_unreported_moves(
             continue;
         }
 
-        let unreported = MoveView {
+        let unreported = build_view!(MoveView {
             topic: state
                 .topics
                 .get(&key.topic)
@@ -98,9 +99,8 @@ fn add_unreported_moves(
                 Some(why) => why.clone(),
                 None => "the target has not reported on it yet".into(),
             },
-            ..MoveView::default()
-        };
-        all.moves.push(unreported.into());
+        });
+        all.moves.push(unreported);
     }
 }
 
@@ -227,7 +227,7 @@ fn lost_race_error(
 
 impl super::Api {
     /// Running and latest finished moves.
-    pub(crate) async fn list_partition_moves(&self) -> Result<FullMovesView, WireFault> {
+    pub(crate) async fn list_partition_moves(&self) -> Result<MovesView, WireFault> {
         let _permit = self.enter(Operation::Look, "").await?;
         Ok(self.redact_moves(all(self.shard()).await))
     }

@@ -28,7 +28,7 @@ impl Api {
         self.may_still_change(name)?;
 
         let views = self
-            .full_describe_topics(
+            .describe_topics(
                 &related(&state, &topic),
                 Retention::default(),
                 StatsFrom::AllMembers,
@@ -37,8 +37,7 @@ impl Api {
         let own_view = views.iter().find(|view| view.name == name);
         let undispatched = own_view.and_then(TouchView::of_undispatched);
 
-        let topics = Vec::from_iter(views.into_iter().map(|view| view.topic));
-        let mut touches = TouchView::of_delete(named(&topics, name)?, &topics);
+        let mut touches = TouchView::of_delete(named(&views, name)?, &views);
         touches.extend(undispatched);
 
         // A preview that names no loss must mean that there is none.
@@ -71,7 +70,11 @@ impl Api {
         let _permit = self.enter(Operation::ChangeTopic, name).await?;
         let (parent, child) = self.find_parent_attachment(name, parent).await?;
         let topics = self
-            .describe_topics(&[parent, child.topic], Retention::default())
+            .describe_topics(
+                &[parent, child.topic],
+                Retention::default(),
+                StatsFrom::Owners,
+            )
             .await;
         Ok(self.redact_affected_topics(TouchView::of_detach(named(&topics, name)?, &topics)))
     }

@@ -9,8 +9,7 @@ use narad_base::context::NodeContext;
 use narad_core::access::Principal;
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::{
-    EvenOutView, FullMembersView, FullMovesView, FullPlanView, HIDDEN_TOPIC, LossView, TopicView,
-    TouchView,
+    EvenOutView, HIDDEN_TOPIC, LossView, MembersView, MovesView, PlanView, TopicView, TouchView,
 };
 
 /// Whether a caller who may list topics may know of this one. Only administrators see `*`.
@@ -63,11 +62,7 @@ impl Api {
         topic
             .children
             .retain(|child| self.may_see_topic(&child.name));
-        let relatives = [
-            &mut topic.parent,
-            &mut topic.settings.dead_letter,
-            &mut topic.all_settings.dead_letter,
-        ];
+        let relatives = [&mut topic.parent, &mut topic.settings.dead_letter];
         for name in relatives.into_iter().chain(&mut topic.dead_letter_sources) {
             if !name.is_empty() && !self.may_see_topic(name) {
                 *name = HIDDEN_TOPIC.into();
@@ -76,21 +71,20 @@ impl Api {
         topic
     }
 
-    pub(super) fn redact_moves(&self, mut view: FullMovesView) -> FullMovesView {
+    pub(super) fn redact_moves(&self, mut view: MovesView) -> MovesView {
         for moves in [&mut view.moves, &mut view.finished] {
             moves.retain(|entry| self.may_see_topic(&entry.topic));
         }
         view
     }
 
-    pub(super) fn redact_plan(&self, mut view: FullPlanView) -> FullPlanView {
+    pub(super) fn redact_plan(&self, mut view: PlanView) -> PlanView {
         view.facts.retain(|fact| self.may_read(&fact.text));
 
-        let plan = &mut view.plan;
-        for steps in [&mut plan.steps, &mut plan.later] {
+        for steps in [&mut view.steps, &mut view.later] {
             steps.retain(|step| self.may_see_topic(&step.topic));
         }
-        for notes in [&mut plan.notes, &mut plan.blocked] {
+        for notes in [&mut view.notes, &mut view.blocked] {
             notes.retain(|note| self.may_read(note));
         }
         view
@@ -115,12 +109,11 @@ impl Api {
         loss
     }
 
-    pub(super) fn redact_members(&self, mut view: FullMembersView) -> FullMembersView {
+    pub(super) fn redact_members(&self, mut view: MembersView) -> MembersView {
         // These reasons name the partitions that hold a drain back.
         let members = view.members.iter_mut();
         for entry in members.filter(|entry| !self.may_read(&entry.held)) {
-            entry.member.held = HIDDEN_TOPIC.into();
-            entry.member.holds = Vec::new();
+            entry.held = HIDDEN_TOPIC.into();
             entry.facts = Vec::new();
         }
         view

@@ -9,10 +9,10 @@ use narad_base::faults::{self, Quantity};
 use narad_base::messages::commands::{PurgeEnds, QueueCommand, QueueCommandOutcome};
 use narad_core::access::Operation;
 use narad_core::defaults::RECORD_MAX_BYTES;
-use narad_core::features::Feature;
 use narad_core::ids::{Epoch, NodeId, Offset, PartitionIndex};
 use narad_core::meta::{Command, PurgedDedupRange, Topic};
 use narad_core::retention::Retention;
+use narad_shard::upkeep::describe::StatsFrom;
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::PurgeView;
 use serde_json::json;
@@ -71,9 +71,6 @@ impl Api {
     ) -> Result<PurgeOutcome, WireFault> {
         let _permit = self.enter(Operation::ChangeTopic, name).await?;
         let topic = self.confirmed(name).await?;
-        if forget_ids {
-            self.require(Feature::JobControl).await?;
-        }
         if !is_dry_run {
             self.audit(json!({ "command": "purge_topic", "name": name }));
         }
@@ -167,7 +164,7 @@ impl Api {
         unreached: &mut UnreachedNodes,
     ) -> PurgeEnds {
         let views = self
-            .describe_topics(&[topic.id], Retention::default())
+            .describe_topics(&[topic.id], Retention::default(), StatsFrom::Owners)
             .await;
 
         let mut ends = PurgeEnds::new();

@@ -10,7 +10,6 @@ use narad_base::messages::commands::{
     QueueCommand, QueueCommandOutcome, QueueCommandRequest, RecordPosition,
 };
 use narad_core::access::Operation;
-use narad_core::features::Feature;
 use narad_core::ids::{NodeId, PartitionIndex, PartitionKey};
 use narad_core::meta::{EpochEndCause, Setting, Topic, TopicSettings};
 use narad_core::plural::count_with_noun;
@@ -303,7 +302,6 @@ impl Api {
         })?;
         let topic = resolve_topic(self.ctx(), name).await?;
         self.may_still_change(name)?;
-        self.require(Feature::QueueCommands).await?;
         Ok(topic)
     }
 

@@ -19,7 +19,6 @@ use narad_base::task;
 use narad_core::access::Operation;
 use narad_core::consumers::LeaseHolderHash;
 use narad_core::defaults::{AHEAD_MAX, VISIBILITY_MAX_MS};
-use narad_core::features::Feature;
 use narad_core::ids::{MonoMs, NodeId, TopicId};
 use narad_core::meta::{MetaState, Refusal, TopicSettings};
 use narad_core::overload::CallTimeout;
@@ -377,7 +376,6 @@ impl Api {
         let topic = self.shard().resolve_topic(&params.topic, None).await?;
 
         if let Some(partition) = params.options.partition {
-            Box::pin(self.require(Feature::Access)).await?;
             let assignment = topic.partitions.get(partition.0 as usize).ok_or_else(|| {
                 faults::unknown_partition(&params.topic, partition, topic.partitions.len())
             })?;
@@ -458,9 +456,6 @@ impl Api {
 
         let _call_memory = self.charge_call_memory(topic.len() + size_of_val(leases.as_slice()));
         let _permit = self.enter(Operation::Consume, topic).await?;
-        if matches!(action.how, Settle::Postpone { .. } | Settle::Reject) {
-            Box::pin(self.require(Feature::JobControl)).await?;
-        }
 
         self.reserve_bytes(leases.len() as u64 * SETTLE_RESULT_MEMORY_BYTES)
             .await;

@@ -19,7 +19,6 @@ use narad_base::clock::wall_ms;
 use narad_base::faults;
 use narad_base::lookup::resolve_topic;
 use narad_core::access::Operation;
-use narad_core::features::Feature;
 use narad_core::ids::{Offset, TopicId, TopicName};
 use narad_core::meta::{
     Command, REDRIVE_HISTORY_MAX, Redrive, RedriveStatus, Reply, SqsQueueMetadata, Topic,
@@ -45,9 +44,6 @@ impl Api {
         records_per_s: Option<u32>,
     ) -> Result<Redrive, WireFault> {
         let dead_letter_topic = self.dead_letters(name).await?;
-        let hint = "upgrade them first, or use narad topic redrive";
-        let support = self.require(Feature::Redrives).await;
-        support.map_err(|fault| fault.hint(hint))?;
 
         if batch::dead_letter_sources(&self.ctx().applied_metadata(), &dead_letter_topic).is_empty()
         {
@@ -80,7 +76,6 @@ impl Api {
         records_per_s: Option<u32>,
     ) -> Result<[u64; 2], WireFault> {
         let dead_letter_queue = self.dead_letters(name).await?;
-        self.require(Feature::Sqs).await?;
 
         if batch::dead_letter_sources(&self.ctx().applied_metadata(), &dead_letter_queue).is_empty()
         {

@@ -3,6 +3,7 @@
 use super::Api;
 use narad_control::views::member_from_metadata;
 use narad_core::access::Operation;
+use narad_wire::build_view;
 use narad_wire::client::MembersView;
 use narad_wire::error::WireFault;
 
@@ -12,7 +13,7 @@ impl Api {
     pub(crate) async fn local_member_list(&self) -> Result<MembersView, WireFault> {
         let _permit = self.enter(Operation::Look, "").await?;
         let state = self.ctx().applied_metadata();
-        Ok(MembersView {
+        Ok(build_view!(MembersView {
             members: state
                 .members
                 .values()
@@ -20,7 +21,6 @@ impl Api {
                 .collect(),
             applied: state.applied.0,
             local: true,
-            ..MembersView::default()
-        })
+        }))
     }
 }

@@ -9,9 +9,8 @@ pub(crate) use runner::run_schedules;
 use super::Api;
 use crate::limits::LISTED_SCHEDULE_BYTES;
 use narad_base::faults::{self, refusal::refusal_to_wire_fault};
-use narad_base::lookup::{require_cluster_feature, resolve_topic};
+use narad_base::lookup::resolve_topic;
 use narad_core::access::Operation;
-use narad_core::features::Feature;
 use narad_core::ids::WallMs;
 use narad_core::leases::ClockSnapshot;
 use narad_core::meta::{
@@ -193,11 +192,9 @@ impl Api {
         Ok(views)
     }
 
-    /// The topic as the leader knows it, once the cluster and the caller may change its schedules.
+    /// The topic as the leader knows it, once the caller may change its schedules.
     async fn topic_for_schedule_change(&self, name: &str) -> Result<Arc<Topic>, WireFault> {
         self.ctx().raft_read_barrier().await?;
-        require_cluster_feature(self.ctx(), Feature::Schedules, "schedules").await?;
-
         self.may_still_change(name)?;
         resolve_topic(self.ctx(), name).await
     }

@@ -20,9 +20,10 @@ use narad_shard::upkeep::describe::{
     StatsFrom, topic_view_from_metadata, topics_by_name_from, view_with_optional_partitions,
     view_without_dead_letter_sources,
 };
+use narad_wire::build_view;
 use narad_wire::client::MemberView;
 use narad_wire::error::{ErrorCode, WireFault};
-use narad_wire::view::{FarewellView, FullTopicView, LocationView, TopicView};
+use narad_wire::view::{FarewellView, LocationView, TopicView};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Partitions that one call reads at once. Each may bring a frame of some MiB.
@@ -45,7 +46,7 @@ impl Api {
     pub(crate) async fn list_topics(
         &self,
         detail: ListDetail,
-    ) -> Result<Vec<FullTopicView>, WireFault> {
+    ) -> Result<Vec<TopicView>, WireFault> {
         let (mut topics, _) = self.page_of_topics(detail, TopicId(0), usize::MAX).await?;
         topics.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         Ok(topics)
@@ -58,7 +59,7 @@ impl Api {
         detail: ListDetail,
         from: TopicId,
         limit: usize,
-    ) -> Result<(Vec<FullTopicView>, Option<TopicId>), WireFault> {
+    ) -> Result<(Vec<TopicView>, Option<TopicId>), WireFault> {
         let _permit = self.enter(Operation::Look, "").await?;
         let state = self.ctx().applied_metadata();
         // An empty list during startup would look like data loss.
@@ -78,7 +79,7 @@ impl Api {
             .collect();
 
         let views = if detail == ListDetail::Statistics {
-            self.full_describe_topics(&ids, Retention::default(), StatsFrom::AllMembers)
+            self.describe_topics(&ids, Retention::default(), StatsFrom::AllMembers)
                 .await
         } else {
             let with_partitions = detail == ListDetail::Placement;
@@ -86,7 +87,7 @@ impl Api {
                 .await;
             let topics = ids.iter().filter_map(|id| state.topics.get(id));
             topics
-                .map(|topic| view_with_optional_partitions(&state, topic, with_partitions).into())
+                .map(|topic| view_with_optional_partitions(&state, topic, with_partitions))
                 .collect()
         };
 
@@ -95,13 +96,12 @@ impl Api {
     }
 
     /// Adds the warnings about related topics, and hides those that the caller may not see.
-    fn view_for_caller(&self, mut view: FullTopicView) -> FullTopicView {
+    fn view_for_caller(&self, mut view: TopicView) -> TopicView {
         // A listing that leaves the partitions out must not cost a visit to each.
         if !view.partitions.is_empty() {
             view.cluster_warnings = self.copy_warnings(TopicId(view.id));
         }
-        view.topic = self.redact_topic(view.topic);
-        view
+        self.redact_topic(view)
     }
 
     /// How many items the descriptions of these topics list.
@@ -136,21 +136,10 @@ impl Api {
         &self,
         ids: &[TopicId],
         retention: Retention,
-    ) -> Vec<TopicView> {
-        let described = self
-            .full_describe_topics(ids, retention, StatsFrom::Owners)
-            .await;
-        described.into_iter().map(|view| view.topic).collect()
-    }
-
-    pub(super) async fn full_describe_topics(
-        &self,
-        ids: &[TopicId],
-        retention: Retention,
         from: StatsFrom,
-    ) -> Vec<FullTopicView> {
+    ) -> Vec<TopicView> {
         self.reserve_views(ids).await;
-        let unknown = |views: &Vec<FullTopicView>| {
+        let unknown = |views: &Vec<TopicView>| {
             let all = views
                 .iter()
                 .flat_map(|view| view.partitions.iter().map(|partition| (view.id, partition)));
@@ -253,25 +242,19 @@ impl Api {
             })
     }
 
-    /// Checks that every member's release supports these settings, and that only an administrator
-    /// sets a quota.
+    /// Checks that only an administrator sets a quota.
     pub(super) async fn may_name(
         &self,
-        settings: impl Iterator<Item = Setting>,
+        mut settings: impl Iterator<Item = Setting>,
     ) -> Result<(), WireFault> {
-        for setting in settings {
-            if setting == Setting::QuotaBytes {
-                self.authorize(Operation::Order, "").await?;
-            }
-            if let Some(feature) = setting.feature() {
-                self.require(feature).await?;
-            }
+        if settings.any(|setting| setting == Setting::QuotaBytes) {
+            self.authorize(Operation::Order, "").await?;
         }
         Ok(())
     }
 
-    /// Checks that every member's release supports the topic settings. A dead-letter topic carries
-    /// records from one topic into another, so it takes the grants for that.
+    /// Checks that the caller may use these settings. A dead-letter topic carries records from one
+    /// topic into another, so it takes the grants for that.
     pub(super) async fn check_topic_settings(
         &self,
         name: &str,
@@ -289,7 +272,7 @@ impl Api {
     pub(crate) async fn describe_topic_with_oldest_times(
         &self,
         name: &str,
-    ) -> Result<(FullTopicView, BTreeMap<u32, WallMs>), WireFault> {
+    ) -> Result<(TopicView, BTreeMap<u32, WallMs>), WireFault> {
         let _permit = self.enter(Operation::Look, name).await?;
         let topic = resolve_topic(self.ctx(), name).await?;
 
@@ -353,7 +336,7 @@ impl Api {
         &self,
         name: &str,
         retention: Retention,
-    ) -> Result<FullTopicView, WireFault> {
+    ) -> Result<TopicView, WireFault> {
         let _permit = self.enter(Operation::Look, name).await?;
         let topic = resolve_topic(self.ctx(), name).await?;
         self.view_with_statistics(&topic, retention).await
@@ -363,9 +346,9 @@ impl Api {
         &self,
         topic: &Topic,
         retention: Retention,
-    ) -> Result<FullTopicView, WireFault> {
+    ) -> Result<TopicView, WireFault> {
         let described = self
-            .full_describe_topics(&[topic.id], retention, StatsFrom::AllMembers)
+            .describe_topics(&[topic.id], retention, StatsFrom::AllMembers)
             .await
             .pop();
         described
@@ -417,10 +400,10 @@ fn all(state: &MetaState) -> Vec<TopicView> {
 /// Describes a cluster member from the metadata alone, without contacting it.
 fn member_view(holdings: NodePartitionCounts, member: &Member) -> MemberView {
     let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
-    MemberView {
+    build_view!(MemberView {
         owned: count(holdings.owned),
         inbound: count(holdings.inbound),
         outbound: count(holdings.outbound),
         ..narad_control::views::member_from_metadata(member)
-    }
+    })
 }

@@ -11,14 +11,11 @@ use narad_core::meta::{Command, MetaState, Refusal, Reply};
 use narad_core::release::Release;
 use narad_core::stopping::{StopProbe, obstacle_to_finalizing};
 use narad_wire::client::{
-    CanStopView, FullMembersView, MemberView, check_certificates, probe_before_stop,
+    CanStopView, MemberView, MembersView, check_certificates, probe_before_stop,
 };
 use narad_wire::convert::trouble_of;
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::runtime::Glommio;
-
-/// The first release that asks every member before it finalises.
-const PROBES_SINCE: Release = Release([0, 21, 0]);
 
 impl Api {
     /// Whether a member may be stopped now.
@@ -45,9 +42,9 @@ impl Api {
         probe_before_stop(&Glommio, member, connecting).await
     }
 
-    /// Says in a list of members how far nodes can go back. An older leader does not, and this node
-    /// may not have applied the latest finalisation yet.
-    pub(super) fn add_upgrade_state(&self, view: &mut FullMembersView) {
+    /// Says in a list of members how far the formats are finalised. The leader may know of a
+    /// finalisation that this node has not applied yet.
+    pub(super) fn add_upgrade_state(&self, view: &mut MembersView) {
         let applied = self.ctx().applied_metadata().oldest_allowed_release();
         let oldest = applied.max(Release::of_version(&view.oldest_release));
 
@@ -101,7 +98,7 @@ impl Api {
     }
 
     async fn finalize(&self, release: Release) -> Result<(), WireFault> {
-        // The leader checks this too, but an older one could not even read the command.
+        // The leader checks this too, but its refusal says more than a failed probe does.
         let state = self.ctx().applied_metadata();
         let reply = match state.check_can_finalize(release) {
             Ok(()) => {
@@ -134,17 +131,7 @@ impl Api {
 
         let reasons = reasons.join("; ");
         let message = format!("the upgrade to {release} cannot be finalised now: {reasons}");
-
-        // Clients take `unavailable` to another node, and an older one would finalise unchecked.
-        let has_older_member = state
-            .members
-            .values()
-            .any(|member| Release::of_version(&member.version) < PROBES_SINCE);
-        let code = match has_older_member {
-            true => ErrorCode::Refused,
-            false => ErrorCode::Unavailable,
-        };
-        Err(WireFault::new(code, message)
+        Err(WireFault::new(ErrorCode::Unavailable, message)
             .hint("nothing was changed; try again once every member runs"))
     }
 }

@@ -6,7 +6,6 @@ use narad_base::clock::wall_ms;
 use narad_base::faults::{self, refusal};
 use narad_base::security::{audit, secrets};
 use narad_core::access::{AccessChange, Grant, Operation, Secret, User};
-use narad_core::features::Feature;
 use narad_core::meta::{Command, Refusal};
 use narad_wire::client::NewSecret;
 use narad_wire::error::WireFault;
@@ -106,7 +105,6 @@ impl Api {
         partitions: u32,
     ) -> Result<UserView, WireFault> {
         let _permit = self.enter(Operation::ManageUsers, name).await?;
-        self.require(Feature::Quotas).await?;
         let partitions = (partitions > 0).then_some(partitions);
         self.propose_user_change(name, AccessChange::Quota { partitions })
             .await?;
@@ -166,15 +164,7 @@ impl Api {
 
     pub(crate) async fn delete_user(&self, name: &str) -> Result<(), WireFault> {
         let _permit = self.enter(Operation::ManageUsers, name).await?;
-        let change = match self
-            .ctx()
-            .applied_metadata()
-            .all_members_support(Feature::Quotas)
-        {
-            true => AccessChange::Retire,
-            false => AccessChange::Delete,
-        };
-        self.propose_user_change(name, change).await
+        self.propose_user_change(name, AccessChange::Retire).await
     }
 
     pub(super) fn local_user_view(&self, name: &str) -> Result<UserView, WireFault> {
@@ -213,9 +203,8 @@ impl Api {
         user: &str,
         change: AccessChange,
     ) -> Result<(), WireFault> {
-        // A node that has just started may not know every member yet.
+        // The user may just have been added through another node.
         self.ctx().raft_read_barrier().await?;
-        self.require(Feature::Access).await?;
 
         // An unknown user name may be a secret in the wrong place, so it reaches neither Raft nor
         // the audit log.

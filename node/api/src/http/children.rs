@@ -26,7 +26,7 @@ pub(super) struct Children {
 }
 
 pub(super) async fn list(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<Children>> {
-    let parent = describe_topic_in_url(call).await?.topic;
+    let parent = describe_topic_in_url(call).await?;
     Ok(Json(Children {
         parent: parent.name,
         children: parent

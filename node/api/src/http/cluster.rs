@@ -14,7 +14,7 @@ use narad_base::faults::refusal::refusal_of;
 use narad_base::metrics::Audience;
 use narad_core::ids::NodeId;
 use narad_core::meta::Refusal;
-use narad_wire::client::{CanStopView, FullMembersView, FullMovesView, FullPlanView, LossView};
+use narad_wire::client::{CanStopView, LossView, MembersView, MovesView, PlanView};
 use narad_wire::convert::trouble_of;
 use narad_wire::error::Subcode;
 use narad_wire::error::{ErrorCode, WireFault};
@@ -122,10 +122,10 @@ pub(super) async fn members(
     call: &HttpCall<'_>,
     query: MembersQuery,
     (): (),
-) -> HandlerResult<Json<FullMembersView>> {
+) -> HandlerResult<Json<MembersView>> {
     let api = call.caller_api_session().await?;
     if query.local {
-        return Ok(Json(api.local_member_list().await?.into()));
+        return Ok(Json(api.local_member_list().await?));
     }
     Ok(Json(api.list_cluster_members().await?))
 }
@@ -134,7 +134,7 @@ pub(super) async fn moves(
     call: &HttpCall<'_>,
     _: NoQuery,
     (): (),
-) -> HandlerResult<Json<FullMovesView>> {
+) -> HandlerResult<Json<MovesView>> {
     Ok(Json(
         call.caller_api_session()
             .await?
@@ -143,11 +143,7 @@ pub(super) async fn moves(
     ))
 }
 
-pub(super) async fn plan(
-    call: &HttpCall<'_>,
-    _: NoQuery,
-    (): (),
-) -> HandlerResult<Json<FullPlanView>> {
+pub(super) async fn plan(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<PlanView>> {
     Ok(Json(
         call.caller_api_session()
             .await?
@@ -160,7 +156,7 @@ pub(super) async fn dry_run(
     call: &HttpCall<'_>,
     _: NoQuery,
     (): (),
-) -> HandlerResult<Json<FullPlanView>> {
+) -> HandlerResult<Json<PlanView>> {
     Ok(Json(
         call.caller_api_session()
             .await?
@@ -204,7 +200,7 @@ pub(super) async fn decommission(
     if query.if_possible {
         let blockers = match api.decommission_plan(slice::from_ref(&id), true).await {
             Err(fault) if fault.subcode() == Some(Subcode::MemberRemoved) => return removed(),
-            plan => plan?.plan.blocked,
+            plan => plan?.blocked,
         };
         if !blockers.is_empty() {
             let hint =

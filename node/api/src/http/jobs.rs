@@ -7,7 +7,7 @@ use super::records::Message;
 use super::reply::{HandlerResult, Problem};
 use narad_core::ids::Offset;
 use narad_storage::StoredRecord;
-use narad_wire::view::{FullJobView, JobSearch, JobState, Unreached};
+use narad_wire::view::{JobSearch, JobState, JobView, Unreached};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -57,22 +57,21 @@ struct Job {
 }
 
 impl Job {
-    fn new(topic: &str, listed: FullJobView<StoredRecord>) -> Self {
-        let job = listed.job;
+    fn new(topic: &str, job: JobView<StoredRecord>) -> Self {
         let message =
             Message::from_stored_record(topic, job.partition, Offset(job.offset), job.record.get());
 
         Self {
             message: message.with_delivery_count(job.deliveries),
-            state: listed.state.unwrap_or(JobState::Waiting).name(),
+            state: job.state.unwrap_or(JobState::Waiting).name(),
             held_ms: job.held_ms,
             due_in_ms: job.due_in_ms,
             consumer: job.consumer,
             user: job.user,
             address: job.address,
-            reason: listed.reason,
-            reason_kept: listed.reason_lost.then_some(false),
-            detail: listed.detail,
+            reason: job.reason,
+            reason_kept: job.reason_lost.then_some(false),
+            detail: job.detail,
         }
     }
 }

@@ -10,14 +10,14 @@ use narad_text::json::input_error::merge_alias_fields;
 use narad_text::names::parse_topic_name;
 use narad_wire::convert::{settings_from_view, settings_to_view};
 use narad_wire::error::{ErrorCode, Subcode, WireFault};
-use narad_wire::view::{Attach, FullTopicView, Retention, Settings, TouchView};
+use narad_wire::view::{Attach, Retention, Settings, TopicView, TouchView};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 #[derive(Serialize, JsonSchema)]
 pub(super) struct Topic {
     #[serde(flatten)]
-    view: FullTopicView,
+    view: TopicView,
     retention_ms: u64,
     visibility_timeout_ms: u64,
     max_in_flight_per_partition: u32,
@@ -60,7 +60,7 @@ struct PartitionStats {
 }
 
 impl Topic {
-    pub(super) fn from_topic_view(call: &HttpCall<'_>, view: impl Into<FullTopicView>) -> Self {
+    pub(super) fn from_topic_view(call: &HttpCall<'_>, view: impl Into<TopicView>) -> Self {
         let view = view.into();
         let state = call.connection.ctx.applied_metadata();
         let creation = state
@@ -143,7 +143,7 @@ pub(super) async fn list(
 }
 
 /// The topic that the path names, with its statistics.
-pub(super) async fn describe_topic_in_url(call: &HttpCall<'_>) -> HandlerResult<FullTopicView> {
+pub(super) async fn describe_topic_in_url(call: &HttpCall<'_>) -> HandlerResult<TopicView> {
     let name = call.args[0];
     let api = call.caller_api_session().await?;
     let described = api.describe_topic(name, Retention::default()).await;
@@ -405,7 +405,7 @@ pub(super) async fn create(
     };
 
     if api.caller.who.user().is_none() {
-        // This only records `created_at`, and may fail while a member runs an older release.
+        // This only records `created_at`, so the topic counts as made even if it fails.
         let _ = api.record_topic_creation(TopicId(view.id)).await;
     }
     Ok(Json(Topic::from_topic_view(call, view)))
@@ -560,7 +560,7 @@ pub(super) async fn owners(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerRe
     let api = call.caller_api_session().await?;
     let location = api.locate_partition_owners(call.args[0]).await?;
     let partitions = location.topic.partitions.iter();
-    let settings = &location.topic.all_settings;
+    let settings = &location.topic.settings;
 
     Ok(Json(Owners {
         node: api.ctx().id.0.clone(),

@@ -6,7 +6,7 @@ use narad_base::methods::RpcResult;
 use narad_core::defaults::MEMBERS_MAX;
 use narad_core::ids::NodeId;
 use narad_schema::client_capnp::node;
-use narad_wire::client::FullPlanView;
+use narad_wire::client::PlanView;
 use narad_wire::convert::{write_even_out, write_loss};
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::write_fields;
@@ -17,10 +17,10 @@ pub(super) async fn members(
     results: &mut node::MembersResults,
 ) -> RpcResult {
     let view = match params.get()?.get_local() {
-        true => api.local_member_list().await?.into(),
+        true => api.local_member_list().await?,
         false => api.list_cluster_members().await?,
     };
-    write_fields!(results.get(), view; members[full_member], leader, term, applied, local,
+    write_fields!(results.get(), view; members[member], leader, term, applied, local,
         oldest_release, awaits_finalization[], cluster, answered_by, user);
     Ok(())
 }
@@ -31,7 +31,7 @@ pub(super) async fn moves(
     results: &mut node::MovesResults,
 ) -> RpcResult {
     let view = api.list_partition_moves().await?;
-    write_fields!(results.get(), view; moves[full_move], finished[full_move]);
+    write_fields!(results.get(), view; moves[move], finished[move]);
     Ok(())
 }
 
@@ -124,14 +124,14 @@ async fn decommission_all(
     ids: &[NodeId],
     cancel: bool,
     dry_run: bool,
-) -> Result<FullPlanView, WireFault> {
+) -> Result<PlanView, WireFault> {
     if !dry_run {
         api.set_draining(ids, !cancel).await?;
     }
 
     match api.decommission_plan(ids, !cancel).await {
         // The command has taken effect, so the call must not report a failure.
-        Err(fault) if !dry_run => Ok(FullPlanView::of_remark(format!(
+        Err(fault) if !dry_run => Ok(PlanView::of_remark(format!(
             "done; the plan cannot be shown now: {fault}"
         ))),
         plan => plan,

@@ -9,7 +9,7 @@ use narad_schema::client_capnp::{job, node};
 use narad_storage::StoredRecord;
 use narad_wire::convert::{job_state_from_wire, job_state_to_wire, list_len, write_record};
 use narad_wire::rpc::{deliveries_message_bytes, with_message_capacity};
-use narad_wire::view::{FullJobView, JobSearch};
+use narad_wire::view::{JobSearch, JobView};
 use narad_wire::write_fields;
 
 pub(super) async fn list(
@@ -69,7 +69,7 @@ pub(super) async fn find(
     Ok(())
 }
 
-fn message_bytes(jobs: &[FullJobView<StoredRecord>]) -> usize {
+fn message_bytes(jobs: &[JobView<StoredRecord>]) -> usize {
     let sizes = jobs.iter().map(|job| {
         let texts = job.reason.iter().chain(&job.detail);
         job.record.bytes() + texts.map(String::len).sum::<usize>()
@@ -80,7 +80,7 @@ fn message_bytes(jobs: &[FullJobView<StoredRecord>]) -> usize {
 
 fn write_jobs(
     mut list: capnp::struct_list::Builder<'_, job::Owned>,
-    jobs: &[FullJobView<StoredRecord>],
+    jobs: &[JobView<StoredRecord>],
 ) {
     for (index, job) in (0..).zip(jobs) {
         let mut entry = list.reborrow().get(index);

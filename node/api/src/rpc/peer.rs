@@ -27,7 +27,7 @@ use narad_shard::limits::RECORD_MEMORY_OVERHEAD_BYTES;
 use narad_shard::upkeep::commands;
 use narad_shard::upkeep::describe::local_topic_stats;
 use narad_wire::convert::{
-    full_record_refs, list_len, read_partition_key, write_backlog, write_expiring,
+    list_len, read_partition_key, record_refs, write_backlog, write_expiring,
 };
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::limits::{BATCH_MAX_BYTES, BATCH_MAX_RECORDS};
@@ -135,7 +135,7 @@ fn read_append(params: &peer::AppendParams) -> Result<Batch, WireFault> {
     let mut batch_bytes = 0usize;
     let mut last_seq = WalSeq(0);
     let mut extras = Vec::new();
-    let wire_records = full_record_refs(list, &mut extras).map_err(WireFault::malformed)?;
+    let wire_records = record_refs(list, &mut extras).map_err(WireFault::malformed)?;
     for (seq, record) in seqs.iter().zip(wire_records) {
         if seq <= last_seq.0 {
             return Err(faults::invalid(
@@ -244,7 +244,7 @@ fn read_relay(
         list.len() as usize,
         BATCH_MAX_RECORDS,
     )?;
-    let records = full_record_refs(list, &mut extras).map_err(WireFault::malformed)?;
+    let records = record_refs(list, &mut extras).map_err(WireFault::malformed)?;
     let bytes = records.iter().map(|record| record.bytes()).sum();
     check_size_limit(Quantity::BATCH_BYTES, bytes, BATCH_MAX_BYTES)?;
     Ok((key, records.into_iter().collect()))

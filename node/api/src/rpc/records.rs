@@ -18,7 +18,7 @@ use narad_schema::client_capnp::{lease, lease_result, node};
 use narad_shard::consumers::LeasedRecords;
 use narad_shard::consumers::owners::SettleResults;
 use narad_shard::placed::ProducedRecordOutcome;
-use narad_wire::convert::{full_record_refs, list_len, write_fault};
+use narad_wire::convert::{list_len, record_refs, write_fault};
 use narad_wire::error::WireFault;
 use narad_wire::limits::BATCH_MAX_RECORDS;
 use narad_wire::rpc::results_message_bytes;
@@ -75,7 +75,7 @@ fn read_produce(
         list.len() as usize,
         BATCH_MAX_RECORDS,
     )?;
-    let records = full_record_refs(list, &mut extras).map_err(WireFault::malformed)?;
+    let records = record_refs(list, &mut extras).map_err(WireFault::malformed)?;
     let request = ParsedProduceRequest::new(
         params.get_topic()?.to_string()?,
         records,

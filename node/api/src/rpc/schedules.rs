@@ -3,7 +3,7 @@
 use crate::api::Api;
 use narad_base::methods::RpcResult;
 use narad_schema::client_capnp::node;
-use narad_wire::convert::{list_len, read_full_record, write_each, write_schedule};
+use narad_wire::convert::{list_len, read_record, write_each, write_schedule};
 use narad_wire::error::WireFault;
 use narad_wire::view::Schedule;
 
@@ -20,7 +20,7 @@ pub(super) async fn set(
         Schedule::cron(params.get_cron()?.to_str()?).zone(params.get_zone()?.to_str()?);
     schedule.every_ms = params.get_every_ms();
     schedule.max_late_ms = params.get_max_late_ms();
-    schedule.job = read_full_record(params.get_job()?).map_err(WireFault::malformed)?;
+    schedule.job = read_record(params.get_job()?).map_err(WireFault::malformed)?;
 
     let view = api.set_schedule(topic, name, schedule).await?;
     write_schedule(results.get().init_schedule(), &view);

@@ -10,9 +10,7 @@ use narad_core::meta::Setting;
 use narad_core::retention::Retention;
 use narad_schema::client_capnp::{Setting as WireSetting, node};
 use narad_text::names::parse_topic_name;
-use narad_wire::convert::{
-    list_len, read_settings, setting_from_wire, write_full_topic, write_topic, write_touch,
-};
+use narad_wire::convert::{list_len, read_settings, setting_from_wire, write_topic, write_touch};
 use narad_wire::error::WireFault;
 use narad_wire::{convert::write_each, write_fields};
 
@@ -50,7 +48,7 @@ pub(super) async fn list(
     write_each(
         results.get().init_topics(list_len(topics.len())),
         &topics,
-        write_full_topic,
+        write_topic,
     );
     Ok(())
 }
@@ -68,7 +66,7 @@ pub(super) async fn describe(
     let topic = api
         .describe_topic(params.get_name()?.to_str()?, retention)
         .await?;
-    write_full_topic(results.get().init_topic(), &topic);
+    write_topic(results.get().init_topic(), &topic);
     Ok(())
 }
 

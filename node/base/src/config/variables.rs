@@ -1,7 +1,7 @@
 //! The settings that exist only as environment variables, and the check of all variables' names.
 //!
-//! Release 0.19.0 refuses flags and keys that it does not know, so a node that had such a setting
-//! in its file or its command could not go back.
+//! A release refuses flags and keys that it does not know, so a node that had a new setting in its
+//! file or its command could not go back.
 
 use super::ServeArgs;
 use super::problems::ConfigProblemCollector;

@@ -42,8 +42,7 @@ pub enum QueueCommand {
     Ingress {
         /// Whether to wait first for the records in the ingress WALs to reach their partitions.
         wait: bool,
-        /// Count only this partition's records with dedup ids. A node before release 0.13.0 counts
-        /// all.
+        /// Count only this partition's records with dedup ids.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         ids_in: Option<PartitionIndex>,
     },
@@ -71,7 +70,7 @@ pub enum QueueCommand {
     Consumers,
     /// List unfinished records.
     Jobs {
-        /// List only jobs in this state. A node before release 0.17.0 needs one.
+        /// List only jobs in this state.
         state: Option<JobState>,
         /// The partition and offset at which the list starts.
         from: RecordPosition,
@@ -148,8 +147,7 @@ pub struct QueueCommandOutcome {
     pub held: BTreeMap<LeaseHolderHash, ConsumerLeaseSummary>,
     /// The first matching jobs, sorted by partition and offset.
     pub jobs: Vec<(PartitionIndex, UnfinishedJob)>,
-    /// Why those of the `jobs` that have failed did so, in the same order. A node before release
-    /// 0.16.0 gives none.
+    /// Why those of the `jobs` that have failed did so, in the same order.
     pub reasons: Vec<(RecordPosition, FailureReason)>,
     /// The details that were asked for, as far as they are known.
     pub details: Vec<(RecordPosition, String)>,

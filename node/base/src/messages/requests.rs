@@ -216,7 +216,7 @@ pub enum MoveStepRequest {
         /// The id of the ownership handoff for which appends to the partition are frozen.
         handoff_id: HandoffId,
         /// The last segment that the target has copied, so that the response can carry the missing
-        /// bytes. Older releases omit it.
+        /// bytes.
         staged: Option<SegmentState>,
         /// The frozen log's final manifest.
         answer: ReplySender<Result<FrozenLogSnapshot, WireFault>>,

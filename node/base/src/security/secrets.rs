@@ -6,8 +6,7 @@
 
 use super::verified::VerifiedPasswords;
 use crate::faults;
-use argon2::Argon2;
-use argon2::password_hash::{PasswordHash, PasswordHasher, PasswordVerifier, SaltString};
+use argon2::{Argon2, PasswordHash, PasswordHasher, PasswordVerifier};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use narad_core::access::Secret;
 use narad_wire::client::AccessKey;
@@ -103,10 +102,10 @@ pub fn too_many_logins_error() -> WireFault {
 }
 
 fn hash(password: &str) -> Secret {
-    let salt = SaltString::encode_b64(&rand::random::<[u8; 16]>()).expect("16 bytes are a salt");
+    let salt = rand::random::<[u8; 16]>();
     Secret(
         Argon2::default()
-            .hash_password(password.as_bytes(), &salt)
+            .hash_password_with_salt(password.as_bytes(), &salt)
             .expect("its length is checked")
             .to_string(),
     )

@@ -21,7 +21,7 @@ use departure::{
     check_decommissioned, confirm_node_removed, describe_already_removed, is_former_member,
     print_already_removed,
 };
-use narad_wire::client::{Fact, FactKind, FullPlanView, MembersView};
+use narad_wire::client::{Fact, FactKind, MembersView, PlanView};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use std::collections::BTreeSet;
 
@@ -44,13 +44,13 @@ pub(super) async fn run_decommission_command(
         let dry_run = true;
         let mut preview = match request(session, &mut args, dry_run, out).await? {
             Some(preview) => preview,
-            None if args.dry_run => FullPlanView::default(),
+            None if args.dry_run => PlanView::default(),
             None => return Ok(()),
         };
 
         let (limit, since_move_id) = session.copy_limit_since().await?;
-        let moves = session.full_moves().await?;
-        let members = session.full_members().await?.members;
+        let moves = session.moves().await?;
+        let members = session.members().await?.members;
         let (estimate, estimated_ms) = estimate::estimate(
             &args.nodes,
             &preview,
@@ -76,7 +76,7 @@ pub(super) async fn run_decommission_command(
         progress.print_notice(&estimate);
         let blockers = preview.distinct_blockers();
         precheck::confirm_drain_if_blocked(session, &blockers, &args, &progress, interrupt).await?;
-        announced_notes = preview.plan.notes;
+        announced_notes = preview.notes;
     }
 
     let dry_run = false;
@@ -100,7 +100,7 @@ pub(super) async fn run_decommission_command(
 /// Prints the moves of a drain that has begun. Its totals and most notes were announced before.
 fn print_started(
     nodes: &[String],
-    plan: &FullPlanView,
+    plan: &PlanView,
     announced_notes: &[String],
     out: &mut BufferedStdout,
 ) -> CliResult {
@@ -131,20 +131,15 @@ async fn request(
     args: &mut DecommissionArgs,
     dry_run: bool,
     out: &mut BufferedStdout,
-) -> CliResult<Option<FullPlanView>> {
+) -> CliResult<Option<PlanView>> {
     while !args.nodes.is_empty() {
         let error = match session
-            .full_decommission(&args.nodes, args.cancel, dry_run)
+            .decommission_nodes(&args.nodes, args.cancel, dry_run)
             .await
         {
             Ok(plan) => return Ok(Some(plan)),
             Err(error) if error.outcome_unknown() && !dry_run => {
                 return found_out(session, args, error).await.map(Some);
-            }
-            Err(error) if error.code() == Some(ErrorCode::Unsupported) => {
-                let mut error = CliError::from(error);
-                error.hint = "several nodes need 0.19.0 on every member; name one at a time, during a narad cluster pause".into();
-                return Err(error);
             }
             Err(error) if args.cancel && args.nodes.len() == 1 => return Err(error.into()),
             Err(error) => error,
@@ -192,7 +187,7 @@ async fn print_cancelled(
     session: &CliSession,
     staying: &[String],
     gone: BTreeSet<String>,
-    plan: &FullPlanView,
+    plan: &PlanView,
     out: &mut BufferedStdout,
 ) -> CliResult {
     if session.json {
@@ -223,7 +218,7 @@ async fn print_cancelled(
 
 fn print_dry_run(
     session: &CliSession,
-    preview: &FullPlanView,
+    preview: &PlanView,
     estimate: &str,
     estimated_ms: Option<u64>,
     out: &mut BufferedStdout,
@@ -247,12 +242,12 @@ async fn found_out(
     session: &CliSession,
     args: &DecommissionArgs,
     lost: WireError,
-) -> Result<FullPlanView, CliError> {
+) -> Result<PlanView, CliError> {
     if !was_carried_out(&session.members().await?, args) {
         return Err(lost.into());
     }
     let remark = format!("done, although its answer was lost: {lost}");
-    Ok(FullPlanView::of_remark(remark))
+    Ok(PlanView::of_remark(remark))
 }
 
 /// Whether the member list shows that the command took effect.
@@ -269,6 +264,7 @@ fn was_carried_out(view: &MembersView, args: &DecommissionArgs) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use narad_wire::build_view;
 
     #[test]
     fn an_order_whose_answer_was_lost_shows_in_the_members() {
@@ -280,14 +276,14 @@ mod tests {
             if_possible: false,
             yes: false,
         };
-        let view = |draining, local| MembersView {
-            members: vec![narad_wire::client::MemberView {
-                id: "n1".into(),
-                draining,
-                ..Default::default()
-            }],
-            local,
-            ..MembersView::default()
+        let view = |draining, local| {
+            build_view!(MembersView {
+                members: vec![build_view!(narad_wire::client::MemberView {
+                    id: "n1".into(),
+                    draining,
+                })],
+                local,
+            })
         };
 
         for draining in [false, true] {

@@ -13,7 +13,7 @@ use crate::terminal::output::{BufferedStdout, ProgressDisplay};
 use narad_core::ids::PartitionIndex;
 use narad_core::plural::count_with_noun;
 use narad_text::units;
-use narad_wire::client::{EvenOutView, FullPlanView, PlanStepView};
+use narad_wire::client::{EvenOutView, PlanStepView, PlanView};
 use narad_wire::error::Subcode;
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -170,13 +170,13 @@ fn print_dry_run(session: &CliSession, plan: &EvenOutView, out: &mut BufferedStd
 
     let more = "these are only the first moves; a run plans further ones as it goes";
     let mut moves = match plan.partial {
-        true => FullPlanView::of_remark(more.into()),
-        false => FullPlanView::default(),
+        true => PlanView::of_remark(more.into()),
+        false => PlanView::default(),
     };
-    moves.plan.steps.clone_from(&plan.steps);
-    moves.plan.later.clone_from(&plan.later);
-    moves.plan.total_steps = (plan.steps.len() + plan.later.len()) as u64;
-    moves.plan.total_bytes = total_bytes;
+    moves.steps.clone_from(&plan.steps);
+    moves.later.clone_from(&plan.later);
+    moves.total_steps = (plan.steps.len() + plan.later.len()) as u64;
+    moves.total_bytes = total_bytes;
 
     print_outcome(&format_move_plan(&moves), plan, out)
 }

@@ -7,7 +7,6 @@
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
 use crate::terminal::output::BufferedStdout;
-use narad_core::features::Feature;
 use narad_core::plural::count_with_noun;
 use narad_text::units;
 use narad_wire::client::{LossView, LostCopyView, LostPartitionView};
@@ -86,8 +85,6 @@ pub(super) async fn run_forget_command(
 /// Says how much the targets have copied of the node's moving partitions. Only they know that.
 async fn copied_amounts(session: &CliSession, node: &str) -> Result<Vec<String>, WireError> {
     let moves = session.moves().await?.moves;
-    let mut old_members = session.members().await?.members;
-    old_members.retain(|member| !Feature::SalvagePoints.is_supported_by_version(&member.version));
 
     let mut notes = Vec::new();
     for view in moves.iter().filter(|view| view.source == node) {
@@ -95,10 +92,9 @@ async fn copied_amounts(session: &CliSession, node: &str) -> Result<Vec<String>,
         let target = &view.target;
         let size = units::format_size(view.bytes_done);
 
-        notes.push(match old_members.iter().find(|member| member.id == *target) {
-            Some(old) => format!("{target} runs release {}, which deletes its {size} of {partition}: upgrade it first", old.version),
-            None if view.bytes_done == 0 => format!("{target} reports nothing copied of {partition}, or does not answer"),
-            None => format!("{size} of {partition} are on {target}, and can be saved"),
+        notes.push(match view.bytes_done {
+            0 => format!("{target} reports nothing copied of {partition}, or does not answer"),
+            _ => format!("{size} of {partition} are on {target}, and can be saved"),
         });
     }
     Ok(notes)

@@ -1,10 +1,9 @@
 //! Formats the load of nodes.
 
 use crate::terminal::output::render_rows;
-use narad_core::features::Feature;
 use narad_core::load::records_per_second;
 use narad_text::units;
-use narad_wire::client::{FullMemberView, LoadView, NodeOutlookView};
+use narad_wire::client::{LoadView, MemberView, NodeOutlookView};
 
 fn format_rate(load: LoadView) -> String {
     match records_per_second(load.records_per_hour) {
@@ -30,7 +29,7 @@ fn format_writes(load: LoadView) -> String {
 }
 
 /// A paragraph with each member's bytes and rates; nothing while no member is known to store any.
-pub(super) fn format_member_loads(members: &[FullMemberView]) -> String {
+pub(super) fn format_member_loads(members: &[MemberView]) -> String {
     if members
         .iter()
         .filter_map(|member| member.load)
@@ -40,16 +39,11 @@ pub(super) fn format_member_loads(members: &[FullMemberView]) -> String {
     }
 
     let rows = members.iter().map(|member| {
-        let load_with = |feature: Feature| {
-            let is_reported = feature.is_supported_by_version(&member.version);
-            member.load.filter(|_| is_reported)
-        };
-
         let cells = [
             Some(member.id.clone()),
             member.load.map(format_stored),
-            load_with(Feature::LoadSpreading).map(format_rate),
-            load_with(Feature::WrittenBytes).map(format_writes),
+            member.load.map(format_rate),
+            member.load.map(format_writes),
         ];
         Vec::from(cells.map(|cell| cell.unwrap_or_else(|| "-".into())))
     });

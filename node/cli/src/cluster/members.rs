@@ -5,8 +5,9 @@ use super::upgrades::{describe_manual_nodes, describe_way_back};
 use crate::terminal::output::{escape_bytes, render_table, table_with_headers, wrap_text};
 use narad_core::health::Health;
 use narad_core::plural::count_with_noun;
+use narad_core::release::Release;
 use narad_text::units;
-use narad_wire::client::{FullMemberView, FullMembersView};
+use narad_wire::client::{MemberView, MembersView};
 use std::collections::BTreeMap;
 
 const NO_LEADER: &str =
@@ -20,7 +21,7 @@ fn format_reported(value: Option<u64>, format: fn(u64) -> String) -> String {
 }
 
 /// Formats the table of members, with the notes about them and the leader below it.
-pub(super) fn format_members(view: &FullMembersView) -> String {
+pub(super) fn format_members(view: &MembersView) -> String {
     let mut notes = Vec::from_iter(view.members.iter().flat_map(notes_about));
     notes.extend(disk_warnings(view));
     notes.extend(describe_way_back(view));
@@ -50,7 +51,7 @@ pub(super) fn format_members(view: &FullMembersView) -> String {
     format!("{table}\n{loads}\n{}", lines.join("\n"))
 }
 
-fn format_table(view: &FullMembersView) -> String {
+fn format_table(view: &MembersView) -> String {
     let heads = [
         "node", "status", "role", ">owned", ">in/out", ">WAL", ">used", ">free", ">sh", "version",
         "address",
@@ -90,7 +91,7 @@ fn format_table(view: &FullMembersView) -> String {
     render_table(&rows)
 }
 
-fn format_status(member: &FullMemberView) -> String {
+fn format_status(member: &MemberView) -> String {
     let health = Health::from_name(&member.health);
     let name = health.name();
     let activity = if member.draining { "draining" } else { "alive" };
@@ -107,7 +108,7 @@ fn format_status(member: &FullMemberView) -> String {
 }
 
 /// Counts the nodes that are alive, unless all are well.
-fn outage_summary(members: &[FullMemberView]) -> Option<String> {
+fn outage_summary(members: &[MemberView]) -> Option<String> {
     let mut well_count = 0;
     let mut sick_count = 0;
     for member in members {
@@ -130,7 +131,7 @@ fn outage_summary(members: &[FullMemberView]) -> Option<String> {
 }
 
 /// A note for each warning about disks, with the members that it is about.
-fn disk_warnings(view: &FullMembersView) -> impl Iterator<Item = String> {
+fn disk_warnings(view: &MembersView) -> impl Iterator<Item = String> {
     let mut warned = BTreeMap::<&str, Vec<&str>>::new();
     for member in &view.members {
         if let Some(warning) = &member.disk_warning {
@@ -144,7 +145,7 @@ fn disk_warnings(view: &FullMembersView) -> impl Iterator<Item = String> {
 }
 
 /// The notes about a member that are printed below the table.
-fn notes_about(member: &FullMemberView) -> Vec<String> {
+fn notes_about(member: &MemberView) -> Vec<String> {
     let id = &member.id;
     let mut notes = Vec::new();
 
@@ -179,10 +180,11 @@ fn notes_about(member: &FullMemberView) -> Vec<String> {
         ));
     }
 
-    let features = member.features_awaiting_upgrade().join(", ");
-    if !features.is_empty() {
+    if Release::of_version(&member.version).is_too_old() {
+        let oldest = Release::OLDEST_PEER;
         notes.push(format!(
-            "{id} holds back these features until it is upgraded: {features}"
+            "{id} has last run a release before {oldest}, which cannot be in this cluster; start \
+             it with a later one, or forget it"
         ));
     }
     notes
@@ -192,32 +194,31 @@ fn notes_about(member: &FullMemberView) -> Vec<String> {
 mod tests {
     use super::*;
     use narad_core::suspicion::Suspicion;
+    use narad_wire::build_view;
     use narad_wire::client::{MemberView, MembersView};
     use narad_wire::view::Unreached;
 
     fn members(view: &MembersView) -> String {
-        judged_and_formatted(view.clone().into())
+        judged_and_formatted(view.clone())
     }
 
-    fn judged_and_formatted(mut view: FullMembersView) -> String {
+    fn judged_and_formatted(mut view: MembersView) -> String {
         view.judge_health();
         format_members(&view)
     }
 
     #[test]
     fn members_show_drain_and_what_holds() {
-        let view = MembersView {
-            members: vec![MemberView {
+        let view = build_view!(MembersView {
+            members: vec![build_view!(MemberView {
                 id: "n1".into(),
                 status: "alive".into(),
                 draining: true,
                 role: "voter".into(),
                 held: format!("is needed as a voter{}", ", and so on".repeat(20)),
                 addr: "127.0.0.1:7420".into(),
-                ..MemberView::default()
-            }],
-            ..MembersView::default()
-        };
+            })],
+        });
 
         let text = members(&view);
         assert!(
@@ -227,10 +228,10 @@ mod tests {
         assert!(text.contains("no leader"), "{text}");
         assert!(!text.contains("not confirmed"), "{text}");
 
-        let local = members(&MembersView {
+        let local = members(&build_view!(MembersView {
             local: true,
             ..view.clone()
-        });
+        }));
         assert!(local.contains("not confirmed"), "{local}");
         assert!(
             text.lines().all(|line| line.chars().count() <= 100),
@@ -240,14 +241,12 @@ mod tests {
 
     #[test]
     fn what_nobody_has_told_is_no_number() {
-        let mut view = MembersView {
-            members: vec![MemberView {
+        let mut view = build_view!(MembersView {
+            members: vec![build_view!(MemberView {
                 id: "n1".into(),
                 status: "dead".into(),
-                ..MemberView::default()
-            }],
-            ..MembersView::default()
-        };
+            })],
+        });
         let text = members(&view);
         assert!(!text.contains("0 B"), "{text}");
         let json = serde_json::to_value(&view).expect("a view is JSON");
@@ -258,8 +257,8 @@ mod tests {
 
     #[test]
     fn a_member_fits_one_line_of_100_columns() {
-        let view = MembersView {
-            members: vec![MemberView {
+        let view = build_view!(MembersView {
+            members: vec![build_view!(MemberView {
                 id: "n12".into(),
                 status: "alive".into(),
                 draining: true,
@@ -273,11 +272,9 @@ mod tests {
                 shards: 15,
                 version: "0.10.12".into(),
                 addr: "192.168.17.12:7420".into(),
-                ..MemberView::default()
-            }],
+            })],
             leader: "n1".into(),
-            ..MembersView::default()
-        };
+        });
 
         let text = members(&view);
         let row = text.lines().nth(1).expect("a row");
@@ -298,18 +295,18 @@ mod tests {
     }
 
     /// Three voters, of which n2 leads. In each report, the first node suspects the second.
-    fn three(reports: &[(usize, usize, Suspicion)]) -> FullMembersView {
-        let member = |(id, role): (&str, &str)| MemberView {
-            id: id.into(),
-            status: "alive".into(),
-            role: role.into(),
-            ..MemberView::default()
+    fn three(reports: &[(usize, usize, Suspicion)]) -> MembersView {
+        let member = |(id, role): (&str, &str)| {
+            build_view!(MemberView {
+                id: id.into(),
+                status: "alive".into(),
+                role: role.into(),
+            })
         };
         let roles = [("n1", "voter"), ("n2", "leader"), ("n3", "voter")];
-        let mut view = FullMembersView::from(MembersView {
+        let mut view = build_view!(MembersView {
             members: roles.map(member).into(),
             leader: "n2".into(),
-            ..MembersView::default()
         });
 
         for (observer, suspect, cause) in reports {
@@ -321,7 +318,7 @@ mod tests {
         view
     }
 
-    fn assert_shows(view: &FullMembersView, parts: &[&str]) {
+    fn assert_shows(view: &MembersView, parts: &[&str]) {
         let text = judged_and_formatted(view.clone());
         let words = Vec::from_iter(text.split_whitespace()).join(" ");
 
@@ -373,11 +370,11 @@ mod tests {
         let mut view = three(&[(2, 3, Suspicion::DiskStalled)]);
         assert_shows(&view, &["n3 alive, suspect", "3 of 3 nodes alive, 1 sick"]);
 
-        view.members[0].member.failed_partitions = 1;
+        view.members[0].failed_partitions = 1;
         view.members[2].disk_hung = true;
         assert_shows(&view, &["n1 alive, degraded", "n3 alive, hung", "2 sick"]);
 
-        view.members[2].member.status = "dead".into();
+        view.members[2].status = "dead".into();
         assert_shows(&view, &["n3 dead voter", "2 of 3 nodes alive, 1 sick"]);
     }
 }

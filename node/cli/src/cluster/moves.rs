@@ -15,7 +15,7 @@ use crate::terminal::screen::{self, REFRESH_INTERVAL};
 use format::{history, overview, summarize_running_moves};
 use narad_core::moves::bottleneck::Bottleneck;
 use narad_text::units;
-use narad_wire::client::{FactKind, FullMoveView, FullMovesView};
+use narad_wire::client::{FactKind, MoveView, MovesView};
 use std::time::{Duration, Instant};
 
 /// Consecutive polls without moves after which the cluster counts as at rest.
@@ -36,7 +36,7 @@ pub(super) async fn run_moves_command(
     }
 
     let render_moves = async || {
-        let view = session.full_moves().await?;
+        let view = session.moves().await?;
         Ok(if session.json {
             serde_json::to_string(&view).expect("a view is JSON")
         } else if args.history {
@@ -54,9 +54,8 @@ pub(super) async fn run_moves_command(
 
 /// Names the throttle if it holds a running move back. The moves are shown even if it cannot be
 /// read.
-async fn throttle_note(session: &CliSession, view: &FullMovesView) -> String {
-    let is_throttled =
-        |move_view: &FullMoveView| move_view.bottleneck == Some(Bottleneck::Throttle);
+async fn throttle_note(session: &CliSession, view: &MovesView) -> String {
+    let is_throttled = |move_view: &MoveView| move_view.bottleneck == Some(Bottleneck::Throttle);
     if !view.moves.iter().any(is_throttled) {
         return String::new();
     }
@@ -80,8 +79,8 @@ async fn wait(
     let mut quiet_polls = 0;
 
     let (last_view, last_plan) = loop {
-        let view = session.full_moves().await?;
-        let plan = session.full_plan().await?;
+        let view = session.moves().await?;
+        let plan = session.plan().await?;
         // Moves that wait for the leader to receive disk reports appear only in the total.
         let planned_moves = plan.steps.len().max(plan.total_steps as usize);
         if view.moves.is_empty() && planned_moves == 0 {

@@ -3,25 +3,20 @@
 use crate::terminal::output::{render_table, table_with_headers};
 use narad_core::plural::count_with_noun;
 use narad_text::units;
-use narad_wire::client::{Fact, FactKind, FullPlanView};
+use narad_wire::client::{Fact, FactKind, PlanView};
 
 /// The number of partitions that have to move, their known bytes, and whether that is all of their
 /// size.
-pub(super) fn totals(view: &FullPlanView) -> (u64, u64, bool) {
-    let sizes = || view.steps.iter().map(|step| step.bytes);
-    match view.total_steps {
-        // An older node sends no totals beyond the listed steps, and reports an unknown size as 0.
-        0 => (
-            view.steps.len() as u64,
-            sizes().sum(),
-            sizes().all(|bytes| bytes > 0),
-        ),
-        total => (total, view.total_bytes, view.are_all_sizes_known()),
-    }
+pub(super) fn totals(view: &PlanView) -> (u64, u64, bool) {
+    (
+        view.total_steps,
+        view.total_bytes,
+        view.are_all_sizes_known(),
+    )
 }
 
 /// Says how many partitions have to move, and how large they are.
-pub(super) fn format_totals(view: &FullPlanView) -> String {
+pub(super) fn format_totals(view: &PlanView) -> String {
     let (count, bytes, is_whole) = totals(view);
     let partitions = count_with_noun(count, "partition", "partitions");
     format!(
@@ -31,12 +26,12 @@ pub(super) fn format_totals(view: &FullPlanView) -> String {
 }
 
 /// Formats the partition moves and notes of a plan as human-readable text.
-pub(super) fn format_move_plan(view: &FullPlanView) -> String {
+pub(super) fn format_move_plan(view: &PlanView) -> String {
     format_plan_with_totals(view, &format_totals(view))
 }
 
 /// As [`format_move_plan`], with the caller's line of `totals`.
-pub(super) fn format_plan_with_totals(view: &FullPlanView, totals: &str) -> String {
+pub(super) fn format_plan_with_totals(view: &PlanView, totals: &str) -> String {
     let mut text = if view.steps.is_empty() && view.later.is_empty() {
         let is_at_rest = view.facts.iter().all(holds_nothing_back);
         match view.total_steps {
@@ -60,7 +55,7 @@ fn holds_nothing_back(fact: &Fact) -> bool {
 }
 
 /// The table of the planned moves.
-pub(super) fn format_steps(view: &FullPlanView) -> String {
+pub(super) fn format_steps(view: &PlanView) -> String {
     let mut rows = table_with_headers(&["partition", "from", "to", ">size", "start", "reason"]);
     let first_steps = view.steps.iter().map(|step| (step, "now"));
     for (step, start) in first_steps.chain(view.later.iter().map(|step| (step, "later"))) {
@@ -79,16 +74,14 @@ pub(super) fn format_steps(view: &FullPlanView) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use narad_wire::build_view;
     use narad_wire::client::{PlanStepView, PlanView};
 
     #[test]
     fn a_plan_shows_steps_and_notes() {
-        assert_eq!(
-            format_move_plan(&FullPlanView::default()),
-            "nothing to move"
-        );
+        assert_eq!(format_move_plan(&PlanView::default()), "nothing to move");
 
-        let view = PlanView {
+        let view = build_view!(PlanView {
             steps: vec![PlanStepView {
                 topic: "orders".into(),
                 partition: 3,
@@ -106,9 +99,9 @@ mod tests {
             total_bytes: 7 << 30,
             notes: vec!["n3 is dead: 2 partitions wait for it".into()],
             blocked: Vec::new(),
-        };
+        });
 
-        let text = format_move_plan(&view.into());
+        let text = format_move_plan(&view);
         let row = |part: &str| {
             let row = text.lines().find(|line| line.contains(part));
             row.unwrap_or_else(|| panic!("{part}: {text}")).to_owned()

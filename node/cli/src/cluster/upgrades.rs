@@ -8,7 +8,7 @@ use crate::terminal::output::{BufferedStdout, ProgressDisplay, print_result};
 use crate::terminal::question::require_yes;
 use crate::terminal::screen::REFRESH_INTERVAL;
 use narad_core::release::Release;
-use narad_wire::client::{CanStopView, FullMembersView};
+use narad_wire::client::{CanStopView, MembersView};
 use serde_json::json;
 use std::io::IsTerminal;
 use std::time::Instant;
@@ -103,12 +103,12 @@ pub(crate) async fn noting_finalization<T>(
     let Some(needed) = needed.filter(|needed| *needed > Release::BEFORE_FINALIZATION) else {
         return request.await;
     };
-    let is_open = |view: &FullMembersView| Release::of_version(&view.oldest_release) < needed;
+    let is_open = |view: &MembersView| Release::of_version(&view.oldest_release) < needed;
 
-    let was_open = session.full_members().await.as_ref().is_ok_and(is_open);
+    let was_open = session.members().await.as_ref().is_ok_and(is_open);
     let outcome = request.await;
     if was_open
-        && let Ok(view) = session.full_members().await
+        && let Ok(view) = session.members().await
         && !is_open(&view)
     {
         ProgressDisplay::new(session.json).print_notice(&describe_finalization(&view));
@@ -117,7 +117,7 @@ pub(crate) async fn noting_finalization<T>(
 }
 
 /// A cluster that never ran an earlier release has had no upgrade to speak of.
-fn describe_finalization(view: &FullMembersView) -> String {
+fn describe_finalization(view: &MembersView) -> String {
     let oldest = Release::of_version(&view.oldest_release);
     let first = newest_release(view).map_or(Release::UNKNOWN, |newest| first_release(view, newest));
 
@@ -129,13 +129,13 @@ fn describe_finalization(view: &FullMembersView) -> String {
     }
 }
 
-fn newest_release(view: &FullMembersView) -> Option<Release> {
+fn newest_release(view: &MembersView) -> Option<Release> {
     let versions = view.members.iter().map(|member| &member.version);
     versions.map(|version| Release::of_version(version)).max()
 }
 
 /// The oldest release that has run on any member's data directory, as far as they have reported it.
-fn first_release(view: &FullMembersView, newest: Release) -> Release {
+fn first_release(view: &MembersView, newest: Release) -> Release {
     let firsts = view.members.iter().filter_map(|member| {
         let is_current = Release::of_version(&member.version) == newest;
         match member.first_release.as_str() {
@@ -148,19 +148,16 @@ fn first_release(view: &FullMembersView, newest: Release) -> Release {
 }
 
 /// The line of `narad cluster members` that says how far nodes can go back.
-pub(super) fn describe_way_back(view: &FullMembersView) -> Option<String> {
-    // An older node does not report it.
-    if view.oldest_release.is_empty() {
-        return None;
-    }
-
+pub(super) fn describe_way_back(view: &MembersView) -> Option<String> {
     let oldest = Release::of_version(&view.oldest_release);
     let newest = newest_release(view)?;
     if newest <= oldest {
         return Some(format!("finalised: nodes need release {oldest} or later"));
     }
 
-    let way_back = oldest.max(first_release(view, newest));
+    let way_back = oldest
+        .max(first_release(view, newest))
+        .max(Release::OLDEST_PEER);
     let waiting = view.awaits_finalization.join(", ");
     if way_back >= newest {
         // There is nothing to go back to, so this matters only if a request would be refused.
@@ -179,7 +176,7 @@ pub(super) fn describe_way_back(view: &FullMembersView) -> Option<String> {
 }
 
 /// The line of `narad cluster members` that names the nodes at which no request finalises.
-pub(super) fn describe_manual_nodes(view: &FullMembersView) -> Option<String> {
+pub(super) fn describe_manual_nodes(view: &MembersView) -> Option<String> {
     let manual = view
         .members
         .iter()
@@ -201,15 +198,15 @@ pub(super) fn describe_manual_nodes(view: &FullMembersView) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use narad_wire::view::FullMemberView;
+    use narad_wire::view::MemberView;
 
     /// Each member is its version and its first release.
-    fn view(oldest_release: &str, members: &[(&str, &str)]) -> FullMembersView {
-        let mut view = FullMembersView::default();
+    fn view(oldest_release: &str, members: &[(&str, &str)]) -> MembersView {
+        let mut view = MembersView::default();
         view.oldest_release = oldest_release.into();
         for (version, first_release) in members {
-            let mut member = FullMemberView::default();
-            member.member.version = (*version).into();
+            let mut member = MemberView::default();
+            member.version = (*version).into();
             member.first_release = (*first_release).into();
             view.members.push(member);
         }
@@ -236,8 +233,8 @@ mod tests {
     #[test]
     fn the_way_back_leads_as_far_as_any_member_has_come_from() {
         for (other, release) in [
-            (("0.22.0", "0.0.0"), "0.19.0"),
-            (("0.20.0", ""), "0.19.0"),
+            (("0.22.0", "0.0.0"), "0.21.0"),
+            (("0.21.0", ""), "0.21.0"),
             (("0.22.0", "0.21.0"), "0.21.0"),
             (("0.21.0", "0.21.0"), "0.21.0"),
         ] {

@@ -44,7 +44,12 @@ impl DecodedSourceRecord {
         };
         let (value, form) = fields.decode_payload(json_strings)?;
 
-        let record = Record { time, key, value };
+        let record = Record {
+            time,
+            key,
+            value,
+            ..Record::default()
+        };
         Some(Self { record, form })
     }
 }

@@ -67,7 +67,7 @@ impl ImportPartitionWriter<'_> {
         while !batch.is_empty() {
             for item in &mut batch {
                 let record = std::mem::replace(&mut item.record, Record::new([]));
-                item.record = clamp_time_to_retention(record.into(), self.topic).into();
+                item.record = clamp_time_to_retention(record, self.topic);
                 self.position.sent.insert(item.offset, digest(&item.record));
                 self.position.missing.remove(&item.offset);
                 if item.lost_key {
@@ -123,8 +123,8 @@ impl ImportPartitionWriter<'_> {
         let mut failure = None;
         for (item, receipt) in batch.iter().zip(receipts) {
             match receipt.await {
-                Ok(produced) => {
-                    position.end_here = match produced {
+                Ok(stored) => {
+                    position.end_here = match stored.place {
                         Produced::Committed { offset, .. } => offset.0 + 1,
                         Produced::Accepted => position.end_here + 1,
                     };

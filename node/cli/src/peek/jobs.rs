@@ -10,7 +10,7 @@ use crate::terminal::output::{BufferedStdout, ProgressDisplay};
 use crate::topic::queues::unreached_node_messages;
 use narad_core::plural::count_with_noun;
 use narad_text::units::format_count;
-use narad_wire::client::{FoundJobs, FullJobView, FullRecord, JobSearch, JobState, JobsQuery};
+use narad_wire::client::{FoundJobs, JobSearch, JobState, JobView, Record};
 use std::collections::BTreeSet;
 
 /// What the pages so far have brought.
@@ -23,86 +23,28 @@ struct Totals {
     left_out: BTreeSet<String>,
 }
 
-/// Where the next page begins.
-enum NextPage {
-    /// A plain list of one state, which nodes before release 0.17.0 answer too.
-    List(JobsQuery),
-    Search(JobSearch),
-    End,
-}
-
-impl NextPage {
-    fn first(args: &PeekArgs) -> Self {
-        if let Some(state) = args
-            .state()
-            .filter(|_| args.search.is_none() && !args.newest)
-        {
-            return Self::List(JobsQuery {
-                state,
-                partition: args.partition.unwrap_or(0),
-                offset: 0,
-                one_partition: args.partition.is_some(),
-                max_records: 0,
-            });
-        }
-
-        let mut search = JobSearch::default();
-        search.text = args.search.clone();
-        search.state = args.state();
-        search.partition = args.partition;
-        search.newest = args.newest;
-        Self::Search(search)
-    }
-
-    /// Fetches this page, and becomes the one after it.
-    async fn fetch(
-        &mut self,
-        session: &CliSession,
-        topic: &str,
-        max_records: u32,
-    ) -> CliResult<FoundJobs<FullRecord>> {
-        let mut results = FoundJobs::default();
-
-        match std::mem::replace(self, Self::End) {
-            Self::List(mut query) => {
-                query.max_records = max_records;
-                let page = session.full_jobs(topic, query).await?;
-                results.jobs = page.jobs;
-                results.unreached = page.unreached;
-                results.skipped = page.skipped;
-
-                if let Some((partition, offset)) = page.next {
-                    query.partition = partition;
-                    query.offset = offset;
-                    *self = Self::List(query);
-                }
-            }
-            Self::Search(mut search) => {
-                search.max_records = max_records;
-                results = session.find_jobs(topic, &search).await?;
-
-                search.page_token = results.next_page_token.take();
-                if search.page_token.is_some() {
-                    *self = Self::Search(search);
-                }
-            }
-            Self::End => {}
-        }
-
-        Ok(results)
-    }
+fn first_page(args: &PeekArgs) -> JobSearch {
+    let mut search = JobSearch::default();
+    search.text = args.search.clone();
+    search.state = args.state();
+    search.partition = args.partition;
+    search.newest = args.newest;
+    search
 }
 
 pub(super) async fn show_jobs(session: &CliSession, args: &PeekArgs) -> CliResult {
     let jobs_max = args.count.unwrap_or(u64::MAX);
-    let mut next_page = NextPage::first(args);
+    let mut search = first_page(args);
+    let mut has_more = true;
     let mut totals = Totals::default();
     let mut out = BufferedStdout::new();
     let mut progress = None;
 
-    while totals.shown < jobs_max && !matches!(next_page, NextPage::End) {
-        let max_records = (jobs_max - totals.shown).min(BATCH.0) as u32;
-        let page = next_page.fetch(session, &args.topic, max_records).await?;
+    while totals.shown < jobs_max && has_more {
+        search.max_records = (jobs_max - totals.shown).min(BATCH.0) as u32;
+        let mut page = session.find_jobs(&args.topic, &search).await?;
+        search.page_token = page.next_page_token.take();
+        has_more = search.page_token.is_some();
         totals.add(&page);
 
         let mut print = || print_page(&mut out, &page.jobs, args, session.json);
@@ -112,7 +54,7 @@ pub(super) async fn show_jobs(session: &CliSession, args: &PeekArgs) -> CliResul
         }
 
         // A search that ends with its first page needs no progress.
-        if args.search.is_some() && totals.shown < jobs_max && !matches!(next_page, NextPage::End) {
+        if args.search.is_some() && totals.shown < jobs_max && has_more {
             if progress.is_none() {
                 progress = Some(SearchProgress::start(session, args).await);
             }
@@ -140,7 +82,7 @@ pub(super) async fn show_jobs(session: &CliSession, args: &PeekArgs) -> CliResul
 
 fn print_page(
     out: &mut BufferedStdout,
-    jobs: &[FullJobView<FullRecord>],
+    jobs: &[JobView<Record>],
     args: &PeekArgs,
     as_json: bool,
 ) -> CliResult {
@@ -188,7 +130,7 @@ impl SearchProgress {
 }
 
 impl Totals {
-    fn add(&mut self, page: &FoundJobs<FullRecord>) {
+    fn add(&mut self, page: &FoundJobs<Record>) {
         self.shown += page.jobs.len() as u64;
         self.scanned += page.scanned;
         self.skipped += page.skipped;
@@ -227,7 +169,7 @@ impl Totals {
     }
 }
 
-fn job_json(job: &FullJobView<FullRecord>) -> serde_json::Value {
+fn job_json(job: &JobView<Record>) -> serde_json::Value {
     let mut line = record_json(job.offset, &job.record);
     line["partition"] = job.partition.into();
     line["deliveries"] = job.deliveries.into();

@@ -3,7 +3,7 @@
 use crate::terminal::output::{escape_bytes, render_rows};
 use crate::topic::queues::lease_holder_table_cells;
 use narad_text::units::format_millis;
-use narad_wire::client::{FullJobView, FullRecord, JobState};
+use narad_wire::client::{JobState, JobView, Record};
 
 /// Characters of a value that a table shows.
 const VALUE_CHARS: usize = 30;
@@ -19,7 +19,7 @@ fn excerpt(bytes: &[u8], most_chars: usize) -> String {
 }
 
 /// Renders jobs that are all in one `state`, or in any.
-pub(super) fn jobs_table(jobs: &[FullJobView<FullRecord>], state: Option<JobState>) -> String {
+pub(super) fn jobs_table(jobs: &[JobView<Record>], state: Option<JobState>) -> String {
     let state_heads: &[_] = match state {
         None => &["state"],
         Some(JobState::Waiting) => &[],
@@ -59,7 +59,7 @@ pub(super) fn jobs_table(jobs: &[FullJobView<FullRecord>], state: Option<JobStat
 }
 
 /// A job's detail under a heading. Its lines are indented, so that none can pass for a heading.
-pub(super) fn detail_block(job: &FullJobView<FullRecord>) -> Option<String> {
+pub(super) fn detail_block(job: &JobView<Record>) -> Option<String> {
     let mut block = format!("\npartition {}, offset {}:", job.partition, job.offset);
     for line in job.detail.as_ref()?.lines() {
         block += "\n    ";

@@ -175,7 +175,7 @@ pub(crate) fn block_stop_signals() -> SigSet {
     // back.
     let set_hangup_action = |action| unsafe { signal(Signal::SIGHUP, action) };
     // Under nohup, SIGHUP stays ignored.
-    if set_hangup_action(SigHandler::SigIgn) == Ok(SigHandler::SigDfl) {
+    if let Ok(SigHandler::SigDfl) = set_hangup_action(SigHandler::SigIgn) {
         let _ = set_hangup_action(SigHandler::SigDfl);
         signals.add(Signal::SIGHUP);
     }

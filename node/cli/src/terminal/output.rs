@@ -144,7 +144,7 @@ pub(crate) fn usable_terminal_width() -> u16 {
 pub fn table_with_headers(heads: &[&str]) -> Table {
     let mut table = Table::new();
     table
-        .load_preset(presets::NOTHING)
+        .load_style(presets::NOTHING)
         .set_content_arrangement(ContentArrangement::Dynamic)
         .set_width(usable_terminal_width())
         .set_header(heads.iter().map(|head| head.trim_start_matches('>')));
@@ -193,24 +193,12 @@ pub fn render_table(table: &Table) -> String {
 /// Wraps text to `usable_terminal_width` columns and indents continuation lines. Longer words are
 /// not split.
 pub fn wrap_text(text: &str) -> String {
-    const INDENT: &str = "  ";
-    let room = usize::from(self::usable_terminal_width());
-    let mut out = String::new();
-    let mut width = 0;
-    for word in text.split_whitespace() {
-        let columns = word.chars().count();
-        if width > INDENT.len() && width + 1 + columns > room {
-            out.push('\n');
-            out.push_str(INDENT);
-            width = INDENT.len();
-        } else if width > 0 {
-            out.push(' ');
-            width += 1;
-        }
-        out.push_str(word);
-        width += columns;
-    }
-    out
+    let words = Vec::from_iter(text.split_whitespace()).join(" ");
+    let options = textwrap::Options::new(usable_terminal_width().into())
+        .subsequent_indent("  ")
+        .break_words(false)
+        .word_splitter(textwrap::WordSplitter::NoHyphenation);
+    textwrap::fill(&words, options)
 }
 
 /// Interval between progress lines when standard error is not a terminal.
@@ -340,14 +328,7 @@ pub fn print_result(
 pub(crate) fn bytes_as_text_or_hex(bytes: &[u8]) -> (&'static str, String) {
     match std::str::from_utf8(bytes) {
         Ok(text) => ("", text.to_owned()),
-        Err(_) => {
-            use std::fmt::Write as _;
-            let mut hex = String::with_capacity(bytes.len() * 2);
-            for byte in bytes {
-                write!(hex, "{byte:02x}").expect("a string takes everything");
-            }
-            ("_hex", hex)
-        }
+        Err(_) => ("_hex", data_encoding::HEXLOWER.encode(bytes)),
     }
 }
 

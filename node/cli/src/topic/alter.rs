@@ -8,27 +8,9 @@ use crate::cluster::noting_finalization;
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
 use crate::terminal::output::{BufferedStdout, ProgressDisplay};
-use narad_core::defaults::PARTITIONS_MAX;
-use narad_core::meta::{Setting, TopicSettings};
-use narad_core::release::Release;
-use narad_wire::client::{FullTopicView, Settings, TopicView, release_needed_for};
-use narad_wire::convert::settings_from_view;
+use narad_core::meta::Setting;
+use narad_wire::client::{Settings, TopicView, release_needed_for};
 use narad_wire::error::{Subcode, WireError};
-
-/// An older node takes new settings and new partitions only in two calls.
-const ALTER_AND_GROW_SINCE: Release = Release([0, 21, 0]);
-
-/// Whether a node is sure to refuse so many partitions, even after the settings in `change`.
-fn is_growth_refused(topic: &TopicView, change: &[Setting], partitions: u32) -> bool {
-    let mut kept = settings_from_view(&topic.all_settings).unwrap_or_default();
-    for setting in change {
-        kept.adopt(*setting, &TopicSettings::default());
-    }
-
-    let count = topic.partitions.len() as u32;
-    let is_bound = kept.obstacle_to_growth().is_some() && partitions != count;
-    is_bound || !(count..=PARTITIONS_MAX).contains(&partitions)
-}
 
 /// The settings that the command changes.
 struct Alteration<'a> {
@@ -46,20 +28,8 @@ impl Alteration<'_> {
                 let hint = "name a setting; narad topic alter --help lists them";
                 return Err(CliError::usage("nothing to change", hint));
             }
-            (None, false) => self.send_settings(session, None).await?,
             (Some(count), true) => session.grow_topic(name, count).await?,
-            (Some(count), false) if session.is_node_at_least(ALTER_AND_GROW_SINCE).await? => {
-                self.send_settings(session, Some(count)).await?
-            }
-            (Some(count), false) => {
-                // Adding partitions cannot be undone, so it comes last, unless it would be refused.
-                let topic = session.locate(name).await?.topic;
-                if is_growth_refused(&topic, self.change, count) {
-                    session.grow_topic(name, count).await?;
-                }
-                self.send_settings(session, None).await?;
-                session.grow_topic(name, count).await?
-            }
+            (_, false) => self.send_settings(session, partitions).await?,
         })
     }
 
@@ -77,7 +47,7 @@ impl Alteration<'_> {
         } = *self;
 
         let altered = match partitions {
-            None => session.alter_topic_with(name, settings, change).await,
+            None => session.alter_topic(name, settings, change).await,
             Some(count) => {
                 session
                     .alter_and_grow_topic(name, settings, change, count)
@@ -140,7 +110,7 @@ pub(super) async fn run_alter_command(
 
     warn(&topic);
     if session.json {
-        return out.write_json_line(&FullTopicView::from(topic));
+        return out.write_json_line(&topic);
     }
     out.write_line(format_args!("topic {} is changed", topic.name))?;
     out.write_line(format_args!(

@@ -40,7 +40,7 @@ impl WantedTopic {
         out: &mut BufferedStdout,
     ) -> CliResult<bool> {
         let name = &self.name;
-        let topic = match session.full_describe_topic(name).await {
+        let topic = match session.describe_topic(name).await {
             Err(error) if error.code() == Some(ErrorCode::UnknownTopic) => return Ok(false),
             described => described?,
         };

@@ -25,7 +25,7 @@ pub(super) async fn refuse_to_delete_history(
         return Ok(());
     }
 
-    let old = settings_from_view(&session.locate(name).await?.topic.all_settings)?;
+    let old = settings_from_view(&session.locate(name).await?.topic.settings)?;
     let risk = RiskyChange::of(&old, &settings, change);
     let retention = risk.map(RiskyChange::retention).unwrap_or_default();
     if old.delete_acked || retention == Retention::default() {

@@ -76,7 +76,7 @@ async fn note_relatives(session: &CliSession, args: &PurgeArgs) -> CliResult {
     let progress = ProgressDisplay::new(session.json);
 
     // A purge of a key has no such choice to make.
-    if args.key.is_none() && !args.forget_ids && !topic.all_settings.dedup_until_done {
+    if args.key.is_none() && !args.forget_ids && !topic.settings.dedup_until_done {
         progress.print_notice(
             "any dedup ids of purged records still count until their window ends; --forget-ids frees them",
         );

@@ -125,7 +125,7 @@ async fn children_fed_dead_letters(
     name: &str,
 ) -> Result<Vec<TouchView>, WireError> {
     let topic = session.locate(name).await?.topic;
-    children_fed(session, &topic.all_settings.dead_letter).await
+    children_fed(session, &topic.settings.dead_letter).await
 }
 
 /// Names the children that get a record. It has moved by now, so a failure to learn of them must

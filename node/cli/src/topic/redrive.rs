@@ -105,7 +105,7 @@ async fn destinations(
     args: &RedriveArgs,
     from: &TopicView,
 ) -> CliResult<Vec<TopicView>> {
-    if from.all_settings.paused && !args.dry_run {
+    if from.settings.paused && !args.dry_run {
         let hint = format!("resume it first: narad topic resume {}", from.name);
         return Err(CliError::new(
             "refused",
@@ -140,7 +140,7 @@ async fn destinations(
 async fn store(
     session: &CliSession,
     plan: &RedrivePlan<'_>,
-    leased: Vec<(RedriveRecordAction, Delivery<Record>)>,
+    leased: Vec<(RedriveRecordAction, Delivery)>,
     moved_counts: &mut [u64],
 ) -> CliResult {
     let mut producers = BTreeMap::new();
@@ -161,7 +161,7 @@ async fn store(
             (
                 to,
                 redriven.partition,
-                redriven.record.late_for(to.all_settings.replace_waiting),
+                redriven.record.late_for(to.settings.replace_waiting),
                 !redriven.needs_hand_over,
             )
         } else {
@@ -169,8 +169,7 @@ async fn store(
             // Drop the dedup id, or the copy would be discarded as a duplicate of the original,
             // which is acked next.
             let extras = record.extras.as_ref().without_dedup_id();
-            let record =
-                Record { extras, ..record }.late_for(plan.from.all_settings.replace_waiting);
+            let record = Record { extras, ..record }.late_for(plan.from.settings.replace_waiting);
             (
                 &plan.from,
                 Some(lease.partition),
@@ -184,7 +183,7 @@ async fn store(
             let producer = producers
                 .entry(&topic.name)
                 .or_insert_with(|| session.producer(&topic.name, ProducerOptions::default()));
-            receipts.push(producer.send_full(record, partition).await?);
+            receipts.push(producer.send(record, partition).await?);
         } else {
             salvaged_batches
                 .entry((&topic.name, partition))
@@ -194,9 +193,7 @@ async fn store(
     }
 
     for ((topic, partition), records) in salvaged_batches {
-        let outcomes = session
-            .produce_salvaged_full(topic, &records, partition)
-            .await?;
+        let outcomes = session.produce_salvaged(topic, &records, partition).await?;
         outcomes
             .into_iter()
             .try_for_each(|outcome| outcome.map(drop))?;
@@ -228,7 +225,7 @@ async fn drive(
             }
         }
 
-        let action_for = |delivery: &Delivery<Record>| {
+        let action_for = |delivery: &Delivery| {
             plan.action_for_record(
                 delivery.lease.partition,
                 delivery.lease.offset,

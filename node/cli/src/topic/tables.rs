@@ -4,7 +4,7 @@
 
 use crate::terminal::output::render_rows;
 use narad_text::units;
-use narad_wire::client::{FullTopicView, PartitionView, TopicView};
+use narad_wire::client::{PartitionView, TopicView};
 use std::collections::BTreeMap;
 
 /// The columns of [`count_states`]. Blocked and spent records are rare, and the tables are wide.
@@ -31,14 +31,14 @@ pub(super) fn spread(topic: &TopicView) -> String {
     shares.join(", ")
 }
 
-pub(super) fn topics_table(topics: &[FullTopicView]) -> String {
+pub(super) fn topics_table(topics: &[TopicView]) -> String {
     let first = ["topic", ">partitions", ">unfinished"];
     let last = [">failures", ">moving?", "owners", "parent?"];
     let rows = Vec::from_iter(topics.iter().map(topic_row));
     render_rows(&[&first[..], &STATES, &last].concat(), &rows)
 }
 
-fn topic_row(topic: &FullTopicView) -> Vec<String> {
+fn topic_row(topic: &TopicView) -> Vec<String> {
     let partitions = || topic.partitions.iter();
     let unknown_mark = if partitions().all(|partition| partition.known) {
         ""
@@ -100,6 +100,7 @@ fn partition_row(partition: &PartitionView) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use narad_wire::build_view;
 
     #[test]
     fn a_list_with_every_column_breaks_no_head_or_number() {
@@ -112,13 +113,12 @@ mod tests {
         };
         partition.backlog.blocked = 1_000_000;
         partition.backlog.spent = 1_000_000;
-        let topic = TopicView {
+        let topic = build_view!(TopicView {
             name: "mails".into(),
             parent: "events".into(),
             partitions: vec![partition],
-            ..TopicView::default()
-        };
-        let table = topics_table(&[topic.into()]);
+        });
+        let table = topics_table(&[topic]);
         for word in ["partitions", "unfinished", "owners", "7,000,000"] {
             assert!(table.contains(word), "{table}");
         }
@@ -135,11 +135,13 @@ mod tests {
             ..PartitionView::default()
         };
         assert_eq!(partition_row(&known)[8], "1,000");
-        let topic = TopicView {
+        let topic = build_view!(TopicView {
             partitions: vec![known, PartitionView::default()],
-            ..TopicView::default()
-        };
-        let row = topic_row(&FullTopicView::new(topic, 7));
+        });
+        let row = topic_row(&build_view!(TopicView {
+            failures: 7,
+            ..topic
+        }));
         assert_eq!([&row[2], &row[8]], ["1,000+?", "7+?"]);
     }
 }

@@ -56,8 +56,10 @@ fn of_record(record: &Record) -> BTreeMap<String, OsString> {
     for (name, value) in key.into_iter().chain(headers) {
         // A variable cannot hold a zero byte.
         let (prefix, value) = if value.contains(&0) {
-            let digits = value.iter().map(|byte| format!("{byte:02x}"));
-            ("NARAD_HEX", digits.collect::<String>().into_bytes())
+            (
+                "NARAD_HEX",
+                data_encoding::HEXLOWER.encode(value).into_bytes(),
+            )
         } else {
             ("NARAD", value.to_vec())
         };

@@ -82,8 +82,7 @@ impl core::error::Error for StaleLease {}
 /// The nonce that a job stores after an abandoned delivery was subtracted from its count.
 ///
 /// The consumer may have received the record and may still settle it, so the job has to remember
-/// the subtraction. Inverting the nonce records that without a new field in the saved format. An
-/// older release just treats the lease as stale.
+/// the subtraction. Inverting the nonce records that without a new field in the saved format.
 const fn uncounted(nonce: Nonce) -> Nonce {
     Nonce(!nonce.0)
 }

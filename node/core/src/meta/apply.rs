@@ -4,8 +4,8 @@
 //! reply out), a refused command changes nothing but `applied`, and no command may be applied at an
 //! index that is not above the last one, because indexes become identities.
 
-use crate::features::Feature;
 use crate::ids::{NodeId, PartitionKey, RaftIndex};
+use crate::meta::frozen_features::FrozenFeature;
 use crate::meta::{Assignment, Command, MemberStatus, MetaState, Refusal, Reply};
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -100,17 +100,13 @@ impl MetaState {
                 }
                 Ok(index)
             }
-            Command::AllowExtras if !self.all_members_support(Feature::Extras) => {
-                Err(Refusal::WrongStatus)
-            }
             Command::AllowExtras => {
+                self.check_all_members_have(FrozenFeature::Extras)?;
                 self.allows_extras = true;
                 Ok(index)
             }
-            Command::AllowCompaction if !self.all_members_support(Feature::Compaction) => {
-                Err(Refusal::WrongStatus)
-            }
             Command::AllowCompaction => {
+                self.check_all_members_have(FrozenFeature::Compaction)?;
                 self.allows_compaction = true;
                 Ok(index)
             }

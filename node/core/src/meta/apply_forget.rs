@@ -7,7 +7,6 @@
 //! member's.
 
 use super::apply::ApplyResult;
-use crate::features::Feature;
 use crate::ids::{CopyId, DeathGeneration, NodeId, Offset, PartitionKey, RaftIndex};
 use crate::meta::{Assignment, EpochEndCause, MemberStatus, MetaState, Refusal, SalvagePoint};
 use alloc::collections::BTreeMap;
@@ -43,11 +42,9 @@ impl MetaState {
             .collect()
     }
 
-    /// Whether the command that forgets `node` should keep salvage points. The node's own release
-    /// does not count: it is dead, and cannot be upgraded.
+    /// Whether the command that forgets `node` should keep salvage points.
     pub fn should_keep_salvage_points(&self, node: &NodeId) -> bool {
-        let mut lacking = self.members_lacking_feature(Feature::SalvagePoints);
-        self.partition_counts(node).ended > 0 && lacking.all(|member| member.id == *node)
+        self.partition_counts(node).ended > 0
     }
 
     fn keep_salvage_points(&mut self, node: &NodeId) {

@@ -6,8 +6,8 @@
 
 use super::apply::{ApplyResult, bad_settings_refusal};
 use crate::defaults::{MEMBER_FIELD_MAX_BYTES, MEMBERS_MAX, PAST_NODE_INCARNATIONS_MAX};
-use crate::features::Feature;
 use crate::ids::{DeathGeneration, NodeId, NodeIncarnation, RaftIndex};
+use crate::meta::frozen_features::FrozenFeature;
 use crate::meta::{Command, Member, MemberStatus, MetaState, Refusal, TopicSettings};
 use alloc::format;
 use alloc::sync::Arc;
@@ -133,31 +133,26 @@ impl MetaState {
         )
     }
 
-    /// Refuses a node whose release lacks a feature that the cluster uses.
+    /// Refuses a node whose release lacks a feature that the cluster uses. Only a replay of an old
+    /// log needs this and the next check; [`super::frozen_features`] says why.
     fn check_release(&self, member: &Member) -> Result<(), Refusal> {
-        if self.allows_extras && !Feature::Extras.is_supported_by_version(&member.version) {
+        if self.allows_extras && member.lacks(FrozenFeature::Extras) {
             return Err(bad_settings_refusal(format!(
                 "this cluster's records have headers or delays, which release {} would lose; upgrade the node",
                 member.version
             )));
         }
 
-        if self.allows_compaction && !Feature::Compaction.is_supported_by_version(&member.version) {
+        if self.allows_compaction && member.lacks(FrozenFeature::Compaction) {
             return Err(bad_settings_refusal(format!(
                 "this cluster has compacted segments, which release {} cannot read; upgrade the node",
                 member.version
             )));
         }
 
-        let knows_all_queues = Feature::Sqs.is_supported_by_version(&member.version)
-            && Feature::Redrives.is_supported_by_version(&member.version);
         let mut queues = self.topics.values().flat_map(|topic| &topic.queue);
-        if !knows_all_queues
-            && queues.any(|queue| {
-                !queue
-                    .required_cluster_feature()
-                    .is_supported_by_version(&member.version)
-            })
+        if member.lacks(FrozenFeature::Redrives)
+            && queues.any(|queue| member.lacks(queue.required_cluster_feature()))
         {
             return Err(bad_settings_refusal(format!(
                 "a topic has a redrive or attributes of SQS, which release {} does not know; upgrade the node",
@@ -166,11 +161,9 @@ impl MetaState {
         }
 
         let uses_queue_commands = |settings: &TopicSettings| {
-            settings
-                .chosen()
-                .any(|setting| setting.feature() == Some(Feature::QueueCommands))
+            settings.delete_acked || settings.feed_only || settings.paused
         };
-        if !Feature::QueueCommands.is_supported_by_version(&member.version)
+        if member.lacks(FrozenFeature::QueueCommands)
             && self
                 .topics
                 .values()
@@ -183,7 +176,7 @@ impl MetaState {
         }
 
         let mut topics = self.topics.values();
-        if !Feature::JobControl.is_supported_by_version(&member.version)
+        if member.lacks(FrozenFeature::JobControl)
             && topics.any(|topic| topic.settings.dedup_until_done || topic.forgotten_ids.is_some())
         {
             return Err(bad_settings_refusal(format!(
@@ -193,7 +186,7 @@ impl MetaState {
         }
 
         let mut topics = self.topics.values();
-        if !Feature::MaxRate.is_supported_by_version(&member.version)
+        if member.lacks(FrozenFeature::MaxRate)
             && topics.any(|topic| topic.settings.max_rate.is_some())
         {
             return Err(bad_settings_refusal(format!(
@@ -207,9 +200,9 @@ impl MetaState {
 
     /// Refuses a node whose release could not read where partitions and votes have gone.
     fn check_release_knows_placement(&self, member: &Member) -> Result<(), Refusal> {
-        let lacks = |feature: Feature| !feature.is_supported_by_version(&member.version);
-        let lacks_points = !self.salvage_points.is_empty() && lacks(Feature::SalvagePoints);
-        let lacks_votes = !self.lent_votes.is_empty() && lacks(Feature::LentVotes);
+        let lacks_points =
+            !self.salvage_points.is_empty() && member.lacks(FrozenFeature::SalvagePoints);
+        let lacks_votes = !self.lent_votes.is_empty() && member.lacks(FrozenFeature::LentVotes);
 
         if lacks_points || lacks_votes {
             return Err(bad_settings_refusal(format!(
@@ -218,7 +211,7 @@ impl MetaState {
             )));
         }
 
-        if self.spreads_partitions && lacks(Feature::LoadSpreading) {
+        if self.spreads_partitions && member.lacks(FrozenFeature::LoadSpreading) {
             return Err(bad_settings_refusal(format!(
                 "this cluster has placed partitions by a rule that release {} does not know; upgrade the node",
                 member.version

@@ -20,9 +20,7 @@ impl MetaState {
         queue: &SqsQueueMetadata,
         change: &Command,
     ) -> ApplyResult {
-        if !self.all_members_support(queue.required_cluster_feature()) {
-            return Err(Refusal::WrongStatus);
-        }
+        self.check_all_members_have(queue.required_cluster_feature())?;
 
         let (id, old_queue, partitions) = match change.without_quota() {
             Command::CreateTopic { partitions, .. }

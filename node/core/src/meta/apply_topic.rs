@@ -12,8 +12,8 @@ use crate::defaults::{
     ALL_PARTITIONS_MAX, CONFIGURABLE_LEASES_MAX, DEDUP_WINDOW_MAX_MS, KEY_LEASES_MAX,
     PARTITIONS_MAX, RECORD_MAX_BYTES, TOPICS_MAX, VISIBILITY_MAX_MS,
 };
-use crate::features::Feature;
 use crate::ids::{Epoch, NodeId, PartitionKey, RaftIndex, TopicId, TopicName};
+use crate::meta::frozen_features::FrozenFeature;
 use crate::meta::{
     Assignment, Backoff, Command, MetaState, PurgedDedupRange, Rate, Refusal, Topic, TopicSettings,
 };
@@ -179,9 +179,7 @@ impl MetaState {
         id: TopicId,
         purged: &[PurgedDedupRange],
     ) -> ApplyResult {
-        if !self.all_members_support(Feature::JobControl) {
-            return Err(Refusal::WrongStatus);
-        }
+        self.check_all_members_have(FrozenFeature::JobControl)?;
         let topic = self.topics.get(&id).ok_or(Refusal::UnknownTopic)?;
         let mut all = topic.forgotten_ids.as_deref().cloned().unwrap_or_default();
         all.extend(purged);

@@ -130,7 +130,7 @@ pub enum Command {
         settings: TopicSettings,
         /// Members that get none of the topic's partitions, unless no other can.
         full: Vec<NodeId>,
-        /// Place the partitions by the rule of [`crate::features::Feature::LoadSpreading`].
+        /// Spread the partitions by topic. Only commands in old logs lack this.
         #[serde(default, skip_serializing_if = "core::ops::Not::not")]
         spreads: bool,
     },
@@ -144,7 +144,7 @@ pub enum Command {
         settings: TopicSettings,
         /// Members that get none of the topic's partitions, unless no other can.
         full: Vec<NodeId>,
-        /// Place the partitions by the rule of [`crate::features::Feature::LoadSpreading`].
+        /// Spread the partitions by topic. Only commands in old logs lack this.
         #[serde(default, skip_serializing_if = "core::ops::Not::not")]
         spreads: bool,
         /// The parent topic, delay and start offsets.
@@ -172,7 +172,7 @@ pub enum Command {
         partitions: u32,
         /// Members that get none of the new partitions, unless no other can.
         full: Vec<NodeId>,
-        /// Place the partitions by the rule of [`crate::features::Feature::LoadSpreading`].
+        /// Spread the partitions by topic. Only commands in old logs lack this.
         #[serde(default, skip_serializing_if = "core::ops::Not::not")]
         spreads: bool,
     },

@@ -16,15 +16,14 @@ use alloc::format;
 use alloc::vec::Vec;
 
 impl MetaState {
-    /// The oldest release that nodes can go back to.
+    /// The oldest release that can read all that the cluster has stored.
     pub fn oldest_allowed_release(&self) -> Release {
         self.oldest_release.unwrap_or(Release::BEFORE_FINALIZATION)
     }
 
     /// The newest release among the members.
     pub fn newest_release(&self) -> Option<Release> {
-        let versions = self.members.values().map(|member| &member.version);
-        versions.map(|version| Release::of_version(version)).max()
+        self.members.values().map(|member| member.release()).max()
     }
 
     /// Whether a feature must not be used before the upgrade is finalised.
@@ -46,7 +45,7 @@ impl MetaState {
         let mut holders = Vec::new();
         for (id, member) in &self.members {
             let version = &member.version;
-            if Release::of_version(version) < needed {
+            if member.release() < needed {
                 holders.push(format!("{id} ({version})"));
             } else if !self.is_alive(id) {
                 holders.push(format!("{id} (dead)"));
@@ -98,12 +97,10 @@ impl MetaState {
     /// Refuses a node whose release is older than the finalised one.
     pub(super) fn check_not_finalized_against(&self, member: &Member) -> Result<(), Refusal> {
         match self.oldest_release {
-            Some(oldest) if Release::of_version(&member.version) < oldest => {
-                Err(bad_settings_refusal(format!(
-                    "this cluster's upgrade to {oldest} is finalised, so release {} cannot run in it; upgrade the node",
-                    member.version
-                )))
-            }
+            Some(oldest) if member.release() < oldest => Err(bad_settings_refusal(format!(
+                "this cluster's upgrade to {oldest} is finalised, so release {} cannot run in it; upgrade the node",
+                member.version
+            ))),
             _ => Ok(()),
         }
     }
@@ -134,7 +131,7 @@ impl Command {
             | Self::PauseSchedule { .. }
             | Self::ClaimRuns { .. }
             | Self::CloseRuns { .. } => Vec::from([Feature::Schedules]),
-            // Release 0.19.0 reads all of these, except the finalisation itself.
+            // None of these waits for a finalisation.
             Self::Register { .. }
             | Self::MarkDead { .. }
             | Self::MarkAlive { .. }

@@ -16,6 +16,7 @@ mod children;
 mod chunks;
 mod command;
 mod finalization;
+mod frozen_features;
 mod invariants;
 mod placement;
 mod provenance;

@@ -4,8 +4,8 @@
 //! the state that its proposer has seen; no member is of a release that does not know queues.
 
 use super::settings::DedupScope;
-use crate::features::Feature;
 use crate::ids::{Offset, RaftIndex, TopicName, WallMs};
+use crate::meta::frozen_features::FrozenFeature;
 use crate::redrive::RedriveProgressReport;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -111,10 +111,10 @@ impl SqsQueueMetadata {
     }
 
     /// The feature that a release must support to read this queue.
-    pub(super) fn required_cluster_feature(&self) -> Feature {
+    pub(super) fn required_cluster_feature(&self) -> FrozenFeature {
         match !self.only_redrives && self.redrives.iter().all(Redrive::is_sqs_move_task) {
-            true => Feature::Sqs,
-            false => Feature::Redrives,
+            true => FrozenFeature::Sqs,
+            false => FrozenFeature::Redrives,
         }
     }
 

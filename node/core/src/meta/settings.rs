@@ -61,8 +61,8 @@ macro_rules! topic_settings {
     };
 }
 
-/// The rows that every release knows. Later ones are stored only when set, since older releases
-/// refuse unknown fields.
+/// The rows that are always stored. The others are stored only when set, since the last release
+/// refuses a field that it does not know.
 const ALWAYS_STORED: usize = 8;
 
 macro_rules! stored {
@@ -128,7 +128,7 @@ impl Setting {
         matches!(self, Self::Ordered | Self::ReplaceWaiting)
     }
 
-    /// The feature that every member must support before a command may use this setting.
+    /// The feature that must be finalised before a command may use this setting.
     pub const fn feature(self) -> Option<Feature> {
         match self {
             Self::VisibilityMs
@@ -138,13 +138,16 @@ impl Setting {
             | Self::MaxDeliveries
             | Self::DeadLetter
             | Self::MaxLeases
-            | Self::MaxAckedAhead => None,
-            Self::RetryBackoff => Some(Feature::DeliveryState),
-            Self::QuotaBytes => Some(Feature::Quotas),
-            Self::DedupWindowMs | Self::Ordered => Some(Feature::Extras),
-            Self::DeleteAcked | Self::FeedOnly | Self::Paused => Some(Feature::QueueCommands),
-            Self::DedupUntilDone => Some(Feature::JobControl),
-            Self::MaxRate => Some(Feature::MaxRate),
+            | Self::MaxAckedAhead
+            | Self::RetryBackoff
+            | Self::QuotaBytes
+            | Self::DedupWindowMs
+            | Self::Ordered
+            | Self::DeleteAcked
+            | Self::FeedOnly
+            | Self::Paused
+            | Self::DedupUntilDone
+            | Self::MaxRate => None,
             Self::ReplaceWaiting => Some(Feature::ReplaceWaiting),
             Self::Fair | Self::KeyMaxLeases => Some(Feature::FairKeys),
         }

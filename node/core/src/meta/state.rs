@@ -346,16 +346,33 @@ impl MetaState {
 }
 
 impl MetaState {
-    /// The members whose release does not support a feature.
-    pub fn members_lacking_feature(&self, feature: Feature) -> impl Iterator<Item = &Arc<Member>> {
-        let members = self.members.values();
-        members.filter(move |member| !feature.is_supported_by_version(&member.version))
-    }
-
     /// Whether every member's release supports a feature, and so does every release that a member
     /// may go back to.
     pub fn all_members_support(&self, feature: Feature) -> bool {
-        !self.awaits_finalization(feature) && self.members_lacking_feature(feature).next().is_none()
+        let is_supported = |member: &Arc<Member>| member.release() >= feature.since();
+        !self.awaits_finalization(feature) && self.members.values().all(is_supported)
+    }
+
+    /// A living member that is registered with a release too old to run beside this one, if any.
+    pub fn living_member_too_old(&self) -> Option<&Arc<Member>> {
+        let mut members = self.members.values();
+        members.find(|member| self.is_alive(&member.id) && member.release().is_too_old())
+    }
+
+    /// The member whose process this is, if it is registered with a release that is too old.
+    ///
+    /// The id alone proves nothing. After a stop of the whole cluster, every member is registered
+    /// with the release that it ran before.
+    pub fn process_too_old(&self, id: &NodeId, process: NodeIncarnation) -> Option<&Arc<Member>> {
+        let member = self.members.get(id)?;
+        (member.incarnation == process && member.release().is_too_old()).then_some(member)
+    }
+}
+
+impl Member {
+    /// The release with which the member has last registered.
+    pub fn release(&self) -> Release {
+        Release::of_version(&self.version)
     }
 }
 

@@ -40,9 +40,8 @@ fn is_processor_bound(busy_us: u64, working_us: u64) -> bool {
     busy_us.saturating_mul(100) >= working_us.saturating_mul(PROCESSOR_BOUND_PERCENT)
 }
 
-/// Adds the time of some copied bytes to `times`. `source` is `None` if the source's release does
-/// not measure.
-pub fn attribute(times: &mut CopyTimes, target: TargetTimes, source: Option<SourceTimes>) {
+/// Adds the time of some copied bytes to `times`.
+pub fn attribute(times: &mut CopyTimes, target: TargetTimes, source: SourceTimes) {
     times.throttle_us += target.throttle_us;
     let working_us = target.socket_us + target.disk_us;
     if is_processor_bound(target.busy_us, working_us + target.throttle_us) {
@@ -51,10 +50,6 @@ pub fn attribute(times: &mut CopyTimes, target: TargetTimes, source: Option<Sour
     }
 
     times.target_disk_us += target.disk_us;
-    let Some(source) = source else {
-        times.source_or_link_us += target.socket_us;
-        return;
-    };
 
     let [throttle_us, disk_us, socket_us, busy_us] = [
         source.throttle_us,
@@ -86,44 +81,31 @@ mod tests {
     fn each_part_is_named_when_it_is_the_slowest_and_no_time_is_counted_twice() {
         // Both rows are throttle, socket, disk and busy, in milliseconds.
         for (target, source, expected) in [
-            (
-                [900, 50, 50, 80],
-                Some([0, 950, 50, 20]),
-                Bottleneck::Throttle,
-            ),
-            (
-                [0, 950, 50, 80],
-                Some([1_800, 20, 80, 20]),
-                Bottleneck::Throttle,
-            ),
+            ([900, 50, 50, 80], [0, 950, 50, 20], Bottleneck::Throttle),
+            ([0, 950, 50, 80], [1_800, 20, 80, 20], Bottleneck::Throttle),
             (
                 [0, 800, 200, 400],
-                Some([0, 100, 1_900, 100]),
+                [0, 100, 1_900, 100],
                 Bottleneck::SourceDisk,
             ),
-            (
-                [0, 700, 300, 600],
-                Some([0, 1_500, 500, 100]),
-                Bottleneck::Link,
-            ),
+            ([0, 700, 300, 600], [0, 1_500, 500, 100], Bottleneck::Link),
             // The kernel's buffers take the bytes at once, and the wait is their way.
-            ([0, 990, 10, 20], Some([0, 1, 30, 2]), Bottleneck::Link),
+            ([0, 990, 10, 20], [0, 1, 30, 2], Bottleneck::Link),
             (
                 [0, 300, 700, 600],
-                Some([0, 1_500, 500, 100]),
+                [0, 1_500, 500, 100],
                 Bottleneck::TargetDisk,
             ),
             (
                 [0, 500, 500, 950],
-                Some([0, 1_500, 500, 100]),
+                [0, 1_500, 500, 100],
                 Bottleneck::Processor,
             ),
             (
                 [0, 900, 100, 300],
-                Some([0, 1_700, 200, 1_800]),
+                [0, 1_700, 200, 1_800],
                 Bottleneck::Processor,
             ),
-            ([0, 900, 100, 300], None, Bottleneck::SourceOrLink),
         ] {
             let [throttle_us, socket_us, disk_us, busy_us] = target.map(|ms: u64| ms * 1_000);
             let target = TargetTimes {
@@ -132,15 +114,13 @@ mod tests {
                 disk_us,
                 busy_us,
             };
-            let source = source.map(|ms: [u32; 4]| {
-                let [throttle_us, socket_us, disk_us, busy_us] = ms.map(|ms| ms * 1_000);
-                SourceTimes {
-                    throttle_us,
-                    disk_us,
-                    socket_us,
-                    busy_us,
-                }
-            });
+            let [throttle_us, socket_us, disk_us, busy_us] = source.map(|ms: u32| ms * 1_000);
+            let source = SourceTimes {
+                throttle_us,
+                disk_us,
+                socket_us,
+                busy_us,
+            };
 
             let mut times = CopyTimes::default();
             attribute(&mut times, target, source);

@@ -25,9 +25,6 @@ pub enum Bottleneck {
     TargetDisk,
     /// Computing at either node, or waiting for a core.
     Processor,
-    /// The source's throttle, its disk or the link. A source before release 0.15.0 does not say
-    /// which.
-    SourceOrLink,
 }
 
 impl Bottleneck {
@@ -38,7 +35,6 @@ impl Bottleneck {
         Self::Link,
         Self::TargetDisk,
         Self::Processor,
-        Self::SourceOrLink,
     ];
 
     /// The name in JSON, RPC and logs.
@@ -49,7 +45,6 @@ impl Bottleneck {
             Self::Link => "link",
             Self::TargetDisk => "target_disk",
             Self::Processor => "processor",
-            Self::SourceOrLink => "source_or_link",
         }
     }
 
@@ -79,9 +74,6 @@ pub struct CopyTimes {
     pub target_disk_us: u64,
     /// Computing at either node, and waits for a core.
     pub processor_us: u64,
-    /// Waits for the bytes of a source before release 0.15.0, which does not say where its time
-    /// went.
-    pub source_or_link_us: u64,
 }
 
 impl CopyTimes {
@@ -93,7 +85,6 @@ impl CopyTimes {
             Bottleneck::Link => self.link_us,
             Bottleneck::TargetDisk => self.target_disk_us,
             Bottleneck::Processor => self.processor_us,
-            Bottleneck::SourceOrLink => self.source_or_link_us,
         }
     }
 
@@ -141,23 +132,22 @@ impl RecentBottleneck {
 mod tests {
     use super::*;
 
-    fn times(us: [u64; 6]) -> CopyTimes {
+    fn times(us: [u64; 5]) -> CopyTimes {
         CopyTimes {
             throttle_us: us[0],
             source_disk_us: us[1],
             link_us: us[2],
             target_disk_us: us[3],
             processor_us: us[4],
-            source_or_link_us: us[5],
         }
     }
 
     #[test]
     fn the_part_with_the_most_time_is_named() {
-        let names = "throttle source_disk link target_disk processor source_or_link";
+        let names = "throttle source_disk link target_disk processor";
         for (at, name) in names.split(' ').enumerate() {
             for most in [50_001, u64::MAX] {
-                let mut us = [50_000; 6];
+                let mut us = [50_000; 5];
                 us[at] = most;
                 let named = times(us).bottleneck();
                 assert_eq!(named.map(Bottleneck::name), Some(name));
@@ -170,8 +160,8 @@ mod tests {
     #[test]
     fn too_little_time_names_nothing() {
         assert_eq!(CopyTimes::default().bottleneck(), None);
-        assert_eq!(times([0, 0, 60_000, 39_999, 0, 0]).bottleneck(), None);
-        let enough = times([0, 0, 60_000, 40_000, 0, 0]);
+        assert_eq!(times([0, 0, 60_000, 39_999, 0]).bottleneck(), None);
+        let enough = times([0, 0, 60_000, 40_000, 0]);
         assert_eq!(enough.bottleneck(), Some(Bottleneck::Link));
     }
 

@@ -15,7 +15,7 @@ pub struct ReportedDiskUsage<'a> {
     pub rates: &'a BTreeMap<PartitionKey, u64>,
     /// The written bytes per second of the partitions that are not idle.
     pub writes: &'a BTreeMap<PartitionKey, u64>,
-    /// Where the logs end. Older owners do not say, so this may have fewer entries than `sizes`.
+    /// Where the logs end. Owners say so only when asked, so this may lack some of `sizes`.
     pub ends: &'a BTreeMap<PartitionKey, u64>,
     /// The size of each node's disk in bytes, where it is known.
     pub capacities: &'a BTreeMap<NodeId, u64>,

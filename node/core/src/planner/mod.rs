@@ -42,10 +42,7 @@ pub use drain::{
 };
 pub use even_out::{EvenOutObstacle, EvenOutPlan, EvenOutStep, NodeOutlook, plan_even_out};
 pub use joins::JoinWatch;
-pub use notes::{
-    AWAITS_REPORTS, GETS_OTHER_TARGET, HumanReadableBytes, PlanNote, RUN_AT_A_TIME, StuckOutlook,
-    StuckRoute, write_dead_target_note,
-};
+pub use notes::{HumanReadableBytes, PlanNote, StuckOutlook, StuckRoute, write_dead_target_note};
 pub use preview::{DrainTotals, preview_drain, with_draining};
 pub use queue::PendingMoveQueue;
 pub use skew::{Cure, Remedy, Skew};

@@ -10,17 +10,6 @@ use crate::plural::count_with_noun;
 use alloc::string::String;
 use core::fmt;
 
-/// The end of [`PlanNote::Unreported`] in every release. Clients before 0.20.0 know from it that a
-/// plan's size may be incomplete.
-pub const AWAITS_REPORTS: &str = "until sizes and free space are reported to this leader";
-
-/// The words of [`StuckOutlook::OtherTarget`] in every release. Clients before 0.20.0 know from
-/// them that a drain goes on by itself.
-pub const GETS_OTHER_TARGET: &str = "gets another target if this lasts";
-
-/// What follows the number in [`PlanNote::AtATime`] in every release.
-pub const RUN_AT_A_TIME: &str = " of the moves can run at a time";
-
 /// What becomes of a stuck move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StuckOutlook {
@@ -77,7 +66,7 @@ impl fmt::Display for StuckRoute {
         }
 
         match self.outlook {
-            StuckOutlook::OtherTarget => write!(f, "; it {GETS_OTHER_TARGET}"),
+            StuckOutlook::OtherTarget => f.write_str("; it gets another target if this lasts"),
             StuckOutlook::NoOtherTarget => {
                 f.write_str("; it keeps trying, since there is no other target")
             }
@@ -243,7 +232,7 @@ impl fmt::Display for PlanNote {
             ),
             Self::ManualTargetDead { key, target } => write_dead_target_note(f, key, target),
             Self::Stuck(route) => route.fmt(f),
-            Self::AtATime(moves) => write!(f, "{moves}{RUN_AT_A_TIME}"),
+            Self::AtATime(moves) => write!(f, "{moves} of the moves can run at a time"),
             Self::Waiting { steps } => write!(
                 f,
                 "{} for running ones to end",
@@ -289,7 +278,7 @@ impl fmt::Display for PlanNote {
             }
             Self::Unreported { node, partitions } => write!(
                 f,
-                "{} of {node} must wait {AWAITS_REPORTS}",
+                "{} of {node} must wait until sizes and free space are reported to this leader",
                 count_with_noun(partitions, "partition", "partitions")
             ),
         }

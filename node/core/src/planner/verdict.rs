@@ -8,7 +8,6 @@
 
 use super::disks::{DiskCondition, ReportedDiskUsage};
 use super::view::PlacementModel;
-use crate::features::Feature;
 use crate::ids::{NodeId, PartitionKey};
 use crate::meta::{Command, MetaState, Refusal};
 use alloc::boxed::Box;
@@ -75,51 +74,19 @@ pub fn judge_placement(
         return PlacementVerdict::AllDisksHang;
     }
 
-    let receiver_count = receivers.clone().count();
     let worse_receivers = receivers.filter(|id| Some(disks.condition(id)) > best_condition);
     let avoided: Vec<NodeId> = worse_receivers.cloned().collect();
 
-    // An older node cannot join once the log has the mark, so it is left out where it changes
-    // nothing.
-    let spreads = state.all_members_support(Feature::LoadSpreading)
-        && leaves_a_choice(command, receiver_count - avoided.len());
-    if avoided.is_empty() && !spreads {
-        return PlacementVerdict::Propose;
-    }
-
     let mut command = Box::new(command.clone());
-    match write_rules(&mut command, avoided, spreads) {
-        Some(feature) if state.all_members_support(feature) => {
-            PlacementVerdict::ProposeInstead(command)
-        }
-        Some(_) | None => PlacementVerdict::Propose,
-    }
+    write_rules(&mut command, avoided);
+    PlacementVerdict::ProposeInstead(command)
 }
 
-/// Whether a command's new partitions can be divided among so many nodes in several ways.
-fn leaves_a_choice(command: &Command, nodes: usize) -> bool {
+/// Writes the nodes to avoid and the rule of placement into a command.
+fn write_rules(command: &mut Command, avoided: Vec<NodeId>) {
     match command {
         Command::WithinQuota { change, .. } | Command::WithQueue { change, .. } => {
-            leaves_a_choice(change, nodes)
-        }
-        Command::CreateTopic { partitions, .. }
-        | Command::CreateTopicAvoiding { partitions, .. }
-        | Command::CreateChild { partitions, .. } => !(*partitions as usize).is_multiple_of(nodes),
-        Command::GrowTopic { .. } => nodes > 1,
-        _ => false,
-    }
-}
-
-/// Writes the nodes to avoid and the rule of placement into a command. Returns the feature that a
-/// member needs to avoid those nodes.
-fn write_rules(
-    command: &mut Command,
-    avoided: Vec<NodeId>,
-    should_spread: bool,
-) -> Option<Feature> {
-    match command {
-        Command::WithinQuota { change, .. } | Command::WithQueue { change, .. } => {
-            write_rules(change, avoided, should_spread)
+            write_rules(change, avoided);
         }
         Command::CreateTopic {
             name,
@@ -133,22 +100,17 @@ fn write_rules(
                 parent: parent.clone(),
                 settings: settings.clone(),
                 full: avoided,
-                spreads: should_spread,
+                spreads: true,
             };
-            Some(Feature::PlacementByRoom)
         }
         Command::CreateTopicAvoiding { full, spreads, .. }
         | Command::CreateChild { full, spreads, .. }
         | Command::GrowTopic { full, spreads, .. } => {
             *full = avoided;
-            *spreads = should_spread;
-            Some(Feature::PlacementByRoom)
+            *spreads = true;
         }
-        Command::ForgetMember { full, .. } => {
-            *full = avoided;
-            Some(Feature::HeirsByRoom)
-        }
-        _ => None,
+        Command::ForgetMember { full, .. } => *full = avoided,
+        _ => {}
     }
 }
 

@@ -1,6 +1,6 @@
 //! When a peer becomes a suspect, and when it does not.
 
-use super::ProbeOutcome::{Failed, Ready, Reported, Unreported};
+use super::ProbeOutcome::{Failed, Ready, Reported};
 use super::Suspicion::*;
 use super::*;
 
@@ -103,18 +103,13 @@ fn a_stalled_disk_counts_at_once_unless_this_one_has_stalled_too() {
 
 #[test]
 fn a_refusal_for_lack_of_space_outweighs_good_answers_for_a_while() {
-    for (answer, lasts_ms) in [
-        (Ready, FULL_REFUSAL_MS),
-        (Unreported, UNREPORTED_FULL_REFUSAL_MS),
-    ] {
-        let mut peer = PeerHealth::new(1_000, Lateness::REAL);
-        peer.note_disk_full();
-        assert_eq!(probe(&mut peer, answer, 0), None);
+    let mut peer = PeerHealth::new(1_000, Lateness::REAL);
+    peer.note_disk_full();
+    assert_eq!(probe(&mut peer, Ready, 0), None);
 
-        wait(&mut peer, lasts_ms - 100);
-        assert_eq!(probe(&mut peer, answer, 0), Some(DiskFull));
-        assert_eq!(probe(&mut peer, answer, 100), None);
-    }
+    wait(&mut peer, FULL_REFUSAL_MS - 100);
+    assert_eq!(probe(&mut peer, Ready, 0), Some(DiskFull));
+    assert_eq!(probe(&mut peer, Ready, 100), None);
 }
 
 #[test]

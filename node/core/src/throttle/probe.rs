@@ -56,8 +56,6 @@ pub enum ProbeAnswer {
     Joined,
     /// The peer keeps its limits.
     Declined,
-    /// The peer's release does not know the call.
-    OlderRelease,
 }
 
 /// Why a node wants a probe.

@@ -27,13 +27,6 @@ fn a_stream_names_no_hwm_beyond_the_staged_records() {
         let staged_end = staging.progress()[0].end;
         assert!(Offset(0) < staged_end && staged_end < manifest.hwm);
         assert_eq!(named_hwm(&target), Some(staged_end));
-
-        // A whole range is no piece, as with a source that cannot be followed.
-        target.sends_pieces = false;
-        let rest = ranges_of(&manifest, &staging.progress());
-        let copied = target.copy(&source.addr, &mut staging, &rest, None).await;
-        copied.expect("copied");
-        assert_eq!(named_hwm(&target), None);
         source.server.stop();
     });
 }

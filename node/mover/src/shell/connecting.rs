@@ -104,7 +104,6 @@ impl InboundMoveDriver {
                 len: 0,
                 drain: !mode.is_throttled,
             },
-            sends_pieces: session.sends_pieces,
             arriving_bytes: self.measurements.arriving_bytes.clone(),
         };
         Ok(Download::new(source, streams, ranges, mode.follows))

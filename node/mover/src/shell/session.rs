@@ -73,11 +73,7 @@ impl InboundMoveDriver {
     async fn open_session(&self) -> Result<CopyManifest, MoveSourceCallError> {
         let call = self.timed_call(self.source.open_copy_session(self.epoch));
         let (opened, ()) = join(call, self.lease_updates.ended()).await;
-        let (copy, sends_pieces) = opened?;
-        self.session.update(|session| CopySession {
-            sends_pieces,
-            ..session
-        });
+        let copy = opened?;
 
         // The source may die before the rechecks end.
         let hwm = copy.manifest.hwm;

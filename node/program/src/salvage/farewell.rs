@@ -10,9 +10,9 @@ use narad_base::data_dir::DataDir;
 use narad_base::data_dir::restored::OLD_RAFT_DIR;
 use narad_core::ids::{NodeId, TopicId};
 use narad_core::meta::MetaState;
-use narad_core::restore::may_salvage_into_cluster;
 use narad_core::salvage::SalvageFacts;
 use narad_wire::client::Client;
+use narad_wire::error::WireError;
 use narad_wire::runtime::Glommio;
 use narad_wire::view::{FarewellView, TopicView};
 use std::collections::BTreeMap;
@@ -23,8 +23,6 @@ pub(super) struct Farewell {
     pub(super) facts: SalvageFacts,
     /// The metadata on the salvaged disk; empty if it cannot be read.
     on_disk: MetaState,
-    /// A release without facts has said that no recovery came after those on the disk.
-    has_no_later_recovery: bool,
     redirects: Vec<Redirect>,
 }
 
@@ -51,35 +49,25 @@ impl Farewell {
             .zip(on_disk.as_ref().map(MetaState::latest_quorum_recovery));
 
         let patience = Patience::new();
-        let ask_about = async |node: &str| loop {
-            match client.farewell_with_facts(node, line).await {
-                Ok(answer) => return Ok::<_, SalvageError>(answer),
+        let (view, facts) = loop {
+            match client.farewell_with_facts(node.as_str(), line).await {
+                Ok(answer) => break answer,
                 Err(error) => patience.pause(error).await?,
             }
         };
-
-        let (view, facts) = ask_about(node.as_str()).await?;
-        if !may_salvage_into_cluster(
-            dir.cluster_id(),
-            dir.is_restored_as_new_cluster(),
-            view.cluster,
-        ) {
+        if dir.cluster_id().is_some_and(|own| own.0 != view.cluster) {
             return Err(SalvageError::OtherCluster { node: node.clone() });
         }
-        let topics = confirmed_topics(node, view)?;
 
-        // A release before 0.18.0 sends no facts. But it calls a node that it has never met lost
-        // exactly if it has had a recovery that the disk does not know.
-        let facts: Option<SalvageFacts> = serde_json::from_str(&facts).ok();
-        let stranger = format!("x{:016x}", rand::random::<u64>());
-        let has_no_later_recovery =
-            facts.is_none() && on_disk.is_some() && !ask_about(&stranger).await?.0.lost;
+        let topics = confirmed_topics(node, view)?;
+        let facts = serde_json::from_str(&facts).map_err(|error| WireError::Protocol {
+            message: error.to_string(),
+        })?;
 
         Ok(Self {
             topics,
-            facts: facts.unwrap_or_default(),
+            facts,
             on_disk: on_disk.unwrap_or_default(),
-            has_no_later_recovery,
             redirects: redirects.to_vec(),
         })
     }
@@ -126,9 +114,7 @@ impl Farewell {
     }
 
     fn is_lost(&self, topic: TopicId) -> bool {
-        let was_known = self.facts.has_known_topic(topic)
-            || (self.has_no_later_recovery && !self.on_disk.was_topic_lost_in_recovery(topic));
-        !was_known && !self.topics.contains_key(&topic)
+        !self.facts.has_known_topic(topic) && !self.topics.contains_key(&topic)
     }
 
     /// A topic's name, or its id if the disk does not know the name.

@@ -101,8 +101,7 @@ pub enum SalvageError {
     },
     /// The disk belongs to a different cluster than the one that was contacted.
     #[error(
-        "the disk of {node} belongs to another cluster than the one behind --server, or to a new one that a node \
-         of an older release cannot recognise; nothing was handed over"
+        "the disk of {node} belongs to another cluster than the one behind --server; nothing was handed over"
     )]
     OtherCluster {
         /// The node whose disk is being salvaged.

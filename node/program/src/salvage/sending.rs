@@ -41,10 +41,7 @@ pub(super) async fn produce(
     // A recovery may have lost the topic's growth.
     let named = named.filter(|index| (index.0 as usize) < topic.partitions.len());
 
-    let error = match client
-        .produce_salvaged_full(&topic.name, records, named)
-        .await
-    {
+    let error = match client.produce_salvaged(&topic.name, records, named).await {
         Ok(outcomes) => keep_untaken(records, outcomes).map(WireError::Fault),
         Err(error) => Some(error),
     };

@@ -12,7 +12,6 @@ use futures::future::{Either, select};
 use narad_base::boards::TopicBoard;
 use narad_base::clock::mono_ms;
 use narad_base::messages::LeaseRequest;
-use narad_core::features::Feature;
 use narad_core::meta::Member;
 use narad_core::turns::{Knowledge, Offer, TurnSearch};
 use narad_core::waiters::PollRight;
@@ -46,15 +45,10 @@ fn local_sources(board: &TopicBoard) -> Vec<(Source, Knowledge)> {
 }
 
 impl ConsumeRouter {
-    /// Whether a consume of a fair topic goes where the turn is. An older owner would ignore the
-    /// ceiling, and so get all consumes.
+    /// Whether a consume of a fair topic goes where the turn is.
     pub fn may_lease_by_turns(&self, request: &LeaseRequest) -> bool {
         let is_for_workers = !request.redrive && request.below.is_none();
-        let state = self.shard.applied_metadata();
-
-        is_for_workers
-            && request.partition.is_none()
-            && state.all_members_support(Feature::SharedTurns)
+        is_for_workers && request.partition.is_none()
     }
 
     /// Leases from the keys whose turn it is. After `None`, the consume has to look everywhere.

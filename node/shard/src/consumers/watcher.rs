@@ -1,7 +1,7 @@
 //! Makes the calls of this node's watch at another owner.
 //!
 //! Invariants: an owner that cannot be reached keeps its consumers waiting, since a poll would not
-//! reach it either. An owner that refuses the watch, as older releases do, is polled.
+//! reach it either. An owner that refuses the watch is polled.
 
 use crate::limits::{PEER_CALL_TIMEOUT_MS, WATCH_CALL_MS, WATCH_REFUSED_PAUSE_MS, WATCH_RETRY_MS};
 use crate::{Shard, peers, sleep_ms};

@@ -13,7 +13,6 @@ use crate::{Shard, sleep_ms};
 use futures::future::select;
 use narad_base::clock::{mono_ms, wall_ms};
 use narad_base::task;
-use narad_core::features::Feature;
 use narad_core::ids::{MonoMs, Offset};
 use narad_core::leases::{FailureReason, OffsetRange, UnfinishedJob};
 use narad_core::meta::Topic;
@@ -117,7 +116,7 @@ impl Shard {
         self: &Rc<Self>,
         partition: &Rc<Partition>,
     ) -> Result<bool, Obstacle> {
-        let adds_headers = self.may_add_headers().await?;
+        self.allow_headers().await?;
         let _dead_letter_guard = partition.delivery.dead_letter_lock().lock().await;
         if !partition.may_consume() || partition.leases.borrow().next_dead_letter_time().is_none() {
             return Ok(false);
@@ -141,7 +140,7 @@ impl Shard {
             let (deliveries, reason) = table.last_failure(offset)?;
             Some((deliveries, reason.map(String::from)))
         };
-        let sending = self.send_dead_letters(partition, &topics, runs, adds_headers, last_failure);
+        let sending = self.send_dead_letters(partition, &topics, runs, last_failure);
         sending.await.map(|()| true)
     }
 
@@ -163,8 +162,8 @@ impl Shard {
             };
             let failure = |_| Some((job.deliveries, Some(reason.clone())));
             let runs = vec![OffsetRange::single_offset(job.offset)];
-            let adds_headers = self.may_add_headers().await?;
-            self.send_dead_letters(partition, &topics, runs, adds_headers, failure)
+            self.allow_headers().await?;
+            self.send_dead_letters(partition, &topics, runs, failure)
                 .await
         };
 
@@ -193,18 +192,10 @@ WireFault::new(ErrorCode::Unavailable, message).hint("try again shortly")
 })
     }
 
-    /// Whether dead-letter headers can be added. Until all nodes are upgraded, dead letters are
-    /// sent without them.
-    async fn may_add_headers(self: &Rc<Self>) -> Result<bool, Obstacle> {
-        let is_known = self
-            .ctx
-            .applied_metadata()
-            .all_members_support(Feature::Extras);
-        if is_known {
-            let allowed = self.ensure_record_extras_enabled().await;
-            allowed.map_err(|fault| Obstacle::Other(fault.message))?;
-        }
-        Ok(is_known)
+    /// A dead letter has headers, which the cluster must have allowed.
+    async fn allow_headers(self: &Rc<Self>) -> Result<(), Obstacle> {
+        let allowed = self.ensure_record_extras_enabled().await;
+        allowed.map_err(|fault| Obstacle::Other(fault.message))
     }
 
     /// The partition's topic, and that one's dead-letter topic.
@@ -232,7 +223,6 @@ WireFault::new(ErrorCode::Unavailable, message).hint("try again shortly")
         partition: &Partition,
         (source, topic): &(Arc<Topic>, Arc<Topic>),
         runs: Vec<OffsetRange>,
-        adds_headers: bool,
         failure: impl Fn(Offset) -> Option<(u32, Option<String>)>,
     ) -> Result<(), Obstacle> {
         let (letters, mut result) = partition.read_exhausted(runs).await;
@@ -248,11 +238,7 @@ WireFault::new(ErrorCode::Unavailable, message).hint("try again shortly")
                 reason: reason.as_deref(),
                 detail: table.failure_detail(offset),
             };
-            let letter = if adds_headers {
-                record.with_dead_letter_headers(headers)
-            } else {
-                record
-            };
+            let letter = record.with_dead_letter_headers(headers);
             Some((offset, letter.late_for(source.settings.replace_waiting)))
         });
         let (read_offsets, records): (Vec<Offset>, Vec<Record>) = letters.unzip();

@@ -13,7 +13,6 @@ use narad_base::faults;
 use narad_base::lookup::read_barrier_with_timeout;
 use narad_base::messages::{LeaseRef, Settle, SettleAction};
 use narad_core::consumers::LeaseHolderHash;
-use narad_core::features::Feature;
 use narad_core::ids::{MonoMs, PartitionKey, TopicId};
 use narad_core::meta::MetaState;
 use narad_core::reclaim::partition_log_was_created;
@@ -225,15 +224,8 @@ impl Partition {
         leases: &[LeaseRef],
         now: MonoMs,
     ) -> Vec<Result<(), WireFault>> {
-        // Store nack reasons only once all members are upgraded: an older one could not parse the
-        // lease table's updates.
-        let is_supported = |_: &&str| {
-            self.ctx
-                .applied_metadata()
-                .all_members_support(Feature::Extras)
-        };
         let how = verdict.how;
-        let reason = verdict.reason.as_deref().filter(is_supported);
+        let reason = verdict.reason.as_deref();
 
         self.extend_leases_after_stall(now);
         let mut table = self.leases.borrow_mut();

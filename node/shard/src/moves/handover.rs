@@ -12,7 +12,6 @@ use crate::partition::takeover::TakeoverStep;
 use crate::{Shard, peers, sleep_ms};
 use narad_base::clock::mono_ms;
 use narad_core::defaults::{LEASE_HANDOVER_TIMEOUT_MS, LEASE_UPDATE_CHANGES_MAX};
-use narad_core::features::Feature;
 use narad_core::ids::{CopyId, NodeId, Offset, PartitionKey};
 use narad_core::leases::{
     LeaseHandoverSource, LeaseSyncCursor, LeaseSyncRequest, LeaseTable, LeaseTableUpdate,
@@ -109,15 +108,8 @@ impl Shard {
             .await;
         log.set_frontier(table.ack_frontier());
 
-        let can_hand_over = || {
-            self.ctx
-                .applied_metadata()
-                .all_members_support(Feature::DeliveryState)
-        };
         match handover {
-            LeaseHandoverSource::Ask { from, epoch, end }
-                if !is_journal_complete && can_hand_over() =>
-            {
+            LeaseHandoverSource::Ask { from, epoch, end } if !is_journal_complete => {
                 table.suspend_until_handover(end.min(log.hwm()));
                 let previous_owner = HandoverSource {
                     node: from,
@@ -127,9 +119,7 @@ impl Shard {
                 return (table, Some(previous_owner));
             }
             // The last changes of the previous owner cannot be fetched.
-            LeaseHandoverSource::Ask { .. } | LeaseHandoverSource::Promoted
-                if !is_journal_complete =>
-            {
+            LeaseHandoverSource::Promoted if !is_journal_complete => {
                 self.ctx.metrics.handovers_unanswered.inc();
             }
             LeaseHandoverSource::Ask { .. }

@@ -8,7 +8,6 @@ use crate::partition::source::PendingFreezeRequest;
 use narad_base::clock::mono_ms;
 use narad_base::faults;
 use narad_base::messages::{CopySessionInfo, FrozenLogSnapshot, ReplySender, SegmentDamageReport};
-use narad_core::features::Feature;
 use narad_core::ids::{Epoch, HandoffId, MoveId, NodeId};
 use narad_core::leases::OffsetRange;
 use narad_core::manifest::{Manifest, SegmentId, SegmentState};
@@ -178,18 +177,10 @@ impl Partition {
         }
     }
 
-    /// The current list of segments for a move's target to copy, without the fields that some
-    /// member's release does not know.
+    /// The current list of segments for a move's target to copy.
     fn manifest(&self) -> Manifest {
         let mut manifest = self.log.manifest();
-        let state = self.ctx.applied_metadata();
-        manifest.acked.clear();
-        if state.all_members_support(Feature::AckedRanges) {
-            manifest.acked = self.leases.borrow().acked_ranges();
-        }
-        if !state.all_members_support(Feature::StoredTimes) {
-            manifest.stored.clear();
-        }
+        manifest.acked = self.leases.borrow().acked_ranges();
         manifest
     }
 

@@ -10,7 +10,6 @@ use crate::limits::LEASE_SYNC_UPDATES_MAX;
 use crate::partition::prepared::Prepared;
 use narad_base::clock::mono_ms;
 use narad_base::summaries::RecordSummaries;
-use narad_core::features::Feature;
 use narad_core::ids::{CopyId, MonoMs, NodeId, Offset, PartitionKey};
 use narad_core::leases::{
     LeaseHandoverSource, LeaseSyncCursor, LeaseSyncRequest, LeaseTable, LeaseTableUpdate,
@@ -97,9 +96,7 @@ impl Shard {
         }
 
         let state = self.ctx.applied_metadata();
-        if let Some(assignment) = state.assignment(key)
-            && state.all_members_support(Feature::DeliveryState)
-        {
+        if let Some(assignment) = state.assignment(key) {
             for _ in 0..LEASE_SYNC_UPDATES_MAX {
                 if !self.update_standby(session, &assignment.owner).await {
                     break;

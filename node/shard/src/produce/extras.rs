@@ -8,9 +8,7 @@ use crate::{Shard, peers, sleep_ms};
 use narad_base::clock::{mono_ms, wall_ms};
 use narad_base::delays::DelayedRecordsLimitCause;
 use narad_base::faults::refusal;
-use narad_base::lookup::require_cluster_feature;
 use narad_base::task;
-use narad_core::features::Feature;
 use narad_core::ids::PartitionKey;
 use narad_core::leases::ClockSnapshot;
 use narad_core::meta::{Command, Member, TopicSettings};
@@ -41,14 +39,10 @@ impl Shard {
     /// Has Raft allow headers, delays and dedup ids in records, unless they are allowed already.
     async fn propose_extras(&self) -> Result<(), WireFault> {
         let _proposal_guard = self.produce.allowing_extras.lock().await;
-        let require_feature =
-            || require_cluster_feature(&self.ctx, Feature::Extras, "headers, delays and dedup ids");
-
         if self.ctx.applied_metadata().allows_extras {
             return Ok(());
         }
 
-        require_feature().await?;
         let (_, reply) = self
             .ctx
             .propose_metadata_command(Command::AllowExtras)
@@ -62,12 +56,8 @@ impl Shard {
                     .hint("try again; narad cluster members shows who is away")
             })?;
 
-        // An older node may have joined meanwhile, and this check names that cause.
-        require_feature().await?;
         refusal::applied_index_or_fault(reply)?;
-        tracing::info!(
-            "records may have headers and delays from now on; releases before 0.6.0 cannot join any more"
-        );
+        tracing::info!("records may have headers and delays from now on");
         Ok(())
     }
 
@@ -104,8 +94,6 @@ impl Shard {
             let empty_batch = Batch::default();
             let timeout = Duration::from_millis(PEER_CALL_TIMEOUT_MS);
             let recheck = async || {
-                // An owner before release 0.13.0 refuses an empty relay. Its mark then lasts until
-                // it expires.
                 let response =
                     peers::relay_records_to_owner(&pool, &owner, key, &empty_batch, timeout);
                 if let Ok((_, false)) = response.await {

@@ -16,7 +16,6 @@ use futures::future::{Either, select};
 use narad_base::clock::mono_ms;
 use narad_base::messages::AppendedOffsets;
 use narad_base::{faults, task};
-use narad_core::features::Feature;
 use narad_core::ids::PartitionKey;
 use narad_core::meta::Member;
 use narad_core::overload::WriteKind;
@@ -40,14 +39,6 @@ pub(super) fn relay_dedup_records(
     call: &Rc<PendingProduce>,
     entries: Entries,
 ) -> Entries {
-    if entries.is_empty()
-        || !shard
-            .applied_metadata()
-            .all_members_support(Feature::JobControl)
-    {
-        return entries;
-    }
-
     let mut groups = BTreeMap::<_, Entries>::new();
     let mut wal_entries = Vec::new();
     for (index, entry) in entries {

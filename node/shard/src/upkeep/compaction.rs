@@ -17,7 +17,6 @@ use narad_base::failpoint::sweep_speedup;
 use narad_base::lookup::read_barrier_with_timeout;
 use narad_base::task;
 use narad_core::compaction::{CompactionPlanner, PlanningContext, SegmentUsage};
-use narad_core::features::Feature;
 use narad_core::ids::{CopyId, MonoMs, Offset};
 use narad_core::leases::OffsetRange;
 use narad_core::meta::Command;
@@ -227,8 +226,7 @@ impl Partition {
 }
 
 impl Shard {
-    /// Enables compaction through Raft if necessary, then runs a read barrier. Older releases stop
-    /// at that Raft entry.
+    /// Enables compaction through Raft if necessary, then runs a read barrier.
     pub(super) async fn barrier_to_compact(&self) -> Option<RaftReadBarrier> {
         if !self.ctx.applied_metadata().allows_compaction
             && let Ok((_, reply)) = self
@@ -237,9 +235,7 @@ impl Shard {
                 .await
             && narad_base::faults::refusal::applied_index_or_fault(reply).is_ok()
         {
-            tracing::info!(
-                "segments may be compacted from now on; releases before 0.12.0 cannot join any more"
-            );
+            tracing::info!("segments may be compacted from now on");
         }
         let barrier = read_barrier_with_timeout(&self.ctx).await.ok();
         barrier.filter(|_| self.ctx.applied_metadata().allows_compaction)
@@ -354,9 +350,6 @@ pub(crate) async fn run_compaction_loop(shard: Rc<Shard>) {
         let state = shard.ctx.applied_metadata();
         // The map is rebuilt in each round, which drops the compactors of closed partitions.
         let mut previous_compactors = std::mem::take(&mut compactors);
-        if !state.all_members_support(Feature::Compaction) {
-            continue;
-        }
 
         let topics = state
             .topics_of_kind(TopicKind::DropsFinished)

@@ -11,9 +11,10 @@ use narad_core::fanout::Lag;
 use narad_core::ids::{CopyId, Epoch, NodeId, PartitionIndex, PartitionKey, TopicId};
 use narad_core::meta::{MetaState, Topic};
 use narad_core::reclaim::partition_log_was_created;
+use narad_wire::build_view;
 use narad_wire::convert::settings_to_view;
 use narad_wire::runtime::cold;
-use narad_wire::view::{ChildView, FullTopicView, PartitionView, Retention, TopicView};
+use narad_wire::view::{ChildView, PartitionView, Retention, TopicView};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,10 +36,10 @@ pub fn view_with_optional_partitions(
 ) -> TopicView {
     let sources = state.dead_letter_sources(&topic.name);
 
-    TopicView {
+    build_view!(TopicView {
         dead_letter_sources: sources.iter().map(|source| source.name.0.clone()).collect(),
         ..view_without_dead_letter_sources(state, topic, with_partitions)
-    }
+    })
 }
 
 /// Describes a topic like [`topic_view_from_metadata`], but omits the topics that send it dead
@@ -82,14 +83,12 @@ pub fn view_without_dead_letter_sources(
     });
 
     let attachment = state.attached_parent(topic);
-    let all_settings = settings_to_view(&topic.settings);
-    TopicView {
+    let mut view = build_view!(TopicView {
         attached: attachment.is_some(),
         delay_ms: attachment.map_or(0, |(_, child)| child.delay_ms),
         children: children.collect(),
         dead_letter_missing: state.is_dead_letter_topic_missing(topic),
         at_quota: state.at_quota.contains(&topic.id),
-        dead_letter_sources: Vec::new(),
         id: topic.id.0,
         name: topic.name.0.clone(),
         parent: topic
@@ -97,10 +96,11 @@ pub fn view_without_dead_letter_sources(
             .as_ref()
             .map(|parent| parent.0.clone())
             .unwrap_or_default(),
-        settings: (&all_settings).into(),
-        all_settings,
+        settings: settings_to_view(&topic.settings),
         partitions: partitions.collect(),
-    }
+    });
+    view.max_rate_share = view.max_rate_share();
+    view
 }
 
 /// The topics whose names are not below `first`, in order of name.
@@ -128,7 +128,7 @@ impl Shard {
         ids: &[TopicId],
         retention: Retention,
         from: StatsFrom,
-    ) -> Vec<FullTopicView> {
+    ) -> Vec<TopicView> {
         let is_confirmed = *self.ctx.confirmed.borrow();
         let state = self.ctx.applied_metadata();
         let topics: Vec<&Arc<Topic>> = ids.iter().filter_map(|id| state.topics.get(id)).collect();
@@ -187,7 +187,7 @@ fn with_counters(
     topic: &Topic,
     stats: &HashMap<CopyId, PartitionStat>,
     is_confirmed: bool,
-) -> FullTopicView {
+) -> TopicView {
     // For each attached child topic: the summed lag, and the number of partitions that reported
     // one.
     let mut lags: HashMap<u64, (Lag, usize)> = HashMap::new();
@@ -239,7 +239,8 @@ fn with_counters(
         child.lag_complete = report_count == log_count;
     }
 
-    FullTopicView::new(view, failures)
+    view.failures = failures;
+    view
 }
 
 /// This node's statistics of one topic, or of all topics.

@@ -13,7 +13,6 @@ use narad_base::clock::mono_ms;
 use narad_base::failpoint::sweep_speedup;
 use narad_base::lookup::read_barrier_with_timeout;
 use narad_base::messages::PartitionSize;
-use narad_core::features::Feature;
 use narad_core::ids::{CopyId, Offset, WallMs};
 use narad_core::meta::Topic;
 use narad_core::retention::{SizeLimit, expiry_cutoff_time};
@@ -155,13 +154,6 @@ impl Shard {
     /// next append.
     async fn cut_logs_on_full_disk(&self, cuts: &mut HashMap<CopyId, (Offset, SizeLimit)>) {
         let previous_cuts = std::mem::take(cuts);
-        if !self
-            .ctx
-            .applied_metadata()
-            .all_members_support(Feature::Compaction)
-        {
-            return;
-        }
 
         for partition in self.all_open_partitions() {
             let log = &partition.log;

@@ -97,7 +97,7 @@ impl State {
             } else {
                 Health::Steady
             }),
-            lent: (off != Some(Mutation::LoansAreNotKept)).then(|| self.lent.clone()),
+            lent: self.lent.clone(),
             departed: Vec::new(),
         }
     }
@@ -112,7 +112,11 @@ impl State {
         [recent, VoterHealth::LongDead]
             .into_iter()
             .filter(|_| self.has_quorum(None))
-            .filter_map(|dead| self.seen(off, dead).next_change())
+            .map(|dead| self.seen(off, dead))
+            .filter_map(|seen| match off {
+                Some(Mutation::LoansAreNotKept) => seen.next_change_after_record(),
+                _ => seen.next_change(),
+            })
             .map(|change| self.clone().make(change))
             .collect()
     }

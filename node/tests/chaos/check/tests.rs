@@ -4,7 +4,7 @@ use super::*;
 use crate::extras::Extras;
 use crate::history::{ANSWERED, Ack, Delivered, Excuse, ORDERLY, Sent};
 use crate::setup::RETENTION_MS;
-use narad_wire::client::{FullRecord, Record, WallMs};
+use narad_wire::client::{Record, WallMs};
 
 mod bounds;
 mod once;
@@ -160,7 +160,7 @@ fn an_excuse_covers_only_its_partition_and_its_time() {
 
 #[test]
 fn a_record_that_lacks_any_of_its_extras_is_named() {
-    let shown = |at, change: fn(FullRecord) -> FullRecord| {
+    let shown = |at, change: fn(Record) -> Record| {
         kinds(|h| {
             h.sent[0].extras = Extras {
                 headers: 3,
@@ -172,11 +172,15 @@ fn a_record_that_lacks_any_of_its_extras_is_named() {
             h.identify((KEY, 0), &change(h.record(0).at(WallMs(7))));
         })
     };
-    let changes: [fn(FullRecord) -> FullRecord; 4] = [
-        |record| Record::from(record).into(),
-        |record| Record::from(record).at(WallMs(7)),
+    fn without_extras(record: Record) -> Record {
+        let extras = Default::default();
+        Record { extras, ..record }
+    }
+    let changes: [fn(Record) -> Record; 4] = [
+        without_extras,
+        |record| without_extras(record).at(WallMs(7)),
         |record| record.header("h2-ü", "other"),
-        FullRecord::without_delivery_metadata,
+        Record::without_delivery_metadata,
     ];
     for at in [None, Some(WallMs(7))] {
         assert_eq!(shown(at, |record| record), "");
@@ -291,24 +295,4 @@ fn unseen_records_expire_in_whichever_partition_was_cut_first() {
     };
     assert_eq!(deleted(OLD + 9_000), "");
     assert_eq!(deleted(OLD), "lost");
-}
-
-#[test]
-fn extras_are_refused_before_an_upgrade_and_taken_after_it() {
-    let sent = |upgrade, change: fn(&mut Sent)| {
-        kinds(|h| {
-            h.upgrade = upgrade;
-            h.sent[0].extras.headers = 1;
-            change(&mut h.sent[0]);
-        })
-    };
-    let refused = |sent: &mut Sent| (sent.acknowledged, sent.unsupported) = (None, Some(10));
-    let before = Some(Span(1, 5));
-    let after = Some(Span(50, 60));
-    assert_eq!(sent(before, |_| {}), "");
-    assert_eq!(sent(after, |_| {}), "taken before the upgrade");
-    assert_eq!(sent(after, refused), "stored though refused");
-    for upgrade in [None, before] {
-        assert_eq!(sent(upgrade, refused), "refused without an old member");
-    }
 }

@@ -10,7 +10,7 @@ use crate::support::wait_for;
 use futures::future::{join, join_all};
 use glommio::timer::sleep;
 use narad_wire::client::calls::Settle;
-use narad_wire::client::{Client, FullRecord, Lease, Produced, Stored};
+use narad_wire::client::{Client, Lease, Produced, Record, Stored};
 use narad_wire::error::{ErrorCode, WireError};
 use rand::prelude::{Rng, SeedableRng, StdRng};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -46,7 +46,7 @@ impl Topic {
 }
 
 /// A record's value is the number of the send, so every repeat can be told from its original.
-pub(super) fn entry_of(offset: u64, record: &FullRecord) -> Entry {
+pub(super) fn entry_of(offset: u64, record: &Record) -> Entry {
     let value = record.value.as_slice().try_into();
     Entry {
         offset,
@@ -164,11 +164,11 @@ async fn send(client: &Client, topic: &Topic, jobs: Vec<Job>) -> Vec<Job> {
     let name = topic.ledger().kind.topic();
     let sends = Vec::from_iter(jobs.iter().map(|job| topic.ledger().begin_send(*job)));
     let records = Vec::from_iter(jobs.iter().zip(&sends).map(|(job, send)| {
-        let record = FullRecord::new(send.to_le_bytes()).key(job.key.to_string());
+        let record = Record::new(send.to_le_bytes()).key(job.key.to_string());
         record.dedup_id(job.id.to_string())
     }));
 
-    let results = match client.produce_once_full(name, &records, None).await {
+    let results = match client.produce_once(name, &records, None).await {
         Ok(results) => results,
         Err(error) => {
             assert_passing(name, &error);
@@ -209,10 +209,7 @@ async fn work(client: &Client, topic: &Topic, flags: &Flags) {
     let mut held: Vec<(Entry, Lease)> = Vec::new();
     while !flags.should_stop.load(Ordering::SeqCst) {
         let asked = topic.ledger().tick();
-        let deliveries = match client
-            .consume_once_full(name, ask(POLL_RECORDS, POLL_MS))
-            .await
-        {
+        let deliveries = match client.consume_once(name, ask(POLL_RECORDS, POLL_MS)).await {
             Ok(deliveries) => deliveries,
             Err(error) => {
                 assert_passing(name, &error);

@@ -185,31 +185,6 @@ fn of_two_first_nodes_at_most_one_goes_on() {
     says(&live.nodes[ended].log(), &["its cluster is running"]);
 }
 
-/// The original runs the release `commit`.
-pub(crate) fn rejects_a_new_cluster(commit: &str) {
-    let old = crate::releases::program(commit);
-    let mut live = quick::founders(&format!("drill-live-{commit}"), 3, &[]);
-    for node in &mut live.nodes {
-        node.program.clone_from(&old);
-    }
-    let server = with_topic(&mut live);
-    let mut drill = quick::founders(&format!("drill-copy-{commit}"), 3, &[]);
-    let copy = &mut drill.nodes[2];
-    assert!(live.nodes[2].stop().success());
-    std::fs::create_dir(live.dir.join("backup")).unwrap();
-    copy_dir(&live.nodes[2].dir, &live.dir.join("backup/n3"));
-    restore(&live.dir, copy, &["--new-cluster=drill"]);
-    join_through(copy, &server);
-    is_refused(copy, &["belongs to cluster", "the same --new-cluster"]);
-    // The original does not count as its cluster, so it leads beside it.
-    restore(&live.dir, copy, &["--new-cluster=drill", "--first"]);
-    copy.start_ready();
-    ok(&copy.addr(), &["topic", "delete", "t"]);
-    live.nodes[2].start();
-    live.wait_ready();
-    ok(&server, &["topic", "describe", "t"]);
-}
-
 #[test]
 fn a_disk_is_salvaged_into_no_other_cluster() {
     let (mut live, _) = backed_up(quick::founders("drill-salvage", 3, &[]));

@@ -104,7 +104,7 @@ fn a_log_that_is_created_meanwhile_deletes_nothing_and_an_older_command_is_warne
 
     let made = made.unwrap();
     assert_eq!(made.damaged, [""; 0]);
-    says(&made.warning, &["older than 0.19.0", "may lack jobs"]);
+    says(&made.warning, &["cutLogs", "may lack jobs"]);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use crate::old_data::jobs::gather;
 use crate::support::{Node, copy_dir, quick, wait_for};
 use crate::{fails, json, numbered, ok, produce, run, says, wait_consumed, wait_dead};
-use narad::data_dir::copying::list_recursively;
+use narad_base::data_dir::copying::list_recursively;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 

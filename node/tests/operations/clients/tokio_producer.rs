@@ -5,7 +5,7 @@ use crate::support::{Cluster, PATIENCE, quick, started, wait_for, wait_settled};
 use crate::{described, ok, words};
 use futures::FutureExt;
 use futures::future::join_all;
-use narad_client::{Client, Credentials, FullRecord, Produced, Record, WireError};
+use narad_client::{Client, Credentials, Produced, Record, WireError};
 use std::io::ErrorKind;
 use std::time::Duration;
 
@@ -117,7 +117,7 @@ fn concurrent_calls_of_one_key_are_stored_in_order() {
     let places = run(join_all((0..20_000).map(produce)));
 
     for (index, place) in (0..).zip(places) {
-        let place = place.unwrap();
+        let place = place.unwrap().place;
         assert!(
             matches!(place, Produced::Committed { offset, .. } if offset.0 == index),
             "call {index}: {place:?}"
@@ -149,7 +149,7 @@ fn automatic_ids_lead_to_living_owners() {
 
         let mut received = 0;
         while received < 60 {
-            let jobs = with_ids.consume_full("t", 60, PATIENCE).await.unwrap();
+            let jobs = with_ids.consume("t", 60, PATIENCE).await.unwrap();
             assert!(
                 jobs.iter()
                     .all(|job| job.record.extras.dedup_id().is_some())
@@ -169,7 +169,7 @@ fn automatic_ids_are_only_for_the_clone_that_asked() {
         client.consume("t", 1, PATIENCE).await.unwrap();
         client.produce("t", Record::new("b")).await.unwrap();
 
-        let jobs = client.consume_full("t", 1, PATIENCE).await.unwrap();
+        let jobs = client.consume("t", 1, PATIENCE).await.unwrap();
         assert_eq!(jobs[0].record.extras.dedup_id(), None);
     });
 }
@@ -188,15 +188,15 @@ fn abandoned_records_of_a_dead_owner_leave_the_buffer_to_other_keys() {
         })
         .unwrap()
     };
-    let large = |key: String| FullRecord::new(vec![0; 1 << 19]).key(key);
+    let large = |key: String| Record::new(vec![0; 1 << 19]).key(key);
 
     run(async {
         // This record keeps its partition's queue from moving, for longer than the test may take.
         let patient = client.clone().with_give_up(Duration::MAX);
-        let mut first = Box::pin(patient.produce_full("t", large(key_at(true))));
+        let mut first = Box::pin(patient.produce("t", large(key_at(true))));
         assert!(futures::poll!(&mut first).is_pending());
         // It has left the queue by the time that a later record is stored.
-        let later = patient.produce_full("t", large(key_at(false)));
+        let later = patient.produce("t", large(key_at(false)));
         later.await.unwrap();
 
         let hurried = client.clone().with_give_up(Duration::from_secs(2));
@@ -205,9 +205,6 @@ fn abandoned_records_of_a_dead_owner_leave_the_buffer_to_other_keys() {
             .await;
         assert!(abandoned.iter().all(Result::is_err));
 
-        patient
-            .produce_full("t", large(key_at(false)))
-            .await
-            .unwrap();
+        patient.produce("t", large(key_at(false))).await.unwrap();
     });
 }

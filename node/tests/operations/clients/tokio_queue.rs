@@ -58,7 +58,7 @@ async fn fail_once<E: HandlerError<Kind> + 'static, Kind>(
 }
 
 async fn dead_reason(client: &Client) -> String {
-    let dead = client.consume_full("dead", 1, PATIENCE).await.unwrap();
+    let dead = client.consume("dead", 1, PATIENCE).await.unwrap();
     let reason = dead[0].record.extras.header("narad.reason").unwrap();
     String::from_utf8_lossy(reason).into()
 }
@@ -117,7 +117,7 @@ fn each_job_of_a_batch_gets_its_own_options() {
             record.header("user", name).dedup_id(name)
         });
         assert_eq!(added.await.unwrap().len(), 3);
-        client.consume_full("t", 10, PATIENCE).await.unwrap()
+        client.consume("t", 10, PATIENCE).await.unwrap()
     });
 
     let headers = records.iter().map(|it| it.record.extras.header("user"));
@@ -158,8 +158,8 @@ fn create_sets_the_options_and_leaves_an_existing_topic_alone() {
     });
 
     assert_eq!(topic.partitions.len(), 2);
-    assert_eq!(topic.all_settings.retry_backoff, "1s..10m");
-    assert!(!topic.all_settings.delete_acked);
+    assert_eq!(topic.settings.retry_backoff, "1s..10m");
+    assert!(!topic.settings.delete_acked);
 }
 
 #[test]

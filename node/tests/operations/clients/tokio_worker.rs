@@ -90,7 +90,7 @@ fn ok_is_acked_and_errors_and_panics_become_reasons() {
         assert_eq!((worked.acknowledged, worked.failed), (1, 4));
         let mut reasons = Vec::new();
         for _ in 0..2 {
-            let dead = client.consume_full("dead", 1, PATIENCE).await.unwrap();
+            let dead = client.consume("dead", 1, PATIENCE).await.unwrap();
             let reason = dead[0].record.extras.header("narad.reason").unwrap();
             reasons.push(String::from_utf8_lossy(reason).into_owned());
         }
@@ -141,7 +141,7 @@ fn a_failure_carries_a_detail_to_its_dead_letter() {
                 .await
                 .unwrap();
 
-            let dead = client.consume_full("dead", 1, PATIENCE).await.unwrap();
+            let dead = client.consume("dead", 1, PATIENCE).await.unwrap();
             let detail = dead[0].record.extras.header("narad.detail");
             let detail = detail.map(String::from_utf8_lossy);
             assert_eq!(detail.is_some(), end.is_some(), "{job}");
@@ -388,7 +388,7 @@ fn a_hung_handler_is_retried_and_its_thread_keeps_its_slot() {
 
         let (worked, ()) = join(client.work("t", options, pending(), handler), watching).await;
         assert_eq!(worked.unwrap().failed, 2);
-        let dead = client.consume_full("dead", 1, PATIENCE).await.unwrap();
+        let dead = client.consume("dead", 1, PATIENCE).await.unwrap();
         assert_eq!(
             dead[0].record.extras.header("narad.reason").unwrap(),
             b"ran longer than 500ms"
@@ -415,7 +415,7 @@ fn plain_calls_postpone_reject_and_cancel() {
         };
 
         let record = Record::new("job").dedup_id("id");
-        client.produce_full("t", record.clone()).await.unwrap();
+        client.produce("t", record.clone()).await.unwrap();
         assert_eq!(
             client
                 .postpone("t", &take().await, Duration::ZERO)
@@ -430,7 +430,7 @@ fn plain_calls_postpone_reject_and_cancel() {
             narad_client::CancelOutcome::Running
         );
 
-        client.produce_full("t", record).await.unwrap();
+        client.produce("t", record).await.unwrap();
         assert_eq!(
             client.reject("t", &take().await, "no").await.unwrap(),
             [Ok(())]

@@ -93,7 +93,7 @@ fn threads(node: &Node) -> BTreeMap<String, String> {
 
 #[test]
 fn threads_keep_to_the_cpus_given_and_two_nodes_do_not_pin_the_same() {
-    let [.., other, last] = narad::process::cpus::allowed_by_affinity()[..] else {
+    let [.., other, last] = narad_base::process::cpus::allowed_by_affinity()[..] else {
         return;
     };
     let mut cluster = founders("taskset", 2, &[]);

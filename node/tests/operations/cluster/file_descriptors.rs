@@ -34,7 +34,7 @@ fn crowd(node: &Node) -> Vec<TcpStream> {
 
 #[test]
 fn members_and_probes_get_through_while_clients_and_logs_hold_all_they_may() {
-    narad::process::files::raise_open_file_limit();
+    narad_base::process::files::raise_open_file_limit();
     let mut cluster = founders("descriptors", 1, &[]);
     cluster.nodes[0].starter = vec!["prlimit".into(), format!("--nofile={OPEN_FILES}")];
     cluster.start_ready();

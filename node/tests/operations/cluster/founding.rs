@@ -2,7 +2,7 @@
 
 use crate::cluster::leaders::hand_lead_to;
 use crate::support::{Cluster, founders, quick, started, wait_for};
-use narad::limits::PROPOSAL_GIVE_UP_MS;
+use narad_base::limits::PROPOSAL_GIVE_UP_MS;
 use std::time::Duration;
 
 /// What a node has logged since its log was `since` bytes long.

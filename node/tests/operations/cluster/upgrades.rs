@@ -161,7 +161,7 @@ fn only_a_cluster_that_has_run_an_earlier_release_offers_to_go_back() {
 
     wait_for("n1 offers it", || {
         run(&server, "cluster members")
-            .contains("back to release 0.19.0")
+            .contains("back to release 0.21.0")
             .then_some(())
     });
 }

@@ -130,7 +130,7 @@ fn a_delay_goes_by_when_a_record_was_stored_and_keeps_key_and_time() {
     with_client(vec![server.clone()], async |client| {
         for (key, time) in [
             ("old", 1_000),
-            ("ahead", narad::clock::wall_ms().0 + 3_600_000),
+            ("ahead", narad_base::clock::wall_ms().0 + 3_600_000),
             ("older", 1),
         ] {
             let sent = [Record {

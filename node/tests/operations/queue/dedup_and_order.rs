@@ -74,7 +74,7 @@ fn a_repeat_is_stored_once_through_a_wal_a_move_a_restart_and_a_dead_owner() {
         let mut other_key = repeat.clone();
         other_key.key = Some(b"k".into());
         let batch = [repeat, other_key, Record::new("").dedup_id([0; 129])];
-        let results = client.produce_once_full("t", &batch, None).await.unwrap();
+        let results = client.produce_once("t", &batch, None).await.unwrap();
         let outcomes = results.into_iter().map(|result| match result {
             Ok(stored) => match stored.place {
                 Produced::Committed { offset, .. } => Ok((offset.0, stored.is_duplicate)),
@@ -99,7 +99,7 @@ fn a_large_call_keeps_its_order_while_a_repeat_in_it_waits() {
         // Two of these fill a frame, and the second frame waits for the first one's id.
         let batch =
             ["a", "b", "a", "c", "d"].map(|id| Record::new(vec![0; 700 << 10]).dedup_id(id));
-        let results = client.produce_once_full("t", &batch, None).await.unwrap();
+        let results = client.produce_once("t", &batch, None).await.unwrap();
         let offsets = results
             .into_iter()
             .map(|result| match result.unwrap().place {

@@ -94,7 +94,7 @@ fn every_interface_shows_reasons_and_failures_and_a_table_escapes_them() {
     };
     let page = on_tokio(async {
         let client = Client::with(Tokio, ClientOptions::new(vec![server.clone()]));
-        client.full_jobs("t", query).await.unwrap()
+        client.jobs("t", query).await.unwrap()
     });
     let listed = page
         .jobs

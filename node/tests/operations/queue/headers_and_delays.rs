@@ -8,7 +8,7 @@ use crate::{
     wait_metric, with_topic, words,
 };
 use narad_core::record::header;
-use narad_wire::client::{FullRecord, Record, WallMs};
+use narad_wire::client::{Record, WallMs};
 use narad_wire::error::ErrorCode;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -45,7 +45,7 @@ fn a_full_record_keeps_its_headers_through_a_wal_a_child_a_move_and_its_death() 
     );
     run(&owner, "topic create child --parent t");
 
-    let full = (0..64).fold(FullRecord::new(vec![7; 1 << 20]), |record, n| {
+    let full = (0..64).fold(Record::new(vec![7; 1 << 20]), |record, n| {
         record.header(&format!("h{n:03}"), [0x80 + n; 1_020])
     });
     let full = full.delay(Duration::from_millis(1));
@@ -77,7 +77,7 @@ fn a_full_record_keeps_its_headers_through_a_wal_a_child_a_move_and_its_death() 
             .unzip();
         batch.insert(2, full.clone());
         codes.insert(2, None);
-        let results = client.produce_once_full("t", &batch, None).await.unwrap();
+        let results = client.produce_once("t", &batch, None).await.unwrap();
         assert!(
             results
                 .iter()
@@ -91,7 +91,7 @@ fn a_full_record_keeps_its_headers_through_a_wal_a_child_a_move_and_its_death() 
 
         let take = async |topic| loop {
             if let Some(delivery) = client
-                .consume_once_full(topic, ask(1, 1_000))
+                .consume_once(topic, ask(1, 1_000))
                 .await
                 .unwrap()
                 .pop()

@@ -375,33 +375,6 @@ fn ids_beyond_the_memory_make_a_cancel_unavailable_and_stop_no_delivery() {
     expect(node, "cancel?dedup_id=last", 404);
 }
 
-/// What a node does while the owner of `t` is of an earlier release.
-pub(crate) fn is_held_back(node: &Node) {
-    assert_eq!(put(node, "job", "dedup_id=a")["ok"], true);
-    let lease = take(node, "job", 1);
-    for path in [
-        &format!("postpone?{lease}"),
-        &format!("reject?{lease}"),
-        "cancel?dedup_id=a",
-        "purge?forget_ids=true",
-    ] {
-        says(&post(node, path, "").1, &["unsupported"]);
-    }
-    says(
-        &fails(&node.addr(), &words("topic alter t --dedup-until-done")),
-        &["upgrade"],
-    );
-    expect(node, &format!("nack?{lease}"), 204);
-    let work = "work t --count 2 --postpone-on 1 --postpone-for 300ms -- false";
-    let began = std::time::Instant::now();
-    let told = crate::text(&crate::narad(&node.addr(), &words(work)).output().unwrap());
-    assert!(began.elapsed().as_millis() >= 600, "{told}");
-    assert_eq!(told.matches("refuses to postpone").count(), 1, "{told}");
-    says(&told, &["2 postponed"]);
-    let lease = take(node, "job", 2);
-    expect(node, &format!("ack?{lease}"), 204);
-}
-
 #[test]
 fn a_cancel_denies_no_job_that_may_wait_in_an_ingress_wal() {
     let (mut cluster, _) = with_settings("control-cancel-wal", 3, "--dedup-until-done");

@@ -7,7 +7,7 @@ use crate::support::{Cluster, founders, sweeping_founders, wait_for};
 use crate::{
     move_to, narad, ok, partition, produce, run, wait_appended, wait_metric, with_topic, words,
 };
-use narad_wire::client::FullRecord;
+use narad_wire::client::Record;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
@@ -99,13 +99,13 @@ fn a_disk_that_is_full_just_above_the_limit_takes_records_again_as_root() {
 
 /// Returns false if the records are refused. Of several calls, a later one could overtake one that
 /// waits in an ingress WAL.
-fn produce_in_one_call(server: &str, topic: &str, records: &[FullRecord]) -> bool {
+fn produce_in_one_call(server: &str, topic: &str, records: &[Record]) -> bool {
     let servers = server.split(',').map(String::from).collect();
     let topic = topic.to_owned();
     let records = records.to_vec();
 
     with_client(servers, async move |client| {
-        match client.produce_once_full(&topic, &records, None).await {
+        match client.produce_once(&topic, &records, None).await {
             Ok(results) if results.iter().all(Result::is_ok) => true,
             Ok(results) => {
                 assert!(results.iter().all(Result::is_err), "{results:?}");
@@ -190,7 +190,7 @@ impl Topic {
     fn produce(&mut self, server: &str, count: usize, bytes: usize, is_delayed: bool) {
         let records = (self.jobs.len()..).take(count).map(|n| {
             let value = format!("{n} {}", ".".repeat(bytes));
-            let mut record = FullRecord::new(value).key(n.to_string());
+            let mut record = Record::new(value).key(n.to_string());
             if self.has_ids {
                 record = record.dedup_id(n.to_string());
             }

@@ -106,7 +106,7 @@ impl Site {
             for partition in client.describe_topic("t").await.unwrap().partitions {
                 let mut replay =
                     client.replay("t", PartitionIndex(partition.index), Offset(0), None);
-                while let Some(batch) = replay.next_full().await.unwrap() {
+                while let Some(batch) = replay.next().await.unwrap() {
                     for record in batch.records.into_iter().map(|job| job.record) {
                         let at = record.extras.header("narad-run-at-ms").unwrap();
                         let at = str::from_utf8(at).unwrap().parse().unwrap();

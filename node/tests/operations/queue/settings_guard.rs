@@ -28,11 +28,11 @@ fn a_client_changes_nothing_until_it_accepts_the_loss_at_another_node() {
             .await;
         assert_eq!(refused.unwrap_err().subcode(), Some(Subcode::WouldDelete));
         let kept = client.describe_topic("t").await.unwrap();
-        assert!(!kept.all_settings.feed_only && kept.partitions.len() == 1);
+        assert!(!kept.settings.feed_only && kept.partitions.len() == 1);
 
         let accepting = client.alter_topic_accepting_loss("t", &settings, &change, Some(2));
         let altered = accepting.await.unwrap();
-        assert!(altered.all_settings.feed_only && altered.partitions.len() == 2);
+        assert!(altered.settings.feed_only && altered.partitions.len() == 2);
     });
 }
 

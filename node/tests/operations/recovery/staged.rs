@@ -2,9 +2,9 @@
 
 use super::{
     NO_PROMOTION, append, begin_move, consume, forget, move_until_source_dies, put_back, snapshot,
-    start_with_jobs, wait_exactly, with_jobs,
+    wait_exactly, with_jobs,
 };
-use crate::support::{Cluster, Node, quick, wait_for};
+use crate::support::{Cluster, Node, wait_for};
 use crate::{fails, json, numbered, ok, partition, run, says, wait_dead, words};
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixListener;
@@ -263,23 +263,4 @@ fn a_target_that_is_drained_before_it_meets_the_restored_source_salvages_first()
     cluster.node("n2").start();
     assert!(cluster.node("n2").wait_end().success());
     crate::wait_consumed(&server, "t", &[jobs, undone, new].concat());
-}
-
-/// The target runs an earlier release, and is upgraded as `forget --dry-run` advises.
-pub(crate) fn upgrade_the_target_before_forget(old_program: &str) {
-    let mut cluster = quick::founders("staged-old", 3, &[NO_PROMOTION]);
-    cluster.node("n2").program = old_program.into();
-    let (mut cluster, server, jobs) = start_with_jobs(cluster);
-
-    move_until_source_dies(&mut cluster);
-    wait_held_up(&mut cluster);
-    says(
-        &run(&server, "cluster forget n1 --dry-run"),
-        &["n2 runs release", "upgrade it first"],
-    );
-
-    cluster.node("n2").program = crate::support::program().into();
-    cluster.node("n2").restart();
-    forget(&mut cluster, "n1");
-    wait_exactly(&server, "t", &jobs);
 }

@@ -1,4 +1,4 @@
-//! The last release beside this one. CI builds no other.
+//! The last release beside this one.
 
 use super::going_back::{self, Finalized};
 use super::{
@@ -7,14 +7,12 @@ use super::{
 use crate::moves::lending::move_large_partition;
 use crate::old_data::{jobs, keys_and_schedules, purged_key};
 use crate::support::wait_for;
-use narad_core::features::Feature;
 use narad_wire::limits::BULK_STREAM_POOL_BYTES;
 
 #[test]
 #[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn its_nodes_are_upgraded_one_by_one_under_load() {
-    let lacked = Feature::unsupported_by_version("0.21.0").next();
-    upgrade_under_load(LAST, lacked.map(|(_, name)| name));
+    upgrade_under_load(LAST);
 }
 
 #[test]

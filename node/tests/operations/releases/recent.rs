@@ -1,4 +1,4 @@
-//! What must hold beside every release from 0.19.0 on. Each function takes that release's commit.
+//! The longer cases beside the last release. Each function takes that release's commit.
 
 use super::{back_up_through_n2, mixed_pair, move_jobs_and_failures, program};
 use crate::old_data::{details, jobs};

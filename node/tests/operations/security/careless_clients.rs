@@ -150,7 +150,7 @@ fn work(secure: &Secure, token: &str) {
 }
 
 fn bad_neighbours(scale: usize) {
-    narad::process::files::raise_open_file_limit();
+    narad_base::process::files::raise_open_file_limit();
     let name = format!("access-neighbours-{scale}");
     let secure = Secure::start_with(&name, 2, &[("NARAD_MEMORY", "512MiB")]);
     let root = secure.root("user add root admin --token");

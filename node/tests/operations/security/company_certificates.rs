@@ -282,7 +282,6 @@ fn files_are_read_as_tools_and_editors_save_them() {
     let other = company.read("other.crt");
     let windows = format!("\u{feff}{}", root.replace('\n', "\r\n"));
     for form in [
-        windows.encode_utf16().flat_map(u16::to_le_bytes).collect(),
         format!("\u{feff}{other}{windows}").into_bytes(),
         format!("{}{root}", other.trim_end()).into_bytes(),
         [b"friendlyName: M\xfcller\n", root.as_bytes(), b"end"].concat(),
@@ -290,6 +289,10 @@ fn files_are_read_as_tools_and_editors_save_them() {
         company.write("ca.crt", form);
         company.load().unwrap();
     }
+
+    let utf16 = windows.encode_utf16().flat_map(u16::to_le_bytes);
+    company.write("ca.crt", Vec::from_iter(utf16));
+    says(&company.load().unwrap_err().why, &["UTF-16"]);
 
     company.openssl("x509 -in middle.crt -outform DER -out ca.crt");
     company.openssl("x509 -in leaf.crt -outform DER -out node.n1.crt");

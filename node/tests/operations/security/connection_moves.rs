@@ -6,7 +6,7 @@ use crate::support::PATIENCE;
 use narad_core::access::Principal;
 use narad_core::ids::PartitionIndex;
 use narad_wire::client::calls;
-use narad_wire::error::{ErrorCode, denied};
+use narad_wire::error::{ErrorCode, Subcode};
 use narad_wire::runtime::Tokio;
 use std::time::Instant;
 
@@ -56,12 +56,18 @@ fn a_moved_connection_keeps_its_grants_loses_a_deleted_login_and_gets_its_goodby
                 }
             }
             let refused = produce(session, "t", 0).await.unwrap_err();
-            assert_eq!(refused.fault().unwrap().detail, denied::MISSING_GRANT);
+            assert_eq!(
+                refused.fault().unwrap().detail,
+                Subcode::MissingGrant.as_str()
+            );
         }
 
         secure.root("user delete goes");
         let refused = produce(&sessions[1], "many", 0).await.unwrap_err();
-        assert_eq!(refused.fault().unwrap().detail, denied::LOGIN_ENDED);
+        assert_eq!(
+            refused.fault().unwrap().detail,
+            Subcode::LoginEnded.as_str()
+        );
 
         assert!(secure.cluster.nodes[0].stop().success());
         let late = produce(&sessions[0], "many", 0).await.unwrap_err();

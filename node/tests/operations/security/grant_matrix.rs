@@ -4,7 +4,7 @@
 use super::{Secure, node, on_tokio};
 use narad_core::access::{Operation, Principal, RequiredPermission};
 use narad_schema::client_capnp::{Setting, node};
-use narad_wire::error::denied;
+use narad_wire::error::Subcode;
 use std::collections::BTreeSet;
 
 /// The `detail` of a call's error. The calls name things that do not exist, so they change little.
@@ -88,9 +88,9 @@ fn http(node: &crate::support::Node, way: &str, token: &str) -> &'static str {
         .send(method, &(path.join("/") + query), &login, body)
         .unwrap()
     {
-        (401, _) => denied::NO_LOGIN,
-        (403, body) if body.contains("tlsRequired") => denied::TLS_REQUIRED,
-        (403, _) => denied::MISSING_GRANT,
+        (401, _) => Subcode::NoLogin.as_str(),
+        (403, body) if body.contains("tlsRequired") => Subcode::TlsRequired.as_str(),
+        (403, _) => Subcode::MissingGrant.as_str(),
         _ => "",
     }
 }
@@ -157,10 +157,10 @@ fn every_method_and_route_needs_what_the_table_says() {
             rpc(&client.pool().node(&secure.servers).await.unwrap(), way).await
         });
         [
-            denied::TLS_REQUIRED,
-            denied::NO_LOGIN,
-            denied::MISSING_GRANT,
-            denied::LOGIN_ENDED,
+            Subcode::TlsRequired.as_str(),
+            Subcode::NoLogin.as_str(),
+            Subcode::MissingGrant.as_str(),
+            Subcode::LoginEnded.as_str(),
         ]
         .into_iter()
         .find(|known| *known == detail)
@@ -173,13 +173,13 @@ fn every_method_and_route_needs_what_the_table_says() {
         .filter(|(way, _)| !["info", "login"].contains(way))
     {
         let need = operation.need();
-        assert_eq!(ask(way, None, ""), denied::TLS_REQUIRED, "{way}");
+        assert_eq!(ask(way, None, ""), Subcode::TlsRequired.as_str(), "{way}");
         assert_eq!(
             ask(way, Some(Principal::Nobody), ""),
             if need == RequiredPermission::Nothing {
                 ""
             } else {
-                denied::NO_LOGIN
+                Subcode::NoLogin.as_str()
             },
             "{way}"
         );
@@ -198,7 +198,11 @@ fn every_method_and_route_needs_what_the_table_says() {
             };
             assert_eq!(
                 ask(way, Some(Principal::Nobody), token),
-                if may { "" } else { denied::MISSING_GRANT },
+                if may {
+                    ""
+                } else {
+                    Subcode::MissingGrant.as_str()
+                },
                 "{way} with {grant}"
             );
         }

@@ -3,7 +3,7 @@
 use super::{Secure, cert, command, done, on_tokio, refused};
 use crate::says;
 use narad_core::access::Principal;
-use narad_wire::error::denied;
+use narad_wire::error::Subcode;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
@@ -152,8 +152,12 @@ fn passwords_tokens_certificates_and_contexts_log_in_and_no_secret_is_kept() {
 fn a_revoked_grant_and_a_new_token_end_a_running_poll() {
     let secure = Secure::start("access-polls", 1);
     for (user, order, why) in [
-        ("a", "user revoke a consume:t", denied::MISSING_GRANT),
-        ("b", "user passwd b --token", denied::LOGIN_ENDED),
+        (
+            "a",
+            "user revoke a consume:t",
+            Subcode::MissingGrant.as_str(),
+        ),
+        ("b", "user passwd b --token", Subcode::LoginEnded.as_str()),
     ] {
         let token = secure.root(&format!("user add {user} consume:t --token"));
         on_tokio(async {
@@ -177,7 +181,7 @@ fn a_revoked_grant_and_a_new_token_end_a_running_poll() {
 
 #[test]
 fn strangers_get_few_bytes_few_tries_and_keep_nobody_out() {
-    narad::process::files::raise_open_file_limit();
+    narad_base::process::files::raise_open_file_limit();
     let secure = Secure::start("access-strangers", 2);
     let token = secure.root("user add app admin --token");
     let app = |line: &str| {
@@ -212,9 +216,15 @@ fn strangers_get_few_bytes_few_tries_and_keep_nobody_out() {
         };
 
         for _ in 0..3 {
-            assert_eq!(login("narad~app~x").await.unwrap(), denied::WRONG_SECRET);
+            assert_eq!(
+                login("narad~app~x").await.unwrap(),
+                Subcode::WrongSecret.as_str()
+            );
         }
-        assert_eq!(login(&token).await.unwrap(), denied::TOO_MANY_LOGINS);
+        assert_eq!(
+            login(&token).await.unwrap(),
+            Subcode::TooManyLogins.as_str()
+        );
         login(&"x".repeat(100_000)).await.unwrap_err();
     });
 
@@ -281,7 +291,7 @@ fn a_large_call_is_pipelined_on_a_login_and_unreleased_sessions_do_not_add_up() 
                     assert_eq!(refusal, "");
                     assert!(!produced.unwrap().get().unwrap().has_error());
                 } else {
-                    assert_eq!(refusal, denied::WRONG_SECRET);
+                    assert_eq!(refusal, Subcode::WrongSecret.as_str());
                     assert!(produced.is_err());
                 }
                 sessions.push(answer);

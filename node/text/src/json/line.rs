@@ -162,13 +162,9 @@ pub(super) fn from_json<'a>(
 }
 
 fn from_hex(name: &'static str, hex: Option<&str>) -> Result<Field<'static>, InputError> {
-    let byte = |pair: &[u8]| {
-        let digit = |at: usize| char::from(*pair.get(at)?).to_digit(16);
-        u8::try_from(digit(0)? << 4 | digit(1)?).ok()
-    };
     let bytes = hex.map(|hex| {
-        let bytes: Option<Cow<'_, [u8]>> = hex.as_bytes().chunks(2).map(byte).collect();
-        bytes.ok_or_else(|| {
+        let decoded = data_encoding::HEXLOWER_PERMISSIVE.decode(hex.as_bytes());
+        decoded.map(Cow::Owned).map_err(|_| {
             InputError::new("no hexadecimal bytes", "write two digits a byte").with_location(name)
         })
     });

@@ -2,6 +2,7 @@
 
 use super::number;
 use crate::names::truncated_and_redacted;
+use jiff::{Span, SpanRelativeTo};
 
 /// Rewrites a length of time that has units, as `1h 30M 0s`, `PT1H30M` or `1:30:00`, for
 /// [`narad_wire::duration::parse_duration`]. Unrecognised text is left unchanged, for that parser
@@ -16,12 +17,13 @@ pub(crate) fn normalize_duration(text: &str) -> Result<String, String> {
         ));
     }
 
-    let rewritten = match text.strip_prefix(['P', 'p']) {
-        Some(period) => iso(&period.to_ascii_lowercase())?,
-        None => clock(text),
-    };
+    if (text.starts_with(['P', 'p']) || text.contains(':'))
+        && let Ok(span) = text.parse()
+    {
+        return span_in_seconds(span);
+    }
 
-    let mut rest = rewritten.as_deref().unwrap_or(text);
+    let mut rest = text;
     let mut normalized = String::new();
     // Each round takes one number and its unit.
     while !rest.is_empty() {
@@ -50,30 +52,15 @@ pub(crate) fn normalize_duration(text: &str) -> Result<String, String> {
     Ok(normalized)
 }
 
-/// Rewrites the part of an ISO 8601 duration after its `P`. An `m` before the `t` means months.
-fn iso(period: &str) -> Result<Option<String>, String> {
-    let (days, time) = period.split_once('t').unwrap_or((period, ""));
-    if !period.starts_with(|c: char| c == 't' || c.is_ascii_digit()) {
-        return Ok(None);
-    }
-    // Some libraries write every part, as in P0Y0M0DT0H5M0S.
-    let days = days.trim_start_matches("0y").trim_start_matches("0m");
-    if days.contains(['y', 'm']) {
-        return Err(
-            "months and years have no fixed length; write days, as in P30D, or minutes, as in PT5M"
-                .into(),
-        );
-    }
-    Ok(Some(format!("{days}{time}").replace(',', ".")))
-}
-
-/// `H:MM:SS`, as Python and .NET print it, with their days in front: `2 days, 0:05:00` and
-/// `2.00:05:00`.
-fn clock(text: &str) -> Option<String> {
-    let [front, minutes, seconds] = text.split(':').collect::<Vec<_>>()[..] else {
-        return None;
-    };
-    let is_sexagesimal = |part: &str| part.split('.').next().is_some_and(|whole| whole.len() == 2);
-    (is_sexagesimal(minutes) && is_sexagesimal(seconds))
-        .then(|| format!("{}h{minutes}m{seconds}s", front.replacen('.', "d", 1)))
+/// Writes a duration of ISO 8601, or a clock's `H:MM:SS`, as seconds with their fraction.
+fn span_in_seconds(span: Span) -> Result<String, String> {
+    let duration = span.to_duration(SpanRelativeTo::days_are_24_hours());
+    let duration = duration.map_err(
+        |_| "months and years have no fixed length; write days, as in P30D, or minutes, as in PT5M",
+    )?;
+    Ok(format!(
+        "{}s{}ns",
+        duration.as_secs(),
+        duration.subsec_nanos()
+    ))
 }

@@ -13,8 +13,8 @@ interface Node {
   # Who answers: id, version, limits; its wall clock and the id of its cluster (each 0: not reported).
   # It waits for no disk, so it serves as a probe.
   # cutOff: it reaches no leader, or fewer than half of the members, so another node may serve a client better.
-  # membersStamp: changes when a member joins, restarts, dies, returns or leaves. Nodes before 0.19.0 leave it 0.
-  # backingUp: a backup of this node runs. Nodes before 0.20.0 do not say.
+  # membersStamp: changes when a member joins, restarts, dies, returns or leaves.
+  # backingUp: a backup of this node runs.
 
   produce @1 (topic :Text, records :List(Common.Record), partition :Int32 = -1, hops :UInt8 = 0, timeoutMs :UInt32 = 0)
       -> (results :List(ProduceResult), error :Common.Error);
@@ -25,7 +25,7 @@ interface Node {
   # passes records on, and refuses (unavailable) those that were passed on often enough.
   # timeoutMs: how long the caller waits for this answer; 0 stands for 10000. While the disk is overloaded, a call waits
   # for its turn. If that does not come in time, nothing is stored, and the error is busy with the detail disk_overloaded.
-  # A call whose turn has come is never cut short. Nodes before 0.19.0 pass over it.
+  # A call whose turn has come is never cut short.
 
   consume @2 (topic :Text, maxRecords :UInt32 = 100, maxBytes :UInt32 = 1048576, waitMs :UInt32 = 0,
               visibilityMs :UInt32 = 0, localOnly :Bool = false, partition :Int32 = -1,
@@ -38,20 +38,20 @@ interface Node {
   # this node owns. receipt: see there; null when nothing was leased. partition: only this one; -1: any.
   # consumer: the caller's name in listConsumers; at most 128 bytes, no control characters. holder: for nodes that relay.
   # runs: in a FIFO queue of SQS, the answer may have several records of one key, which are to run in order.
-  # below: records from this offset on get no first delivery; 0: no bound. Needs waitMs 0. Nodes before 0.8.0 pass over it.
+  # below: records from this offset on get no first delivery; 0: no bound. Needs waitMs 0.
   # acks: leases that are acked first, as by ack with localOnly, so that no other node delays the call. acked has
   # one result for each; send with ack what is neither ok nor staleLease. A lease that is refused after that is an
-  # answer without records. Nodes before 0.9.0 ack nothing, and leave acked empty.
-  # redrive: the caller only moves the records, so a maxLeases below 1024 does not bound it. Nodes before 0.10.0 pass over it.
+  # answer without records.
+  # redrive: the caller only moves the records, so a maxLeases below 1024 does not bound it.
   # ahead: after maxRecords records, up to so many more (256 at most) for a worker that starts them within milliseconds. Only first
   # deliveries come so, and none while a retry is due. None come to a call that had to wait, or from a topic that is ordered, has a
-  # maxRate, a maxDeliveries of 1 or 2, or a maxLeases below 1024. Nodes before 0.17.0 pass over it.
-  # unreached: the ids of the owners whose records are missing, because they are dead or this node cannot reach them. Since 0.18.0.
-  # untilUnreached: the wait also ends as soon as unreached would name an owner. Nodes before 0.19.0 pass over it.
+  # maxRate, a maxDeliveries of 1 or 2, or a maxLeases below 1024.
+  # unreached: the ids of the owners whose records are missing, because they are dead or this node cannot reach them.
+  # untilUnreached: the wait also ends as soon as unreached would name an owner.
   # condition: as in info, in an answer without records.
   # turnCeiling: for nodes that relay, with localOnly and no wait. A fair topic serves only keys with at most so many
   # leases; -1: any. turnLevel then tells the leases of the key that was next here, and turnKeys how many keys wait here
-  # (0: none). Nodes before 0.21.0 pass over it.
+  # (0: none).
   # A paused topic answers without records. One that only feeds children is refused.
 
   ack @3 (topic :Text, leases :List(Lease), localOnly :Bool = false, inTime :Bool = false)
@@ -59,15 +59,15 @@ interface Node {
   # One result a lease, in order. Each lease goes to its partition's owner; localOnly: a lease of
   # another node's partition is answered notOwner instead. A lease outlives restarts and moves: after any error
   # but staleLease, ask again. After its end it is still accepted until another consumer is given the record;
-  # with inTime, nodes from 0.8.0 on call it stale then.
+  # with inTime, it is stale then.
   nack @4 (topic :Text, leases :List(Lease), delayMs :UInt32 = 0, localOnly :Bool = false,
            unread :Bool = false, unconfirmed :Bool = false, reason :Text, detail :Text)
       -> (results :List(LeaseResult), error :Common.Error);
   # Gives records back for delivery after delayMs: at most 43200000 (12 h), more is invalid.
   # delayMs 0: after the topic's retry backoff, or at once if it has none.
-  # reason: why they failed, cut to 512 bytes. listJobs shows it until the next delivery; after the last, the dead letter has it as narad.reason.
+  # reason: why they failed, cut to 512 bytes. findJobs shows it until the next delivery; after the last, the dead letter has it as narad.reason.
   # detail: a stack trace or the like, cut to its first 4096 bytes. As reason, with the header narad.detail, but a restart or a move
-  # forgets it. Nodes before 0.17.0 pass over it.
+  # forgets it.
   # unread: nobody has looked at them, so the delivery does not count; it takes no delay.
   # unconfirmed (with unread; for nodes): their consumer's connection ended before it released the Receipt.
   extend @5 (topic :Text, leases :List(Lease), visibilityMs :UInt32, localOnly :Bool = false, consumer :Text)
@@ -97,10 +97,10 @@ interface Node {
   members @11 (local :Bool = false)
       -> (members :List(Member), leader :Text, term :UInt64, applied :UInt64, error :Common.Error, local :Bool,
           oldestRelease :Text, awaitsFinalization :List(Text), cluster :Text, answeredBy :Text, user :Text);
-  # oldestRelease: what nodes can go back to; awaitsFinalization: the features that wait for finalizeUpgrade.
+  # oldestRelease: how far the formats are finalised; awaitsFinalization: the features that wait for finalizeUpgrade.
   # cluster, answeredBy, user: the cluster's id in hexadecimal, the asked node, and the caller's login.
-  # These five are empty from a node before 0.20.0, and if local is asked for.
-  # Ask with local to learn addresses: from 0.10.0 on the node then answers by itself, without leader, roles and figures.
+  # These five are empty if local is asked for.
+  # Ask with local to learn addresses: the node then answers by itself, without leader, roles and figures.
   # local: what the asked node has applied so far, because the leader could not be asked. It may be old.
   moves @12 () -> (moves :List(Move), finished :List(Move), error :Common.Error);
   # Running moves, and the latest finished ones (a bounded history of this cluster's targets).
@@ -109,13 +109,13 @@ interface Node {
   # steps: what is started now; later: what waits for running moves to end. At most 1000 together are listed;
   # totalSteps counts all that have to move, those included of which the leader does not know enough yet to
   # plan them; totalBytes are their bytes as far as they are known.
-  # facts: the sentences for programs, each obstacle once. A node before 0.20.0 sends and relays only the sentences.
+  # facts: the sentences for programs, each obstacle once.
   moveTo @14 (topic :Text, partition :UInt32, to :Text) -> (moveId :UInt64, error :Common.Error);
   cancelMove @15 (topic :Text, partition :UInt32) -> (error :Common.Error);
   decommission @16 (node :Text, cancel :Bool = false, dryRun :Bool = false)
       -> (steps :List(PlanStep), notes :List(Text), error :Common.Error, blocked :List(Text),
           later :List(PlanStep), totalSteps :UInt64, totalBytes :UInt64, facts :List(Fact));
-  # blocked: what keeps it from ending until somebody does something about it, a sentence each.
+  # Superseded by decommissionNodes; clients of 0.21.0 still call it.
   throttle @17 (bytesPerS :UInt64 = 0, set :Bool = true, adaptive :Bool = false)
       -> (bytesPerS :UInt64, error :Common.Error, adaptive :Bool, sinceMoveId :UInt64);
   # 0 = unlimited. set = false only reads. adaptive (the default of a cluster): each node copies as fast as
@@ -123,7 +123,7 @@ interface Node {
 
   locate @18 (topic :Text) -> (topic :Topic, nodes :List(Member), error :Common.Error, avoided :List(Text));
   # What a client needs to send to owners directly; cheap, from local metadata.
-  # avoided: the ids of the nodes that this one routes around, because they are suspects or dead. Since 0.18.0.
+  # avoided: the ids of the nodes that this one routes around, because they are suspects or dead.
 
   peer @19 (node :Text, incarnation :UInt64, cluster :UInt64)
       -> (peer :Peer.Peer, error :Common.Error);
@@ -135,7 +135,7 @@ interface Node {
   # Changes the named settings of a living topic to the values in `settings` (0 or empty: the
   # default, or none) and leaves the others. All at once; in force on every node within moments.
   # From 0.22.0 on, a lower retention or feedOnly that could lose unfinished jobs is refused (detail "would_delete")
-  # unless acceptLoss is set. An older node makes no such check.
+  # unless acceptLoss is set. A node of 0.21.0 makes no such check.
 
   pauseRebalance @21 (paused :Bool = true, set :Bool = true)
       -> (paused :Bool, error :Common.Error);
@@ -170,7 +170,7 @@ interface Node {
   # The topic keeps what it has. Records that it has not received yet, delayed ones too, never come.
 
   growTopic @28 (name :Text, partitions :UInt32) -> (topic :Topic, error :Common.Error);
-  # partitions: how many it has afterwards. Keys then hash over all of them; stored records stay where they are.
+  # Superseded by alterAndGrowTopic; clients of 0.21.0 still call it.
 
   login @29 (user :Text, secret :Text) -> (session :Node, error :Common.Error);
   # secret: the user's password, or a token (which needs no user). The session does what the user's grants
@@ -206,8 +206,7 @@ interface Node {
 
   produceFull @40 (topic :Text, records :List(Common.Record), partition :Int32 = -1, hops :UInt8 = 0, timeoutMs :UInt32 = 0)
       -> (results :List(ProduceResult), error :Common.Error);
-  # The same as produce. Use it for records with headers, a delay or a dedup id: releases before 0.6.0 do not have this method,
-  # whereas their produce would drop those fields in silence. Until every member knows them, such records are unsupported.
+  # Superseded by produce; clients of 0.21.0 still call it.
 
   purgeTopic @41 (name :Text, dryRun :Bool = false) -> (records :UInt64, unreached :List(Unreached), error :Common.Error,
                                                         idsStillCount :Bool);
@@ -225,9 +224,7 @@ interface Node {
                 maxRecords :UInt32 = 100)
       -> (jobs :List(Job), more :Bool, nextPartition :UInt32, nextOffset :UInt64, unreached :List(Unreached),
           error :Common.Error, skipped :UInt64);
-  # The unfinished records in that state, by partition and offset, beginning with `from` in `partition`. At most 1000, and
-  # about 4 MiB. With `more`, the next call goes on at nextPartition and nextOffset.
-  # skipped: the jobs that this page leaves out because their records are damaged. Since 0.20.0.
+  # Superseded by findJobs; clients of 0.21.0 still call it.
 
   settleJob @45 (topic :Text, partition :UInt32, offset :UInt64, action :JobAction) -> (error :Common.Error);
   # An operator's command about one record, whoever holds it.
@@ -239,7 +236,6 @@ interface Node {
   postpone @47 (topic :Text, leases :List(Lease), delayMs :UInt32, localOnly :Bool = false)
       -> (results :List(LeaseResult), error :Common.Error);
   # As nack, but the delivery does not count. delayMs: 0 (at once) to 43200000 (12 h); the retry backoff does not apply.
-  # This method and the next three are unsupported until every member is of release 0.12.0.
 
   reject @48 (topic :Text, leases :List(Lease), reason :Text, localOnly :Bool = false, detail :Text)
       -> (results :List(LeaseResult), error :Common.Error);
@@ -263,18 +259,20 @@ interface Node {
                 partition :Int32 = -1, pageToken :Text, maxRecords :UInt32 = 100)
       -> (jobs :List(Job), nextPageToken :Text, scanned :UInt64, unreached :List(Unreached), error :Common.Error,
           skipped :UInt64);
-  # As listJobs, of all states unless anyState is false. search: only jobs with this text (at most 1024 bytes, in any letter
-  # case) in their value, key, reason or producer's headers; empty: all. newest: by falling time, of a dead letter's death or else
-  # of the record, and within a partition by falling offset. A call looks at a bounded number of jobs, which is `scanned`, so a
-  # page may be empty: go on with nextPageToken and the same arguments until it is empty. Unsupported until every member is of 0.17.0.
+  # The unfinished records by partition and offset, of all states unless anyState is false. A page has at most 1000, and about
+  # 4 MiB. search: only jobs with this text (at most 1024 bytes, in any letter case) in their value, key, reason or producer's
+  # headers; empty: all. newest: by falling time, of a dead letter's death or else of the record, and within a partition by
+  # falling offset. A call looks at a bounded number of jobs, which is `scanned`, so a page may be empty: go on with nextPageToken
+  # and the same arguments until it is empty. skipped: the jobs that this page leaves out because their records are damaged.
   planEvenOut @53 (hasBegun :Bool = false) -> (plan :EvenOut, error :Common.Error);
   # The moves that would even out the nodes' load; it starts none. Start the plan's steps with moveTo, and ask again with
   # hasBegun until there are no more. Without hasBegun, a plan that would gain little is empty. Refused during a pause, and
-  # while a member is dead or draining. Unsupported until every member is of 0.19.0.
+  # while a member is dead or draining.
   decommissionNodes @54 (nodes :List(Text), cancel :Bool = false, dryRun :Bool = false)
       -> (steps :List(PlanStep), notes :List(Text), error :Common.Error, blocked :List(Text),
           later :List(PlanStep), totalSteps :UInt64, totalBytes :UInt64, facts :List(Fact));
-  # As decommission, for all of the nodes or none. Unsupported for several until every member is of 0.19.0.
+  # Drains and removes all of the nodes or none, and answers as plan does. cancel: stops their drains. dryRun: only plans.
+  # blocked: what keeps it from ending until somebody does something about it, a sentence each.
   finalizeUpgrade @55 () -> (oldestRelease :Text, error :Common.Error);
   # Ends the time in which nodes can go back to an earlier release, for good. Repeating it is harmless.
   # Refused until all members are alive and of the same release.
@@ -284,19 +282,19 @@ interface Node {
   # Creates or replaces a schedule, which stores job at the times of cron (five fields) in zone (empty: UTC), or else at the
   # multiples of everyMs (at least 1000). maxLateMs: a later run is skipped; 0: none is too late. The job has at most 4 KiB,
   # and no times. Repeating the call is harmless: a pause stays, and with the same timing so does the next run. It needs the
-  # rights to alter the topic and to produce. This and the next two are unsupported until every member is of 0.20.0.
+  # rights to alter the topic and to produce.
   deleteSchedule @57 (topic :Text, name :Text) -> (schedule :Schedule, error :Common.Error);
   # Answers the schedule as it was. Refused with the detail "unknown_schedule" if there is none.
   pauseSchedule @58 (topic :Text, name :Text, paused :Bool = true) -> (schedule :Schedule, error :Common.Error);
   # Pauses or resumes a schedule. Resuming catches nothing up. Refused as deleteSchedule.
   listSchedules @59 (topic :Text) -> (schedules :List(Schedule), error :Common.Error);
-  # By name. With an empty topic, those of all topics that the caller may see, by topic; nodes before 0.21.0 refuse that.
+  # By name. With an empty topic, those of all topics that the caller may see, by topic.
 
   listKeys @60 (topic :Text, maxKeys :UInt32 = 20)
       -> (keys :List(KeyJobs), unindexed :UInt64, unreached :List(Unreached), error :Common.Error);
   # The keys with the most jobs, the largest first; 1 to 100, and fewer if they take more than 4 MiB. unindexed: the jobs
   # that count for no key, because their owner has not indexed them. This and the next need a fair, ordered or replacing
-  # topic, and are unsupported until every member is of 0.21.0.
+  # topic.
   purgeKey @61 (topic :Text, key :Data, dryRun :Bool = false)
       -> (records :UInt64, unreached :List(Unreached), error :Common.Error, idsStillCount :Bool, remaining :UInt64);
   # As purgeTopic, for the records with this key, which must not be empty. It answers after 3 s. If remaining is not 0, the
@@ -306,7 +304,8 @@ interface Node {
   alterAndGrowTopic @62 (name :Text, settings :TopicSettings, change :List(Setting), partitions :UInt32,
                          acceptLoss :Bool = false)
       -> (topic :Topic, error :Common.Error);
-  # alterTopic and growTopic in one. Both are checked first, so a refusal of one leaves the other undone. From 0.21.0 on.
+  # As alterTopic, and the topic has so many partitions afterwards; with an empty change it only grows. Keys then hash over
+  # all of them, and stored records stay where they are. Both changes are checked first, so a refusal of one leaves the other undone.
 }
 
 struct KeyJobs {
@@ -335,7 +334,7 @@ struct Schedule {
   runs @11 :UInt64;        # runs that were stored, or dropped by their dedup id
   skipped @12 :UInt64;     # times that were missed, or whose run was given up
   problem @13 :Text;       # for people: why the pending run fails, or why the next will
-  topic @14 :Text;         # empty from a node before 0.21.0
+  topic @14 :Text;
 }
 
 enum CancelOutcome {
@@ -383,10 +382,10 @@ struct Job {
   consumer @6 :Text;       # in flight: its holder, as in Consumer
   user @7 :Text;
   address @8 :Text;
-  reason @9 :Text;         # why its last delivery failed, as its consumer said; absent: none. Nodes before 0.16.0 send none
+  reason @9 :Text;         # why its last delivery failed, as its consumer said; absent: none
   reasonLost @10 :Bool;    # there was a reason, and its owner had no room to keep it
-  detail @11 :Text;        # as in nack; absent: none. From 0.17.0 on, a dead letter's reason and detail are those of its headers
-  state @12 :JobState;     # nodes before 0.17.0 send none
+  detail @11 :Text;        # as in nack; absent: none. A dead letter's reason and detail are those of its headers
+  state @12 :JobState;
 }
 
 struct Touch {
@@ -404,7 +403,7 @@ interface Backup {
 
   cutLogs @1 (wholeCluster :Bool) -> (error :Common.Error);
   # Cuts every partition's log at its durable end. For a cluster, call it after all nodes have begun, and with wholeCluster,
-  # so that finish fails if a partition has moved between any two nodes. Since 0.19.0.
+  # so that finish fails if a partition has moved between any two nodes.
 }
 
 struct User {
@@ -424,7 +423,7 @@ interface Receipt {
 
 enum NodeCondition {
   # Whether a node can store records at the moment.
-  unreported @0;           # before release 0.18.0
+  unreported @0;           # the answer has no condition
   ready @1;
   notServing @2;           # it is starting or stopping
   diskFull @3;
@@ -489,7 +488,7 @@ struct TopicSettings {
   maxDeliveries @4 :UInt32;      # 0: no limit; a limit needs a deadLetter
   deadLetter @5 :Text;           # empty: none
   maxLeases @6 :UInt32;          # records of a partition that consumers hold at a time; 0: default
-  maxAckedAhead @7 :UInt32;      # accepted, and without effect from release 0.5.0 on
+  maxAckedAhead @7 :UInt32;      # accepted, and without effect
   retryBackoff @8 :Text;         # as in "1s..10m": the first and the longest wait for a retry; empty: none
   quotaBytes @9 :UInt64;         # produce is refused once the topic holds so much; 0: none. Needs admin on *
   dedupWindowMs @10 :UInt64;     # how long a dedup id counts: 1 s to 24 h; 0: default (5 min)
@@ -499,8 +498,6 @@ struct TopicSettings {
   paused @14 :Bool;              # nothing is delivered; see pauseTopic
   dedupUntilDone @15 :Bool;      # a dedup id counts while its record is unfinished, whatever the window; see cancel. The topic cannot grow
   maxRate @16 :Text;             # most deliveries, as in "100/s", "5/min" or "2/h"; empty or "off": no limit. Each of N partitions has 1/N of it.
-                                 # Nodes before 0.16.0 pass over it in createTopic and createChild: check their version in info
-  # Nodes before 0.20.0 pass over the following in the same way.
   replaceWaiting @17 :Bool;      # a record replaces the waiting job of its key. Only at creation; it implies ordered
   fair @18 :Bool;                # the keys take turns
   keyMaxLeases @19 :UInt32;      # leases of one key, 1 to 1024; 0: no limit. Keys then take turns, and the topic cannot grow
@@ -612,21 +609,21 @@ struct Member {
   incarnation @16 :UInt64;
   untold @17 :Bool;        # it has reported nothing to the present leader yet: disk bytes and undispatched are not known
   failedPartitions @18 :UInt32;  # that it owns and cannot open, write or read, as last reported
-  holds @19 :List(Hold);   # `held` for programs; older nodes leave it empty
+  holds @19 :List(Hold);   # superseded by facts
   diskWarning @20 :Text;   # why its disk can lose records, a sentence; empty: no reason is known
   diskHung @21 :Bool;      # it is alive, but its disk ends no writes: it is not ready and refuses produce
   suspects @22 :List(Unreached);  # the living members that it routes around
   load @23 :Load;          # of the partitions that it owns; absent if the leader does not know it
-  health @24 :Text;        # well | suspect | degraded | full | hung | unreachable | dead; empty from a node before 0.20.0
-  facts @25 :List(Fact);   # what holds its removal back; a node before 0.20.0 sends only held and holds
-  finalizesManually @26 :Bool;  # it runs with NARAD_FINALIZE=manual. This and the next need 0.21.0 on it and on the leader
+  health @24 :Text;        # well | suspect | degraded | full | hung | unreachable | dead
+  facts @25 :List(Fact);   # what holds its removal back, as in held
+  finalizesManually @26 :Bool;  # it runs with NARAD_FINALIZE=manual
   firstRelease @27 :Text;  # the release that made its data directory, or 0.0.0 for one before 0.21.0; empty: not reported
 }
 
 struct Load {
   bytes @0 :UInt64;
-  recordsPerHour @1 :UInt64;  # appended, on average over about five minutes; 0 from a node before 0.19.0
-  writtenBytesPerS @2 :UInt64;  # likewise; 0 from a node before 0.20.0
+  recordsPerHour @1 :UInt64;  # appended, on average over about five minutes
+  writtenBytesPerS @2 :UInt64;  # likewise
   discountedBytes @3 :UInt64; # the part of bytes that is no load: the first 64 MiB of each partition that deletes acked jobs
 }
 
@@ -642,7 +639,7 @@ struct Fact {
   text @7 :Text;           # for people
 
   enum Kind {
-    other @0;              # A kind that this release does not know, or a sentence of a node before 0.20.0.
+    other @0;              # A kind that this release does not know.
     balanced @1;           # Nothing more has to move; count moves are running.
     skewed @2;             # The counts are equal, but node is far above its share of the load.
     paused @3;             # Rebalancing is paused.
@@ -722,11 +719,11 @@ struct Move {
   damagedRecords @21 :UInt64;  # that the source's disk has lost; the rest moves
   damage @22 :Text;          # the segments and offsets, for people; empty: none
   bottleneck @23 :Text;    # what took the most time, in a running copy's latest seconds or in all of a finished one:
-                           # throttle source_disk link target_disk processor source_or_link; more may come.
-                           # Empty: the copy was too short, the move is not copying now, or a node is before 0.15.0.
+                           # throttle source_disk link target_disk processor; more may come.
+                           # Empty: the copy was too short, or the move is not copying now.
   copyTimes @24 :CopyTimes;  # since the move began; absent, so all 0, if nothing was measured
   readyUs @25 :UInt64;     # from the end of the freeze until the new owner had its leases, dedup ids and keys.
-                           # 0: it is not ready yet, it could not read them, or a node is before 0.20.0.
+                           # 0: it is not ready yet, or could not read them.
   rereadBytes @26 :UInt64; # of the records that the new owner has read from its disk for those ids and keys
   waitsFor @27 :Text;      # "topic/partition" of the move that has precedence at the target, while this one waits for it
 }
@@ -738,7 +735,7 @@ struct CopyTimes {
   linkUs @2 :UInt64;
   targetDiskUs @3 :UInt64;
   processorUs @4 :UInt64;     # at either node, with the waits for a core
-  sourceOrLinkUs @5 :UInt64;  # a source before 0.15.0 does not tell its throttle and its disk from the link
+  sourceOrLinkUs @5 :UInt64;  # retired: 0
 }
 
 struct FreezeSplit {
@@ -746,7 +743,7 @@ struct FreezeSplit {
   settleUs @0 :UInt64;
   drainUs @1 :UInt64;
   persistUs @2 :UInt64;
-  installUs @3 :UInt64;
+  installUs @3 :UInt64;    # retired: 0
   flipUs @4 :UInt64;
   takeoverUs @5 :UInt64;
 }
@@ -757,7 +754,7 @@ struct PlanStep {
   from @2 :Text;
   to @3 :Text;
   reason @4 :Text;
-  bytes @5 :UInt64;        # size of the partition as its owner last reported; 0: empty (older nodes: or unknown)
+  bytes @5 :UInt64;        # size of the partition as its owner last reported
 }
 
 struct EvenOut {

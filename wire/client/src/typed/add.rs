@@ -1,6 +1,6 @@
 //! The call that adds one job, and the error of a call that adds many.
 
-use crate::{Client, FullRecord, Stored, WallMs, WireError};
+use crate::{Client, Record, Stored, WallMs, WireError};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use std::fmt;
@@ -19,15 +19,11 @@ pub struct Add {
 struct Unsent {
     client: Client,
     topic: Arc<str>,
-    record: Result<FullRecord, WireError>,
+    record: Result<Record, WireError>,
 }
 
 impl Add {
-    pub(super) fn new(
-        client: Client,
-        topic: Arc<str>,
-        record: Result<FullRecord, WireError>,
-    ) -> Self {
+    pub(super) fn new(client: Client, topic: Arc<str>, record: Result<Record, WireError>) -> Self {
         Self {
             unsent: Some(Unsent {
                 client,
@@ -38,7 +34,7 @@ impl Add {
         }
     }
 
-    fn change(mut self, change: impl FnOnce(FullRecord) -> FullRecord) -> Self {
+    fn change(mut self, change: impl FnOnce(Record) -> Record) -> Self {
         let mut unsent = self.unsent.expect("options are set before the first poll");
         unsent.record = unsent.record.map(change);
         self.unsent = Some(unsent);
@@ -120,7 +116,7 @@ impl Future for Add {
             record,
         }) = self.unsent.take()
         {
-            self.call = Some(async move { client.produce_full(&topic, record?).await }.boxed());
+            self.call = Some(async move { client.produce(&topic, record?).await }.boxed());
         }
 
         self.call.as_mut().expect("it has begun").poll_unpin(cx)

@@ -1,6 +1,6 @@
 //! The job that a typed handler gets.
 
-use crate::{FullRecord, Task};
+use crate::{Record, Task};
 
 /// One delivery of a job to a handler.
 #[derive(Clone, Debug)]
@@ -26,7 +26,7 @@ impl<T> Delivery<T> {
     pub fn new(data: T) -> Self {
         Self {
             data,
-            task: Task::new("test", FullRecord::default()),
+            task: Task::new("test", Record::default()),
         }
     }
 

@@ -1,6 +1,6 @@
 //! Turns a job's data into a record and back.
 
-use crate::FullRecord;
+use crate::Record;
 use ciborium::Value;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -42,7 +42,7 @@ impl std::ops::Deref for RawBytes {
 #[diagnostic::on_unimplemented(note = "derive `serde::Serialize` for `{Self}`")]
 pub trait Encode {
     #[doc(hidden)]
-    fn to_record(&self) -> serde_json::Result<FullRecord>;
+    fn to_record(&self) -> serde_json::Result<Record>;
 }
 
 /// The data that a [`Worker`](crate::Worker) can read: any [`DeserializeOwned`] from JSON, or
@@ -54,7 +54,7 @@ pub trait Decode: Sized {
 }
 
 impl<T: Serialize> Encode for T {
-    fn to_record(&self) -> serde_json::Result<FullRecord> {
+    fn to_record(&self) -> serde_json::Result<Record> {
         let json = serde_json::to_string(self)?;
 
         // serde_json writes NaN and infinity as `null`, which a worker would read as `None`. CBOR's
@@ -66,7 +66,7 @@ impl<T: Serialize> Encode for T {
                 "it has a NaN or an infinity; send None or a string instead",
             ));
         }
-        Ok(FullRecord::new(json.into_bytes()))
+        Ok(Record::new(json.into_bytes()))
     }
 }
 
@@ -87,9 +87,9 @@ impl<T: DeserializeOwned> Decode for T {
 }
 
 impl Encode for RawBytes {
-    fn to_record(&self) -> serde_json::Result<FullRecord> {
+    fn to_record(&self) -> serde_json::Result<Record> {
         // Without this header, Node.js would parse bytes that happen to look like JSON.
-        Ok(FullRecord::new(self.0.clone()).header("content-type", "application/octet-stream"))
+        Ok(Record::new(self.0.clone()).header("content-type", "application/octet-stream"))
     }
 }
 

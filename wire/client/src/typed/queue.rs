@@ -1,7 +1,7 @@
 //! A topic whose jobs have one type.
 
 use super::{Add, BatchError, Encode, TopicOptions, Worker};
-use crate::{CancelOutcome, Client, ErrorCode, FullRecord, Stored, WireError, WireFault};
+use crate::{CancelOutcome, Client, ErrorCode, Record, Stored, WireError, WireFault};
 use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -101,7 +101,7 @@ impl<T> Queue<T> {
     }
 }
 
-pub(super) fn encode(data: &impl Encode) -> Result<FullRecord, WireError> {
+pub(super) fn encode(data: &impl Encode) -> Result<Record, WireError> {
     data.to_record().map_err(|error| {
         let message = format!("the job's data cannot be written as JSON: {error}");
         WireFault::new(ErrorCode::Invalid, message).into()
@@ -160,7 +160,7 @@ impl<T: Encode> Queue<T> {
     where
         T: 'a,
         I: IntoIterator<Item = &'a T>,
-        F: FnMut(&T, FullRecord) -> FullRecord,
+        F: FnMut(&T, Record) -> Record,
     {
         let records = jobs
             .into_iter()
@@ -170,7 +170,7 @@ impl<T: Encode> Queue<T> {
 
     fn store(
         &self,
-        encoded: Vec<Result<FullRecord, WireError>>,
+        encoded: Vec<Result<Record, WireError>>,
     ) -> impl Future<Output = Result<Vec<Stored>, BatchError>> + Send + use<T> {
         let client = self.client.clone();
         let topic = self.name.clone();

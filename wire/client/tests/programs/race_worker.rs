@@ -44,7 +44,7 @@ fn main() {
         }
     };
 
-    // An earlier release builds this file without the feature, and may have no typed layer.
+    // The last release builds this file without the feature.
     #[cfg(feature = "race")]
     if var("TYPED").is_ok() {
         use narad_client::{Delivery, RawBytes};

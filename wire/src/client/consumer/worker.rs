@@ -206,7 +206,6 @@ pub struct Worker<R: Runtime> {
     interrupted: Cell<usize>,
     /// When a handler last ended; kept only with a time limit.
     handler_ended: Cell<Instant>,
-    has_warned_of_postpone: Cell<bool>,
     has_warned_of_delay: Cell<bool>,
 }
 
@@ -258,7 +257,6 @@ impl<R: Runtime> Client<R> {
             overrunning: Cell::new(0),
             interrupted: Cell::new(0),
             handler_ended: Cell::new(Instant::now()),
-            has_warned_of_postpone: Cell::new(false),
             has_warned_of_delay: Cell::new(false),
         }
     }

@@ -6,7 +6,7 @@
 use super::ticket::Ticket;
 use super::{Producer, Receipt, Shared};
 use crate::client::model::Stored;
-use crate::convert::FullRecord;
+use crate::convert::Record;
 use crate::error::{ErrorCode, WireError, WireFault};
 use crate::limits;
 use crate::runtime::Runtime;
@@ -22,7 +22,7 @@ const SWEPT_PART: usize = 16;
 
 enum Progress {
     Queued {
-        receipt: Receipt<Stored>,
+        receipt: Receipt,
         ticket: Rc<Ticket>,
         cost_bytes: usize,
     },
@@ -100,7 +100,7 @@ impl<R: Runtime> Producer<R> {
     /// that was sent may still be stored; see [`WireError::outcome_unknown`].
     pub async fn produce_within(
         &self,
-        records: Vec<FullRecord>,
+        records: Vec<Record>,
         began: Instant,
         give_up: Duration,
     ) -> Vec<Result<Stored, WireError>> {
@@ -135,7 +135,7 @@ impl<R: Runtime> Producer<R> {
         results
     }
 
-    async fn store(&self, records: Vec<FullRecord>, deadline: Instant, call: &mut Vec<Progress>) {
+    async fn store(&self, records: Vec<Record>, deadline: Instant, call: &mut Vec<Progress>) {
         for record in records {
             // Without this lock, a record that needs no wait would pass those that still wait for
             // a lookup. tokio's budget must not keep a caller from taking its place in the line.

@@ -16,7 +16,7 @@ use crate::client::locator::PartitionOwnerCache;
 use crate::client::model::{Produced, Stored};
 use crate::client::owner_rotation::Stint;
 use crate::client::records::has_transient_failure;
-use crate::convert::FullRecord;
+use crate::convert::Record;
 use crate::error::{ErrorCode, Subcode, WireError};
 use crate::limits;
 use crate::runtime::Runtime;
@@ -29,7 +29,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 /// A produced record that has no result yet.
 pub(in crate::client) struct PendingRecord {
-    pub(in crate::client) record: FullRecord,
+    pub(in crate::client) record: Record,
     /// Its id is random, chooses its partition, and has never been sent.
     pub(in crate::client) may_redraw_id: bool,
     pub(in crate::client) queued: Instant,
@@ -114,18 +114,6 @@ pub(in crate::client) async fn send_batch_with_retries<R: Runtime>(
 
     while let Some(error) = attempt(locator, options, &mut route, &mut batch, &report).await {
         let left = &mut batch.records;
-
-        // An older node refuses the whole call if any record has headers, a delay or a dedup id.
-        // Fail those records and resend the rest.
-        let has_extras = |pending: &mut PendingRecord| !pending.record.extras.as_ref().is_empty();
-        if error.code() == Some(ErrorCode::Unsupported) && left.iter_mut().any(has_extras) {
-            left.extract_if(.., has_extras)
-                .for_each(|pending| pending.fail(&report));
-            if !left.is_empty() {
-                route.first = route.tried.pop();
-                continue;
-            }
-        }
 
         // A permanent error of the whole call would be the same at every node.
         let is_permanent = !error.is_transient() && !matches!(*error, WireError::Protocol { .. });

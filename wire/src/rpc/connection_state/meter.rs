@@ -161,11 +161,6 @@ impl ConnectionState {
         ResponseMemoryGuard(self.clone(), bytes)
     }
 
-    /// Does nothing, since a connection's memory counts are always exact. Programs written against
-    /// earlier releases may call it.
-    #[doc(hidden)]
-    pub const fn sweep(&self, _thorough: bool) {}
-
     pub(in crate::rpc) fn update_response_memory(&self) {
         let bytes = self.held_bytes(MemoryShare::Answers);
         self.memory_meter().answers.borrow_mut().resize(bytes);

@@ -6,9 +6,10 @@ use narad_core::ids::{Offset, PartitionIndex};
 use narad_core::routing::partition_for_key;
 use narad_schema::client_capnp::{node, receipt};
 use narad_schema::peer_capnp::peer;
+use narad_wire::build_view;
 use narad_wire::client::{Lease, MemberView, NodeView, PartitionView, PlanStepView, TopicView};
 use narad_wire::convert::{self, Record};
-use narad_wire::error::{DISK_OVERLOADED_DETAIL, ErrorCode, WireFault, denied};
+use narad_wire::error::{ErrorCode, Subcode, WireFault};
 use narad_wire::rpc::ConnectionState;
 use std::cell::RefCell;
 use std::rc::{Rc, Weak};
@@ -61,19 +62,18 @@ impl TestNode {
 
     fn member(cluster: &Cluster, index: usize) -> MemberView {
         let is_dead = cluster.dead.get() == Some(index);
-        MemberView {
+        build_view!(MemberView {
             id: format!("n{index}"),
             addr: cluster.addr(index),
             status: if is_dead { "dead" } else { "alive" }.into(),
             role: if index == 0 { "leader" } else { "voter" }.into(),
-            ..MemberView::default()
-        }
+        })
     }
 
     fn topic(cluster: &Cluster) -> TopicView {
         let partitions = cluster.partitions.borrow();
         let partitions = (0u32..).zip(partitions.iter());
-        let mut topic = TopicView {
+        let mut topic = build_view!(TopicView {
             id: TOPIC_ID,
             name: TOPIC.into(),
             partitions: partitions
@@ -86,9 +86,8 @@ impl TestNode {
                     ..PartitionView::default()
                 })
                 .collect(),
-            ..TopicView::default()
-        };
-        topic.all_settings.ordered = cluster.is_ordered.get();
+        });
+        topic.settings.ordered = cluster.is_ordered.get();
         topic
     }
 }
@@ -169,10 +168,11 @@ macro_rules! answer_leases {
 
 impl node::Server for TestNode {
     async fn info(self: CapRc<Self>, _: node::InfoParams, mut r: node::InfoResults) -> Outcome {
-        self.enter("info").await?;
+        let cluster = self.enter("info").await?;
+        let is_too_old = cluster.too_old.get() == Some(self.index);
         let view = NodeView {
             id: format!("n{}", self.index),
-            version: "test".into(),
+            version: if is_too_old { "0.20.0" } else { "0.21.0" }.into(),
             max_batch_records: 10_000,
             ..NodeView::default()
         };
@@ -183,7 +183,7 @@ impl node::Server for TestNode {
     async fn login(self: CapRc<Self>, _: node::LoginParams, mut r: node::LoginResults) -> Outcome {
         let cluster = self.enter("login").await?;
         if cluster.moods.borrow()[self.index] == Mood::CutOff {
-            let fault = WireFault::new(ErrorCode::Refused, "wrong").detail(denied::UNCONFIRMED);
+            let fault = WireFault::new(ErrorCode::Refused, "wrong").detail(Subcode::Unconfirmed);
             convert::write_fault(r.get().init_error(), &fault);
             return Ok(());
         }
@@ -209,7 +209,7 @@ impl node::Server for TestNode {
         let mood = cluster.moods.borrow()[self.index];
         cluster.timeout_ms.set(params.get_timeout_ms());
         if mood == Mood::Overloaded {
-            let fault = WireFault::new(ErrorCode::Busy, "not now").detail(DISK_OVERLOADED_DETAIL);
+            let fault = WireFault::new(ErrorCode::Busy, "not now").detail(Subcode::DiskOverloaded);
             convert::write_fault(r.get().init_error(), &fault);
             return Ok(());
         }
@@ -441,13 +441,12 @@ impl node::Server for TestNode {
         }
 
         let params = params.get()?;
-        let all_settings = convert::read_settings_view(params.get_settings()?).unwrap();
-        let view = TopicView {
+        let settings = convert::read_settings_view(params.get_settings()?).unwrap();
+        let view = build_view!(TopicView {
             name: params.get_name()?.to_str()?.into(),
             parent: params.get_parent()?.to_str()?.into(),
-            all_settings,
-            ..TopicView::default()
-        };
+            settings,
+        });
         convert::write_topic(r.get().init_topic(), &view);
 
         if cluster.moods.borrow()[0] == Mood::Swallow {

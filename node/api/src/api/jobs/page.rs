@@ -7,9 +7,10 @@ use narad_core::leases::{FailureReason, JobState, UnfinishedJob};
 use narad_core::record::header;
 use narad_core::search::SearchText;
 use narad_storage::StoredRecord;
+use narad_wire::build_view;
 use narad_wire::limits::READ_MAX_BYTES;
 use narad_wire::runtime::slices::give_way;
-use narad_wire::view::{FullJobView, JobView};
+use narad_wire::view::JobView;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -53,7 +54,7 @@ impl ListedJob {
     pub(super) fn into_view(
         mut self,
         holders: &BTreeMap<LeaseHolderHash, ConsumerActivity>,
-    ) -> FullJobView<StoredRecord> {
+    ) -> JobView<StoredRecord> {
         let reason_lost = self.reason == Some(FailureReason::NotKept);
         let (reason, detail) = match (self.reason.take(), self.detail.take()) {
             (None, None) => (
@@ -67,22 +68,21 @@ impl ListedJob {
         let holder = self.job.holder.and_then(|holder| holders.get(&holder));
         let identity = holder.and_then(|holder| holder.identity.clone());
         let identity = identity.unwrap_or_default();
-        let job = JobView {
+        build_view!(JobView<StoredRecord> {
             partition: self.partition.0,
             offset: self.job.offset.0,
-            record: self.record,
             deliveries: self.job.deliveries,
             held_ms: self.job.held_ms,
             due_in_ms: self.job.due_in_ms,
             consumer: identity.name,
             user: identity.user,
             address: identity.address,
-        };
-
-        let mut view = FullJobView::new(job, reason, reason_lost);
-        view.detail = detail;
-        view.state = Some(self.job.state);
-        view
+            reason,
+            reason_lost,
+            detail,
+            state: Some(self.job.state),
+            ..JobView::of_record(self.record)
+        })
     }
 }
 

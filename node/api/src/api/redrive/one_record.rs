@@ -13,7 +13,6 @@ use narad_base::messages::ReplayRange;
 use narad_base::messages::commands::{QueueCommand, RecordPosition};
 use narad_base::task;
 use narad_core::access::Operation;
-use narad_core::features::Feature;
 use narad_core::meta::Topic;
 use narad_core::record::Record;
 use narad_core::redrive::{RedriveRecord, source_topic};
@@ -34,7 +33,6 @@ impl Api {
         place: RecordPosition,
     ) -> Result<String, WireFault> {
         let from = self.dead_letters(name).await?;
-        self.require(Feature::RedriveOne).await?;
 
         let (partition, offset) = place;
         if partition.0 as usize >= from.partitions.len() {

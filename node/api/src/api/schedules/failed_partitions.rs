@@ -17,7 +17,7 @@ async fn degraded_members(shard: &Shard) -> BTreeSet<String> {
         return BTreeSet::new();
     };
 
-    let members = view.members.into_iter().map(|full| full.member);
+    let members = view.members.into_iter();
     let degraded = members.filter(|member| member.failed_partitions > 0);
     degraded.map(|member| member.id).collect()
 }

@@ -44,6 +44,7 @@ pub(in crate::rpc) async fn open(
     };
     let view = ask_shard(server, key, request).await?;
 
+    // A target of 0.21.0 would ask for whole ranges without this.
     results.get().set_sends_pieces(true);
     fill(results.get().init_manifest(), view);
     Ok(())

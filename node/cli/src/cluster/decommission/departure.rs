@@ -9,16 +9,16 @@ use crate::error::{CliError, CliResult};
 use crate::terminal::output::BufferedStdout;
 use narad_text::units;
 use narad_wire::error::{Subcode, WireError};
-use narad_wire::view::{FullMoveView, FullMovesView};
+use narad_wire::view::{MoveView, MovesView};
 use serde_json::json;
 use std::collections::BTreeMap;
 
 /// For each partition, the latest move that found corrupt data on the draining node's disk.
 #[derive(Default)]
-pub(super) struct DamageFoundByMoves(BTreeMap<(String, u32), FullMoveView>);
+pub(super) struct DamageFoundByMoves(BTreeMap<(String, u32), MoveView>);
 
 impl DamageFoundByMoves {
-    pub(super) fn add_moves_off_node(&mut self, node: &str, view: &FullMovesView) {
+    pub(super) fn add_moves_off_node(&mut self, node: &str, view: &MovesView) {
         for move_view in view.finished.iter().chain(&view.moves) {
             if move_view.source == node && !move_view.damage.is_empty() {
                 self.0.insert(
@@ -32,7 +32,7 @@ impl DamageFoundByMoves {
     /// Fetches recent partition moves and adds those that found damage. Errors are ignored, since
     /// the node has left anyway.
     pub(super) async fn with_latest_moves(mut self, session: &CliSession, node: &str) -> Self {
-        if let Ok(view) = session.full_moves().await {
+        if let Ok(view) = session.moves().await {
             self.add_moves_off_node(node, &view);
         }
         self
@@ -56,7 +56,7 @@ pub(super) fn print_node_removed(
 ) -> CliResult {
     session.warn_node_key_still_valid(node);
     if session.json {
-        let damaged: Vec<&FullMoveView> = damaged.0.values().collect();
+        let damaged: Vec<&MoveView> = damaged.0.values().collect();
         return out.write_json_line(
             &json!({"node": node, "removed": true, "elapsed_ms": took_ms, "damaged": damaged}),
         );

@@ -4,7 +4,7 @@
 //! leader has confirmed is ignored.
 
 use crate::error::{CliError, CliResult};
-use narad_wire::client::{FactKind, FullMemberView, FullMovesView};
+use narad_wire::client::{FactKind, MemberView, MovesView};
 use std::time::{Duration, Instant};
 
 /// A drain counts as stuck when its blockers are unchanged and no move has progressed for this
@@ -71,18 +71,18 @@ impl Stuck {
     }
 }
 
-fn is_held_by(member: &FullMemberView, kind: FactKind) -> bool {
+fn is_held_by(member: &MemberView, kind: FactKind) -> bool {
     member.facts.iter().any(|fact| fact.kind == kind)
 }
 
 /// The kind and count of each obstacle. Free bytes change all the time, and are no progress.
 type Holds = Vec<(FactKind, u64)>;
 
-fn holds_of(member: &FullMemberView) -> Holds {
+fn holds_of(member: &MemberView) -> Holds {
     Vec::from_iter(member.facts.iter().map(|fact| (fact.kind, fact.count)))
 }
 
-fn judge(member: &FullMemberView) -> Look {
+fn judge(member: &MemberView) -> Look {
     if !member.draining {
         return Look::Kept;
     }
@@ -107,7 +107,7 @@ type Trace = (u32, u32, u32, u64, Holds, u64, u64);
 const FREED_BYTES: u64 = 16 << 20;
 
 /// `least_used` is the draining node's lowest disk usage seen so far, in bytes.
-fn trace(member: &FullMemberView, moves: &FullMovesView, least_used: u64) -> Trace {
+fn trace(member: &MemberView, moves: &MovesView, least_used: u64) -> Trace {
     // The node may be waiting for its turn, while others' empty partitions come and go.
     let marks = moves
         .moves
@@ -173,8 +173,8 @@ impl<'a> Drain<'a> {
     /// if the drain is stuck.
     pub(super) fn look(
         &mut self,
-        member: &FullMemberView,
-        moves: &FullMovesView,
+        member: &MemberView,
+        moves: &MovesView,
         now: Instant,
     ) -> CliResult<bool> {
         self.unled = None;
@@ -259,45 +259,46 @@ fn held(node: &str, why: &str, state: &str, hint: String) -> CliError {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use narad_core::ids::NodeId;
     use narad_core::planner::NodeRemovalObstacle;
+    use narad_wire::build_view;
     use narad_wire::client::{Fact, MemberView};
 
-    fn judge(member: &MemberView) -> Look {
-        super::judge(&member.clone().into())
+    fn facts_of(obstacle: &NodeRemovalObstacle) -> Vec<Fact> {
+        vec![Fact::of_obstacle(&NodeId("n1".into()), obstacle)]
     }
 
     fn member() -> MemberView {
-        MemberView {
+        build_view!(MemberView {
             id: "n1".into(),
             draining: true,
-            ..MemberView::default()
-        }
+        })
     }
 
     #[test]
     fn a_node_that_is_kept_is_told_from_one_that_goes() {
         assert_eq!(judge(&member()), Look::Going);
-        let kept = MemberView {
+        let kept = build_view!(MemberView {
             draining: false,
             ..member()
-        };
+        });
         assert_eq!(judge(&kept), Look::Kept);
     }
 
     #[test]
     fn a_disk_that_gets_emptier_is_a_sign_of_life_and_one_that_wavers_is_not() {
         let start = Instant::now();
-        let moves = FullMovesView::default();
+        let moves = MovesView::default();
         let looks = |used: fn(u64) -> u64| {
             let mut drain = Drain::of("n1");
             (0..200).find_map(|second| {
-                let deletes = MemberView {
+                let deletes = build_view!(MemberView {
                     held: "3 old copies are not deleted yet".into(),
                     disk_used_bytes: Some(used(second)),
                     ..member()
-                };
+                });
                 let now = start + Duration::from_secs(second);
-                drain.look(&deletes.into(), &moves, now).err()
+                drain.look(&deletes, &moves, now).err()
             })
         };
         assert!(looks(|second| (300 - second) << 24).is_none());
@@ -308,12 +309,12 @@ mod tests {
     #[test]
     fn a_move_that_will_get_another_target_is_awaited_whatever_the_words() {
         for (kind, fails) in [(FactKind::Retargeting, false), (FactKind::Stuck, true)] {
-            let mut held = FullMemberView::from(member());
-            held.member.held = "in other words".into();
+            let mut held = member();
+            held.held = "in other words".into();
             held.facts = vec![Fact::new(kind, held.held.clone())];
 
             let start = Instant::now();
-            let moves = FullMovesView::default();
+            let moves = MovesView::default();
             let mut drain = Drain::of("n1");
             drain.look(&held, &moves, start).expect("it may pass");
 
@@ -332,16 +333,13 @@ mod tests {
         // It came back in between.
         let mut drain = Drain::of("n1");
         drain.unconfirmed(start).expect("it may pass");
-        let moves = FullMovesView::default();
-        drain
-            .look(&member().into(), &moves, start)
-            .expect("it goes on");
+        let moves = MovesView::default();
+        drain.look(&member(), &moves, start).expect("it goes on");
         drain.unconfirmed(start + STUCK_AFTER).expect("it may pass");
     }
 
     #[test]
     fn free_bytes_that_change_are_no_sign_of_life() {
-        use narad_core::ids::NodeId;
         let of = |partitions, room| {
             let hold = NodeRemovalObstacle::NoRoom {
                 partitions,
@@ -349,15 +347,14 @@ mod tests {
                 roomiest: Some((NodeId("n2".into()), room)),
             };
             let held = hold.to_string();
-            let holds = vec![(&hold).into()];
+            let facts = facts_of(&hold);
             trace(
-                &MemberView {
+                &build_view!(MemberView {
                     held,
-                    holds,
+                    facts,
                     ..member()
-                }
-                .into(),
-                &FullMovesView::default(),
+                }),
+                &MovesView::default(),
                 0,
             )
         };
@@ -367,24 +364,24 @@ mod tests {
 
     #[test]
     fn min_voters_counts_only_after_the_drain() {
-        let hold = MemberView {
-            holds: vec![(&NodeRemovalObstacle::MinVoters { voters: 3, min: 3 }).into()],
+        let hold = build_view!(MemberView {
+            facts: facts_of(&NodeRemovalObstacle::MinVoters { voters: 3, min: 3 }),
             ..member()
-        };
+        });
         assert_eq!(judge(&hold), Look::Stuck(Stuck::MinVoters));
         for busy in [
-            MemberView {
+            build_view!(MemberView {
                 owned: 1,
                 ..hold.clone()
-            },
-            MemberView {
+            }),
+            build_view!(MemberView {
                 inbound: 1,
                 ..hold.clone()
-            },
-            MemberView {
+            }),
+            build_view!(MemberView {
                 outbound: 1,
                 ..hold.clone()
-            },
+            }),
         ] {
             assert_eq!(judge(&busy), Look::Going);
         }
@@ -392,37 +389,37 @@ mod tests {
 
     #[test]
     fn what_somebody_must_end_is_told_from_what_passes() {
-        let dead = MemberView {
+        let dead = build_view!(MemberView {
             status: "dead".into(),
             owned: 2,
             held: "dead: start it again; owns 2 partitions".into(),
             ..member()
-        };
+        });
         assert_eq!(judge(&dead), Look::Stuck(Stuck::Dead));
 
         // A complete copy may take the dead owner's place.
-        let copied = MemberView {
+        let copied = build_view!(MemberView {
             outbound: 1,
             ..dead
-        };
+        });
         assert_eq!(judge(&copied), Look::Going);
 
-        let alone = MemberView {
+        let alone = build_view!(MemberView {
             owned: 1,
-            holds: vec![(&NodeRemovalObstacle::NoReceiver).into()],
+            facts: facts_of(&NodeRemovalObstacle::NoReceiver),
             ..member()
-        };
+        });
         assert_eq!(judge(&alone), Look::Stuck(Stuck::NoReceiver));
 
         for hold in [
             NodeRemovalObstacle::EndedCopies(3),
             NodeRemovalObstacle::Owned(2),
         ] {
-            let passes = MemberView {
+            let passes = build_view!(MemberView {
                 owned: 2,
-                holds: vec![(&hold).into()],
+                facts: facts_of(&hold),
                 ..member()
-            };
+            });
             assert_eq!(judge(&passes), Look::Going, "{hold}");
         }
     }

@@ -5,7 +5,7 @@ use crate::cluster::plan::{format_totals, totals};
 use narad_core::health::Health;
 use narad_core::planner::ConcurrentMoveLimits;
 use narad_text::units;
-use narad_wire::client::{FactKind, FullMemberView, FullMovesView, FullPlanView, PlanStepView};
+use narad_wire::client::{FactKind, MemberView, MovesView, PlanStepView, PlanView};
 use std::collections::{BTreeMap, BTreeSet};
 
 const UNKNOWN: &str = "the time that this takes is not known yet";
@@ -14,9 +14,9 @@ const UNKNOWN: &str = "the time that this takes is not known yet";
 /// of the moves after `since_move_id`, which ran under the present `limit` of a node (0: none).
 pub(super) fn estimate(
     nodes: &[String],
-    plan: &FullPlanView,
-    moves: &FullMovesView,
-    members: &[FullMemberView],
+    plan: &PlanView,
+    moves: &MovesView,
+    members: &[MemberView],
     limit: u64,
     since_move_id: u64,
 ) -> (String, Option<u64>) {
@@ -44,7 +44,7 @@ pub(super) fn estimate(
     let copied = running.clone().map(|view| view.bytes_done);
     let bytes = copied.fold(bytes, u64::saturating_sub);
     let mut plan = plan.clone();
-    plan.plan.steps.extend(running.map(|view| PlanStepView {
+    plan.steps.extend(running.map(|view| PlanStepView {
         from: view.source.clone(),
         to: view.target.clone(),
         bytes: view.bytes_left,
@@ -75,9 +75,9 @@ pub(super) fn estimate(
 /// Names a source or target of the drain that may not copy at any known pace, with its condition.
 fn describe_sick_node(
     nodes: &[String],
-    plan: &FullPlanView,
-    moves: &FullMovesView,
-    members: &[FullMemberView],
+    plan: &PlanView,
+    moves: &MovesView,
+    members: &[MemberView],
 ) -> Option<String> {
     let planned = plan.steps.iter().chain(&plan.later).map(|step| &step.to);
     let running = moves
@@ -99,7 +99,7 @@ fn describe_sick_node(
 
 /// The pace at which the middle byte was copied. Tiny partitions are many, and say nothing about
 /// the bandwidth.
-fn median_pace(moves: &FullMovesView, since_move_id: u64) -> Option<u64> {
+fn median_pace(moves: &MovesView, since_move_id: u64) -> Option<u64> {
     let all = moves.moves.iter().chain(&moves.finished);
     let comparable = all.filter(|view| view.move_id > since_move_id && view.bytes_per_s > 0);
     let mut paces =
@@ -130,7 +130,7 @@ struct Shape {
 }
 
 impl Shape {
-    fn of(plan: &FullPlanView, total_bytes: u64) -> Self {
+    fn of(plan: &PlanView, total_bytes: u64) -> Self {
         let steps = || plan.steps.iter().chain(&plan.later);
         let sums_by = |node: fn(&PlanStepView) -> &String| {
             let mut sums = BTreeMap::<&String, u64>::new();
@@ -147,7 +147,7 @@ impl Shape {
         let narrower_side = sent.len().min(received.len()).max(1) as u64;
         let listed_sums = sent.values().chain(received.values()).copied();
 
-        // An older leader does not say what its limits allow.
+        // A plan that starts nothing now does not say what the limits allow.
         let said = plan.find(FactKind::AtATime).map(|fact| fact.count);
         let by_default =
             ConcurrentMoveLimits::default().moves_at_a_time(sent.len(), received.len());
@@ -166,7 +166,8 @@ impl Shape {
 mod tests {
     use super::*;
     use narad_core::planner::PlanNote;
-    use narad_wire::client::{MemberView, MoveView, PlanView};
+    use narad_wire::build_view;
+    use narad_wire::client::{Fact, MoveView};
 
     #[test]
     fn a_dead_or_suspected_target_is_named_instead_of_a_time() {
@@ -175,11 +176,12 @@ mod tests {
             bytes: 1_000,
             ..PlanStepView::default()
         };
-        let plan = FullPlanView::from(PlanView {
+        let plan = build_view!(PlanView {
             steps: vec![step],
-            ..PlanView::default()
+            total_steps: 1,
+            total_bytes: 1_000
         });
-        let moves = FullMovesView::new(Vec::new(), Vec::new());
+        let moves = MovesView::new(Vec::new(), Vec::new());
 
         for (id, health, words) in [
             ("n2", "dead", "not known yet, because n2 is dead"),
@@ -187,10 +189,7 @@ mod tests {
             ("n2", "well", "about"),
             ("n3", "dead", "about"),
         ] {
-            let mut member = FullMemberView::from(MemberView {
-                id: id.into(),
-                ..MemberView::default()
-            });
+            let mut member = build_view!(MemberView { id: id.into() });
             member.health = health.into();
 
             let (text, ms) = estimate(&[], &plan, &moves, &[member], 1_000, 0);
@@ -207,51 +206,50 @@ mod tests {
             bytes: 1_000,
             ..PlanStepView::default()
         };
-        let mut plan = PlanView {
+        let mut plan = build_view!(PlanView {
             steps: (0..16).map(step).collect(),
-            ..PlanView::default()
-        };
-        let earlier = MoveView {
+            total_steps: 16,
+            total_bytes: 16_000,
+        });
+        let earlier = build_view!(MoveView {
             move_id: 1,
             bytes_per_s: 1_000,
-            ..MoveView::default()
-        };
-        let moves = FullMovesView::new(Vec::new(), vec![earlier.into()]);
+        });
+        let moves = MovesView::new(Vec::new(), vec![earlier]);
         let seconds = |plan: &PlanView, limit| {
-            estimate(&[], &plan.clone().into(), &moves, &[], limit, 0)
+            estimate(&[], &plan.clone(), &moves, &[], limit, 0)
                 .1
                 .unwrap()
                 / 1_000
         };
 
         assert_eq!([seconds(&plan, 0), seconds(&plan, 2_000)], [2, 4]);
-        plan.notes.push(PlanNote::AtATime(2).to_string());
+        plan.add(Fact::from(&PlanNote::AtATime(2)));
         assert_eq!(seconds(&plan, 0), 8);
         plan.steps[0].bytes = 60_000;
+        plan.total_bytes += 59_000;
         assert_eq!(seconds(&plan, 0), 60);
     }
 
     #[test]
     fn running_moves_count_with_what_they_have_left_unless_one_is_held_up() {
-        let plan = PlanView {
+        let plan = build_view!(PlanView {
             total_steps: 3,
             total_bytes: 30_000,
-            ..PlanView::default()
-        };
+        });
 
         for (last_error, expected_ms) in [("", Some(4_000)), ("stuck", None)] {
-            let running = MoveView {
+            let running = build_view!(MoveView {
                 source: "n4".into(),
                 move_id: 1,
                 bytes_done: 6_000,
                 bytes_left: 4_000,
                 bytes_per_s: 1_000,
                 last_error: last_error.into(),
-                ..MoveView::default()
-            };
-            let moves = FullMovesView::new(vec![running.into(); 3], Vec::new());
+            });
+            let moves = MovesView::new(vec![running; 3], Vec::new());
             assert_eq!(
-                estimate(&["n4".into()], &plan.clone().into(), &moves, &[], 0, 0).1,
+                estimate(&["n4".into()], &plan.clone(), &moves, &[], 0, 0).1,
                 expected_ms
             );
         }
@@ -259,21 +257,21 @@ mod tests {
 
     #[test]
     fn the_estimate_goes_by_the_median_pace_and_says_what_it_does_not_know() {
-        let plan = PlanView {
+        let plan = build_view!(PlanView {
             total_steps: 5_000,
             total_bytes: 1_000 << 20,
-            ..PlanView::default()
-        };
-        let of = |(move_id, mib): (u64, u64)| MoveView {
-            move_id,
-            bytes_per_s: mib << 20,
-            ..MoveView::default()
+        });
+        let of = |(move_id, mib): (u64, u64)| {
+            build_view!(MoveView {
+                move_id,
+                bytes_per_s: mib << 20,
+            })
         };
         let finished = (1..).zip([0, 10, 100, 900]).map(of);
-        let moves = FullMovesView::new(Vec::new(), finished.map(Into::into).collect());
+        let moves = MovesView::new(Vec::new(), finished.collect());
 
         let says = |plan: &PlanView, limit, since_move_id, words: &str| {
-            let (text, ms) = estimate(&[], &plan.clone().into(), &moves, &[], limit, since_move_id);
+            let (text, ms) = estimate(&[], &plan.clone(), &moves, &[], limit, since_move_id);
             assert_eq!(ms.is_some(), text.contains("about"), "{text}");
             assert!(text.contains(words), "{text}");
         };
@@ -284,10 +282,12 @@ mod tests {
         says(&plan, 0, 3, "900 MiB/s of the latest moves");
         says(&plan, 0, 4, UNKNOWN);
 
-        let unreported = |total_bytes| PlanView {
-            total_bytes,
-            notes: vec![format!("wait {}", narad_core::planner::AWAITS_REPORTS)],
-            ..plan.clone()
+        let unreported = |total_bytes| {
+            build_view!(PlanView {
+                total_bytes,
+                facts: vec![Fact::new(FactKind::SizesUnreported, String::new())],
+                ..plan.clone()
+            })
         };
         says(
             &unreported(0),
@@ -296,15 +296,5 @@ mod tests {
             &format!("move, size not known yet; {UNKNOWN}"),
         );
         says(&unreported(2), 0, 0, &format!("at least 2 B; {UNKNOWN}"));
-
-        let step = |bytes| PlanStepView {
-            bytes,
-            ..PlanStepView::default()
-        };
-        let of_old_node = PlanView {
-            steps: vec![step(2), step(0)],
-            ..PlanView::default()
-        };
-        says(&of_old_node, 0, 0, "2 partitions to move, at least 2 B");
     }
 }

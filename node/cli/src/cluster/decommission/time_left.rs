@@ -6,7 +6,7 @@
 
 use crate::cluster::plan::totals;
 use narad_text::units;
-use narad_wire::client::{FullMovesView, FullPlanView, MemberView};
+use narad_wire::client::{MemberView, MovesView, PlanView};
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -55,7 +55,7 @@ impl fmt::Display for DrainForecast {
 }
 
 /// The bytes that have yet to leave the node; `None` until its partitions' sizes are reported.
-fn bytes_left(member: &MemberView, plan: &FullPlanView, moves: &FullMovesView) -> Option<u64> {
+fn bytes_left(member: &MemberView, plan: &PlanView, moves: &MovesView) -> Option<u64> {
     let (mut unlisted, mut unlisted_bytes, is_whole) = totals(plan);
     let mut own = BTreeMap::new();
     let planned = plan.steps.iter().chain(&plan.later);
@@ -101,8 +101,8 @@ impl DrainPace {
     pub(super) fn observe(
         &mut self,
         member: &MemberView,
-        plan: &FullPlanView,
-        moves: &FullMovesView,
+        plan: &PlanView,
+        moves: &MovesView,
         limit: u64,
         now: Instant,
     ) -> DrainForecast {

@@ -11,7 +11,7 @@ use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
 use crate::terminal::interrupt::Interrupt;
 use crate::terminal::output::{BufferedStdout, ProgressDisplay};
-use narad_wire::client::{FactKind, FullMemberView, FullMembersView, FullMovesView};
+use narad_wire::client::{FactKind, MemberView, MembersView, MovesView};
 use serde_json::json;
 use std::time::{Duration, Instant};
 
@@ -37,7 +37,7 @@ struct Leaving<'a> {
 }
 
 impl Leaving<'_> {
-    fn member<'v>(&self, view: &'v FullMembersView) -> Option<&'v FullMemberView> {
+    fn member<'v>(&self, view: &'v MembersView) -> Option<&'v MemberView> {
         view.members
             .iter()
             .find(|member| member.id == self.drain.node)
@@ -46,8 +46,8 @@ impl Leaving<'_> {
     /// Takes a poll, and returns the node's line of the display. Fails if its drain is stuck.
     fn look(
         &mut self,
-        member: &FullMemberView,
-        moves: &FullMovesView,
+        member: &MemberView,
+        moves: &MovesView,
         progress: &ProgressDisplay,
     ) -> CliResult<String> {
         self.damaged.add_moves_off_node(&member.id, moves);
@@ -107,7 +107,7 @@ pub(super) async fn wait_until_removed(
     };
 
     loop {
-        let view = session.full_members().await?;
+        let view = session.members().await?;
         // Only the leader's view counts, since a node's own may be stale.
         if view.local {
             wait.show_no_leader()?;
@@ -138,7 +138,7 @@ impl Wait<'_> {
 
     async fn print_departures(
         &mut self,
-        view: &FullMembersView,
+        view: &MembersView,
         out: &mut BufferedStdout,
     ) -> CliResult {
         for node in std::mem::take(&mut self.leaving) {
@@ -158,8 +158,8 @@ impl Wait<'_> {
         Ok(())
     }
 
-    async fn show_progress(&mut self, view: &FullMembersView) -> CliResult {
-        let moves = self.session.full_moves().await?;
+    async fn show_progress(&mut self, view: &MembersView) -> CliResult {
+        let moves = self.session.moves().await?;
         self.update_forecasts(view, &moves).await;
 
         let has_others = self.leaving.len() > 1;
@@ -183,7 +183,7 @@ impl Wait<'_> {
         Ok(())
     }
 
-    async fn update_forecasts(&mut self, view: &FullMembersView, moves: &FullMovesView) {
+    async fn update_forecasts(&mut self, view: &MembersView, moves: &MovesView) {
         let began = Instant::now();
         let members = self.leaving.iter().filter_map(|node| node.member(view));
         let owners = members.filter(|member| member.owned > 0);
@@ -192,7 +192,7 @@ impl Wait<'_> {
             return;
         }
 
-        let preview = self.session.full_decommission(&owners, false, true);
+        let preview = self.session.decommission_nodes(&owners, false, true);
         let (plan, limit) = futures::join!(preview, self.session.copy_limit_since());
         for node in &mut self.leaving {
             node.forecast = match (node.member(view), &plan, &limit) {
@@ -208,7 +208,7 @@ impl Wait<'_> {
     }
 }
 
-fn message(member: &FullMemberView, moves: &FullMovesView, left: DrainForecast) -> String {
+fn message(member: &MemberView, moves: &MovesView, left: DrainForecast) -> String {
     let mut text = format!(
         "{}: {} owned, {} moving away",
         member.id, member.owned, member.outbound

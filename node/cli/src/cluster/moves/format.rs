@@ -3,26 +3,26 @@
 use crate::terminal::output::{render_rows, render_table, table_with_headers};
 use narad_core::moves::bottleneck::{Bottleneck, CopyTimes};
 use narad_text::units;
-use narad_wire::client::{FullMoveView, FullMovesView, MoveView};
+use narad_wire::client::{MoveView, MovesView};
 
 /// Most finished moves in the text output; `--json` shows the nodes' whole history.
 const FINISHED_SHOWN: usize = 20;
 
 /// Describes the corrupt data that a partition move found on its source node, if any.
-pub(crate) fn describe_source_damage(move_view: &FullMoveView) -> Option<String> {
+pub(crate) fn describe_source_damage(move_view: &MoveView) -> Option<String> {
     let name = format!("{}/{}", move_view.topic, move_view.partition);
     let damage = &move_view.damage;
     (!damage.is_empty()).then(|| format!("{name} was damaged on {}: {damage}", move_view.source))
 }
 
-pub(super) fn history(view: &FullMovesView) -> String {
+pub(super) fn history(view: &MovesView) -> String {
     let lines = std::iter::once(history_table(view) + &copy_times(&view.finished))
         .chain(view.finished.iter().filter_map(describe_source_damage));
     lines.collect::<Vec<_>>().join("\n")
 }
 
 /// Formats finished moves, and the parts of their freezes.
-fn history_table(view: &FullMovesView) -> String {
+fn history_table(view: &MovesView) -> String {
     if view.finished.is_empty() {
         return "no move has ended since the nodes were started".to_owned();
     }
@@ -90,7 +90,7 @@ fn history_table(view: &FullMovesView) -> String {
 
 /// Says how much is left to copy of `count` moves. Some of them may be missing from `moves`.
 pub(crate) fn format_bytes_left<'a>(
-    moves: impl Iterator<Item = &'a FullMoveView>,
+    moves: impl Iterator<Item = &'a MoveView>,
     count: usize,
 ) -> String {
     let known: Vec<u64> = moves
@@ -103,7 +103,7 @@ pub(crate) fn format_bytes_left<'a>(
 }
 
 /// Summarizes the running partition moves in one line.
-pub(super) fn summarize_running_moves(view: &FullMovesView, planned: usize) -> String {
+pub(super) fn summarize_running_moves(view: &MovesView, planned: usize) -> String {
     let bytes_per_s: u64 = view
         .moves
         .iter()
@@ -134,7 +134,7 @@ pub(super) fn summarize_running_moves(view: &FullMovesView, planned: usize) -> S
     text
 }
 
-pub(super) fn overview(view: &FullMovesView) -> String {
+pub(super) fn overview(view: &MovesView) -> String {
     let mut text = if view.moves.is_empty() {
         "nothing moves".to_owned()
     } else {
@@ -149,7 +149,7 @@ pub(super) fn overview(view: &FullMovesView) -> String {
 }
 
 /// Says which moves wait for others, as lines to append.
-fn waits(moves: &[FullMoveView]) -> String {
+fn waits(moves: &[MoveView]) -> String {
     let waiting = moves.iter().filter(|one| !one.waits_for.is_empty());
     let lines = String::from_iter(waiting.map(|one| {
         format!(
@@ -163,7 +163,7 @@ fn waits(moves: &[FullMoveView]) -> String {
 }
 
 /// Formats the table of running moves.
-fn running(moves: &[FullMoveView]) -> String {
+fn running(moves: &[MoveView]) -> String {
     // Show freeze details only while a partition is frozen, which is rare, to keep the table
     // narrow.
     let is_any_frozen = moves.iter().any(|move_view| move_view.frozen_for_us > 0);
@@ -217,7 +217,7 @@ fn running(moves: &[FullMoveView]) -> String {
 }
 
 /// Formats the table of finished moves.
-fn finished(moves: &[FullMoveView]) -> String {
+fn finished(moves: &[MoveView]) -> String {
     let heads = [
         "partition",
         "from",
@@ -270,7 +270,7 @@ fn finished(moves: &[FullMoveView]) -> String {
 }
 
 /// Formats where the time went, as a table to append, for the moves whose bottleneck is known.
-fn copy_times(moves: &[FullMoveView]) -> String {
+fn copy_times(moves: &[MoveView]) -> String {
     let measured_moves: Vec<_> = moves
         .iter()
         .filter_map(|move_view| {
@@ -285,11 +285,7 @@ fn copy_times(moves: &[FullMoveView]) -> String {
         return String::new();
     }
 
-    let has_old_source = measured_moves
-        .iter()
-        .any(|(.., times)| times.source_or_link_us > 0);
-    let mut parts = Bottleneck::ALL.to_vec();
-    parts.retain(|part| has_old_source || *part != Bottleneck::SourceOrLink);
+    let parts = Bottleneck::ALL;
     let part_heads: Vec<_> = parts.iter().map(|part| format!(">{part}")).collect();
     let mut heads = vec!["partition", "to", "bottleneck"];
     heads.extend(part_heads.iter().map(String::as_str));
@@ -308,15 +304,7 @@ fn copy_times(moves: &[FullMoveView]) -> String {
         rows.add_row(row);
     }
 
-    let note = if has_old_source {
-        "\nsource or link: a source before 0.15.0 does not tell its throttle and its disk from the link"
-    } else {
-        ""
-    };
-    format!(
-        "\n\nwhere the copies' time went\n{}{note}",
-        render_table(&rows)
-    )
+    format!("\n\nwhere the copies' time went\n{}", render_table(&rows))
 }
 
 /// Formats the copy rate (B), which is unknown before anything was copied.
@@ -341,9 +329,10 @@ fn ratio(move_view: &MoveView) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use narad_wire::build_view;
 
     fn moving() -> MoveView {
-        MoveView {
+        build_view!(MoveView {
             topic: "orders".into(),
             partition: 3,
             source: "n1".into(),
@@ -354,13 +343,12 @@ mod tests {
             bytes_per_s: 200 << 20,
             write_bytes_per_s: 20 << 20,
             passes: 1,
-            ..MoveView::default()
-        }
+        })
     }
 
     #[test]
     fn a_running_move_shows_how_far_it_is() {
-        let view = FullMovesView::new(vec![moving().into()], Vec::new());
+        let view = MovesView::new(vec![moving()], Vec::new());
         let text = overview(&view);
         for part in ["orders/3", "catch_up", "75", "3.0 GiB", "200 MiB/s", "0.10"] {
             assert!(text.contains(part), "{part} is missing in\n{text}");
@@ -381,12 +369,12 @@ mod tests {
         new.partition = 11;
         new.bytes_per_s = 0;
         new.phase = "open".into();
-        let text = running(&[frozen.into(), new.clone().into()]);
+        let text = running(&[frozen, new.clone()]);
         assert!(text.contains("frozen") && text.contains("62 ms"), "{text}");
         for line in text.lines() {
             assert!(line.chars().count() <= 100, "{line}");
         }
-        let text = running(&[new.into()]);
+        let text = running(&[new]);
         assert!(
             !text.contains("frozen") && !text.contains("0 B/s"),
             "{text}"
@@ -400,7 +388,7 @@ mod tests {
         done.freeze_us = 123_456;
         done.split.drain_us = 100_000;
         done.split.flip_us = 20_000;
-        let view = FullMovesView::new(Vec::new(), vec![done.into()]);
+        let view = MovesView::new(Vec::new(), vec![done]);
         let text = history(&view);
         let words = Vec::from_iter(text.split_whitespace()).join(" ");
         assert!(words.contains("3.0 GiB 200 MiB/s"), "{text}");
@@ -408,24 +396,24 @@ mod tests {
         for line in text.lines() {
             assert!(line.chars().count() <= 100, "{line}");
         }
-        assert!(history(&FullMovesView::default()).contains("no move"));
+        assert!(history(&MovesView::default()).contains("no move"));
     }
 
     #[test]
     fn running_and_finished_moves_name_their_bottleneck_and_unmeasured_ones_name_none() {
         let shown = |times: Option<CopyTimes>| {
-            let mut full = FullMoveView::from(moving());
+            let mut full = moving();
             full.bottleneck = times.and_then(|times| times.bottleneck());
             full.copy_times = times.map(Into::into);
-            let running = FullMovesView::new(vec![full.clone()], Vec::new());
-            let ended = FullMovesView::new(Vec::new(), vec![full]);
+            let running = MovesView::new(vec![full.clone()], Vec::new());
+            let ended = MovesView::new(Vec::new(), vec![full]);
             [overview(&running), history(&ended), overview(&ended)].map(|text| {
                 assert!(text.lines().all(|line| line.len() <= 100), "{text}");
                 text.split_whitespace().collect::<Vec<_>>().join(" ")
             })
         };
 
-        let mut times = CopyTimes {
+        let times = CopyTimes {
             throttle_us: 1_000,
             target_disk_us: 2_500_000,
             ..CopyTimes::default()
@@ -437,11 +425,6 @@ mod tests {
         }
         assert!(ended.ends_with("target disk"), "{ended}");
 
-        times.source_or_link_us = 9_000_000;
-        let [running, ..] = shown(Some(times));
-        let row = "n4 source or link 1 ms - - 2.5 s - 9.0 s source or link: a source before";
-        assert!(running.contains(row), "{running}");
-
         for text in shown(None) {
             assert!(!text.contains("throttle"), "{text}");
         }
@@ -451,18 +434,18 @@ mod tests {
     fn a_stalled_move_says_why() {
         let mut stalled = moving();
         stalled.last_error = "n1 does not answer".into();
-        let view = FullMovesView::new(vec![stalled.into()], Vec::new());
+        let view = MovesView::new(vec![stalled], Vec::new());
         assert!(summarize_running_moves(&view, 0).contains("n1 does not answer"));
     }
 
     #[test]
     fn the_history_shows_when_the_new_owner_was_ready() {
-        let mut done = FullMoveView::from(moving());
-        done.progress.freeze_us = 3_000;
+        let mut done = moving();
+        done.freeze_us = 3_000;
         done.ready_us = 4_500_000;
         done.reread_bytes = 500 << 20;
 
-        let text = history(&FullMovesView::new(Vec::new(), vec![done]));
+        let text = history(&MovesView::new(Vec::new(), vec![done]));
         let words = Vec::from_iter(text.split_whitespace()).join(" ");
         assert!(words.ends_with("3.00 4500.00 500 MiB"), "{text}");
     }
@@ -472,7 +455,7 @@ mod tests {
         let mut done = moving();
         done.outcome = "flipped".into();
         done.freeze_us = 3_450;
-        let view = FullMovesView::new(Vec::new(), vec![done.into()]);
+        let view = MovesView::new(Vec::new(), vec![done]);
         let text = overview(&view);
         assert!(
             text.contains("3.45 ms") && text.contains("not converged"),

@@ -108,7 +108,7 @@ fn fits(record: &Record, topic: &TopicView) -> bool {
 /// Whether a copy of the record could be neither cancelled nor told from a repeat. Within a window,
 /// the id of the original goes on counting.
 fn has_live_id(record: &Record, topic: &TopicView) -> bool {
-    topic.all_settings.dedup_until_done && record.extras.dedup_id().is_some()
+    topic.settings.dedup_until_done && record.extras.dedup_id().is_some()
 }
 
 fn listed(names: &[&str]) -> String {
@@ -209,7 +209,7 @@ impl<'a> RedrivePlan<'a> {
         // Records that stay cannot be requeued if the topic is ordered or refuses the caller's
         // produce.
         let mut requeue_refusal = None;
-        if plan.from.all_settings.ordered {
+        if plan.from.settings.ordered {
             let why =
                 "the order of their keys keeps more than --max-leases records in front of them";
             requeue_refusal = Some(CliError::new(
@@ -333,7 +333,7 @@ impl<'a> RedrivePlan<'a> {
         let mut blocked_count = 0;
 
         while request.from < request.to {
-            let batch = session.peek_once_full(name, request).await?;
+            let batch = session.peek_once(name, request).await?;
             for replayed in &batch.records {
                 let staying_before = scan.waiting - scan.all.moves - blocked_count;
                 scan.waiting += 1;
@@ -343,7 +343,7 @@ impl<'a> RedrivePlan<'a> {
                     .record
                     .key
                     .as_deref()
-                    .filter(|_| self.from.all_settings.ordered);
+                    .filter(|_| self.from.settings.ordered);
                 let key = key.map(routing::stable_hash);
                 // Every key is held at first, and is released below if its record moves.
                 if key.is_some_and(|key| !held_keys.insert(key)) {
@@ -475,7 +475,7 @@ impl<'a> RedrivePlan<'a> {
         let from = &self.from.name;
         let to = &topic.name;
         let mut touches = Vec::new();
-        if topic.all_settings.replace_waiting {
+        if topic.settings.replace_waiting {
             let note = format!(
                 "in {to}, redriven records replace nothing: each runs after its key's newer jobs, also after a delayed one"
             );

@@ -7,7 +7,7 @@ use narad_wire::view::{Block, Count, PartitionView, TopicView};
 /// redrive ignores both.
 pub(super) fn ignore_limits_of_consumers(topic: &mut TopicView) {
     let bound = u64::from(topic.settings.max_leases);
-    if topic.all_settings.paused {
+    if topic.settings.paused {
         return;
     }
     for backlog in topic
@@ -32,7 +32,7 @@ pub(super) const fn count_blocked_records(partition: &PartitionView) -> u64 {
 
 /// The explanation printed for the [`count_blocked_records`] records.
 pub(super) const fn explain_blocked_records(topic: &TopicView) -> &'static str {
-    match topic.all_settings.paused {
+    match topic.settings.paused {
         true => "it is paused",
         false => "they are blocked, and narad topic describe says by what",
     }

@@ -15,17 +15,10 @@ fn world_of(versions: &[&str]) -> World {
     world
 }
 
-/// A cluster that may go back to the release before [`Feature::MaxRate`].
-fn before_max_rate() -> World {
-    let mut world = world_of(&["0.20.0"]);
-    world.state.oldest_release = Some(Release([0, 15, 0]));
-    world
-}
-
-fn create_with_rate(topic: &str) -> Command {
+fn create_fair(topic: &str) -> Command {
     let mut command = create(topic, 1, None);
     if let Command::CreateTopic { settings, .. } = &mut command {
-        settings.max_rate = Rate::parse("5/s").unwrap();
+        settings.fair = true;
     }
     command
 }
@@ -74,47 +67,33 @@ fn a_late_finalisation_of_an_earlier_release_changes_nothing() {
 }
 
 #[test]
-fn no_feature_of_release_0_19_waits_since_its_nodes_apply_the_same_log() {
-    let world = world_of(&["0.20.0"]);
-
-    for (feature, name) in Feature::unsupported_by_version("0.1.0") {
-        let is_of_0_19 = feature.is_supported_by_version("0.19.0");
-        assert!(
-            !is_of_0_19 || world.state.all_members_support(feature),
-            "{name}"
-        );
-    }
-}
-
-#[test]
-fn only_features_that_store_something_wait() {
-    let mut world = before_max_rate();
-    assert!(!world.state.all_members_support(Feature::LentVotes));
-    assert!(world.state.all_members_support(Feature::JobSearch));
+fn a_feature_waits_for_the_finalisation() {
+    let mut world = world_of(&["0.20.0"]);
+    assert!(!world.state.all_members_support(Feature::Schedules));
 
     world.done(FINALIZE);
-    assert!(world.state.all_members_support(Feature::LentVotes));
+    assert!(world.state.all_members_support(Feature::Schedules));
 }
 
 #[test]
 fn a_new_setting_needs_its_release_finalised_and_a_default_does_not() {
-    let state = before_max_rate().state;
+    let state = world_of(&["0.20.0"]).state;
     let wrapped = Command::WithinQuota {
         user: "ann".into(),
         at_ms: 0,
-        change: create_with_rate("a").into(),
+        change: create_fair("a").into(),
     };
 
-    let needed = Some(Feature::MaxRate.since());
+    let needed = Some(Feature::FairKeys.since());
     assert_eq!(state.finalization_needed_for(&wrapped), needed);
     assert_eq!(state.finalization_needed_for(&create("a", 1, None)), None);
 }
 
 #[test]
 fn a_request_that_would_be_refused_is_found_out_before_the_finalisation() {
-    let mut world = before_max_rate();
+    let mut world = world_of(&["0.20.0"]);
     world.topic("taken", 1, None);
-    let attempt = |topic| world.state.try_request(&[create_with_rate(topic)]);
+    let attempt = |topic| world.state.try_request(&[create_fair(topic)]);
 
     assert_eq!(attempt("taken"), Err(Refusal::TopicExists));
     assert_eq!(attempt("free"), Ok(()));

@@ -169,15 +169,11 @@ fn moving_off_an_old_node() -> (World, PartitionKey) {
 }
 
 #[test]
-fn salvage_points_wait_for_every_member_but_the_dead_one_and_keep_older_nodes_out() {
+fn salvage_points_keep_older_nodes_out() {
     let (mut world, moving) = moving_off_an_old_node();
     world.kill(1);
     world.done(world.promote(moving, 7, 7));
 
-    world.done(member(3, "0.17.0"));
-    assert!(!world.state.should_keep_salvage_points(&node(1)));
-    world.kill(3);
-    world.done(forget(&world, 3));
     assert!(world.state.should_keep_salvage_points(&node(1)));
 
     world.done(forget(&world, 1));

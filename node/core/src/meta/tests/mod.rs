@@ -8,6 +8,7 @@ mod index;
 mod lasting_access;
 mod members;
 mod moves;
+mod old_members;
 mod queues;
 mod random;
 mod schedules;

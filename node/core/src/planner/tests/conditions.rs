@@ -110,8 +110,8 @@ fn an_empty_partition_moves_only_to_a_disk_with_room_for_a_segment() {
 }
 
 #[test]
-fn a_command_names_the_worse_disks_once_every_member_can_apply_that() {
-    let mut world = World::new(3);
+fn a_command_names_the_worse_disks() {
+    let world = World::new(3);
     let mut reports = reports(&world, &[2], &[3]);
     reports.free.insert(node(1), DISK_FULL_BYTES);
 
@@ -128,20 +128,15 @@ fn a_command_names_the_worse_disks_once_every_member_can_apply_that() {
             topic: crate::ids::TopicId(1),
             partitions: 2,
             full,
-            spreads: false,
+            spreads: true,
         }),
     };
-    let commands: [(&dyn Fn(Vec<NodeId>) -> Command, _); 2] =
-        [(&within_quota, "0.3.0"), (&forget, "0.17.0")];
+    let commands: [&dyn Fn(Vec<NodeId>) -> Command; 2] = [&within_quota, &forget];
 
-    for (command, since) in commands {
+    for command in commands {
         let asked = command(Vec::new());
         assert!(places_partitions(&asked));
-        assert_eq!(judge(&world, &reports, &asked), PlacementVerdict::Propose);
 
-        for member in world.state.members.values_mut() {
-            Arc::make_mut(member).version = since.into();
-        }
         let placed = Box::new(command(vec![node(2), node(3)]));
         assert_eq!(
             judge(&world, &reports, &asked),

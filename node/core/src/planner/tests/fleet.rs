@@ -101,11 +101,6 @@ impl Fleet {
         }
     }
 
-    pub(super) fn set_version(&mut self, number: u64, version: &str) {
-        let member = self.world.state.members.get_mut(&node(number)).unwrap();
-        Arc::make_mut(member).version = version.into();
-    }
-
     pub(super) fn move_by_hand(&mut self, key: PartitionKey, to: &NodeId) {
         let mut command = self.world.set_target(key, 1);
         if let Command::SetTarget { target, manual, .. } = &mut command {

@@ -58,24 +58,14 @@ fn load_alone_starts_no_move() {
 }
 
 #[test]
-fn the_heavy_partitions_of_one_topic_are_found_but_rates_count_only_if_all_report_them() {
-    let cases = [
-        ((GIB, 0), "0.18.0", 0, 1.0),
-        ((1, 1 << 20), "0.18.0", 1, 2.0),
-        ((1, 1 << 20), "0.19.0", 1, 1.0),
-    ];
-
-    for (heavy, version, kind, expected) in cases {
+fn the_heavy_partitions_of_one_topic_are_found() {
+    for (heavy, kind) in [((GIB, 0), 0), ((1, 1 << 20), 1)] {
         let mut fleet = Fleet::new(1, 0);
         fleet.add_topic("t", &[(0, 0), (0, 0), (0, 0), (2, 0), heavy, heavy]);
         fleet.add_nodes(1, DISK_BYTES);
-        fleet.set_version(2, version);
 
         fleet.settle();
-        assert!(
-            (fleet.worst()[kind] - expected).abs() < 0.01,
-            "{heavy:?} {version}"
-        );
+        assert!((fleet.worst()[kind] - 1.0).abs() < 0.01, "{heavy:?}");
     }
 }
 
@@ -117,30 +107,24 @@ fn a_truncated_plan_expects_the_large_partitions_to_move() {
 }
 
 #[test]
-fn new_partitions_are_spread_once_every_member_places_them_alike() {
-    for (version, expected) in [("0.18.0", 3), ("0.19.0", 6)] {
-        let mut fleet = Fleet::new(6, 0);
-        fleet.set_version(6, version);
+fn new_partitions_are_spread() {
+    let mut fleet = Fleet::new(6, 0);
 
-        let queues = Vec::from_iter((0..16).map(|number| {
-            fleet.add_topic(&format!("q{number}-dead"), &[(0, 0); 3]);
-            fleet.add_topic(&format!("q{number}"), &[(0, 0); 3])
-        }));
-        let owners = queues.iter().flat_map(|queue| fleet.world.owners(*queue));
-        assert_eq!(BTreeSet::from_iter(owners).len(), expected);
+    let queues = Vec::from_iter((0..16).map(|number| {
+        fleet.add_topic(&format!("q{number}-dead"), &[(0, 0); 3]);
+        fleet.add_topic(&format!("q{number}"), &[(0, 0); 3])
+    }));
+    let owners = queues.iter().flat_map(|queue| fleet.world.owners(*queue));
+    assert_eq!(BTreeSet::from_iter(owners).len(), 6);
 
-        let topic = *fleet.world.state.names.get("q0-dead").unwrap();
-        let unmarked = format!(
-            r#"{{"command":"grow_topic","topic":{},"partitions":6,"full":[]}}"#,
-            topic.0
-        );
-        fleet.propose(serde_json::from_str(&unmarked).unwrap());
-        assert_eq!(
-            BTreeSet::from_iter(fleet.world.owners(topic)).len(),
-            expected
-        );
-        assert!(spread(&fleet.world.state) <= 1);
-    }
+    let topic = *fleet.world.state.names.get("q0-dead").unwrap();
+    let unmarked = format!(
+        r#"{{"command":"grow_topic","topic":{},"partitions":6,"full":[]}}"#,
+        topic.0
+    );
+    fleet.propose(serde_json::from_str(&unmarked).unwrap());
+    assert_eq!(BTreeSet::from_iter(fleet.world.owners(topic)).len(), 6);
+    assert!(spread(&fleet.world.state) <= 1);
 }
 
 #[test]
@@ -153,16 +137,5 @@ fn a_command_of_an_old_log_gives_the_old_owners_whatever_the_members_versions() 
             world.owners(topic),
             [1, 2, 3].map(|n| node(n + number % 2 * 3))
         );
-    }
-}
-
-#[test]
-fn an_older_node_can_join_until_a_command_has_needed_the_new_rule() {
-    for (partitions, can_join) in [(6, true), (4, false)] {
-        let mut fleet = Fleet::new(3, 0);
-        fleet.add_topic("t", &vec![(0, 0); partitions]);
-
-        let reply = fleet.world.apply(&register(4, 400, 4));
-        assert_eq!(matches!(reply, Reply::Done { .. }), can_join, "{reply:?}");
     }
 }

@@ -72,11 +72,10 @@ fn written_bytes_leave_the_other_kinds_as_even_as_before() {
 }
 
 #[test]
-fn a_figure_that_an_older_member_does_not_report_counts_for_none() {
-    let plan_beside_older = |change: fn(&mut DiskReports)| {
+fn ends_that_one_member_has_not_reported_count_for_none() {
+    let plan_after = |change: fn(&mut DiskReports)| {
         let (mut fleet, _) = restarted(0);
         fleet.add_nodes(3, DISK_BYTES);
-        fleet.set_version(1, "0.19.0");
         for (key, _) in fleet.world.state.partitions_owned_by(&node(1)) {
             fleet.reports.ends.remove(&key);
         }
@@ -86,8 +85,8 @@ fn a_figure_that_an_older_member_does_not_report_counts_for_none() {
     };
 
     assert_eq!(
-        plan_beside_older(|reports| reports.writes = reports.ends.clone()),
-        plan_beside_older(|reports| reports.ends.clear())
+        plan_after(|_| {}),
+        plan_after(|reports| reports.ends.clear())
     );
 }
 

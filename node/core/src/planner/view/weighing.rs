@@ -1,7 +1,6 @@
 //! Adds to the planner's model what it needs to choose among equally short plans.
 
 use super::{MovablePartition, PlacementModel};
-use crate::features::Feature;
 use crate::ids::{NodeId, PartitionKey};
 use crate::load::Load;
 use crate::meta::MetaState;
@@ -27,8 +26,6 @@ pub(super) struct Scales<'a> {
 
 impl<'a> Scales<'a> {
     pub(super) fn new(state: &'a MetaState, disks: Option<ReportedDiskUsage<'a>>) -> Self {
-        let with = |feature| disks.filter(|_| state.all_members_support(feature));
-
         // After a restart or at night, no rate tells which partitions are the busy ones.
         let lacks_rates = |disks: &ReportedDiskUsage<'_>| {
             let total = disks.rates.values().copied().fold(0, u64::saturating_add);
@@ -39,8 +36,8 @@ impl<'a> Scales<'a> {
         Self {
             state,
             sizes: disks.map(|disks| disks.sizes),
-            rates: with(Feature::LoadSpreading).map(|disks| disks.rates),
-            writes: with(Feature::WrittenBytes).map(|disks| disks.writes),
+            rates: disks.map(|disks| disks.rates),
+            writes: disks.map(|disks| disks.writes),
             ends: with_ends.filter(lacks_rates).map(|disks| disks.ends),
         }
     }

@@ -1,6 +1,6 @@
 //! Several throttles on the same moves.
 
-use super::model::{Move, Release};
+use super::model::Move;
 use super::*;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -134,34 +134,20 @@ fn a_slow_peer_does_not_set_the_rate_for_a_fast_one() {
 
 #[test]
 fn a_peer_that_takes_no_part_in_probes_is_not_halved_again() {
-    for release in [Release::Older, Release::Deaf] {
-        for (source, target) in [(0, 1), (1, 0)] {
-            let mut cluster = alike(3);
-            cluster.nodes[1].release = release;
-            cluster.begin(0, 2);
-            cluster.run(MINUTE);
-            cluster.moves.clear();
+    for (source, target) in [(0, 1), (1, 0)] {
+        let mut cluster = alike(3);
+        cluster.nodes[1].is_deaf = true;
+        cluster.begin(0, 2);
+        cluster.run(MINUTE);
+        cluster.moves.clear();
 
-            cluster.begin(source, target);
-            for _ in 0..6 {
-                let hour = cluster.run(HOUR);
-                assert_at_floor(&hour);
-                assert!(hour.lifted_steps * 50 < hour.steps, "{hour:?}");
-            }
+        cluster.begin(source, target);
+        for _ in 0..6 {
+            let hour = cluster.run(HOUR);
+            assert_at_floor(&hour);
+            assert!(hour.lifted_steps * 50 < hour.steps, "{hour:?}");
         }
     }
-}
-
-#[test]
-fn a_node_limits_the_rate_again_once_its_peer_is_upgraded() {
-    let mut cluster = one_busy_source(Disk::single(400, 32));
-    cluster.nodes[1].release = Release::Older;
-    cluster.run(MINUTE);
-    assert_eq!(cluster.nodes[0].limits().bytes_per_s, None);
-
-    cluster.nodes[1].release = Release::Current;
-    cluster.run(5);
-    assert_at_floor(&cluster.run(MINUTE));
 }
 
 #[test]

@@ -52,20 +52,12 @@ impl Disk {
     }
 }
 
-#[derive(Clone, Copy, PartialEq)]
-pub(super) enum Release {
-    Current,
-    /// Lifts only its own limit every four minutes, and allows 55 % of what it then sees.
-    Older,
-    /// Its answers to invitations are lost, and so are the invitations.
-    Deaf,
-}
-
 pub(super) struct Node {
     id: NodeId,
     pub(super) throttle: AdaptiveCopyThrottle,
     pub(super) disk: Disk,
-    pub(super) release: Release,
+    /// Its answers to invitations are lost, and so are the invitations.
+    pub(super) is_deaf: bool,
     pub(super) has_clients: bool,
     /// The clients' p99 at a copy rate in MiB/s. It is 1 ms without copies.
     pub(super) p99_us: fn(u64) -> u64,
@@ -74,19 +66,11 @@ pub(super) struct Node {
     /// The part of a request's time that is spent outside the disk queue.
     pub(super) unseen_share: f64,
     pub(super) window: ThrottleWindowStats,
-    older_windows: u32,
-    older_limit: Option<u64>,
 }
 
 impl Node {
     pub(super) fn limits(&self) -> CopyThrottleLimits {
-        if self.release != Release::Older {
-            return self.throttle.limits();
-        }
-        CopyThrottleLimits {
-            bytes_per_s: self.older_limit,
-            ..CopyThrottleLimits::UNTHROTTLED
-        }
+        self.throttle.limits()
     }
 
     fn capacity(&self, limits: CopyThrottleLimits) -> f64 {
@@ -124,16 +108,7 @@ impl Node {
         let window = &self.window;
         let is_early = (self.throttle).should_end_window_early(window.samples, window.copied_bytes)
             || (self.throttle).should_end_probe_window(window.elapsed_ms, window.copied_bytes);
-        window.elapsed_ms >= THROTTLE_WINDOW_MS || (is_early && self.release != Release::Older)
-    }
-
-    fn end_older_window(&mut self, window: &ThrottleWindowStats) {
-        self.older_windows += u32::from(window.copied_bytes > 0);
-        match self.older_windows % 480 {
-            0 => self.older_limit = None,
-            7 => self.older_limit = Some(window.copied_bytes_per_s() * 55 / 100),
-            _ => {}
-        }
+        window.elapsed_ms >= THROTTLE_WINDOW_MS || is_early
     }
 }
 
@@ -191,7 +166,7 @@ impl Cluster {
             id: NodeId(format!("{number}")),
             throttle: AdaptiveCopyThrottle::default(),
             disk: *disk,
-            release: Release::Current,
+            is_deaf: false,
             has_clients: true,
             p99_us: |_| 9_000,
             low_priority_factor: 1.0,
@@ -200,8 +175,6 @@ impl Cluster {
                 elapsed_ms: number * 2 * STEP_MS % THROTTLE_WINDOW_MS,
                 ..ThrottleWindowStats::default()
             },
-            older_windows: 0,
-            older_limit: None,
         };
 
         Self {
@@ -310,10 +283,7 @@ impl Cluster {
             let node = &mut self.nodes[at];
             let mut window = core::mem::take(&mut node.window);
             window.longest_range_bytes = self.range_bytes;
-            match node.release {
-                Release::Older => node.end_older_window(&window),
-                Release::Current | Release::Deaf => node.throttle.end_window(&window, moves),
-            }
+            node.throttle.end_window(&window, moves);
         }
     }
 
@@ -322,11 +292,12 @@ impl Cluster {
             let at: usize = to.0.parse().unwrap();
             let moves = self.pattern(at);
             let peer = &mut self.nodes[at];
-            let answer = match peer.release {
-                Release::Deaf => continue,
-                Release::Older => ProbeAnswer::OlderRelease,
-                Release::Current if peer.throttle.join_probe(moves) => ProbeAnswer::Joined,
-                Release::Current => ProbeAnswer::Declined,
+            if peer.is_deaf {
+                continue;
+            }
+            let answer = match peer.throttle.join_probe(moves) {
+                true => ProbeAnswer::Joined,
+                false => ProbeAnswer::Declined,
             };
             self.nodes[from].throttle.record_answer(to, answer);
         }

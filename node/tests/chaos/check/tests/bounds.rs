@@ -1,7 +1,7 @@
 //! Altered histories in which a job repeats more often, or sooner, than its faults explain.
 
 use super::*;
-use crate::history::{CRASH, OLD_MEMBER, PROMOTION, UNANSWERED};
+use crate::history::{CRASH, PROMOTION, UNANSWERED};
 
 const SECOND: Time = 1_000_000;
 const AFTER_ACK: &str = "delivered after its ack";
@@ -117,20 +117,6 @@ fn a_new_owner_repeats_a_job_once_unless_the_old_one_serves_beside_it() {
         assert_eq!(reruns(&[11, 12], dead), "");
         assert_eq!(reruns(&[11, 12, 13], dead), AFTER_ACK);
     }
-}
-
-#[test]
-fn an_old_member_excuses_any_number_of_repeats_but_only_of_its_time() {
-    let old = |h: &mut History| event(h, OLD_MEMBER, 0, 20);
-    assert_eq!(reruns(&[11, 12, 13, 30], old), "");
-    assert_eq!(reruns(&[30, 31], old), AFTER_ACK);
-
-    let leased_twice = kinds(|h| {
-        old(h);
-        deliver(h, 30);
-        deliver(h, 31);
-    });
-    assert_eq!(leased_twice, TOO_SOON);
 }
 
 #[test]

@@ -95,7 +95,7 @@ fn a_duplicate_names_its_first_copy() {
 
 #[test]
 fn a_topic_shows_an_id_and_its_child_does_not() {
-    let shown = |topic, change: fn(FullRecord) -> FullRecord| {
+    let shown = |topic, change: fn(Record) -> Record| {
         let mut history = History::default();
         history.children.insert(1, 2);
         let id = history.new_record(1, 0);
@@ -105,7 +105,7 @@ fn a_topic_shows_an_id_and_its_child_does_not() {
     };
     assert_eq!([1, 2].map(|topic| shown(topic, |record| record)), [0, 1]);
     assert_eq!(
-        [1, 2].map(|topic| shown(topic, FullRecord::without_delivery_metadata)),
+        [1, 2].map(|topic| shown(topic, Record::without_delivery_metadata)),
         [1, 0]
     );
 }

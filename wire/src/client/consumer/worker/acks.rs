@@ -173,7 +173,7 @@ impl<R: Runtime> Worker<R> {
     }
 
     /// Takes a poll's results for its acks. A node refuses those of partitions that it does not
-    /// own, and one before 0.9.0 answers none.
+    /// own.
     pub(super) fn answer_acks(&self, source: &Source<R>, acks: Vec<QueuedAck>, got: Vec<Acked>) {
         let aimed_at = last_partition(&acks);
         let refused = answer(acks, got);

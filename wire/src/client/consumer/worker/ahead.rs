@@ -9,7 +9,6 @@ use super::polls::LeasedBatch;
 use super::{Held, JobId, Phase, Source, Worker, until};
 use crate::client::model::Delivery;
 use crate::client::settling::SettleAction;
-use crate::convert::FullRecord;
 use crate::limits::{WORKER_AHEAD_HOLD_MS, WORKER_AHEAD_VISIBILITY_MIN_MS};
 use crate::runtime::Runtime;
 use futures::channel::mpsc;
@@ -73,7 +72,7 @@ impl<R: Runtime> Worker<R> {
     }
 
     /// If their owner is unavailable, the client goes on trying in the background.
-    pub(super) async fn give_back(&self, source: &Source<R>, records: &[Delivery<FullRecord>]) {
+    pub(super) async fn give_back(&self, source: &Source<R>, records: &[Delivery]) {
         let leases = Vec::from_iter(records.iter().map(|delivery| delivery.lease));
         let returning = self.client.settle_with_background_retry(
             &source.topic,
@@ -90,7 +89,7 @@ impl<R: Runtime> Worker<R> {
     fn admit(
         &self,
         batch: &LeasedBatch,
-        records: impl Iterator<Item = Delivery<FullRecord>>,
+        records: impl Iterator<Item = Delivery>,
         arrivals: &mut Arrivals,
     ) {
         let source = batch.source;

@@ -48,13 +48,13 @@ fn obstacle(
     );
     let (passes, why) = match (backlog.blocked, backlog.in_flight, backlog.behind_key) {
         _ if due_count == 0 => return None,
-        _ if topic.all_settings.paused => (Passes::WithACommand, "the topic is paused"),
+        _ if topic.settings.paused => (Passes::WithACommand, "the topic is paused"),
         _ if backlog.blocked_by == Some(Block::Rate) => (Passes::WithTime, &*reported_cause),
         (1.., 1.., _) => (
             Passes::WithOthersJobs,
             "they wait for records that other consumers hold",
         ),
-        (_, _, 1..) if topic.all_settings.key_max_leases > 0 => {
+        (_, _, 1..) if topic.settings.key_max_leases > 0 => {
             (Passes::Perhaps, "their key is at key_max_leases")
         }
         (_, _, 1..) => (
@@ -252,7 +252,7 @@ mod tests {
 
         for (bound, cause) in [(0, "an earlier record"), (2, "is at key_max_leases")] {
             let mut topic = TopicView::default();
-            topic.all_settings.key_max_leases = bound;
+            topic.settings.key_max_leases = bound;
 
             let (_, why) = obstacle(&topic, &partition, true).unwrap();
             assert!(why.contains(cause), "{why}");

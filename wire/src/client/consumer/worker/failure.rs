@@ -144,15 +144,13 @@ impl Failure {
         self
     }
 
-    /// Postpones the job by `delay`, at most 12 h, without counting the delivery. If a member's
-    /// release is too old for that, the job waits in the worker instead, and keeps its lease and
-    /// its slot.
+    /// Postpones the job by `delay`, at most 12 h, without counting the delivery.
     pub fn postpone(delay: Duration) -> Self {
         Self::of(JobFailureKind::Postpone, "postponed").retry_in(delay)
     }
 
-    /// Dead-letters the job at once, with this reason. If the topic has no dead-letter topic, or a
-    /// member's release is too old, the worker warns, and the job is retried as after any failure.
+    /// Dead-letters the job at once, with this reason. If the topic has no dead-letter topic, the
+    /// worker warns, and the job is retried as after any failure.
     pub fn reject(reason: impl Display) -> Self {
         Self::of(JobFailureKind::Reject, reason)
     }

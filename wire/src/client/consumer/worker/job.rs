@@ -11,7 +11,6 @@ use crate::client::calls::Settle;
 use crate::client::consumer::{Settled, settled};
 use crate::client::model::{Delivery, Explanation};
 use crate::client::settling::SettleAction;
-use crate::convert::FullRecord;
 use crate::error::WireError;
 use crate::limits;
 use crate::runtime::Runtime;
@@ -27,7 +26,7 @@ use std::time::{Duration, Instant};
 
 pub(super) struct LeasedJob {
     pub(super) id: JobId,
-    pub(super) delivery: Delivery<FullRecord>,
+    pub(super) delivery: Delivery,
     pub(super) visibility_ms: u32,
 }
 
@@ -275,30 +274,10 @@ impl<R: Runtime> Worker<R> {
         backoff.wait_ms(deliveries) as u32
     }
 
-    /// Stands in for a refused postpone by keeping the lease and the slot, until the delay is over
-    /// or the worker stops. A nack with that delay would use up a delivery. Returns whether the
-    /// lease is still held.
-    async fn hold_postponed(&self, job: &LeasedJob, delay_ms: u32, refusal: &WireError) -> bool {
-        if !self.has_warned_of_postpone.replace(true) {
-            (self.warn)(&format!(
-                "the cluster refuses to postpone, so postponed jobs wait in this worker and keep their slots: {refusal}"
-            ));
-        }
-        self.change_held(job.id.number, |held| held.is_slow = false);
-        let waiting = until(self.sleep(delay_ms.into()), self.reached(Phase::Stopping));
-        let is_held = until(waiting, self.extend_until_lost(job)).await.is_some();
-
-        if !is_held {
-            self.report_lost_lease(job.id, false);
-        }
-        is_held
-    }
-
     /// Settles a job's lease, and returns the job's outcome. A refused reject becomes a nack.
     async fn settle(&self, job: &LeasedJob, mut verdict: SettleAction) -> Option<SettleAction> {
         let id = job.id;
         let deliveries = job.delivery.deliveries;
-        let mut postponed = None;
         let why = loop {
             let error = match self.send(id, &verdict).await {
                 Some(Ok(())) => {
@@ -308,7 +287,7 @@ impl<R: Runtime> Worker<R> {
                             &format!("is rejected, and becomes a dead letter: {reason}"),
                         );
                     }
-                    return postponed.or(Some(verdict));
+                    return Some(verdict);
                 }
                 Some(Err(error)) => error,
                 None => break "its owner did not answer in time".into(),
@@ -325,16 +304,8 @@ impl<R: Runtime> Worker<R> {
                 return None;
             }
 
-            // A refused postpone or reject is replaced by another verdict, which the next round
-            // sends.
+            // A refused reject is replaced by a nack, which the next round sends.
             verdict = match verdict {
-                SettleAction::Postponed(delay_ms) if !error.is_transient() => {
-                    if !self.hold_postponed(job, delay_ms, &error).await {
-                        return None;
-                    }
-                    postponed = Some(verdict);
-                    SettleAction::Unread
-                }
                 SettleAction::Rejected(Explanation { reason, detail }) if !error.is_transient() => {
                     self.warn_about_job(
                         id,

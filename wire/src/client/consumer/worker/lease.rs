@@ -52,7 +52,7 @@ impl<R: Runtime> Worker<R> {
     /// Extends the lease periodically, and returns the error that has ended it. While the
     /// partition's owner is unavailable the lease is not lost, since no other consumer can get the
     /// record.
-    pub(super) async fn extend_until_lost(&self, job: &LeasedJob) -> ErrorCode {
+    async fn extend_until_lost(&self, job: &LeasedJob) -> ErrorCode {
         let interval_max_ms = match self.options.stop_lost_jobs {
             true => limits::STOPPING_EXTENSION_INTERVAL_MAX_MS,
             false => limits::LEASE_EXTENSION_INTERVAL_MAX_MS,

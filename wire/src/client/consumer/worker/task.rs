@@ -2,7 +2,7 @@
 
 use super::Phase;
 use crate::client::model::Lease;
-use crate::convert::FullRecord;
+use crate::convert::Record;
 use narad_core::ids::{Nonce, Offset, PartitionIndex};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -52,7 +52,7 @@ impl SharedJobState {
 #[derive(Clone, Debug)]
 pub struct Task {
     /// The record that the handler is to process.
-    pub record: FullRecord,
+    pub record: Record,
     /// The record's partition, offset and lease token. The worker extends and settles the lease.
     pub lease: Lease,
     /// Deliveries of the record, this one included.
@@ -62,7 +62,7 @@ pub struct Task {
 
 impl Task {
     /// The first delivery of a record that no worker has leased, for a test of a handler.
-    pub fn new(topic: &str, record: FullRecord) -> Self {
+    pub fn new(topic: &str, record: Record) -> Self {
         let (_, phase) = watch::channel(Phase::Working);
         let lease = Lease {
             partition: PartitionIndex(0),

@@ -1,7 +1,9 @@
 //! Forecasts of drains of every shape.
 
 use super::*;
+use narad_wire::build_view;
 use narad_wire::client::{MoveView, PlanStepView, PlanView};
+use narad_wire::view::{Fact, FactKind};
 
 const MIB: u64 = 1 << 20;
 
@@ -9,7 +11,7 @@ const MIB: u64 = 1 << 20;
 struct Draining {
     member: MemberView,
     plan: PlanView,
-    moves: FullMovesView,
+    moves: MovesView,
 }
 
 fn draining(partitions: u32, size: u64, done: u64) -> Draining {
@@ -19,26 +21,23 @@ fn draining(partitions: u32, size: u64, done: u64) -> Draining {
         bytes: size,
         ..PlanStepView::default()
     };
-    let running = MoveView {
+    let running = build_view!(MoveView {
         source: "n1".into(),
         bytes_done: done,
         bytes_left: size - done,
-        ..MoveView::default()
-    };
+    });
 
     Draining {
-        member: MemberView {
+        member: build_view!(MemberView {
             id: "n1".into(),
             owned: partitions,
-            ..MemberView::default()
-        },
-        plan: PlanView {
+        }),
+        plan: build_view!(PlanView {
             later: (1..partitions).take(1_000).map(step).collect(),
             total_steps: partitions.into(),
             total_bytes: u64::from(partitions) * size,
-            ..PlanView::default()
-        },
-        moves: FullMovesView::new(vec![running.into()], Vec::new()),
+        }),
+        moves: MovesView::new(vec![running], Vec::new()),
     }
 }
 
@@ -50,13 +49,7 @@ fn forecasts(until_s: u64, at: impl Fn(u64) -> (Draining, u64)) -> Vec<Option<u6
     let forecast = |second| {
         let now = start + Duration::from_secs(second);
         let (drain, limit) = at(second);
-        let left = pace.observe(
-            &drain.member,
-            &drain.plan.clone().into(),
-            &drain.moves,
-            limit,
-            now,
-        );
+        let left = pace.observe(&drain.member, &drain.plan.clone(), &drain.moves, limit, now);
         left.eta_ms.map(|ms| ms / 1_000)
     };
     (0..=until_s).step_by(2).map(forecast).collect()
@@ -69,8 +62,7 @@ fn large(mib: u64) -> Draining {
 
 #[test]
 fn the_bytes_are_those_of_all_partitions_of_this_node_alone() {
-    let left =
-        |drain: &Draining| bytes_left(&drain.member, &drain.plan.clone().into(), &drain.moves);
+    let left = |drain: &Draining| bytes_left(&drain.member, &drain.plan.clone(), &drain.moves);
     assert_eq!(left(&draining(3, 100, 40)), Some(260));
     assert_eq!(left(&draining(5_000, 100, 40)), Some(499_960));
     let mut drain = draining(3, 100, 40);
@@ -83,13 +75,12 @@ fn the_bytes_are_those_of_all_partitions_of_this_node_alone() {
     drain.plan.total_bytes = 7_300;
     assert_eq!(left(&drain), Some(260));
     // The target does not know the size yet.
-    drain.moves.moves[0].progress = MoveView {
+    drain.moves.moves[0] = build_view!(MoveView {
         source: "n1".into(),
         phase: "open".into(),
-        ..MoveView::default()
-    };
+    });
     assert_eq!(left(&drain), Some(300));
-    drain.plan.notes = vec![narad_core::planner::AWAITS_REPORTS.into()];
+    drain.plan.facts = vec![Fact::new(FactKind::SizesUnreported, String::new())];
     assert_eq!(left(&drain), None);
 }
 
@@ -167,7 +158,7 @@ fn a_drain_that_does_not_advance_has_no_time_left() {
             .push(format!("{} is paused", drain.member.id))),
         None
     );
-    let fails = |drain: &mut Draining| drain.moves.moves[0].progress.last_error = "dead".into();
+    let fails = |drain: &mut Draining| drain.moves.moves[0].last_error = "dead".into();
     assert_eq!(after(fails), None);
 }
 

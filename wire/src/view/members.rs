@@ -1,37 +1,65 @@
-//! The cluster's members with the warnings about their disks.
-//!
-//! In JSON and OpenAPI these types are [`MemberView`] and [`MembersView`] with more fields.
+//! The cluster's members, with their figures and their health.
 
-use super::{Fact, LoadView, MemberView, MembersView, Unreached, older_sentences, schemas};
+use super::{Fact, LoadView, Unreached, schemas};
+use narad_core::defaults::DISK_FULL_BYTES;
+use narad_core::features::Feature;
 use narad_core::health::{self, Symptoms};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use std::borrow::Borrow;
-use std::ops::Deref;
 
-/// One member of the cluster, and whether its disk hangs or can lose records.
+/// One member of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "MemberView")]
 #[non_exhaustive]
-pub struct FullMemberView {
-    /// The member's addresses, role and figures.
-    #[serde(flatten)]
-    pub member: MemberView,
-    /// Why the node's disk can lose confirmed records; absent if no reason is known. It takes
-    /// release 0.16.0 on the node, and on the leader unless the node itself is asked.
+pub struct MemberView {
+    /// Node id.
+    pub id: String,
+    /// `host:port` of the node's Cap'n Proto listener.
+    pub addr: String,
+    /// `host:port` of the node's bulk listener, for partition copies.
+    pub bulk_addr: String,
+    /// `host:port` of the node's admin port; empty: none.
+    pub http_addr: String,
+    /// The node's liveness: `alive` or `dead`.
+    pub status: String,
+    /// Whether the node is being drained for removal.
+    pub draining: bool,
+    /// The node's Raft role: `leader`, `voter`, `learner` or `none`.
+    pub role: String,
+    /// Number of partitions that the node owns.
+    pub owned: u32,
+    /// Number of partitions moving to the node.
+    pub inbound: u32,
+    /// Number of partitions moving off the node.
+    pub outbound: u32,
+    /// Number of shard threads.
+    pub shards: u32,
+    /// The Narad version that the node runs.
+    pub version: String,
+    /// Free bytes on the node's data disk; unknown until the node reports to the current leader.
+    pub disk_free_bytes: Option<u64>,
+    /// Used bytes on the node's data disk; unknown until the node reports to the current leader.
+    pub disk_used_bytes: Option<u64>,
+    /// Records waiting in the node's ingress WALs, as last reported to the current leader; known
+    /// only there.
+    pub undispatched: Option<u64>,
+    /// What blocks the removal of this draining node; empty if nothing does.
+    pub held: String,
+    /// Number of partitions that the node owns and cannot open, write or read, as last reported.
+    #[serde(default)]
+    pub failed_partitions: u32,
+    /// Identifies this run of the node's process; it changes at each restart.
+    pub incarnation: u64,
+    /// Why the node's disk can lose confirmed records; absent if no reason is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_warning: Option<String>,
     /// Whether the node is alive but its disk ends no writes, so that it is not ready and refuses
-    /// produce. It takes release 0.17.0 on the node, and on the leader unless the node itself is
-    /// asked.
+    /// produce.
     #[serde(default)]
     pub disk_hung: bool,
-    /// The living members that this one routes around, and why. It takes release 0.18.0 on the
-    /// node, and on the leader unless the node itself is asked.
+    /// The living members that this one routes around, and why.
     #[serde(default)]
     pub suspects: Vec<Unreached>,
-    /// The load of the partitions that the node owns; absent if it is dead or has not reported. It
-    /// takes release 0.19.0 on the leader, and on the node that is asked.
+    /// The load of the partitions that the node owns; absent if it is dead or has not reported.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub load: Option<LoadView>,
     /// The worst that is known about the node, also without a leader: `well`, `suspect`,
@@ -39,12 +67,10 @@ pub struct FullMemberView {
     /// with `local`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub health: String,
-    /// What holds back the removal of this draining node. If the leader or the node that is asked
-    /// is of a release before 0.20.0, most have the kind `other`.
+    /// What holds back the removal of this draining node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub facts: Vec<Fact>,
-    /// Whether the node runs with `NARAD_FINALIZE=manual`; absent if not. It takes release 0.21.0
-    /// on the node, and on the leader unless the node itself is asked.
+    /// Whether the node runs with `NARAD_FINALIZE=manual`; absent if not.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub finalizes_manually: bool,
     /// The release that has made the node's data directory: 0.0.0 for one before 0.21.0, and empty
@@ -58,46 +84,30 @@ pub struct FullMemberView {
     pub certificate_problem: Option<String>,
 }
 
-impl From<MemberView> for FullMemberView {
-    fn from(member: MemberView) -> Self {
-        Self {
-            facts: older_sentences::obstacles_of(&member),
-            member,
-            disk_warning: None,
-            disk_hung: false,
-            suspects: Vec::new(),
-            load: None,
-            health: String::new(),
-            finalizes_manually: false,
-            first_release: String::new(),
-            certificate_problem: None,
-        }
+impl MemberView {
+    /// Whether the node is alive but refuses records because its disk is full.
+    pub fn is_disk_full(&self) -> bool {
+        // A node that could not query its disk reports 0 for both free and used bytes.
+        let free = self
+            .disk_free_bytes
+            .filter(|_| self.disk_used_bytes > Some(0));
+        self.status == "alive" && free.is_some_and(|free| free < DISK_FULL_BYTES)
+    }
+
+    /// Features that the cluster does not use until this member is upgraded.
+    pub fn features_awaiting_upgrade(&self) -> Vec<&'static str> {
+        Feature::unsupported_by_version(&self.version).collect()
     }
 }
 
-impl Deref for FullMemberView {
-    type Target = MemberView;
-
-    fn deref(&self) -> &MemberView {
-        &self.member
-    }
-}
-
-impl Borrow<MemberView> for FullMemberView {
-    fn borrow(&self) -> &MemberView {
-        &self.member
-    }
-}
-
-/// The cluster's members with the warnings about their disks, and its Raft status.
+/// The cluster's members and its Raft status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "MembersView")]
 #[non_exhaustive]
-pub struct FullMembersView {
+pub struct MembersView {
     /// The members, by id. In JSON each also has `holds_back`, the features that await its upgrade.
     #[serde(serialize_with = "schemas::serialize_members")]
-    #[schemars(with = "Vec<schemas::Member<FullMemberView>>")]
-    pub members: Vec<FullMemberView>,
+    #[schemars(with = "Vec<schemas::Member>")]
+    pub members: Vec<MemberView>,
     /// The leader's id; empty while there is none.
     pub leader: String,
     /// Raft term.
@@ -108,7 +118,7 @@ pub struct FullMembersView {
     /// may be stale.
     #[serde(default)]
     pub local: bool,
-    /// The oldest release that nodes can go back to; absent from a node before release 0.20.0.
+    /// The release up to which the stored formats are finalised; no older node can open them.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub oldest_release: String,
     /// The features that wait until the upgrade is finalised.
@@ -125,7 +135,7 @@ pub struct FullMembersView {
     pub user: String,
 }
 
-impl FullMembersView {
+impl MembersView {
     /// Whether a leader has confirmed the list. A follower remembers its last leader, even if that
     /// one does not answer.
     pub fn has_leader(&self) -> bool {
@@ -152,7 +162,7 @@ impl FullMembersView {
     }
 }
 
-fn symptoms_of(member: &FullMemberView) -> Symptoms<'_> {
+fn symptoms_of(member: &MemberView) -> Symptoms<'_> {
     let suspects = member.suspects.iter();
 
     Symptoms {
@@ -162,30 +172,5 @@ fn symptoms_of(member: &FullMemberView) -> Symptoms<'_> {
         is_disk_full: member.is_disk_full(),
         has_failed_partitions: member.failed_partitions > 0,
         suspects: suspects.map(|peer| (&*peer.node, &*peer.reason)).collect(),
-    }
-}
-
-impl From<MembersView> for FullMembersView {
-    fn from(view: MembersView) -> Self {
-        Self {
-            members: view.members.into_iter().map(Into::into).collect(),
-            leader: view.leader,
-            term: view.term,
-            applied: view.applied,
-            local: view.local,
-            ..Self::default()
-        }
-    }
-}
-
-impl From<FullMembersView> for MembersView {
-    fn from(view: FullMembersView) -> Self {
-        Self {
-            members: view.members.into_iter().map(|full| full.member).collect(),
-            leader: view.leader,
-            term: view.term,
-            applied: view.applied,
-            local: view.local,
-        }
     }
 }

@@ -1,26 +1,55 @@
-//! A plan of moves with its notes in a form for programs.
-//!
-//! In JSON and OpenAPI this type is [`PlanView`] with more fields.
+//! A plan of moves, with its notes for people and for programs.
 
-use super::{Fact, FactKind, PlanView};
+use super::{Fact, FactKind};
 use schemars::JsonSchema;
-use serde::Serialize;
-use std::ops::Deref;
+use serde::{Deserialize, Serialize};
+
+/// One move that the planner would start.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct PlanStepView {
+    /// Topic name.
+    pub topic: String,
+    /// Partition index.
+    pub partition: u32,
+    /// The node that owns the partition now.
+    pub from: String,
+    /// The node to which the partition would move.
+    pub to: String,
+    /// Why the planner chose this move.
+    pub reason: String,
+    /// The partition's size as last reported.
+    #[serde(default)]
+    pub bytes: u64,
+}
 
 /// The moves that the rebalance planner would start now, and what holds back the others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
-#[schemars(rename = "PlanView")]
 #[non_exhaustive]
-pub struct FullPlanView {
-    /// The moves, and the sentences for people.
-    #[serde(flatten)]
-    pub plan: PlanView,
-    /// What `notes` and `blocked` say, with each obstacle only once. If the leader or the node that
-    /// is asked is of a release before 0.20.0, most have the kind `other`.
+pub struct PlanView {
+    /// Moves to start now.
+    pub steps: Vec<PlanStepView>,
+    /// Moves that wait until running ones end.
+    #[serde(default)]
+    pub later: Vec<PlanStepView>,
+    /// Total number of planned moves, including those not listed. For a decommission, also the
+    /// running ones and those that cannot be planned yet.
+    #[serde(default)]
+    pub total_steps: u64,
+    /// Total bytes of those moves. It is a lower bound while a note says that sizes are not
+    /// reported yet.
+    #[serde(default)]
+    pub total_bytes: u64,
+    /// Reasons why moves are held back, one sentence each.
+    pub notes: Vec<String>,
+    /// For a decommission: the obstacles that an operator must remove before it can finish, one
+    /// sentence each.
+    #[serde(default)]
+    pub blocked: Vec<String>,
+    /// What `notes` and `blocked` say, for programs, with each obstacle only once.
     pub facts: Vec<Fact>,
 }
 
-impl FullPlanView {
+impl PlanView {
     /// A plan that has nothing but a sentence for people.
     #[doc(hidden)]
     pub fn of_remark(text: String) -> Self {
@@ -29,17 +58,16 @@ impl FullPlanView {
         plan
     }
 
-    /// Adds a note, or what blocks a drain. The sentences keep their repeats, since earlier
-    /// releases look for some in both lists.
+    /// Adds a note, or what blocks a drain. An obstacle may have a sentence in both lists.
     #[doc(hidden)]
     pub fn add(&mut self, fact: Fact) {
         let is_repeat = if fact.blocks {
-            self.plan.blocked.push(fact.text.clone());
+            self.blocked.push(fact.text.clone());
             self.facts
                 .retain(|note| note.blocks || !note.is_repeated_by(&fact));
             false
         } else {
-            self.plan.notes.push(fact.text.clone());
+            self.notes.push(fact.text.clone());
             self.blockers().any(|blocker| fact.is_repeated_by(blocker))
         };
 
@@ -97,14 +125,6 @@ impl FullPlanView {
     }
 }
 
-impl Deref for FullPlanView {
-    type Target = PlanView;
-
-    fn deref(&self) -> &PlanView {
-        &self.plan
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -133,7 +153,7 @@ mod tests {
             (PlanNote::NoReceiver, Obstacle::NoReceiver),
             (dead_owner("n1"), Obstacle::Dead),
         ] {
-            let mut plan = FullPlanView::default();
+            let mut plan = PlanView::default();
             plan.add(Fact::from(&note));
             plan.add(blocker("n1", obstacle.clone()));
             plan.add(Fact::from(&note));
@@ -145,7 +165,7 @@ mod tests {
 
     #[test]
     fn people_read_of_one_pause_but_of_each_dead_node() {
-        let mut plan = FullPlanView::default();
+        let mut plan = PlanView::default();
         for id in ["n1", "n2"] {
             plan.add(Fact::from(&PlanNote::Unreported {
                 node: node(id),
@@ -163,7 +183,7 @@ mod tests {
 
     #[test]
     fn the_same_trouble_of_another_node_stays() {
-        let mut plan = FullPlanView::default();
+        let mut plan = PlanView::default();
         plan.add(Fact::from(&dead_owner("n2")));
         plan.add(blocker("n1", Obstacle::Dead));
 
