@@ -167,12 +167,7 @@ impl ControlCore {
             })
         });
 
-        let disks = match asked.await {
-            Ok(disks) => Some(disks),
-            // A release before 0.17.0 does not know the query.
-            Err(error) if error.code() == Some(ErrorCode::Unsupported) => None,
-            Err(error) => return Err(error),
-        };
+        let disks = asked.await?;
         Ok(CallBackAnswer { incarnation, disks })
     }
 }

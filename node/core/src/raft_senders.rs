@@ -47,8 +47,8 @@ pub struct KnownDisks {
 pub struct CallBackAnswer {
     /// The process that answers there.
     pub incarnation: NodeIncarnation,
-    /// Absent if its release is older than 0.17.0.
-    pub disks: Option<KnownDisks>,
+    /// What that process knows about the disks of both.
+    pub disks: KnownDisks,
 }
 
 /// Why a sender is not the member that its id names.
@@ -86,17 +86,14 @@ impl CallBackAnswer {
             return Err(SenderMismatch::OtherProcess);
         }
 
-        // An older release names no disks.
-        let Some(sender_disks) = self.disks else {
-            return Ok(());
-        };
         if disks
             .other
-            .is_some_and(|registered| registered != sender_disks.own)
+            .is_some_and(|registered| registered != self.disks.own)
         {
             return Err(SenderMismatch::SenderHasOtherDisk);
         }
-        if sender_disks
+        if self
+            .disks
             .other
             .is_some_and(|registered| registered != disks.own)
         {

@@ -115,13 +115,16 @@ impl State {
         } else {
             called
         };
-        let tells_disks = off != Some(Mutation::DisksAreNotCompared);
-        let answer = CallBackAnswer {
+        let mut answer = CallBackAnswer {
             incarnation: NodeIncarnation(number(process)),
-            disks: tells_disks.then(|| self.known_disks(called, receiver.1)),
+            disks: self.known_disks(called, receiver.1),
         };
+        let mut disks = self.known_disks(receiver, sender.1);
+        if off == Some(Mutation::DisksAreNotCompared) {
+            answer.disks.other = None;
+            disks.other = None;
+        }
 
-        let disks = self.known_disks(receiver, sender.1);
         answer
             .check_sender(NodeIncarnation(number(sender)), disks)
             .is_ok()
