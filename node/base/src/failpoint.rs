@@ -79,10 +79,10 @@ fn at(name: Option<&str>) {
     }
 }
 
-/// Whether a test wants a learner's promotion to voter abandoned halfway. True at most once.
-pub fn should_abandon_voter_promotion() -> bool {
+/// Whether a test wants the replacement of a voter abandoned halfway. True at most once.
+pub fn should_abandon_voter_replacement() -> bool {
     static DONE: AtomicBool = AtomicBool::new(false);
-    wanted("NARAD_LOSE_REPLY", Some("promote")) && !DONE.swap(true, Ordering::SeqCst)
+    wanted("NARAD_LOSE_REPLY", Some("replace")) && !DONE.swap(true, Ordering::SeqCst)
 }
 
 /// Whether a test wants the response to this command dropped. True at most once.

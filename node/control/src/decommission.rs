@@ -161,9 +161,13 @@ impl ControlCore {
             Change::Admit { id, addr } => self.raft.add_learner(id.as_str(), peer(addr)).await,
             Change::Readdress { id, addr } => self.raft.set_address(id.as_str(), peer(addr)).await,
             Change::Voters(VoterChange::Replace { dead, learner }) => {
-                self.raft
-                    .replace_voter(dead.as_str(), learner.as_str())
-                    .await?;
+                let replacing = self.raft.replace_voter(dead.as_str(), learner.as_str());
+                if failpoint::should_abandon_voter_replacement() {
+                    // Polling the future once starts the replacement.
+                    let _ = replacing.now_or_never();
+                    return Err(MembershipError::Unknown("nobody waits for it".into()));
+                }
+                replacing.await?;
                 tracing::warn!(
                     %dead,
                     %learner,
@@ -183,13 +187,7 @@ impl ControlCore {
             }
             Change::Voters(VoterChange::Record(lent)) => self.record_lent_votes(lent.clone()).await,
             Change::Voters(VoterChange::Promote(id)) => {
-                let promoting = self.raft.promote(id.as_str());
-                if failpoint::should_abandon_voter_promotion() {
-                    // Polling the future once starts the promotion.
-                    let _ = promoting.now_or_never();
-                    return Err(MembershipError::Unknown("nobody waits for it".into()));
-                }
-                promoting.await?;
+                self.raft.promote(id.as_str()).await?;
                 tracing::info!(%id, "the learner votes now");
                 Ok(())
             }

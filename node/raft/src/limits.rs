@@ -46,6 +46,11 @@ pub const APPENDS_IN_FLIGHT_BYTES: usize = 256 << 10;
 /// new, wide link.
 pub const CALL_TIMEOUT_MIN_MS: u64 = 2_000;
 
+/// The answer to a heartbeat is awaited for this many intervals, and the next one is not sent
+/// meanwhile. After a lost heartbeat, the next one must still be in time for the leader's lease,
+/// which lasts more than four intervals.
+pub const HEARTBEAT_WAIT_INTERVALS: u32 = 2;
+
 /// Late calls in a row that show a slow link: more than wait for a new connection in one election.
 pub const SLOW_LINK_CALLS: u32 = 5;
 

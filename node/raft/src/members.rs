@@ -1,12 +1,17 @@
 //! Changing who is a member, and handing leadership over.
 //!
-//! Keeps true: a change whose end was not seen is unknown, not failed: the same call may be made
-//! again and ends in the same membership; leadership is only handed to a voter whose log is
-//! current.
+//! Adding or removing one voter takes one log entry. Replacing a voter takes two, and between them
+//! both the old and the new majority are needed. The leader may fail or stop waiting at any point.
+//! So a change whose end was not seen is reported as unknown, not as failed. The same call can be
+//! made again, and ends in the same membership.
+//!
+//! The leader refuses proposals while it hands over, and a successor that lacks entries cannot win
+//! the election. So a handover begins only when the successor has the whole log.
 
 use super::limits::{MAX_ADDR_BYTES, MAX_NODE_ID_BYTES};
 use super::node::{LeaderAt, RaftNode, leader_at};
 use super::runtime::GlommioRuntime;
+use super::status::RaftRole;
 use super::types::{RaftNodeId, RaftPeer, TypeConfig};
 use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::raft::ClientWriteResponse;
@@ -106,6 +111,9 @@ fn explain(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Member
             ChangeMembershipError::EmptyMembership(_)
             | ChangeMembershipError::LearnerNotFound(_)
             | ChangeMembershipError::UnsupportedMembershipTransition(_)
+            | ChangeMembershipError::UnprovenReadWriteIntersection(_)
+            | ChangeMembershipError::WriteVoterWithoutReceiveLogs(_)
+            | ChangeMembershipError::UserDefined(_)
             | ChangeMembershipError::NodeMetadataChanged(_) => {
                 MembershipError::Invalid(error.to_string())
             }
@@ -130,12 +138,31 @@ impl RaftNode {
         >,
     {
         let limit = self.change_limit();
-        match GlommioRuntime::timeout(limit, changing).await {
+        let change = async {
+            self.wait_for_own_entry().await;
+            changing.await
+        };
+        match GlommioRuntime::timeout(limit, change).await {
             Ok(done) => done.map(|_| ()).map_err(explain),
             Err(_) => Err(MembershipError::Unknown(format!(
                 "it was not finished within {} ms",
                 limit.as_millis()
             ))),
+        }
+    }
+
+    /// Raft refuses a change of members until the leader has committed an entry of its own term.
+    /// That takes one round trip after an election, so it is waited for here and not by each caller.
+    async fn wait_for_own_entry(&self) {
+        let mut watch = self.watch();
+        loop {
+            let status = watch.status();
+            let has_own_entry = status
+                .applied_at
+                .is_some_and(|(term, _)| term == status.term);
+            if has_own_entry || status.role != RaftRole::Leader || !watch.changed().await {
+                return;
+            }
         }
     }
 
@@ -156,8 +183,11 @@ impl RaftNode {
         if self.is_leader() && self.membership().contains(id) {
             return Ok(());
         }
-        self.finish(self.raft().add_learner(RaftNodeId::from(id), peer, false))
-            .await
+
+        // A member that was removed may come back with an empty log.
+        let id = RaftNodeId::from(id);
+        self.inner.answers.forget_log(&id);
+        self.finish(self.raft().add_learner(id, peer, false)).await
     }
 
     /// Gives the vote of `voter` to `learner` in one change. The former voter stays as a learner.

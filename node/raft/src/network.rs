@@ -1,7 +1,12 @@
-//! Sending: openraft's network over a transport of the shell.
+//! Sending: openraft's network, on top of a [`RaftTransport`].
 //!
-//! Keeps true: every call has a deadline; no message passes the bound of the wire; an unreachable
-//! peer is tried again with growing pauses, never in a tight loop.
+//! openraft waits for a call for as long as it takes, and sends no heartbeat to a peer while the
+//! last one is unanswered. So every call has a deadline here, and the wait for a heartbeat ends
+//! sooner still. The call itself runs on, because a new connection needs the time, and because a
+//! late answer shows how slow the link is.
+//!
+//! A message has a size limit, so a snapshot goes in chunks. An unreachable peer is tried again
+//! after pauses that grow.
 
 mod answers;
 mod pipeline;
@@ -10,12 +15,14 @@ mod slow_links;
 pub(crate) use answers::PeerAnswers;
 
 use super::limits::{
-    BACKOFF_FIRST, BACKOFF_MAX, CALL_TIMEOUT_MIN_MS, MAX_MESSAGE_BYTES, SNAPSHOT_CHUNK_BYTES,
+    BACKOFF_FIRST, BACKOFF_MAX, CALL_TIMEOUT_MIN_MS, HEARTBEAT_WAIT_INTERVALS, MAX_MESSAGE_BYTES,
+    SNAPSHOT_CHUNK_BYTES,
 };
 use super::runtime::GlommioRuntime;
-use super::types::{RaftNodeId, RaftPeer, Snapshot, StoredMembership, TypeConfig, Vote};
+use super::types::{RaftNodeId, RaftPeer, Snapshot, TypeConfig, Vote};
 use super::wire::{
-    ChunkHeader, ChunkReply, RaftMessage, RaftMessageKind, encode_chunk, from_bytes, to_bytes,
+    Candidacy, ChunkHeader, ChunkReply, RaftMessage, RaftMessageKind, encode_chunk, from_bytes,
+    to_bytes,
 };
 use futures::future::{Either, LocalBoxFuture, select};
 use futures::stream::LocalBoxStream;
@@ -24,18 +31,19 @@ use narad_core::backoff::Doubling;
 use openraft::error::{
     NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable,
 };
-use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
+use openraft::network::{
+    Backoff, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption,
+    RaftNetworkFactory,
+};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{AsyncRuntime, Config, OptionalSend, RPCTypes};
-use pipeline::Append;
 use rand::Rng;
 use serde::de::DeserializeOwned;
 use slow_links::SlowLinks;
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::pin;
 use std::rc::Rc;
@@ -72,33 +80,14 @@ pub trait RaftTransport: 'static {
     ) -> LocalBoxFuture<'a, Result<Vec<u8>, TransportError>>;
 }
 
-/// Where the members are now. openraft hands a client the address once, when a replication stream
-/// starts; a member that moves later is found here.
-#[derive(Clone, Default)]
-pub struct AddressBook(Rc<RefCell<BTreeMap<RaftNodeId, String>>>);
-
-impl AddressBook {
-    /// Replaces all addresses by those of `membership`.
-    pub fn replace(&self, membership: &StoredMembership) {
-        let now = membership
-            .nodes()
-            .map(|(id, peer)| (id.clone(), peer.addr.clone()));
-        *self.0.borrow_mut() = now.collect();
-    }
-
-    fn of(&self, id: &RaftNodeId) -> Option<String> {
-        self.0.borrow().get(id).cloned()
-    }
-}
-
 /// What the clients of one node share.
 struct Shared {
     node_id: RaftNodeId,
     transport: Rc<dyn RaftTransport>,
-    book: AddressBook,
-    /// The deadline of every call but a snapshot's. openraft itself stops waiting for heartbeats
-    /// and votes sooner.
+    /// The deadline of every call but a snapshot's.
     deadline: Duration,
+    /// How long Raft is kept waiting for the answer to a heartbeat.
+    heartbeat_wait: Duration,
     answers: Rc<PeerAnswers>,
     slow_links: RefCell<SlowLinks>,
 }
@@ -107,19 +96,19 @@ struct Shared {
 pub struct PeerFactory(Rc<Shared>);
 
 impl PeerFactory {
-    /// `book` is kept current by the caller, and `answers` by the clients.
+    /// The clients keep `answers` current.
     pub(crate) fn new(
         node_id: RaftNodeId,
         config: &Config,
         transport: Rc<dyn RaftTransport>,
-        book: AddressBook,
         answers: Rc<PeerAnswers>,
     ) -> PeerFactory {
+        let heartbeat_interval = Duration::from_millis(config.heartbeat_interval);
         PeerFactory(Rc::new(Shared {
             node_id,
             transport,
-            book,
             deadline: Duration::from_millis(config.election_timeout_max.max(CALL_TIMEOUT_MIN_MS)),
+            heartbeat_wait: heartbeat_interval * HEARTBEAT_WAIT_INTERVALS,
             answers,
             slow_links: RefCell::new(SlowLinks::new(config)),
         }))
@@ -130,12 +119,19 @@ impl RaftNetworkFactory<TypeConfig> for PeerFactory {
     type Network = PeerClient;
 
     async fn new_client(&mut self, target: RaftNodeId, node: &RaftPeer) -> PeerClient {
-        // A member that was removed and added again begins with nothing confirmed.
-        self.0.answers.forget_log(&target);
         PeerClient {
             target,
             addr: node.addr.clone(),
+            wait: None,
             shared: self.0.clone(),
+        }
+    }
+
+    async fn new_heartbeat_client(&mut self, target: RaftNodeId, node: &RaftPeer) -> PeerClient {
+        let client = self.new_client(target, node).await;
+        PeerClient {
+            wait: Some(self.0.heartbeat_wait),
+            ..client
         }
     }
 }
@@ -144,8 +140,10 @@ impl RaftNetworkFactory<TypeConfig> for PeerFactory {
 #[derive(Clone)]
 pub struct PeerClient {
     target: RaftNodeId,
-    /// Where it was when this client was made.
+    /// Raft makes new clients when a member's address changes.
     addr: String,
+    /// How long Raft is kept waiting for an answer. `None`: until the call ends.
+    wait: Option<Duration>,
     shared: Rc<Shared>,
 }
 
@@ -170,27 +168,18 @@ impl PeerClient {
             .into());
         }
 
-        let Shared {
-            transport, book, ..
-        } = &*self.shared;
-        let addr = book.of(&self.target).unwrap_or_else(|| self.addr.clone());
-        let call = transport.call(&self.target.0, &addr, RaftMessage { kind, body }, deadline);
+        let message = RaftMessage { kind, body };
+        let call = self
+            .shared
+            .transport
+            .call(&self.target.0, &self.addr, message, deadline);
         // The timeout is enforced here too, in case the transport does not keep to it.
         let answer = GlommioRuntime::timeout(deadline, call)
             .await
             .unwrap_or(Err(TransportError::Timeout));
 
         answer.map_err(|error| match error {
-            TransportError::Timeout => {
-                let id = self.shared.node_id.clone();
-                let target = self.target.clone();
-                RPCError::Timeout(Timeout {
-                    action,
-                    id,
-                    target,
-                    timeout: deadline,
-                })
-            }
+            TransportError::Timeout => self.timed_out(action, deadline),
             // A peer that refuses (starting, stopping) is left alone for a while too.
             TransportError::Unreachable(_) | TransportError::Remote(_) => {
                 RPCError::Unreachable(Unreachable::new(&error))
@@ -198,8 +187,16 @@ impl PeerClient {
         })
     }
 
-    /// Starts a call. It runs on when Raft stops waiting for it, because a late answer shows how
-    /// slow the link is.
+    fn timed_out(&self, action: RPCTypes, timeout: Duration) -> RPCError<TypeConfig> {
+        RPCError::Timeout(Timeout {
+            action,
+            id: self.shared.node_id.clone(),
+            target: self.target.clone(),
+            timeout,
+        })
+    }
+
+    /// Starts a call, which runs to its end even if nobody waits for it any more.
     fn ask<A: DeserializeOwned>(
         &self,
         kind: RaftMessageKind,
@@ -220,8 +217,15 @@ impl PeerClient {
             answer
         });
 
+        let client = self.clone();
         async move {
-            let answer = call.await.map_err(NetworkError::from_string)??;
+            let outcome = match client.wait {
+                Some(wait) => GlommioRuntime::timeout(wait, call)
+                    .await
+                    .map_err(|_| client.timed_out(action, wait))?,
+                None => call.await,
+            };
+            let answer = outcome.map_err(NetworkError::from_string)??;
             from_bytes(&answer).map_err(|error| RPCError::Network(NetworkError::new(&error)))
         }
         .boxed_local()
@@ -281,35 +285,27 @@ impl PeerClient {
     }
 }
 
-impl RaftNetworkV2<TypeConfig> for PeerClient {
-    type SnapshotData = Vec<u8>;
-
-    async fn append_entries(
-        &mut self,
-        rpc: AppendEntriesRequest<TypeConfig>,
-        _: RPCOption,
-    ) -> Rpc<AppendEntriesResponse<TypeConfig>> {
-        Append::send(self, rpc).answer(self).await
-    }
-
+impl NetStreamAppend<TypeConfig> for PeerClient {
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
         _: RPCOption,
-    ) -> LocalBoxFuture<'s, Rpc<LocalBoxStream<'s, Rpc<StreamAppendResult<TypeConfig>>>>>
+    ) -> LocalBoxFuture<'s, Rpc<LocalBoxStream<'s, Rpc<AppendResult<TypeConfig>>>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         std::future::ready(Ok(pipeline::answers(self, input).boxed_local())).boxed_local()
     }
+}
 
+impl NetVote<TypeConfig> for PeerClient {
     async fn vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
         _: RPCOption,
     ) -> Rpc<VoteResponse<TypeConfig>> {
-        self.ask(RaftMessageKind::Vote, to_bytes(&rpc), RPCTypes::Vote)
-            .await
+        let body = to_bytes(&Candidacy::from(rpc));
+        self.ask(RaftMessageKind::Vote, body, RPCTypes::Vote).await
     }
 
     async fn pre_vote(
@@ -317,9 +313,14 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         rpc: VoteRequest<TypeConfig>,
         _: RPCOption,
     ) -> Rpc<VoteResponse<TypeConfig>> {
-        self.ask(RaftMessageKind::PreVote, to_bytes(&rpc), RPCTypes::Vote)
+        let body = to_bytes(&Candidacy::from(rpc));
+        self.ask(RaftMessageKind::PreVote, body, RPCTypes::Vote)
             .await
     }
+}
+
+impl NetSnapshot<TypeConfig> for PeerClient {
+    type SnapshotData = Vec<u8>;
 
     async fn full_snapshot(
         &mut self,
@@ -338,7 +339,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             Either::Right((closed, _)) => Err(closed.into()),
         }
     }
+}
 
+impl NetTransferLeader<TypeConfig> for PeerClient {
     async fn transfer_leader(
         &mut self,
         req: TransferLeaderRequest<TypeConfig>,
@@ -351,7 +354,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         )
         .await
     }
+}
 
+impl NetBackoff<TypeConfig> for PeerClient {
     fn backoff(&self) -> Option<Backoff> {
         let backoff = Doubling {
             first: BACKOFF_FIRST,

@@ -1,22 +1,22 @@
-//! One node of the Raft cluster: starting, proposing, reading behind a barrier, watching.
+//! One node of the Raft cluster: starting it, proposing, and reading behind a barrier.
 //!
-//! Keeps true: an answer that was lost is reported as unknown, never as failed; an index that a
-//! barrier returns was confirmed by a majority after the call began, and is applied here when the
-//! call returns.
+//! A proposal whose answer does not come may still be applied. So its outcome is reported as
+//! unknown, never as failed, and the caller finds out behind a barrier.
+//!
+//! A leader may have been replaced without knowing it. So a barrier waits until a majority has
+//! answered requests that were sent after the barrier began, and never relies on the leader's
+//! lease. It then waits until all that was committed at its start is applied here.
 
 use super::limits::{
     CORE_CHANNEL, MAX_APPEND_ENTRIES, MAX_NODE_ID_BYTES, MAX_PROPOSAL_BYTES, SNAPSHOT_CHUNK_BYTES,
     SNAPSHOT_CHUNK_TIMEOUT_MS,
 };
 use super::machine::{Machine, MachineAdaptor, Unfit};
-use super::network::{AddressBook, PeerAnswers, PeerFactory, RaftTransport};
+use super::network::{PeerAnswers, PeerFactory, RaftTransport};
 use super::runtime::GlommioRuntime;
 use super::store::{self, LogStore, StoreError};
 use super::types::{Proposal, RaftNodeId, RaftPeer, TypeConfig};
 use futures::future::LocalBoxFuture;
-use narad_core::quorum::RequestNumber;
-use narad_hooks::cold;
-use openraft::async_runtime::watch::WatchReceiver;
 use openraft::error::{
     ClientWriteError, ForwardToLeader, InitializeError, LinearizableReadError, RaftError,
 };
@@ -42,7 +42,7 @@ pub struct RaftOptions {
     pub election_timeout_min_ms: u64,
     /// Upper end of that random time.
     pub election_timeout_max_ms: u64,
-    /// Pause between two heartbeats of the leader; also the time that one may take.
+    /// Pause between two heartbeats of the leader.
     pub heartbeat_ms: u64,
     /// A snapshot is taken after this many entries.
     pub snapshot_every: u64,
@@ -95,9 +95,9 @@ impl RaftOptions {
             api_channel_size: Some(CORE_CHANNEL),
             enable_pre_vote: Some(true),
             enable_elect: self.stands,
-            // A restarted leader asks for votes like anyone else: what it had applied is not known
-            // to be current.
-            enable_leader_restore: Some(false),
+            // A restarted follower votes for nobody but its last leader until a whole lease has
+            // passed. So that leader stands at once, or a cold start would have to wait so long.
+            enable_leader_restore: Some(self.stands),
             ..Config::default()
         };
         config
@@ -248,24 +248,23 @@ impl RaftNode {
         let adaptor = MachineAdaptor::new(machine.clone(), store.snapshot, progress);
 
         let id = RaftNodeId(options.node_id.clone());
-        let book = AddressBook::default();
         let answers = Rc::<PeerAnswers>::default();
-        let network = PeerFactory::new(
-            id.clone(),
-            &config,
-            transport.clone(),
-            book.clone(),
-            answers.clone(),
-        );
+        let network = PeerFactory::new(id.clone(), &config, transport.clone(), answers.clone());
 
+        let refused = |why: String| StartError::Raft {
+            dir: options.dir.clone(),
+            why,
+        };
         let log = store.log.clone();
         let raft = Raft::new(id, config, network, store.log, adaptor).await;
-        let raft = raft.map_err(|error| StartError::Raft {
-            dir: options.dir.clone(),
-            why: error.to_string(),
-        })?;
+        let raft = raft.map_err(|error| refused(error.to_string()))?;
 
-        let node = RaftNode {
+        // Raft's status is that of an empty disk until its task has started up, which takes a sync
+        // on a former leader. The task answers calls only after that.
+        let started = raft.with_raft_state(|_| ()).await;
+        started.map_err(|error| refused(error.to_string()))?;
+
+        Ok(RaftNode {
             inner: Rc::new(Inner {
                 options,
                 raft,
@@ -278,45 +277,7 @@ impl RaftNode {
                 arriving: RefCell::default(),
                 unfit: RefCell::default(),
             }),
-        };
-
-        node.follow_addresses(book);
-        node.elect_if_alone().await;
-        Ok(node)
-    }
-
-    /// Keeps `book` at the newest membership, committed or not, until Raft ends.
-    fn follow_addresses(&self, book: AddressBook) {
-        let mut metrics = self.inner.raft.server_metrics();
-        cold::spawn(async move {
-            let mut known = None;
-            loop {
-                let members = metrics.borrow_and_update().membership_config.clone();
-                if known != Some(*members.log_id()) {
-                    known = Some(*members.log_id());
-                    book.replace(&members);
-                }
-                if metrics.changed().await.is_err() {
-                    return;
-                }
-            }
         })
-        .detach();
-    }
-
-    /// A cluster of one needs nobody's silence before it elects itself.
-    async fn elect_if_alone(&self) {
-        let members = self.membership();
-        if self.inner.options.stands
-            && members.voters.len() == 1
-            && members.voters.contains_key(self.id())
-            && let Err(error) = self.inner.raft.trigger().elect(false).await
-        {
-            tracing::warn!(
-                %error,
-                "the only voter failed to elect itself; retrying after the election timeout"
-            );
-        }
     }
 
     /// This node's id.
@@ -362,6 +323,9 @@ impl RaftNode {
                 Err(InitError::Members(format!(
                     "the founding members do not include this node, {id}: add {id}=HOST:PORT to them, or join instead"
                 )))
+            }
+            Err(RaftError::APIError(InitializeError::InvalidMembership(error))) => {
+                Err(InitError::Members(error.to_string()))
             }
             Err(RaftError::Fatal(error)) => Err(InitError::Stopped(error.to_string())),
         }
@@ -444,13 +408,7 @@ impl RaftNode {
 
     async fn read_log_id(&self) -> Result<(u64, u64), BarrierError> {
         let limit = Duration::from_millis(self.inner.options.barrier_timeout_ms);
-        let confirming = async {
-            let began = self.inner.answers.next_number();
-            let (term, index) = self.ask_read_log_id(limit).await?;
-            self.wait_for_majority(began, term).await?;
-            Ok((term, index))
-        };
-        GlommioRuntime::timeout(limit, confirming)
+        GlommioRuntime::timeout(limit, self.ask_read_log_id(limit))
             .await
             .unwrap_or_else(|_| {
                 Err(BarrierError::Unconfirmed(format!(
@@ -458,30 +416,6 @@ impl RaftNode {
                     limit.as_millis()
                 )))
             })
-    }
-
-    /// Waits until a majority has answered requests sent after number `began`. With several appends
-    /// in flight, openraft may report that too early; see [`PeerAnswers`].
-    async fn wait_for_majority(&self, began: RequestNumber, term: u64) -> Result<(), BarrierError> {
-        let Inner {
-            answers,
-            raft,
-            options,
-            ..
-        } = &*self.inner;
-        let leader = RaftNodeId::from(self.id());
-        loop {
-            let members = raft.metrics().borrow_watched().membership_config.clone();
-            if answers.majority_since(began, &leader, term, &members) {
-                return Ok(());
-            }
-            if !raft.is_leader() || raft.metrics().borrow_watched().current_term != term {
-                return Err(BarrierError::NotLeader { leader: None });
-            }
-            // No answer comes once leadership is lost, so the wait ends by itself too.
-            let heartbeat = Duration::from_millis(options.heartbeat_ms);
-            let _ = GlommioRuntime::timeout(heartbeat, answers.changed()).await;
-        }
     }
 
     async fn ask_read_log_id(&self, limit: Duration) -> Result<(u64, u64), BarrierError> {

@@ -1,21 +1,24 @@
-//! Receiving: what a peer sent, handed to Raft, and the answer as bytes.
+//! Receiving: checks a peer's message, hands it to Raft, and returns the answer as bytes.
 //!
-//! Keeps true: a peer's bytes are checked before Raft sees them; appends reach Raft in the order of
-//! their arrival; one snapshot at a time is collected, within its bound, and installed only when it
-//! is complete and its checksum is right; nothing is taken from a leader whose log contradicts what
-//! is committed here. Raft takes that for impossible, and would answer that it has the leader's
-//! entries; it happens when a lost quorum was replaced by a survivor that had less.
+//! Raft trusts what it is given, and stops the node if its log cannot be written. So an append
+//! first waits for room in the log, and later appends wait behind it to keep their order. A
+//! snapshot arrives in chunks. One is collected at a time, and installed only when it is complete
+//! and its checksum is right.
+//!
+//! Raft also assumes that a leader has every committed entry. That is false after a lost quorum was
+//! replaced by a survivor that had less, and Raft would then confirm entries that differ from its
+//! own. So nothing is taken from a leader whose log contradicts what is committed here.
 
 use super::machine::Unfit;
 use super::node::{BarrierError, RaftNode};
 use super::types::{LogId, Snapshot, TypeConfig, Vote, term_of};
 use super::wire::{
-    ChunkHeader, ChunkReply, DecodeError, RaftMessage, RaftMessageKind, ReadIndexReply,
-    decode_chunk, from_bytes, to_bytes,
+    AppendReply, Candidacy, ChunkHeader, ChunkReply, DecodeError, RaftMessage, RaftMessageKind,
+    ReadIndexReply, decode_chunk, from_bytes, to_bytes,
 };
 use crate::node::Arriving;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::{AppendEntriesRequest, SnapshotResponse};
+use openraft::raft::{AppendEntriesRequest, SnapshotResponse, VoteRequest};
 
 /// Why a message of a peer got no answer.
 #[derive(Debug, thiserror::Error)]
@@ -77,14 +80,16 @@ impl RaftNode {
                 // in between.
                 drop(guard);
                 let answer = raft.append_entries(request).await.map_err(stopped)?;
-                Ok(to_bytes(&answer))
+                Ok(to_bytes(&AppendReply::from(answer)))
             }
             RaftMessageKind::Vote => {
-                let answer = raft.vote(from_bytes(&body)?).await.map_err(stopped)?;
+                let request = self.vote_request(&body)?;
+                let answer = raft.vote(request).await.map_err(stopped)?;
                 Ok(to_bytes(&answer))
             }
             RaftMessageKind::PreVote => {
-                let answer = raft.pre_vote(from_bytes(&body)?).await.map_err(stopped)?;
+                let request = self.vote_request(&body)?;
+                let answer = raft.pre_vote(request).await.map_err(stopped)?;
                 Ok(to_bytes(&answer))
             }
             RaftMessageKind::TransferLeader => {
@@ -110,6 +115,12 @@ impl RaftNode {
                 Ok(to_bytes(&reply))
             }
         }
+    }
+
+    fn vote_request(&self, body: &[u8]) -> Result<VoteRequest<TypeConfig>, DecodeError> {
+        let candidacy: Candidacy = from_bytes(body)?;
+        let own_vote = self.raft().metrics().borrow_watched().vote.clone();
+        Ok(candidacy.into_request(own_vote))
     }
 
     /// Refuses positions of a leader's log that contradict what is committed here. Once one was

@@ -1,11 +1,18 @@
-//! The messages between the Raft parts of two nodes, as bytes that the shell carries.
+//! The messages between the Raft parts of two nodes, as bytes.
 //!
-//! Keeps true: no message is longer than [`MAX_MESSAGE_BYTES`]; bytes of a peer never panic, they
-//! are refused.
+//! Nodes of two releases share a cluster during an upgrade, so these bytes must not change when
+//! openraft does. A message is JSON: of openraft's own type where that has the form that peers
+//! expect, and otherwise of a type that is defined here. `wire/golden.rs` pins every form.
+//!
+//! A peer may send anything. Bytes that do not parse, or are longer than [`MAX_MESSAGE_BYTES`], are
+//! refused with an error.
+
+#[cfg(test)]
+mod golden;
 
 use super::limits::{MAX_MESSAGE_BYTES, MAX_SNAPSHOT_BYTES, SNAPSHOT_CHUNK_BYTES};
-use super::types::{SnapshotMeta, TypeConfig, Vote};
-use openraft::raft::SnapshotResponse;
+use super::types::{LogId, SnapshotMeta, TypeConfig, Vote};
+use openraft::raft::{AppendError, AppendResult, SnapshotResponse, VoteRequest};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -101,6 +108,64 @@ pub(super) fn from_bytes<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeE
     serde_json::from_slice(bytes).map_err(|error| DecodeError::Malformed(error.to_string()))
 }
 
+/// Answer to an append or a heartbeat. It names no position, since the sender knows its request.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum AppendReply {
+    /// The log is durable up to the end of the request.
+    Success,
+    /// The log lacks the entry that the request builds on.
+    Conflict,
+    /// The sender is a former leader.
+    HigherVote(Vote),
+}
+
+impl From<AppendResult<TypeConfig>> for AppendReply {
+    fn from(result: AppendResult<TypeConfig>) -> AppendReply {
+        match result {
+            Ok(_) => AppendReply::Success,
+            Err(AppendError::Conflict { .. }) => AppendReply::Conflict,
+            Err(AppendError::HigherVote(vote)) => AppendReply::HigherVote(vote),
+        }
+    }
+}
+
+/// A request for a vote or a pre-vote.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Candidacy {
+    vote: Vote,
+    last_log_id: Option<LogId>,
+    /// The leader of the term before has asked this candidate to take over.
+    leadership_transfer: bool,
+}
+
+impl From<VoteRequest<TypeConfig>> for Candidacy {
+    fn from(request: VoteRequest<TypeConfig>) -> Candidacy {
+        Candidacy {
+            vote: request.vote,
+            last_log_id: request.last_log_id,
+            leadership_transfer: request.leadership_transfer_from.is_some(),
+        }
+    }
+}
+
+impl Candidacy {
+    /// The request as openraft takes it, on a node that holds `own_vote`.
+    ///
+    /// A voter refuses candidates while it hears from a leader, unless that very leader hands over.
+    /// The message does not name the leader. But a successor stands in the next term, and a term
+    /// has one leader, so the terms tell whether it is the one that this node follows.
+    pub(super) fn into_request(self, own_vote: Vote) -> VoteRequest<TypeConfig> {
+        let is_next_term = own_vote.leader_id.term.checked_add(1) == Some(self.vote.leader_id.term);
+        let is_successor = self.leadership_transfer && is_next_term;
+
+        VoteRequest {
+            vote: self.vote,
+            last_log_id: self.last_log_id,
+            leadership_transfer_from: is_successor.then_some(own_vote),
+        }
+    }
+}
+
 /// What comes before the data of a snapshot chunk.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct ChunkHeader {
@@ -190,6 +255,26 @@ mod tests {
             Some(RaftMessageKind::SnapshotChunk)
         );
         assert_eq!(RaftMessageKind::from_number(7), None);
+    }
+
+    #[test]
+    fn only_a_transfer_into_the_next_term_overrides_the_leader() {
+        let leader = Vote::new_committed(2, "a".into());
+        let overridden = |term, leadership_transfer| {
+            let candidacy = Candidacy {
+                vote: Vote::new(term, "b".into()),
+                last_log_id: None,
+                leadership_transfer,
+            };
+            candidacy
+                .into_request(leader.clone())
+                .leadership_transfer_from
+        };
+
+        assert_eq!(overridden(3, true), Some(leader.clone()));
+        assert_eq!(overridden(3, false), None);
+        assert_eq!(overridden(2, true), None);
+        assert_eq!(overridden(4, true), None);
     }
 
     #[test]

@@ -12,7 +12,6 @@
 
 pub mod action;
 pub mod backups;
-pub mod barrier;
 pub mod bound;
 pub mod bytes;
 pub mod check;

@@ -1,16 +1,15 @@
-//! What the peers have answered to this node's appends and heartbeats.
+//! What each peer has answered to this node's appends and heartbeats.
 //!
-//! Keeps true: an answer counts for its own request only. openraft also credits it to later
-//! requests without entries that are still in flight, so its word alone does not show that a
-//! majority answered after some moment.
+//! A peer whose disk was replaced by an older copy lacks entries that it once confirmed. Raft takes
+//! that for impossible, and cannot repair it. So the leader remembers how far each peer has
+//! confirmed its log, and recognises such a conflict before Raft sees it. It also remembers when
+//! each peer last answered, which decides who is fit to vote.
 
-use crate::types::{LogId, RaftNodeId, StoredMembership, TypeConfig, Vote};
-use narad_core::quorum::{LeaderConfirmations, RequestNumber};
+use crate::types::{LogId, RaftNodeId, TypeConfig, Vote};
 use openraft::raft::AppendEntriesRequest;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Instant;
-use tokio::sync::Notify;
 
 /// What one peer answered to the leader with `vote`.
 struct Answered {
@@ -26,59 +25,38 @@ struct Answered {
 #[derive(Default)]
 pub(crate) struct PeerAnswers {
     peers: RefCell<BTreeMap<RaftNodeId, Answered>>,
-    confirmations: RefCell<LeaderConfirmations<RaftNodeId>>,
-    recorded: Notify,
 }
 
 impl PeerAnswers {
-    /// A number above those of all requests sent so far, and below those of all later ones.
-    pub(crate) fn next_number(&self) -> RequestNumber {
-        self.confirmations.borrow_mut().next_number()
-    }
-
-    /// Records that `peer` accepted the leader with `vote` in request `number`.
-    pub(super) fn record(
-        &self,
-        peer: &RaftNodeId,
-        vote: &Vote,
-        number: RequestNumber,
-        confirmed: Option<LogId>,
-    ) {
+    /// Records that `peer` accepted the leader with `vote`, and has its log up to `confirmed`.
+    pub(super) fn record(&self, peer: &RaftNodeId, vote: &Vote, confirmed: Option<LogId>) {
         let at = Instant::now();
         let mut peers = self.peers.borrow_mut();
-        match peers
-            .get_mut(peer)
-            .filter(|previous| previous.vote == *vote)
-        {
-            Some(previous) => {
+        match peers.get_mut(peer) {
+            Some(previous) if previous.vote == *vote => {
                 previous.confirmed = previous.confirmed.max(confirmed);
                 previous.at = at;
                 previous
                     .lost_log_at
                     .take_if(|_| confirmed == previous.confirmed);
             }
-            // What the peer confirmed under another vote does not carry over.
-            None => {
-                let vote = vote.clone();
-                peers.insert(
-                    peer.clone(),
-                    Answered {
-                        vote,
-                        confirmed,
-                        at,
-                        lost_log_at: None,
-                    },
-                );
+            // Calls outlast their leadership, so an answer of an earlier term can come late.
+            Some(previous) if previous.vote > *vote => {}
+            // What the peer confirmed under an earlier vote does not carry over.
+            Some(_) | None => {
+                let answered = Answered {
+                    vote: vote.clone(),
+                    confirmed,
+                    at,
+                    lost_log_at: None,
+                };
+                peers.insert(peer.clone(), answered);
             }
         }
-
-        self.confirmations
-            .borrow_mut()
-            .record(peer, vote.leader_id.term, number);
-        self.recorded.notify_waiters();
     }
 
-    pub(super) fn forget_log(&self, peer: &RaftNodeId) {
+    /// Forgets what `peer` has confirmed.
+    pub(crate) fn forget_log(&self, peer: &RaftNodeId) {
         if let Some(known) = self.peers.borrow_mut().get_mut(peer) {
             known.confirmed = None;
         }
@@ -114,23 +92,5 @@ impl PeerAnswers {
         let peers = self.peers.borrow();
         let known = peers.get(peer)?;
         (known.vote.leader_id.term == term).then_some(known.at)
-    }
-
-    /// Whether a majority of each set of voters accepted `leader` in `term`, in requests sent after
-    /// `began`.
-    pub(crate) fn majority_since(
-        &self,
-        began: RequestNumber,
-        leader: &RaftNodeId,
-        term: u64,
-        members: &StoredMembership,
-    ) -> bool {
-        let confirmations = self.confirmations.borrow();
-        confirmations.is_confirmed_since(began, leader, term, members.get_joint_config())
-    }
-
-    /// Waits for the next answer.
-    pub(crate) async fn changed(&self) {
-        self.recorded.notified().await;
     }
 }

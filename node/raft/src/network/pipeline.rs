@@ -1,8 +1,12 @@
 //! Appends to one peer, several at a time.
 //!
-//! Keeps true: Raft gets the answers in the order of its requests, and none after the first that is
-//! no full success; an append that overtook an earlier one is sent again, and does not count as a
-//! conflict.
+//! If each append waited for the answer to the last one, a proposal would take up to two round
+//! trips. So appends overlap, spread over the round trip and limited in number and bytes.
+//!
+//! Raft tells from the order of the answers which request each belongs to, and read barriers rest
+//! on that. So it gets the answers in the order of its requests, and none after the first failure.
+//! An append can overtake an earlier one on its way, and the peer then reports a conflict that is
+//! none. Such an append is sent again before Raft hears of it.
 
 use super::{Call, PeerClient, Rpc};
 use crate::limits::{
@@ -10,43 +14,33 @@ use crate::limits::{
     APPENDS_PER_ROUND_TRIP, MAX_MESSAGE_BYTES, NEARBY_MEMORY,
 };
 use crate::runtime::GlommioRuntime;
-use crate::types::{LogId, TypeConfig};
-use crate::wire::{RaftMessageKind, to_bytes};
+use crate::types::TypeConfig;
+use crate::wire::{AppendReply, RaftMessageKind, to_bytes};
 use futures::future::{Either, select};
 use futures::{Stream, StreamExt};
-use narad_core::quorum::RequestNumber;
 use openraft::error::{NetworkError, RPCError, Unreachable};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use openraft::{AsyncRuntime, RPCTypes};
 use std::collections::VecDeque;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
 type Request = AppendEntriesRequest<TypeConfig>;
-type Response = AppendEntriesResponse<TypeConfig>;
-
-/// The last entry that a peer has after it accepted `request`.
-pub(super) fn last_log_id(request: &Request) -> Option<LogId> {
-    let last = request.entries.last();
-    last.map(|entry| entry.log_id).or(request.prev_log_id)
-}
 
 /// An append that waits for its answer.
-pub(super) struct Append {
+struct Append {
     request: Request,
-    /// See [`super::answers::PeerAnswers::next_number`].
-    number: RequestNumber,
     sent: Instant,
     bytes: usize,
     /// Entries were left out to fit the message.
     shortened: bool,
     /// An earlier append was unanswered when this one was sent.
     overlaps: bool,
-    call: Call<Response>,
+    call: Call<AppendReply>,
 }
 
 impl Append {
-    pub(super) fn send(client: &PeerClient, mut request: Request) -> Append {
+    fn send(client: &PeerClient, mut request: Request) -> Append {
         // The log hands out what fits; this covers entries that are longer on the wire than the log
         // counted.
         let mut shortened = false;
@@ -59,7 +53,6 @@ impl Append {
 
         Append {
             request,
-            number: client.shared.answers.next_number(),
             sent: Instant::now(),
             bytes: body.len(),
             shortened,
@@ -72,47 +65,48 @@ impl Append {
         }
     }
 
-    pub(super) async fn answer(mut self, client: &PeerClient) -> Rpc<Response> {
-        let answer = (&mut self.call).await?;
-        self.check(client, answer)
+    /// Records the reply, and returns it as Raft has to see it.
+    fn check(&self, client: &PeerClient, reply: AppendReply) -> Rpc<AppendResult<TypeConfig>> {
+        let answers = &client.shared.answers;
+        match reply {
+            AppendReply::Success => {
+                // Entries that were left out to fit the message are not in `request` any more.
+                let confirmed = self.request.last_log_id();
+                answers.record(&client.target, &self.request.vote, confirmed);
+                Ok(Ok(confirmed))
+            }
+            AppendReply::Conflict => {
+                let Some(log_id) = self.request.prev_log_id else {
+                    let message = "a conflict before the first entry";
+                    return Err(NetworkError::from_string(message).into());
+                };
+                self.refuse_lost_log(client)?;
+
+                answers.record(&client.target, &self.request.vote, None);
+                Ok(Err(AppendError::Conflict { log_id, hint: None }))
+            }
+            AppendReply::HigherVote(vote) => Ok(Err(AppendError::HigherVote(vote))),
+        }
     }
 
-    /// Records the answer, and returns it as Raft has to see it.
-    fn check(&self, client: &PeerClient, answer: Response) -> Rpc<Response> {
-        if answer.is_conflict() && self.request.prev_log_id.is_none() {
-            return Err(NetworkError::from_string("a conflict before the first entry").into());
-        }
-
+    /// Keeps a conflict from Raft if it contradicts what the peer has confirmed. Raft takes that
+    /// for impossible.
+    fn refuse_lost_log(&self, client: &PeerClient) -> Rpc<()> {
         let answers = &client.shared.answers;
         let node = &client.target;
-        if answer.is_conflict() && answers.has_lost_its_log(node, &self.request) {
-            if answers.record_lost_log(node) {
-                tracing::error!(
-                    %node, addr = %client.addr,
-                    "this node confirmed Raft entries that it no longer has: was its data directory replaced? It gets \
-                     no entries until it is started once with --restored"
-                );
-            }
-            let message = format!("{node} lost Raft entries that it had confirmed");
-            return Err(RPCError::Unreachable(Unreachable::from_string(message)));
+        if !answers.has_lost_its_log(node, &self.request) {
+            return Ok(());
         }
 
-        // Raft must not take the entries that were left out of the message for accepted.
-        let answer = match answer {
-            Response::Success if self.shortened => {
-                Response::PartialSuccess(last_log_id(&self.request))
-            }
-            answer => answer,
-        };
-
-        let confirmed = match answer {
-            Response::Success => last_log_id(&self.request),
-            Response::PartialSuccess(last_accepted) => last_accepted,
-            Response::Conflict => None,
-            Response::HigherVote(_) => return Ok(answer),
-        };
-        answers.record(node, &self.request.vote, self.number, confirmed);
-        Ok(answer)
+        if answers.record_lost_log(node) {
+            tracing::error!(
+                %node, addr = %client.addr,
+                "this node confirmed Raft entries that it no longer has: was its data directory replaced? It gets \
+                 no entries until it is started once with --restored"
+            );
+        }
+        let message = format!("{node} lost Raft entries that it had confirmed");
+        Err(RPCError::Unreachable(Unreachable::from_string(message)))
     }
 }
 
@@ -120,7 +114,7 @@ impl Append {
 pub(super) fn answers<'a>(
     client: &'a PeerClient,
     requests: impl Stream<Item = Request> + Unpin + 'a,
-) -> impl Stream<Item = Rpc<StreamAppendResult<TypeConfig>>> + 'a {
+) -> impl Stream<Item = Rpc<AppendResult<TypeConfig>>> + 'a {
     let pipeline = Pipeline {
         client,
         requests: Some(requests),
@@ -146,7 +140,7 @@ struct Pipeline<'a, S> {
 
 impl<S: Stream<Item = Request> + Unpin> Pipeline<'_, S> {
     /// Sends requests as they come, until the oldest append in flight is answered.
-    async fn next_answer(&mut self) -> Option<Rpc<StreamAppendResult<TypeConfig>>> {
+    async fn next_answer(&mut self) -> Option<Rpc<AppendResult<TypeConfig>>> {
         loop {
             let answer = match self.next_event().await? {
                 Either::Left(answer) => answer,
@@ -162,34 +156,32 @@ impl<S: Stream<Item = Request> + Unpin> Pipeline<'_, S> {
             };
 
             // This append may only have overtaken an earlier one, which is no real conflict.
-            if matches!(answer, Ok(Response::Conflict)) && self.in_flight[0].overlaps {
+            if matches!(answer, Ok(AppendReply::Conflict)) && self.in_flight[0].overlaps {
                 self.send_again();
                 continue;
             }
 
             let append = self.in_flight.pop_front()?;
             let answer = answer.and_then(|answer| append.check(self.client, answer));
-            if matches!(answer, Ok(Response::Success)) {
+            if matches!(answer, Ok(Ok(_))) {
                 let round_trip = append.sent.elapsed();
                 self.round_trip = Some(round_trip);
                 if round_trip < APPEND_PAUSE_MIN {
                     self.nearby_until = append.sent + NEARBY_MEMORY;
                 }
             } else {
-                // Raft gets no answer after the first that is no full success.
+                // Raft gets no answer after the first failure.
                 self.requests = None;
                 self.in_flight.clear();
             }
 
-            let prev = append.request.prev_log_id;
-            let last = last_log_id(&append.request);
-            return Some(answer.map(|answer| answer.into_stream_result(prev, last)));
+            return Some(answer);
         }
     }
 
     /// Waits for the oldest append's answer, or for a request when one may be sent. `None` if
     /// neither can come.
-    async fn next_event(&mut self) -> Option<Either<Rpc<Response>, Option<Request>>> {
+    async fn next_event(&mut self) -> Option<Either<Rpc<AppendReply>, Option<Request>>> {
         let due = self.next_overlap();
         let Some(oldest) = self.in_flight.front_mut() else {
             return Some(Either::Right(self.requests.as_mut()?.next().await));
@@ -236,15 +228,11 @@ impl<S: Stream<Item = Request> + Unpin> Pipeline<'_, S> {
         self.in_flight.push_back(append);
     }
 
-    /// Repeats all appends in flight. The oldest may have overtaken its predecessor, on a new
-    /// connection or inside an older release. That predecessor is confirmed by now, so a second
-    /// conflict is a real one.
+    /// Repeats all appends in flight. The oldest may have overtaken its predecessor on a new
+    /// connection. That predecessor is confirmed by now, so a second conflict is a real one.
     fn send_again(&mut self) {
         for earlier in std::mem::take(&mut self.in_flight) {
             self.send(earlier.request);
-            if let Some(again) = self.in_flight.back_mut() {
-                again.shortened = earlier.shortened;
-            }
         }
     }
 }

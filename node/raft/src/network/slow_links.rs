@@ -1,8 +1,10 @@
-//! Warns of peers whose answers take longer than Raft waits for a heartbeat.
+//! Warns of peers whose answers take longer than the interval between two heartbeats.
 //!
-//! Keeps true: a stall or a new connection causes no warning, and a slow link at most one a minute.
+//! On a link that is too slow for the settings, a cluster loses its leader again and again, and
+//! nothing else would name the cause. A stall or a new connection also makes a few calls late. So a
+//! warning needs a run of late calls that lasts for a while, and comes at most once a minute.
 
-use crate::limits::{SLOW_LINK_CALLS, SLOW_LINK_WARNING_PAUSE};
+use crate::limits::{HEARTBEAT_WAIT_INTERVALS, SLOW_LINK_CALLS, SLOW_LINK_WARNING_PAUSE};
 use crate::types::RaftNodeId;
 use openraft::Config;
 use std::collections::BTreeMap;
@@ -77,14 +79,14 @@ impl SlowLinks {
                 2 * self.election_min.as_millis()
             );
         };
-        // A heartbeat gets a quarter of the setting, so six round trips leave it half a trip to
-        // spare.
+        // Heartbeats are a quarter of the setting apart, so with six round trips an answer comes
+        // half a trip before the next heartbeat is due.
         let enough_ms = (6 * fastest.as_millis()).next_multiple_of(500);
         format!(
-            "{peer} takes {} ms or more to answer Raft, but a heartbeat may take only {} ms. Metadata cannot change \
-             while a majority is that slow: set election_min_ms = {enough_ms} on all nodes",
+            "{peer} takes {} ms or more to answer Raft. Metadata cannot change while a majority takes over {} ms: \
+             set election_min_ms = {enough_ms} on all nodes",
             fastest.as_millis(),
-            self.heartbeat.as_millis()
+            (self.heartbeat * HEARTBEAT_WAIT_INTERVALS).as_millis()
         )
     }
 }

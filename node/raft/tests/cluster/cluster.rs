@@ -100,6 +100,23 @@ fn the_status_shows_the_members_as_soon_as_a_node_has_founded_or_restarted() {
 }
 
 #[test]
+fn a_restarted_leader_stands_for_election_at_once_and_its_status_shows_that() {
+    run(async {
+        let cluster = Cluster::new("leader-status");
+        let nodes = cluster.found(&THREE).await;
+        write(&nodes, "x").await;
+        let before = leader(&nodes).await.status();
+        for node in nodes {
+            cluster.stop(node).await;
+        }
+
+        let after = cluster.start(&before.node_id).await.status();
+        assert_eq!(after.term, before.term + 1);
+        assert_eq!(after.last_log, before.last_log);
+    });
+}
+
+#[test]
 fn a_leader_that_is_cut_off_knows_nothing_for_certain() {
     run(async {
         let cluster = Cluster::new("cut");

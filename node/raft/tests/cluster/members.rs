@@ -105,11 +105,13 @@ fn a_change_that_nobody_waits_for_any_more_can_be_finished() {
         lead.add_learner("d", peer("d")).await.unwrap();
         caught_up(&nodes, &joiner).await;
         nodes.push(joiner);
+        let mut others = THREE.into_iter().filter(|id| *id != lead.id());
+        let former = others.next().unwrap();
         // It has begun with the first look at it, and then nobody looks again.
-        assert!(lead.promote("d").now_or_never().is_none());
+        assert!(lead.replace_voter(former, "d").now_or_never().is_none());
         until("both majorities are needed", || lead.membership().joint).await;
         write(&nodes, "goes on").await;
-        let next = THREE.into_iter().find(|id| *id != lead.id()).unwrap();
+        let next = others.next().unwrap();
         lead.transfer_leader(next, HANG).await.unwrap();
         let lead = leader(&nodes).await;
         write(&nodes, "with another leader").await;
@@ -117,7 +119,8 @@ fn a_change_that_nobody_waits_for_any_more_can_be_finished() {
 
         lead.finish_change().await.unwrap();
         let members = lead.membership();
-        assert_eq!((members.voters.len(), members.joint), (4, false));
+        assert_eq!((members.voters.len(), members.joint), (3, false));
+        assert!(members.voters.contains_key("d"));
         lead.finish_change().await.expect("again is the same");
     });
 }
@@ -305,6 +308,25 @@ fn a_node_that_lost_its_directory_hurts_nobody_and_can_join_again() {
         lead.promote(&id).await.unwrap();
         nodes.push(empty);
         assert_eq!(converge(&nodes).await.len(), 40);
+    });
+}
+
+#[test]
+fn a_lost_log_is_recognised_at_a_new_address_too() {
+    run(async {
+        let cluster = Cluster::new("moved");
+        let nodes = cluster.found(&["a"]).await;
+        let lead = leader(&nodes).await;
+        let learner = cluster.start("b").await;
+        lead.add_learner("b", peer("b")).await.unwrap();
+        until("it has confirmed all", || lead.lag("b") == Some(0)).await;
+        cluster.stop(learner).await;
+
+        // The test's network finds a node by its address alone, so this is b with an empty disk.
+        let _empty = cluster.start("elsewhere").await;
+        lead.set_address("b", peer("elsewhere")).await.unwrap();
+        until("it is noticed", || lead.lost_log_at("b").is_some()).await;
+        write(&nodes, "goes on").await;
     });
 }
 

@@ -3,7 +3,7 @@
 
 use crate::support::*;
 use futures::FutureExt;
-use futures::future::{LocalBoxFuture, join_all, select_all};
+use futures::future::{LocalBoxFuture, join, join_all, pending, select_all};
 use glommio::timer::sleep;
 use narad_hooks::tasks;
 use narad_raft::limits::{APPENDS_IN_FLIGHT_MAX, APPENDS_PER_ROUND_TRIP};
@@ -257,6 +257,53 @@ fn an_answer_to_an_earlier_append_confirms_no_leader() {
         all_succeed(proposals).await;
         confirming.await;
         assert_eq!(*outcome.borrow(), Some(Ok(lead.term())));
+    });
+}
+
+#[test]
+fn an_unanswered_heartbeat_holds_back_the_next_only_for_a_while() {
+    with_pair(10, async |cluster, lead, _| {
+        // The first heartbeat is never answered. Its call ends only at the deadline of all calls,
+        // which drops this token.
+        let token = Rc::new(());
+        let first_call = Rc::downgrade(&token);
+        let token = Cell::new(Some(token));
+        let overlapping = Rc::new(Cell::new(0));
+        let count = overlapping.clone();
+        cluster.net.shape(move |_| match token.take() {
+            Some(token) => [
+                pending().map(move |()| drop(token)).boxed_local(),
+                at_once(),
+            ],
+            None => {
+                count.update(|count| count + first_call.strong_count());
+                [at_once(), at_once()]
+            }
+        });
+
+        cluster.net.wait_calls(lead.id(), 2).await;
+        assert!(overlapping.get() > 0);
+    });
+}
+
+#[test]
+fn a_change_of_members_waits_for_the_first_entry_of_a_new_leader() {
+    with_pair(10, async |cluster, former, _| {
+        let appends = Gate::default();
+        let gate = appends.clone();
+        shape_appends(cluster, move |_| [gate.passed(), at_once()]);
+        let lead = cluster.net_node(if former.id() == "a" { "b" } else { "a" });
+        former.transfer_leader(lead.id(), HANG).await.unwrap();
+        until("the new leader", || lead.is_leader()).await;
+        lead.confirm_leadership().await.unwrap();
+
+        // Raft takes calls in order, so it has seen the change before the appends are let through.
+        let (added, ()) = join(lead.add_learner("c", peer("c")), async {
+            lead.confirm_leadership().await.unwrap();
+            appends.open();
+        })
+        .await;
+        assert_eq!(added, Ok(()));
     });
 }
 

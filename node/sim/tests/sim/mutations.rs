@@ -42,17 +42,6 @@ fn a_copy_never_touches_its_original_and_each_of_its_rules_is_needed() {
 }
 
 #[test]
-fn no_deposed_leader_passes_a_barrier_and_each_of_its_rules_is_needed() {
-    use narad_sim::barrier::{Mutation, check};
-    let mutations = [
-        (Mutation::AnswerCountsForLaterRequest, "deposed leader"),
-        (Mutation::OnlyOldVoters, "deposed leader"),
-        (Mutation::LearnerCounts, "deposed leader"),
-    ];
-    holds_only_with_each_rule("barriers", check, &mutations);
-}
-
-#[test]
 fn votes_go_to_living_nodes_and_each_of_their_rules_is_needed() {
     use narad_sim::voters::{Mutation, check};
     let mutations = [

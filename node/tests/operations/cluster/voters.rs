@@ -83,3 +83,26 @@ fn a_voter_gets_its_vote_back_from_a_second_stand_in_that_leads_and_after_a_rest
     restored.restart();
     wait_voters(&mut cluster, ["n1", "n2", "n3"]);
 }
+
+#[test]
+fn a_change_of_voters_that_was_left_half_made_holds_no_later_one_up() {
+    let mut cluster = three_voters_and_two_learners("half-voter");
+    for id in ["n2", "n3"] {
+        let node = cluster.node(id);
+        node.next_env
+            .push(("NARAD_LOSE_REPLY".into(), "replace".into()));
+        node.restart();
+    }
+    wait_voters(&mut cluster, ["n1", "n2", "n3"]);
+
+    cluster.node("n1").kill();
+    wait_voters(&mut cluster, ["n2", "n3", "n4"]);
+    let logs: String = cluster.nodes.iter().map(|node| node.log()).collect();
+    assert!(
+        logs.contains("nobody waits for it"),
+        "it was left half made"
+    );
+
+    cluster.node("n2").kill();
+    wait_voters(&mut cluster, ["n3", "n4", "n5"]);
+}

@@ -1,7 +1,7 @@
 //! Drains at awkward moments: of a node that is dead, of one while another joins, of two at once.
 
 use crate::cluster::leaders::hand_lead_to;
-use crate::support::{founders, quick, rebalancing, votes, wait_for, wait_logged};
+use crate::support::{founders, quick, rebalancing, wait_for, wait_logged};
 use crate::{fails, ok, produce_everywhere, wait_consumed, wait_dead};
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
@@ -124,31 +124,6 @@ fn a_node_leaves_although_the_leader_dies_in_the_middle_of_its_removal() {
     assert!(cluster.node(&goes).wait_end().success());
     let told = ok(&server, &["cluster", "decommission", &goes, "--wait"]);
     assert!(told.contains("is out of the cluster"), "{told}");
-}
-
-#[test]
-fn a_change_of_voters_that_was_left_half_made_holds_no_later_one_up() {
-    let mut cluster = founders("half-voter", 3, &[]);
-    for node in &mut cluster.nodes {
-        let left = ("NARAD_LOSE_REPLY".into(), "promote".into());
-        node.next_env.push(left);
-    }
-    cluster.start_ready();
-    let join = format!("--join={}", cluster.nodes[0].addr());
-    for id in ["n4", "n5"] {
-        let at = cluster.add(id, &[&join]);
-        cluster.nodes[at].start();
-    }
-    wait_for("five vote", || {
-        let view = cluster.nodes[0].get("/v1/cluster/members")?;
-        let members = view["members"].as_array()?;
-        (members.len() == 5 && members.iter().all(votes)).then_some(())
-    });
-    let logs: String = cluster.nodes.iter().map(|node| node.log()).collect();
-    assert!(
-        logs.contains("nobody waits for it"),
-        "it was left half made"
-    );
 }
 
 #[test]
