@@ -1,5 +1,7 @@
-//! Every bound of the Raft part in one place, each with its reason. The assertions at the end tie
-//! the dependent ones together, so that no entry can be accepted that could later not be sent.
+//! Every limit of the Raft part, each with its reason.
+//!
+//! An entry that is accepted but cannot be sent would block replication for good. So the assertions
+//! at the end tie together the limits that depend on each other.
 
 use std::time::Duration;
 

@@ -152,7 +152,7 @@ impl RaftNode {
     }
 
     /// Raft refuses a change of members until the leader has committed an entry of its own term.
-    /// That takes one round trip after an election, so it is waited for here and not by each caller.
+    /// That takes one round trip after an election, so it is waited for here, not by each caller.
     async fn wait_for_own_entry(&self) {
         let mut watch = self.watch();
         loop {

@@ -1,8 +1,8 @@
-//! openraft's runtime on glommio: tasks, timers and randomness of the executor that calls it.
+//! openraft's runtime on glommio: the tasks, timers and randomness of the executor that calls it.
 //!
-//! Keeps true: a panic in a task that Raft spawned becomes the [`JoinError`] of its handle and
-//! never reaches the executor, which serves everything else on this core. Channels are in
-//! [`channels`].
+//! Raft shares its executor with everything else on this core, so a panic in one of its tasks must
+//! not reach the executor. It is caught, and becomes the [`JoinError`] of the task's handle. The
+//! channels are in [`channels`].
 
 pub mod channels;
 
@@ -14,7 +14,7 @@ use narad_hooks::tasks;
 use openraft::{AsyncRuntime, OptionalSend};
 use std::any::Any;
 use std::fmt;
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -40,6 +40,21 @@ pub fn panic_text(payload: &(dyn Any + Send)) -> String {
     let text = payload.downcast_ref::<&str>().map(|s| (*s).to_owned());
     text.or_else(|| payload.downcast_ref::<String>().cloned())
         .unwrap_or_else(|| "no message".to_owned())
+}
+
+/// Goes to the end of the executor's queue.
+async fn yield_once() {
+    let mut has_yielded = false;
+    poll_fn(|cx| {
+        if has_yielded {
+            return Poll::Ready(());
+        }
+
+        has_yielded = true;
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
 }
 
 /// The outcome of a task, once it is awaited. Dropping the handle leaves the task running.
@@ -141,6 +156,10 @@ impl AsyncRuntime for GlommioRuntime {
         T::Output: OptionalSend + 'static,
     {
         let guarded = async move {
+            // glommio polls a new task at once, inside the task that starts it. openraft expects a
+            // task to run by itself, without the task-local values of another.
+            yield_once().await;
+
             AssertUnwindSafe(future)
                 .catch_unwind()
                 .await

@@ -1,10 +1,13 @@
-//! The channels and the mutex that openraft's runtime trait asks for, over `tokio::sync`, which
-//! needs no runtime of its own: wakers are all it uses.
+//! The channels and the mutex that openraft's runtime trait asks for.
+//!
+//! openraft has them only for runtimes other than glommio. Those of `tokio::sync` use nothing but
+//! wakers, so they work on any executor, and are wrapped here.
 
 use openraft::OptionalSend;
 use openraft::OptionalSync;
 use openraft_rt::{mpsc, mutex, oneshot, watch};
 use std::future::Future;
+use std::ops::RangeInclusive;
 use tokio::sync as raw;
 
 /// Bounded queue of many senders and one receiver.
@@ -37,6 +40,10 @@ impl mpsc::Mpsc for Mpsc {
     fn channel<T: OptionalSend>(buffer: usize) -> (MpscSender<T>, MpscReceiver<T>) {
         let (tx, rx) = raw::mpsc::channel(buffer);
         (MpscSender(tx), MpscReceiver(rx))
+    }
+
+    fn buffer_size_range() -> RangeInclusive<usize> {
+        1..=raw::Semaphore::MAX_PERMITS
     }
 }
 
