@@ -44,10 +44,6 @@ impl Extras {
         }
     }
 
-    pub(crate) fn is_plain(self) -> bool {
-        self == Self::default()
-    }
-
     /// The values are no text. The second is empty, and 64 of them are near the limit.
     pub(crate) fn put_on(self, mut record: Record, id: Id) -> Record {
         for nth in 0..self.headers {
