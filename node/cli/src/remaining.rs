@@ -28,6 +28,7 @@ pub(super) struct RemainingRecordCounts {
     delayed: u64,
     delayed_for_ms: u64,
     scheduled: u64,
+    blocked: u64,
     blocked_by: std::collections::BTreeMap<Block, u64>,
     behind_key: u64,
     spent: u64,
@@ -94,6 +95,7 @@ impl RemainingRecordCounts {
             sum.in_flight = sum.in_flight.saturating_add(backlog.in_flight);
             sum.delayed = sum.delayed.saturating_add(backlog.delayed);
             sum.scheduled = sum.scheduled.saturating_add(backlog.scheduled);
+            sum.blocked = sum.blocked.saturating_add(backlog.blocked);
             sum.behind_key = sum.behind_key.saturating_add(backlog.behind_key);
             sum.spent = sum.spent.saturating_add(backlog.spent);
             sum.in_flight_for_ms = sum.in_flight_for_ms.max(backlog.in_flight_for_ms);

@@ -103,6 +103,14 @@ fn unpack(commit: &str, from_backup: bool) -> Cluster {
     cluster
 }
 
+/// One node with the topic `t`, in a cluster that has used no later feature.
+pub(crate) fn directory_of_release_0_3(name: &str) -> Cluster {
+    let mut cluster = founders(name, 1, &[]);
+    tar("-xzf", V0_3, &cluster.dir, &[]);
+    restore(&mut cluster.nodes[0], false);
+    cluster
+}
+
 /// Has a node start on its unpacked directory or on its backup, and verifies that data.
 fn restore(node: &mut Node, from_backup: bool) {
     let dir = node.dir.to_str().unwrap().to_owned();

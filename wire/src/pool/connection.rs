@@ -163,7 +163,16 @@ pub(super) async fn establish(dialler: &Dialler, addr: &str) -> Outcome {
         }
     }
 
-    establish_at(dialler, addr, endpoint, None).await
+    match establish_at(dialler, addr, endpoint, None).await {
+        // A restored node's control core takes no connection while it listens for its cluster. It
+        // must still hear the leader through a shard, or it would found a second cluster.
+        Err(WireError::Disconnected { .. } | WireError::Protocol { .. } | WireError::Fault(_))
+            if endpoint != Endpoint::Shard =>
+        {
+            establish_at(dialler, addr, Endpoint::Shard, None).await
+        }
+        outcome => outcome,
+    }
 }
 
 fn login(dialler: &Dialler, node: &node::Client, encrypted: bool) -> Login {

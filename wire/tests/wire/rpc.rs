@@ -290,6 +290,19 @@ fn the_preamble_selects_the_endpoint() {
 }
 
 #[test]
+fn a_control_core_that_takes_no_connection_is_reached_through_a_shard() {
+    run(async {
+        // The nodes of this test close a connection that begins with the preamble.
+        let cluster = Cluster::start(1, 1);
+        let pool = PeerPool::for_control_plane(NodeId("me".into()), NodeIncarnation(1));
+        let peer = pool.peer(&NodeId("n0".into()), &cluster.addr(0)).await;
+        if let Err(error) = peer {
+            panic!("{error:?}");
+        }
+    });
+}
+
+#[test]
 fn a_failed_report_brings_a_new_connection_and_dropping_ends_the_old() {
     run(async {
         let cluster = Cluster::start(1, 1);

@@ -54,6 +54,7 @@ fn register(cluster: &Cluster, process: u64, version: &str) {
         convert::check(response.get()?.has_error(), response.get()?.get_error())
     })
     .unwrap();
+    wait_for("it is a member", || cluster.nodes[0].member("n9"));
 }
 
 #[test]
@@ -111,10 +112,11 @@ fn a_node_does_not_serve_until_a_living_old_member_is_upgraded() {
 
 #[test]
 fn what_an_old_member_holds_back_is_refused_with_its_name() {
-    let cluster = one_node("too-old-holds-back");
+    // A new cluster's format admits no member that is so old.
+    let mut cluster = crate::old_data::directory_of_release_0_3("too-old-holds-back");
+    cluster.start_ready();
     let server = cluster.nodes[0].addr();
     run(&server, "cluster pause");
-    run(&server, "topic create t --partitions 1");
     register(&cluster, OLD_PROCESS, "0.5.0");
 
     let refusal = fails(&server, &words("produce t --count=1 --size=1 --header=a=b"));

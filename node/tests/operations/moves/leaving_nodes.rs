@@ -127,7 +127,7 @@ async fn join(leader: &str, addr: &str) {
     ask.set_incarnation(1);
     ask.set_disk(77);
     ask.set_shards(1);
-    ask.set_version("test");
+    ask.set_version(env!("CARGO_PKG_VERSION"));
     call_on(&Glommio, CALL, request.send(), |r| {
         convert::check(r.has_error(), r.get_error())
     })
